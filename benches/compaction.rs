@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use headwater::{Acks, Broker, CleanupPolicy, Housekept, Record, Topic, TopicConfig};
+use headwater::{Acks, Broker, CleanupPolicy, HousekeepingReport, Record, Topic, TopicConfig};
 
 use crate::log::{producer, scratch_dir, value};
 
@@ -49,10 +49,11 @@ struct Scale {
 
 const FULL: Scale = Scale { bytes: 768 << 20, segment_bytes: 64 << 20, alone: Duration::from_secs(3), rounds: 3 };
 /// Smoke-test scale, used without the `--bench` flag that `cargo bench` passes.
-const TRY: Scale = Scale { bytes: 4 << 20, segment_bytes: 1 << 20, alone: Duration::from_millis(100), rounds: 1 };
+const SMOKE_TEST: Scale =
+    Scale { bytes: 4 << 20, segment_bytes: 1 << 20, alone: Duration::from_millis(100), rounds: 1 };
 
 fn main() {
-    let scale = if std::env::args().any(|word| word == "--bench") { FULL } else { TRY };
+    let scale = if std::env::args().any(|word| word == "--bench") { FULL } else { SMOKE_TEST };
     if !std::env::args().any(|word| word == "producer") {
         throughput(scale);
     }
@@ -72,7 +73,7 @@ fn throughput(scale: Scale) {
         let (broker, topic) = filled(dir.path(), scale, value_bytes, stays_percent);
         let started = Instant::now();
         let kept = broker.housekeep().expect("housekeeping failed");
-        tell(&format!("{value_bytes} B, {stays_percent} % stay"), &topic, kept, started.elapsed());
+        print_throughput(&format!("{value_bytes} B, {stays_percent} % stay"), &topic, kept, started.elapsed());
     }
     println!();
 }
@@ -82,7 +83,7 @@ fn beside_a_producer(scale: Scale) {
     let (broker, topic) = filled(dir.path(), scale, 100, 50);
     let until = Instant::now() + scale.alone;
     print("alone", &send(&topic, || Instant::now() < until));
-    print("beside one who counts", &beside_one_who_counts(&topic, scale.alone));
+    print("beside one who counts", &beside_busy_thread(&topic, scale.alone));
     let is_done = AtomicBool::new(false);
     let (kept, sent) = thread::scope(|scope| {
         // Acquire: pairs with the Release store that follows `housekeep`.
@@ -98,7 +99,7 @@ fn beside_a_producer(scale: Scale) {
 
 /// Measures the producer next to a CPU-bound thread, which isolates the cost of losing a core. That thread yields
 /// regularly, as compaction does.
-fn beside_one_who_counts(topic: &Topic, how_long: Duration) -> Vec<Sent> {
+fn beside_busy_thread(topic: &Topic, how_long: Duration) -> Vec<Sent> {
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -145,8 +146,8 @@ fn filled(dir: &std::path::Path, scale: Scale, value_bytes: usize, stays_percent
     (broker, topic)
 }
 
-fn tell(name: &str, topic: &Topic, kept: Housekept, took: Duration) {
-    let Housekept { segments_compacted, bytes_compacted, records_compacted, .. } = kept;
+fn print_throughput(name: &str, topic: &Topic, kept: HousekeepingReport, took: Duration) {
+    let HousekeepingReport { segments_compacted, bytes_compacted, records_compacted, .. } = kept;
     assert!(segments_compacted > 0, "nothing was compacted: {kept:?}");
     let bytes_in = segments_compacted * topic.config().segment_bytes;
     println!(

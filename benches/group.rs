@@ -26,9 +26,9 @@ use std::time::Duration;
 
 use divan::Bencher;
 
-use crate::broker::group::assignor::{Claim, assign};
+use crate::broker::group::assignor::{MemberSubscription, assign};
 use crate::broker::group::member::{JoinSpec, MemberId};
-use crate::broker::group::state_machine::{Coordinator, GroupState};
+use crate::broker::group::state_machine::{GroupState, GroupStateMachine};
 use crate::broker::group::topic_metadata::{TopicIdPartition, TopicShape, Topics};
 use crate::common::config::Assignor;
 use crate::common::types::{TopicId, TopicName};
@@ -110,8 +110,12 @@ impl Case {
     }
 
     fn stable(self) -> Group {
-        let mut group =
-            Group { coordinator: Coordinator::new("bench"), shapes: self.shapes(), members: Vec::new(), case: self };
+        let mut group = Group {
+            coordinator: GroupStateMachine::new("bench"),
+            shapes: self.shapes(),
+            members: Vec::new(),
+            case: self,
+        };
         (0..MEMBERS).for_each(|_| group.join());
         group.settle();
         group
@@ -119,7 +123,7 @@ impl Case {
 }
 
 struct Group {
-    coordinator: Coordinator,
+    coordinator: GroupStateMachine,
     shapes: Topics,
     case: Case,
     /// Each member, with the partitions that its last poll revoked.
@@ -136,11 +140,11 @@ impl Group {
     fn settle(&mut self) -> usize {
         let mut rounds = 0;
         while self.coordinator.state() != GroupState::Stable {
-            for (id, told) in &mut self.members {
-                if !told.is_empty() {
-                    self.coordinator.release(*id, told).expect("a member");
+            for (id, revoked) in &mut self.members {
+                if !revoked.is_empty() {
+                    self.coordinator.release(*id, revoked).expect("a member");
                 }
-                *told = self.coordinator.poll(NOW, *id).expect("a member").revoke;
+                *revoked = self.coordinator.poll(NOW, *id).expect("a member").revoke;
             }
             rounds += 1;
             assert!(rounds <= 4, "the group is not stable after 4 rounds");
@@ -193,8 +197,13 @@ fn share_out(bencher: Bencher, case: Case) {
     let shapes = case.shapes();
     let topics = case.spec().topics;
     let claims = (0..=MEMBERS).zip(held.into_iter().chain([Vec::new()]));
-    let claim =
-        |(id, held)| Claim { id: MemberId(id as u64), instance: None, topics: &topics, held, meant: Vec::new() };
+    let claim = |(id, held)| MemberSubscription {
+        id: MemberId(id as u64),
+        instance: None,
+        topics: &topics,
+        held,
+        pending: Vec::new(),
+    };
     let claims: Vec<_> = claims.map(claim).collect();
     bencher.bench_local(|| assign(case.assignor, &claims, &shapes));
 }
@@ -215,7 +224,13 @@ fn share_out_uneven(bencher: Bencher) {
         held[rich].extend((0..shape.partitions).map(|partition| (id, partition)));
     }
     let claims = held.into_iter().zip(&subscriptions).zip(1..);
-    let claim = |((held, topics), id)| Claim { id: MemberId(id), instance: None, topics, held, meant: Vec::new() };
+    let claim = |((held, topics), id)| MemberSubscription {
+        id: MemberId(id),
+        instance: None,
+        topics,
+        held,
+        pending: Vec::new(),
+    };
     let claims: Vec<_> = claims.map(claim).collect();
     let shares = assign(case.assignor, &claims, &shapes);
     assert!(shares.iter().all(|share| (9..=11).contains(&share.len())), "the assignment should be nearly even");

@@ -35,7 +35,7 @@ use crate::log::{producer, scratch_dir, value};
 mod log;
 
 const PERIOD: Duration = Duration::from_millis(5);
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const QUOTA: u64 = 20_000_000;
 const IN_FLIGHT: usize = 4;
 
@@ -48,7 +48,7 @@ struct Scale {
 
 const FULL: Scale = Scale { time: Duration::from_secs(4), rounds: 3 };
 /// Smoke-test scale, used without the `--bench` flag that `cargo bench` passes.
-const TRY: Scale = Scale { time: Duration::from_millis(200), rounds: 1 };
+const SMOKE_TEST: Scale = Scale { time: Duration::from_millis(200), rounds: 1 };
 
 /// A low-rate client whose latency is measured.
 #[derive(Clone, Copy)]
@@ -66,15 +66,15 @@ const VICTIMS: [Victim; 4] = [
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Neighbour {
-    Nobody,
+    Absent,
     WithQuota,
     Free,
 }
 
-const NEIGHBOURS: [Neighbour; 3] = [Neighbour::Nobody, Neighbour::WithQuota, Neighbour::Free];
+const NEIGHBOURS: [Neighbour; 3] = [Neighbour::Absent, Neighbour::WithQuota, Neighbour::Free];
 
 fn main() {
-    let scale = if std::env::args().any(|word| word == "--bench") { FULL } else { TRY };
+    let scale = if std::env::args().any(|word| word == "--bench") { FULL } else { SMOKE_TEST };
     let dir = scratch_dir();
     let broker = Broker::open(dir.path()).expect("cannot open the broker");
     let port = broker.listen("127.0.0.1:0").expect("cannot start the listener");
@@ -122,7 +122,7 @@ fn beside<T>(
     neighbour: Neighbour,
     measure: impl FnOnce() -> T,
 ) -> (T, Option<f64>) {
-    if neighbour == Neighbour::Nobody {
+    if neighbour == Neighbour::Absent {
         return (measure(), None);
     }
     let quota = Quota { produce_bytes: (neighbour == Neighbour::WithQuota).then_some(QUOTA), ..Quota::default() };
@@ -173,7 +173,7 @@ fn inside(topic: &Topic, acks: Acks, time: Duration) -> Vec<Duration> {
     let mut consumer = topic.consumer(Start::Latest).visibility(visibility).build().expect("cannot create a consumer");
     by_schedule(time, || {
         let sent = producer.send(Record::new(&value)).expect("send failed");
-        let batch = consumer.poll(PATIENCE).expect("cannot read the log").expect("no record before the timeout");
+        let batch = consumer.poll(TIMEOUT).expect("cannot read the log").expect("no record before the timeout");
         assert!(batch.iter().any(|record| record.offset() == sent.offset), "the polled batch lacks the sent record");
     })
 }
@@ -192,7 +192,7 @@ fn over_the_port(topic: &Topic, address: SocketAddr, acks: Acks, time: Duration)
                 is_there = true;
                 Ok::<(), ClientError>(())
             };
-            client.fetch(&mut positions, PATIENCE, see).expect("cannot read the log");
+            client.fetch(&mut positions, TIMEOUT, see).expect("cannot read the log");
         }
     })
 }
@@ -206,7 +206,7 @@ fn send(client: &mut Client, topic: &TopicName, acks: Acks, records: &[Record<'_
 fn dial(address: &str) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     Ok(stream)
 }
 
@@ -227,7 +227,7 @@ fn blast(address: SocketAddr, is_over: &AtomicBool) -> f64 {
     let last = Arc::default();
     let keep = Arc::clone(&last);
     let listening =
-        move |to: &str, _| Ok(boxed(Overheard { stream: dial(to)?, now: Vec::new(), last: Arc::clone(&keep) }));
+        move |to: &str, _| Ok(boxed(CapturingStream { stream: dial(to)?, now: Vec::new(), last: Arc::clone(&keep) }));
     let mut client = Client::connect(vec![address.to_string()], Box::new(listening), None).expect("cannot connect");
     let value = value(1000);
     let topic = TopicName::new("blasted").expect("invalid topic name");
@@ -235,7 +235,7 @@ fn blast(address: SocketAddr, is_over: &AtomicBool) -> f64 {
     let mut request: Vec<u8> = last.lock().unwrap_or_else(PoisonError::into_inner).clone();
     assert_eq!(&request[NAME_AT], b"headwater", "the client ID is not at the expected position");
     request[NAME_AT].copy_from_slice(NAME.as_bytes());
-    have_no_producer(&mut request);
+    clear_producer_id(&mut request);
 
     let mut stream = dial(&address.to_string()).expect("cannot connect");
     let (started, mut on_their_way, mut answered) = (Instant::now(), 0, 0);
@@ -257,7 +257,7 @@ fn blast(address: SocketAddr, is_over: &AtomicBool) -> f64 {
 
 /// Clears the producer ID, epoch and sequence of the request's batch, and recomputes the CRC. Otherwise the broker
 /// would discard the replays as duplicates.
-fn have_no_producer(request: &mut [u8]) {
+fn clear_producer_id(request: &mut [u8]) {
     // Three empty tagged-field sections follow the batch.
     let end = request.len() - 3;
     let length = |at: usize| u32::from_be_bytes(request[at + 8..][..4].try_into().expect("not 4 bytes")) as usize;
@@ -271,19 +271,19 @@ fn have_no_producer(request: &mut [u8]) {
 }
 
 /// A socket wrapper that captures the last request written to it.
-struct Overheard {
+struct CapturingStream {
     stream: TcpStream,
     now: Vec<u8>,
     last: Arc<Mutex<Vec<u8>>>,
 }
 
-impl Read for Overheard {
+impl Read for CapturingStream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.stream.read(buffer)
     }
 }
 
-impl Write for Overheard {
+impl Write for CapturingStream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.stream.write(bytes)?;
         self.now.extend_from_slice(&bytes[..written]);
@@ -319,7 +319,7 @@ impl fmt::Display for Victim {
 impl fmt::Display for Neighbour {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Nobody => "alone",
+            Self::Absent => "alone",
             Self::WithQuota => "20 MB/s of quota",
             Self::Free => "without a quota",
         })

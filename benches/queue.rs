@@ -94,7 +94,7 @@ struct Scratch {
 fn scratch(acks: Acks) -> Scratch {
     let dir = scratch_dir();
     let (broker, topic) = open(dir.path());
-    let queue = broker.queue("workers").topic("log").ack_acks(acks).build().expect("cannot open the queue");
+    let queue = broker.queue("workers").topic("log").ack_durability(acks).build().expect("cannot open the queue");
     Scratch { queue, topic, _broker: broker, _dir: dir }
 }
 

@@ -33,7 +33,7 @@ const RUN: Duration = Duration::from_secs(3);
 const TRY: Duration = Duration::from_millis(200);
 const WARM_UP: Duration = Duration::from_millis(100);
 /// Poll timeout. The benchmark fails if no record arrives within this time.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Parameters of one row: durability, visibility and send rate.
 #[derive(Clone, Copy)]
@@ -114,7 +114,7 @@ fn produce(mut producer: Producer, schedule: Schedule, records: u32) {
 fn watch(mut consumer: Consumer, schedule: Schedule, records: u32) -> Vec<Duration> {
     let mut latencies = Vec::with_capacity(records as usize);
     while latencies.len() < records as usize {
-        let batch = consumer.poll(PATIENCE).expect("cannot read the log").expect("no record before the timeout");
+        let batch = consumer.poll(TIMEOUT).expect("cannot read the log").expect("no record before the timeout");
         for record in &batch {
             let seen = Instant::now();
             assert_eq!(record.offset(), latencies.len() as u64, "a record arrived out of order");

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use headwater::{Broker, Error, OnDamage, Start};
+use headwater::{Broker, Error, OnCorruption, Start};
 
 fn main() -> ExitCode {
     let Some(dir) = std::env::args().nth(1).filter(|_| std::env::args().len() == 2) else {
@@ -42,7 +42,7 @@ fn dump(dir: &Path, out: &mut impl Write, next: &mut u64) -> Result<(), Error> {
         let reason = "the directory does not exist".into();
         return Err(Error::NotADataDirectory { path: dir.into(), reason });
     }
-    let broker = Broker::builder().data_dir(dir).on_damage(OnDamage::Skip).open()?;
+    let broker = Broker::builder().data_dir(dir).on_corruption(OnCorruption::Skip).open()?;
     let topic = broker.topic("check").open()?;
     let mut consumer = topic.consumer(Start::Earliest).build()?;
     while let Some(batch) = consumer.poll(Duration::ZERO)? {

@@ -32,7 +32,7 @@ const PARTITIONS: u32 = 4;
 /// Rows per transaction. Small, so that a kill is likely to interrupt a transaction.
 const ROWS_PER_TRANSACTION: usize = 50;
 /// Longest time that a child runs after it has started reading.
-const LIFE_MAX: Duration = Duration::from_millis(15);
+const MAX_CHILD_LIFETIME: Duration = Duration::from_millis(15);
 
 type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
@@ -66,7 +66,7 @@ fn move_all(dir: &str) -> Result<()> {
         let transaction = database.transaction()?;
         for record in &batch {
             insert_flight(&transaction, std::str::from_utf8(record.value())?)?;
-            note_position(&transaction, record.partition(), record.offset() + 1)?;
+            store_position(&transaction, record.partition(), record.offset() + 1)?;
         }
         transaction.commit()?; // commits the rows and the offsets atomically
     }
@@ -90,7 +90,7 @@ fn insert_flight(transaction: &Transaction<'_>, line: &str) -> Result<()> {
     Ok(())
 }
 
-fn note_position(transaction: &Transaction<'_>, partition: u32, next: u64) -> Result<()> {
+fn store_position(transaction: &Transaction<'_>, partition: u32, next: u64) -> Result<()> {
     let position = "INSERT INTO positions VALUES (?1, ?2) ON CONFLICT (partition) DO UPDATE SET next = excluded.next";
     transaction.execute(position, params![partition, i64::try_from(next)?])?;
     Ok(())
@@ -126,12 +126,12 @@ fn supervise(options: &Options) -> Result<()> {
     println!("killing and restarting the child, seed {}", options.seed);
 
     let started = Instant::now();
-    let mut moments = Moments(options.seed);
+    let mut moments = KillDelays(options.seed);
     let mut kills = 0;
     let finished = loop {
         let mut child = start(dir)?;
         let is_last = kills == options.kills;
-        let life = moments.next(LIFE_MAX);
+        let life = moments.next(MAX_CHILD_LIFETIME);
         let ended = if is_last { Some(child.wait()?) } else { kill_after(&mut child, life)? };
         if let Some(status) = ended {
             break status;
@@ -168,9 +168,9 @@ fn start(dir: &Path) -> Result<Child> {
     let program = std::env::current_exe()?;
     let mut child = Command::new(program).arg("--move").arg(dir).stdout(Stdio::piped()).spawn()?;
     let stdout = child.stdout.take().ok_or("cannot capture the child's standard output")?;
-    let mut said = String::new();
-    BufReader::new(stdout).read_line(&mut said)?;
-    if said.trim() != "reading" {
+    let mut first_line = String::new();
+    BufReader::new(stdout).read_line(&mut first_line)?;
+    if first_line.trim() != "reading" {
         return Err(format!("the child exited before it started reading: {}", child.wait()?).into());
     }
     Ok(child)
@@ -213,9 +213,9 @@ fn check(dir: &Path, lines: &[&str]) -> Result<()> {
 }
 
 /// Seeded random generator of kill delays.
-struct Moments(u64);
+struct KillDelays(u64);
 
-impl Moments {
+impl KillDelays {
     /// Returns a random delay between zero and `max`.
     fn next(&mut self, max: Duration) -> Duration {
         // SplitMix64.

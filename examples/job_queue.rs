@@ -41,12 +41,12 @@ fn main() -> ExitCode {
 
 fn run() -> Result<(), Box<dyn Error>> {
     let dir = std::env::temp_dir().join(format!("headwater-job-queue-{}", std::process::id()));
-    let told = tell(&dir);
+    let result = run_in(&dir);
     std::fs::remove_dir_all(&dir)?;
-    told
+    result
 }
 
-fn tell(dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
+fn run_in(dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
     let broker = Broker::open(dir)?;
     let csv = std::fs::read_to_string(FLIGHTS).map_err(|error| format!("cannot read {FLIGHTS}: {error}"))?;
     let lines: Vec<&str> = csv.lines().skip(1).collect();
@@ -59,7 +59,7 @@ fn tell(dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
     println!("{} flights in {PARTITIONS} partitions, {cancelled} of them cancelled", lines.len());
 
     let queue = open_queue(&broker)?;
-    let office = Office::new(lines.len() - cancelled);
+    let office = Processor::new(lines.len() - cancelled);
     work(&office, &queue)?;
     let metrics = queue.metrics();
     println!(
@@ -83,7 +83,7 @@ fn tell(dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
         return Err(format!("{job:?} was redelivered after it had been acked").into());
     }
     println!("after a restart: no jobs are left");
-    look_at_letters(&broker)?;
+    print_dead_letters(&broker)?;
 
     // Assume that the cancelled flights have been reviewed, and move the dead letters back into the queue.
     let again = queue.redrive(u64::MAX)?;
@@ -115,13 +115,13 @@ fn open_queue(broker: &Broker) -> headwater::Result<Queue> {
 
 /// Runs four workers until every job is acked or dead-lettered. One worker panics and another hangs, each while holding
 /// jobs.
-fn work(office: &Office, queue: &Queue) -> Result<(), Box<dyn Error>> {
+fn work(office: &Processor, queue: &Queue) -> Result<(), Box<dyn Error>> {
     let start = Instant::now();
     // Silence the deliberate panic. The summary below reports it.
     std::panic::set_hook(Box::new(|_| {}));
     let done: Result<Vec<()>, headwater::Error> = thread::scope(|scope| {
-        let clerks: Vec<_> = (0..WORKERS).map(|number| scope.spawn(move || office.staff(number, queue))).collect();
-        let ended = clerks.into_iter().map(|clerk| clerk.join().expect("a worker's panic was not caught"));
+        let workers: Vec<_> = (0..WORKERS).map(|number| scope.spawn(move || office.supervise(number, queue))).collect();
+        let ended = workers.into_iter().map(|worker| worker.join().expect("a worker's panic was not caught"));
         ended.collect()
     });
     drop(std::panic::take_hook());
@@ -135,20 +135,20 @@ fn work(office: &Office, queue: &Queue) -> Result<(), Box<dyn Error>> {
 }
 
 /// State shared by the workers.
-struct Office {
+struct Processor {
     /// Number of payments made for each flight.
-    books: Mutex<BTreeMap<String, u32>>,
-    to_be_booked: usize,
+    payments: Mutex<BTreeMap<String, u32>>,
+    expected_payments: usize,
     retries: AtomicU64,
     panics: AtomicU64,
     has_hung: AtomicBool,
 }
 
-impl Office {
+impl Processor {
     fn new(to_be_booked: usize) -> Self {
         Self {
-            books: Mutex::default(),
-            to_be_booked,
+            payments: Mutex::default(),
+            expected_payments: to_be_booked,
             retries: AtomicU64::new(0),
             panics: AtomicU64::new(0),
             has_hung: AtomicBool::new(false),
@@ -156,7 +156,7 @@ impl Office {
     }
 
     /// Runs one worker, and restarts it if it panics.
-    fn staff(&self, number: usize, queue: &Queue) -> headwater::Result<()> {
+    fn supervise(&self, number: usize, queue: &Queue) -> headwater::Result<()> {
         loop {
             // A panic drops the worker's unacked deliveries, and the queue redelivers them.
             let worked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.serve(number, queue)));
@@ -180,19 +180,19 @@ impl Office {
                 println!("  the late ack of the hung worker was rejected: {refusal}");
                 continue;
             }
-            self.answer(queue, jobs)?;
+            self.process(queue, jobs)?;
         }
         Ok(())
     }
 
-    fn answer(&self, queue: &Queue, jobs: Vec<Delivery>) -> headwater::Result<()> {
+    fn process(&self, queue: &Queue, jobs: Vec<Delivery>) -> headwater::Result<()> {
         let mut paid = Vec::new();
         for job in jobs {
             let late = delay(std::str::from_utf8(job.record().value()).unwrap_or_default());
             match late {
                 // Cancelled flight: retry with backoff. After `DELIVERIES_MAX` deliveries the job is dead-lettered.
                 None => job.retry()?,
-                Some(minutes) if minutes > 60 && job.deliveries() < 2 + u32::from(minutes > 120) => {
+                Some(minutes) if minutes > 60 && job.delivery_count() < 2 + u32::from(minutes > 120) => {
                     self.retries.fetch_add(1, Ordering::Relaxed);
                     job.retry_after(Duration::from_millis(50))?;
                 }
@@ -211,23 +211,24 @@ impl Office {
     }
 
     fn pay(&self, flight: String) {
-        *self.books.lock().expect("the payments lock is poisoned").entry(flight).or_default() += 1;
+        *self.payments.lock().expect("the payments lock is poisoned").entry(flight).or_default() += 1;
     }
 
     fn is_done(&self, queue: &Queue) -> bool {
-        let booked = self.books.lock().expect("the payments lock is poisoned").len();
+        let booked = self.payments.lock().expect("the payments lock is poisoned").len();
         let metrics = queue.metrics();
-        booked == self.to_be_booked && metrics.ready + metrics.in_flight + metrics.delayed + metrics.dead_waiting == 0
+        booked == self.expected_payments
+            && metrics.ready + metrics.in_flight + metrics.delayed + metrics.dead_waiting == 0
     }
 }
 
 /// Prints the first dead letters, with the headers that the queue added to them.
-fn look_at_letters(broker: &Broker) -> Result<(), Box<dyn Error>> {
+fn print_dead_letters(broker: &Broker) -> Result<(), Box<dyn Error>> {
     let mut letters = broker.topic("flights.dead").open()?.consumer(Start::Earliest).max_poll_records(2).build()?;
     let batch = letters.poll(Duration::ZERO)?.ok_or("the dead-letter topic is empty")?;
     println!("the first dead letters:");
     for letter in &batch {
-        let told: Vec<String> = letter
+        let details: Vec<String> = letter
             .headers()
             .filter_map(|header| {
                 let name = header.name.strip_prefix("headwater.dead.")?;
@@ -235,13 +236,13 @@ fn look_at_letters(broker: &Broker) -> Result<(), Box<dyn Error>> {
             })
             .filter(|text| !text.starts_with("timestamp"))
             .collect();
-        println!("  {}: {}", flight_of(letter.value()), told.join(", "));
+        println!("  {}: {}", flight_of(letter.value()), details.join(", "));
     }
     Ok(())
 }
 
-fn check(office: &Office, expected: usize) -> Result<(), Box<dyn Error>> {
-    let books = office.books.lock().expect("the payments lock is poisoned");
+fn check(office: &Processor, expected: usize) -> Result<(), Box<dyn Error>> {
+    let books = office.payments.lock().expect("the payments lock is poisoned");
     expect("flights paid", books.len() as u64, expected as u64)?;
     expect("most payments for one flight", books.values().max().copied().unwrap_or(0).into(), 1)
 }

@@ -73,8 +73,8 @@ fn run() -> Result<()> {
     let screen = ticks.consumer_builder().lossy().join();
     let walks = (0..VENUES * FEEDS_PER_VENUE).map(Walk::new);
     let feeds: Vec<_> = walks.map(|walk| Ok((walk, ticks.producer()?))).collect::<Result<_>>()?;
-    let places = grouped(ticks.capacity() as u64);
-    println!("{} feeds from {VENUES} venues, a ring of {places} ticks of {} bytes", feeds.len(), size_of::<Tick>());
+    let slots = grouped(ticks.capacity() as u64);
+    println!("{} feeds from {VENUES} venues, a ring of {slots} ticks of {} bytes", feeds.len(), size_of::<Tick>());
 
     let start = Instant::now();
     let outcome = thread::scope(|scope| -> Result<Outcome> {

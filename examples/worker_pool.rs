@@ -21,7 +21,7 @@ use headwater::{Broker, Consumer, Event, Record, Start, TopicPartition};
 const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.csv");
 const PARTITIONS: u32 = 8;
 /// A member that does not poll within this time is removed from the group (Kafka's `max.poll.interval.ms`).
-const POLL_TIMEOUT: Duration = Duration::from_millis(400);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// Simulated processing time of one batch.
 const WORK: Duration = Duration::from_millis(4);
 
@@ -51,8 +51,8 @@ fn run() -> Result<(), Box<dyn Error>> {
     let pool = Pool {
         broker,
         total: lines.len() as u64,
-        booked: AtomicU64::new(0),
-        books: Mutex::default(),
+        processed: AtomicU64::new(0),
+        results: Mutex::default(),
         began: Instant::now(),
     };
     println!("{} flights in {PARTITIONS} partitions", pool.total);
@@ -60,17 +60,17 @@ fn run() -> Result<(), Box<dyn Error>> {
     thread::scope(|scope| {
         let pool = &pool;
         let workers = [
-            scope.spawn(|| pool.work("anna", 0.0, Manner::Stays)),
-            scope.spawn(|| pool.work("ben", 0.0, Manner::LeavesAt(0.5))),
-            scope.spawn(|| pool.work("carla", 0.15, Manner::HangsOnce)),
-            scope.spawn(|| pool.work("dora", 0.3, Manner::Stays)),
+            scope.spawn(|| pool.work("anna", 0.0, Behaviour::Stays)),
+            scope.spawn(|| pool.work("ben", 0.0, Behaviour::LeavesAt(0.5))),
+            scope.spawn(|| pool.work("carla", 0.15, Behaviour::HangsOnce)),
+            scope.spawn(|| pool.work("dora", 0.3, Behaviour::Stays)),
         ];
         let ended: Result<Vec<()>, String> =
             workers.into_iter().map(|worker| worker.join().expect("a worker panicked")).collect();
         ended.map(|_| ())
     })?;
 
-    let books = pool.books.into_inner().expect("the results lock is poisoned");
+    let books = pool.results.into_inner().expect("the results lock is poisoned");
     for (worker, flights) in &books.by_worker {
         println!("  {worker:<6} processed {flights:>6}");
     }
@@ -79,12 +79,12 @@ fn run() -> Result<(), Box<dyn Error>> {
     assert_eq!(books.seen.len() as u64, pool.total, "some flights were not processed");
     assert_eq!(booked, pool.total, "some flights were processed twice");
     // On a busy machine other workers may time out too, so there can be more than one rejected commit.
-    assert!(books.refused > 0, "the hung worker's commit was not rejected");
+    assert!(books.rejected_commits > 0, "the hung worker's commit was not rejected");
     Ok(())
 }
 
 /// The scripted behaviour of a worker.
-enum Manner {
+enum Behaviour {
     Stays,
     /// Leaves the group once this fraction of all flights has been processed.
     LeavesAt(f64),
@@ -95,37 +95,37 @@ enum Manner {
 struct Pool {
     broker: Broker,
     total: u64,
-    booked: AtomicU64,
-    books: Mutex<Books>,
+    processed: AtomicU64,
+    results: Mutex<Results>,
     began: Instant,
 }
 
 /// The flights processed so far, the count per worker, and the number of rejected commits.
 #[derive(Default)]
-struct Books {
+struct Results {
     seen: BTreeSet<(u32, u64)>,
     by_worker: BTreeMap<&'static str, u64>,
-    refused: u64,
+    rejected_commits: u64,
 }
 
 impl Pool {
     /// Runs one worker. The worker joins the group once the fraction `part` of all flights has been processed.
-    fn work(&self, name: &'static str, part: f64, manner: Manner) -> Result<(), String> {
+    fn work(&self, name: &'static str, part: f64, manner: Behaviour) -> Result<(), String> {
         while self.progress() < part {
             thread::sleep(Duration::from_millis(1));
         }
         let consumer = self.broker.consumer("bookkeeping", Start::Earliest).topics(["flights"]);
-        let consumer = consumer.max_poll_records(100).poll_timeout(POLL_TIMEOUT).build();
+        let consumer = consumer.max_poll_records(100).max_poll_interval(MAX_POLL_INTERVAL).build();
         let worked = consumer.and_then(|consumer| self.read(name, consumer, manner));
         worked.map_err(|error| format!("{name}: {error}"))
     }
 
-    fn read(&self, name: &'static str, mut consumer: Consumer, manner: Manner) -> headwater::Result<()> {
-        self.say(name, "joins");
-        let mut hangs = matches!(manner, Manner::HangsOnce);
+    fn read(&self, name: &'static str, mut consumer: Consumer, manner: Behaviour) -> headwater::Result<()> {
+        self.log(name, "joins");
+        let mut hangs = matches!(manner, Behaviour::HangsOnce);
         while self.progress() < 1.0 {
-            if matches!(manner, Manner::LeavesAt(part) if self.progress() >= part) {
-                self.say(name, "leaves");
+            if matches!(manner, Behaviour::LeavesAt(part) if self.progress() >= part) {
+                self.log(name, "leaves");
                 return Ok(());
             }
             match consumer.poll_event(Duration::from_millis(20))? {
@@ -133,55 +133,55 @@ impl Pool {
                     let flights: Vec<(u32, u64)> =
                         batch.iter().map(|record| (record.partition(), record.offset())).collect();
                     if std::mem::take(&mut hangs) {
-                        self.say(name, &format!("hangs while holding {} flights", flights.len()));
-                        thread::sleep(4 * POLL_TIMEOUT);
+                        self.log(name, &format!("hangs while holding {} flights", flights.len()));
+                        thread::sleep(4 * MAX_POLL_INTERVAL);
                     }
                     thread::sleep(WORK);
                     match batch.commit() {
-                        Ok(()) => self.book(name, &flights),
-                        Err(error) => self.refused(name, &error),
+                        Ok(()) => self.record_processed(name, &flights),
+                        Err(error) => self.record_rejected_commit(name, &error),
                     }
                 }
                 Some(Event::Assigned(partitions)) => {
-                    self.say(
+                    self.log(
                         name,
                         &format!("is assigned {}", numbers(partitions.iter().map(|(partition, _)| partition))),
                     );
                 }
                 // No batch is pending at this point. Dropping `revoked` releases the partitions to other members.
                 Some(Event::Revoked(revoked)) => {
-                    self.say(
+                    self.log(
                         name,
                         &format!("releases {}", numbers(revoked.positions().map(|(partition, _)| partition))),
                     );
                 }
-                Some(Event::Lost(partitions)) => self.say(name, &format!("has lost {}", numbers(partitions.iter()))),
+                Some(Event::Lost(partitions)) => self.log(name, &format!("has lost {}", numbers(partitions.iter()))),
                 _ => {}
             }
         }
         Ok(())
     }
 
-    fn book(&self, name: &'static str, flights: &[(u32, u64)]) {
-        let mut books = self.books.lock().expect("the results lock is poisoned");
+    fn record_processed(&self, name: &'static str, flights: &[(u32, u64)]) {
+        let mut books = self.results.lock().expect("the results lock is poisoned");
         books.seen.extend(flights);
         *books.by_worker.entry(name).or_default() += flights.len() as u64;
         // Relaxed: the counter is only used to show progress and to decide when to start and stop.
-        self.booked.fetch_add(flights.len() as u64, Ordering::Relaxed);
+        self.processed.fetch_add(flights.len() as u64, Ordering::Relaxed);
     }
 
-    fn refused(&self, name: &str, error: &headwater::Error) {
-        self.say(name, &format!("cannot commit: {error}"));
-        self.books.lock().expect("the results lock is poisoned").refused += 1;
+    fn record_rejected_commit(&self, name: &str, error: &headwater::Error) {
+        self.log(name, &format!("cannot commit: {error}"));
+        self.results.lock().expect("the results lock is poisoned").rejected_commits += 1;
     }
 
     /// Returns the fraction of all flights that has been processed.
     fn progress(&self) -> f64 {
         // Relaxed: the counter publishes no other data.
-        self.booked.load(Ordering::Relaxed) as f64 / self.total as f64
+        self.processed.load(Ordering::Relaxed) as f64 / self.total as f64
     }
 
-    fn say(&self, name: &str, what: &str) {
+    fn log(&self, name: &str, what: &str) {
         println!("{:>6} ms  {:>3.0} %  {name:<6} {what}", self.began.elapsed().as_millis(), 100.0 * self.progress());
     }
 }

@@ -176,7 +176,7 @@ impl Host for Simulation {
     }
 }
 
-fn now<F: Future>(future: F) -> Option<F::Output> {
+fn poll_once<F: Future>(future: F) -> Option<F::Output> {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => Some(output),
         Poll::Pending => None,
@@ -243,7 +243,7 @@ pub fn batch(mut input: &[u8]) {
 }
 
 /// Overwrites single bytes. Each three bytes of `changes` hold a big-endian position and the new value.
-fn damage(bytes: &mut [u8], changes: &[u8]) {
+fn corrupt(bytes: &mut [u8], changes: &[u8]) {
     for change in changes.chunks_exact(3) {
         let at = usize::from(u16::from_be_bytes([change[0], change[1]]));
         if !bytes.is_empty() {
@@ -254,7 +254,7 @@ fn damage(bytes: &mut [u8], changes: &[u8]) {
 }
 
 /// Corrects the length and CRC fields of `batch`, if it is long enough to have a header.
-fn with_sums(mut batch: Vec<u8>) -> Vec<u8> {
+fn with_valid_length_and_crc(mut batch: Vec<u8>) -> Vec<u8> {
     if batch.len() >= HEADER_LEN {
         let length = i32::try_from(batch.len() - LENGTH_EXCLUDES).expect("a fuzz input is shorter than 2 GiB");
         put_field(&mut batch, BATCH_LENGTH_AT, length.to_be_bytes());
@@ -299,6 +299,6 @@ fn byte(input: &mut &[u8]) -> u8 {
 }
 
 /// Consumes the next `len` bytes of `input`, or all remaining bytes if there are fewer.
-fn run<'a>(input: &mut &'a [u8], len: usize) -> &'a [u8] {
+fn take_bytes<'a>(input: &mut &'a [u8], len: usize) -> &'a [u8] {
     input.split_off(..len.min(input.len())).unwrap_or_default()
 }

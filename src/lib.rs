@@ -458,24 +458,24 @@ pub mod fuzzing;
 
 pub use batch::Headers;
 pub use broker::auth::{
-    Acl, Action, Authorizer, NameMatch, Operation, Permission, Principal, Resource, ResourceKind, ResourcePattern,
+    Acl, Action, Authorizer, Operation, PatternType, Permission, Principal, Resource, ResourceKind, ResourcePattern,
 };
 pub use broker::backup::BackupReport;
 pub use broker::group::state_machine::GroupState;
 pub use broker::listener_stats::ClientSnapshot;
 pub use broker::state_store::acls::Acls;
-pub use broker::topic::maintenance::Housekept;
+pub use broker::topic::maintenance::HousekeepingReport;
 pub use broker::{Broker, BrokerBuilder};
 pub use clients::admin::{GroupDescription, GroupHandle, GroupListing, GroupMember, GroupOffset};
 pub use clients::consumer::{Batch, Consumer, ConsumerBuilder, ConsumerRecord, Event, Records, Revoked};
-pub use clients::consumer::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, Stop};
+pub use clients::consumer::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, StopHandle};
 pub use common::config::{
-    Acks, Assignor, CleanupPolicy, Keep, Layout, OnDamage, OnFull, OnThrottle, Retention, Start, TopicConfig,
-    Visibility, WaitStrategy,
+    Acks, Assignor, CleanupPolicy, MemoryRetention, OnCorruption, OnFull, OnThrottle, Retention, SlotLayout, Start,
+    TopicConfig, Visibility, WaitStrategy,
 };
-pub use common::error::{Damage, Error, Result};
-pub use common::metrics::{PartitionMetrics, PortMetrics};
-pub use log::alert::{Alert, GroupLimit};
+pub use common::error::{Corruption, Error, Result};
+pub use common::metrics::{ListenerMetrics, PartitionMetrics};
+pub use log::alert::{Alert, LagThreshold};
 pub use log::isolation::IsolationLevel;
 #[cfg(feature = "tls")]
 pub use net::security::tls::{ClientAuth, Tls};
@@ -493,8 +493,8 @@ pub use broker::state_store::quotas::Quotas;
 pub use broker::topic::builder::TopicBuilder;
 pub use broker::topic::handle::Topic;
 pub use clients::producer::{
-    IdempotentProducer, KeyPartitioner, Partitioner, Producer, ProducerBuilder, RecordMetadata, SendBatchError, Stored,
-    Ticket,
+    IdempotentProducer, KeyPartitioner, Partitioner, Producer, ProducerBuilder, RecordMetadata, SendBatchError,
+    SendFuture, SendOutcome,
 };
 pub use clients::queue::{Backoff, Delivery, Queue, QueueBuilder, QueueMetrics};
 pub use clients::typed::{
@@ -504,21 +504,38 @@ pub use clients::typed::{
 #[cfg(feature = "network")]
 #[doc(hidden)]
 pub use cluster::simulation;
-pub use common::record::{Header, OwnedRecord, Record, RecordView, SendError, TicketError};
+pub use common::record::{DeliveryError, Header, OwnedRecord, Record, RecordView, SendError};
 pub use common::types::{InvalidName, LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition};
 pub use monitoring::{
-    DiskSnapshot, GroupPartition, GroupSnapshot, MemoryTopicSnapshot, PartitionSnapshot, PortSnapshot, QueueSnapshot,
-    Snapshot, TopicSnapshot, Unready,
+    DiskSnapshot, GroupPartition, GroupSnapshot, ListenerSnapshot, MemoryTopicSnapshot, MetricsSnapshot,
+    NotReadyReason, PartitionSnapshot, QueueSnapshot, TopicSnapshot,
 };
-pub use storage::recovery::{Ended, RecoveryReport, TornTail};
+pub use storage::recovery::{RecoveryReport, ShutdownKind, TornTail};
 pub use storage::truncation::QuarantinedTail;
 
 #[cfg(feature = "network")]
 pub use {
     clients::producer::atomic::{AtomicBatch, AtomicBatchError},
-    cluster::{Cluster, ClusterHandle, ClusterStatus, MemberStatus, NodeBuilder, ShardStatus, VisitorBuilder},
+    cluster::{
+        ClusterClientBuilder, ClusterConfig, ClusterHandle, ClusterStatus, MemberStatus, NodeBuilder, ShardStatus,
+    },
     kafka::fault,
     net::security::sasl::{Sasl, SaslMechanism},
     net::security::users::{User, Users},
-    server::{MetricsPort, Port, PortBuilder},
+    server::{Listener, ListenerBuilder, MetricsListener},
+};
+
+// Former names, which keep working.
+#[cfg(feature = "network")]
+#[doc(hidden)]
+pub use self::{
+    ClusterClientBuilder as VisitorBuilder, ClusterConfig as Cluster, Listener as Port, ListenerBuilder as PortBuilder,
+    MetricsListener as MetricsPort,
+};
+#[doc(hidden)]
+pub use self::{
+    Corruption as Damage, DeliveryError as TicketError, HousekeepingReport as Housekept, LagThreshold as GroupLimit,
+    ListenerMetrics as PortMetrics, ListenerSnapshot as PortSnapshot, MemoryRetention as Keep,
+    MetricsSnapshot as Snapshot, NotReadyReason as Unready, OnCorruption as OnDamage, PatternType as NameMatch,
+    SendFuture as Ticket, SendOutcome as Stored, ShutdownKind as Ended, SlotLayout as Layout, StopHandle as Stop,
 };

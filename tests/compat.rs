@@ -10,7 +10,8 @@ use std::fs;
 use std::time::Duration;
 
 use headwater::{
-    Broker, CleanupPolicy, Ended, Error, OnDamage, OwnedRecord, Record, RecoveryReport, Retention, Start, TopicConfig,
+    Broker, CleanupPolicy, Error, OnCorruption, OwnedRecord, Record, RecoveryReport, Retention, ShutdownKind, Start,
+    TopicConfig,
 };
 
 #[path = "compat/bytes.rs"]
@@ -22,7 +23,7 @@ mod golden;
 #[path = "compat/producers.rs"]
 mod producers;
 
-use bytes::{Control, FIRST_FRAME, Header, Kind, batches, crc32, frames, le16, le32, le64, le128, sum, tag};
+use bytes::{Control, FIRST_FRAME, Header, Kind, batches, crc32, frames, le16, le32, le64, le128, tag, write_checksum};
 use golden::{COMMITTED, Directory, GROUP, NOW, PARTITIONS, SEGMENT_BYTES, change, contents, name, spares};
 
 // ── A whole directory ──
@@ -43,7 +44,7 @@ fn v1_directory_opens_with_every_record_intact() {
         assert_eq!((empty.offsets(0).expect("partition 0"), empty.config().flush_interval), (0..0, None));
 
         let ended: Vec<_> = events.recovery().map(|report| report.ended).collect();
-        assert_eq!(ended, [Ended::Closed; 2], "{}", directory.what);
+        assert_eq!(ended, [ShutdownKind::Closed; 2], "{}", directory.what);
         for (partition, records) in read(&broker).expect("readable") {
             let written: Vec<_> = (0..).zip(contents(partition).concat()).collect();
             assert_eq!(records, written, "partition {partition} of {}", directory.what);
@@ -234,7 +235,7 @@ fn newer_control_slot_holds_the_clean_log_end() {
         let segments = directory.segments("events", 0);
         let (last, _) = batches(&segments[1].1).pop().expect("batches");
         let expected = Control {
-            left: 1,
+            shutdown_state: 1,
             sequence: newest.sequence,
             boot_id: newest.boot_id,
             log_start: 0,
@@ -329,7 +330,7 @@ fn frames_are_contiguous_aligned_and_followed_by_zeros() {
             directory.what
         );
         // A flag that version 1 does not know.
-        let refusal = damaged(&directory, |file, frame| file[frame + 12] = 1);
+        let refusal = read_error_after_change(&directory, |file, frame| file[frame + 12] = 1);
         assert!(refusal.contains("flags"), "F-8: {refusal}");
     }
 }
@@ -388,8 +389,9 @@ fn only_sealed_segments_end_with_a_pad_frame() {
         assert!(frames(&segments[1].1).iter().all(|frame| frame.kind == Kind::Batch), "F-11: {}", directory.what);
         // The kinds 0 and 3 are not assigned.
         for kind in [0, 3] {
-            let refusal = damaged(&directory, |file, frame| file[frame + 3] = file[frame + 3] & 0x3F | kind << 6);
-            assert!(refusal.contains("damaged at byte 4096"), "F-11: {refusal}");
+            let refusal =
+                read_error_after_change(&directory, |file, frame| file[frame + 3] = file[frame + 3] & 0x3F | kind << 6);
+            assert!(refusal.contains("corrupt at byte 4096"), "F-11: {refusal}");
         }
     }
 }
@@ -627,7 +629,8 @@ fn offset_record_of_later_version_is_rejected() {
 fn leave_open(directory: &Directory, left: u8, boot_id: u128) {
     change(&directory.partition("events", 0).join("control"), |file| {
         let newest = Control::read(file).remove(0);
-        let start = Control { left, boot_id, offset: 0, segment: 0, position: FIRST_FRAME as u64, ..newest };
+        let start =
+            Control { shutdown_state: left, boot_id, offset: 0, segment: 0, position: FIRST_FRAME as u64, ..newest };
         start.write(file);
     });
 }
@@ -648,7 +651,7 @@ fn power_cut_truncates_and_zeroes_first_incomplete_frame() {
     let end = frames(&file).last().expect("frames").end;
     change(&path, |bytes| bytes[end..end + 5_000].fill(0xAB));
     let report = report(&directory);
-    assert_eq!((report.ended, report.end_offset), (Ended::MachineDied, contents(0).concat().len() as u64));
+    assert_eq!((report.ended, report.end_offset), (ShutdownKind::MachineDied, contents(0).concat().len() as u64));
     let torn = report.torn.expect("F-17: a torn tail");
     assert_eq!((torn.position, torn.segments_removed), (end as u64, 0), "{torn:?}");
     assert!(fs::read(&path).expect("exists") == file, "F-17: the tail does not read as zeros");
@@ -691,7 +694,7 @@ fn corruption_before_recovery_point_is_reported_not_truncated() {
     assert_eq!((damage.from, damage.to, damage.position), (3, 6, third.position as u64), "{damage}");
     assert!(directory.snapshot() == before, "F-17: a corrupt log was modified");
 
-    let skip = Broker::builder().data_dir(directory.path()).min_free_bytes(0).on_damage(OnDamage::Skip);
+    let skip = Broker::builder().data_dir(directory.path()).min_free_bytes(0).on_corruption(OnCorruption::Skip);
     let rest = read(&skip.open().expect("opens")).expect("readable").remove(&0).expect("partition 0");
     let expected = (0..).zip(contents(0).concat()).filter(|(offset, _)| !(3..6).contains(offset));
     assert!(rest.into_iter().eq(expected), "F-17: all but the corrupt batch");
@@ -703,7 +706,7 @@ fn scan_starts_at_recovery_point_after_failed_fsync() {
     let directory = Directory::golden();
     leave_open(&directory, 2, ANOTHER_BOOT);
     let report = report(&directory);
-    assert_eq!((report.ended, report.torn), (Ended::Fenced, None));
+    assert_eq!((report.ended, report.torn), (ShutdownKind::Fenced, None));
     expect_all(&directory, "F-17");
 }
 
@@ -719,7 +722,7 @@ fn process_death_keeps_every_appended_record() {
     let end = frames(&file).last().expect("frames").end;
     change(&path, |bytes| bytes[end + 16..end + 100].fill(0xAB)); // a batch whose commit word was never stored
     let report = report(&directory);
-    assert_eq!(report.ended, Ended::ProcessDied);
+    assert_eq!(report.ended, ShutdownKind::ProcessDied);
     assert_eq!(report.torn.map(|torn| torn.position), Some(end as u64));
     assert!(fs::read(&path).expect("exists") == file, "F-17: the tail does not read as zeros");
     expect_all(&directory, "F-17");
@@ -736,7 +739,7 @@ fn log_start_follows_control_file_even_inside_batch() {
         change(&directory.partition("events", 0).join("control"), |file| {
             let at = Control::read(file).remove(0).sequence as usize % 2 * bytes::SLOT;
             file[at + 40..at + 48].copy_from_slice(&start.to_le_bytes());
-            sum(&mut file[at..at + bytes::SLOT], 92);
+            write_checksum(&mut file[at..at + bytes::SLOT], 92);
         });
         let topic = open(&directory).topic("events").open().expect("opens");
         assert_eq!(topic.offsets(0).expect("partition 0"), start..expected.len() as u64, "F-5");
@@ -772,7 +775,7 @@ fn control_file_of_later_version_is_rejected_unmodified() {
         change(&directory.partition("events", 0).join("control"), |file| {
             let at = Control::read(file).remove(0).sequence as usize % 2 * bytes::SLOT;
             (file[at + 8], file[at + 12]) = (2, left);
-            sum(&mut file[at..at + bytes::SLOT], 92);
+            write_checksum(&mut file[at..at + bytes::SLOT], 92);
         });
         let before = directory.snapshot();
         let refusal = open(&directory).topic("events").open().expect_err("F-18");
@@ -788,7 +791,7 @@ fn segment_of_later_version_is_rejected_unmodified() {
         let directory = Directory::golden();
         change(&directory.segments("events", 0)[at].0, |file| {
             file[8] = 3;
-            sum(file, 64);
+            write_checksum(file, 64);
         });
         let before = directory.snapshot();
         let opened = open(&directory).topic("events").open().map(drop);
@@ -807,7 +810,7 @@ fn expect_version_2(refusal: &Error, file: &str) {
 
 /// Changes the first frame of partition 0 and recomputes its checksum. Returns the resulting read error's message, and
 /// restores the file.
-fn damaged(directory: &Directory, changes: impl Fn(&mut [u8], usize)) -> String {
+fn read_error_after_change(directory: &Directory, changes: impl Fn(&mut [u8], usize)) -> String {
     let (path, whole) = directory.segments("events", 0).remove(0);
     change(&path, |file| {
         let generation = Header::read(file).generation;
@@ -820,7 +823,7 @@ fn damaged(directory: &Directory, changes: impl Fn(&mut [u8], usize)) -> String 
         file[FIRST_FRAME + 8..FIRST_FRAME + 12].copy_from_slice(&crc.to_le_bytes());
     });
     let refusal = read(&open(directory)).expect_err("a frame was changed");
-    assert!(refusal.is_damaged(), "{refusal}");
+    assert!(refusal.is_corrupt(), "{refusal}");
     fs::write(path, whole).expect("restored");
     refusal.to_string()
 }

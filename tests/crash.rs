@@ -78,8 +78,8 @@ fn crash_at_any_operation_loses_no_acked_record() {
     let wanted = setting("HEADWATER_CRASH_STATES").unwrap_or(scaled(400_000, 3_000));
     let name = |seed: u64| format!("HEADWATER_CRASH_SEED={seed}");
     match setting("HEADWATER_CRASH_SEED") {
-        Some(seed) => row.run(|number| number == 0, |_| name(seed), |_| power::life(seed, &tally)),
-        None => row.run(|_| states() < wanted, name, |seed| power::life(seed, &tally)),
+        Some(seed) => row.run(|number| number == 0, |_| name(seed), |_| power::run_seed(seed, &tally)),
+        None => row.run(|_| states() < wanted, name, |seed| power::run_seed(seed, &tally)),
     }
     row.count(states());
     row.detail("after a power cut", tally.power.load(Ordering::Relaxed));
@@ -128,7 +128,7 @@ fn sigkill_of_writer_loses_no_acked_record() {
         |number| number == 0,
         |_| "the writers".into(),
         |_| {
-            let acked = killed::kill_again_and_again(kills, test)?;
+            let acked = killed::kill_repeatedly(kills, test)?;
             row.detail("acked records verified", acked);
             Ok(())
         },
@@ -165,7 +165,7 @@ fn group_ownership_and_commits_survive_churn_and_crashes() {
     let row = Row::begin(7, "group members, power cut at any operation", "runs");
     let tally = groups::Tally::default();
     let lives = setting("HEADWATER_GROUPS").unwrap_or(scaled(20_000, 300));
-    row.run(|seed| seed < lives, |seed| format!("run {seed}"), |seed| groups::life(seed, &tally));
+    row.run(|seed| seed < lives, |seed| format!("run {seed}"), |seed| groups::run_seed(seed, &tally));
     row.count(lives);
     row.detail("commits accepted", tally.commits.load(Ordering::Relaxed));
     row.detail("rejected", tally.refused.load(Ordering::Relaxed));
@@ -180,7 +180,7 @@ fn crash_during_offset_log_rewrite_loses_no_commit() {
     let row = Row::begin(8, "power cut during an offset log rewrite", "states");
     let tally: Arc<journal::Tally> = Arc::default();
     let lives = setting("HEADWATER_JOURNALS").unwrap_or(scaled(60, 2));
-    row.run(|seed| seed < lives, |seed| format!("run {seed}"), |seed| journal::life(seed, &tally));
+    row.run(|seed| seed < lives, |seed| format!("run {seed}"), |seed| journal::run_seed(seed, &tally));
     row.count(tally.states.load(Ordering::Relaxed));
     row.detail("runs", lives);
     row.detail("rewrites that deleted a segment", tally.rewrites.load(Ordering::Relaxed));
@@ -196,8 +196,8 @@ fn topic_changes_and_retention_are_atomic_across_crashes() {
     let wanted = setting("HEADWATER_RETENTION_STATES").unwrap_or(scaled(100_000, 3_000));
     let name = |seed: u64| format!("HEADWATER_RETENTION_SEED={seed}");
     match setting("HEADWATER_RETENTION_SEED") {
-        Some(seed) => row.run(|number| number == 0, |_| name(seed), |_| retention::life(seed, &tally)),
-        None => row.run(|_| states() < wanted, name, |seed| retention::life(seed, &tally)),
+        Some(seed) => row.run(|number| number == 0, |_| name(seed), |_| retention::run_seed(seed, &tally)),
+        None => row.run(|_| states() < wanted, name, |seed| retention::run_seed(seed, &tally)),
     }
     row.count(states());
     row.detail("after a power cut", tally.power.load(Ordering::Relaxed));
@@ -213,7 +213,7 @@ fn idempotent_resend_after_crash_stores_each_record_once() {
     let row = Row::begin(10, "power cut or kill, then idempotent resend", "states");
     let tally: Arc<producer_state::Tally> = Arc::default();
     let lives = scaled(400, 6);
-    row.run(|seed| seed < lives, |seed| format!("run {seed}"), |seed| producer_state::life(seed, &tally));
+    row.run(|seed| seed < lives, |seed| format!("run {seed}"), |seed| producer_state::run_seed(seed, &tally));
     let (power, process) = (tally.power.load(Ordering::Relaxed), tally.process.load(Ordering::Relaxed));
     row.count(power + process);
     row.detail("after a power cut", power);
@@ -230,8 +230,8 @@ fn queue_redelivers_only_unacked_jobs_after_crash() {
     let wanted = setting("HEADWATER_QUEUE_STATES").unwrap_or(scaled(30_000, 900));
     let name = |seed: u64| format!("HEADWATER_QUEUE_SEED={seed}");
     match setting("HEADWATER_QUEUE_SEED") {
-        Some(seed) => row.run(|number| number == 0, |_| name(seed), |_| queue::life(seed, &tally)),
-        None => row.run(|_| states() < wanted, name, |seed| queue::life(seed, &tally)),
+        Some(seed) => row.run(|number| number == 0, |_| name(seed), |_| queue::run_seed(seed, &tally)),
+        None => row.run(|_| states() < wanted, name, |seed| queue::run_seed(seed, &tally)),
     }
     row.count(states());
     row.detail("after a power cut", tally.power.load(Ordering::Relaxed));
@@ -247,7 +247,7 @@ fn keyed_consumer_never_commits_unprocessed_records_across_crashes() {
     // Thread scheduling is not seeded, so a seed may need several tries to reproduce a failure.
     let name = |seed: u64| format!("run {seed}");
     let wanted = scaled(20_000, 500);
-    row.run(|_| tally.states.load(Ordering::Relaxed) < wanted, name, |seed| keyed::life(seed, &tally));
+    row.run(|_| tally.states.load(Ordering::Relaxed) < wanted, name, |seed| keyed::run_seed(seed, &tally));
     row.count(tally.states.load(Ordering::Relaxed));
     row.detail("records processed", tally.records.load(Ordering::Relaxed));
     row.detail("of them reprocessed", tally.again.load(Ordering::Relaxed));
@@ -262,8 +262,8 @@ fn crash_during_compaction_keeps_latest_values_and_deletions() {
     let wanted = setting("HEADWATER_COMPACTION_STATES").unwrap_or(scaled(40_000, 2_000));
     let name = |seed: u64| format!("HEADWATER_COMPACTION_SEED={seed}");
     match setting("HEADWATER_COMPACTION_SEED") {
-        Some(seed) => row.run(|number| number == 0, |_| name(seed), |_| compaction::life(seed, &tally)),
-        None => row.run(|_| states() < wanted, name, |seed| compaction::life(seed, &tally)),
+        Some(seed) => row.run(|number| number == 0, |_| name(seed), |_| compaction::run_seed(seed, &tally)),
+        None => row.run(|_| states() < wanted, name, |seed| compaction::run_seed(seed, &tally)),
     }
     row.count(states());
     row.detail("after a power cut", tally.power.load(Ordering::Relaxed));
@@ -279,7 +279,7 @@ fn acked_acl_and_quota_changes_survive_crashes() {
     let row = Row::begin(14, "power cut or kill while ACLs and quotas change", "states");
     let tally: Arc<permissions::Tally> = Arc::default();
     let lives = scaled(400, 4);
-    row.run(|seed| seed < lives, |seed| format!("run {seed}"), |seed| permissions::life(seed, &tally));
+    row.run(|seed| seed < lives, |seed| format!("run {seed}"), |seed| permissions::run_seed(seed, &tally));
     row.count(tally.states.load(Ordering::Relaxed));
     row.detail("changes", tally.changes.load(Ordering::Relaxed));
     row.end(ROWS);

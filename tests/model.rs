@@ -11,21 +11,22 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::{
-    Acks, Broker, Consumer, Ended, Producer, Record, Start, Ticket, Topic, TopicName, TopicPartition, Visibility,
+    Acks, Broker, Consumer, Producer, Record, SendFuture, ShutdownKind, Start, Topic, TopicName, TopicPartition,
+    Visibility,
 };
 
 const PARTITIONS: usize = 3;
 const STEPS: usize = 250;
 const GROUP: &str = "readers";
 /// A linger time so long that it never expires during the test.
-const FOR_EVER: Duration = Duration::from_secs(100_000);
-const PATIENCE: Duration = Duration::from_secs(60);
+const FOREVER: Duration = Duration::from_secs(100_000);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn in_memory_broker_matches_model() {
     for seed in seeds(0..12) {
         println!("seed {seed}");
-        run(seed, Home::Machine(Simulated::memory()));
+        run(seed, Storage::Machine(Simulated::memory()));
     }
 }
 
@@ -33,7 +34,7 @@ fn in_memory_broker_matches_model() {
 fn simulated_broker_matches_model_across_crashes() {
     for seed in seeds(100..124) {
         println!("seed {seed}");
-        run(seed, Home::Machine(Simulated::new(seed)));
+        run(seed, Storage::Machine(Simulated::new(seed)));
     }
 }
 
@@ -42,7 +43,7 @@ fn on_disk_broker_matches_model() {
     for seed in seeds(200..203) {
         println!("seed {seed}");
         let dir = tempfile::tempdir().expect("a directory");
-        run(seed, Home::Disk(dir.path().to_path_buf()));
+        run(seed, Storage::Disk(dir.path().to_path_buf()));
     }
 }
 
@@ -54,7 +55,7 @@ fn seeds(usual: Range<u64>) -> Vec<u64> {
 }
 
 /// The storage that the broker uses for all of its sessions.
-enum Home {
+enum Storage {
     Machine(Simulated),
     Disk(PathBuf),
 }
@@ -76,7 +77,7 @@ struct Model {
     /// For each partition, a lower bound on the number of durable records.
     durable: [usize; PARTITIONS],
     /// Records accepted by `send_nowait` that are still lingering in the producer, in order.
-    held: [Vec<Vec<u8>>; PARTITIONS],
+    lingering: [Vec<Vec<u8>>; PARTITIONS],
     /// The last batch number assigned. `holding` has the number of each partition's lingering batch, and `bases` the
     /// base offset of each batch that was sent.
     batch: u64,
@@ -89,7 +90,7 @@ struct Model {
 impl Model {
     /// Moves a partition's lingering records to the log.
     fn submit(&mut self, partition: usize) {
-        let held = std::mem::take(&mut self.held[partition]);
+        let held = std::mem::take(&mut self.lingering[partition]);
         if !held.is_empty() {
             self.bases.insert(self.holding[partition], self.end(partition));
         }
@@ -105,8 +106,8 @@ impl Model {
     }
 
     /// Waits for a send and checks the offset that it returns.
-    fn check(&self, taken: Taken, what: &str) {
-        let Taken { ticket, partition, batch, index } = taken;
+    fn check(&self, taken: PendingSend, what: &str) {
+        let PendingSend { ticket, partition, batch, index } = taken;
         let expected = self.bases.get(&batch).map(|base| base + index as u64);
         let offset = ticket.wait().map_err(|refused| refused.error);
         assert_eq!(Some(offset.expect(what)), expected, "{what}: a send to partition {partition}");
@@ -126,7 +127,7 @@ impl Model {
 
 /// An open broker and its handles. Fields drop in this order.
 struct Session {
-    tickets: VecDeque<Taken>,
+    tickets: VecDeque<PendingSend>,
     consumer: Consumer,
     synced: Producer,
     appended: Producer,
@@ -135,8 +136,8 @@ struct Session {
 }
 
 /// A pending send, with the batch number and the index of its record.
-struct Taken {
-    ticket: Ticket,
+struct PendingSend {
+    ticket: SendFuture,
     partition: usize,
     batch: u64,
     index: usize,
@@ -167,19 +168,19 @@ impl Random {
     }
 }
 
-fn place(partition: usize) -> TopicPartition {
+fn topic_partition(partition: usize) -> TopicPartition {
     TopicPartition { topic: TopicName::new("t").expect("a name"), partition: partition as u32 }
 }
 
-fn open(home: &Home) -> Session {
+fn open(home: &Storage) -> Session {
     let builder = match home {
-        Home::Machine(fs) => Broker::builder().fs(fs.clone()).data_dir("/data"),
-        Home::Disk(path) => Broker::builder().data_dir(path),
+        Storage::Machine(fs) => Broker::builder().fs(fs.clone()).data_dir("/data"),
+        Storage::Disk(path) => Broker::builder().data_dir(path),
     };
     let broker = builder.min_free_bytes(0).open().expect("the broker opens");
     let topic = broker.topic("t").partitions(PARTITIONS as u32).segment_bytes(64 << 10).flush_interval(None);
     let topic = topic.open_or_create().expect("the topic opens");
-    let producer = |acks| topic.producer_builder().acks(acks).linger(FOR_EVER).build().expect("a producer");
+    let producer = |acks| topic.producer_builder().acks(acks).linger(FOREVER).build().expect("a producer");
     let (synced, appended) = (producer(Acks::Synced), producer(Acks::Appended));
     let consumer = join(&broker);
     Session { tickets: VecDeque::new(), consumer, synced, appended, topic, broker }
@@ -190,7 +191,7 @@ fn join(broker: &Broker) -> Consumer {
     builder.build().expect("the group is free")
 }
 
-fn run(seed: u64, mut home: Home) {
+fn run(seed: u64, mut home: Storage) {
     let mut random = Random(seed);
     let mut model = Model::default();
     let mut session = open(&home);
@@ -217,8 +218,8 @@ fn run(seed: u64, mut home: Home) {
             _ if random.below(3) > 0 => {}
             _ => {
                 let end = match home {
-                    Home::Disk(_) => [End::Close, End::Drop][random.below(2)],
-                    Home::Machine(_) => [End::Close, End::Drop, End::Kill, End::Crash][random.below(4)],
+                    Storage::Disk(_) => [End::Close, End::Drop][random.below(2)],
+                    Storage::Machine(_) => [End::Close, End::Drop, End::Kill, End::Crash][random.below(4)],
                 };
                 session = reopen(session, &mut home, &mut model, end, &mut random, &what);
             }
@@ -252,19 +253,19 @@ fn send(session: &mut Session, model: &mut Model, random: &mut Random, sent: &mu
 fn send_nowait(session: &mut Session, model: &mut Model, random: &mut Random, sent: &mut usize) {
     let (partition, value) = (random.below(PARTITIONS), random.value(*sent));
     // A batch lingers only until it is full. The model does not track batch sizes, so stay well below the limit.
-    if model.held[partition].iter().map(Vec::len).sum::<usize>() + value.len() > 10_000 {
+    if model.lingering[partition].iter().map(Vec::len).sum::<usize>() + value.len() > 10_000 {
         return;
     }
     *sent += 1;
     let ticket = session.appended.send_nowait(Record::new(&value).partition(partition as u32)).expect("taken");
-    model.held[partition].push(value);
-    let index = model.held[partition].len() - 1;
+    model.lingering[partition].push(value);
+    let index = model.lingering[partition].len() - 1;
     if index == 0 {
         // Batch numbers are unique across all partitions.
         model.batch += 1;
         model.holding[partition] = model.batch;
     }
-    session.tickets.push_back(Taken { ticket, partition, batch: model.holding[partition], index });
+    session.tickets.push_back(PendingSend { ticket, partition, batch: model.holding[partition], index });
 }
 
 /// Waits for the oldest pending send. This sends its batch if the batch is lingering, but no other batch.
@@ -328,20 +329,28 @@ fn poll(session: &mut Session, model: &mut Model, random: &mut Random, what: &st
 fn seek(session: &mut Session, model: &mut Model, random: &mut Random, what: &str) {
     let partition = random.below(PARTITIONS);
     let offset = random.below(model.log[partition].len() + 2) as u64;
-    match session.consumer.seek(&place(partition), offset) {
+    match session.consumer.seek(&topic_partition(partition), offset) {
         Ok(()) => model.position[partition] = offset,
         Err(error) => assert_eq!(error.kind(), "offset_out_of_range", "{what}"),
     }
     assert_eq!(model.position[partition] == offset, offset <= model.end(partition), "{what}: seek to {offset}");
 }
 
-fn reopen(session: Session, home: &mut Home, model: &mut Model, end: End, random: &mut Random, what: &str) -> Session {
+fn reopen(
+    session: Session,
+    home: &mut Storage,
+    model: &mut Model,
+    end: End,
+    random: &mut Random,
+    what: &str,
+) -> Session {
     let Session { tickets, consumer, synced, appended, topic, broker } = session;
-    let is_mortal = matches!(home, Home::Machine(fs) if fs.files().len() > 1 && !format!("{fs:?}").contains("memory"));
-    let end = if end == End::Crash && !is_mortal { End::Kill } else { end };
+    let can_lose_writes =
+        matches!(home, Storage::Machine(fs) if fs.files().len() > 1 && !format!("{fs:?}").contains("memory"));
+    let end = if end == End::Crash && !can_lose_writes { End::Kill } else { end };
     match end {
         End::Close => {
-            broker.close(PATIENCE).expect(what);
+            broker.close(TIMEOUT).expect(what);
             model.submit_all();
             (0..PARTITIONS).for_each(|partition| model.sync(partition));
             tickets.into_iter().for_each(|taken| model.check(taken, what));
@@ -361,9 +370,9 @@ fn reopen(session: Session, home: &mut Home, model: &mut Model, end: End, random
             }
         }
         End::Kill | End::Crash => {
-            let Home::Machine(fs) = home else { unreachable!("only simulated storage is killed or crashed") };
+            let Storage::Machine(fs) = home else { unreachable!("only simulated storage is killed or crashed") };
             let next = if end == End::Kill { fs.kill() } else { fs.crash(random.next()) };
-            model.held = Default::default();
+            model.lingering = Default::default();
             *fs = next;
             // The old handles still refer to the old simulated disk, so dropping them does not affect the new one.
             drop((tickets, consumer, synced, appended, topic, broker));
@@ -383,10 +392,10 @@ fn reopen(session: Session, home: &mut Home, model: &mut Model, end: End, random
             model.sync(partition);
         }
         let is_as_expected = match end {
-            End::Close => report.ended == Ended::Closed && report.torn.is_none(),
+            End::Close => report.ended == ShutdownKind::Closed && report.torn.is_none(),
             End::Crash => true,
             // The report may still say `Closed` if nothing was appended since the last clean shutdown.
-            End::Drop | End::Kill => report.torn.is_none() && report.ended != Ended::MachineDied,
+            End::Drop | End::Kill => report.torn.is_none() && report.ended != ShutdownKind::MachineDied,
         };
         assert!(is_as_expected && report.skipped.is_empty(), "{what}: {end:?}: {report:?}");
     }
@@ -404,10 +413,14 @@ fn compare(session: &Session, model: &Model, random: &mut Random, what: &str) {
         let end = model.end(partition);
         assert_eq!(topic.offsets(partition as u32).expect(what), 0..end, "{what}: partition {partition}");
         let position = model.position[partition];
-        assert_eq!(consumer.position(&place(partition)), Some(position), "{what}: partition {partition}");
+        assert_eq!(consumer.position(&topic_partition(partition)), Some(position), "{what}: partition {partition}");
         let committed = model.committed.get(&partition).copied();
-        assert_eq!(consumer.committed(&place(partition)), committed, "{what}: partition {partition}");
-        assert_eq!(consumer.partition_lag(&place(partition)), Some(end - position), "{what}: partition {partition}");
+        assert_eq!(consumer.committed(&topic_partition(partition)), committed, "{what}: partition {partition}");
+        assert_eq!(
+            consumer.partition_lag(&topic_partition(partition)),
+            Some(end - position),
+            "{what}: partition {partition}"
+        );
         lag += end - position;
         let durable = metrics.durable_end;
         assert_eq!(metrics.log_end, end, "{what}: partition {partition}");
@@ -435,7 +448,7 @@ fn compare_from(topic: &Topic, model: &Model, partition: usize, from: usize, cou
     let mut reader = topic.consumer(Start::Earliest).max_poll_records(count.min(500)).build().expect(what);
     for other in 0..PARTITIONS {
         let to = if other == partition { from } else { model.log[other].len() };
-        reader.seek(&place(other), to as u64).expect(what);
+        reader.seek(&topic_partition(other), to as u64).expect(what);
     }
     let mut next = from;
     while let Some(batch) = reader.poll(Duration::ZERO).expect(what) {

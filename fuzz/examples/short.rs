@@ -50,13 +50,13 @@ fn main() -> ExitCode {
 /// Prints the reason for a failure.
 fn holds((name, target): Target, input: &[u8]) -> bool {
     let since = Instant::now();
-    let is_well = catch_unwind(|| target(input)).is_ok();
+    let succeeded = catch_unwind(|| target(input)).is_ok();
     let (memory, time) = (MEMORY.max_allocated(), since.elapsed());
     if memory > MEMORY_MAX || time > TIME_MAX {
         println!("{name}: an input of {} bytes took {} MiB and {time:.1?}", input.len(), memory >> 20);
         return false;
     }
-    is_well
+    succeeded
 }
 
 fn input(seed: u64, number: u64) -> Vec<u8> {

@@ -71,23 +71,23 @@ mod codecs {
     /// The decompressed size in bytes that any batch may reach, however small it is when compressed.
     const INFLATED_MAX: usize = 64 << 20;
     /// The factor by which a large batch may expand, if that allows more than [`INFLATED_MAX`].
-    const INFLATED_TIMES: usize = 4;
+    const INFLATED_RATIO_MAX: usize = 4;
     /// The hard limit on the decompressed size. Compaction may have to write the batch uncompressed, in one frame
     /// (F-8).
-    const INFLATED_LAST: usize = 512 << 20;
+    const INFLATED_HARD_MAX: usize = 512 << 20;
     /// The largest accepted zstd window in bytes, which is that of the highest level. Only the filled part uses memory.
     const WINDOW_MAX: u64 = 128 << 20;
 
     /// Returns the maximum decompressed size of the records of a batch that is `batch_len` bytes long.
     pub(super) fn limit(batch_len: usize) -> usize {
-        INFLATED_MAX.max(batch_len.saturating_mul(INFLATED_TIMES)).min(INFLATED_LAST)
+        INFLATED_MAX.max(batch_len.saturating_mul(INFLATED_RATIO_MAX)).min(INFLATED_HARD_MAX)
     }
 
     pub(super) fn inflate(batch: &BatchView<'_>, limit: usize) -> Result<Vec<u8>, BatchError> {
         let (head, packed) = batch.bytes().split_at(HEADER_LEN);
         let mut out = Vec::with_capacity(HEADER_LEN + packed.len().saturating_mul(3).min(limit));
         out.extend_from_slice(head);
-        let mut plain = Plain { out, limit };
+        let mut plain = BoundedOutput { out, limit };
         match batch.header().compression() {
             Compression::None => plain.read(packed)?,
             Compression::Gzip => plain.read(flate2::bufread::MultiGzDecoder::new(packed))?,
@@ -144,13 +144,13 @@ mod codecs {
     }
 
     /// The output buffer of a decompression, with a limit on the size of the records.
-    struct Plain {
+    struct BoundedOutput {
         out: Vec<u8>,
         limit: usize,
     }
 
-    impl Plain {
-        fn room(&self) -> usize {
+    impl BoundedOutput {
+        fn remaining(&self) -> usize {
             (HEADER_LEN + self.limit).saturating_sub(self.out.len())
         }
 
@@ -160,16 +160,16 @@ mod codecs {
 
         /// Appends the whole output of `decoder`, and fails if it exceeds the limit.
         fn read(&mut self, decoder: impl Read) -> Result<(), BatchError> {
-            let room = self.room();
+            let room = self.remaining();
             // Read one extra byte, to distinguish output that exactly fills the limit from output that exceeds it.
             let read = decoder.take(room as u64 + 1).read_to_end(&mut self.out);
-            if read.map_err(|_: io::Error| NOT_ITS_CODEC)? > room { Err(self.bomb()) } else { Ok(()) }
+            if read.map_err(|_: io::Error| BAD_COMPRESSED_DATA)? > room { Err(self.bomb()) } else { Ok(()) }
         }
 
         fn read_zstd(&mut self, mut packed: &[u8]) -> Result<(), BatchError> {
             while !packed.is_empty() {
                 let frame = ruzstd::decoding::StreamingDecoder::new_with_max_window_size(&mut packed, WINDOW_MAX);
-                self.read(frame.map_err(|_| NOT_ITS_CODEC)?)?;
+                self.read(frame.map_err(|_| BAD_COMPRESSED_DATA)?)?;
             }
             Ok(())
         }
@@ -177,33 +177,33 @@ mod codecs {
         /// Decompresses either one raw snappy block or a snappy-java stream of blocks.
         fn read_snappy(&mut self, packed: &[u8]) -> Result<(), BatchError> {
             let Some(stream) = packed.strip_prefix(XERIAL_MAGIC) else { return self.read_block(packed) };
-            let mut rest = stream.get(XERIAL_VERSIONS.len()..).ok_or(NOT_ITS_CODEC)?;
+            let mut rest = stream.get(XERIAL_VERSIONS.len()..).ok_or(BAD_COMPRESSED_DATA)?;
             while let Some((length, behind)) = rest.split_first_chunk() {
-                let length = usize::try_from(i32::from_be_bytes(*length)).map_err(|_| NOT_ITS_CODEC)?;
-                let (block, behind) = behind.split_at_checked(length).ok_or(NOT_ITS_CODEC)?;
+                let length = usize::try_from(i32::from_be_bytes(*length)).map_err(|_| BAD_COMPRESSED_DATA)?;
+                let (block, behind) = behind.split_at_checked(length).ok_or(BAD_COMPRESSED_DATA)?;
                 self.read_block(block)?;
                 rest = behind;
             }
-            if rest.is_empty() { Ok(()) } else { Err(NOT_ITS_CODEC) }
+            if rest.is_empty() { Ok(()) } else { Err(BAD_COMPRESSED_DATA) }
         }
 
         fn read_block(&mut self, block: &[u8]) -> Result<(), BatchError> {
-            let len = snap::raw::decompress_len(block).map_err(|_| NOT_ITS_CODEC)?;
+            let len = snap::raw::decompress_len(block).map_err(|_| BAD_COMPRESSED_DATA)?;
             // Reject a declared length that the block cannot produce, before allocating memory for it.
-            if len > block.len().saturating_mul(SNAPPY_TIMES) {
-                return Err(NOT_ITS_CODEC);
+            if len > block.len().saturating_mul(SNAPPY_RATIO_MAX) {
+                return Err(BAD_COMPRESSED_DATA);
             }
-            if len > self.room() {
+            if len > self.remaining() {
                 return Err(self.bomb());
             }
             let start = self.out.len();
             self.out.resize(start + len, 0);
             let read = snap::raw::Decoder::new().decompress(block, &mut self.out[start..]);
-            read.map(drop).map_err(|_| NOT_ITS_CODEC)
+            read.map(drop).map_err(|_| BAD_COMPRESSED_DATA)
         }
     }
 
-    const NOT_ITS_CODEC: BatchError = BatchError::Malformed("its records cannot be decompressed with its codec");
+    const BAD_COMPRESSED_DATA: BatchError = BatchError::Malformed("its records cannot be decompressed with its codec");
 
     /// The magic bytes that start a snappy-java stream. Two version numbers and the blocks follow.
     const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
@@ -212,7 +212,7 @@ mod codecs {
     /// Uncompressed bytes per block: the default of snappy-java.
     const XERIAL_BLOCK_LEN: usize = 32 << 10;
     /// The maximum expansion ratio of snappy: three input bytes produce at most 64 output bytes.
-    const SNAPPY_TIMES: usize = 22;
+    const SNAPPY_RATIO_MAX: usize = 22;
 }
 
 /// Helpers for tests and fuzz targets that compress batches as Kafka's clients do.

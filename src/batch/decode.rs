@@ -66,8 +66,8 @@ impl<'a> BatchView<'a> {
             delta_next: 0,
             delta_last: header.last_offset_delta.into(),
             times: match header.timestamp_type() {
-                TimestampType::CreateTime => Times::Each { base: header.base_timestamp.0 },
-                TimestampType::LogAppendTime => Times::One(header.max_timestamp),
+                TimestampType::CreateTime => TimestampSource::Each { base: header.base_timestamp.0 },
+                TimestampType::LogAppendTime => TimestampSource::One(header.max_timestamp),
             },
         }
     }
@@ -86,12 +86,12 @@ pub(crate) struct Records<'a> {
     delta_next: i64,
     /// The greatest offset delta that a record of this batch may have.
     delta_last: i64,
-    times: Times,
+    times: TimestampSource,
 }
 
 /// The source of the timestamps of a batch's records.
 #[derive(Clone, Copy, Debug)]
-enum Times {
+enum TimestampSource {
     /// Each record has its own timestamp, stored as a delta from `base`.
     Each { base: i64 },
     /// All records have the batch's append time, and their own timestamp deltas are ignored.
@@ -104,7 +104,7 @@ impl<'a> Iterator for Records<'a> {
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         if self.compression != Compression::None {
-            return self.refuse_compressed();
+            return self.reject_compressed();
         }
         while self.records_left > 0 {
             self.records_left -= 1;
@@ -134,7 +134,7 @@ impl<'a> Records<'a> {
 
     /// Yields the error for a compressed batch, unless the batch has no records left.
     #[cold]
-    fn refuse_compressed(&mut self) -> Option<Result<RecordView<'a>, BatchError>> {
+    fn reject_compressed(&mut self) -> Option<Result<RecordView<'a>, BatchError>> {
         if self.records_left == 0 { None } else { self.fail(BatchError::Compressed(self.compression)) }
     }
 
@@ -162,8 +162,8 @@ impl<'a> Records<'a> {
             return Err(LONGER_THAN_FIELDS);
         }
         let timestamp = match self.times {
-            Times::Each { base } => Timestamp(base.wrapping_add(timestamp_delta)),
-            Times::One(timestamp) => timestamp,
+            TimestampSource::Each { base } => Timestamp(base.wrapping_add(timestamp_delta)),
+            TimestampSource::One(timestamp) => timestamp,
         };
         let offset = self.base_offset + offset_delta.unsigned_abs();
         Ok(Some(RecordView { offset, timestamp, key, value, headers }))

@@ -10,7 +10,7 @@ use crate::common::record::RecordView;
 pub const SEQUENCE_HEADER: &str = "hw-seq";
 
 /// The lowest producer ID of a named producer. All higher IDs also belong to named producers (F-19).
-pub(crate) const NAMED: i64 = 1 << 62;
+pub(crate) const NAMED_PRODUCER_ID_MIN: i64 = 1 << 62;
 /// Attribute of a batch that compaction has emptied: its base timestamp holds the highest number of the removed records.
 /// Kafka assigns attribute bits from the low end, and its clients ignore those that they do not know.
 pub(crate) const LAST_NUMBER_BIT: i16 = 1 << 14; // F-22
@@ -28,7 +28,7 @@ pub(crate) fn number_of(record: &RecordView<'_>) -> Option<u64> {
 /// [`BatchError`] if the records cannot be read.
 pub(crate) fn numbers(batch: &BatchView<'_>) -> Result<Option<(u64, u64)>, BatchError> {
     let header = batch.header();
-    if header.producer_id < NAMED {
+    if header.producer_id < NAMED_PRODUCER_ID_MIN {
         return Ok(None);
     }
     if header.attributes & LAST_NUMBER_BIT != 0 {

@@ -20,7 +20,7 @@ use crate::common::types::Timestamp;
 
 /// A summary of a batch that passed validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Checked {
+pub(crate) struct ValidatedBatch {
     /// The number of records.
     pub(crate) count: u32,
     /// The latest record timestamp.
@@ -43,7 +43,7 @@ const FAILURE_COST: usize = 64 << 20;
 ///
 /// # Errors
 /// [`BatchError`] says which check failed.
-pub(crate) fn check(bytes: &mut [u8], unpacked_left: &mut usize) -> Result<Checked, BatchError> {
+pub(crate) fn check(bytes: &mut [u8], unpacked_left: &mut usize) -> Result<ValidatedBatch, BatchError> {
     if bytes.len() < HEADER_LEN {
         return Err(BatchError::Truncated { have: bytes.len(), need: HEADER_LEN });
     }
@@ -112,8 +112,8 @@ fn uncompressed<R>(
 }
 
 /// Decodes every record as a consumer would, and collects the batch's summary.
-fn read(batch: &BatchView<'_>) -> Result<Checked, BatchError> {
-    let mut checked = Checked {
+fn read(batch: &BatchView<'_>) -> Result<ValidatedBatch, BatchError> {
+    let mut checked = ValidatedBatch {
         count: 0,
         max_timestamp: Timestamp(i64::MIN),
         min_timestamp: Timestamp(-1),

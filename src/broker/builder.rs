@@ -5,23 +5,23 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use crate::broker::auth::authorizer::{Authorizer, Guard, GuardSpec, Strictness};
+use crate::broker::auth::authorizer::{AccessControl, AccessControlConfig, Authorizer, Strictness};
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
-use crate::broker::auth::quota::Limiter;
+use crate::broker::auth::quota::QuotaManager;
 use crate::broker::backup::{Backup, BackupReport};
-use crate::broker::group::Groups;
+use crate::broker::group::GroupCoordinator;
 use crate::broker::handle::Broker;
 use crate::broker::partition;
 use crate::broker::partition::producer_state::ids::ProducerIds;
-use crate::broker::state_store::acls::Rulebook;
-use crate::broker::state_store::quotas::Tariff;
-use crate::broker::state_store::table::Ledger;
-use crate::broker::topic::context::{Home, is_members};
+use crate::broker::state_store::acls::AclTable;
+use crate::broker::state_store::quotas::QuotaTable;
+use crate::broker::state_store::table::StateStore;
+use crate::broker::topic::context::{BrokerContext, is_node_dir};
 use crate::broker::topic::data_dir::{self, LOCK, TOPICS};
-use crate::broker::topic::maintenance::Housekeeper;
+use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::registry::{Policy, Registry};
-use crate::common::config::{COMPACTION_MEMORY_DEFAULT, OnDamage, TopicConfig};
+use crate::common::config::{COMPACTION_MEMORY_DEFAULT, OnCorruption, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::log::Workers;
 use crate::log::alert::Alerts;
@@ -52,7 +52,7 @@ impl Broker {
             fs: Arc::new(Disk),
             backup_fs: Arc::new(Disk),
             clock: Clock::system(),
-            on_damage: OnDamage::default(),
+            on_damage: OnCorruption::default(),
             min_free: MIN_FREE_DEFAULT,
             disk_budget: None,
             housekeeping_interval: HOUSEKEEPING_INTERVAL_DEFAULT,
@@ -60,7 +60,7 @@ impl Broker {
             compaction_memory: COMPACTION_MEMORY_DEFAULT,
             request_memory: REQUEST_MEMORY_DEFAULT,
             policy: Policy { topics_max: TOPICS_MAX_DEFAULT, on_demand: None },
-            guard: GuardSpec::default(),
+            guard: AccessControlConfig::default(),
             is_node: false,
         }
     }
@@ -75,7 +75,7 @@ pub struct BrokerBuilder {
     /// File system for backups: `fs`, or the real disk for an in-memory broker.
     backup_fs: Arc<dyn Fs>,
     clock: Clock,
-    on_damage: OnDamage,
+    on_damage: OnCorruption,
     min_free: u64,
     disk_budget: Option<u64>,
     housekeeping_interval: Duration,
@@ -83,7 +83,7 @@ pub struct BrokerBuilder {
     compaction_memory: usize,
     request_memory: usize,
     policy: Policy,
-    guard: GuardSpec,
+    guard: AccessControlConfig,
     /// Whether the broker will run as a cluster node.
     is_node: bool,
 }
@@ -124,9 +124,16 @@ impl BrokerBuilder {
     }
 
     /// Sets how the broker handles corrupt stored data. Default: [`OnCorruption::Refuse`].
-    pub fn on_damage(mut self, on_damage: OnDamage) -> Self {
+    #[doc(alias = "on_damage")]
+    pub fn on_corruption(mut self, on_damage: OnCorruption) -> Self {
         self.on_damage = on_damage;
         self
+    }
+
+    /// The former name of [`on_corruption`](Self::on_corruption).
+    #[doc(hidden)]
+    pub fn on_damage(self, on_damage: OnCorruption) -> Self {
+        self.on_corruption(on_damage)
     }
 
     /// Sets how many bytes must stay free on the file system. An append that would leave less fails with
@@ -345,7 +352,7 @@ impl BrokerBuilder {
         data_dir::check_not_foreign(&*fs, &dir)?;
         // A standalone broker's writes to a node's directory would not reach the other nodes, and the replicas would
         // diverge.
-        if !is_node && is_members(&*fs, &dir)? {
+        if !is_node && is_node_dir(&*fs, &dir)? {
             return Err(Error::MemberDirectory { path: dir });
         }
         let make = |path: &Path| fs.create_dir(path).map_err(|e| Error::io("create", path, e));
@@ -355,7 +362,7 @@ impl BrokerBuilder {
         let meta = data_dir::check(&fs, &dir)?;
         make(&dir.join(TOPICS))?;
         data_dir::sync_names(&*fs, &dir)?;
-        let housekeeper = Housekeeper::new(
+        let housekeeper = Maintenance::new(
             Arc::clone(&fs),
             &dir,
             clock.clone(),
@@ -363,10 +370,10 @@ impl BrokerBuilder {
             disk_budget,
             compaction_memory,
         );
-        let limiter = Arc::new(Limiter::new(clock.clone()));
-        let watcher: Weak<Limiter> = Arc::downgrade(&limiter);
+        let limiter = Arc::new(QuotaManager::new(clock.clone()));
+        let watcher: Weak<QuotaManager> = Arc::downgrade(&limiter);
         clock.watch(watcher);
-        let home = Arc::new(Home {
+        let home = Arc::new(BrokerContext {
             meta,
             housekeeper,
             alerts: Arc::new(Alerts::new()),
@@ -379,20 +386,20 @@ impl BrokerBuilder {
             on_damage,
             min_free,
             request_memory,
-            guard: Arc::new(Guard::new(guard)),
+            guard: Arc::new(AccessControl::new(guard)),
             limiter,
             workers: Workers::new(),
-            lingerer: Arc::new(partition::linger::lingerer()),
+            lingerer: Arc::new(partition::linger::linger_timer()),
             closer: Worker::new("headwater-close", |close: Box<dyn FnOnce() + Send>| close()),
             is_closed: AtomicBool::new(false),
             lock: Mutex::new(Some(lock)),
         });
         let registry = Arc::new(Registry::new(home, policy));
-        let rulebook = Rulebook(Arc::clone(&registry.home().guard));
-        let acls = Arc::new(Ledger::open(Arc::clone(&registry), rulebook)?);
-        let tariff = Tariff(Arc::clone(&registry.home().limiter));
-        let quotas = Arc::new(Ledger::open(Arc::clone(&registry), tariff)?);
-        let groups = Arc::new(Groups::new(Arc::clone(&registry), offsets_retention));
+        let rulebook = AclTable(Arc::clone(&registry.home().guard));
+        let acls = Arc::new(StateStore::open(Arc::clone(&registry), rulebook)?);
+        let tariff = QuotaTable(Arc::clone(&registry.home().limiter));
+        let quotas = Arc::new(StateStore::open(Arc::clone(&registry), tariff)?);
+        let groups = Arc::new(GroupCoordinator::new(Arc::clone(&registry), offsets_retention));
         let broker = Broker {
             caller: Caller::default(),
             registry,

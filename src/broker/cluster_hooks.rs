@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use crate::broker::group::remote::client::Carrier;
-use crate::broker::partition::producer_state::ids::Keeper;
+use crate::broker::group::remote::client::GroupTransport;
+use crate::broker::partition::producer_state::ids::ProducerIdStore;
 use crate::broker::partition::replication::Replication;
 
 /// The three places where a cluster node, or a cluster client, takes over work from a standalone broker.
@@ -21,8 +21,8 @@ use crate::broker::partition::replication::Replication;
 /// The last two are weak references, because their owners hold the broker's topic registry.
 pub(crate) struct ClusterHooks<'a> {
     pub(super) replication: &'a OnceLock<Arc<dyn Replication>>,
-    pub(super) producer_ids: &'a OnceLock<Weak<dyn Keeper>>,
-    pub(super) group_transport: &'a OnceLock<Weak<dyn Carrier>>,
+    pub(super) producer_ids: &'a OnceLock<Weak<dyn ProducerIdStore>>,
+    pub(super) group_transport: &'a OnceLock<Weak<dyn GroupTransport>>,
 }
 
 impl ClusterHooks<'_> {
@@ -30,12 +30,12 @@ impl ClusterHooks<'_> {
         assert!(self.replication.set(replication).is_ok(), "the replication hook was set twice");
     }
 
-    pub(crate) fn set_producer_ids(&self, store: Weak<dyn Keeper>) {
+    pub(crate) fn set_producer_ids(&self, store: Weak<dyn ProducerIdStore>) {
         assert!(self.replication.get().is_some(), "the producer ID hook was set before the replication hook");
         assert!(self.producer_ids.set(store).is_ok(), "the producer ID hook was set twice");
     }
 
-    pub(crate) fn set_group_transport(&self, transport: Weak<dyn Carrier>) {
+    pub(crate) fn set_group_transport(&self, transport: Weak<dyn GroupTransport>) {
         assert!(self.producer_ids.get().is_some(), "the group hook was set before the producer ID hook");
         assert!(self.group_transport.set(transport).is_ok(), "the group hook was set twice");
     }

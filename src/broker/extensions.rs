@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::platform::sync::plain::Mutex;
 
 /// A background service that stops with the broker.
-pub(crate) trait Attached: Any + Send + Sync {
+pub(crate) trait BrokerService: Any + Send + Sync {
     /// Signals the service to stop. Called when the broker starts to close, and when its last clone is dropped. It must
     /// not block.
     fn end(&self);
@@ -26,7 +26,7 @@ pub(crate) struct Extensions(Mutex<Vec<Extension>>);
 struct Extension {
     value: Arc<dyn Any + Send + Sync>,
     /// A second reference to `value`, set if the value is a service that must be stopped.
-    service: Option<Arc<dyn Attached>>,
+    service: Option<Arc<dyn BrokerService>>,
 }
 
 impl Extensions {
@@ -36,7 +36,7 @@ impl Extensions {
     }
 
     /// Returns the service of type `T`, starting it on the first call.
-    pub(crate) fn get_or_start<T: Attached>(&self, start: impl FnOnce() -> T) -> Arc<T> {
+    pub(crate) fn get_or_start<T: BrokerService>(&self, start: impl FnOnce() -> T) -> Arc<T> {
         self.entry(start, |value| Some(Arc::clone(value) as _))
     }
 
@@ -45,7 +45,7 @@ impl Extensions {
     }
 
     /// Returns all services, in the order in which they were started.
-    pub(crate) fn services(&self) -> Vec<Arc<dyn Attached>> {
+    pub(crate) fn services(&self) -> Vec<Arc<dyn BrokerService>> {
         self.0.lock().iter().filter_map(|extension| extension.service.clone()).collect()
     }
 
@@ -57,7 +57,7 @@ impl Extensions {
     fn entry<T: Any + Send + Sync>(
         &self,
         create: impl FnOnce() -> T,
-        service: impl FnOnce(&Arc<T>) -> Option<Arc<dyn Attached>>,
+        service: impl FnOnce(&Arc<T>) -> Option<Arc<dyn BrokerService>>,
     ) -> Arc<T> {
         let mut all = self.0.lock();
         find(&all).unwrap_or_else(|| {

@@ -12,14 +12,14 @@ use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::backup::{self, Backup, BackupReport};
 use crate::broker::cluster_hooks::ClusterHooks;
-use crate::broker::extensions::{Attached, Extensions};
-use crate::broker::group::Groups;
-use crate::broker::listener_stats::PortGauge;
-use crate::broker::state_store::acls::{Acls, Rulebook};
-use crate::broker::state_store::quotas::{Quotas, Tariff};
-use crate::broker::state_store::table::{Ledger, Shared};
+use crate::broker::extensions::{BrokerService, Extensions};
+use crate::broker::group::GroupCoordinator;
+use crate::broker::listener_stats::ListenerStats;
+use crate::broker::state_store::acls::{AclTable, Acls};
+use crate::broker::state_store::quotas::{QuotaTable, Quotas};
+use crate::broker::state_store::table::{ReplicatedStore, StateStore};
 use crate::broker::topic::builder::TopicBuilder;
-use crate::broker::topic::maintenance::Housekept;
+use crate::broker::topic::maintenance::HousekeepingReport;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
@@ -30,10 +30,10 @@ use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
 /// Longest wait for a node to confirm with the cluster that its ACLs are current.
-const SURE_WAIT: Duration = Duration::from_secs(30);
+const ACL_REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A listener's address and statistics. The weak reference expires when the listener is dropped.
-type OpenPort = (SocketAddr, Weak<dyn PortGauge>);
+type OpenListener = (SocketAddr, Weak<dyn ListenerStats>);
 
 /// An event log that runs inside this process. It needs no daemon, network port or async runtime.
 ///
@@ -67,16 +67,16 @@ pub struct Broker {
     /// Identity used to authorize this handle and every handle created from it.
     pub(super) caller: Caller,
     pub(super) registry: Arc<Registry>,
-    pub(super) acls: Arc<Ledger<Rulebook>>,
-    pub(super) quotas: Arc<Ledger<Tariff>>,
-    pub(super) groups: Arc<Groups>,
-    pub(super) memory: Arc<memory::Directory>,
+    pub(super) acls: Arc<StateStore<AclTable>>,
+    pub(super) quotas: Arc<StateStore<QuotaTable>>,
+    pub(super) groups: Arc<GroupCoordinator>,
+    pub(super) memory: Arc<memory::MemoryRegistry>,
     /// State of the upper layers, such as queues, users and transactions. Shared with [detached](Self::detached) handles.
     pub(super) extensions: Arc<Extensions>,
     /// Shutdown state, shared by all clones. Empty until one of them is closed.
     pub(super) closing: Arc<OnceLock<Arc<Closing>>>,
     /// Registered listeners, including some that have closed. No other lock is taken while this one is held.
-    pub(super) ports: Arc<Mutex<Vec<OpenPort>>>,
+    pub(super) ports: Arc<Mutex<Vec<OpenListener>>>,
     /// Background services. They stop when the last handle is dropped; [detached](Self::detached) handles do not count.
     pub(super) services: Arc<Extensions>,
     /// File system to which backups are written.
@@ -141,10 +141,10 @@ impl Broker {
             return Err(Error::Denied { principal: is, operation: Operation::All.as_str(), resource });
         }
         let guard = &self.registry.home().guard;
-        if !guard.is_super(&principal) && !guard.wait_sure(Deadline::after(SURE_WAIT)) {
+        if !guard.is_super(&principal) && !guard.wait_until_current(Deadline::after(ACL_REFRESH_TIMEOUT)) {
             return Err(Error::OutOfTouch);
         }
-        Ok(self.for_caller(Caller::here(principal, Arc::clone(guard))))
+        Ok(self.for_caller(Caller::in_process(principal, Arc::clone(guard))))
     }
 
     /// Returns a handle to this broker that is authorized as `caller`.
@@ -220,18 +220,18 @@ impl Broker {
     /// Memory topics and memory queues share one namespace. It is separate from that of stored topics, so a memory
     /// topic and a stored topic can both be called `ticks`.
     pub fn memory_topic<T: Send + Sync + 'static>(&self, name: &str) -> memory::Builder<memory::Topic<T>> {
-        memory::Builder::new(Arc::clone(&self.memory), name, self.refusal_of_memory(name))
+        memory::Builder::new(Arc::clone(&self.memory), name, self.memory_access_error(name))
     }
 
     /// Returns a builder that opens or creates a memory queue, which moves each value to exactly one consumer. See
     /// [`memory::Queue`].
     pub fn memory_queue<T: Send + 'static>(&self, name: &str) -> memory::Builder<memory::Queue<T>> {
-        memory::Builder::new(Arc::clone(&self.memory), name, self.refusal_of_memory(name))
+        memory::Builder::new(Arc::clone(&self.memory), name, self.memory_access_error(name))
     }
 
     /// Returns the error if the caller lacks `Read` or `Write` on `name`. A memory topic handle can both send and
     /// receive.
-    fn refusal_of_memory(&self, name: &str) -> Option<Error> {
+    fn memory_access_error(&self, name: &str) -> Option<Error> {
         let needs = [Operation::Read, Operation::Write];
         needs.iter().find_map(|operation| self.caller.check(*operation, &Resource::topic(name)).err())
     }
@@ -308,7 +308,7 @@ impl Broker {
     /// # Errors
     /// The first error of any partition, returned after all partitions were processed. Also [`Error::Denied`] and
     /// [`Error::Closed`].
-    pub fn housekeep(&self) -> Result<Housekept> {
+    pub fn housekeep(&self) -> Result<HousekeepingReport> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         self.registry.home().check_open()?;
         self.registry.home().housekeeper.pass()
@@ -373,7 +373,7 @@ impl Broker {
     }
 
     /// Returns the state stores of the ACLs and the quotas.
-    pub(crate) fn ledgers(&self) -> [Arc<dyn Shared>; 2] {
+    pub(crate) fn access_stores(&self) -> [Arc<dyn ReplicatedStore>; 2] {
         [Arc::clone(&self.acls) as _, Arc::clone(&self.quotas) as _]
     }
 
@@ -381,22 +381,22 @@ impl Broker {
         &self.registry
     }
 
-    pub(crate) fn all_groups(&self) -> &Arc<Groups> {
+    pub(crate) fn all_groups(&self) -> &Arc<GroupCoordinator> {
         &self.groups
     }
 
-    pub(crate) fn memory_directory(&self) -> &memory::Directory {
+    pub(crate) fn memory_directory(&self) -> &memory::MemoryRegistry {
         &self.memory
     }
 
     /// Returns the registered listeners that have not been dropped. Some may already be closed.
-    pub(crate) fn ports(&self) -> Vec<(SocketAddr, Arc<dyn PortGauge>)> {
+    pub(crate) fn ports(&self) -> Vec<(SocketAddr, Arc<dyn ListenerStats>)> {
         let ports = self.ports.lock();
         ports.iter().filter_map(|(address, port)| Some((*address, port.upgrade()?))).collect()
     }
 
     /// Registers a listener for monitoring, and forgets listeners that were dropped.
-    pub(crate) fn add_port(&self, address: SocketAddr, port: Weak<dyn PortGauge>) {
+    pub(crate) fn add_port(&self, address: SocketAddr, port: Weak<dyn ListenerStats>) {
         let mut ports = self.ports.lock();
         ports.retain(|(_, port)| port.strong_count() > 0);
         ports.push((address, port));
@@ -412,8 +412,8 @@ impl Broker {
         let home = self.registry.home();
         ClusterHooks {
             replication: &home.replication,
-            producer_ids: &home.producer_ids.keeper,
-            group_transport: &self.groups.carrier,
+            producer_ids: &home.producer_ids.store,
+            group_transport: &self.groups.transport,
         }
     }
 
@@ -421,12 +421,12 @@ impl Broker {
     ///
     /// The service stops when the broker closes or its last clone is dropped. It must therefore hold only
     /// [detached](Self::detached) broker handles, or it would keep itself alive.
-    pub(crate) fn attached<T: Attached>(&self, make: impl FnOnce() -> T) -> Arc<T> {
+    pub(crate) fn service<T: BrokerService>(&self, make: impl FnOnce() -> T) -> Arc<T> {
         self.services.get_or_start(make)
     }
 
     /// Returns this broker's service of type `T`, if it has been started.
-    pub(crate) fn if_attached<T: Attached>(&self) -> Option<Arc<T>> {
+    pub(crate) fn service_if_started<T: BrokerService>(&self) -> Option<Arc<T>> {
         self.services.get()
     }
 

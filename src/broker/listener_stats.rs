@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use crate::broker::auth::principal::Principal;
-use crate::common::metrics::PortMetrics;
+use crate::common::metrics::ListenerMetrics;
 
 /// Source of a Kafka listener's metrics and client list.
-pub(crate) trait PortGauge: Send + Sync {
+pub(crate) trait ListenerStats: Send + Sync {
     /// Returns the listener's metrics, or `None` if the listener is closed.
-    fn read(&self) -> Option<PortMetrics>;
+    fn read(&self) -> Option<ListenerMetrics>;
     /// Returns the connected clients, in no particular order.
     fn clients(&self) -> Vec<ClientSnapshot>;
 }

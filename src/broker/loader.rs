@@ -7,15 +7,15 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
-use crate::broker::extensions::Attached;
-use crate::broker::group::Groups;
+use crate::broker::extensions::BrokerService;
+use crate::broker::group::GroupCoordinator;
 use crate::broker::group::offsets::OFFSETS_TOPIC;
 use crate::broker::handle::Broker;
-use crate::broker::state_store::changelog::Journal;
+use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::maintenance::{Loader, has_cleanup};
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
-use crate::common::config::Want;
+use crate::common::config::OpenMode;
 use crate::common::error::{Error, Result};
 use crate::platform::sync::{AtomicBool, Ordering};
 
@@ -23,7 +23,7 @@ use crate::platform::sync::{AtomicBool, Ordering};
 /// the directory locked.
 struct BrokerLoader {
     registry: Arc<Registry>,
-    groups: Arc<Groups>,
+    groups: Arc<GroupCoordinator>,
     is_node: bool,
     is_ended: AtomicBool,
 }
@@ -33,9 +33,9 @@ impl Broker {
     pub(super) fn resume_housekeeping(&self, is_node: bool) {
         let home = self.registry.home();
         let has_topics = home.meta.topics().iter().any(|(_, entry)| has_cleanup(&entry.config));
-        if is_node || has_topics || Journal::exists(&self.registry, OFFSETS_TOPIC) {
+        if is_node || has_topics || Changelog::exists(&self.registry, OFFSETS_TOPIC) {
             let (registry, groups) = (Arc::clone(&self.registry), Arc::clone(&self.groups));
-            let loader = self.attached(|| BrokerLoader { registry, groups, is_node, is_ended: AtomicBool::new(false) });
+            let loader = self.service(|| BrokerLoader { registry, groups, is_node, is_ended: AtomicBool::new(false) });
             let loader: Weak<BrokerLoader> = Arc::downgrade(&loader);
             home.housekeeper.load_soon(loader);
         }
@@ -72,7 +72,7 @@ impl Loader for BrokerLoader {
         let open = home.housekeeper.open();
         let mut room =
             home.fs.descriptor_limit().map_or(u64::MAX, |limit| limit / 8 * 3).saturating_sub(open.len() as u64);
-        let open: BTreeSet<_> = open.into_iter().map(|partition| partition.log().place().0).collect();
+        let open: BTreeSet<_> = open.into_iter().map(|partition| partition.log().partition_key().0).collect();
         for (name, entry) in home.meta.topics().into_iter().filter(|(_, it)| is_wanted(it) && !open.contains(&it.id)) {
             if self.is_ended() {
                 return Ok(true);
@@ -84,7 +84,7 @@ impl Loader for BrokerLoader {
                 continue;
             };
             room = left;
-            match self.registry.topic(&name, Want::Open, &entry.config) {
+            match self.registry.topic(&name, OpenMode::Open, &entry.config) {
                 // `UnknownTopic` means that the topic was deleted concurrently.
                 Ok(_) | Err(Error::UnknownTopic { .. }) => {}
                 Err(error) => _ = failed.get_or_insert(error),
@@ -94,7 +94,7 @@ impl Loader for BrokerLoader {
     }
 }
 
-impl Attached for BrokerLoader {
+impl BrokerService for BrokerLoader {
     fn end(&self) {
         // Relaxed: the flag only makes `load` return early. The lock in `wait_ended` orders everything else.
         self.is_ended.store(true, Ordering::Relaxed);

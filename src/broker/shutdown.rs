@@ -53,7 +53,7 @@ impl Broker {
             registry.home().is_closed.store(true, Ordering::Release);
             self.services.stop_services();
             registry.home().housekeeper.end();
-            registry.home().limiter.news().notify_all();
+            registry.home().limiter.wakeup().notify_all();
             let services = Arc::clone(&self.services);
             let close = move || {
                 if registry.home().replication.get().is_some() {

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::offsets::{Commit, Committed, Note};
-use crate::broker::group::remote::admin_messages::{Findings, Inquiry};
+use crate::broker::group::offsets::{Commit, Committed, OffsetAndMetadata};
+use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::state_machine::{self, GroupState};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue::builder::table_if_any;
-use crate::common::config::Want;
+use crate::common::config::OpenMode;
 use crate::common::config::{Assignor, Start, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::types::{
@@ -142,7 +142,9 @@ impl Broker {
     #[doc(alias = "listGroups")]
     pub fn groups(&self) -> Result<Vec<GroupListing>> {
         self.registry().home().check_open()?;
-        let Findings::Listed(mut listed) = self.inquire(Inquiry::List)? else { return Err(strange()) };
+        let GroupAdminResponse::Listed(mut listed) = self.send_group_admin(GroupAdminRequest::List)? else {
+            return Err(unexpected_response());
+        };
         if !self.caller().may(Operation::Describe, &Resource::CLUSTER) {
             listed.retain(|group, _| self.caller().may(Operation::Describe, &Resource::group(group.as_str())));
         }
@@ -151,9 +153,9 @@ impl Broker {
     }
 
     /// Runs an admin request on the group coordinator, which is either this broker or another node.
-    fn inquire(&self, inquiry: Inquiry) -> Result<Findings> {
-        self.registry().home().check_keeps()?;
-        match self.look_into(&inquiry) {
+    fn send_group_admin(&self, inquiry: GroupAdminRequest) -> Result<GroupAdminResponse> {
+        self.registry().home().check_not_cluster_client()?;
+        match self.handle_group_admin(&inquiry) {
             Err(Error::NotCoordinator { .. }) if self.registry().home().replication.get().is_some() => {
                 self.all_groups().ask(inquiry)
             }
@@ -166,25 +168,27 @@ impl Broker {
     /// # Errors
     /// Returns [`Error::NotCoordinator`] if another node coordinates the groups, and the errors of the [`GroupHandle`]
     /// methods.
-    pub(crate) fn look_into(&self, inquiry: &Inquiry) -> Result<Findings> {
+    pub(crate) fn handle_group_admin(&self, inquiry: &GroupAdminRequest) -> Result<GroupAdminResponse> {
         let groups = self.all_groups();
         groups.check_coordinates()?;
         Ok(match inquiry {
-            Inquiry::List => Findings::Listed(self.list_groups()?),
-            Inquiry::Describe(group) => Findings::Described {
+            GroupAdminRequest::List => GroupAdminResponse::Listed(self.list_groups()?),
+            GroupAdminRequest::Describe(group) => GroupAdminResponse::Described {
                 live: groups.live(group).map(|live| live.describe()).filter(|live| !live.members.is_empty()),
                 now: self.registry().home().clock.uptime(),
-                is_taken: groups.taken().contains(group),
+                is_taken: groups.reserved_groups().contains(group),
             },
-            Inquiry::Forget { group, places } => Findings::Forgotten(self.forget_offsets(group, places.as_deref())?),
-            Inquiry::Set { group, commits, metadata } => {
+            GroupAdminRequest::Forget { group, places } => {
+                GroupAdminResponse::Forgotten(self.delete_group_offsets(group, places.as_deref())?)
+            }
+            GroupAdminRequest::Set { group, commits, metadata } => {
                 let offsets = groups.offsets()?;
-                let note = |commit: &Commit| Note { metadata, ..Note::from(*commit) };
-                let notes: Vec<Note<'_>> = commits.iter().map(note).collect();
-                let end = groups.while_empty(group, || offsets.note(group, &notes))?;
-                offsets.keep_short();
+                let note = |commit: &Commit| OffsetAndMetadata { metadata, ..OffsetAndMetadata::from(*commit) };
+                let notes: Vec<OffsetAndMetadata<'_>> = commits.iter().map(note).collect();
+                let end = groups.while_empty(group, || offsets.commit_with_metadata(group, &notes))?;
+                offsets.rewrite_if_due();
                 offsets.journal().sync_to(end)?;
-                Findings::Set
+                GroupAdminResponse::Set
             }
         })
     }
@@ -201,13 +205,13 @@ impl Broker {
                 listed.insert(group, (live.state, live.members.len()));
             }
         }
-        listed.extend(self.all_groups().taken().into_iter().map(|group| (group, (GroupState::Stable, 1))));
+        listed.extend(self.all_groups().reserved_groups().into_iter().map(|group| (group, (GroupState::Stable, 1))));
         Ok(listed)
     }
 
     /// Deletes the group's committed offsets for the given partitions, or for all partitions if `None`. Waits for the
     /// fsync and returns the number of offsets deleted.
-    fn forget_offsets(&self, group: &str, places: Option<&[TopicIdPartition]>) -> Result<usize> {
+    fn delete_group_offsets(&self, group: &str, places: Option<&[TopicIdPartition]>) -> Result<usize> {
         let groups = self.all_groups();
         let Some(offsets) = groups.offsets_if_any()? else { return Ok(0) };
         let committed = offsets.of_group(group).into_iter().map(|(topic, partition, _)| (topic, partition));
@@ -217,7 +221,7 @@ impl Broker {
             None => offsets.remove_group(group),
             Some(places) => offsets.remove(group, places),
         })?;
-        offsets.keep_short();
+        offsets.rewrite_if_due();
         offsets.journal().sync_to(removed.end)?;
         if places.is_none() {
             groups.delete_stored(group)?;
@@ -225,7 +229,7 @@ impl Broker {
         // Delete a queue's delivery state only after the fsync. Until then, a power failure could restore the offsets
         // without that state.
         if let Some(queues) = table_if_any(self, group)? {
-            let end = groups.while_empty(group, || queues.begin_anew(group, &meant))?;
+            let end = groups.while_empty(group, || queues.reset_partitions(group, &meant))?;
             queues.journal().sync_to(end)?;
         }
         Ok(removed.offsets)
@@ -238,7 +242,7 @@ impl Broker {
 }
 
 /// Builds the error for a response of the wrong type, which a coordinator running another release may send.
-fn strange() -> Error {
+fn unexpected_response() -> Error {
     Error::Unsupported {
         what: "the group coordinator sent an unexpected response; check that all nodes run the same release".into(),
     }
@@ -284,8 +288,8 @@ impl GroupHandle {
     /// - Any error from reading the offsets or opening the topics.
     pub fn describe(&self) -> Result<GroupDescription> {
         let offsets = self.offsets()?;
-        let found = self.broker.inquire(Inquiry::Describe(self.name.clone()))?;
-        let Findings::Described { live, now, is_taken } = found else { return Err(strange()) };
+        let found = self.broker.send_group_admin(GroupAdminRequest::Describe(self.name.clone()))?;
+        let GroupAdminResponse::Described { live, now, is_taken } = found else { return Err(unexpected_response()) };
         if live.is_none() && !is_taken && offsets.is_empty() {
             return Err(self.unknown());
         }
@@ -308,7 +312,7 @@ impl GroupHandle {
     #[doc(alias = "listConsumerGroupOffsets")]
     pub fn offsets(&self) -> Result<Vec<GroupOffset>> {
         self.check(Operation::Describe)?;
-        let Some(offsets) = self.broker.all_groups().offsets_to_look_at()? else { return Ok(Vec::new()) };
+        let Some(offsets) = self.broker.all_groups().read_only_offsets()? else { return Ok(Vec::new()) };
         let names = self.topic_names();
         let mut open: BTreeMap<TopicId, Option<Topic>> = BTreeMap::new();
         let mut found = Vec::new();
@@ -363,7 +367,8 @@ impl GroupHandle {
     #[doc(alias = "deleteConsumerGroupOffsets")]
     pub fn delete_offsets(&self, partitions: &[TopicPartition]) -> Result<usize> {
         self.check(Operation::Delete)?;
-        let places: Vec<TopicIdPartition> = partitions.iter().map(|place| self.place(place)).collect::<Result<_>>()?;
+        let places: Vec<TopicIdPartition> =
+            partitions.iter().map(|place| self.partition_key(place)).collect::<Result<_>>()?;
         self.remove(Some(&places))
     }
 
@@ -408,7 +413,7 @@ impl GroupHandle {
             let topic = self.topic(&TopicName::new_for_users(name.as_ref())?)?;
             for partition in 0..topic.config().partitions {
                 let log = topic.partition(partition)?.log();
-                let offset = log.offset_of(to, Visibility::Committed)?;
+                let offset = log.offset_of(to, Visibility::APPENDED)?;
                 targets.push(Target::new(&topic, partition, offset)?);
             }
         }
@@ -442,14 +447,18 @@ impl GroupHandle {
     pub(crate) fn rewind_to_ends(&self) -> Result<()> {
         let offsets = self.offsets()?;
         if let Some(queues) = table_if_any(&self.broker, &self.name)? {
-            let places: Vec<_> = offsets.iter().map(|at| self.place(&at.partition)).collect::<Result<_>>()?;
-            queues.journal().sync_to(queues.begin_anew(&self.name, &places)?)?;
+            let places: Vec<_> = offsets.iter().map(|at| self.partition_key(&at.partition)).collect::<Result<_>>()?;
+            queues.journal().sync_to(queues.reset_partitions(&self.name, &places)?)?;
         }
         for at in offsets.into_iter().filter(|at| at.offset > at.log.end) {
             // Skip the group name check, because Kafka clients may use any name.
-            let (topic, partition) = self.place(&at.partition)?;
+            let (topic, partition) = self.partition_key(&at.partition)?;
             let commits = vec![Commit { topic, partition, offset: at.log.end }];
-            self.broker.inquire(Inquiry::Set { group: self.name.clone(), commits, metadata: at.metadata })?;
+            self.broker.send_group_admin(GroupAdminRequest::Set {
+                group: self.name.clone(),
+                commits,
+                metadata: at.metadata,
+            })?;
         }
         Ok(())
     }
@@ -461,7 +470,9 @@ impl GroupHandle {
             target.log.sync_to(target.commit.offset)?;
         }
         let commits = targets.iter().map(|target| target.commit).collect();
-        self.broker.inquire(Inquiry::Set { group: self.name.clone(), commits, metadata: metadata.into() }).map(drop)
+        self.broker
+            .send_group_admin(GroupAdminRequest::Set { group: self.name.clone(), commits, metadata: metadata.into() })
+            .map(drop)
     }
 
     /// Asks the coordinator to delete the committed offsets for the given partitions, or for all partitions if `None`.
@@ -469,8 +480,8 @@ impl GroupHandle {
     fn remove(&self, places: Option<&[TopicIdPartition]>) -> Result<usize> {
         self.check(Operation::Delete)?;
         let places = places.map(<[_]>::to_vec);
-        let found = self.broker.inquire(Inquiry::Forget { group: self.name.clone(), places })?;
-        if let Findings::Forgotten(offsets) = found { Ok(offsets) } else { Err(strange()) }
+        let found = self.broker.send_group_admin(GroupAdminRequest::Forget { group: self.name.clone(), places })?;
+        if let GroupAdminResponse::Forgotten(offsets) = found { Ok(offsets) } else { Err(unexpected_response()) }
     }
 
     pub(crate) fn broker(&self) -> &Broker {
@@ -486,10 +497,10 @@ impl GroupHandle {
     /// Opens a topic after checking that the caller may read it.
     fn topic(&self, name: &TopicName) -> Result<Topic> {
         self.broker.caller().check(Operation::Read, &Resource::topic(name.as_str()))?;
-        self.broker.registry().topic(name, Want::Open, &TopicConfig::default())
+        self.broker.registry().topic(name, OpenMode::Open, &TopicConfig::default())
     }
 
-    fn place(&self, partition: &TopicPartition) -> Result<TopicIdPartition> {
+    fn partition_key(&self, partition: &TopicPartition) -> Result<TopicIdPartition> {
         let topic = self.topic(&partition.topic)?;
         topic.partition(partition.partition)?;
         Ok((topic.id(), partition.partition))
@@ -498,7 +509,7 @@ impl GroupHandle {
     /// Opens a topic by ID. Returns `None` if the topic was deleted or is not in `names`.
     fn open(&self, id: TopicId, names: &BTreeMap<TopicId, TopicName>) -> Result<Option<Topic>> {
         let Some(name) = names.get(&id) else { return Ok(None) };
-        match self.broker.registry().topic(name, Want::Open, &TopicConfig::default()) {
+        match self.broker.registry().topic(name, OpenMode::Open, &TopicConfig::default()) {
             // The topic was deleted in the meantime. The ID check below catches a new topic with the same name.
             Err(Error::UnknownTopic { .. }) => Ok(None),
             opened => Ok(Some(opened?).filter(|topic| topic.id() == id)),
@@ -531,7 +542,7 @@ impl Target {
     fn new(topic: &Topic, partition: PartitionId, offset: Offset) -> Result<Self> {
         let open = topic.partition(partition)?;
         let (name, log) = (open.name().clone(), Arc::clone(open.log()));
-        let (first, end) = (log.start(), log.offset_of(Start::Latest, Visibility::Committed)?);
+        let (first, end) = (log.start(), log.offset_of(Start::Latest, Visibility::APPENDED)?);
         if !(first..=end.max(first)).contains(&offset) {
             return Err(Error::OffsetOutOfRange { partition: name, offset, first, end });
         }
@@ -545,7 +556,7 @@ impl GroupOffset {
         let log = partition.log();
         let start = log.start();
         let Committed { offset, leader_epoch, metadata, committed_at } = committed;
-        let end = log.visible_end(Visibility::Committed).max(start);
+        let end = log.visible_end(Visibility::APPENDED).max(start);
         let lag = partition.transactions().lag(log, offset..end, Counted::NotAborted);
         Ok(Self {
             partition: partition.name().clone(),

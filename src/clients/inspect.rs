@@ -41,19 +41,23 @@ use std::sync::Arc;
 use crate::batch::{BatchError, BatchView, Compression, compression};
 use crate::broker::partition::producer_state::ids;
 use crate::broker::topic::data_dir::{self, TOPICS};
-use crate::broker::topic::metadata::{Entry, Meta};
+use crate::broker::topic::metadata::{Entry, MetadataStore};
 use crate::common::config::{PARTITIONS_MAX, TopicConfig};
-use crate::common::error::{Damage, Error, Result};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, TopicName, TopicPartition};
 use crate::platform::fs::{Disk, File, Fs};
-use crate::storage::control_file::{Control, Left, Owner};
+use crate::storage::control_file::{Control, Owner, ShutdownState};
 use crate::storage::file_name::partition_dir;
 use crate::storage::frame::{Frame, HEAD_LEN};
 use crate::storage::recovery::{OFFSETS_MAX, TornTail};
-use crate::storage::scanner::{Window, has_bytes};
-use crate::storage::segment::header::{Compacted, Header, NoHeader, VERSION_SUPPORTED};
+use crate::storage::scanner::{FrameScanner, has_bytes};
+use crate::storage::segment::header::{Compacted, Header, HeaderError, VERSION_SUPPORTED};
 use crate::storage::segment::{FIRST_FRAME, Span};
+
+// Former names, which keep working.
+#[doc(hidden)]
+pub use self::Item as Seen;
 
 /// A read-only view of a broker's data directory and its topics.
 #[derive(Debug)]
@@ -65,11 +69,12 @@ pub struct Directory {
 
 /// A record or a corrupt range, found while reading a partition with [`Directory::read`].
 #[derive(Clone, Debug)]
-pub enum Seen<'a> {
+#[doc(alias = "Seen")]
+pub enum Item<'a> {
     /// An intact record.
     Record(RecordView<'a>),
     /// A corrupt or missing range of the log. Reading continues after it.
-    Damage(Damage),
+    Damage(Corruption),
 }
 
 /// A summary of one partition, returned by [`Directory::read`].
@@ -107,7 +112,7 @@ impl Directory {
 
     fn open_on(fs: Arc<dyn Fs>, dir: &Path) -> Result<Self> {
         data_dir::check_used(&*fs, dir)?;
-        let meta = Meta::open(Arc::clone(&fs), dir.into())?;
+        let meta = MetadataStore::open(Arc::clone(&fs), dir.into())?;
         let meta = if meta.has_file() { meta } else { data_dir::check(&fs, dir)? };
         Ok(Self { fs, dir: dir.into(), topics: meta.topics().into_iter().collect() })
     }
@@ -123,11 +128,11 @@ impl Directory {
         let (fs, dir): (Arc<dyn Fs>, _) = (Arc::new(Disk), dir.as_ref());
         data_dir::check_used(&*fs, dir)?;
         let partitions = data_dir::partitions(&*fs, dir)?.unwrap_or_default();
-        let meta = match Meta::open(Arc::clone(&fs), dir.into()) {
+        let meta = match MetadataStore::open(Arc::clone(&fs), dir.into()) {
             Err(Error::NotADataDirectory { .. }) => None,
             opened => Some(opened?),
         };
-        let mut topics: BTreeMap<_, _> = meta.iter().flat_map(Meta::topics).collect();
+        let mut topics: BTreeMap<_, _> = meta.iter().flat_map(MetadataStore::topics).collect();
         for Owner { topic: id, partition } in data_dir::unlisted(&*fs, dir, meta.as_ref(), &partitions, false)? {
             let listed = topics.iter().find(|(_, entry)| entry.id == id).map(|(name, _)| name.clone());
             let name = listed.map_or_else(|| TopicName::new(&format!("unlisted-{id}")), Ok)?;
@@ -178,7 +183,7 @@ impl Directory {
     pub fn read(
         &self,
         partition: &TopicPartition,
-        mut see: impl FnMut(Seen<'_>) -> ControlFlow<()>,
+        mut see: impl FnMut(Item<'_>) -> ControlFlow<()>,
     ) -> Result<PartitionReport> {
         let TopicPartition { topic, partition: number } = partition;
         let entry = self.topics.get(topic).ok_or_else(|| Error::UnknownTopic { topic: topic.to_string() })?;
@@ -189,15 +194,15 @@ impl Directory {
         let owner = Owner { topic: entry.id, partition: *number };
         let dir = partition_dir(&self.dir.join(TOPICS), owner.topic, owner.partition);
         let is_deleted = || {
-            let meta = Meta::open(Arc::clone(&self.fs), self.dir.clone());
-            let is_gone = |meta: &Meta| meta.deleted().contains(&owner.topic) || self.fs.list(&dir).is_err();
+            let meta = MetadataStore::open(Arc::clone(&self.fs), self.dir.clone());
+            let is_gone = |meta: &MetadataStore| meta.deleted().contains(&owner.topic) || self.fs.list(&dir).is_err();
             meta.is_ok_and(|meta| {
                 meta.has_file() && !meta.partition_counts().contains_key(&owner.topic) && is_gone(&meta)
             })
         };
         let mut was_deleted = false;
         let report = self.read_log(dir.clone(), partition, owner, &mut |seen| {
-            was_deleted = matches!(seen, Seen::Damage(_)) && is_deleted();
+            was_deleted = matches!(seen, Item::Damage(_)) && is_deleted();
             if was_deleted { ControlFlow::Break(()) } else { see(seen) }
         });
         if was_deleted || report.is_err() && is_deleted() {
@@ -212,35 +217,35 @@ impl Directory {
         dir: PathBuf,
         partition: &TopicPartition,
         owner: Owner,
-        see: &mut dyn FnMut(Seen<'_>) -> ControlFlow<()>,
+        see: &mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
     ) -> Result<PartitionReport> {
-        let mut walk = Walk::new(&*self.fs, dir, partition, owner, see)?;
+        let mut walk = PartitionScan::new(&*self.fs, dir, partition, owner, see)?;
         match walk.run() {
-            Ok(()) | Err(Stop::Told) => Ok(walk.report),
-            Err(Stop::Failed(error)) => Err(error),
+            Ok(()) | Err(ScanAbort::Requested) => Ok(walk.report),
+            Err(ScanAbort::Failed(error)) => Err(error),
         }
     }
 }
 
 /// The state of a scan through a partition's segment files.
-struct Walk<'a> {
+struct PartitionScan<'a> {
     fs: &'a dyn Fs,
     dir: PathBuf,
     owner: Owner,
     control: Option<Control>,
-    see: &'a mut dyn FnMut(Seen<'_>) -> ControlFlow<()>,
+    see: &'a mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
     /// The report so far. Its `offsets.end` is the next expected offset.
     report: PartitionReport,
 }
 
 /// The reason why a scan ends early.
-enum Stop {
+enum ScanAbort {
     /// The callback returned `Break`.
-    Told,
+    Requested,
     Failed(Error),
 }
 
-impl From<Error> for Stop {
+impl From<Error> for ScanAbort {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
@@ -248,7 +253,7 @@ impl From<Error> for Stop {
 
 /// The outcome of scanning one segment.
 #[derive(PartialEq, Eq)]
-enum Ended {
+enum SegmentOutcome {
     /// The segment was read to its end, and the scan continues with the next one.
     Sealed,
     /// The log ends in this segment, possibly with a torn tail.
@@ -257,13 +262,13 @@ enum Ended {
     Gone,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> PartitionScan<'a> {
     fn new(
         fs: &'a dyn Fs,
         dir: PathBuf,
         partition: &TopicPartition,
         owner: Owner,
-        see: &'a mut dyn FnMut(Seen<'_>) -> ControlFlow<()>,
+        see: &'a mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
     ) -> Result<Self> {
         let control = Control::read(fs, &dir, owner)?;
         let report = PartitionReport {
@@ -278,12 +283,14 @@ impl<'a> Walk<'a> {
         Ok(Self { fs, dir, owner, control, see, report })
     }
 
-    fn run(&mut self) -> Result<(), Stop> {
+    fn run(&mut self) -> Result<(), ScanAbort> {
         let mut segments = self.segments()?;
         let start = match (&self.control, segments.first()) {
             (Some(control), _) => control.log_start,
             (None, Some((base, _))) => *base,
-            (None, None) => return self.damage(&self.dir.clone(), 0, OFFSETS_MAX, "the partition's files are missing"),
+            (None, None) => {
+                return self.report_corruption(&self.dir.clone(), 0, OFFSETS_MAX, "the partition's files are missing");
+            }
         };
         self.report.offsets = start..start;
         let mut at = 0;
@@ -295,23 +302,23 @@ impl<'a> Walk<'a> {
             }
             if *base > self.report.offsets.end {
                 self.skip_deleted()?;
-                if *base > self.report.offsets.end && !self.must_be_there(*base, 0, true) {
+                if *base > self.report.offsets.end && !self.was_synced(*base, 0, true) {
                     let (path, reason) = (path.clone(), "the file before it is missing");
                     self.report.torn =
                         Some(TornTail { path, position: 0, reason, segments_removed: segments.len() - at + 1 });
                     break;
                 }
-                self.damage(path, 0, *base, "the file before it is missing")?;
+                self.report_corruption(path, 0, *base, "the file before it is missing")?;
             }
             match self.segment(*base, path, next)? {
-                Ended::Sealed => {}
-                Ended::Torn => {
+                SegmentOutcome::Sealed => {}
+                SegmentOutcome::Torn => {
                     if let Some(torn) = &mut self.report.torn {
                         torn.segments_removed = segments.len() - at;
                     }
                     break;
                 }
-                Ended::Gone => {
+                SegmentOutcome::Gone => {
                     let now = self.segments()?;
                     if now == segments {
                         return Err(Error::io("open", path, io::ErrorKind::NotFound.into()).into());
@@ -324,7 +331,7 @@ impl<'a> Walk<'a> {
         let on_disk = self.control.map_or(0, |control| control.recovery_point.offset);
         if on_disk > self.report.offsets.end {
             let last = segments.last().map_or_else(|| self.dir.clone(), |(_, path)| path.clone());
-            self.damage(&last, 0, on_disk, "the log ends before what was known to be on the disk")?;
+            self.report_corruption(&last, 0, on_disk, "the log ends before what was known to be on the disk")?;
         }
         Ok(())
     }
@@ -335,19 +342,19 @@ impl<'a> Walk<'a> {
     }
 
     /// Scans one segment. `next` is the base offset of the following segment.
-    fn segment(&mut self, base: Offset, path: &Path, next: Option<Offset>) -> Result<Ended, Stop> {
+    fn segment(&mut self, base: Offset, path: &Path, next: Option<Offset>) -> Result<SegmentOutcome, ScanAbort> {
         let failed = |what| move |e| Error::io(what, path, e);
         let file = match self.fs.open_read(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Ended::Gone),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SegmentOutcome::Gone),
             opened => opened.map_err(failed("open"))?,
         };
         let len = file.len().map_err(failed("measure"))?;
         let header = match Header::read(&*file, base, self.owner).map_err(failed("read"))? {
             Ok(header) => header,
-            Err(NoHeader::Version(found)) => {
+            Err(HeaderError::Version(found)) => {
                 return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION_SUPPORTED }.into());
             }
-            Err(NoHeader::Damaged(reason)) => return self.without_header(base, path, next, reason),
+            Err(HeaderError::Damaged(reason)) => return self.without_header(base, path, next, reason),
         };
         let is_cut = len < header.bytes;
         let damaged_before = self.report.damaged;
@@ -357,7 +364,7 @@ impl<'a> Walk<'a> {
         let is_recovered = point.map_or(next.is_none(), |point| point.segment == base && point.offset > base);
         if is_cut && is_recovered && self.report.damaged == damaged_before {
             let end = std::mem::replace(&mut self.report.offsets.end, base.max(self.report.offsets.start));
-            self.damage(path, len, end, "the file is shorter than its header says")?;
+            self.report_corruption(path, len, end, "the file is shorter than its header says")?;
         }
         Ok(ended)
     }
@@ -370,12 +377,12 @@ impl<'a> Walk<'a> {
         path: &Path,
         next: Option<Offset>,
         is_cut: bool,
-    ) -> Result<Ended, Stop> {
+    ) -> Result<SegmentOutcome, ScanAbort> {
         let (base, failed) = (header.base_offset, |what| move |e| Error::io(what, path, e));
         self.report.segments += 1;
         // Records before the log start offset are validated but not passed to the callback.
         let mut expected = base;
-        let mut window = Window::new(file, &header);
+        let mut window = FrameScanner::new(file, &header);
         let (mut position, mut reason) = (FIRST_FRAME, "the file ends too early");
         while position + HEAD_LEN <= header.bytes {
             match window.frame(position).map_err(failed("read"))? {
@@ -383,7 +390,7 @@ impl<'a> Walk<'a> {
                 Ok(Frame::Batch { batch, end }) if batch.header().base_offset >= expected => {
                     let (first, last) = (batch.header().base_offset, batch.header().end_offset());
                     if first > expected && header.compacted.is_none() {
-                        self.damage(path, position, first, "offsets are missing")?;
+                        self.report_corruption(path, position, first, "offsets are missing")?;
                     }
                     self.batch(&batch, path, position)?;
                     (expected, position) = (last, end);
@@ -393,18 +400,18 @@ impl<'a> Walk<'a> {
                 Ok(Frame::Batch { .. }) => reason = "a batch does not follow the one before it",
                 Err(wrong) => reason = wrong,
             }
-            let behind = window.next_whole(position, expected).map_err(failed("read"))?;
+            let behind = window.next_valid_batch(position, expected).map_err(failed("read"))?;
             // Read the frame again: a running broker may have just finished writing it and the frames after it.
-            window = Window::new(file, &header);
+            window = FrameScanner::new(file, &header);
             if window.span(position).map_err(failed("read"))?.is_ok_and(|span| follows(span, expected)) {
                 continue;
             }
             // A frame that was written completely, and is not the last, is corrupt wherever it is (F-17).
-            let is_corrupt = self.must_be_there(base, position, next.is_some())
+            let is_corrupt = self.was_synced(base, position, next.is_some())
                 || !window.is_unwritten(position).map_err(failed("read"))?;
             match behind {
                 Some((resume, offset)) if is_corrupt => {
-                    self.damage(path, position, offset, reason)?;
+                    self.report_corruption(path, position, offset, reason)?;
                     (expected, position) = (offset, resume);
                 }
                 _ if next.is_some() && is_corrupt => break,
@@ -415,7 +422,7 @@ impl<'a> Walk<'a> {
                         self.report.torn = Some(TornTail { path, position, reason, segments_removed: 0 });
                         self.report.behind_torn = window.valid_offsets(position).map_err(failed("read"))?;
                     }
-                    return Ok(Ended::Torn);
+                    return Ok(SegmentOutcome::Torn);
                 }
             }
         }
@@ -425,11 +432,11 @@ impl<'a> Walk<'a> {
                 self.report.offsets.end = self.report.offsets.end.max(compacted.end_offset);
             }
             (Some(Compacted { end_offset: end, .. }), _) | (None, Some(end)) => {
-                self.damage(path, position, end, reason)?;
+                self.report_corruption(path, position, end, reason)?;
             }
             (None, None) => {}
         }
-        Ok(Ended::Sealed)
+        Ok(SegmentOutcome::Sealed)
     }
 
     /// Reports a segment with an invalid header, as corruption if it had been fsynced and as a torn tail otherwise.
@@ -439,24 +446,24 @@ impl<'a> Walk<'a> {
         path: &Path,
         next: Option<Offset>,
         reason: &'static str,
-    ) -> Result<Ended, Stop> {
-        if !self.must_be_there(base, FIRST_FRAME, true) {
+    ) -> Result<SegmentOutcome, ScanAbort> {
+        if !self.was_synced(base, FIRST_FRAME, true) {
             let (path, position) = (path.to_path_buf(), 0);
             self.report.torn = Some(TornTail { path, position, reason, segments_removed: 0 });
-            return Ok(Ended::Torn);
+            return Ok(SegmentOutcome::Torn);
         }
         let end = match self.control {
-            Some(Control { left: Left::Clean, recovery_point, .. }) => recovery_point.offset,
+            Some(Control { left: ShutdownState::Clean, recovery_point, .. }) => recovery_point.offset,
             _ => base + OFFSETS_MAX,
         };
-        self.damage(path, 0, next.unwrap_or(end), reason)?;
-        Ok(Ended::Sealed)
+        self.report_corruption(path, 0, next.unwrap_or(end), reason)?;
+        Ok(SegmentOutcome::Sealed)
     }
 
     /// Returns whether this position had been fsynced, or `otherwise` if there is no control file (F-17).
-    fn must_be_there(&self, segment: Offset, position: u64, otherwise: bool) -> bool {
+    fn was_synced(&self, segment: Offset, position: u64, otherwise: bool) -> bool {
         self.control.map_or(otherwise, |Control { recovery_point: point, left, .. }| {
-            left == Left::Clean || (segment, position) < (point.segment, point.position)
+            left == ShutdownState::Clean || (segment, position) < (point.segment, point.position)
         })
     }
 
@@ -467,7 +474,7 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    fn batch(&mut self, batch: &BatchView<'_>, path: &Path, position: u64) -> Result<(), Stop> {
+    fn batch(&mut self, batch: &BatchView<'_>, path: &Path, position: u64) -> Result<(), ScanAbort> {
         let end = batch.header().end_offset();
         let inflated = match batch.header().compression() {
             Compression::None => None,
@@ -476,7 +483,7 @@ impl<'a> Walk<'a> {
                 Err(error @ BatchError::Compressed(_)) => {
                     return Err(Error::Unsupported { what: format!("{}: {error}", path.display()) }.into());
                 }
-                Err(error) => return self.damage(path, position, end, error.reason()),
+                Err(error) => return self.report_corruption(path, position, end, error.reason()),
             },
         };
         let plain = inflated
@@ -486,11 +493,11 @@ impl<'a> Walk<'a> {
             match record {
                 Ok(record) => {
                     self.report.records += 1;
-                    if (self.see)(Seen::Record(record)).is_break() {
-                        return Err(Stop::Told);
+                    if (self.see)(Item::Record(record)).is_break() {
+                        return Err(ScanAbort::Requested);
                     }
                 }
-                Err(error) => return self.damage(path, position, end, error.reason()),
+                Err(error) => return self.report_corruption(path, position, end, error.reason()),
             }
         }
         Ok(())
@@ -498,7 +505,13 @@ impl<'a> Walk<'a> {
 
     /// Reports the offsets from the next expected one up to `to` as corrupt. Offsets before the log start are not
     /// reported.
-    fn damage(&mut self, path: &Path, position: u64, to: Offset, reason: &'static str) -> Result<(), Stop> {
+    fn report_corruption(
+        &mut self,
+        path: &Path,
+        position: u64,
+        to: Offset,
+        reason: &'static str,
+    ) -> Result<(), ScanAbort> {
         let from = self.report.offsets.end;
         if to <= from {
             return Ok(());
@@ -506,9 +519,9 @@ impl<'a> Walk<'a> {
         self.report.offsets.end = to;
         self.report.damaged += 1;
         let partition = self.report.partition.clone();
-        match (self.see)(Seen::Damage(Damage { partition, path: path.into(), position, from, to, reason })) {
+        match (self.see)(Item::Damage(Corruption { partition, path: path.into(), position, from, to, reason })) {
             ControlFlow::Continue(()) => Ok(()),
-            ControlFlow::Break(()) => Err(Stop::Told),
+            ControlFlow::Break(()) => Err(ScanAbort::Requested),
         }
     }
 }
@@ -559,11 +572,11 @@ mod tests {
         let mut told = Vec::new();
         let report = directory.read(&partition, |seen| {
             told.push(match seen {
-                Seen::Record(record) => {
+                Item::Record(record) => {
                     assert_eq!(record.value(), value(record.offset()), "at {}", record.offset());
                     record.offset()..record.offset() + 1
                 }
-                Seen::Damage(damage) => damage.from..damage.to,
+                Item::Damage(damage) => damage.from..damage.to,
             });
             ControlFlow::Continue(())
         })?;

@@ -12,7 +12,8 @@ use crate::net::security::tls::Tls;
 
 /// The configuration of one cluster node, passed to [`BrokerBuilder::cluster`](crate::BrokerBuilder::cluster).
 #[derive(Clone, Debug)]
-pub struct Cluster {
+#[doc(alias = "Cluster")]
+pub struct ClusterConfig {
     pub(crate) name: String,
     /// The advertised address, at which other nodes reach this node.
     pub(crate) address: String,
@@ -29,7 +30,7 @@ pub struct Cluster {
     /// The number of nodes that vote in each shard and store its records.
     pub(crate) replication_factor: u32,
     /// The longest time a request waits for a quorum.
-    pub(crate) patience: Duration,
+    pub(crate) request_timeout: Duration,
     pub(crate) log_segment_bytes: u64,
     /// The rate limit for fetching missing records, in bytes per second.
     pub(crate) catch_up_rate: Option<NonZeroU64>,
@@ -42,7 +43,7 @@ pub struct Cluster {
     security: Option<PeerSecurity>,
 }
 
-impl Cluster {
+impl ClusterConfig {
     /// Creates the configuration of a node. `name` must be unique in the cluster. `address` is the `host:port` on which
     /// the node listens and at which other nodes reach it.
     ///
@@ -58,7 +59,7 @@ impl Cluster {
             shards: None,
             replication_factor: 5,
             catch_up_rate: None,
-            patience: Duration::from_secs(30),
+            request_timeout: Duration::from_secs(30),
             log_segment_bytes: SEGMENT_BYTES_DEFAULT,
             rules_max_age: Duration::from_secs(30),
             scrub_interval: Some(Duration::from_secs(3600)),
@@ -126,7 +127,7 @@ impl Cluster {
     /// Sets how long a send or an administrative change waits for a quorum before it times out. Default: 30 seconds.
     #[doc(alias = "delivery.timeout.ms")]
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
-        self.patience = timeout;
+        self.request_timeout = timeout;
         self
     }
 
@@ -153,9 +154,16 @@ impl Cluster {
     ///
     /// Has no effect unless the cluster has ACLs or users. Default: 30 seconds; minimum: 2 seconds.
     #[doc(alias = "broker.session.timeout.ms")]
-    pub fn rules_max_age(mut self, age: Duration) -> Self {
+    #[doc(alias = "rules_max_age")]
+    pub fn max_auth_staleness(mut self, age: Duration) -> Self {
         self.rules_max_age = age;
         self
+    }
+
+    /// The former name of [`max_auth_staleness`](Self::max_auth_staleness).
+    #[doc(hidden)]
+    pub fn rules_max_age(self, age: Duration) -> Self {
+        self.max_auth_staleness(age)
     }
 
     /// Sets how long the node waits, after startup and after each scrub, before it scrubs again. A scrub reads all
@@ -177,9 +185,16 @@ impl Cluster {
     /// Opening fails if the node does not belong to cluster `lost`. That includes the next start after a recovery, so
     /// remove this call afterwards. The [`cluster`](mod@crate::docs::cluster) guide explains how to choose the node.
     #[doc(alias = "unclean.leader.election.enable")]
-    pub fn recover_alone(mut self, lost: impl Into<String>) -> Self {
+    #[doc(alias = "recover_alone")]
+    pub fn force_new_cluster(mut self, lost: impl Into<String>) -> Self {
         self.lost = Some(lost.into());
         self
+    }
+
+    /// The former name of [`force_new_cluster`](Self::force_new_cluster).
+    #[doc(hidden)]
+    pub fn recover_alone(self, lost: impl Into<String>) -> Self {
+        self.force_new_cluster(lost)
     }
 
     /// Uses mutual TLS between nodes: connections are encrypted, and both ends present a certificate.
@@ -220,7 +235,7 @@ impl Cluster {
         if ![3, 5].contains(&self.replication_factor) {
             return refuse("replication_factor", self.replication_factor, "must be 3 or 5".into());
         }
-        let known = self.founders().len();
+        let known = self.initial_members().len();
         if self.expect as usize != known {
             let limit = format!("must equal the number of initial members, but the seeds provide {known}");
             return refuse("bootstrap_expect", self.expect, limit);
@@ -241,7 +256,7 @@ impl Cluster {
     }
 
     /// Returns the addresses of the initial members: the first `expect` seeds, or only this node if there are no seeds.
-    pub(crate) fn founders(&self) -> Vec<String> {
+    pub(crate) fn initial_members(&self) -> Vec<String> {
         match self.seeds.is_empty() {
             true => vec![self.address.clone()],
             false => self.seeds.iter().take(self.expect as usize).cloned().collect(),

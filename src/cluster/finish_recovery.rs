@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use crate::broker::Broker;
 use crate::cluster::node::Node;
 use crate::common::error::{Error, Result};
-use crate::kafka::cluster_view::Nodes;
+use crate::kafka::cluster_view::ClusterView;
 
 /// The interval at which the replicas' progress is polled.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -21,44 +21,44 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// [`Error::Timeout`], or the error with which the node has failed.
 pub(crate) fn resume(broker: &Broker, node: &Arc<Node>) -> Result<()> {
     wait_for(node, until_leading(Arc::clone(node)))?;
-    for listed in unless_damaged(broker.groups())? {
+    for listed in ignore_corruption(broker.groups())? {
         // Restored members may be positioned past the new log end, and only an empty group's offsets can be set.
         broker.all_groups().evict_restored(&listed.group)?;
-        unless_damaged(broker.group(&listed.group).rewind_to_ends())?;
+        ignore_corruption(broker.group(&listed.group).rewind_to_ends())?;
     }
-    wait_for(node, close_the_past(Arc::clone(node)))
+    wait_for(node, purge_old_log(Arc::clone(node)))
 }
 
 /// Maps a corruption error to the default value. No other replica is left to repair a corrupt changelog, so it must not
 /// block access to the records. Later calls that need the changelog still get the error.
-fn unless_damaged<T: Default>(result: Result<T>) -> Result<T> {
+fn ignore_corruption<T: Default>(result: Result<T>) -> Result<T> {
     result.or_else(|error| if matches!(error, Error::Damaged(_)) { Ok(T::default()) } else { Err(error) })
 }
 
 fn wait_for(node: &Node, step: impl Future<Output = Result<()>> + Send + 'static) -> Result<()> {
-    let after = node.config().patience;
+    let after = node.config().request_timeout;
     let way_out = "to finish, reopen the node without `force_new_cluster`, with a longer `request_timeout` if needed";
     let late = Error::Timeout { what: "forcing a new cluster", after, way_out };
-    node.routes().wait_here(async move { timeout(after, step).await.unwrap_or(Err(late)) })
+    node.router().wait_blocking(async move { timeout(after, step).await.unwrap_or(Err(late)) })
 }
 
 /// Waits until this node leads every shard and has applied all earlier log entries.
 async fn until_leading(node: Arc<Node>) -> Result<()> {
-    while node.shard_ids().is_empty() || node.shard_ids().any(|shard| Nodes::leads(&*node, shard).is_none()) {
+    while node.shard_ids().is_empty() || node.shard_ids().any(|shard| ClusterView::leads(&*node, shard).is_none()) {
         pause(&node).await?;
     }
     Ok(())
 }
 
 /// Replaces the metadata shard's log with a Raft snapshot, then clears the recovery flag in the identity file.
-async fn close_the_past(node: Arc<Node>) -> Result<()> {
-    let (raft, last) = (&node.rafts()[0], node.shard(0).ledger.applied().index());
+async fn purge_old_log(node: Arc<Node>) -> Result<()> {
+    let (raft, last) = (&node.rafts()[0], node.shard(0).state.applied().index());
     while raft.metrics().borrow().purged.is_none_or(|purged| purged.index < last) {
         // openraft ignores both triggers while it is building a snapshot, so they are repeated.
         let _ = (raft.trigger().snapshot().await, raft.trigger().purge_log(last).await);
         pause(&node).await?;
     }
-    node.note(|identity| identity.is_alone = false).await
+    node.update_identity(|identity| identity.is_recovering = false).await
 }
 
 async fn pause(node: &Node) -> Result<()> {
@@ -72,12 +72,12 @@ mod tests {
 
     use super::*;
     use crate::broker::group::offsets::Commit;
-    use crate::cluster::config::Cluster;
+    use crate::cluster::config::ClusterConfig;
     use crate::platform::fs::Simulated;
 
     #[test]
     fn recovery_rewinds_group_with_kafka_only_name() {
-        let (disk, cluster) = (Simulated::memory(), Cluster::new("a", "127.0.0.1:0").shards(1).insecure());
+        let (disk, cluster) = (Simulated::memory(), ClusterConfig::new("a", "127.0.0.1:0").shards(1).insecure());
         let open =
             |cluster| Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0).cluster(cluster).open();
         let node = open(cluster.clone()).expect("a node");
@@ -87,7 +87,7 @@ mod tests {
         offsets.journal().sync_to(end).expect("decided");
         let lost = node.cluster().expect("a cluster").status().cluster.expect("it has one");
         node.close(Duration::from_secs(30)).expect("closed");
-        let left = open(cluster.recover_alone(lost)).expect("it goes on");
+        let left = open(cluster.force_new_cluster(lost)).expect("it goes on");
         assert_eq!(left.group("billing:v2").offsets().expect("known")[0].offset, 0);
     }
 }

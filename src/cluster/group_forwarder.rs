@@ -8,13 +8,13 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::broker::group::member::MemberId;
-use crate::broker::group::remote::admin_messages::{Findings, Inquiry};
-use crate::broker::group::remote::client::Post;
-use crate::broker::group::remote::member_messages::{Answer, Arrival, Refused};
-use crate::broker::group::restored::SEAT_TIMEOUT;
+use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
+use crate::broker::group::remote::client::Mailbox;
+use crate::broker::group::remote::member_messages::{CoordinatorError, HeartbeatResponse, JoinKind};
+use crate::broker::group::restored::MEMBER_SESSION_TIMEOUT;
 use crate::cluster::node::Node;
 use crate::cluster::proposals::Proposals;
-use crate::cluster::protocol::node::{Request, TRY, decode, encode};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Request, decode, encode};
 use crate::cluster::raft::NodeId;
 use crate::cluster::rpc::Lane;
 use crate::common::error::{Error, Result};
@@ -31,7 +31,7 @@ const REFUSAL_MAX: Duration = Duration::from_secs(1);
 const BEGIN_MAX: Duration = Duration::from_secs(30);
 
 /// A client that can send RPCs to the group coordinator: a node or a cluster connection.
-pub(crate) trait Courier: Send + Sync + 'static {
+pub(crate) trait CoordinatorClient: Send + Sync + 'static {
     /// Returns the last known group coordinator.
     fn coordinator(&self) -> Option<NodeId>;
 
@@ -44,13 +44,13 @@ pub(crate) trait Courier: Send + Sync + 'static {
     ) -> impl Future<Output = Option<Vec<u8>>> + Send;
 
     /// Returns a new, unique member session ID.
-    fn draw_seat(&self) -> u64;
+    fn new_session_id(&self) -> u64;
 
     fn proposals(&self) -> &Arc<Proposals>;
 }
 
 async fn ask<T: DeserializeOwned>(
-    courier: &Arc<impl Courier>,
+    courier: &Arc<impl CoordinatorClient>,
     coordinator: NodeId,
     request: &Request,
     patience: Duration,
@@ -60,54 +60,62 @@ async fn ask<T: DeserializeOwned>(
 
 /// A guard for a mailbox that is being forwarded. Dropping it closes the mailbox with [`Error::Closed`], so the
 /// consumer is notified even if the forwarding task never started.
-pub(crate) struct Carried(pub(crate) Arc<Post>);
+pub(crate) struct ForwardedMailbox(pub(crate) Arc<Mailbox>);
 
-impl Drop for Carried {
+impl Drop for ForwardedMailbox {
     fn drop(&mut self) {
         self.0.end(Error::Closed { what: "the broker" });
     }
 }
 
 /// Forwards a consumer's mailbox to the coordinator until the consumer leaves or its membership fails.
-pub(crate) async fn carry(courier: Arc<impl Courier>, carried: Carried) {
+pub(crate) async fn forward_mailbox(courier: Arc<impl CoordinatorClient>, carried: ForwardedMailbox) {
     let post = &*carried.0;
     loop {
-        let seat = courier.draw_seat();
-        let Some((coordinator, member)) = sit(&courier, post, seat).await else { return };
-        match speak(&courier, post, coordinator, seat, member).await {
+        let seat = courier.new_session_id();
+        let Some((coordinator, member)) = open_session(&courier, post, seat).await else { return };
+        match run_heartbeats(&courier, post, coordinator, seat, member).await {
             Ok(coordinator) => {
                 // If these requests are lost, the coordinator expires the session later.
-                let last = Request::Call { seat, call: post.call(), hold_ms: 0 };
-                let _: Option<Result<Answer, Refused>> = ask(&courier, coordinator, &last, TRY).await;
-                let _: Option<()> = ask(&courier, coordinator, &Request::Rise(seat), TRY).await;
+                let last = Request::Heartbeat { seat, call: post.next_request(), hold_ms: 0 };
+                let _: Option<Result<HeartbeatResponse, CoordinatorError>> =
+                    ask(&courier, coordinator, &last, ATTEMPT_TIMEOUT).await;
+                let _: Option<()> = ask(&courier, coordinator, &Request::CloseSession(seat), ATTEMPT_TIMEOUT).await;
                 if let Some(next) = courier.coordinator().filter(|next| *next != coordinator) {
-                    let _: Option<()> = ask(&courier, next, &Request::Rise(seat), TRY).await;
+                    let _: Option<()> = ask(&courier, next, &Request::CloseSession(seat), ATTEMPT_TIMEOUT).await;
                 }
                 return;
             }
             // An exclusive reader keeps its position and reserves the group again, unless another reader is faster.
-            Err(Refused::NotCoordinator | Refused::Evicted { .. }) if post.arrival == Arrival::Alone => {
-                post.begin_anew()
+            Err(CoordinatorError::NotCoordinator | CoordinatorError::Evicted { .. })
+                if post.arrival == JoinKind::Alone =>
+            {
+                post.reset_for_new_coordinator()
             }
-            Err(refused) => return post.end(refused.explain(&post.group)),
+            Err(refused) => return post.end(refused.into_error(&post.group)),
         }
     }
 }
 
 /// Sends an admin request to the current coordinator, retrying until the request timeout.
-pub(crate) async fn inquire(courier: &Arc<impl Courier>, inquiry: Inquiry) -> Result<Findings> {
+pub(crate) async fn send_admin_request(
+    courier: &Arc<impl CoordinatorClient>,
+    inquiry: GroupAdminRequest,
+) -> Result<GroupAdminResponse> {
     let since = Instant::now();
     let group = inquiry.group().to_owned();
-    let request = Request::Inquire(inquiry);
+    let request = Request::GroupAdmin(inquiry);
     loop {
-        let found: Option<Result<Findings, Refused>> = match courier.coordinator() {
+        let found: Option<Result<GroupAdminResponse, CoordinatorError>> = match courier.coordinator() {
             Some(coordinator) => ask(courier, coordinator, &request, BEGIN_MAX).await,
             None => None,
         };
         match found {
             Some(Ok(found)) => return Ok(found),
-            Some(Err(refused)) if refused != Refused::NotCoordinator => return Err(refused.explain(&group)),
-            _ if since.elapsed() > courier.proposals().patience() => return Err(courier.proposals().late()),
+            Some(Err(refused)) if refused != CoordinatorError::NotCoordinator => return Err(refused.into_error(&group)),
+            _ if since.elapsed() > courier.proposals().request_timeout() => {
+                return Err(courier.proposals().timeout_error());
+            }
             _ => sleep(PAUSE).await,
         }
     }
@@ -115,23 +123,24 @@ pub(crate) async fn inquire(courier: &Arc<impl Courier>, inquiry: Inquiry) -> Re
 
 /// Opens a member session on the current coordinator, retrying if the coordinator changes. Returns `None` if the
 /// consumer has left or the join has failed.
-async fn sit(courier: &Arc<impl Courier>, post: &Post, seat: u64) -> Option<(NodeId, MemberId)> {
+async fn open_session(courier: &Arc<impl CoordinatorClient>, post: &Mailbox, seat: u64) -> Option<(NodeId, MemberId)> {
     let since = Instant::now();
-    let request = Request::Sit { seat, group: post.group.clone(), spec: post.spec.clone(), arrival: post.arrival };
+    let request =
+        Request::OpenSession { seat, group: post.group.clone(), spec: post.spec.clone(), arrival: post.arrival };
     while !post.has_left() {
         let coordinator = courier.coordinator();
-        let seated: Option<Result<u64, Refused>> = match coordinator {
+        let seated: Option<Result<u64, CoordinatorError>> = match coordinator {
             Some(coordinator) => ask(courier, coordinator, &request, BEGIN_MAX).await,
             None => None,
         };
         match (coordinator, seated) {
             (Some(coordinator), Some(Ok(member))) => return Some((coordinator, MemberId(member))),
-            (_, Some(Err(refused))) if refused != Refused::NotCoordinator => {
-                post.end(refused.explain(&post.group));
+            (_, Some(Err(refused))) if refused != CoordinatorError::NotCoordinator => {
+                post.end(refused.into_error(&post.group));
                 return None;
             }
-            _ if post.arrival != Arrival::Again && since.elapsed() > courier.proposals().patience() => {
-                post.end(courier.proposals().late());
+            _ if post.arrival != JoinKind::Again && since.elapsed() > courier.proposals().request_timeout() => {
+                post.end(courier.proposals().timeout_error());
                 return None;
             }
             _ => sleep(PAUSE).await,
@@ -145,34 +154,35 @@ async fn sit(courier: &Arc<impl Courier>, post: &Post, seat: u64) -> Option<(Nod
 ///
 /// # Errors
 /// The reason why the consumer is no longer a member.
-async fn speak(
-    courier: &Arc<impl Courier>,
-    post: &Post,
+async fn run_heartbeats(
+    courier: &Arc<impl CoordinatorClient>,
+    post: &Mailbox,
     mut coordinator: NodeId,
     seat: u64,
     member: MemberId,
-) -> Result<NodeId, Refused> {
+) -> Result<NodeId, CoordinatorError> {
     let hold = HOLD_MAX.min(post.spec.poll_timeout / 3);
     let hold_ms = u32::try_from(hold.as_millis()).expect("the hold time is at most one second");
     let (mut heard, mut refused_since) = (Instant::now(), None);
     while !post.has_left() {
-        let call = post.call();
-        let has_time = call.errands.is_empty();
-        let request = Request::Call { seat, call, hold_ms };
-        let asking = ask::<Result<Answer, Refused>>(courier, coordinator, &request, hold + TRY);
+        let call = post.next_request();
+        let has_time = call.operations.is_empty();
+        let request = Request::Heartbeat { seat, call, hold_ms };
+        let asking =
+            ask::<Result<HeartbeatResponse, CoordinatorError>>(courier, coordinator, &request, hold + ATTEMPT_TIMEOUT);
         let answer = match has_time {
-            true => unless(post.until_call(), asking).await,
+            true => unless(post.until_request_due(), asking).await,
             false => Some(asking.await),
         };
-        let is_member = post.arrival != Arrival::Alone;
+        let is_member = post.arrival != JoinKind::Alone;
         match answer {
-            Some(Some(Err(Refused::NotCoordinator))) if is_member => {
+            Some(Some(Err(CoordinatorError::NotCoordinator))) if is_member => {
                 // The next heartbeat asks the coordinator to resume the session.
-                post.begin_anew();
+                post.reset_for_new_coordinator();
                 refused_since.get_or_insert_with(Instant::now);
             }
             Some(Some(answer)) => {
-                post.hear(member, answer?);
+                post.apply_response(member, answer?);
                 (heard, refused_since) = (Instant::now(), None);
                 continue;
             }
@@ -182,32 +192,32 @@ async fn speak(
         }
         match courier.coordinator().filter(|next| *next != coordinator) {
             Some(next) if is_member => (coordinator, refused_since) = (next, None),
-            Some(_) => return Err(Refused::NotCoordinator),
+            Some(_) => return Err(CoordinatorError::NotCoordinator),
             None => sleep(PAUSE).await,
         }
         let is_refused = refused_since.is_some_and(|since| since.elapsed() > REFUSAL_MAX);
-        if heard.elapsed() > SEAT_TIMEOUT || (is_refused && courier.coordinator() == Some(coordinator)) {
-            return Err(Refused::NotCoordinator);
+        if heard.elapsed() > MEMBER_SESSION_TIMEOUT || (is_refused && courier.coordinator() == Some(coordinator)) {
+            return Err(CoordinatorError::NotCoordinator);
         }
     }
     Ok(coordinator)
 }
 
-impl Courier for Node {
+impl CoordinatorClient for Node {
     fn coordinator(&self) -> Option<NodeId> {
         self.rafts().first()?.metrics().borrow().current_leader
     }
 
     async fn ask(self: &Arc<Self>, coordinator: NodeId, request: &Request, patience: Duration) -> Option<Vec<u8>> {
         if self.is(coordinator) {
-            return timeout(patience, Arc::clone(self).answer(false, encode(request))).await.ok();
+            return timeout(patience, Arc::clone(self).handle_request(false, encode(request))).await.ok();
         }
         let address = self.address_of(0, coordinator)?;
-        self.routes().call(&address, Lane::News, request, patience).await.ok()
+        self.router().call(&address, Lane::LongPoll, request, patience).await.ok()
     }
 
-    fn draw_seat(&self) -> u64 {
-        self.seats().draw(&self.config().name, || self.registry().home().fs.random())
+    fn new_session_id(&self) -> u64 {
+        self.sessions().new_id(&self.config().name, || self.registry().home().fs.random())
     }
 
     fn proposals(&self) -> &Arc<Proposals> {

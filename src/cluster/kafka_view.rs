@@ -2,14 +2,14 @@
 
 use openraft::ServerState;
 
-use crate::broker::partition::replication::Place;
+use crate::broker::partition::replication::PartitionKey;
 use crate::cluster::node::Node;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::placement::shard_of;
 use crate::cluster::rpc::transport;
 use crate::common::error::Result;
-use crate::kafka::cluster_view::{self, Leadership, Nodes, Seat};
+use crate::kafka::cluster_view::{self, ClusterView, Leadership, NodeIdentity};
 
 /// Converts a node ID to Kafka's 32-bit broker ID. It saturates, but no real cluster has that many nodes.
 fn wire_id(node: NodeId) -> i32 {
@@ -20,10 +20,10 @@ fn epoch(term: u64) -> i32 {
     i32::try_from(term).unwrap_or(i32::MAX)
 }
 
-impl Nodes for Node {
-    fn seat(&self) -> Option<Seat> {
-        let identity = self.accepted()?;
-        Some(Seat { cluster: identity.cluster, node: wire_id(identity.node) })
+impl ClusterView for Node {
+    fn seat(&self) -> Option<NodeIdentity> {
+        let identity = self.identity()?;
+        Some(NodeIdentity { cluster: identity.cluster, node: wire_id(identity.node) })
     }
 
     fn all(&self) -> Vec<cluster_view::Node> {
@@ -37,11 +37,11 @@ impl Nodes for Node {
     }
 
     fn replication_factor(&self) -> u32 {
-        let decided = self.ledger().map(|ledger| ledger.placement().replication_factor);
+        let decided = self.metadata_state().map(|ledger| ledger.placement().replication_factor);
         decided.filter(|replicas| *replicas > 0).unwrap_or(self.config().replication_factor)
     }
 
-    fn shard_of(&self, place: Place) -> u32 {
+    fn shard_of(&self, place: PartitionKey) -> u32 {
         // The topic name only matters for internal topics.
         shard_of("", place, self.rafts().len())
     }
@@ -50,12 +50,12 @@ impl Nodes for Node {
         if shard as usize >= self.rafts().len() {
             return Leadership { leader: None, epoch: -1, replicas: Vec::new(), in_sync: Vec::new() };
         }
-        let (outline, counted) = (self.outline(shard), self.in_sync(shard));
+        let (outline, counted) = (self.shard_info(shard), self.in_sync(shard));
         // Kafka's tools expect the leader to be in the ISR, and learners not to be listed as replicas.
         let is_in_sync = |id: &NodeId| counted.contains(id) || outline.leader == Some(*id);
         let in_sync = outline.voters.iter().copied().filter(is_in_sync).map(wire_id).collect();
         let replicas = outline.voters.into_iter().map(wire_id).collect();
-        match outline.leader.filter(|leader| !self.is(*leader) || self.is_in_touch(shard)) {
+        match outline.leader.filter(|leader| !self.is(*leader) || self.has_quorum(shard)) {
             Some(leader) => Leadership { leader: Some(wire_id(leader)), epoch: epoch(outline.term), replicas, in_sync },
             // Report no epoch: this term may never get a leader, and clients would then reject an earlier epoch.
             None => Leadership { leader: None, epoch: -1, replicas, in_sync },
@@ -64,7 +64,7 @@ impl Nodes for Node {
 
     fn leads(&self, shard: u32) -> Option<i32> {
         // A leader that has lost its quorum still believes that it leads, and its consumers would wait forever.
-        let metrics = self.rafts().get(shard as usize).filter(|_| self.is_in_touch(shard))?.metrics();
+        let metrics = self.rafts().get(shard as usize).filter(|_| self.has_quorum(shard))?.metrics();
         let metrics = metrics.borrow();
         // A new leader appends an entry of its own term. Once that is applied, so are all earlier committed entries.
         let has_begun = metrics.last_applied.is_some_and(|applied| applied.leader_id == metrics.vote.leader_id);
@@ -79,6 +79,6 @@ impl Nodes for Node {
 
     fn dismiss(&self, node: i32) -> Result<bool> {
         let Ok(node) = NodeId::try_from(node) else { return Ok(false) };
-        Ok(self.proposals().ask(0, Item::Dismiss { node }).wait_here()? != 0)
+        Ok(self.proposals().propose(0, Item::BeginRemoval { node }).wait_blocking()? != 0)
     }
 }

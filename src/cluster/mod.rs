@@ -40,23 +40,23 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-pub use client::VisitorBuilder;
-pub use config::Cluster;
+pub use client::ClusterClientBuilder;
+pub use config::ClusterConfig;
 pub use status::{ClusterStatus, MemberStatus, ShardStatus};
 
-use crate::broker::extensions::Attached;
-use crate::broker::group::remote::admin_messages::{Findings, Inquiry};
-use crate::broker::group::remote::client::{Carrier, Post};
+use crate::broker::extensions::BrokerService;
+use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
+use crate::broker::group::remote::client::{GroupTransport, Mailbox};
 use crate::broker::{Broker, BrokerBuilder};
-use crate::cluster::client::Visitor;
-use crate::cluster::client::connection::Guide;
+use crate::cluster::client::ClusterClient;
+use crate::cluster::client::connection::ClusterConnection;
 use crate::cluster::node::Node;
-use crate::cluster::node::producer_ids::Producers;
+use crate::cluster::node::producer_ids::ClusterProducerIds;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::rpc::transport::{BoxFuture, Net, Sockets};
-use crate::cluster::rpc::{Caller, Hello, Limits, Peers, Refusal, Service, serve};
-use crate::cluster::task_set::Crew;
+use crate::cluster::rpc::{Caller, HandshakeError, Hello, Limits, RpcClient, Service, serve};
+use crate::cluster::task_set::TaskSet;
 use crate::cluster::tasks::reassignment;
 use crate::cluster::tasks::repair;
 use crate::common::error::{Error, Result};
@@ -70,7 +70,7 @@ const END_WAIT: Duration = Duration::from_secs(1);
 impl BrokerBuilder {
     /// Makes the broker a node of a cluster, whose nodes share all topics. Call this last, just before
     /// [`open`](NodeBuilder::open).
-    pub fn cluster(self, cluster: Cluster) -> NodeBuilder {
+    pub fn cluster(self, cluster: ClusterConfig) -> NodeBuilder {
         NodeBuilder { broker: self, cluster }
     }
 }
@@ -80,7 +80,7 @@ impl BrokerBuilder {
 #[must_use = "a builder does nothing until `open`"]
 pub struct NodeBuilder {
     broker: BrokerBuilder,
-    cluster: Cluster,
+    cluster: ClusterConfig,
 }
 
 impl NodeBuilder {
@@ -95,9 +95,9 @@ impl NodeBuilder {
         self.cluster.check()?;
         let broker = self.broker.for_node().open()?;
         let (running, runtime) =
-            task_set::start(&self.cluster.address, Running::start(&broker, &self.cluster, Arc::new(Sockets)))?;
-        running.crew.own(runtime);
-        broker.attached(|| Membership(Arc::clone(&running.node) as _));
+            task_set::start(&self.cluster.address, RunningNode::start(&broker, &self.cluster, Arc::new(Sockets)))?;
+        running.tasks.own(runtime);
+        broker.service(|| Membership(Arc::clone(&running.node) as _));
         let node = Arc::clone(&running.node);
         running.attach(&broker);
         if node.is_recovering() {
@@ -113,24 +113,24 @@ impl Broker {
     /// # Errors
     /// [`Error::Unsupported`] if the broker is standalone.
     pub fn cluster(&self) -> Result<ClusterHandle> {
-        if let Some(running) = self.if_attached::<Running>() {
-            return Ok(ClusterHandle(Place::Member(Arc::clone(&running.node))));
+        if let Some(running) = self.service_if_started::<RunningNode>() {
+            return Ok(ClusterHandle(HandleKind::Member(Arc::clone(&running.node))));
         }
-        let visitor = self.if_attached::<Visitor>().ok_or_else(|| Error::Unsupported {
+        let visitor = self.service_if_started::<ClusterClient>().ok_or_else(|| Error::Unsupported {
             what: "this broker is not part of a cluster; open it with `Broker::builder().cluster(..)`".into(),
         })?;
-        Ok(ClusterHandle(Place::Visitor(Arc::clone(&visitor.guide))))
+        Ok(ClusterHandle(HandleKind::Visitor(Arc::clone(&visitor.connection))))
     }
 }
 
 /// A handle for inspecting a cluster and removing nodes, from a node or from a [cluster client](Broker::connect).
 #[derive(Clone)]
-pub struct ClusterHandle(Place);
+pub struct ClusterHandle(HandleKind);
 
 #[derive(Clone)]
-enum Place {
+enum HandleKind {
     Member(Arc<Node>),
-    Visitor(Arc<Guide>),
+    Visitor(Arc<ClusterConnection>),
 }
 
 impl ClusterHandle {
@@ -138,8 +138,8 @@ impl ClusterHandle {
     #[cfg(feature = "dashboard")]
     pub(crate) fn downgrade(&self) -> Option<Weak<Node>> {
         match &self.0 {
-            Place::Member(node) => Some(Arc::downgrade(node)),
-            Place::Visitor(_) => None,
+            HandleKind::Member(node) => Some(Arc::downgrade(node)),
+            HandleKind::Visitor(_) => None,
         }
     }
 
@@ -149,15 +149,15 @@ impl ClusterHandle {
     /// known members and has the error in `failure`.
     pub fn status(&self) -> ClusterStatus {
         match &self.0 {
-            Place::Member(node) => ClusterStatus::of(node),
-            Place::Visitor(guide) => guide.status(),
+            HandleKind::Member(node) => ClusterStatus::of(node),
+            HandleKind::Visitor(guide) => guide.status(),
         }
     }
 
     fn node(&self) -> Result<&Arc<Node>> {
         match &self.0 {
-            Place::Member(node) => Ok(node),
-            Place::Visitor(_) => {
+            HandleKind::Member(node) => Ok(node),
+            HandleKind::Visitor(_) => {
                 let what = "a cluster client cannot change the cluster's membership; make this call on a node";
                 Err(Error::Unsupported { what: what.into() })
             }
@@ -208,7 +208,7 @@ impl ClusterHandle {
     }
 
     fn dismiss(&self, node: NodeId, name: &str) -> Result<()> {
-        match self.node()?.proposals().ask(0, Item::Dismiss { node }).wait_here()? {
+        match self.node()?.proposals().propose(0, Item::BeginRemoval { node }).wait_blocking()? {
             0 => Err(Error::InvalidConfig {
                 setting: "node",
                 value: name.into(),
@@ -223,76 +223,76 @@ impl ClusterHandle {
 impl fmt::Debug for ClusterHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Place::Member(node) => node.fmt(f),
-            Place::Visitor(guide) => guide.fmt(f),
+            HandleKind::Member(node) => node.fmt(f),
+            HandleKind::Visitor(guide) => guide.fmt(f),
         }
     }
 }
 
 /// A node together with the tasks that run it.
 #[derive(Debug)]
-pub(crate) struct Running {
+pub(crate) struct RunningNode {
     node: Arc<Node>,
     /// The RPC server and all background tasks of the node.
-    crew: Crew,
+    tasks: TaskSet,
     /// Keeps the producer ID table alive; the broker holds only a weak reference to it.
-    _producers: Arc<Producers>,
+    _producers: Arc<ClusterProducerIds>,
 }
 
-impl Running {
+impl RunningNode {
     /// Starts a node on the current runtime.
     ///
     /// # Errors
     /// As [`NodeBuilder::open`].
-    pub(crate) async fn start(broker: &Broker, cluster: &Cluster, net: Arc<dyn Net>) -> Result<Self> {
+    pub(crate) async fn start(broker: &Broker, cluster: &ClusterConfig, net: Arc<dyn Net>) -> Result<Self> {
         let security = cluster.security()?;
-        let peers = Peers::new(Arc::clone(&net), Hello { cluster: 0, node: 0 }, security.clone());
+        let peers = RpcClient::new(Arc::clone(&net), Hello { cluster: 0, node: 0 }, security.clone());
         let listened = net.listen(cluster.listens.as_ref().unwrap_or(&cluster.address)).await;
         let failed = |source| Error::Listen { address: cluster.address.clone(), source: Arc::new(source) };
         let acceptor = listened.map_err(failed)?;
         let cluster = cluster.clone().listening_on(acceptor.address().port());
         let node = Node::open(broker, cluster, peers)?;
-        let producers = Arc::new(Producers::new(broker.registry()));
-        let keeper: Weak<Producers> = Arc::downgrade(&producers);
+        let producers = Arc::new(ClusterProducerIds::new(broker.registry()));
+        let keeper: Weak<ClusterProducerIds> = Arc::downgrade(&producers);
         broker.cluster_hooks().set_producer_ids(keeper);
-        let crew = Crew::new();
-        let service = Arc::new(Answering(Arc::clone(&node)));
+        let crew = TaskSet::new();
+        let service = Arc::new(NodeService(Arc::clone(&node)));
         crew.spawn(serve(acceptor, service, security, Limits::default()));
         // Repair is independent of the main loop, because consumers wait for it even after the node has failed.
-        crew.spawn(repair::look_after(Arc::clone(&node)));
+        crew.spawn(repair::run(Arc::clone(&node)));
         crew.spawn(repair::scrub(Arc::clone(&node)));
         let running = Arc::clone(&node);
         crew.spawn(async move {
             let Err(error) = tasks::run(&running).await;
             running.fail(error).await;
         });
-        Ok(Self { node, crew, _producers: producers })
+        Ok(Self { node, tasks: crew, _producers: producers })
     }
 
     /// Ties the node's lifetime to the broker's, and installs it as the transport for the broker's group RPCs.
     pub(crate) fn attach(self, broker: &Broker) {
-        let carrier: Weak<Self> = Arc::downgrade(&broker.attached(|| self));
+        let carrier: Weak<Self> = Arc::downgrade(&broker.service(|| self));
         broker.cluster_hooks().set_group_transport(carrier);
     }
 }
 
-impl Carrier for Running {
-    fn carry(&self, post: Arc<Post>) {
-        self.crew.carry(&self.node, post);
+impl GroupTransport for RunningNode {
+    fn start_session(&self, post: Arc<Mailbox>) {
+        self.tasks.spawn_forwarder(&self.node, post);
     }
 
-    fn ask(&self, inquiry: Inquiry) -> Result<Findings> {
-        self.crew.ask(&self.node, inquiry)
+    fn ask(&self, inquiry: GroupAdminRequest) -> Result<GroupAdminResponse> {
+        self.tasks.ask(&self.node, inquiry)
     }
 }
 
-impl Attached for Running {
+impl BrokerService for RunningNode {
     fn end(&self) {
-        self.crew.leave_groups();
+        self.tasks.leave_groups();
     }
 
     fn settle(&self) {
-        self.stop(self.node.config().patience);
+        self.stop(self.node.config().request_timeout);
     }
 
     fn wait_ended(&self) {
@@ -300,10 +300,10 @@ impl Attached for Running {
     }
 }
 
-impl Running {
+impl RunningNode {
     /// Waits up to the given timeout for pending proposals, then stops every task that writes to this node.
     fn stop(&self, patience: Duration) {
-        let has_ended = self.crew.end(self.node.routes(), END_WAIT, |runtime| {
+        let has_ended = self.tasks.end(self.node.router(), END_WAIT, |runtime| {
             // Block only if the node owns its runtime. Otherwise this thread may be needed to complete the proposals.
             if let Some(runtime) = runtime {
                 self.node.proposals().wait_answered(Deadline::after(patience));
@@ -317,7 +317,7 @@ impl Running {
     }
 }
 
-impl Running {
+impl RunningNode {
     /// Transfers this node's leaderships before shutdown, so that the other nodes need not wait for an election
     /// timeout.
     fn retire(&self, runtime: &Runtime) {
@@ -325,7 +325,7 @@ impl Running {
         let (node, theirs) = (Arc::clone(&self.node), Arc::clone(&done));
         runtime.spawn(async move {
             let in_time = timeout(END_WAIT, reassignment::retire(&node)).await.is_ok();
-            node.end_replicas().await;
+            node.stop_replicas().await;
             let _ = theirs.0.set(in_time);
             theirs.1.notify_all();
         });
@@ -334,19 +334,19 @@ impl Running {
 }
 
 /// The RPC service that handles requests from other nodes and from cluster clients.
-struct Answering(Arc<Node>);
+struct NodeService(Arc<Node>);
 
-impl Service for Answering {
+impl Service for NodeService {
     fn call(self: Arc<Self>, from: Caller, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
-        Box::pin(Arc::clone(&self.0).answer(from.hello.node == Hello::VISITOR, request))
+        Box::pin(Arc::clone(&self.0).handle_request(from.hello.node == Hello::CLIENT, request))
     }
 
-    fn admits(&self, hello: &Hello) -> Result<(), Refusal> {
-        let Some(identity) = self.0.accepted() else { return Ok(()) };
+    fn admits(&self, hello: &Hello) -> Result<(), HandshakeError> {
+        let Some(identity) = self.0.identity() else { return Ok(()) };
         if hello.cluster != 0 && hello.cluster != identity.cluster {
-            return Err(Refusal::OtherCluster { cluster: identity.cluster });
+            return Err(HandshakeError::OtherCluster { cluster: identity.cluster });
         }
-        let was_removed = |node| self.0.ledger().is_some_and(|ledger| ledger.members().has_forgotten(node));
-        if was_removed(hello.node) { Err(Refusal::Removed) } else { Ok(()) }
+        let was_removed = |node| self.0.metadata_state().is_some_and(|ledger| ledger.members().was_removed(node));
+        if was_removed(hello.node) { Err(HandshakeError::Removed) } else { Ok(()) }
     }
 }

@@ -12,14 +12,14 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::batch::HEADER_LEN;
-use crate::broker::partition::append_request::{Completion, Submission};
-use crate::broker::partition::atomic_batch::Parcel;
-use crate::broker::partition::replication::{Change, Place, Replica, Replication};
+use crate::broker::partition::append_request::{AppendRequest, Completion};
+use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, Replication};
 use crate::cluster::raft::ShardId;
-use crate::cluster::raft::command::{Decided, Item};
+use crate::cluster::raft::command::{ApplyResult, Item};
 use crate::cluster::raft::placement::shard_of;
-use crate::cluster::raft::state_machine::Places;
-use crate::cluster::router::Routes;
+use crate::cluster::raft::state_machine::ResumePoints;
+use crate::cluster::router::Router;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::sync::plain::Mutex;
@@ -36,37 +36,37 @@ const BATCH_BYTES_MAX: usize = 6 << 20;
 #[derive(Debug)]
 pub(crate) struct Proposals {
     /// The queues, indexed by shard. Set once the number of shards is known.
-    lines: OnceLock<Box<[Line]>>,
+    queues: OnceLock<Box<[ProposalQueue]>>,
     /// Notified when the queues are created, or are closed before that.
     opened: Notify,
     /// The error returned for new proposals after the queues are closed. The lock guards only this field.
     ended: Mutex<Option<Error>>,
-    routes: Arc<Routes>,
-    open: Arc<Open>,
+    routes: Arc<Router>,
+    open: Arc<PendingCount>,
     /// True if any member reported the first release's feature level in its latest ISR check response.
     has_older_member: AtomicBool,
 }
 
 /// The number of proposals that have no result yet, with a notification for when it reaches zero.
 #[derive(Debug)]
-struct Open {
+struct PendingCount {
     count: AtomicUsize,
     none: Notify,
 }
 
 /// A guard that counts one proposal as pending until it is dropped.
 #[derive(Debug)]
-struct OneOpen(Arc<Open>);
+struct PendingGuard(Arc<PendingCount>);
 
-impl OneOpen {
-    fn new(open: &Arc<Open>) -> Self {
+impl PendingGuard {
+    fn new(open: &Arc<PendingCount>) -> Self {
         // Relaxed: a thread that waits for zero has already stopped new proposals.
         open.count.fetch_add(1, Ordering::Relaxed);
         Self(Arc::clone(open))
     }
 }
 
-impl Drop for OneOpen {
+impl Drop for PendingGuard {
     fn drop(&mut self) {
         // Relaxed: `notify_all` provides the fence for the waiters.
         if self.0.count.fetch_sub(1, Ordering::Relaxed) == 1 {
@@ -77,9 +77,9 @@ impl Drop for OneOpen {
 
 /// The proposals that wait for one shard, and this node's cached view of that shard.
 #[derive(Debug)]
-pub(crate) struct Line {
-    places: Arc<Places>,
-    waiting: Mutex<VecDeque<Asked>>,
+pub(crate) struct ProposalQueue {
+    places: Arc<ResumePoints>,
+    waiting: Mutex<VecDeque<Proposal>>,
     news: tokio::sync::Notify,
     /// True while this node is in contact with a quorum of the shard's voters.
     has_majority: AtomicBool,
@@ -87,7 +87,7 @@ pub(crate) struct Line {
     /// The term in which this node leads the shard, or 0 if it is not the leader.
     term: AtomicU64,
     /// The index of the last entry acknowledged to a local caller. This node may not have applied that entry yet.
-    told: AtomicU64,
+    acked_index: AtomicU64,
     /// The source of reads for this shard. The lock guards only this field.
     locality: Mutex<Locality>,
 }
@@ -103,38 +103,38 @@ pub(crate) enum Locality {
 
 /// An item to be committed through Raft, with the responder that receives its result.
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct Proposal {
     pub(crate) item: Item,
     pub(crate) since: Instant,
     /// The receiver of the result. `None` once the result has been delivered.
-    asker: Option<Asker>,
+    responder: Option<Responder>,
     /// The guard that makes shutdown wait for this proposal. `None` if shutdown need not wait.
-    _open: Option<OneOpen>,
+    _open: Option<PendingGuard>,
 }
 
 #[derive(Debug)]
-enum Asker {
+enum Responder {
     /// The sender of a batch of `count` records.
     Batch {
         completion: Arc<Completion>,
         count: u32,
     },
-    Other(Arc<Answer>),
+    Other(Arc<ProposalResult>),
 }
 
 /// The pending result of a proposal other than a record batch.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ProposalResult {
     outcome: OnceLock<Result<u64>>,
     done: Notify,
 }
 
-impl Answer {
+impl ProposalResult {
     /// Blocks the calling thread until the proposal has a result.
     ///
     /// # Errors
     /// As [`wait`](Self::wait).
-    pub(crate) fn wait_here(&self) -> Result<u64> {
+    pub(crate) fn wait_blocking(&self) -> Result<u64> {
         self.done.wait(Deadline::never(), || self.outcome.get().cloned()).expect("there is no deadline")
     }
 
@@ -147,26 +147,26 @@ impl Answer {
     }
 }
 
-impl Asked {
+impl Proposal {
     /// Returns whether this is a control command, whose caller expects to see it applied on this node on return.
     pub(crate) fn is_change(&self) -> bool {
-        matches!(self.asker, Some(Asker::Other(_)))
+        matches!(self.responder, Some(Responder::Other(_)))
     }
 
     /// Delivers the result to the proposer.
-    pub(crate) fn tell(mut self, result: Result<u64>) {
+    pub(crate) fn complete(mut self, result: Result<u64>) {
         self.answer(result);
     }
 
     fn answer(&mut self, result: Result<u64>) {
-        match self.asker.take() {
+        match self.responder.take() {
             None => {}
-            Some(Asker::Batch { completion, count }) => {
+            Some(Responder::Batch { completion, count }) => {
                 let outcome = result.map(|base| base..base + u64::from(count));
                 completion.complete(outcome.map_err(|error| (error, batch_of(&mut self.item))));
                 completion.done().notify_all();
             }
-            Some(Asker::Other(answer)) => {
+            Some(Responder::Other(answer)) => {
                 let is_first = answer.outcome.set(result).is_ok();
                 debug_assert!(is_first, "a proposal was completed twice");
                 answer.done.notify_all();
@@ -175,10 +175,10 @@ impl Asked {
     }
 }
 
-impl Drop for Asked {
+impl Drop for Proposal {
     /// Fails a proposal that is still in flight at shutdown, so that its caller does not wait forever.
     fn drop(&mut self) {
-        self.answer(Err(late(self.since.elapsed())));
+        self.answer(Err(quorum_timeout(self.since.elapsed())));
     }
 }
 
@@ -191,19 +191,19 @@ fn batch_of(item: &mut Item) -> Vec<u8> {
 }
 
 /// Returns the error for a proposal that was not committed within `after`.
-fn late(after: Duration) -> Error {
+fn quorum_timeout(after: Duration) -> Error {
     let way_out = "the request may still be committed, so check before retrying; `cluster().status()` shows which nodes are out of sync";
     Error::Timeout { what: "reaching a majority of the cluster", after, way_out }
 }
 
 impl Proposals {
-    pub(crate) fn new(routes: Arc<Routes>) -> Self {
+    pub(crate) fn new(routes: Arc<Router>) -> Self {
         Self {
-            lines: OnceLock::new(),
+            queues: OnceLock::new(),
             opened: Notify::new(),
             ended: Mutex::new(None),
             routes,
-            open: Arc::new(Open { count: AtomicUsize::new(0), none: Notify::new() }),
+            open: Arc::new(PendingCount { count: AtomicUsize::new(0), none: Notify::new() }),
             has_older_member: AtomicBool::new(false),
         }
     }
@@ -216,12 +216,21 @@ impl Proposals {
     }
 
     /// Creates one queue per shard and starts accepting proposals.
-    pub(crate) fn open(&self, places: impl IntoIterator<Item = (Arc<Places>, Locality)>) {
+    pub(crate) fn open(&self, places: impl IntoIterator<Item = (Arc<ResumePoints>, Locality)>) {
         let line = |(places, locality)| {
             let (waiting, news, has_majority, are_all_in_sync, term, told) = Default::default();
-            Line { places, waiting, news, has_majority, are_all_in_sync, term, told, locality: Mutex::new(locality) }
+            ProposalQueue {
+                places,
+                waiting,
+                news,
+                has_majority,
+                are_all_in_sync,
+                term,
+                acked_index: told,
+                locality: Mutex::new(locality),
+            }
         };
-        let is_first = self.lines.set(places.into_iter().map(line).collect()).is_ok();
+        let is_first = self.queues.set(places.into_iter().map(line).collect()).is_ok();
         assert!(is_first, "the proposal queues were opened twice");
         self.opened.notify_all();
     }
@@ -230,61 +239,61 @@ impl Proposals {
     ///
     /// # Panics
     /// If the queues are not open yet, or `shard` is out of range.
-    pub(crate) fn line(&self, shard: ShardId) -> &Line {
-        &self.lines.get().expect("the proposal queues are opened before use")[shard as usize]
+    pub(crate) fn queue(&self, shard: ShardId) -> &ProposalQueue {
+        &self.queues.get().expect("the proposal queues are opened before use")[shard as usize]
     }
 
     /// Returns the longest time a proposal waits for a quorum.
-    pub(crate) fn patience(&self) -> Duration {
-        self.routes.patience()
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.routes.request_timeout()
     }
 
     /// Returns the shard of a partition. Internal topics are on the metadata shard, so that one node coordinates them.
-    fn shard_of(&self, partition: &TopicPartition, place: Place) -> ShardId {
-        shard_of(partition.topic.as_str(), place, self.lines.get().map_or(1, |lines| lines.len()))
+    fn shard_of(&self, partition: &TopicPartition, place: PartitionKey) -> ShardId {
+        shard_of(partition.topic.as_str(), place, self.queues.get().map_or(1, |lines| lines.len()))
     }
 
     /// Blocks until the queues are opened or closed, for at most the request timeout.
     fn wait_open(&self) -> Result<()> {
-        let is_open = || (self.lines.get().is_some() || self.ended.lock().is_some()).then_some(());
-        self.opened.wait(Deadline::after(self.patience()), is_open).ok_or_else(|| self.late())
+        let is_open = || (self.queues.get().is_some() || self.ended.lock().is_some()).then_some(());
+        self.opened.wait(Deadline::after(self.request_timeout()), is_open).ok_or_else(|| self.timeout_error())
     }
 
     /// Queues `item` for a shard without blocking, and returns a handle to its result.
-    pub(crate) fn ask(&self, shard: ShardId, item: Item) -> Arc<Answer> {
-        let answer = Arc::new(Answer { outcome: OnceLock::new(), done: Notify::new() });
-        self.put(shard, item, Asker::Other(Arc::clone(&answer)));
+    pub(crate) fn propose(&self, shard: ShardId, item: Item) -> Arc<ProposalResult> {
+        let answer = Arc::new(ProposalResult { outcome: OnceLock::new(), done: Notify::new() });
+        self.put(shard, item, Responder::Other(Arc::clone(&answer)));
         answer
     }
 
-    fn put(&self, shard: ShardId, item: Item, asker: Asker) {
+    fn put(&self, shard: ShardId, item: Item, asker: Responder) {
         // A batch without records is a new coordinator's writer fence on a changelog. It holds no data, and the last
         // node of a cluster to shut down would wait for it in vain.
         let is_claim = matches!(&item, Item::Append { batch, .. } if batch.len() == HEADER_LEN);
-        let open = (!is_claim).then(|| OneOpen::new(&self.open));
-        let asked = Asked { item, since: Instant::now(), asker: Some(asker), _open: open };
+        let open = (!is_claim).then(|| PendingGuard::new(&self.open));
+        let asked = Proposal { item, since: Instant::now(), responder: Some(asker), _open: open };
         // Hold the lock until the proposal is queued, so that a concurrent `end` finds it there.
         let ended = self.ended.lock();
-        let refusal = match (self.lines.get().and_then(|lines| lines.get(shard as usize)), &*ended) {
+        let refusal = match (self.queues.get().and_then(|lines| lines.get(shard as usize)), &*ended) {
             (Some(line), None) => {
                 line.waiting.lock().push_back(asked);
                 drop(ended);
                 return line.news.notify_one();
             }
             (_, Some(reason)) => reason.clone(),
-            (None, None) => self.late(),
+            (None, None) => self.timeout_error(),
         };
         drop(ended);
-        asked.tell(Err(refusal));
+        asked.complete(Err(refusal));
     }
 
     /// Closes the queues. Queued and future proposals fail with `reason`.
     pub(crate) fn end(&self, reason: &Error) {
         self.ended.lock().get_or_insert_with(|| reason.clone());
         self.opened.notify_all();
-        for line in self.lines.get().into_iter().flatten() {
+        for line in self.queues.get().into_iter().flatten() {
             let waiting = std::mem::take(&mut *line.waiting.lock());
-            waiting.into_iter().for_each(|asked| asked.tell(Err(reason.clone())));
+            waiting.into_iter().for_each(|asked| asked.complete(Err(reason.clone())));
         }
     }
 
@@ -296,12 +305,12 @@ impl Proposals {
     }
 
     /// Returns the error for a proposal that was not committed within the request timeout.
-    pub(crate) fn late(&self) -> Error {
-        late(self.patience())
+    pub(crate) fn timeout_error(&self) -> Error {
+        quorum_timeout(self.request_timeout())
     }
 }
 
-impl Line {
+impl ProposalQueue {
     /// Records the term in which this node leads the shard, or `None` if it does not. Returns whether the value
     /// changed.
     pub(crate) fn set_term(&self, term: Option<u64>) -> bool {
@@ -311,15 +320,15 @@ impl Line {
     }
 
     /// Records that the entry at `index` is about to be acknowledged to a local caller.
-    pub(crate) fn note_told(&self, index: u64) {
+    pub(crate) fn record_acked(&self, index: u64) {
         // Release: pairs with the Acquire in `acked_index`, so the index is recorded before a caller sees its result.
-        self.told.fetch_max(index, Ordering::Release);
+        self.acked_index.fetch_max(index, Ordering::Release);
     }
 
     /// Returns the index of the last entry acknowledged to a local caller.
-    pub(crate) fn told(&self) -> u64 {
+    pub(crate) fn acked_index(&self) -> u64 {
         // Acquire: pairs with the Release in `record_acked`.
-        self.told.load(Ordering::Acquire)
+        self.acked_index.load(Ordering::Acquire)
     }
 
     fn term(&self) -> Option<u64> {
@@ -355,7 +364,7 @@ impl Line {
     }
 
     /// Waits until the queue is not empty, then removes as many proposals as fit in one request.
-    pub(crate) async fn take(&self) -> Vec<Asked> {
+    pub(crate) async fn take(&self) -> Vec<Proposal> {
         loop {
             let taken = self.take_some();
             if !taken.is_empty() {
@@ -365,10 +374,10 @@ impl Line {
         }
     }
 
-    fn take_some(&self) -> Vec<Asked> {
+    fn take_some(&self) -> Vec<Proposal> {
         let mut waiting = self.waiting.lock();
         let mut bytes = 0;
-        let mut fits = |asked: &Asked| {
+        let mut fits = |asked: &Proposal| {
             bytes += asked.item.weight();
             bytes <= REQUEST_BYTES
         };
@@ -378,21 +387,21 @@ impl Line {
 }
 
 /// Completes each proposal with its result from the applied entry, in order, or fails all of them with the error.
-pub(crate) fn tell_all(asked: Vec<Asked>, decided: Result<Decided>) {
+pub(crate) fn complete_all(asked: Vec<Proposal>, decided: Result<ApplyResult>) {
     match decided {
-        Ok(Decided(results)) => {
+        Ok(ApplyResult(results)) => {
             debug_assert_eq!(asked.len(), results.len(), "each proposal must have exactly one result");
             for (asked, result) in asked.into_iter().zip(results) {
-                asked.tell(result.map_err(Error::from));
+                asked.complete(result.map_err(Error::from));
             }
         }
-        Err(error) => asked.into_iter().for_each(|asked| asked.tell(Err(error.clone()))),
+        Err(error) => asked.into_iter().for_each(|asked| asked.complete(Err(error.clone()))),
     }
 }
 
 impl Replication for Proposals {
-    fn submit(&self, shard: u32, place: Place, expected: Option<Offset>, submission: Submission) {
-        let Submission { bytes, count, max_timestamp, completion } = submission;
+    fn submit(&self, shard: u32, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest) {
+        let AppendRequest { bytes, count, max_timestamp, completion } = submission;
         if bytes.len() > BATCH_BYTES_MAX {
             let what =
                 format!("a batch of {} bytes exceeds the cluster limit of {BATCH_BYTES_MAX}; split it", bytes.len());
@@ -401,52 +410,52 @@ impl Replication for Proposals {
         }
         let (place, batch) = ((place.0.0, place.1), Bytes::from(bytes));
         let item = Item::Append { place, expected, count, max_timestamp: max_timestamp.0, batch };
-        self.put(shard, item, Asker::Batch { completion, count });
+        self.put(shard, item, Responder::Batch { completion, count });
     }
 
-    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<Parcel>, completion: Arc<Completion>) {
+    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<PartitionBatch>, completion: Arc<Completion>) {
         let count = parcels.first().map_or(0, |first| first.count);
-        self.put(0, Item::Atomic { expected, parcels }, Asker::Batch { completion, count });
+        self.put(0, Item::Atomic { expected, parcels }, Responder::Batch { completion, count });
     }
 
-    fn change(&self, shard: u32, change: Change) -> Result<bool> {
+    fn change(&self, shard: u32, change: ControlCommand) -> Result<bool> {
         self.wait_open()?;
         // Relaxed: the flag orders nothing else, and is refreshed every second.
         if self.has_older_member.load(Ordering::Relaxed)
-            && let Change::Create { config, .. } | Change::Alter { after: config, .. } = &change
+            && let ControlCommand::Create { config, .. } | ControlCommand::Alter { after: config, .. } = &change
         {
             config.check_for_older_nodes()?;
         }
-        self.ask(shard, change.into()).wait_here().map(|changed| changed == 1)
+        self.propose(shard, change.into()).wait_blocking().map(|changed| changed == 1)
     }
 
-    fn change_all(&self, changes: Vec<(u32, Change)>) -> Result<()> {
+    fn change_all(&self, changes: Vec<(u32, ControlCommand)>) -> Result<()> {
         self.wait_open()?;
-        let asked: Vec<_> = changes.into_iter().map(|(shard, change)| self.ask(shard, change.into())).collect();
-        asked.iter().try_for_each(|answer| answer.wait_here().map(drop))
+        let asked: Vec<_> = changes.into_iter().map(|(shard, change)| self.propose(shard, change.into())).collect();
+        asked.iter().try_for_each(|answer| answer.wait_blocking().map(drop))
     }
 
     fn term(&self) -> Option<u64> {
-        self.lines.get()?.first()?.term()
+        self.queues.get()?.first()?.term()
     }
 
     fn leads(&self, shard: u32) -> bool {
-        self.line(shard).term().is_some()
+        self.queue(shard).term().is_some()
     }
 
     fn are_all_in_sync(&self, shard: u32) -> bool {
         // Relaxed: the flag is up to a second old anyway, and publishes no other memory.
-        self.line(shard).are_all_in_sync.load(Ordering::Relaxed)
+        self.queue(shard).are_all_in_sync.load(Ordering::Relaxed)
     }
 
     /// Returns whether any shard has a quorum, so that an election in one shard does not count as a lost quorum.
     fn has_majority(&self) -> bool {
-        self.lines.get().into_iter().flatten().any(Line::has_majority)
+        self.queues.get().into_iter().flatten().any(ProposalQueue::has_majority)
     }
 
-    fn replica(&self, partition: &TopicPartition, place: Place) -> Replica {
+    fn replica(&self, partition: &TopicPartition, place: PartitionKey) -> Replica {
         let shard = self.shard_of(partition, place);
-        let (line, others) = (self.line(shard), self.routes.to(shard, partition, place));
+        let (line, others) = (self.queue(shard), self.routes.to(shard, partition, place));
         Replica {
             shard,
             clock: line.places.clock().clone(),
@@ -460,14 +469,14 @@ impl Replication for Proposals {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::raft::snapshot::Checkpoint;
+    use crate::cluster::raft::snapshot::ShardSnapshot;
 
     #[test]
     fn close_waits_for_records_but_not_writer_fence() {
-        let proposals = Proposals::new(Routes::nowhere());
-        proposals.open([(Arc::new(Places::new(&Checkpoint::default())), Locality::Local)]);
+        let proposals = Proposals::new(Router::nowhere());
+        proposals.open([(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local)]);
         for (batch, is_awaited) in [(crate::batch::filler(9).to_vec(), false), (vec![0; HEADER_LEN + 8], true)] {
-            proposals.ask(
+            proposals.propose(
                 0,
                 Item::Append { place: (7, 0), expected: None, count: 9, max_timestamp: 0, batch: batch.into() },
             );
@@ -477,10 +486,10 @@ mod tests {
 
     #[test]
     fn dropped_proposal_fails_with_timeout() {
-        let proposals = Proposals::new(Routes::nowhere());
-        proposals.open([(Arc::new(Places::new(&Checkpoint::default())), Locality::Local)]);
-        let answer = proposals.ask(0, Item::Forget { node: 7 });
-        drop(proposals.line(0).take_some());
+        let proposals = Proposals::new(Router::nowhere());
+        proposals.open([(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local)]);
+        let answer = proposals.propose(0, Item::CompleteRemoval { node: 7 });
+        drop(proposals.queue(0).take_some());
         assert!(matches!(answer.outcome.get(), Some(Err(Error::Timeout { .. }))), "{answer:?}");
         assert!(proposals.wait_answered(Deadline::after(Duration::ZERO)));
     }

@@ -10,18 +10,18 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-use crate::broker::partition::producer_state::state::Standing;
-use crate::broker::partition::replication::{OtherReplicas, Place};
-use crate::cluster::protocol::client::{Portion, Visit};
-use crate::cluster::protocol::node::{Fault, HAUL, Request, TRY, decode, encode, try_with};
-use crate::cluster::raft::command::{RawPlace, raw};
+use crate::broker::partition::producer_state::state::ProducerEntry;
+use crate::broker::partition::replication::{PartitionKey, ReplicaFetcher};
+use crate::cluster::protocol::client::{ClientRequest, FetchResponse};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Request, attempt_timeout, decode, encode};
+use crate::cluster::raft::command::{RawPartitionKey, raw};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::{NodeId, ShardId};
-use crate::cluster::rpc::{CallError, Lane, Peers};
+use crate::cluster::rpc::{CallError, Lane, RpcClient};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicPartition};
-use crate::log::proxy::{Feed, Received, Source, Told};
+use crate::log::proxy::{FetchResult, PrefetchBuffer, Received, RemoteFetcher};
 use crate::net::task::{Tasks, unless};
 use crate::platform::sync::plain::Mutex;
 
@@ -34,59 +34,59 @@ pub(crate) const HOLD: Duration = Duration::from_secs(1);
 /// The response size of a long-poll fetch. It is small because many readers may be waiting at once.
 const WAITED_BYTES: u32 = 64 << 10;
 /// The limit on concurrent catch-up fetches, each of which may return a full read-ahead buffer.
-const HAULS: usize = 8;
+const CATCH_UP_FETCHES_MAX: usize = 8;
 
 /// The known addresses and leaders of the cluster, and the RPC client that connects to them.
 #[derive(Debug)]
-pub(crate) struct Routes {
-    peers: Peers,
+pub(crate) struct Router {
+    peers: RpcClient,
     seeds: Vec<String>,
-    patience: Duration,
+    request_timeout: Duration,
     /// The number of bytes prefetched per partition for a reader.
     ahead: usize,
     /// The fetch and lookup tasks that run on behalf of readers.
     tasks: Tasks,
     /// The cached members and leaders. The lock guards only this field.
-    known: Mutex<Known>,
+    known: Mutex<Topology>,
     /// Notified when an RPC fails, as a hint that the cached metadata should be refreshed from another node.
-    doubt: tokio::sync::Notify,
-    hauls: Semaphore,
+    rpc_failed: tokio::sync::Notify,
+    catch_up_permits: Semaphore,
 }
 
 /// The last known members and shard leaders of the cluster.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct Topology {
     pub(crate) cluster: u128,
     pub(crate) members: BTreeMap<NodeId, String>,
     /// The leader of each shard, indexed by shard ID.
     pub(crate) leaders: Vec<Option<NodeId>>,
 }
 
-impl Routes {
+impl Router {
     /// Creates a router whose tasks run on the current tokio runtime.
-    pub(crate) fn new(peers: Peers, seeds: Vec<String>, patience: Duration, ahead: usize) -> Arc<Self> {
+    pub(crate) fn new(peers: RpcClient, seeds: Vec<String>, patience: Duration, ahead: usize) -> Arc<Self> {
         let (known, doubt) = Default::default();
         Arc::new(Self {
             peers,
             seeds,
-            patience,
+            request_timeout: patience,
             ahead,
             tasks: Tasks::new(),
             known,
-            doubt,
-            hauls: Semaphore::new(HAULS),
+            rpc_failed: doubt,
+            catch_up_permits: Semaphore::new(CATCH_UP_FETCHES_MAX),
         })
     }
 
     /// Aborts all requests in flight and closes all connections.
-    pub(crate) fn hang_up(&self) {
+    pub(crate) fn disconnect(&self) {
         self.tasks.abort();
-        self.peers.hang_up();
+        self.peers.disconnect();
     }
 
     /// Returns the longest time a request waits for the cluster.
-    pub(crate) fn patience(&self) -> Duration {
-        self.patience
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.request_timeout
     }
 
     /// Returns a fetcher that reads a partition from any node that stores it.
@@ -94,21 +94,21 @@ impl Routes {
         self: &Arc<Self>,
         shard: ShardId,
         partition: &TopicPartition,
-        place: Place,
-    ) -> Arc<dyn OtherReplicas> {
-        Arc::new(Afar { routes: Arc::clone(self), partition: partition.clone(), place: raw(place), shard })
+        place: PartitionKey,
+    ) -> Arc<dyn ReplicaFetcher> {
+        Arc::new(RemotePartition { routes: Arc::clone(self), partition: partition.clone(), place: raw(place), shard })
     }
 
     /// Waits until an RPC sent with `try_at` fails.
-    pub(crate) async fn until_doubt(&self) {
-        self.doubt.notified().await;
+    pub(crate) async fn until_rpc_failure(&self) {
+        self.rpc_failed.notified().await;
     }
 
-    pub(crate) fn known(&self) -> Known {
+    pub(crate) fn known(&self) -> Topology {
         self.known.lock().clone()
     }
 
-    pub(crate) fn note(&self, known: Known) {
+    pub(crate) fn set_topology(&self, known: Topology) {
         *self.known.lock() = known;
     }
 
@@ -146,7 +146,7 @@ impl Routes {
     ) -> Option<Vec<u8>> {
         let answer = self.call(address, lane, request, patience).await;
         if answer.is_err() {
-            self.doubt.notify_one();
+            self.rpc_failed.notify_one();
         }
         answer.ok()
     }
@@ -155,7 +155,7 @@ impl Routes {
     ///
     /// # Errors
     /// [`Error::Timeout`] if no response is accepted before the deadline `late`.
-    pub(crate) async fn ask_around<T: DeserializeOwned, R>(
+    pub(crate) async fn call_any<T: DeserializeOwned, R>(
         &self,
         shard: ShardId,
         request: &Request,
@@ -167,7 +167,7 @@ impl Routes {
             for address in self.nodes(shard) {
                 let left = late.saturating_duration_since(Instant::now());
                 if left.is_zero() {
-                    return Err(self.unreached());
+                    return Err(self.unreachable_error());
                 }
                 let answer = self.try_at(&address, Lane::Bulk, request, patience.min(left)).await;
                 if let Some(accepted) = answer.and_then(|answer| decode(&answer)).and_then(&accept) {
@@ -179,17 +179,17 @@ impl Routes {
     }
 
     /// Returns the error for a request that no node answered within the request timeout.
-    pub(crate) fn unreached(&self) -> Error {
+    pub(crate) fn unreachable_error(&self) -> Error {
         let way_out =
             "try again; if no node is ever reached, check that the seeds use the cluster port, not the Kafka port";
-        Error::Timeout { what: "waiting for a response from the cluster", after: self.patience, way_out }
+        Error::Timeout { what: "waiting for a response from the cluster", after: self.request_timeout, way_out }
     }
 
     /// Runs `work` on the router's runtime and blocks the calling thread until it finishes.
     ///
     /// # Errors
     /// The error of `work`, or [`Error::Closed`] if the runtime has stopped.
-    pub(crate) fn wait_here<T: Send + 'static>(
+    pub(crate) fn wait_blocking<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
@@ -205,80 +205,80 @@ impl Routes {
 
 /// A partition that is read from other nodes over RPC.
 #[derive(Clone, Debug)]
-struct Afar {
-    routes: Arc<Routes>,
+struct RemotePartition {
+    routes: Arc<Router>,
     partition: TopicPartition,
-    place: RawPlace,
+    place: RawPartitionKey,
     shard: ShardId,
 }
 
-impl Source for Afar {
+impl RemoteFetcher for RemotePartition {
     fn read_ahead(&self) -> usize {
         self.routes.ahead
     }
 
-    fn feed(&self, feed: Arc<Feed>) {
-        let fed = Fed(feed);
+    fn start_prefetch(&self, feed: Arc<PrefetchBuffer>) {
+        let fed = PrefetchGuard(feed);
         self.routes.tasks.spawn(self.clone().fetch(fed));
     }
 
-    fn offset_of(&self, start: Start) -> Result<Told<Offset>> {
-        self.find_out(Request::Visit(Visit::Find(self.place, start)))
+    fn offset_of(&self, start: Start) -> Result<FetchResult<Offset>> {
+        self.query(Request::Client(ClientRequest::Find(self.place, start)))
     }
 
-    fn time_of_next(&self, from: Offset) -> Result<Told<Option<Timestamp>>> {
-        self.find_out(Request::Visit(Visit::TimeOfNext(self.place, from)))
+    fn time_of_next(&self, from: Offset) -> Result<FetchResult<Option<Timestamp>>> {
+        self.query(Request::Client(ClientRequest::TimeOfNext(self.place, from)))
     }
 }
 
-impl OtherReplicas for Afar {
-    fn standing(&self, ids: &[i64], epoch: i16) -> Result<Result<Standing, i16>> {
-        self.find_out(Request::Standing { place: self.place, ids: ids.to_vec(), epoch })
+impl ReplicaFetcher for RemotePartition {
+    fn producer_entry(&self, ids: &[i64], epoch: i16) -> Result<Result<ProducerEntry, i16>> {
+        self.query(Request::ProducerState { place: self.place, ids: ids.to_vec(), epoch })
     }
 }
 
 /// A guard for a reader's prefetch buffer. Dropping it fails the reader with [`Error::Closed`].
-struct Fed(Arc<Feed>);
+struct PrefetchGuard(Arc<PrefetchBuffer>);
 
-impl Drop for Fed {
+impl Drop for PrefetchGuard {
     fn drop(&mut self) {
         self.0.fail(Error::Closed { what: "the broker" });
     }
 }
 
-impl Afar {
-    fn find_out<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T> {
+impl RemotePartition {
+    fn query<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T> {
         let (routes, shard) = (Arc::clone(&self.routes), self.shard);
-        self.routes.wait_here(async move {
-            let late = Instant::now() + routes.patience;
+        self.routes.wait_blocking(async move {
+            let late = Instant::now() + routes.request_timeout;
             // Try the next node on any error: a lagging node may not know the topic yet.
             let accept = |told: Result<T, Fault>| told.ok();
-            routes.ask_around(shard, &request, TRY, late, accept).await
+            routes.call_any(shard, &request, ATTEMPT_TIMEOUT, late, accept).await
         })
     }
 
     /// Fills a reader's prefetch buffer until the reader is dropped. Stays with one node until it fails, then tries the
     /// next.
-    async fn fetch(self, fed: Fed) {
+    async fn fetch(self, fed: PrefetchGuard) {
         let (feed, routes) = (&*fed.0, &*self.routes);
         let (mut next, mut failing) = (0, None);
-        while let Some(from) = feed.until_room().await {
+        while let Some(from) = feed.until_capacity().await {
             let nodes = routes.nodes(self.shard);
             let address = &nodes[next % nodes.len()];
             let asking = async {
                 let is_behind = feed.is_behind();
-                let _turn = if is_behind { routes.hauls.acquire().await.ok() } else { None };
+                let _turn = if is_behind { routes.catch_up_permits.acquire().await.ok() } else { None };
                 let (bytes, hold) =
                     if is_behind { (feed.ahead() as u32, Duration::ZERO) } else { (WAITED_BYTES, HOLD) };
-                let read = Visit::Read { place: self.place, from, bytes, hold_ms: hold.as_millis() as u32 };
-                let lane = if is_behind { Lane::Bulk } else { Lane::News };
+                let read = ClientRequest::Read { place: self.place, from, bytes, hold_ms: hold.as_millis() as u32 };
+                let lane = if is_behind { Lane::Bulk } else { Lane::LongPoll };
                 // After a failure allow more time: the next batch may be much larger than the requested size.
-                let patience = if failing.is_some() { HAUL } else { try_with(bytes as usize) + hold };
-                routes.try_at(address, lane, &Request::Visit(read), patience).await
+                let patience = if failing.is_some() { BULK_TIMEOUT } else { attempt_timeout(bytes as usize) + hold };
+                routes.try_at(address, lane, &Request::Client(read), patience).await
             };
-            let Some(answer) = unless(feed.until_left(), asking).await else { return };
+            let Some(answer) = unless(feed.until_reader_dropped(), asking).await else { return };
             match answer.and_then(|answer| decode(&answer)) {
-                Some(Portion::Some { log, next, batches }) => {
+                Some(FetchResponse::Some { log, next, batches }) => {
                     let batches: Result<Vec<_>, _> =
                         batches.into_iter().map(|batch| Received::check(batch.into())).collect();
                     // An empty response to a catch-up fetch means that this node lags, so try another.
@@ -289,15 +289,15 @@ impl Afar {
                         continue;
                     }
                 }
-                Some(Portion::OutOfRange(log)) => {
+                Some(FetchResponse::OutOfRange(log)) => {
                     let (partition, first, end) = (self.partition.clone(), log.start, log.end);
                     return feed.fail(Error::OffsetOutOfRange { partition, offset: from, first, end });
                 }
-                Some(Portion::Elsewhere) | None => {}
+                Some(FetchResponse::Elsewhere) | None => {}
             }
             next += 1;
-            if failing.get_or_insert_with(Instant::now).elapsed() > routes.patience {
-                return feed.fail(routes.unreached());
+            if failing.get_or_insert_with(Instant::now).elapsed() > routes.request_timeout {
+                return feed.fail(routes.unreachable_error());
             }
             if next % nodes.len() == 0 {
                 sleep(PAUSE).await;
@@ -307,13 +307,13 @@ impl Afar {
 }
 
 #[cfg(test)]
-impl Routes {
+impl Router {
     /// Returns a router that knows no nodes.
     pub(crate) fn nowhere() -> Arc<Self> {
         use crate::cluster::rpc::transport::Sockets;
         use crate::cluster::rpc::{Hello, PeerSecurity};
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        let peers = Peers::new(Arc::new(Sockets), Hello { cluster: 0, node: 0 }, PeerSecurity::Insecure);
-        runtime.block_on(async { Self::new(peers, Vec::new(), TRY, 1) })
+        let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: 0 }, PeerSecurity::Insecure);
+        runtime.block_on(async { Self::new(peers, Vec::new(), ATTEMPT_TIMEOUT, 1) })
     }
 }

@@ -7,21 +7,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::partition::replication::Change;
+use crate::broker::partition::replication::ControlCommand;
 use crate::broker::topic::handle::Topic;
 use crate::broker::{Broker, BrokerBuilder};
-use crate::cluster::config::Cluster;
+use crate::cluster::config::ClusterConfig;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::runtime;
 pub use crate::cluster::rpc::transport::{Acceptor, BoxFuture, Net, Stream};
-use crate::cluster::{ClusterHandle, Running};
+use crate::cluster::{ClusterHandle, RunningNode};
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::types::TopicName;
 
 /// Seeds this thread's RNG, which determines the Raft election timeouts.
 pub fn load_dice(seed: u64) {
-    runtime::load_dice(seed);
+    runtime::seed_rng(seed);
 }
 
 /// Opens a broker that is to become a cluster node through [`start`].
@@ -34,10 +34,10 @@ pub fn open(broker: BrokerBuilder) -> Result<Broker> {
 ///
 /// # Errors
 /// As [`NodeBuilder::open`](crate::NodeBuilder::open).
-pub async fn start(broker: &Broker, cluster: &Cluster, net: Arc<dyn Net>) -> Result<()> {
+pub async fn start(broker: &Broker, cluster: &ClusterConfig, net: Arc<dyn Net>) -> Result<()> {
     cluster.check()?;
-    let running = Running::start(broker, cluster, net).await?;
-    broker.attached(|| running);
+    let running = RunningNode::start(broker, cluster, net).await?;
+    broker.service(|| running);
     Ok(())
 }
 
@@ -49,8 +49,8 @@ pub async fn create_topic(broker: &Broker, name: &str, config: TopicConfig) -> R
     config.check()?;
     let cluster = broker.cluster()?;
     let node = cluster.node()?;
-    let (name, id, config) = (TopicName::new(name)?, config.id_from(node.draw()), Arc::new(config));
-    node.decide(0, Item::from(Change::Create { name, id, config })).await.map(drop)
+    let (name, id, config) = (TopicName::new(name)?, config.id_from(node.random_id()), Arc::new(config));
+    node.commit_item(0, Item::from(ControlCommand::Create { name, id, config })).await.map(drop)
 }
 
 /// Deletes a topic. The async variant of [`Broker::delete_topic`].
@@ -58,8 +58,8 @@ pub async fn create_topic(broker: &Broker, name: &str, config: TopicConfig) -> R
 /// # Errors
 /// As [`Broker::delete_topic`].
 pub async fn delete_topic(broker: &Broker, topic: &Topic) -> Result<()> {
-    let change = Change::Delete { name: topic.name().clone(), id: topic.id() };
-    broker.cluster()?.node()?.decide(0, change.into()).await.map(drop)
+    let change = ControlCommand::Delete { name: topic.name().clone(), id: topic.id() };
+    broker.cluster()?.node()?.commit_item(0, change.into()).await.map(drop)
 }
 
 /// Changes a topic's settings. The async variant of [`Topic::alter`], but it does not retry after a concurrent change.
@@ -67,9 +67,13 @@ pub async fn delete_topic(broker: &Broker, topic: &Topic) -> Result<()> {
 /// # Errors
 /// As [`Topic::alter`].
 pub async fn alter_topic(broker: &Broker, topic: &Topic, after: TopicConfig) -> Result<()> {
-    let change =
-        Change::Alter { name: topic.name().clone(), id: topic.id(), before: topic.config(), after: after.into() };
-    broker.cluster()?.node()?.decide(0, change.into()).await.map(drop)
+    let change = ControlCommand::Alter {
+        name: topic.name().clone(),
+        id: topic.id(),
+        before: topic.config(),
+        after: after.into(),
+    };
+    broker.cluster()?.node()?.commit_item(0, change.into()).await.map(drop)
 }
 
 /// Deletes a partition's records before an offset. The async variant of [`Topic::delete_records_before`].
@@ -79,7 +83,7 @@ pub async fn alter_topic(broker: &Broker, topic: &Topic, after: TopicConfig) -> 
 pub async fn delete_records_before(broker: &Broker, topic: &Topic, partition: u32, before: u64) -> Result<()> {
     let (cluster, place) = (broker.cluster()?, (topic.id(), partition));
     let shard = topic.partition(partition)?.replicated().map_or(0, |replicated| replicated.shard);
-    cluster.node()?.decide(shard, Change::Trim { place, before }.into()).await.map(drop)
+    cluster.node()?.commit_item(shard, ControlCommand::Trim { place, before }.into()).await.map(drop)
 }
 
 /// Starts removing a member. The async variant of [`ClusterHandle::remove`](crate::ClusterHandle::remove).
@@ -89,13 +93,13 @@ pub async fn delete_records_before(broker: &Broker, topic: &Topic, partition: u3
 pub async fn remove(broker: &Broker, name: &str) -> Result<()> {
     let cluster = broker.cluster()?;
     let node = cluster.member(name)?;
-    cluster.node()?.decide(0, Item::Dismiss { node }).await.map(drop)
+    cluster.node()?.commit_item(0, Item::BeginRemoval { node }).await.map(drop)
 }
 
 /// Adds a delay to every fsync of a node's Raft log. Has no effect unless the node is a member and uses a simulated
 /// disk.
 pub fn delay_syncs(cluster: &ClusterHandle, by: Duration) {
-    if let Some(node) = cluster.node().ok().filter(|node| node.ledger().is_some()) {
-        node.taken_up().wal.delay_syncs(by);
+    if let Some(node) = cluster.node().ok().filter(|node| node.metadata_state().is_some()) {
+        node.open_shards().wal.delay_syncs(by);
     }
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::topic::handle::Topic;
 use crate::cluster::node::Node;
-use crate::cluster::protocol::node::Outline;
+use crate::cluster::protocol::node::ShardInfo;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::placement::shard_of;
 use crate::cluster::raft::snapshot::Member;
@@ -106,14 +106,14 @@ impl ClusterStatus {
         let member = |(id, Member { name, address, is_leaving, .. })| MemberStatus { id, name, address, is_leaving };
         let shards = (0..).zip(node.rafts()).map(|(shard, raft)| {
             let metrics = raft.metrics().borrow().clone();
-            let Outline { leader, term, voters, learners, .. } = node.outline(shard);
+            let ShardInfo { leader, term, voters, learners, .. } = node.shard_info(shard);
             let reached = metrics.replication.clone().unwrap_or_default().into_iter();
             ShardStatus {
                 leader,
                 term,
                 voters,
                 learners,
-                preferred: node.shard(0).ledger.voters_for(shard),
+                preferred: node.shard(0).state.voters_for(shard),
                 in_sync: node.in_sync(shard),
                 is_local: node.is_complete(shard),
                 last: metrics.last_log_index.unwrap_or(0),
@@ -121,8 +121,8 @@ impl ClusterStatus {
                 reached: reached.map(|(node, last)| (node, last.map_or(0, |last| last.index))).collect(),
             }
         });
-        let identity = node.accepted();
-        let failure = node.failure().or_else(|| node.ended()).map(|error| error.to_string());
+        let identity = node.identity();
+        let failure = node.failure().or_else(|| node.replica_failure()).map(|error| error.to_string());
         Self {
             cluster: identity.as_ref().map(|identity| format!("{:032x}", identity.cluster)),
             node: identity.map(|identity| identity.node),

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::broker::group::remote::admin_messages::{Findings, Inquiry};
-use crate::broker::group::remote::client::Post;
-use crate::cluster::group_forwarder::{Carried, Courier, carry, inquire};
-use crate::cluster::router::Routes;
+use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
+use crate::broker::group::remote::client::Mailbox;
+use crate::cluster::group_forwarder::{CoordinatorClient, ForwardedMailbox, forward_mailbox, send_admin_request};
+use crate::cluster::router::Router;
 use crate::common::error::{Error, Result};
 use crate::net::task::Tasks;
 use crate::platform::sync::plain::Mutex;
@@ -18,31 +18,31 @@ use crate::ring::Notify;
 
 /// The background tasks of a node or cluster client. Dropping the set aborts them.
 #[derive(Debug)]
-pub(crate) struct Crew {
+pub(crate) struct TaskSet {
     tasks: Tasks,
     /// The runtime, if this set owns it. `None` if the tasks run on the caller's runtime.
     runtime: Mutex<Option<Runtime>>,
     /// The mailboxes of this broker's consumers that are group members.
-    posts: Mutex<Vec<Weak<Post>>>,
+    mailboxes: Mutex<Vec<Weak<Mailbox>>>,
 }
 
 /// The result slot of a group admin request, and the notification that it has been filled.
-type Found = (OnceLock<Result<Findings>>, Notify);
+type AdminResultSlot = (OnceLock<Result<GroupAdminResponse>>, Notify);
 
 /// The sending side of an admin result slot. If dropped without a result, it reports [`Error::Closed`] to the waiter.
-struct Finder(Arc<Found>);
+struct AdminResponder(Arc<AdminResultSlot>);
 
-impl Finder {
-    fn tell(&self, found: Result<Findings>) {
+impl AdminResponder {
+    fn complete(&self, found: Result<GroupAdminResponse>) {
         // The first result wins.
         let _ = self.0.0.set(found);
         self.0.1.notify_all();
     }
 }
 
-impl Drop for Finder {
+impl Drop for AdminResponder {
     fn drop(&mut self) {
-        self.tell(Err(Error::Closed { what: "the broker" }));
+        self.complete(Err(Error::Closed { what: "the broker" }));
     }
 }
 
@@ -68,10 +68,10 @@ fn outside_of_tasks<R: Send>(work: impl FnOnce() -> R + Send) -> R {
 
 /// Shuts down a runtime after waiting for its aborted tasks to exit. A task that is blocked on disk I/O still runs to
 /// its next `await`, and would panic there if the timer driver were already gone.
-fn wind_up(runtime: Runtime, routes: &Routes, patience: Duration) {
+fn shut_down_runtime(runtime: Runtime, routes: &Router, patience: Duration) {
     let late = Deadline::after(patience);
     while runtime.metrics().num_alive_tasks() > 0 && late.left().is_some() {
-        routes.hang_up();
+        routes.disconnect();
         // tokio has no notification for the exit of the last task, so poll.
         std::thread::park_timeout(Duration::from_millis(1));
     }
@@ -86,10 +86,10 @@ fn runtime(address: &str) -> Result<Runtime> {
     built.map_err(|source| Error::Listen { address: address.into(), source: Arc::new(source) })
 }
 
-impl Crew {
+impl TaskSet {
     /// Creates an empty task set on the current runtime.
     pub(crate) fn new() -> Self {
-        Self { tasks: Tasks::new(), runtime: Mutex::default(), posts: Mutex::default() }
+        Self { tasks: Tasks::new(), runtime: Mutex::default(), mailboxes: Mutex::default() }
     }
 
     /// Takes ownership of the runtime, so that it is shut down together with the tasks.
@@ -102,35 +102,39 @@ impl Crew {
     }
 
     /// Spawns a task that forwards a consumer's mailbox to the group coordinator.
-    pub(crate) fn carry(&self, courier: &Arc<impl Courier>, post: Arc<Post>) {
+    pub(crate) fn spawn_forwarder(&self, courier: &Arc<impl CoordinatorClient>, post: Arc<Mailbox>) {
         {
-            let mut posts = self.posts.lock();
+            let mut posts = self.mailboxes.lock();
             posts.retain(|post| post.strong_count() > 0);
             posts.push(Arc::downgrade(&post));
         }
-        self.spawn(carry(Arc::clone(courier), Carried(post)));
+        self.spawn(forward_mailbox(Arc::clone(courier), ForwardedMailbox(post)));
     }
 
     /// Sends an admin request to the group coordinator and blocks until the response arrives.
     ///
     /// # Errors
     /// As [`send_admin_request`], or [`Error::Closed`].
-    pub(crate) fn ask(&self, courier: &Arc<impl Courier>, inquiry: Inquiry) -> Result<Findings> {
-        let found: Arc<Found> = Arc::new((OnceLock::new(), Notify::new()));
-        let (courier, theirs) = (Arc::clone(courier), Finder(Arc::clone(&found)));
-        self.spawn(async move { theirs.tell(inquire(&courier, inquiry).await) });
+    pub(crate) fn ask(
+        &self,
+        courier: &Arc<impl CoordinatorClient>,
+        inquiry: GroupAdminRequest,
+    ) -> Result<GroupAdminResponse> {
+        let found: Arc<AdminResultSlot> = Arc::new((OnceLock::new(), Notify::new()));
+        let (courier, theirs) = (Arc::clone(courier), AdminResponder(Arc::clone(&found)));
+        self.spawn(async move { theirs.complete(send_admin_request(&courier, inquiry).await) });
         found.1.wait(Deadline::never(), || found.0.get().cloned()).expect("there is no deadline")
     }
 
     /// Makes all local consumers leave their groups, so that the groups rebalance without waiting for a session
     /// timeout.
     pub(crate) fn leave_groups(&self) {
-        self.posts.lock().iter().filter_map(Weak::upgrade).for_each(|post| post.leave());
+        self.mailboxes.lock().iter().filter_map(Weak::upgrade).for_each(|post| post.leave());
     }
 
     /// Calls `before`, with the runtime if this set owns it, and then stops all tasks. Returns `false` without doing
     /// anything if the tasks were already stopped.
-    pub(crate) fn end(&self, routes: &Routes, patience: Duration, before: impl FnOnce(Option<&Runtime>)) -> bool {
+    pub(crate) fn end(&self, routes: &Router, patience: Duration, before: impl FnOnce(Option<&Runtime>)) -> bool {
         if self.tasks.is_empty() {
             return false;
         }
@@ -138,7 +142,7 @@ impl Crew {
         before(runtime.as_ref());
         self.tasks.abort();
         if let Some(runtime) = runtime {
-            outside_of_tasks(|| wind_up(runtime, routes, patience));
+            outside_of_tasks(|| shut_down_runtime(runtime, routes, patience));
         }
         true
     }
@@ -162,7 +166,7 @@ mod tests {
 
     #[test]
     fn task_blocked_on_disk_at_shutdown_does_not_panic() {
-        let ((crew, runtime), (tell, told)) = (start("", async { Ok(Crew::new()) }).expect("started"), channel());
+        let ((crew, runtime), (tell, told)) = (start("", async { Ok(TaskSet::new()) }).expect("started"), channel());
         crew.own(runtime);
         crew.spawn(async move {
             let witness = Witness(tell);
@@ -171,7 +175,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(600)).await;
         });
         told.recv().expect("it has begun");
-        crew.end(&Routes::nowhere(), Duration::from_secs(60), |_| ());
+        crew.end(&Router::nowhere(), Duration::from_secs(60), |_| ());
         assert_eq!(told.recv(), Ok(false));
     }
 }

@@ -96,7 +96,7 @@ pub enum Error {
         partition: TopicPartition,
     },
     /// Another broker has locked the data directory.
-    #[error("{} is in use by another broker{}; close that broker first, or use another directory", path.display(), holder_words(*holder))]
+    #[error("{} is in use by another broker{}; close that broker first, or use another directory", path.display(), describe_lock_holder(*holder))]
     Locked {
         /// The directory.
         path: PathBuf,
@@ -134,7 +134,7 @@ pub enum Error {
     /// Stored data is corrupt: it failed a checksum or format check.
     #[doc(alias = "Corrupt")]
     #[error("{0}")]
-    Damaged(Arc<Damage>),
+    Damaged(Arc<Corruption>),
     /// This build does not support the data or operation, such as a batch whose compression codec is not enabled.
     #[error("{what}")]
     Unsupported {
@@ -143,7 +143,7 @@ pub enum Error {
     },
     /// The disk is full, free space has fallen to `min_free_bytes`, or the broker's disk budget is exhausted and no
     /// topic can delete more data.
-    #[error("no space left for {}{}; existing records remain readable, and sends will succeed once you free space", path.display(), shortage_words(*free, *needed, *min_free, *budget))]
+    #[error("no space left for {}{}; existing records remain readable, and sends will succeed once you free space", path.display(), describe_shortage(*free, *needed, *min_free, *budget))]
     StorageFull {
         /// The file that could not grow.
         path: PathBuf,
@@ -498,7 +498,8 @@ pub enum Error {
 /// A corrupt range of a partition's log: stored bytes that fail their checksum or format check.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{} of {partition} is corrupt at byte {position} ({reason}): offsets {from} to {to} (exclusive) cannot be read; restore the file, or open the broker with OnCorruption::Skip to skip them", path.display())]
-pub struct Damage {
+#[doc(alias = "Damage")]
+pub struct Corruption {
     /// The partition.
     pub partition: TopicPartition,
     /// The file.
@@ -513,7 +514,7 @@ pub struct Damage {
     pub reason: &'static str,
 }
 
-fn holder_words(holder: Option<u32>) -> String {
+fn describe_lock_holder(holder: Option<u32>) -> String {
     holder.map(|pid| format!(" (process {pid})")).unwrap_or_default()
 }
 
@@ -555,13 +556,27 @@ impl Error {
     }
 
     /// Returns whether the call failed because stored data is corrupt.
-    pub fn is_damaged(&self) -> bool {
+    #[doc(alias = "is_damaged")]
+    pub fn is_corrupt(&self) -> bool {
         matches!(self, Self::Damaged(_))
     }
 
+    /// The former name of [`is_corrupt`](Self::is_corrupt).
+    #[doc(hidden)]
+    pub fn is_damaged(&self) -> bool {
+        self.is_corrupt()
+    }
+
     /// Returns whether the partition rejects appends because an earlier write or fsync failed.
-    pub fn is_fenced(&self) -> bool {
+    #[doc(alias = "is_fenced")]
+    pub fn is_partition_failed(&self) -> bool {
         matches!(self, Self::Fenced { .. })
+    }
+
+    /// The former name of [`is_partition_failed`](Self::is_partition_failed).
+    #[doc(hidden)]
+    pub fn is_fenced(&self) -> bool {
+        self.is_partition_failed()
     }
 
     /// Returns whether the caller's input was invalid, so that retrying the same call will not help.
@@ -644,7 +659,7 @@ impl Error {
     }
 }
 
-fn shortage_words(free: u64, needed: u64, min_free: u64, budget: Option<u64>) -> String {
+fn describe_shortage(free: u64, needed: u64, min_free: u64, budget: Option<u64>) -> String {
     if let Some(budget) = budget {
         return format!(
             ": the broker's disk budget of {budget} bytes has {free} left, and {needed} more are needed; set retention on \

@@ -44,7 +44,8 @@ pub struct PartitionMetrics {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
-pub struct PortMetrics {
+#[doc(alias = "PortMetrics")]
+pub struct ListenerMetrics {
     /// The number of currently open connections.
     pub connections: usize,
     /// Connections that were accepted.

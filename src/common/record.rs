@@ -113,8 +113,8 @@ impl OwnedRecord {
 impl fmt::Debug for Record<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Record")
-            .field("key", &self.key.map(Shown))
-            .field("value", &self.value.map(Shown))
+            .field("key", &self.key.map(BytesPreview))
+            .field("value", &self.value.map(BytesPreview))
             .field("headers", &self.headers.len())
             .finish_non_exhaustive()
     }
@@ -127,9 +127,9 @@ impl fmt::Debug for OwnedRecord {
 }
 
 /// A `Debug` wrapper that prints the first 64 bytes of a slice as an escaped byte string.
-struct Shown<'a>(&'a [u8]);
+struct BytesPreview<'a>(&'a [u8]);
 
-impl fmt::Debug for Shown<'_> {
+impl fmt::Debug for BytesPreview<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const FIRST: usize = 64;
         let first = &self.0[..self.0.len().min(FIRST)];
@@ -233,7 +233,8 @@ impl From<SendError<'_>> for Error {
 ///
 /// `?` converts this into an [`Error`] and drops the record.
 #[derive(Clone, Debug)]
-pub struct TicketError {
+#[doc(alias = "TicketError")]
+pub struct DeliveryError {
     /// The record, decoded from the rejected batch. `None` if the record may be in the log despite the error, because
     /// the append succeeded and only the fsync failed.
     pub record: Option<Box<OwnedRecord>>,
@@ -241,21 +242,21 @@ pub struct TicketError {
     pub error: Box<Error>,
 }
 
-impl fmt::Display for TicketError {
+impl fmt::Display for DeliveryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.error, f)
     }
 }
 
-impl std::error::Error for TicketError {
+impl std::error::Error for DeliveryError {
     /// Returns the source of the inner error, because `Display` already prints the inner error itself.
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         self.error.source()
     }
 }
 
-impl From<TicketError> for Error {
-    fn from(refused: TicketError) -> Self {
+impl From<DeliveryError> for Error {
+    fn from(refused: DeliveryError) -> Self {
         *refused.error
     }
 }

@@ -12,7 +12,7 @@ use crate::clients::admin::GroupMember;
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicName, TopicPartition};
 use crate::dashboard::Dashboard;
-use crate::dashboard::query::{Question, page, refused};
+use crate::dashboard::query::{Query, invalid_parameter, page};
 use crate::monitoring::{GroupPartition, GroupSnapshot};
 
 /// The maximum number of members listed for one group.
@@ -100,23 +100,25 @@ struct Partition {
 
 impl Dashboard {
     /// Returns one page of the filtered and sorted list of groups.
-    pub(super) fn groups(&self, broker: &Broker, question: &Question<'_>) -> Result<Groups> {
-        let (snapshot, fits) = (self.watch.snapshot(broker)?, question.finds());
+    pub(super) fn groups(&self, broker: &Broker, question: &Query<'_>) -> Result<Groups> {
+        let (snapshot, fits) = (self.sampler.snapshot(broker)?, question.name_filter());
         let mut groups: Vec<&GroupSnapshot> = snapshot.groups.iter().filter(|group| fits(&group.group)).collect();
         match question.text("sort").unwrap_or("lag") {
             "name" => {}
             "lag" => groups.sort_by_cached_key(|group| Reverse(group.lag())),
             "age" => groups.sort_by_cached_key(|group| Reverse(group.oldest_unread_age())),
             "members" => groups.sort_by_key(|group| Reverse(group.members.len())),
-            other => return Err(refused("sort", other, "the sortable columns are name, members, lag and age")),
+            other => {
+                return Err(invalid_parameter("sort", other, "the sortable columns are name, members, lag and age"));
+            }
         }
         let matching = groups.len();
         Ok(Groups { matching, groups: page(groups, question.rows()?).into_iter().map(Row::new).collect() })
     }
 
     /// Returns one group with a page of its partitions, highest lag first.
-    pub(super) fn group(&self, broker: &Broker, question: &Question<'_>) -> Result<Group> {
-        let (snapshot, name) = (self.watch.snapshot(broker)?, question.required("name")?);
+    pub(super) fn group(&self, broker: &Broker, question: &Query<'_>) -> Result<Group> {
+        let (snapshot, name) = (self.sampler.snapshot(broker)?, question.required("name")?);
         let unknown = || Error::UnknownGroup { group: name.into() };
         let group = snapshot.groups.iter().find(|group| group.group == name).ok_or_else(unknown)?;
         let mut readers: BTreeMap<&TopicPartition, &str> = BTreeMap::new();

@@ -11,19 +11,19 @@ use crate::common::types::TopicName;
 /// The sampling interval.
 pub(super) const STEP: Duration = Duration::from_secs(2);
 /// The number of samples kept, which covers three minutes.
-const KEPT: usize = 90;
+const MAX_SAMPLES: usize = 90;
 /// The number of latest samples that are averaged to get the current rate.
-const NOW: usize = 3;
+const CURRENT_RATE_SAMPLES: usize = 3;
 
 /// The cumulative record and byte counters of a topic since its partitions were opened.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Flow {
+pub(super) struct TopicCounters {
     pub(super) records_in: u64,
     pub(super) bytes_in: u64,
     pub(super) bytes_out: u64,
 }
 
-impl Flow {
+impl TopicCounters {
     pub(super) fn add(&mut self, metrics: &PartitionMetrics) {
         self.records_in += metrics.records_appended;
         self.bytes_in += metrics.bytes_appended;
@@ -52,14 +52,14 @@ pub(super) struct History {
 /// The rate history of one topic, or of the total.
 #[derive(Default, Debug)]
 struct Series {
-    flow: Flow,
+    flow: TopicCounters,
     /// The samples, oldest first. Leading zero samples are dropped, so an idle topic stores none.
     rates: VecDeque<Rates>,
 }
 
 /// A rate history as the API returns it, oldest sample first. Leading zero samples are omitted.
 #[derive(Serialize, Default, Debug)]
-pub(super) struct Told {
+pub(super) struct RateHistory {
     /// The current number of records appended per second.
     records_in_now: f32,
     bytes_in_now: f32,
@@ -71,14 +71,14 @@ pub(super) struct Told {
 
 impl History {
     /// Adds one sample per topic from the cumulative counters in `flows`. `now` is the broker's uptime.
-    pub(super) fn look(&mut self, now: Duration, flows: HashMap<TopicName, Flow>) {
+    pub(super) fn sample(&mut self, now: Duration, flows: HashMap<TopicName, TopicCounters>) {
         let elapsed = self.last.map(|last| now.saturating_sub(last));
         if elapsed.is_some_and(|elapsed| elapsed.is_zero()) {
             // No time has passed, for example with a manual clock, so no rate can be computed.
             return;
         }
         self.last = Some(now);
-        self.looks = (self.looks + usize::from(elapsed.is_some())).min(KEPT);
+        self.looks = (self.looks + usize::from(elapsed.is_some())).min(MAX_SAMPLES);
         let open: HashSet<&TopicName> = flows.keys().collect();
         self.topics.retain(|name, _| open.contains(name));
         let mut sum = Rates::default();
@@ -98,27 +98,30 @@ impl History {
     }
 
     /// Returns the number of intervals that the history covers.
-    pub(super) fn looks(&self) -> usize {
+    pub(super) fn sample_count(&self) -> usize {
         self.looks
     }
 
-    pub(super) fn all(&self) -> Told {
-        self.all.tell()
+    pub(super) fn all(&self) -> RateHistory {
+        self.all.to_history()
     }
 
     /// Returns the current append rate and read rate of a topic, in bytes per second.
-    pub(super) fn busy(&self, name: &TopicName) -> (u64, u64) {
+    pub(super) fn byte_rates(&self, name: &TopicName) -> (u64, u64) {
         // Rates are never negative and fit in a `u64`.
-        self.topics.get(name).map(Series::tell).map_or((0, 0), |it| (it.bytes_in_now as u64, it.bytes_out_now as u64))
+        self.topics
+            .get(name)
+            .map(Series::to_history)
+            .map_or((0, 0), |it| (it.bytes_in_now as u64, it.bytes_out_now as u64))
     }
 
-    pub(super) fn topic(&self, name: &TopicName) -> Told {
-        self.topics.get(name).map(Series::tell).unwrap_or_default()
+    pub(super) fn topic(&self, name: &TopicName) -> RateHistory {
+        self.topics.get(name).map(Series::to_history).unwrap_or_default()
     }
 }
 
 impl Series {
-    fn rates(&self, flow: Flow, elapsed: Duration) -> Rates {
+    fn rates(&self, flow: TopicCounters, elapsed: Duration) -> Rates {
         let rate = |now: u64, before: u64| {
             // The counters restart from 0 if the topic was deleted and created again.
             let passed = now.checked_sub(before).unwrap_or(now);
@@ -133,7 +136,7 @@ impl Series {
 
     fn push(&mut self, rates: Rates) {
         self.rates.push_back(rates);
-        if self.rates.len() > KEPT {
+        if self.rates.len() > MAX_SAMPLES {
             self.rates.pop_front();
         }
         while self.rates.front().is_some_and(|first| *first == Rates::default()) {
@@ -141,12 +144,15 @@ impl Series {
         }
     }
 
-    fn tell(&self) -> Told {
+    fn to_history(&self) -> RateHistory {
         let all = |of: fn(&Rates) -> f32| self.rates.iter().map(of).collect::<Vec<_>>();
-        let now = |rates: &[f32]| rates.iter().rev().take(NOW).fold(0.0, |sum, rate| sum + rate) / NOW as f32;
+        let now = |rates: &[f32]| {
+            rates.iter().rev().take(CURRENT_RATE_SAMPLES).fold(0.0, |sum, rate| sum + rate)
+                / CURRENT_RATE_SAMPLES as f32
+        };
         let (records_in, bytes_in, bytes_out) =
             (all(|it| it.records_in), all(|it| it.bytes_in), all(|it| it.bytes_out));
-        Told {
+        RateHistory {
             records_in_now: now(&records_in),
             bytes_in_now: now(&bytes_in),
             bytes_out_now: now(&bytes_out),
@@ -161,26 +167,26 @@ impl Series {
 mod tests {
     use super::*;
 
-    fn flows(records_in: u64) -> HashMap<TopicName, Flow> {
+    fn flows(records_in: u64) -> HashMap<TopicName, TopicCounters> {
         let name = TopicName::new("t").expect("a name");
-        HashMap::from([(name, Flow { records_in, ..Flow::default() })])
+        HashMap::from([(name, TopicCounters { records_in, ..TopicCounters::default() })])
     }
 
     #[test]
     fn rate_is_counter_increase_since_last_sample() {
         let (mut history, name) = (History::default(), TopicName::new("t").expect("a name"));
         let mut look = |second: u64, records: u64| {
-            history.look(Duration::from_secs(second), flows(records));
-            (history.topic(&name).records_in, history.looks())
+            history.sample(Duration::from_secs(second), flows(records));
+            (history.topic(&name).records_in, history.sample_count())
         };
         assert_eq!(look(0, 1000), (vec![], 0), "the first sample only sets the baseline");
         assert_eq!(look(2, 1000), (vec![], 1));
         assert_eq!(look(4, 1030), (vec![15.0], 2));
         assert_eq!(look(4, 1030), (vec![15.0], 2), "no time has passed");
         assert_eq!(look(8, 2), (vec![15.0, 0.5], 3), "the topic was created again");
-        for second in 9..9 + KEPT as u64 {
+        for second in 9..9 + MAX_SAMPLES as u64 {
             look(second, 2);
         }
-        assert_eq!(look(200, 2), (vec![], KEPT), "old samples have expired");
+        assert_eq!(look(200, 2), (vec![], MAX_SAMPLES), "old samples have expired");
     }
 }

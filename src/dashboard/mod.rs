@@ -25,12 +25,12 @@ use crate::broker::auth::caller::Caller;
 use crate::cluster::ClusterStatus;
 use crate::cluster::node::Node;
 use crate::common::error::{Error, Result};
-use crate::dashboard::origin_check::Guard;
-use crate::dashboard::query::Question;
-use crate::dashboard::sampler::Watch;
-use crate::net::http::endpoints::Pages;
-use crate::net::http::{Page, Request};
-use crate::server::{MetricsPort, PortBuilder};
+use crate::dashboard::origin_check::OriginCheck;
+use crate::dashboard::query::Query;
+use crate::dashboard::sampler::Sampler;
+use crate::net::http::endpoints::HttpHandler;
+use crate::net::http::{Request, Response};
+use crate::server::{ListenerBuilder, MetricsListener};
 
 /// The security headers of every response. They forbid caching, scripts from other origins, and embedding in other
 /// pages, so that markup in names and records is never executed.
@@ -77,12 +77,12 @@ impl Broker {
     ///
     /// # Errors
     /// The same errors as [`listen`](Self::listen).
-    pub fn dashboard(&self, address: impl ToSocketAddrs) -> Result<MetricsPort> {
+    pub fn dashboard(&self, address: impl ToSocketAddrs) -> Result<MetricsListener> {
         self.port().dashboard(address)
     }
 }
 
-impl PortBuilder {
+impl ListenerBuilder {
     /// Starts the web UI on `address` with this builder's settings; see [`Broker::dashboard`].
     ///
     /// With [`sasl`](Self::sasl), the browser prompts for a user name and password (HTTP Basic authentication),
@@ -94,13 +94,13 @@ impl PortBuilder {
     ///
     /// # Errors
     /// The same errors as [`Broker::listen`].
-    pub fn dashboard(mut self, address: impl ToSocketAddrs) -> Result<MetricsPort> {
+    pub fn dashboard(mut self, address: impl ToSocketAddrs) -> Result<MetricsListener> {
         self.settings.sasl = self.settings.sasl.map(|sasl| sasl.and_plain());
         let pages = Dashboard {
-            guard: Guard::new(self.encryption.is_on(), self.settings.advertised.as_ref()),
+            origin_check: OriginCheck::new(self.encryption.is_on(), self.settings.advertised.as_ref()),
             // A weak reference, so that the web UI does not keep the broker alive.
             node: self.broker.cluster().ok().and_then(|cluster| cluster.downgrade()),
-            watch: Watch::new(&self.broker)?,
+            sampler: Sampler::new(&self.broker)?,
         };
         self.serve_pages(Arc::new(pages), address)
     }
@@ -109,19 +109,19 @@ impl PortBuilder {
 /// The HTTP handler and state of one web UI listener.
 #[derive(Debug)]
 struct Dashboard {
-    guard: Guard,
+    origin_check: OriginCheck,
     /// The cluster node, or `None` for a standalone broker.
     node: Option<Weak<Node>>,
-    watch: Watch,
+    sampler: Sampler,
 }
 
-impl Pages for Dashboard {
-    fn page(&self, broker: &Broker, caller: &Caller, request: &Request) -> Page {
-        let page = self.guard.check(request).and_then(|()| {
+impl HttpHandler for Dashboard {
+    fn handle(&self, broker: &Broker, caller: &Caller, request: &Request) -> Response {
+        let page = self.origin_check.check(request).and_then(|()| {
             if let Some((_, kind, text)) = FILES.iter().find(|(path, ..)| *path == request.path) {
-                return Ok(Page::text(kind, *text));
+                return Ok(Response::text(kind, *text));
             }
-            self.answer(&broker.for_caller(caller.clone()), request).map_err(|error| refusal(&error))
+            self.handle_api(&broker.for_caller(caller.clone()), request).map_err(|error| error_response(&error))
         });
         page.unwrap_or_else(|refusal| refusal).with_headers(HEADERS)
     }
@@ -130,25 +130,25 @@ impl Pages for Dashboard {
         Some(history::STEP)
     }
 
-    fn look(&self, broker: &Broker) {
-        self.watch.look(broker);
+    fn sample(&self, broker: &Broker) {
+        self.sampler.sample(broker);
     }
 }
 
 impl Dashboard {
     /// Routes an API request. `broker` must be a handle for the authenticated caller, so that ACLs apply.
-    fn answer(&self, broker: &Broker, request: &Request) -> Result<Page> {
-        let question = Question::new(&request.query);
+    fn handle_api(&self, broker: &Broker, request: &Request) -> Result<Response> {
+        let query = Query::new(&request.query);
         match &*request.path {
             "/api/overview" => self.overview(broker).map(|it| json(&it)),
-            "/api/topics" => self.topics(broker, &question).map(|it| json(&it)),
-            "/api/topic" => self.topic(broker, &question).map(|it| json(&it)),
-            "/api/groups" => self.groups(broker, &question).map(|it| json(&it)),
-            "/api/group" => self.group(broker, &question).map(|it| json(&it)),
-            "/api/records" => records::list(broker, &question).map(|it| json(&it)),
-            "/api/record" => records::one(broker, &question).map(|it| json(&it)),
-            "/api/value" => records::value(broker, &question),
-            _ => Ok(Page::failure(NOT_FOUND, "no such page; the web UI is at /\n")),
+            "/api/topics" => self.topics(broker, &query).map(|it| json(&it)),
+            "/api/topic" => self.topic(broker, &query).map(|it| json(&it)),
+            "/api/groups" => self.groups(broker, &query).map(|it| json(&it)),
+            "/api/group" => self.group(broker, &query).map(|it| json(&it)),
+            "/api/records" => records::list(broker, &query).map(|it| json(&it)),
+            "/api/record" => records::one(broker, &query).map(|it| json(&it)),
+            "/api/value" => records::value(broker, &query),
+            _ => Ok(Response::failure(NOT_FOUND, "no such page; the web UI is at /\n")),
         }
     }
 
@@ -158,17 +158,17 @@ impl Dashboard {
     }
 }
 
-fn json(answer: &impl Serialize) -> Page {
-    Page::text(JSON, serde_json::to_string(answer).expect("API responses always serialize to JSON"))
+fn json(answer: &impl Serialize) -> Response {
+    Response::text(JSON, serde_json::to_string(answer).expect("API responses always serialize to JSON"))
 }
 
 const JSON: &str = "application/json";
 const NOT_FOUND: &str = "404 Not Found";
 
 /// Converts an error to a JSON response with a matching HTTP status.
-fn refusal(error: &Error) -> Page {
+fn error_response(error: &Error) -> Response {
     #[derive(Serialize)]
-    struct Refusal {
+    struct ErrorBody {
         kind: &'static str,
         error: String,
     }
@@ -184,6 +184,6 @@ fn refusal(error: &Error) -> Page {
         Error::Closed { .. } => "503 Service Unavailable",
         _ => "500 Internal Server Error",
     };
-    let refusal = Refusal { kind: error.kind(), error: error.to_string() };
+    let refusal = ErrorBody { kind: error.kind(), error: error.to_string() };
     json(&refusal).with_status(status)
 }

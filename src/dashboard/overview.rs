@@ -9,7 +9,7 @@ use crate::broker::Broker;
 use crate::broker::listener_stats::ClientSnapshot;
 use crate::cluster::{ClusterStatus, MemberStatus, ShardStatus};
 use crate::common::error::Result;
-use crate::common::metrics::PortMetrics;
+use crate::common::metrics::ListenerMetrics;
 use crate::common::types::Timestamp;
 use crate::dashboard::history::{self, STEP};
 use crate::dashboard::topics::Size;
@@ -36,30 +36,30 @@ pub(super) struct Overview {
     /// The number of groups with a lag above zero; `lag` is their total.
     groups_behind: usize,
     lag: u64,
-    rates: history::Told,
+    rates: history::RateHistory,
     /// The number of intervals that `rates` covers; `step` is the length of one, in seconds.
     looks: usize,
     step: u64,
-    alerts: Vec<sampler::Told>,
-    ports: Vec<Port>,
+    alerts: Vec<sampler::AlertEntry>,
+    ports: Vec<ListenerRow>,
     /// The first of the connected Kafka clients; `client_count` is the total.
     clients: Vec<ClientSnapshot>,
     client_count: usize,
     queues: Vec<QueueSnapshot>,
     memory_topics: Vec<MemoryTopicSnapshot>,
     /// The cluster status, or `None` for a standalone broker.
-    cluster: Option<Cluster>,
+    cluster: Option<ClusterOverview>,
 }
 
 #[derive(Serialize)]
-struct Port {
+struct ListenerRow {
     addr: SocketAddr,
-    metrics: PortMetrics,
+    metrics: ListenerMetrics,
 }
 
 /// This node's view of the cluster.
 #[derive(Serialize)]
-struct Cluster {
+struct ClusterOverview {
     id: Option<String>,
     node: Option<u64>,
     is_short_of_space: bool,
@@ -91,11 +91,11 @@ struct Shard {
 
 impl Dashboard {
     pub(super) fn overview(&self, broker: &Broker) -> Result<Overview> {
-        let snapshot = self.watch.snapshot(broker)?;
+        let snapshot = self.sampler.snapshot(broker)?;
         let topics = || snapshot.topics.iter().filter(|topic| !topic.topic.is_internal());
         let lags: Vec<u64> = snapshot.groups.iter().map(|group| group.lag()).filter(|lag| *lag > 0).collect();
         let clients = || snapshot.ports.iter().flat_map(|port| &port.clients);
-        let history = self.watch.history.lock();
+        let history = self.sampler.history.lock();
         Ok(Overview {
             version: env!("CARGO_PKG_VERSION"),
             at: snapshot.at,
@@ -109,20 +109,20 @@ impl Dashboard {
             groups_behind: lags.len(),
             lag: lags.iter().sum(),
             rates: history.all(),
-            looks: history.looks(),
+            looks: history.sample_count(),
             step: STEP.as_secs(),
-            alerts: self.watch.alerts(snapshot.at),
-            ports: snapshot.ports.iter().map(|port| Port { addr: port.addr, metrics: port.metrics }).collect(),
+            alerts: self.sampler.alerts(snapshot.at),
+            ports: snapshot.ports.iter().map(|port| ListenerRow { addr: port.addr, metrics: port.metrics }).collect(),
             clients: clients().take(ROWS_MAX).cloned().collect(),
             client_count: clients().count(),
             queues: snapshot.queues.iter().take(ROWS_MAX).cloned().collect(),
             memory_topics: snapshot.memory_topics.iter().take(ROWS_MAX).cloned().collect(),
-            cluster: self.cluster().map(Cluster::from),
+            cluster: self.cluster().map(ClusterOverview::from),
         })
     }
 }
 
-impl From<ClusterStatus> for Cluster {
+impl From<ClusterStatus> for ClusterOverview {
     fn from(status: ClusterStatus) -> Self {
         let mut leads: BTreeMap<u64, usize> = BTreeMap::new();
         for leader in status.shards.iter().filter_map(|shard| shard.leader) {

@@ -10,9 +10,9 @@ const ROWS_MAX: usize = 200;
 const ROWS_DEFAULT: usize = 50;
 
 /// The decoded parameters of a query string. Unknown parameters are ignored.
-pub(super) struct Question<'a>(Vec<(Cow<'a, str>, Cow<'a, str>)>);
+pub(super) struct Query<'a>(Vec<(Cow<'a, str>, Cow<'a, str>)>);
 
-impl<'a> Question<'a> {
+impl<'a> Query<'a> {
     pub(super) fn new(query: &'a str) -> Self {
         Self(form_urlencoded::parse(query.as_bytes()).collect())
     }
@@ -27,7 +27,7 @@ impl<'a> Question<'a> {
     /// # Errors
     /// [`Error::InvalidConfig`] if the parameter is missing or empty.
     pub(super) fn required(&self, name: &'static str) -> Result<&str> {
-        self.text(name).ok_or_else(|| refused(name, "(missing)", "this query parameter is required"))
+        self.text(name).ok_or_else(|| invalid_parameter(name, "(missing)", "this query parameter is required"))
     }
 
     /// Parses the parameter `name` as an integer, or returns `None` if it is absent.
@@ -35,7 +35,7 @@ impl<'a> Question<'a> {
     /// # Errors
     /// [`Error::InvalidConfig`] if the value is not an integer or is out of range for `T`.
     pub(super) fn number<T: FromStr>(&self, name: &'static str) -> Result<Option<T>> {
-        let parse = |text: &str| text.parse().map_err(|_| refused(name, text, "a whole number is expected"));
+        let parse = |text: &str| text.parse().map_err(|_| invalid_parameter(name, text, "a whole number is expected"));
         self.text(name).map(parse).transpose()
     }
 
@@ -46,19 +46,23 @@ impl<'a> Question<'a> {
     pub(super) fn rows(&self) -> Result<(usize, usize)> {
         let limit = self.number("limit")?.unwrap_or(ROWS_DEFAULT);
         if !(1..=ROWS_MAX).contains(&limit) {
-            return Err(refused("limit", &limit.to_string(), &format!("request 1 to {ROWS_MAX} rows at a time")));
+            return Err(invalid_parameter(
+                "limit",
+                &limit.to_string(),
+                &format!("request 1 to {ROWS_MAX} rows at a time"),
+            ));
         }
         Ok((self.number("skip")?.unwrap_or(0), limit))
     }
 
     /// Returns a predicate that tests whether a name contains the `filter` parameter, ignoring case.
-    pub(super) fn finds(&self) -> impl Fn(&str) -> bool {
+    pub(super) fn name_filter(&self) -> impl Fn(&str) -> bool {
         let wanted = self.text("filter").map(str::to_lowercase);
         move |name| wanted.as_ref().is_none_or(|wanted| name.to_lowercase().contains(&**wanted))
     }
 }
 
-pub(super) fn refused(setting: &'static str, value: &str, limit: &str) -> Error {
+pub(super) fn invalid_parameter(setting: &'static str, value: &str, limit: &str) -> Error {
     Error::InvalidConfig { setting, value: value.chars().take(100).collect(), limit: limit.into() }
 }
 

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 
 use crate::broker::Broker;
-use crate::broker::auth::quota::Measure;
+use crate::broker::auth::quota::QuotaType;
 use crate::broker::auth::resource::Operation;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::fetcher::{Fetcher, Limits};
@@ -19,8 +19,8 @@ use crate::common::config::{OnThrottle, Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, Timestamp};
-use crate::dashboard::query::{Question, refused};
-use crate::net::http::Page;
+use crate::dashboard::query::{Query, invalid_parameter};
+use crate::net::http::Response;
 use crate::platform::time::Deadline;
 
 /// The maximum number of batch bytes that one request reads. A first batch that is larger is still read.
@@ -28,13 +28,13 @@ const READ_MAX: usize = 16 << 20;
 /// The maximum number of reads in one backward search for records.
 const TRIES_MAX: usize = 32;
 /// The truncation limits for records in a list.
-const PREVIEW: Cut = Cut { bytes: 1 << 10, headers: 10 };
+const PREVIEW: Truncation = Truncation { bytes: 1 << 10, headers: 10 };
 /// The truncation limits for a single record. The full value is available as a download.
-const WHOLE: Cut = Cut { bytes: 1 << 20, headers: 1000 };
+const WHOLE: Truncation = Truncation { bytes: 1 << 20, headers: 1000 };
 
 /// Limits on how much of a record is included in a response.
 #[derive(Clone, Copy)]
-struct Cut {
+struct Truncation {
     /// The maximum number of bytes of the key, the value, and each header name and value.
     bytes: usize,
     headers: usize,
@@ -84,7 +84,7 @@ impl Bytes {
 }
 
 impl Record {
-    fn new(record: &RecordView<'_>, cut: Cut) -> Self {
+    fn new(record: &RecordView<'_>, cut: Truncation) -> Self {
         let header = |header: crate::common::record::Header<'_>| Header {
             name: Bytes::new(header.name.as_bytes(), cut.bytes),
             value: header.value.map(|value| Bytes::new(value, cut.bytes)),
@@ -116,7 +116,7 @@ enum Wanted {
 
 /// The result of reading an offset range.
 #[derive(Default)]
-struct Read {
+struct RangeRead {
     records: Vec<Record>,
     damage: Vec<String>,
     /// The offset at which reading stopped, which is at most the end of the range.
@@ -126,7 +126,7 @@ struct Read {
 }
 
 /// Returns a page of records, selected by the `from`, `time` or `before` parameter. The default is the newest records.
-pub(super) fn list(broker: &Broker, question: &Question<'_>) -> Result<Records> {
+pub(super) fn list(broker: &Broker, question: &Query<'_>) -> Result<Records> {
     let reader = Reader::new(broker, question)?;
     let (_, limit) = question.rows()?;
     let Range { start, end } = reader.visible;
@@ -136,7 +136,7 @@ pub(super) fn list(broker: &Broker, question: &Question<'_>) -> Result<Records> 
         (None, Some(time)) => Some(within(reader.at_time(Timestamp(time))?)),
         (None, None) => None,
     };
-    let (from, Read { records, damage, to, .. }) = match from {
+    let (from, RangeRead { records, damage, to, .. }) = match from {
         Some(from) => (from, reader.read(from..end, Wanted::First(limit), READ_MAX)?),
         None => reader.read_before(question.number("before")?.map_or(end, within), limit)?,
     };
@@ -144,48 +144,50 @@ pub(super) fn list(broker: &Broker, question: &Question<'_>) -> Result<Records> 
 }
 
 /// Returns one record, truncated to the limits in [`WHOLE`].
-pub(super) fn one(broker: &Broker, question: &Question<'_>) -> Result<Record> {
+pub(super) fn one(broker: &Broker, question: &Query<'_>) -> Result<Record> {
     Reader::new(broker, question)?.one(question, |record| Record::new(record, WHOLE))
 }
 
 /// Returns the complete value of one record as a file download.
-pub(super) fn value(broker: &Broker, question: &Question<'_>) -> Result<Page> {
+pub(super) fn value(broker: &Broker, question: &Query<'_>) -> Result<Response> {
     let value = Reader::new(broker, question)?.one(question, |record| record.value().to_vec())?;
-    Ok(Page::bytes("application/octet-stream", value).with_headers("Content-Disposition: attachment\r\n"))
+    Ok(Response::bytes("application/octet-stream", value).with_headers("Content-Disposition: attachment\r\n"))
 }
 
 impl Reader {
-    fn new(broker: &Broker, question: &Question<'_>) -> Result<Self> {
+    fn new(broker: &Broker, question: &Query<'_>) -> Result<Self> {
         let topic = broker.topic(question.required("topic")?).open()?;
         topic.caller().check(Operation::Read, &topic.resource())?;
         let partition = question.number("partition")?.unwrap_or(0);
         let log = topic.partition(partition)?.log();
-        let visible = log.start()..log.visible_end(Visibility::Committed);
+        let visible = log.start()..log.visible_end(Visibility::APPENDED);
         Ok(Self { topic, partition, visible })
     }
 
     fn at_time(&self, time: Timestamp) -> Result<Offset> {
         let log = self.topic.partition(self.partition)?.log();
-        log.offset_of(Start::Timestamp(time), Visibility::Committed)
+        log.offset_of(Start::Timestamp(time), Visibility::APPENDED)
     }
 
     /// Fetches once. If the partition is stored only on other nodes, waits up to two seconds for the records to arrive.
     fn fetch(&self, fetcher: &mut Fetcher) -> Result<()> {
-        const PATIENCE: Duration = Duration::from_secs(2);
+        const REMOTE_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
         let partition = self.topic.partition(self.partition)?;
         if !fetcher.fetch()? && partition.log().remote().is_some() {
-            partition.news(Visibility::Committed).wait(Deadline::after(PATIENCE), || fetcher.has_news().then_some(()));
+            partition
+                .visibility_notify(Visibility::APPENDED)
+                .wait(Deadline::after(REMOTE_FETCH_TIMEOUT), || fetcher.is_ready().then_some(()));
             fetcher.fetch()?;
         }
         Ok(())
     }
 
     /// Reads the record at the `offset` parameter and returns the result of `convert` on it.
-    fn one<T>(&self, question: &Question<'_>, see: impl Fn(&RecordView<'_>) -> T) -> Result<T> {
+    fn one<T>(&self, question: &Query<'_>, see: impl Fn(&RecordView<'_>) -> T) -> Result<T> {
         let offset: Offset = question
             .number("offset")?
-            .ok_or_else(|| refused("offset", "(missing)", "this query parameter is required"))?;
-        let mut fetcher = Fetcher::new(Visibility::Committed, Limits { records: 1, bytes: READ_MAX });
+            .ok_or_else(|| invalid_parameter("offset", "(missing)", "this query parameter is required"))?;
+        let mut fetcher = Fetcher::new(Visibility::APPENDED, Limits { records: 1, bytes: READ_MAX });
         fetcher.assign(&self.topic, self.partition, offset)?;
         self.fetch(&mut fetcher)?;
         let found = fetcher.record(0).map(|(record, ..)| record).filter(|record| record.offset() == offset);
@@ -201,10 +203,10 @@ impl Reader {
     }
 
     /// Reads the records in `range`, stopping after about `bytes` bytes of batches.
-    fn read(&self, range: Range<Offset>, wanted: Wanted, bytes: usize) -> Result<Read> {
-        let mut read = Read { to: range.start, ..Read::default() };
+    fn read(&self, range: Range<Offset>, wanted: Wanted, bytes: usize) -> Result<RangeRead> {
+        let mut read = RangeRead { to: range.start, ..RangeRead::default() };
         let records = if let Wanted::First(limit) = wanted { limit } else { usize::MAX };
-        let mut fetcher = Fetcher::new(Visibility::Committed, Limits { records, bytes });
+        let mut fetcher = Fetcher::new(Visibility::APPENDED, Limits { records, bytes });
         fetcher.assign(&self.topic, self.partition, range.start)?;
         if range.is_empty() {
             return Ok(read);
@@ -213,17 +215,17 @@ impl Reader {
             Ok(()) => {}
             // Report the corrupt range and advance past it, so that the next page continues after it.
             Err(Error::Damaged(damage)) if damage.to > range.start => {
-                return Ok(Read { damage: vec![damage.to_string()], to: damage.to.min(range.end), ..read });
+                return Ok(RangeRead { damage: vec![damage.to_string()], to: damage.to.min(range.end), ..read });
             }
             Err(error) => return Err(error),
         }
-        read.bytes = fetcher.lent_bytes();
+        read.bytes = fetcher.fetched_bytes();
         read.damage.extend(fetcher.skipped().iter().map(ToString::to_string));
         read.to = fetcher.positions().first().map_or(range.start, |(_, position)| *position).min(range.end);
         if read.to == range.start {
             // An exhausted fetch quota makes the fetch return nothing. Report that as an error instead of an empty
             // page.
-            self.topic.meter(Measure::Fetch).pass(|| 0, OnThrottle::Refuse, || Ok(()))?;
+            self.topic.meter(QuotaType::Fetch).pass(|| 0, OnThrottle::Refuse, || Ok(()))?;
         }
         let offset = |index: &usize| fetcher.record(*index).map(|(record, ..)| record.offset());
         let within = (0..fetcher.len()).take_while(|index| offset(index).is_some_and(|offset| offset < range.end));
@@ -240,8 +242,8 @@ impl Reader {
     /// backwards, doubling the step after a complete read and shrinking it when a read hits its byte limit. Each read
     /// may use half of the request's remaining byte budget. Even if the budget runs out, the search moves back by at
     /// least one offset.
-    fn read_before(&self, end: Offset, limit: usize) -> Result<(Offset, Read)> {
-        let mut found = Read { to: end, ..Read::default() };
+    fn read_before(&self, end: Offset, limit: usize) -> Result<(Offset, RangeRead)> {
+        let mut found = RangeRead { to: end, ..RangeRead::default() };
         let (mut from, mut step, mut left) = (end, limit as Offset, READ_MAX);
         for _ in 0..TRIES_MAX {
             if from == self.visible.start || found.records.len() >= limit || left == 0 && from < end {

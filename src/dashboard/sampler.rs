@@ -10,37 +10,37 @@ use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Result;
 use crate::common::types::{Timestamp, TopicName};
-use crate::dashboard::history::{Flow, History};
+use crate::dashboard::history::{History, TopicCounters};
 use crate::log::alert::Alert;
 use crate::memory;
-use crate::monitoring::Snapshot;
+use crate::monitoring::MetricsSnapshot;
 use crate::platform::sync::plain::Mutex;
 
 /// The number of recent alerts that are kept for display.
 const ALERTS_MAX: usize = 100;
 /// A metrics snapshot is cached for this many times as long as it took to collect. This bounds the CPU cost, which is
 /// significant with ten thousand groups.
-const REST_TIMES: u32 = 10;
+const CACHE_TIME_FACTOR: u32 = 10;
 
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(super) struct Sampler {
     pub(super) history: Mutex<History>,
     alerts: Mutex<Alerts>,
     /// The cached snapshot. The lock is held while a new one is collected, so that concurrent requests share the
     /// result.
-    latest: Mutex<Option<Latest>>,
+    latest: Mutex<Option<CachedSnapshot>>,
 }
 
 #[derive(Debug)]
 struct Alerts {
-    news: memory::Consumer<Alert>,
+    receiver: memory::Consumer<Alert>,
     /// The recent alerts, newest first.
-    told: VecDeque<Told>,
+    recent: VecDeque<AlertEntry>,
 }
 
 /// An alert as the API returns it.
 #[derive(Clone, Serialize, Debug)]
-pub(super) struct Told {
+pub(super) struct AlertEntry {
     at: Timestamp,
     /// Whether the alert reports that a problem has ended.
     is_good: bool,
@@ -48,36 +48,36 @@ pub(super) struct Told {
 }
 
 #[derive(Debug)]
-struct Latest {
-    snapshot: Arc<Snapshot>,
+struct CachedSnapshot {
+    snapshot: Arc<MetricsSnapshot>,
     /// The broker uptime at which the snapshot expires.
     fresh_until: Duration,
 }
 
-impl Watch {
+impl Sampler {
     pub(super) fn new(broker: &Broker) -> Result<Self> {
-        let alerts = Alerts { news: broker.alerts()?, told: VecDeque::new() };
+        let alerts = Alerts { receiver: broker.alerts()?, recent: VecDeque::new() };
         Ok(Self { history: Mutex::default(), alerts: Mutex::new(alerts), latest: Mutex::default() })
     }
 
     /// Samples the counters of all open partitions and collects new alerts.
-    pub(super) fn look(&self, broker: &Broker) {
+    pub(super) fn sample(&self, broker: &Broker) {
         let home = broker.registry().home();
-        let mut flows: HashMap<TopicName, Flow> = HashMap::new();
+        let mut flows: HashMap<TopicName, TopicCounters> = HashMap::new();
         for partition in home.housekeeper.open() {
             flows.entry(partition.name().topic.clone()).or_default().add(&partition.metrics());
         }
-        self.history.lock().look(home.clock.uptime(), flows);
+        self.history.lock().sample(home.clock.uptime(), flows);
         self.alerts(home.clock.now());
     }
 
     /// Returns the recent alerts, newest first. Alerts that arrived since the last call get the timestamp `now`.
-    pub(super) fn alerts(&self, now: Timestamp) -> Vec<Told> {
-        let Alerts { news, told } = &mut *self.alerts.lock();
+    pub(super) fn alerts(&self, now: Timestamp) -> Vec<AlertEntry> {
+        let Alerts { receiver: news, recent: told } = &mut *self.alerts.lock();
         // Ignore lag errors: the receiver lags only after more alerts than the UI keeps.
         for alert in news.try_iter().flatten() {
             let is_good = matches!(alert, Alert::GroupCaughtUp { .. });
-            told.push_front(Told { at: now, is_good, text: alert.to_string() });
+            told.push_front(AlertEntry { at: now, is_good, text: alert.to_string() });
         }
         told.truncate(ALERTS_MAX);
         told.iter().cloned().collect()
@@ -88,18 +88,18 @@ impl Watch {
     ///
     /// # Errors
     /// The same errors as [`Broker::snapshot`].
-    pub(super) fn snapshot(&self, broker: &Broker) -> Result<Arc<Snapshot>> {
+    pub(super) fn snapshot(&self, broker: &Broker) -> Result<Arc<MetricsSnapshot>> {
         broker.caller().check(Operation::Describe, &Resource::CLUSTER)?;
         let clock = &broker.registry().home().clock;
         let mut latest = self.latest.lock();
         let began = clock.uptime();
-        if let Some(Latest { snapshot, .. }) = latest.as_ref().filter(|latest| began < latest.fresh_until) {
+        if let Some(CachedSnapshot { snapshot, .. }) = latest.as_ref().filter(|latest| began < latest.fresh_until) {
             return Ok(Arc::clone(snapshot));
         }
         let snapshot = Arc::new(broker.snapshot()?);
         let now = clock.uptime();
-        let fresh_until = now + now.saturating_sub(began) * REST_TIMES;
-        *latest = Some(Latest { snapshot: Arc::clone(&snapshot), fresh_until });
+        let fresh_until = now + now.saturating_sub(began) * CACHE_TIME_FACTOR;
+        *latest = Some(CachedSnapshot { snapshot: Arc::clone(&snapshot), fresh_until });
         Ok(snapshot)
     }
 }

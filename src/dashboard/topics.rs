@@ -13,7 +13,7 @@ use crate::common::metrics::PartitionMetrics;
 use crate::common::types::{Offset, PartitionId, TopicName, is_internal};
 use crate::dashboard::Dashboard;
 use crate::dashboard::history::{self, History};
-use crate::dashboard::query::{Question, page, refused};
+use crate::dashboard::query::{Query, invalid_parameter, page};
 use crate::monitoring::{PartitionSnapshot, TopicSnapshot};
 use crate::platform::time::Deadline;
 
@@ -62,7 +62,7 @@ struct Row {
     size: Option<Size>,
     /// The number of partitions that have failed and reject writes.
     fenced: usize,
-    rates: history::Told,
+    rates: history::RateHistory,
     settings: BTreeMap<&'static str, String>,
     /// The error from opening the topic, if that failed.
     error: Option<String>,
@@ -98,13 +98,13 @@ pub(super) struct Topic {
     is_readable: bool,
     settings: BTreeMap<&'static str, String>,
     size: Size,
-    rates: history::Told,
+    rates: history::RateHistory,
     looks: usize,
     /// The total number of partitions, before paging.
     partition_count: usize,
     partitions: Vec<Partition>,
     /// The groups with the highest lag; `group_count` is the total.
-    groups: Vec<Reader>,
+    groups: Vec<TopicGroup>,
     group_count: usize,
 }
 
@@ -124,7 +124,7 @@ struct Partition {
 
 /// A consumer group's lag in one topic.
 #[derive(Serialize)]
-struct Reader {
+struct TopicGroup {
     name: String,
     members: usize,
     /// The group's lag in this topic only.
@@ -135,13 +135,13 @@ struct Reader {
 
 impl Dashboard {
     /// Returns one page of the filtered and sorted list of topics.
-    pub(super) fn topics(&self, broker: &Broker, question: &Question<'_>) -> Result<Topics> {
-        let (snapshot, fits) = (self.watch.snapshot(broker)?, question.finds());
-        let shows_own = question.text("own").is_some();
-        let history = self.watch.history.lock();
+    pub(super) fn topics(&self, broker: &Broker, question: &Query<'_>) -> Result<Topics> {
+        let (snapshot, fits) = (self.sampler.snapshot(broker)?, question.name_filter());
+        let show_internal = question.text("own").is_some();
+        let history = self.sampler.history.lock();
         let is_shown = |topic: &&TopicSnapshot| {
             let name = topic.topic.as_str();
-            fits(name) && (shows_own || !is_internal(name))
+            fits(name) && (show_internal || !is_internal(name))
         };
         let mut topics: Vec<(&TopicSnapshot, Size)> = snapshot
             .topics
@@ -154,17 +154,17 @@ impl Dashboard {
             "records" => topics.sort_by_key(|(_, size)| Reverse(size.records)),
             "bytes" => topics.sort_by_key(|(_, size)| Reverse(size.bytes)),
             "partitions" => topics.sort_by_key(|(topic, _)| Reverse(topic.config.partitions)),
-            "in" => topics.sort_by_cached_key(|(topic, _)| Reverse(history.busy(&topic.topic).0)),
-            "out" => topics.sort_by_cached_key(|(topic, _)| Reverse(history.busy(&topic.topic).1)),
+            "in" => topics.sort_by_cached_key(|(topic, _)| Reverse(history.byte_rates(&topic.topic).0)),
+            "out" => topics.sort_by_cached_key(|(topic, _)| Reverse(history.byte_rates(&topic.topic).1)),
             other => {
-                return Err(refused(
+                return Err(invalid_parameter(
                     "sort",
                     other,
                     "the sortable columns are name, partitions, records, bytes, in and out",
                 ));
             }
         }
-        let (matching, looks) = (topics.len(), history.looks());
+        let (matching, looks) = (topics.len(), history.sample_count());
         let topics = page(topics, question.rows()?);
         let mut topics: Vec<Row> = topics.into_iter().map(|(topic, _)| Row::new(topic, &history)).collect();
         drop(history);
@@ -175,13 +175,13 @@ impl Dashboard {
     }
 
     /// Returns one topic with a page of its partitions.
-    pub(super) fn topic(&self, broker: &Broker, question: &Question<'_>) -> Result<Topic> {
+    pub(super) fn topic(&self, broker: &Broker, question: &Query<'_>) -> Result<Topic> {
         let name = question.required("name")?;
         let opened = if is_internal(name) { None } else { Some(broker.topic(name).open()?) };
-        let snapshot = self.watch.snapshot(broker)?;
+        let snapshot = self.sampler.snapshot(broker)?;
         let unknown = || Error::UnknownTopic { topic: name.into() };
         let topic = snapshot.topics.iter().find(|topic| topic.topic.as_str() == name).ok_or_else(unknown)?;
-        let mut groups: Vec<Reader> = snapshot
+        let mut groups: Vec<TopicGroup> = snapshot
             .groups
             .iter()
             .filter_map(|group| {
@@ -195,7 +195,7 @@ impl Dashboard {
                 let reads = |member: &&crate::clients::admin::GroupMember| {
                     member.partitions.iter().any(|partition| partition.topic == topic.topic)
                 };
-                Some(Reader {
+                Some(TopicGroup {
                     name: group.group.clone(),
                     members: group.members.iter().filter(reads).count(),
                     lag,
@@ -221,14 +221,14 @@ impl Dashboard {
             is_fenced: *is_fenced,
             leader: leader(*partition),
         };
-        let history = self.watch.history.lock();
+        let history = self.sampler.history.lock();
         Ok(Topic {
             name: topic.topic.clone(),
             is_readable: !topic.topic.is_internal(),
             settings: topic.config.entries().into_iter().collect(),
             size: topic.partitions.iter().map(|partition| Size::of(&partition.metrics)).sum(),
             rates: history.topic(&topic.topic),
-            looks: history.looks(),
+            looks: history.sample_count(),
             partition_count: topic.partitions.len(),
             partitions: page(topic.partitions.iter().collect(), question.rows()?).into_iter().map(partition).collect(),
             groups,

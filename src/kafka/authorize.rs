@@ -1,7 +1,7 @@
 //! Authorization checks for request handlers, reported as Kafka error codes and operation bit fields.
 
 use crate::broker::auth::resource::{Operation, Resource, ResourceKind};
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 
 /// Operations that Kafka reports in a topic's `authorized_operations` field.
@@ -26,13 +26,13 @@ const FOR_CLUSTER: &[Operation] = &[
     Operation::IdempotentWrite,
 ];
 /// Kafka's value for `authorized_operations` when the client did not request it.
-const UNSAID: i32 = i32::MIN;
+const NOT_REQUESTED: i32 = i32::MIN;
 
 /// Checks that the client is authorized to perform `operation` on `resource`.
 ///
 /// # Errors
 /// Kafka's `*_AUTHORIZATION_FAILED` code for the resource type.
-pub(crate) fn check(session: &Session, operation: Operation, resource: &Resource<'_>) -> Result<(), i16> {
+pub(crate) fn check(session: &RequestContext, operation: Operation, resource: &Resource<'_>) -> Result<(), i16> {
     if session.caller().may(operation, resource) {
         return Ok(());
     }
@@ -46,9 +46,9 @@ pub(crate) fn check(session: &Session, operation: Operation, resource: &Resource
 
 /// Returns the `authorized_operations` bit field for `resource`, or [`NOT_REQUESTED`] if `is_asked` is false. For the
 /// cluster resource, returns 0 unless the client has the Describe permission.
-pub(crate) fn operations(session: &Session, is_asked: bool, resource: &Resource<'_>) -> i32 {
+pub(crate) fn operations(session: &RequestContext, is_asked: bool, resource: &Resource<'_>) -> i32 {
     let of_kind = match resource.kind() {
-        _ if !is_asked => return UNSAID,
+        _ if !is_asked => return NOT_REQUESTED,
         ResourceKind::Cluster if !session.caller().may(Operation::Describe, resource) => return 0,
         ResourceKind::Cluster => FOR_CLUSTER,
         ResourceKind::Group => FOR_GROUP,

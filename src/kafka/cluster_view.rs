@@ -6,8 +6,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::broker::extensions::Attached;
-use crate::broker::partition::replication::Place;
+use crate::broker::extensions::BrokerService;
+use crate::broker::partition::replication::PartitionKey;
 use crate::common::error::Result;
 
 /// Node ID of a standalone broker.
@@ -16,15 +16,15 @@ pub(crate) const NODE_ID: i32 = 0;
 pub(crate) const FIRST_SHARD: u32 = 0;
 
 /// The cluster metadata and operations that Kafka request handlers need.
-pub(crate) trait Nodes: Send + Sync + fmt::Debug {
+pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     /// Returns this node's cluster ID and node ID, or `None` if it has not joined a cluster yet.
-    fn seat(&self) -> Option<Seat>;
+    fn seat(&self) -> Option<NodeIdentity>;
     /// Returns the nodes that clients can reach, ordered by node ID.
     fn all(&self) -> Vec<Node>;
     /// Returns the configured number of replicas per partition. A cluster with fewer nodes has fewer replicas.
     fn replication_factor(&self) -> u32;
     /// Returns the shard (Raft group) that replicates a partition of a non-internal topic.
-    fn shard_of(&self, place: Place) -> u32;
+    fn shard_of(&self, place: PartitionKey) -> u32;
     /// Returns the leader and the replicas of a shard.
     fn leadership(&self, shard: u32) -> Leadership;
     /// Returns the leader epoch if this node leads `shard` and has applied all entries committed by earlier leaders. A
@@ -43,7 +43,7 @@ pub(crate) trait Nodes: Send + Sync + fmt::Debug {
 
 /// A node's cluster ID and node ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Seat {
+pub(crate) struct NodeIdentity {
     pub(crate) cluster: u128,
     pub(crate) node: i32,
 }
@@ -71,9 +71,9 @@ pub(crate) struct Leadership {
 }
 
 /// Broker service through which the listeners of a cluster node find the [`ClusterView`].
-pub(crate) struct Membership(pub(crate) Arc<dyn Nodes>);
+pub(crate) struct Membership(pub(crate) Arc<dyn ClusterView>);
 
-impl Attached for Membership {
+impl BrokerService for Membership {
     /// Does nothing: this service has no background work to stop.
     fn end(&self) {}
 

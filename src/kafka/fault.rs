@@ -13,11 +13,11 @@ use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-use super::context::Session;
-use super::leader_view::Strikes;
+use super::context::RequestContext;
+use super::leader_view::FaultHits;
 use super::resolve::topic_of;
-use crate::kafka::context::server_state::Served;
-use crate::kafka::handlers::error_response::{Concerned, Refuse};
+use crate::kafka::context::server_state::ServerState;
+use crate::kafka::handlers::error_response::{Refuse, TopicFilter};
 use crate::kafka::handlers::{
     classic_group, consumer_group, fetch, framed, init_producer_id, list_offsets, metadata, not_coordinator,
     offset_commit, produce, topics, transactions,
@@ -41,6 +41,10 @@ use crate::kafka::protocol::messages::transactions::{
 use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
 
 pub use crate::kafka::protocol::error_code::ErrorCode;
+
+// Former names, which keep working.
+#[doc(hidden)]
+pub use self::InjectedFault as Scripted;
 
 /// A fault to inject between a Kafka client and a listener, with
 /// [`Listener::inject_fault`](crate::Listener::inject_fault). The fault fires on the next matching request. It fires
@@ -119,8 +123,15 @@ impl Fault {
     /// Creates a fault that executes the request and then closes the connection instead of responding. The client
     /// cannot distinguish this from [`disconnect`](Self::disconnect) and retries, so a non-idempotent producer writes
     /// its records twice.
-    pub fn lose_answer(api: Api) -> Self {
+    #[doc(alias = "lose_answer")]
+    pub fn drop_response(api: Api) -> Self {
         Self::new(Kind::Request(api, Effect::AnswerLost))
+    }
+
+    /// The former name of [`drop_response`](Self::drop_response).
+    #[doc(hidden)]
+    pub fn lose_answer(api: Api) -> Self {
+        Self::drop_response(api)
     }
 
     /// Creates a fault that simulates a leader change for a partition.
@@ -175,7 +186,8 @@ impl Fault {
 /// An injected fault and how often it has fired. Returned by [`Listener::faults`](crate::Listener::faults).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Scripted {
+#[doc(alias = "Scripted")]
+pub struct InjectedFault {
     /// The fault as it was injected.
     pub fault: Fault,
     /// Number of requests that the fault has fired on.
@@ -186,27 +198,27 @@ pub struct Scripted {
 
 /// The faults injected into one listener.
 #[derive(Debug)]
-pub(crate) struct Script {
+pub(crate) struct FaultInjector {
     /// Whether any request fault can still fire. If not, requests skip the lock.
     is_active: AtomicBool,
     /// The injected faults, in order. The topic registry is read while this lock is held.
-    lines: Mutex<Vec<Line>>,
+    lines: Mutex<Vec<FaultEntry>>,
     news: Arc<Notify>,
 }
 
 #[derive(Debug)]
-struct Line {
+struct FaultEntry {
     fault: Fault,
-    struck: Arc<Strikes>,
+    struck: Arc<FaultHits>,
 }
 
-impl Line {
+impl FaultEntry {
     fn left(&self) -> Option<u64> {
         self.fault.times.map(|times| times.saturating_sub(self.struck.count()))
     }
 }
 
-impl Script {
+impl FaultInjector {
     /// Creates an injector with no faults.
     pub(crate) fn new() -> Self {
         Self { is_active: AtomicBool::new(false), lines: Mutex::default(), news: Arc::new(Notify::new()) }
@@ -216,8 +228,8 @@ impl Script {
     ///
     /// # Errors
     /// Fails if the fault could never fire.
-    pub(crate) fn add(&self, served: &Served, fault: Fault) -> Result<()> {
-        let struck = Strikes::new(&self.news);
+    pub(crate) fn add(&self, served: &ServerState, fault: Fault) -> Result<()> {
+        let struck = FaultHits::new(&self.news);
         let refuse =
             |setting, value: String, limit: &str| Err(Error::InvalidConfig { setting, value, limit: limit.into() });
         match &fault.kind {
@@ -249,7 +261,7 @@ impl Script {
             Kind::Request(..) => {}
         }
         let mut lines = self.lines.lock();
-        lines.push(Line { fault, struck });
+        lines.push(FaultEntry { fault, struck });
         self.update(&lines);
         Ok(())
     }
@@ -261,42 +273,45 @@ impl Script {
         self.news.notify_all();
     }
 
-    pub(crate) fn list(&self) -> Vec<Scripted> {
+    pub(crate) fn list(&self) -> Vec<InjectedFault> {
         let lines = self.lines.lock();
-        let scripted =
-            |line: &Line| Scripted { fault: line.fault.clone(), struck: line.struck.count(), left: line.left() };
+        let scripted = |line: &FaultEntry| InjectedFault {
+            fault: line.fault.clone(),
+            struck: line.struck.count(),
+            left: line.left(),
+        };
         lines.iter().map(scripted).collect()
     }
 
     /// Waits until every limited fault has fired its full count and every unlimited fault has fired once. Returns false
     /// if the deadline passes first.
     pub(crate) fn wait_struck(&self, deadline: Deadline) -> bool {
-        let is_done = |line: &Line| line.left().map_or(line.struck.count() > 0, |left| left == 0);
+        let is_done = |line: &FaultEntry| line.left().map_or(line.struck.count() > 0, |left| left == 0);
         self.news.wait(deadline, || self.lines.lock().iter().all(is_done).then_some(())).is_some()
     }
 
-    fn update(&self, lines: &[Line]) {
-        let is_open = |line: &Line| matches!(line.fault.kind, Kind::Request(..)) && line.left() != Some(0);
+    fn update(&self, lines: &[FaultEntry]) {
+        let is_open = |line: &FaultEntry| matches!(line.fault.kind, Kind::Request(..)) && line.left() != Some(0);
         // Relaxed: the affected requests arrive later through a socket, which orders them after this store.
         self.is_active.store(lines.iter().any(is_open), Ordering::Relaxed);
     }
 
     /// Returns the first fault that matches the request, if any, and counts the hit.
-    fn strike<'a>(&self, api: Api, session: &Session, request: &impl Refuse<'a>) -> Option<Fault> {
+    fn strike<'a>(&self, api: Api, session: &RequestContext, request: &impl Refuse<'a>) -> Option<Fault> {
         let lines = self.lines.lock();
         // A former leader rejects the request without executing it, so `drop_response` must not fire.
         let is_misled = matches!(api, Api::Produce | Api::Fetch | Api::ListOffsets)
             && request.topics().into_iter().any(|(name, id)| {
                 topic_of(session, Operation::Describe, name, id)
-                    .is_ok_and(|topic| session.leaders().misleads(topic.id(), session.client_id()))
+                    .is_ok_and(|topic| session.leaders().has_stale_view(topic.id(), session.client_id()))
             });
-        let strikes = |line: &&Line| {
+        let strikes = |line: &&FaultEntry| {
             let fault = &line.fault;
             matches!(fault.kind, Kind::Request(at, _) if at == api)
                 && line.left() != Some(0)
                 && !(is_misled && matches!(fault.kind, Kind::Request(_, Effect::AnswerLost)))
                 && fault.client.as_deref().is_none_or(|client| client == session.client_id())
-                && request.is_concerned(&Concerned::new(session, fault.topic.as_deref()))
+                && request.is_concerned(&TopicFilter::new(session, fault.topic.as_deref()))
         };
         let line = lines.iter().find(strikes)?;
         line.struck.add();
@@ -307,13 +322,13 @@ impl Script {
 
 /// The reason for closing a connection without a response.
 #[derive(Debug)]
-pub(crate) enum Cut {
+pub(crate) enum Disconnect {
     Malformed(WireError),
     /// An injected fault fired.
     Scripted,
 }
 
-impl From<WireError> for Cut {
+impl From<WireError> for Disconnect {
     fn from(error: WireError) -> Self {
         Self::Malformed(error)
     }
@@ -324,11 +339,11 @@ impl From<WireError> for Cut {
 /// # Errors
 /// The request is malformed, or a fault cuts the connection. The caller must close the connection.
 pub(crate) async fn answer<'a>(
-    script: &Script,
-    session: &'a Session,
+    script: &FaultInjector,
+    session: &'a RequestContext,
     header: &RequestHeader<'_>,
     body: &mut Reader<'a>,
-) -> Result<Option<Pieces>, Cut> {
+) -> Result<Option<Pieces>, Disconnect> {
     if let Some(refused) = not_coordinator::refuse(session, header, body)? {
         return Ok(Some(refused));
     }
@@ -358,11 +373,11 @@ macro_rules! apis {
         }
 
         async fn answer_or_fail<'a>(
-            script: &Script,
-            session: &'a Session,
+            script: &FaultInjector,
+            session: &'a RequestContext,
             header: &RequestHeader<'_>,
             body: &mut Reader<'a>,
-        ) -> Result<Option<Pieces>, Cut> {
+        ) -> Result<Option<Pieces>, Disconnect> {
             match header.api_key {
                 $($key if <$request as Message<'_>>::VERSIONS.contains(&header.api_version) => {
                     call(script, Api::$api, session, header, body, $family::$handler).await
@@ -416,13 +431,13 @@ apis! {
 }
 
 async fn call<'a, Request, Response, Answer>(
-    script: &Script,
+    script: &FaultInjector,
     api: Api,
-    session: &'a Session,
+    session: &'a RequestContext,
     header: &RequestHeader<'_>,
     body: &mut Reader<'a>,
-    handler: impl FnOnce(&'a Session, Request, i16) -> Answer,
-) -> Result<Option<Pieces>, Cut>
+    handler: impl FnOnce(&'a RequestContext, Request, i16) -> Answer,
+) -> Result<Option<Pieces>, Disconnect>
 where
     Request: Refuse<'a, Response = Response>,
     Response: Message<'static>,
@@ -444,7 +459,7 @@ where
         Effect::Refused(code) => {
             let wants_answer = request.wants_answer();
             let topic = fault.as_ref().and_then(|fault| fault.topic.as_deref());
-            let refused = request.refuse(&Concerned::new(session, topic), code.0);
+            let refused = request.refuse(&TopicFilter::new(session, topic), code.0);
             if request.has_rest() {
                 let served = handler(session, request, version).await;
                 served.map(|mut served| {
@@ -460,7 +475,7 @@ where
         session.sleep_until(since.saturating_add(fault.late)).await;
     }
     match effect {
-        Effect::Disconnected | Effect::AnswerLost => Err(Cut::Scripted),
+        Effect::Disconnected | Effect::AnswerLost => Err(Disconnect::Scripted),
         Effect::Served | Effect::Refused(_) => Ok(response.map(|response| framed(session, header, response))),
     }
 }
@@ -479,8 +494,8 @@ mod tests {
     fn delayed_response_waits_for_manual_clock() {
         let clock = Clock::manual(Timestamp(0));
         let broker = Broker::builder().in_memory().clock(clock.clone()).open().unwrap();
-        let session = Session::for_test(&broker);
-        let script = Script::new();
+        let session = RequestContext::for_test(&broker);
+        let script = FaultInjector::new();
         script.add(session.served(), Fault::delay(Api::ApiVersions, Duration::from_secs(10))).unwrap();
 
         let header = RequestHeader { api_key: 18, ..RequestHeader::default() };

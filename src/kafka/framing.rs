@@ -40,7 +40,7 @@ pub(crate) struct Request<'a> {
 
 /// A framing error, after which the connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum FrameError {
     #[error("invalid request size: the frame declares {length} bytes, but the limit is 1 to {max}")]
     Length { length: i32, max: usize },
     #[error("the response needs {bytes} bytes, but the memory limit for all connections is {max} bytes")]
@@ -99,7 +99,7 @@ impl Connection {
     ///
     /// # Errors
     /// [`FrameError::Length`] as soon as an invalid length prefix has arrived.
-    pub(crate) fn has_request(&self) -> Result<bool, Refusal> {
+    pub(crate) fn has_request(&self) -> Result<bool, FrameError> {
         Ok(self.next_frame()?.is_some())
     }
 
@@ -108,7 +108,7 @@ impl Connection {
     ///
     /// # Errors
     /// [`FrameError`] if the length or the header is invalid. The caller must close the connection.
-    pub(crate) fn next_request(&mut self) -> Result<Option<Request<'_>>, Refusal> {
+    pub(crate) fn next_request(&mut self) -> Result<Option<Request<'_>>, FrameError> {
         let Some(frame) = self.next_frame()? else { return Ok(None) };
         self.start = frame.end;
         let mut body = Reader::new(self.received.get(frame).expect("next_frame returns a range inside the buffer"));
@@ -124,19 +124,19 @@ impl Connection {
     ///
     /// # Errors
     /// [`FrameError::Length`] if the length prefix is invalid.
-    pub(crate) fn next_token(&mut self) -> Result<Option<&[u8]>, Refusal> {
+    pub(crate) fn next_token(&mut self) -> Result<Option<&[u8]>, FrameError> {
         let Some(frame) = self.next_frame()? else { return Ok(None) };
         self.start = frame.end;
         Ok(self.received.get(frame))
     }
 
     /// Returns the buffer range of the next frame without its length prefix, or `None` if the frame is incomplete.
-    fn next_frame(&self) -> Result<Option<Range<usize>>, Refusal> {
+    fn next_frame(&self) -> Result<Option<Range<usize>>, FrameError> {
         let bytes = self.received.get(self.start..).unwrap_or_default();
         let Some((length, bytes)) = bytes.split_first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
         let (length, max) = (i32::from_be_bytes(*length), self.frame_bytes_max);
         let frame = usize::try_from(length).ok().filter(|frame| (1..=max).contains(frame));
-        let frame = frame.ok_or(Refusal::Length { length, max })?;
+        let frame = frame.ok_or(FrameError::Length { length, max })?;
         let from = self.start + LENGTH_BYTES;
         Ok((frame <= bytes.len()).then(|| from..from + frame))
     }
@@ -159,7 +159,7 @@ mod tests {
             let mut connection = Connection::new(1000);
             connection.room().extend(length.to_be_bytes());
             let refusal = connection.next_request().unwrap_err();
-            assert_eq!(refusal, Refusal::Length { length, max: 1000 });
+            assert_eq!(refusal, FrameError::Length { length, max: 1000 });
         }
     }
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::common::types::{PartitionId, TopicId};
-use crate::kafka::cluster_view::{Leadership, NODE_ID, Nodes};
+use crate::kafka::cluster_view::{ClusterView, Leadership, NODE_ID};
 use crate::kafka::protocol::error_code;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
@@ -25,7 +25,7 @@ pub(crate) const LEADER_EPOCH: i32 = 0;
 #[derive(Debug, Default)]
 pub(crate) struct Leaders {
     /// The cluster that elects the leaders, or `None` on a standalone broker.
-    nodes: Option<Arc<dyn Nodes>>,
+    nodes: Option<Arc<dyn ClusterView>>,
     has_changed: AtomicBool,
     /// Simulated leader changes by partition. This lock guards no other data.
     changes: Mutex<BTreeMap<(TopicId, PartitionId), Change>>,
@@ -39,7 +39,7 @@ struct Change {
     /// If set, the latest change affects only this client ID.
     client: Option<String>,
     /// Counter of the requests rejected because of the change.
-    struck: Arc<Strikes>,
+    struck: Arc<FaultHits>,
     /// Each client's view of the leader, by client ID.
     views: BTreeMap<String, View>,
 }
@@ -64,12 +64,12 @@ impl View {
 
 /// Counter of how often a fault has fired. Each increment wakes the waiting threads.
 #[derive(Debug)]
-pub(crate) struct Strikes {
+pub(crate) struct FaultHits {
     count: AtomicU64,
     news: Arc<Notify>,
 }
 
-impl Strikes {
+impl FaultHits {
     pub(crate) fn new(news: &Arc<Notify>) -> Arc<Self> {
         Arc::new(Self { count: AtomicU64::new(0), news: Arc::clone(news) })
     }
@@ -87,12 +87,12 @@ impl Strikes {
 }
 
 impl Leaders {
-    pub(crate) fn new(nodes: Option<Arc<dyn Nodes>>) -> Self {
+    pub(crate) fn new(nodes: Option<Arc<dyn ClusterView>>) -> Self {
         Self { nodes, ..Self::default() }
     }
 
     /// Simulates a leader change for all clients, or only for `client` if given.
-    pub(crate) fn change(&self, place: (TopicId, PartitionId), client: Option<String>, struck: Arc<Strikes>) {
+    pub(crate) fn change(&self, place: (TopicId, PartitionId), client: Option<String>, struck: Arc<FaultHits>) {
         let mut changes = self.changes.lock();
         let last = changes.remove(&place);
         let epoch = last.as_ref().map_or(LEADER_EPOCH, |last| last.epoch) + 1;
@@ -103,17 +103,17 @@ impl Leaders {
     }
 
     /// Returns the partition's leader and replicas for a Metadata response to `client`.
-    pub(crate) fn tell(&self, place: (TopicId, PartitionId), client: &str) -> Leadership {
+    pub(crate) fn leadership_for(&self, place: (TopicId, PartitionId), client: &str) -> Leadership {
         match &self.nodes {
             Some(nodes) => nodes.leadership(nodes.shard_of(place)),
             None => {
-                let epoch = self.tell_epoch(place, client);
+                let epoch = self.epoch_for(place, client);
                 Leadership { leader: Some(NODE_ID), epoch, replicas: vec![NODE_ID], in_sync: vec![NODE_ID] }
             }
         }
     }
 
-    fn tell_epoch(&self, place: (TopicId, PartitionId), client: &str) -> i32 {
+    fn epoch_for(&self, place: (TopicId, PartitionId), client: &str) -> i32 {
         // Relaxed: pairs with the store in `change`; the socket orders the two.
         if !self.has_changed.load(Ordering::Relaxed) {
             return LEADER_EPOCH;
@@ -128,7 +128,7 @@ impl Leaders {
     }
 
     /// Returns whether `client` has yet to learn of a simulated leader change in any partition of `topic`.
-    pub(crate) fn misleads(&self, topic: TopicId, client: &str) -> bool {
+    pub(crate) fn has_stale_view(&self, topic: TopicId, client: &str) -> bool {
         // Relaxed: pairs with the store in `change`; the socket orders the two.
         self.has_changed.load(Ordering::Relaxed)
             && self.changes.lock().range((topic, 0)..=(topic, PartitionId::MAX)).any(|(_, change)| {
@@ -180,16 +180,16 @@ mod tests {
     #[test]
     fn each_client_sees_leader_change_separately() {
         let (leaders, place) = (Leaders::default(), (TopicId(1), 0));
-        let strikes = Strikes::new(&Arc::new(Notify::new()));
+        let strikes = FaultHits::new(&Arc::new(Notify::new()));
         let check = |client, epoch| leaders.check(place, client, epoch);
         assert_eq!((check("a", -1), check("a", 0)), (Ok(()), Ok(())));
         assert_eq!(check("a", 1), Err(error_code::UNKNOWN_LEADER_EPOCH));
 
         leaders.change(place, None, Arc::clone(&strikes));
         // A client that requests metadata first still gets the old epoch, and then the error.
-        assert_eq!(leaders.tell(place, "a").epoch, 0);
+        assert_eq!(leaders.leadership_for(place, "a").epoch, 0);
         assert_eq!(check("a", 0), Err(error_code::NOT_LEADER_OR_FOLLOWER));
-        assert_eq!(leaders.tell(place, "a").epoch, 1);
+        assert_eq!(leaders.leadership_for(place, "a").epoch, 1);
         assert_eq!((check("a", -1), check("a", 1)), (Ok(()), Ok(())));
         assert_eq!(check("a", 0), Err(error_code::FENCED_LEADER_EPOCH));
         assert_eq!(check("b", -1), Err(error_code::NOT_LEADER_OR_FOLLOWER));
@@ -200,7 +200,7 @@ mod tests {
         leaders.change(place, Some("b".into()), Arc::clone(&strikes));
         assert_eq!(check("a", 1), Ok(()));
         assert_eq!(check("b", -1), Err(error_code::NOT_LEADER_OR_FOLLOWER));
-        assert_eq!(leaders.tell(place, "b").epoch, 2);
+        assert_eq!(leaders.leadership_for(place, "b").epoch, 2);
         assert_eq!(check("b", 2), Ok(()));
     }
 }

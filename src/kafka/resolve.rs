@@ -6,11 +6,11 @@ use crate::common::config::Visibility;
 use crate::common::error::Error;
 use crate::common::types::TopicId;
 use crate::kafka::authorize::check;
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 
 /// Visibility of records to Kafka clients, which equals the default of in-process consumers.
-pub(crate) const VISIBILITY: Visibility = Visibility::Committed;
+pub(crate) const VISIBILITY: Visibility = Visibility::APPENDED;
 
 /// Returns the topic that a request names, after authorizing `operation` on it. An empty `name` selects the topic by
 /// `id`.
@@ -20,7 +20,7 @@ pub(crate) const VISIBILITY: Visibility = Visibility::Committed;
 ///
 /// # Errors
 /// The Kafka error code if the client is not authorized, or the topic is unknown or cannot be opened.
-pub(crate) fn topic_of(session: &Session, operation: Operation, name: &str, id: [u8; 16]) -> Result<Topic, i16> {
+pub(crate) fn topic_of(session: &RequestContext, operation: Operation, name: &str, id: [u8; 16]) -> Result<Topic, i16> {
     if !name.is_empty() {
         check(session, operation, &Resource::topic(name))?;
         return session.topic(name).map_err(|error| error_code::code(&error));
@@ -39,6 +39,6 @@ pub(crate) fn topic_of(session: &Session, operation: Operation, name: &str, id: 
 ///
 /// # Errors
 /// `NOT_LEADER_OR_FOLLOWER`, `FENCED_LEADER_EPOCH` or `UNKNOWN_LEADER_EPOCH`.
-pub(crate) fn check_leader(session: &Session, topic: &Topic, partition: i32, epoch: i32) -> Result<(), i16> {
+pub(crate) fn check_leader(session: &RequestContext, topic: &Topic, partition: i32, epoch: i32) -> Result<(), i16> {
     session.leaders().check((topic.id(), partition.cast_unsigned()), session.client_id(), epoch)
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::config::OnFull;
-use crate::common::error::{Damage, Result};
+use crate::common::error::{Corruption, Result};
 use crate::common::types::{Offset, TopicPartition};
 use crate::memory;
 use crate::platform::counter::Counter;
@@ -95,13 +95,13 @@ pub enum Alert {
     /// the disk may be failing. A copy of the corrupt file is in `quarantine/`.
     SegmentRepaired {
         /// The first corrupt range in the segment.
-        damage: Arc<Damage>,
+        damage: Arc<Corruption>,
     },
     /// A cluster node could not repair a corrupt segment in time. Readers of the corrupt range now get an error instead
     /// of waiting. The node keeps retrying the repair.
     RepairOverdue {
         /// The first corrupt range in the segment.
-        damage: Arc<Damage>,
+        damage: Arc<Corruption>,
         /// The reason why the repair has not succeeded.
         reason: String,
     },
@@ -121,7 +121,7 @@ pub enum Alert {
     /// raised once per corrupt range, regardless of the [policy](crate::OnCorruption).
     CorruptionFound {
         /// The file and the offsets.
-        damage: Arc<Damage>,
+        damage: Arc<Corruption>,
     },
     /// A partition's control file or its producer snapshots were missing or unusable, and were rebuilt from the
     /// segments. Information that only those files held is lost: a log start offset inside a segment, or the state of
@@ -163,11 +163,11 @@ impl fmt::Display for Alert {
                 )
             }
             Self::SegmentRepaired { damage } => {
-                let Damage { partition, path, reason, .. } = &**damage;
+                let Corruption { partition, path, reason, .. } = &**damage;
                 write!(f, "{} of {partition} was corrupt ({reason}) and was repaired from other nodes", path.display())
             }
             Self::RepairOverdue { damage, reason } => {
-                let Damage { partition, from, to, .. } = &**damage;
+                let Corruption { partition, from, to, .. } = &**damage;
                 write!(f, "offsets {from} to {to} (exclusive) of {partition} are corrupt and not repaired: {reason}")
             }
             Self::LogTruncated { partition, end_offset, reason, quarantined } => {
@@ -182,7 +182,7 @@ impl fmt::Display for Alert {
                 })
             }
             Self::CorruptionFound { damage } => {
-                let Damage { partition, path, from, to, reason, .. } = &**damage;
+                let Corruption { partition, path, from, to, reason, .. } = &**damage;
                 write!(f, "offsets {from}..{to} of {partition} are corrupt in {} ({reason})", path.display())
             }
             Self::FileRebuilt { partition, path } => {
@@ -204,14 +204,15 @@ impl fmt::Display for Alert {
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-pub struct GroupLimit {
+#[doc(alias = "GroupLimit")]
+pub struct LagThreshold {
     /// The maximum number of unprocessed records, summed over the group's partitions.
     pub lag: Option<u64>,
     /// The maximum age of the group's oldest unprocessed record, measured from its timestamp.
     pub unread_age: Option<Duration>,
 }
 
-impl GroupLimit {
+impl LagThreshold {
     /// Returns a threshold without limits, which never raises an alert.
     pub const fn none() -> Self {
         Self { lag: None, unread_age: None }
@@ -261,7 +262,7 @@ impl Alerts {
     ///
     /// # Errors
     /// Fails if the subscriber's buffer cannot be allocated.
-    pub(crate) fn listen(&self) -> Result<memory::Consumer<Alert>> {
+    pub(crate) fn subscribe(&self) -> Result<memory::Consumer<Alert>> {
         let mut listeners = self.listeners.lock();
         listeners.topics.retain(|topic| !topic.metrics().groups.is_empty());
         let builder = memory::Builder::<memory::Topic<Alert>>::new(Arc::default(), "alerts", None);
@@ -273,12 +274,12 @@ impl Alerts {
     }
 
     /// Sends `alert` to the current subscribers. This calls wakers, which may run user code.
-    pub(crate) fn tell(&self, alert: Alert) {
+    pub(crate) fn raise(&self, alert: Alert) {
         self.publish(alert, false);
     }
 
     /// Sends `alert` to the current subscribers and retains it for replay to later ones.
-    pub(crate) fn tell_and_keep(&self, alert: Alert) {
+    pub(crate) fn raise_and_retain(&self, alert: Alert) {
         self.publish(alert, true);
     }
 
@@ -337,10 +338,10 @@ mod tests {
     #[test]
     fn slow_subscriber_blocks_no_alerts_and_reports_lag() {
         let alerts = Alerts::new();
-        alerts.tell(caught_up(0));
-        let (mut lazy, mut other) = (alerts.listen().expect("memory"), alerts.listen().expect("memory"));
+        alerts.raise(caught_up(0));
+        let (mut lazy, mut other) = (alerts.subscribe().expect("memory"), alerts.subscribe().expect("memory"));
         for number in 1..=CAPACITY + 5 {
-            alerts.tell(caught_up(number));
+            alerts.raise(caught_up(number));
             assert_eq!(other.try_recv(), Ok(Some(caught_up(number))));
         }
         let Err(RecvError::Lagged(lagged)) = lazy.recv() else { panic!("the subscriber should have lagged") };

@@ -6,15 +6,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::batch::{BatchError, BatchView, Compression, compression};
-use crate::common::error::{Damage, Error, Result};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
-use crate::log::proxy::{Reader, Received, Remote};
-use crate::log::repair_queue::Suspect;
+use crate::log::proxy::{ProxyLog, Reader, Received};
+use crate::log::repair_queue::RepairCandidate;
 use crate::platform::time::Deadline;
 use crate::storage::file_name::FileName;
 use crate::storage::frame::HEAD_LEN;
-use crate::storage::segment::{FIRST_FRAME, Found, Segment};
+use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
 
 /// A read position in a log.
 #[derive(Debug)]
@@ -28,9 +28,9 @@ pub(crate) struct Cursor {
     place: Option<(Arc<Segment>, u64)>,
     /// The prefetching reader of a proxy log. `None` until the first read, and after a seek.
     reader: Option<Reader>,
-    skipped: Vec<Damage>,
+    skipped: Vec<Corruption>,
     /// The segment whose repair the cursor last had to wait for.
-    awaited: Option<Suspect>,
+    awaited: Option<RepairCandidate>,
 }
 
 /// A verified batch. It keeps the segment mapping or buffer that holds its bytes alive.
@@ -161,8 +161,8 @@ impl Cursor {
     /// Creates a cursor at the frame at byte `position` of `segment`. The position must come from the segment's index.
     pub(crate) fn at_position(log: Arc<Log>, segment: &Arc<Segment>, position: u64) -> Self {
         let next = match segment.at(position) {
-            Found::Batch { batch, .. } => batch.header().base_offset,
-            Found::End | Found::Hole(_) => segment.base_offset(),
+            FrameRead::Batch { batch, .. } => batch.header().base_offset,
+            FrameRead::End | FrameRead::Hole(_) => segment.base_offset(),
         };
         // The log may begin within the segment.
         let next = next.max(log.start());
@@ -193,11 +193,11 @@ impl Cursor {
     /// Returns whether the reader of a proxy log should read now: data or an error has arrived, or a read is needed to
     /// start the prefetching.
     pub(crate) fn has_received(&self) -> bool {
-        self.log.is_superseded() || self.reader.as_ref().is_none_or(Reader::has_news)
+        self.log.is_superseded() || self.reader.as_ref().is_none_or(Reader::is_ready)
     }
 
     /// Returns the corrupt ranges that were skipped since the last call.
-    pub(crate) fn take_skipped(&mut self) -> Vec<Damage> {
+    pub(crate) fn take_skipped(&mut self) -> Vec<Corruption> {
         std::mem::take(&mut self.skipped)
     }
 
@@ -242,14 +242,14 @@ impl Cursor {
                 continue;
             }
             match segment.at(position) {
-                Found::Batch { batch, end } => {
+                FrameRead::Batch { batch, end } => {
                     let header = batch.header();
                     let offsets = header.base_offset..header.end_offset();
                     // In a compacted segment, a gap in the offsets is the work of compaction: a lost frame would show
                     // as a corrupt range.
                     if offsets.start > self.next && segment.compacted().is_none() {
                         self.place = Some((Arc::clone(&segment), position));
-                        self.pass_over(segment.path(), position, offsets.start, "offsets are missing")?;
+                        self.handle_corruption(segment.path(), position, offsets.start, "offsets are missing")?;
                         continue;
                     }
                     // A gap left by compaction extends to the high watermark.
@@ -272,15 +272,15 @@ impl Cursor {
                         plain: None,
                     }));
                 }
-                Found::End => self.leave(&segment)?,
+                FrameRead::End => self.leave(&segment)?,
                 // The corrupt range precedes the position, so it does not affect this reader.
-                Found::Hole(hole) if hole.resume_offset.is_some_and(|offset| offset <= self.next) => {
+                FrameRead::Hole(hole) if hole.resume_offset.is_some_and(|offset| offset <= self.next) => {
                     self.place = Some((segment, hole.resume));
                 }
-                Found::Hole(hole) => {
+                FrameRead::Hole(hole) => {
                     let to = hole.resume_offset.unwrap_or(segment_end).max(self.next);
                     self.place = Some((Arc::clone(&segment), position));
-                    self.pass_over(segment.path(), hole.position, to, hole.reason)?;
+                    self.handle_corruption(segment.path(), hole.position, to, hole.reason)?;
                     self.place = hole.resume_offset.map(|_| (segment, hole.resume));
                 }
             }
@@ -295,13 +295,13 @@ impl Cursor {
             return Ok(None);
         }
         let found = self.next(visible);
-        self.awaited = if let Err(Error::Damaged(_)) = found { self.log.report_damage(self.next) } else { None };
+        self.awaited = if let Err(Error::Damaged(_)) = found { self.log.report_corruption(self.next) } else { None };
         if self.awaited.is_some() { Ok(None) } else { found }
     }
 
     /// Returns whether the cursor has stopped at a corrupt range that is still being repaired.
     pub(crate) fn awaits_repair(&self) -> bool {
-        self.awaited.is_some_and(|suspect| self.log.spec.workers.suspects.is_awaited(suspect))
+        self.awaited.is_some_and(|suspect| self.log.spec.workers.repair_queue.is_awaited(suspect))
     }
 
     /// Returns the next batch like [`next`](Self::next), but blocks until `deadline` for the repair of a corrupt
@@ -310,7 +310,7 @@ impl Cursor {
         loop {
             let found = self.next_when_repaired(visible);
             let Some(suspect) = self.awaited.take() else { return found };
-            if !self.log.spec.workers.suspects.wait(suspect, deadline) {
+            if !self.log.spec.workers.repair_queue.wait(suspect, deadline) {
                 return self.next(visible);
             }
         }
@@ -331,11 +331,11 @@ impl Cursor {
             Err(_) if self.next < self.log.start() => Err(self.out_of_range()),
             Err(Error::Damaged(damage)) => {
                 self.log.alert_corruption(&damage);
-                if !self.passes_over() {
+                if !self.skips_corruption() {
                     return Err(Error::Damaged(damage));
                 }
-                self.log.put_aside(&damage.path);
-                let damage = Damage { from: self.next.max(damage.from), ..(*damage).clone() };
+                self.log.quarantine_file(&damage.path);
+                let damage = Corruption { from: self.next.max(damage.from), ..(*damage).clone() };
                 self.next = self.next.max(damage.to);
                 self.skipped.push(damage);
                 Ok(None)
@@ -353,19 +353,19 @@ impl Cursor {
         if end > self.next {
             // The segment was sealed at this offset, so another segment started here and its file is missing.
             let missing = FileName::Segment(self.next).path(&self.log.spec.dir);
-            self.pass_over(&missing, 0, end, "the file is missing")?;
+            self.handle_corruption(&missing, 0, end, "the file is missing")?;
         }
         self.place = None;
         Ok(())
     }
 
-    fn passes_over(&self) -> bool {
-        self.log.passes_over_damage()
+    fn skips_corruption(&self) -> bool {
+        self.log.skips_corruption()
     }
 
     /// Applies the corruption policy to the range from the position to `to`: skips the range or returns an error.
-    fn pass_over(&mut self, path: &Path, position: u64, to: Offset, reason: &'static str) -> Result<()> {
-        let damage = Damage {
+    fn handle_corruption(&mut self, path: &Path, position: u64, to: Offset, reason: &'static str) -> Result<()> {
+        let damage = Corruption {
             partition: self.log.partition().clone(),
             path: path.to_path_buf(),
             position,
@@ -374,15 +374,15 @@ impl Cursor {
             reason,
         };
         self.log.alert_corruption(&damage);
-        if !self.passes_over() {
+        if !self.skips_corruption() {
             if self.log.is_replica() {
-                self.log.report_damage(self.next);
+                self.log.report_corruption(self.next);
                 // The repair may replace the file before the next read.
                 self.place = None;
             }
             return Err(Error::Damaged(Arc::new(damage)));
         }
-        self.log.put_aside(path);
+        self.log.quarantine_file(path);
         self.next = to;
         if damage.from < damage.to {
             self.skipped.push(damage);
@@ -401,7 +401,7 @@ impl Cursor {
 }
 
 /// Returns the next batch of a proxy log, if it has arrived.
-fn receive(remote: &Arc<Remote>, reader: &mut Option<Reader>, next: &mut Offset) -> Result<Option<Fetched>> {
+fn receive(remote: &Arc<ProxyLog>, reader: &mut Option<Reader>, next: &mut Offset) -> Result<Option<Fetched>> {
     let taken = reader.get_or_insert_with(|| remote.read_from(*next)).take();
     // After an error, the next read restarts the prefetching.
     let taken = taken.inspect_err(|_| *reader = None)?;
@@ -421,11 +421,11 @@ fn receive(remote: &Arc<Remote>, reader: &mut Option<Reader>, next: &mut Offset)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::common::config::{OnDamage, TopicConfig};
+    use crate::common::config::{OnCorruption, TopicConfig};
     use crate::log::LogSpec;
 
     /// Returns a log with three segments of one record each.
-    fn log(on_damage: OnDamage) -> Arc<Log> {
+    fn log(on_damage: OnCorruption) -> Arc<Log> {
         let config =
             TopicConfig { segment_bytes: 64 << 10, segment_age: std::time::Duration::ZERO, ..Default::default() };
         let spec = LogSpec { on_damage, ..LogSpec::in_memory(config) };
@@ -438,7 +438,7 @@ mod tests {
 
     #[test]
     fn concurrently_deleted_segment_is_out_of_range_not_corrupt() {
-        for on_damage in [OnDamage::Refuse, OnDamage::Skip] {
+        for on_damage in [OnCorruption::Refuse, OnCorruption::Skip] {
             let log = log(on_damage);
             let mut cursor = Cursor::new(Arc::clone(&log), 0);
             // Simulate a deletion between the range check and the segment lookup.

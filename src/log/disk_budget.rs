@@ -25,16 +25,16 @@ pub(crate) struct Budget {
     /// The size in bytes of the last request that was rejected for lack of disk space or budget.
     refused: AtomicU64,
     /// Whether a maintenance run has been requested and has not started yet.
-    is_asked: AtomicBool,
+    is_cleanup_requested: AtomicBool,
     /// Whether the last maintenance run deleted all it could and still did not free enough space.
-    is_in_vain: AtomicBool,
+    is_cleanup_exhausted: AtomicBool,
     /// The maintenance thread, or `None` on a file system without threads.
-    housekeeping: Option<Arc<Worker<Call>>>,
+    housekeeping: Option<Arc<Worker<WakeReason>>>,
 }
 
 /// The reason for waking the maintenance thread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Call {
+pub(crate) enum WakeReason {
     /// The periodic timer has expired.
     Tick,
     /// Disk space is needed now.
@@ -43,12 +43,12 @@ pub(crate) enum Call {
 
 /// A reservation of bytes from the disk budget. It must be held until the bytes are allocated on disk.
 #[derive(Debug)]
-pub(crate) struct Taken<'a> {
+pub(crate) struct Reservation<'a> {
     budget: &'a Budget,
     bytes: u64,
 }
 
-impl Drop for Taken<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         // Release: pairs with the Acquire in `remeasure`.
         self.budget.allocated.fetch_add(self.bytes, Ordering::Release);
@@ -57,21 +57,21 @@ impl Drop for Taken<'_> {
 
 /// The error for a request that exceeds the remaining disk budget.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Spent {
+pub(crate) struct BudgetExceeded {
     pub(crate) limit: u64,
     pub(crate) left: u64,
 }
 
 impl Budget {
-    pub(crate) fn new(limit: Option<u64>, housekeeping: Option<Arc<Worker<Call>>>) -> Self {
+    pub(crate) fn new(limit: Option<u64>, housekeeping: Option<Arc<Worker<WakeReason>>>) -> Self {
         Self {
             limit,
             measured: AtomicU64::new(0),
             taken: AtomicU64::new(0),
             allocated: AtomicU64::new(0),
             refused: AtomicU64::new(0),
-            is_asked: AtomicBool::new(false),
-            is_in_vain: AtomicBool::new(false),
+            is_cleanup_requested: AtomicBool::new(false),
+            is_cleanup_exhausted: AtomicBool::new(false),
             housekeeping,
         }
     }
@@ -87,14 +87,14 @@ impl Budget {
     }
 
     /// Records that a request for `bytes` was rejected for lack of space.
-    pub(crate) fn note_refused(&self, bytes: u64) {
+    pub(crate) fn record_rejected(&self, bytes: u64) {
         // Relaxed: only a hint for status reports.
         self.refused.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns the size of the last request that was rejected for lack of space, or 0 if there was none. Space may have
     /// been freed since.
-    pub(crate) fn refused(&self) -> u64 {
+    pub(crate) fn last_rejected(&self) -> u64 {
         // Relaxed: only a hint for status reports.
         self.refused.load(Ordering::Relaxed)
     }
@@ -112,38 +112,38 @@ impl Budget {
 
     /// Checks that an append of `bytes` may be proposed to the cluster. Once maintenance can free nothing more, a
     /// sixteenth of the budget is kept for batches that are already in flight.
-    pub(crate) fn admit(&self, bytes: u64) -> Result<(), Spent> {
+    pub(crate) fn admit(&self, bytes: u64) -> Result<(), BudgetExceeded> {
         let Some(limit) = self.limit else { return Ok(()) };
         let reserve = if self.pause().is_zero() { 0 } else { limit / 16 };
         let left = (limit - reserve).saturating_sub(self.used());
         if bytes <= left {
             return Ok(());
         }
-        self.ask();
-        self.note_refused(bytes + reserve);
-        Err(Spent { limit, left })
+        self.request_cleanup();
+        self.record_rejected(bytes + reserve);
+        Err(BudgetExceeded { limit, left })
     }
 
     /// Reserves `bytes` of the budget. The reservation may exceed the limit by up to `overdraft` bytes.
-    pub(crate) fn take(&self, bytes: u64, overdraft: u64) -> Result<Taken<'_>, Spent> {
-        let Some(limit) = self.limit else { return Ok(Taken { budget: self, bytes: 0 }) };
+    pub(crate) fn take(&self, bytes: u64, overdraft: u64) -> Result<Reservation<'_>, BudgetExceeded> {
+        let Some(limit) = self.limit else { return Ok(Reservation { budget: self, bytes: 0 }) };
         // Relaxed, here and below: the counters order no other memory, and atomic updates keep them exact.
         let measured = self.measured.load(Ordering::Relaxed);
         let before = measured.wrapping_add(self.taken.fetch_add(bytes, Ordering::Relaxed));
         if before.saturating_add(bytes) > Self::mark(limit) {
-            self.ask();
+            self.request_cleanup();
         }
         if before.saturating_add(bytes) > limit.saturating_add(overdraft) {
             self.taken.fetch_sub(bytes, Ordering::Relaxed); // Relaxed: the counter orders no other memory.
-            self.note_refused(bytes);
-            return Err(Spent { limit, left: limit.saturating_sub(before) });
+            self.record_rejected(bytes);
+            return Err(BudgetExceeded { limit, left: limit.saturating_sub(before) });
         }
-        Ok(Taken { budget: self, bytes })
+        Ok(Reservation { budget: self, bytes })
     }
 
     /// Resets the usage to the result of `measure`, plus the reservations that may not have been on disk when it ran.
     /// Returns the new usage.
-    pub(crate) fn settle(&self, measure: impl FnOnce() -> u64) -> u64 {
+    pub(crate) fn remeasure(&self, measure: impl FnOnce() -> u64) -> u64 {
         // Acquire: pairs with the Release in `Reservation::drop`, so `measure` sees those allocations.
         let allocated = self.allocated.load(Ordering::Acquire);
         let measured = measure().wrapping_sub(allocated);
@@ -153,17 +153,17 @@ impl Budget {
 
     /// Requests a maintenance run to free space. Requests are coalesced until the run
     /// [starts](Self::clear_cleanup_request).
-    pub(crate) fn ask(&self) {
+    pub(crate) fn request_cleanup(&self) {
         // Relaxed: if a request is missed, the next periodic run covers it.
         if let Some(housekeeping) = &self.housekeeping
-            && !self.is_asked.swap(true, Ordering::Relaxed)
+            && !self.is_cleanup_requested.swap(true, Ordering::Relaxed)
         {
             let asked = match self.pause() {
-                Duration::ZERO => housekeeping.submit(Call::Now),
-                pause => housekeeping.submit_at(Deadline::after(pause), Call::Now),
+                Duration::ZERO => housekeeping.submit(WakeReason::Now),
+                pause => housekeeping.submit_at(Deadline::after(pause), WakeReason::Now),
             };
             if asked.is_err() {
-                self.answer();
+                self.clear_cleanup_request();
             }
         }
     }
@@ -172,19 +172,19 @@ impl Budget {
     /// space, so without a delay it would spin once nothing is left to delete.
     pub(crate) fn pause(&self) -> Duration {
         // Relaxed: only a scheduling hint.
-        if self.is_in_vain.load(Ordering::Relaxed) { Duration::from_secs(1) } else { Duration::ZERO }
+        if self.is_cleanup_exhausted.load(Ordering::Relaxed) { Duration::from_secs(1) } else { Duration::ZERO }
     }
 
     /// Records whether the last maintenance run failed to free enough space.
-    pub(crate) fn note_pass(&self, is_in_vain: bool) {
+    pub(crate) fn record_cleanup(&self, is_in_vain: bool) {
         // Relaxed: only a scheduling hint.
-        self.is_in_vain.store(is_in_vain, Ordering::Relaxed);
+        self.is_cleanup_exhausted.store(is_in_vain, Ordering::Relaxed);
     }
 
     /// Clears the pending request at the start of a maintenance run.
-    pub(crate) fn answer(&self) {
+    pub(crate) fn clear_cleanup_request(&self) {
         // Relaxed: if a request is missed, the next periodic run covers it.
-        self.is_asked.store(false, Ordering::Relaxed);
+        self.is_cleanup_requested.store(false, Ordering::Relaxed);
     }
 }
 
@@ -196,12 +196,12 @@ mod tests {
     fn budget_enforces_limit_and_remeasuring_frees_space() {
         let budget = Budget::new(Some(800), None);
         let take = |bytes| budget.take(bytes, 0).map(drop);
-        assert_eq!(budget.settle(|| 500), 500);
+        assert_eq!(budget.remeasure(|| 500), 500);
         assert_eq!(take(300), Ok(()));
-        assert_eq!(take(1), Err(Spent { limit: 800, left: 0 }));
-        assert_eq!(budget.settle(|| 100), 100);
+        assert_eq!(take(1), Err(BudgetExceeded { limit: 800, left: 0 }));
+        assert_eq!(budget.remeasure(|| 100), 100);
         assert_eq!(take(700), Ok(()));
-        assert_eq!(take(1), Err(Spent { limit: 800, left: 0 }));
+        assert_eq!(take(1), Err(BudgetExceeded { limit: 800, left: 0 }));
         assert!(Budget::new(None, None).take(u64::MAX, 0).is_ok());
     }
 
@@ -209,12 +209,12 @@ mod tests {
     fn unallocated_reservation_counts_during_concurrent_measurement() {
         let budget = Budget::new(Some(800), None);
         let before = budget.take(300, 0).expect("the budget has space");
-        let used = budget.settle(|| {
+        let used = budget.remeasure(|| {
             drop(budget.take(200, 0));
             0
         });
         assert_eq!(used, 500);
         drop(before);
-        assert_eq!(budget.settle(|| 500), 500);
+        assert_eq!(budget.remeasure(|| 500), 500);
     }
 }

@@ -9,14 +9,14 @@ use crate::common::types::{Offset, TopicPartition};
 
 /// The reason why a log permanently rejects writes.
 #[derive(Clone, Debug)]
-pub(crate) enum Fence {
+pub(crate) enum LogFailure {
     /// A write or fsync failed. Holds the first error and the flushed offset at that time.
     Failed { durable_end: Offset, source: Arc<io::Error> },
     /// The topic was deleted.
     Deleted,
 }
 
-impl Fence {
+impl LogFailure {
     /// Returns the error for callers that try to append to the failed log or wait for its fsync.
     pub(crate) fn error(&self, partition: &TopicPartition) -> Error {
         match self {

@@ -18,13 +18,13 @@ use crate::common::error::{Error, Result, is_full};
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::alert::Alert;
-use crate::log::failure::Fence;
+use crate::log::failure::LogFailure;
 use crate::log::sync_retry::{self, SyncRetry};
 use crate::platform::sync::plain::{Condvar, Mutex};
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering, fence, yield_now};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
-use crate::storage::control_file::{Checkpoint, Control, Left, RecoveryPoint};
+use crate::storage::control_file::{Control, ControlFile, RecoveryPoint, ShutdownState};
 use crate::storage::file_name::CONTROL;
 use crate::storage::segment::{FIRST_FRAME, Segment};
 
@@ -40,20 +40,20 @@ const GATHERING_MAX: Duration = Duration::from_micros(500);
 #[derive(Debug)]
 pub(crate) struct Flush {
     durable: AtomicU64,
-    fence: OnceLock<Fence>,
+    failure: OnceLock<LogFailure>,
     retry: SyncRetry,
     /// The leader flag and the segments to fsync. The lock is never held during I/O.
     state: Mutex<State>,
     /// Wakes the threads that wait for the current leader to finish.
-    led: Condvar,
+    leader_done: Condvar,
     /// Wakes async waiters, and readers that see only durable records.
     synced: Notify,
     /// The control file. The leader, the first append, closing and dropping take this lock. It is held while the file
     /// is written, but not while it is fsynced. No other lock of `Flush` is taken while it is held.
-    journal: Mutex<Journal>,
+    control: Mutex<ControlFileState>,
     /// Whether the last fsync of the control file failed. The lock is held during that fsync, because Linux reports a
     /// failure to one caller only. Lock order: this lock, then `control`.
-    has_journal_failed: Mutex<bool>,
+    control_sync_failed: Mutex<bool>,
     /// Whether the directory may belong to another broker by now, so that no new fsync may start.
     is_abandoned: AtomicBool,
     /// The number of blocking fsync requests so far.
@@ -66,7 +66,7 @@ pub(crate) struct Flush {
 
 /// The trigger of a background flush.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Why {
+pub(crate) enum FlushReason {
     /// The flush interval has passed.
     Scheduled,
     /// An immediate flush was requested.
@@ -75,7 +75,7 @@ pub(crate) enum Why {
 
 /// The shutdown state that the control file holds on disk when a log is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Found {
+pub(crate) enum InitialState {
     /// The log is durably marked as open.
     Open,
     /// The log was closed cleanly.
@@ -86,24 +86,24 @@ pub(crate) enum Found {
 
 #[derive(Debug, Default)]
 struct State {
-    is_led: bool,
+    has_leader: bool,
     /// The number of threads that have started to wait since the last fsync began.
     waiting: usize,
     /// The number of waiters when the last fsync ended, including those that it served. The next leader expects this
     /// many.
-    crowd: usize,
+    expected_waiters: usize,
     /// How long the next leader waits for other threads to join: half the duration of the last fsync, up to
     /// `GATHERING_MAX`.
-    patience: Duration,
+    gather_timeout: Duration,
     /// The segments that may have unsynced bytes, in offset order. The last one is the active segment.
     unsynced: VecDeque<Arc<Segment>>,
     /// Whether a segment file was added since the last fsync of the directory.
-    has_new_name: bool,
+    needs_dir_sync: bool,
 }
 
 #[derive(Debug)]
-struct Journal {
-    checkpoint: Checkpoint,
+struct ControlFileState {
+    checkpoint: ControlFile,
     /// The log start offset that was last written to the file. It never decreases.
     log_start: Offset,
     /// The base offset of the first segment. Earlier segments are deleted or about to be.
@@ -122,22 +122,22 @@ struct Journal {
     is_clean: bool,
     /// Whether data that a crashed process left in the page cache still awaits its first fsync.
     is_unsettled: bool,
-    is_fenced: bool,
+    is_failed: bool,
     /// Whether the file must no longer be written, because another broker may own it.
     is_abandoned: bool,
 }
 
 impl Flush {
     /// Creates the flush state of a log that is fsynced up to `durable`.
-    pub(crate) fn new(checkpoint: Checkpoint, durable: RecoveryPoint, found: Found) -> Self {
+    pub(crate) fn new(checkpoint: ControlFile, durable: RecoveryPoint, found: InitialState) -> Self {
         Self {
             durable: AtomicU64::new(durable.offset),
-            fence: OnceLock::new(),
+            failure: OnceLock::new(),
             retry: SyncRetry::default(),
             state: Mutex::new(State::default()),
-            led: Condvar::new(),
-            synced: Notify::awaited(),
-            journal: Mutex::new(Journal {
+            leader_done: Condvar::new(),
+            synced: Notify::symmetric(),
+            control: Mutex::new(ControlFileState {
                 checkpoint,
                 log_start: 0,
                 first_segment: 0,
@@ -145,13 +145,13 @@ impl Flush {
                 sync_due: None,
                 boot_id: None,
                 frozen: None,
-                is_marked_open: found == Found::Open,
-                is_clean: found == Found::Clean,
+                is_marked_open: found == InitialState::Open,
+                is_clean: found == InitialState::Clean,
                 is_unsettled: false,
-                is_fenced: false,
+                is_failed: false,
                 is_abandoned: false,
             }),
-            has_journal_failed: Mutex::new(false),
+            control_sync_failed: Mutex::new(false),
             is_abandoned: AtomicBool::new(false),
             awaited: AtomicU64::new(0),
             is_scheduled: AtomicBool::new(false),
@@ -166,8 +166,8 @@ impl Flush {
     }
 
     /// Returns the reason why the log rejects appends, if it has failed or was deleted.
-    pub(crate) fn fence(&self) -> Option<&Fence> {
-        self.fence.get()
+    pub(crate) fn failure(&self) -> Option<&LogFailure> {
+        self.failure.get()
     }
 
     /// Returns the state of the retriable fsync failures, which do not mark the log as failed.
@@ -204,7 +204,7 @@ impl Flush {
     pub(crate) fn begin_segment(&self, segment: Arc<Segment>) {
         let mut state = self.state.lock();
         state.unsynced.push_back(segment);
-        state.has_new_name = true;
+        state.needs_dir_sync = true;
     }
 
     /// Marks a delayed background flush as scheduled. Returns `true` if none was pending, in which case the caller must
@@ -220,10 +220,10 @@ impl Flush {
     }
 
     /// Clears the pending flag at the start of a background flush, so that later appends ask for another flush.
-    pub(crate) fn begin_background(&self, why: Why) {
+    pub(crate) fn begin_background(&self, why: FlushReason) {
         let flag = match why {
-            Why::Scheduled => &self.is_scheduled,
-            Why::Requested => &self.is_requested,
+            FlushReason::Scheduled => &self.is_scheduled,
+            FlushReason::Requested => &self.is_requested,
         };
         // Relaxed: ordered by the fence.
         flag.store(false, Ordering::Relaxed);
@@ -253,9 +253,9 @@ impl Flush {
     /// process left, even if that is only an empty segment, because compaction waits for that.
     pub(crate) fn catch_up(&self, log: &Log) -> Result<()> {
         let end = log.end();
-        if self.journal.lock().is_unsettled {
+        if self.control.lock().is_unsettled {
             // The directory needs an fsync until the first one after opening has run.
-            self.lead_until(log, |state| !state.has_new_name)?;
+            self.lead_until(log, |state| !state.needs_dir_sync)?;
         }
         self.reach(log, end)
     }
@@ -273,7 +273,7 @@ impl Flush {
             if is_reached(&state) {
                 return Ok(());
             }
-            if let Some(fence) = self.fence() {
+            if let Some(fence) = self.failure() {
                 return Err(fence.error(log.partition()));
             }
             // Acquire: pairs with the Release in `abandon`.
@@ -281,20 +281,20 @@ impl Flush {
                 return Err(Error::Closed { what: "the broker" });
             }
             state.waiting += usize::from(!std::mem::replace(&mut has_come, true));
-            if state.is_led {
-                self.led.wait(&mut state);
+            if state.has_leader {
+                self.leader_done.wait(&mut state);
                 continue;
             }
-            state.is_led = true;
+            state.has_leader = true;
             drop(state);
-            let leading = Leading { flush: self };
+            let leading = FlushLeaderGuard { flush: self };
             let served = self.gather();
             let begun = log.spec.clock.uptime();
             let led = self.lead(log);
             let took = log.spec.clock.uptime().saturating_sub(begun);
             {
                 let mut state = self.state.lock();
-                (state.crowd, state.patience) = (served + state.waiting, GATHERING_MAX.min(took / 2));
+                (state.expected_waiters, state.gather_timeout) = (served + state.waiting, GATHERING_MAX.min(took / 2));
             }
             drop(leading);
             self.synced.notify_all();
@@ -306,11 +306,11 @@ impl Flush {
     /// the next fsync serves: each of them appended its records before it began to wait.
     fn gather(&self) -> usize {
         // Use the system clock, because the log's clock may be a manual one.
-        let deadline = Deadline::after(self.state.lock().patience);
+        let deadline = Deadline::after(self.state.lock().gather_timeout);
         loop {
             {
                 let mut state = self.state.lock();
-                if state.waiting >= state.crowd || deadline.left().is_none() {
+                if state.waiting >= state.expected_waiters || deadline.left().is_none() {
                     return std::mem::take(&mut state.waiting);
                 }
             }
@@ -323,7 +323,7 @@ impl Flush {
         let end = log.end();
         let (segments, has_new_name) = {
             let mut state = self.state.lock();
-            (state.unsynced.iter().cloned().collect::<Vec<_>>(), std::mem::take(&mut state.has_new_name))
+            (state.unsynced.iter().cloned().collect::<Vec<_>>(), std::mem::take(&mut state.needs_dir_sync))
         };
         // Before the sync, while `end` is still the end of the last append and is found without a scan.
         let recovery_point = point_at(end, &segments);
@@ -340,7 +340,7 @@ impl Flush {
         if let Err(error) = self.settle(log, end, &segments) {
             return Err(self.sync_failed(log, &segments, has_new_name, error));
         }
-        self.retry.note_success();
+        self.retry.record_success();
         // Release: pairs with the Acquire in `durable`.
         self.durable.store(end, Ordering::Release);
         let retired = self.retire(&segments);
@@ -357,7 +357,7 @@ impl Flush {
         if !self.retry.must_rewrite() || seeded_bug!("full_sync_not_rewritten") {
             return sync(log, segments, has_new_name);
         }
-        segments.iter().for_each(|segment| segment.doubt());
+        segments.iter().for_each(|segment| segment.rewrite_on_next_sync());
         sync(log, segments, has_new_name)?;
         segments.iter().try_for_each(|segment| sync_retry::verify(segment, self.durable()))
     }
@@ -365,11 +365,11 @@ impl Flush {
     /// Handles a failed fsync: marks the log as failed unless the error is retriable.
     fn sync_failed(&self, log: &Log, segments: &[Arc<Segment>], has_new_name: bool, error: io::Error) -> Error {
         if !SyncRetry::allows(&error, segments) {
-            return self.fence_off(log, error);
+            return self.mark_failed(log, error);
         }
-        self.state.lock().has_new_name |= has_new_name;
+        self.state.lock().needs_dir_sync |= has_new_name;
         let error = log.space_error("sync", &log.spec.dir, error, 0);
-        self.retry.note_failure(error.clone());
+        self.retry.record_failure(error.clone());
         error
     }
 
@@ -380,14 +380,14 @@ impl Flush {
     /// persisted, because until then a power loss could make recovery start before a hole.
     pub(crate) fn settle_first(&self) {
         for segment in &self.state.lock().unsynced {
-            segment.doubt();
+            segment.rewrite_on_next_sync();
         }
-        self.journal.lock().is_unsettled = true;
+        self.control.lock().is_unsettled = true;
     }
 
     fn settle(&self, log: &Log, end: Offset, segments: &[Arc<Segment>]) -> io::Result<()> {
         {
-            let mut journal = self.journal.lock();
+            let mut journal = self.control.lock();
             if !journal.is_unsettled {
                 return Ok(());
             }
@@ -396,20 +396,20 @@ impl Flush {
             // next segment.
             let next = RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME };
             let recovery_point = point_at(end, segments).unwrap_or(next);
-            journal.write(log, recovery_point, Left::Open)?;
+            journal.write(log, recovery_point, ShutdownState::Open)?;
         }
-        self.sync_journal()?;
-        let mut journal = self.journal.lock();
+        self.sync_control_file()?;
+        let mut journal = self.control.lock();
         (journal.is_unsettled, journal.is_marked_open) = (false, true);
         Ok(())
     }
 
     /// Fsyncs the control file. The fsync runs outside the `control` lock, because dropping a log takes that lock and
     /// must not wait for the disk.
-    fn sync_journal(&self) -> io::Result<()> {
-        let mut has_failed = self.has_journal_failed.lock();
+    fn sync_control_file(&self) -> io::Result<()> {
+        let mut has_failed = self.control_sync_failed.lock();
         let file = {
-            let mut journal = self.journal.lock();
+            let mut journal = self.control.lock();
             if *has_failed && !journal.is_abandoned {
                 journal.checkpoint.write_again()?;
             }
@@ -434,18 +434,18 @@ impl Flush {
     /// after a segment was sealed, and otherwise in the background. A failure is harmless: an older recovery point is
     /// still true.
     fn checkpoint(&self, log: &Log, recovery_point: RecoveryPoint, is_to_be_synced: bool) {
-        let mut journal = self.journal.lock();
-        if journal.write(log, recovery_point, Left::Open).is_err() {
+        let mut journal = self.control.lock();
+        if journal.write(log, recovery_point, ShutdownState::Open).is_err() {
             return;
         }
         if is_to_be_synced {
             drop(journal);
-            let _ = self.sync_journal();
+            let _ = self.sync_control_file();
         } else if journal.sync_due.is_none() {
             journal.sync_due = Some(log.spec.clock.uptime() + CHECKPOINT_INTERVAL);
             drop(journal);
             if !log.schedule_checkpoint(CHECKPOINT_INTERVAL) {
-                self.journal.lock().sync_due = None; // the next sync tries again
+                self.control.lock().sync_due = None; // the next sync tries again
             }
         }
     }
@@ -453,51 +453,51 @@ impl Flush {
     /// Syncs the control file if that was scheduled for `now` or earlier.
     pub(crate) fn sync_checkpoint(&self, now: Duration) {
         let is_due = {
-            let mut journal = self.journal.lock();
+            let mut journal = self.control.lock();
             journal.sync_due.take_if(|due| *due <= now).is_some() && !journal.is_abandoned
         };
         if is_due {
-            let _ = self.sync_journal();
+            let _ = self.sync_control_file();
         }
     }
 
     /// Makes the next write of the control file record that a producer snapshot is on disk.
     pub(crate) fn note_producers(&self) {
-        self.journal.lock().checkpoint.has_producers = true;
+        self.control.lock().checkpoint.has_producers = true;
     }
 
     /// Keeps the log from being marked as clean until the segment at `base` is durably sealed. Otherwise the next open
     /// would append over the old frames in that segment.
     pub(crate) fn note_frozen(&self, base: Offset) {
-        self.journal.lock().frozen = Some(base);
+        self.control.lock().frozen = Some(base);
     }
 
     /// Durably marks the log as open, so that recovery detects a crash from now on. Must be called before the first
     /// append after opening.
     pub(crate) fn mark_open(&self, log: &Log) -> Result<()> {
         let written = {
-            let mut journal = self.journal.lock();
+            let mut journal = self.control.lock();
             if journal.is_marked_open || seeded_bug!("clean_flag_kept") {
                 return Ok(());
             }
             let recovery_point = journal.recovery_point;
-            journal.write(log, recovery_point, Left::Open)
+            journal.write(log, recovery_point, ShutdownState::Open)
         };
-        let marked = written.and_then(|()| self.sync_journal());
+        let marked = written.and_then(|()| self.sync_control_file());
         marked.map_err(|e| Error::io("mark as open", log.spec.dir.join(CONTROL), e))?;
-        self.journal.lock().is_marked_open = true;
+        self.control.lock().is_marked_open = true;
         Ok(())
     }
 
     /// Marks the log as cleanly closed. This is the last step of a close, after all records are fsynced. The control
     /// file is not written again afterwards.
     pub(crate) fn mark_clean(&self, log: &Log) -> Result<()> {
-        if let Some(fence) = self.fence() {
+        if let Some(fence) = self.failure() {
             return Err(fence.error(log.partition()));
         }
         let segments: Vec<_> = self.state.lock().unsynced.iter().cloned().collect();
         let written = {
-            let mut journal = self.journal.lock();
+            let mut journal = self.control.lock();
             if journal.is_clean {
                 return Ok(()); // nothing was appended
             }
@@ -511,11 +511,11 @@ impl Flush {
                 // If the end position is unknown, the log stays marked as open and recovery finds the end.
                 None => return Ok(()),
             };
-            let written = journal.write(log, recovery_point, Left::Clean);
+            let written = journal.write(log, recovery_point, ShutdownState::Clean);
             journal.is_abandoned = true;
             written
         };
-        match written.and_then(|()| self.sync_journal()) {
+        match written.and_then(|()| self.sync_control_file()) {
             // A full copy-on-write file system. Every record is synced, and recovery will find the end.
             Err(error) if is_full(&error) => Ok(()),
             marked => marked.map_err(|e| Error::io("mark as closed", log.spec.dir.join(CONTROL), e)),
@@ -524,7 +524,7 @@ impl Flush {
 
     /// Persists `start` as the log start offset. That offset must be durable and in the segment with base offset
     /// `first`. The earlier segments are about to be deleted.
-    pub(crate) fn note_start(&self, log: &Log, start: Offset, first: Offset) -> Result<()> {
+    pub(crate) fn persist_log_start(&self, log: &Log, start: Offset, first: Offset) -> Result<()> {
         let durable = self.durable();
         let segments: Vec<_> = self.state.lock().unsynced.iter().cloned().collect();
         // The recovery point must not precede the log start offset.
@@ -535,32 +535,32 @@ impl Flush {
         let unknown = || io::Error::new(io::ErrorKind::InvalidData, "the last segment cannot be read to its end");
         let write = || {
             let not_before = not_before.ok_or_else(unknown)?;
-            let mut journal = self.journal.lock();
-            let left = if journal.is_clean { Left::Clean } else { Left::Open };
+            let mut journal = self.control.lock();
+            let left = if journal.is_clean { ShutdownState::Clean } else { ShutdownState::Open };
             let is_behind = journal.recovery_point.offset < start;
             let recovery_point = if is_behind { not_before } else { journal.recovery_point };
             journal.first_segment = journal.first_segment.max(first);
             journal.write_with_start(log, start, recovery_point, left)
         };
-        let sync = || if seeded_bug!("start_not_synced") { Ok(()) } else { self.sync_journal() };
+        let sync = || if seeded_bug!("start_not_synced") { Ok(()) } else { self.sync_control_file() };
         let noted = write().and_then(|()| sync());
         noted.map_err(|e| Error::io("write the log start offset to", log.spec.dir.join(CONTROL), e))
     }
 
     fn recovery_point(&self) -> RecoveryPoint {
-        self.journal.lock().recovery_point
+        self.control.lock().recovery_point
     }
 
     /// Returns the base offset of the segment in which recovery would start, according to the last write of the control
     /// file. Returns `None` if the log has failed, or if data left by a crashed process has not been fsynced yet.
     pub(crate) fn recovery_segment(&self) -> Option<Offset> {
-        let journal = self.journal.lock();
-        let is_known = !journal.is_unsettled && !journal.is_fenced;
+        let journal = self.control.lock();
+        let is_known = !journal.is_unsettled && !journal.is_failed;
         is_known.then_some(journal.recovery_point.segment)
     }
 
     /// Fsyncs the sealed segments and moves the recovery point past them.
-    pub(crate) fn pass_sealed(&self, log: &Log) -> Result<()> {
+    pub(crate) fn checkpoint_past_sealed(&self, log: &Log) -> Result<()> {
         let Some(base) = self.last_segment().map(|last| last.base_offset()) else { return Ok(()) };
         if self.recovery_segment() >= Some(base) {
             return Ok(());
@@ -568,73 +568,73 @@ impl Flush {
         self.mark_open(log)?;
         // The directory needs an fsync until the first one after opening, which also covers data left by a crashed
         // process.
-        self.lead_until(log, |state| state.unsynced.len() <= 1 && !state.has_new_name && self.durable() >= base)?;
-        let mut journal = self.journal.lock();
+        self.lead_until(log, |state| state.unsynced.len() <= 1 && !state.needs_dir_sync && self.durable() >= base)?;
+        let mut journal = self.control.lock();
         if journal.is_unsettled || journal.recovery_point.segment >= base {
             return Ok(());
         }
         let behind = RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME };
-        let written = journal.write(log, behind, Left::Open);
+        let written = journal.write(log, behind, ShutdownState::Open);
         written.map_err(|e| Error::io("write the recovery point to", log.spec.dir.join(CONTROL), e))
     }
 
     /// Persists the current recovery point, so that no later recovery starts before it.
-    pub(crate) fn hold_recovery_point(&self, log: &Log) -> Result<()> {
+    pub(crate) fn persist_recovery_point(&self, log: &Log) -> Result<()> {
         let written = {
-            let mut journal = self.journal.lock();
+            let mut journal = self.control.lock();
             let recovery_point = journal.recovery_point;
-            let left = if journal.is_clean { Left::Clean } else { Left::Open };
+            let left = if journal.is_clean { ShutdownState::Clean } else { ShutdownState::Open };
             journal.write(log, recovery_point, left)
         };
-        let held = written.and_then(|()| self.sync_journal());
+        let held = written.and_then(|()| self.sync_control_file());
         held.map_err(|e| Error::io("write the recovery point to", log.spec.dir.join(CONTROL), e))
     }
 
     /// Stops all further fsyncs and control file writes, because the directory lock is about to be released.
     pub(crate) fn abandon(&self) {
-        self.journal.lock().is_abandoned = true;
+        self.control.lock().is_abandoned = true;
         // Release: pairs with the Acquire in `lead_until`.
         self.is_abandoned.store(true, Ordering::Release);
     }
 
     /// Marks the log as deleted: rejects further appends, stops all writes and wakes every waiter.
-    pub(crate) fn end_deleted(&self) {
-        self.fence.get_or_init(|| Fence::Deleted);
+    pub(crate) fn mark_deleted(&self) {
+        self.failure.get_or_init(|| LogFailure::Deleted);
         self.abandon();
         drop(self.state.lock());
-        self.led.notify_all();
+        self.leader_done.notify_all();
         self.synced.notify_all();
     }
 
     /// Releases the segments of a closed or deleted log, after waiting for any fsync in progress.
     pub(crate) fn release_segments(&self) {
         let mut state = self.state.lock();
-        while state.is_led {
-            self.led.wait(&mut state);
+        while state.has_leader {
+            self.leader_done.wait(&mut state);
         }
         state.unsynced.clear();
     }
 
     /// Marks the log as failed after a write or fsync error, wakes every waiter and raises an alert. Returns the error
     /// that all further appends get.
-    pub(crate) fn fence_off(&self, log: &Log, source: io::Error) -> Error {
+    pub(crate) fn mark_failed(&self, log: &Log, source: io::Error) -> Error {
         let (durable_end, reason) = (self.durable(), source.to_string());
-        let is_first = self.fence.set(Fence::Failed { durable_end, source: Arc::new(source) }).is_ok();
-        let fence = self.fence.get().expect("the failure was set by this thread or another");
+        let is_first = self.failure.set(LogFailure::Failed { durable_end, source: Arc::new(source) }).is_ok();
+        let fence = self.failure.get().expect("the failure was set by this thread or another");
         {
             // Record the failure so that the next open does not trust the page cache. An error is ignored here: the
             // caller already gets one, and after a reboot recovery reads from the disk anyway.
-            let mut journal = self.journal.lock();
-            journal.is_fenced = true;
+            let mut journal = self.control.lock();
+            journal.is_failed = true;
             let recovery_point = journal.recovery_point;
-            let _ = journal.write(log, recovery_point, Left::Fenced);
+            let _ = journal.write(log, recovery_point, ShutdownState::Fenced);
         }
         drop(self.state.lock());
-        self.led.notify_all();
+        self.leader_done.notify_all();
         self.synced.notify_all();
         if is_first {
             let partition = log.partition().clone();
-            log.spec.alerts.tell(Alert::PartitionFenced { partition, durable_end, reason });
+            log.spec.alerts.raise(Alert::PartitionFenced { partition, durable_end, reason });
         }
         fence.error(log.partition())
     }
@@ -650,14 +650,14 @@ fn raise(flag: &AtomicBool) -> bool {
 }
 
 /// A guard that releases the group commit leadership when dropped, including during a panic.
-struct Leading<'a> {
+struct FlushLeaderGuard<'a> {
     flush: &'a Flush,
 }
 
-impl Drop for Leading<'_> {
+impl Drop for FlushLeaderGuard<'_> {
     fn drop(&mut self) {
-        self.flush.state.lock().is_led = false;
-        self.flush.led.notify_all();
+        self.flush.state.lock().has_leader = false;
+        self.flush.leader_done.notify_all();
     }
 }
 
@@ -687,8 +687,8 @@ fn point_at(end: Offset, segments: &[Arc<Segment>]) -> Option<RecoveryPoint> {
     Some(RecoveryPoint { offset: end, segment, position })
 }
 
-impl Journal {
-    fn write(&mut self, log: &Log, recovery_point: RecoveryPoint, left: Left) -> io::Result<()> {
+impl ControlFileState {
+    fn write(&mut self, log: &Log, recovery_point: RecoveryPoint, left: ShutdownState) -> io::Result<()> {
         self.write_with_start(log, log.start().max(self.log_start), recovery_point, left)
     }
 
@@ -697,13 +697,13 @@ impl Journal {
         log: &Log,
         log_start: Offset,
         recovery_point: RecoveryPoint,
-        left: Left,
+        left: ShutdownState,
     ) -> io::Result<()> {
         if self.is_abandoned {
             return Err(io::Error::other("the log is closed"));
         }
         // A failed log stays marked as failed, even if a leader that was still running writes afterwards.
-        let left = if self.is_fenced { Left::Fenced } else { left };
+        let left = if self.is_failed { ShutdownState::Fenced } else { left };
         // Retention may have deleted the segment that a slow leader refers to. Use the start of the first segment then.
         let first = RecoveryPoint { offset: self.first_segment, segment: self.first_segment, position: FIRST_FRAME };
         let recovery_point = if recovery_point.segment < self.first_segment { first } else { recovery_point };
@@ -711,7 +711,7 @@ impl Journal {
         self.boot_id = Some(boot_id);
         let control = Control { log_start, recovery_point, boot_id, left };
         self.checkpoint.write(&control)?;
-        self.is_clean = left == Left::Clean;
+        self.is_clean = left == ShutdownState::Clean;
         (self.log_start, self.recovery_point) = (log_start, recovery_point);
         Ok(())
     }
@@ -736,7 +736,7 @@ mod tests {
         {
             // Simulate a previous group of two, with a timeout that the test never reaches.
             let mut state = flush.state.lock();
-            (state.crowd, state.patience) = (2, Duration::from_secs(600));
+            (state.expected_waiters, state.gather_timeout) = (2, Duration::from_secs(600));
         }
         std::thread::scope(|scope| {
             scope.spawn(|| log.sync_to(1).expect("synced"));
@@ -747,7 +747,7 @@ mod tests {
             assert_eq!(flush.durable(), 0, "the leader did not wait for the second writer");
             log.sync_to(2).expect("synced");
         });
-        assert_eq!((flush.durable(), flush.state.lock().crowd), (2, 2), "one sync for both");
+        assert_eq!((flush.durable(), flush.state.lock().expected_waiters), (2, 2), "one sync for both");
     }
 
     #[test]
@@ -755,14 +755,14 @@ mod tests {
         let (disk, dir) = (Simulated::memory(), Path::new("/p"));
         disk.create_dir(dir).expect("made");
         let owner = Owner { topic: TopicId(1), partition: 0 };
-        let checkpoint = Checkpoint::open(&disk, dir, owner).expect("created").0;
-        let flush = Flush::new(checkpoint, RecoveryPoint::default(), Found::Open);
+        let checkpoint = ControlFile::open(&disk, dir, owner).expect("created").0;
+        let flush = Flush::new(checkpoint, RecoveryPoint::default(), InitialState::Open);
         assert!(flush.schedule() && !flush.schedule());
         assert!(flush.request());
-        flush.begin_background(Why::Requested);
+        flush.begin_background(FlushReason::Requested);
         // Otherwise every requested flush would leave one more delayed job in the queue.
         assert!(!flush.schedule() && flush.request());
-        flush.begin_background(Why::Scheduled);
+        flush.begin_background(FlushReason::Scheduled);
         assert!(flush.schedule());
     }
 }

@@ -33,27 +33,27 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::batch::BatchError;
-use crate::common::config::{OnDamage, Start, Visibility};
-use crate::common::error::{Damage, Error, Result};
+use crate::common::config::{OnCorruption, Start, Visibility};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 use crate::log::alert::{Alert, Alerts};
 use crate::log::compaction::Compactor;
 use crate::log::config::Settings;
 use crate::log::disk_budget::Budget;
-use crate::log::failure::Fence;
-use crate::log::flush::{Flush, Found, Why};
-use crate::log::proxy::Remote;
-use crate::log::repair_queue::{Outlook, Suspect, Suspects};
+use crate::log::failure::LogFailure;
+use crate::log::flush::{Flush, FlushReason, InitialState};
+use crate::log::proxy::ProxyLog;
+use crate::log::repair_queue::{RepairCandidate, RepairQueue, RepairStatus};
 use crate::log::segments::Segments;
 use crate::log::writer::LogWriter;
 use crate::platform::fs::Fs;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
-use crate::platform::time::{Clock, Deadline, Watcher};
+use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::platform::worker::Worker;
 use crate::storage::control_file::Owner;
 use crate::storage::quarantine::Quarantine;
-use crate::storage::recovery::{self, Ended, RecoveryReport, Site};
+use crate::storage::recovery::{self, RecoveryContext, RecoveryReport, ShutdownKind};
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::writer::SegmentWriter;
 
@@ -71,7 +71,7 @@ pub(crate) struct LogSpec {
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) partition: TopicPartition,
     pub(crate) owner: Owner,
-    pub(crate) on_damage: OnDamage,
+    pub(crate) on_damage: OnCorruption,
     /// The number of bytes that must remain free on the file system.
     pub(crate) min_free: u64,
     /// The disk budget that all logs of the broker share.
@@ -86,7 +86,7 @@ pub(crate) struct LogSpec {
     /// Whether the log is replicated. Every record in a replicated log is already persisted on a quorum of nodes.
     pub(crate) is_replica: bool,
     /// The proxy to read through if the partition is stored only on other nodes. The directory then holds no records.
-    pub(crate) remote: Option<Arc<Remote>>,
+    pub(crate) remote: Option<Arc<ProxyLog>>,
 }
 
 /// The background threads that all logs of a broker share. Each thread starts with its first job.
@@ -95,24 +95,25 @@ pub(crate) struct Workers {
     /// The thread that preallocates segments and prefaults their pages.
     pub(crate) prepare: Arc<Worker<Weak<Log>>>,
     /// The thread that runs background fsyncs.
-    pub(crate) flush: Arc<Worker<(Weak<Log>, Why)>>,
+    pub(crate) flush: Arc<Worker<(Weak<Log>, FlushReason)>>,
     /// The thread that fsyncs control files. It is separate from the flush thread, because acks wait for that thread.
     pub(crate) checkpoint: Arc<Worker<Weak<Log>>>,
     /// The segments that a cluster node's repair task has to check.
-    pub(crate) suspects: Arc<Suspects>,
+    pub(crate) repair_queue: Arc<RepairQueue>,
 }
 
 impl Workers {
     /// Creates the workers without starting any thread.
     pub(crate) fn new() -> Self {
         let prepare = |log: Weak<Log>| log.upgrade().iter().for_each(Log::prepare_segments);
-        let flush = |(log, why): (Weak<Log>, Why)| log.upgrade().iter().for_each(|log| log.flush_behind(why));
+        let flush =
+            |(log, why): (Weak<Log>, FlushReason)| log.upgrade().iter().for_each(|log| log.flush_in_background(why));
         let checkpoint = |log: Weak<Log>| log.upgrade().iter().for_each(|log| log.flush.sync_checkpoint(Duration::MAX));
         Self {
             checkpoint: Arc::new(Worker::new("headwater-checkpoint", checkpoint)),
             prepare: Arc::new(Worker::new("headwater-prepare", prepare)),
             flush: Arc::new(Worker::new("headwater-flush", flush)),
-            suspects: Arc::new(Suspects::new()),
+            repair_queue: Arc::new(RepairQueue::new()),
         }
     }
 }
@@ -131,20 +132,20 @@ pub(crate) struct Log {
     /// The end offsets of the corrupt ranges for which an alert was raised. This is a leaf lock.
     alerted: Mutex<BTreeSet<Offset>>,
     /// The listener that is called before retention or compaction deletes records.
-    summary: OnceLock<Weak<dyn Summary>>,
+    truncation_listener: OnceLock<Weak<dyn TruncationListener>>,
     /// The log that replaces this one for readers, after the partition has moved to or from this node.
     successor: OnceLock<Arc<Log>>,
     /// The proxy through which the partition was read before it moved to this node.
-    predecessor: OnceLock<Arc<Remote>>,
+    predecessor: OnceLock<Arc<ProxyLog>>,
 }
 
 /// A holder of state that is derived from the log, and that must be persisted before records are deleted.
-pub(crate) trait Summary: Send + Sync + fmt::Debug {
+pub(crate) trait TruncationListener: Send + Sync + fmt::Debug {
     /// Persists the state derived from the records before `end`, which are about to be deleted.
     ///
     /// # Errors
     /// Fails if the state cannot be persisted. The records are then kept.
-    fn before_losing(&self, end: Offset) -> Result<()>;
+    fn before_truncation(&self, end: Offset) -> Result<()>;
 }
 
 impl Log {
@@ -154,7 +155,7 @@ impl Log {
     /// [`Error::Damaged`] for corruption that the policy does not skip, [`Error::UnsupportedVersion`], or
     /// [`Error::Io`].
     pub(crate) fn open(spec: LogSpec) -> Result<(Arc<Self>, LogWriter)> {
-        let site = Site {
+        let site = RecoveryContext {
             fs: &*spec.fs,
             dir: &spec.dir,
             owner: spec.owner,
@@ -175,9 +176,9 @@ impl Log {
             }
         };
         let found = match recovered.report.ended {
-            _ if recovered.is_marked_open => Found::Open,
-            Ended::Closed => Found::Clean,
-            _ => Found::Unknown,
+            _ if recovered.is_marked_open => InitialState::Open,
+            ShutdownKind::Closed => InitialState::Clean,
+            _ => InitialState::Unknown,
         };
         let log = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
@@ -189,7 +190,7 @@ impl Log {
                 recovered.report.skipped.iter().chain(&recovered.report.corrupt).map(|d| d.to).collect(),
             ),
             report: recovered.report,
-            summary: OnceLock::new(),
+            truncation_listener: OnceLock::new(),
             successor: OnceLock::new(),
             predecessor: OnceLock::new(),
             spec,
@@ -200,8 +201,8 @@ impl Log {
         if !log.spec.fs.allows_threads() {
             log.spec.clock.watch(Arc::<Self>::downgrade(&log));
         }
-        log.take_up_unsynced(recovered.durable.segment, tail.as_ref())?;
-        if !matches!(log.report.ended, Ended::New | Ended::Closed) {
+        log.register_unsynced(recovered.durable.segment, tail.as_ref())?;
+        if !matches!(log.report.ended, ShutdownKind::New | ShutdownKind::Closed) {
             event!(target: "headwater::log",
                 WARN,
                 "a partition was not closed",
@@ -213,7 +214,7 @@ impl Log {
         // If the recovery point is at the end of a written frame and nothing follows, the process had synced everything.
         let is_synced = recovered.durable == recovered.end
             && if tail.is_some() { recovered.end.position > FIRST_FRAME } else { log.flush.last_segment().is_none() };
-        let is_unsettled = log.report.ended == Ended::ProcessDied && !is_synced;
+        let is_unsettled = log.report.ended == ShutdownKind::ProcessDied && !is_synced;
         if is_unsettled {
             log.flush.settle_first();
         }
@@ -234,7 +235,7 @@ impl Log {
     ///
     /// This is needed even if all records are on disk: a seal may not be, and without the seal recovery would truncate
     /// the segments that follow.
-    fn take_up_unsynced(&self, durable_base: Offset, tail: Option<&SegmentWriter>) -> Result<()> {
+    fn register_unsynced(&self, durable_base: Offset, tail: Option<&SegmentWriter>) -> Result<()> {
         let tail_base = tail.map(|tail| tail.segment().base_offset());
         for base in self.segments.bases() {
             if Some(base) == tail_base || base < durable_base {
@@ -242,22 +243,22 @@ impl Log {
             }
             match self.segments.open_unsynced(self, base) {
                 // Recovery has already reported this corruption, and the policy is to skip it.
-                Err(Error::Damaged(_)) if self.passes_over_damage() => {}
+                Err(Error::Damaged(_)) if self.skips_corruption() => {}
                 opened => self.flush.begin_segment(opened?),
             }
         }
         if let Some(tail) = tail {
             self.segments.keep(tail.segment());
             let bytes = self.spec.fs.allocated(tail.segment().path()).unwrap_or(0);
-            self.segments.note_bytes(bytes);
+            self.segments.record_active_bytes(bytes);
             self.flush.begin_segment(Arc::clone(tail.segment()));
         }
         Ok(())
     }
 
     /// Registers the listener that is called before records are deleted. Only the first registration has an effect.
-    pub(crate) fn summarize(&self, summary: Weak<dyn Summary>) {
-        let _ = self.summary.set(summary);
+    pub(crate) fn set_truncation_listener(&self, summary: Weak<dyn TruncationListener>) {
+        let _ = self.truncation_listener.set(summary);
     }
 
     /// Notifies the [`TruncationListener`] that retention or compaction is about to delete records before `end`. The
@@ -265,8 +266,8 @@ impl Log {
     ///
     /// # Errors
     /// Returns the error of [`TruncationListener::before_truncation`].
-    pub(crate) fn before_losing(&self, end: Offset) -> Result<()> {
-        self.summary.get().and_then(Weak::upgrade).map_or(Ok(()), |summary| summary.before_losing(end))
+    pub(crate) fn before_truncation(&self, end: Offset) -> Result<()> {
+        self.truncation_listener.get().and_then(Weak::upgrade).map_or(Ok(()), |summary| summary.before_truncation(end))
     }
 
     /// Returns the report of the recovery that ran when the log was opened.
@@ -280,7 +281,7 @@ impl Log {
     }
 
     /// Returns the topic ID and partition number of this log.
-    pub(crate) fn place(&self) -> (TopicId, PartitionId) {
+    pub(crate) fn partition_key(&self) -> (TopicId, PartitionId) {
         (self.spec.owner.topic, self.spec.owner.partition)
     }
 
@@ -300,7 +301,7 @@ impl Log {
     }
 
     /// Returns the proxy if the partition is stored only on other nodes.
-    pub(crate) fn remote(&self) -> Option<&Arc<Remote>> {
+    pub(crate) fn remote(&self) -> Option<&Arc<ProxyLog>> {
         self.spec.remote.as_ref()
     }
 
@@ -332,7 +333,7 @@ impl Log {
     /// Returns the high watermark: the offset after the last record that a reader with this `visibility` may see.
     pub(crate) fn visible_end(&self, visibility: Visibility) -> Offset {
         match visibility {
-            Visibility::Committed if self.flush.fence().is_none() => self.end(),
+            Visibility::APPENDED if self.flush.failure().is_none() => self.end(),
             _ => self.durable_end(),
         }
     }
@@ -406,7 +407,7 @@ impl Log {
             let segment = match self.segments.open(self, base) {
                 // Retention deleted the segment after it was listed.
                 Err(_) if base < self.start() && self.segments.base_of(base).is_none() => continue,
-                Err(Error::Damaged(_)) if self.passes_over_damage() => continue,
+                Err(Error::Damaged(_)) if self.skips_corruption() => continue,
                 opened => opened?,
             };
             if segment.latest() < time {
@@ -462,7 +463,7 @@ impl Log {
         for base in self.segments.bases() {
             let segment = match self.segments.open(self, base) {
                 Err(_) if base < self.start() && self.segments.base_of(base).is_none() => continue,
-                Err(Error::Damaged(_)) if self.passes_over_damage() => continue,
+                Err(Error::Damaged(_)) if self.skips_corruption() => continue,
                 opened => opened?,
             };
             let end = segment.end_offset();
@@ -510,47 +511,48 @@ impl Log {
         self.segments.ahead_ms()
     }
 
-    fn passes_over_damage(&self) -> bool {
-        self.spec.on_damage != OnDamage::Refuse
+    fn skips_corruption(&self) -> bool {
+        self.spec.on_damage != OnCorruption::Refuse
     }
 
     /// Queues the segment of `offset` for repair if this log is a replica. Returns the candidate if the reader should
     /// wait for the repair.
-    fn report_damage(&self, offset: Offset) -> Option<Suspect> {
-        let suspect = self.suspect(offset);
-        (self.is_replica() && self.spec.workers.suspects.report(suspect) == Outlook::Awaited).then_some(suspect)
+    fn report_corruption(&self, offset: Offset) -> Option<RepairCandidate> {
+        let suspect = self.repair_candidate(offset);
+        (self.is_replica() && self.spec.workers.repair_queue.report(suspect) == RepairStatus::Awaited)
+            .then_some(suspect)
     }
 
     /// Returns whether the segment of `offset` is being repaired. The partition's readers are notified when the repair
     /// ends.
     pub(crate) fn awaits_repair(&self, offset: Offset) -> bool {
-        self.is_replica() && self.spec.workers.suspects.is_awaited(self.suspect(offset))
+        self.is_replica() && self.spec.workers.repair_queue.is_awaited(self.repair_candidate(offset))
     }
 
-    fn suspect(&self, offset: Offset) -> Suspect {
-        Suspect { place: self.place(), base: self.segments.base_of(offset).unwrap_or(0) }
+    fn repair_candidate(&self, offset: Offset) -> RepairCandidate {
+        RepairCandidate { partition_key: self.partition_key(), base: self.segments.base_of(offset).unwrap_or(0) }
     }
 
     /// Raises an alert for corruption that a reader found, once per corrupt range. Replicas are exempt, because the
     /// repair raises its own alerts.
-    fn alert_corruption(&self, damage: &Damage) {
+    fn alert_corruption(&self, damage: &Corruption) {
         let is_first = damage.from < damage.to && !self.is_replica() && self.alerted.lock().insert(damage.to);
         if is_first {
-            self.spec.alerts.tell_and_keep(Alert::CorruptionFound { damage: Arc::new(damage.clone()) });
+            self.spec.alerts.raise_and_retain(Alert::CorruptionFound { damage: Arc::new(damage.clone()) });
         }
     }
 
     /// Copies a corrupt file to the quarantine directory if the corruption policy asks for that.
-    fn put_aside(&self, path: &Path) {
-        if self.spec.on_damage == OnDamage::Quarantine {
-            self.spec.quarantine.put_aside(&*self.spec.fs, path);
+    fn quarantine_file(&self, path: &Path) {
+        if self.spec.on_damage == OnCorruption::Quarantine {
+            self.spec.quarantine.save_copy(&*self.spec.fs, path);
         }
     }
 
     /// Returns the error for a batch that has valid checksums but malformed records. This crate never writes such a
     /// batch.
     pub(crate) fn malformed(&self, fetched: &Fetched, reason: &'static str) -> Error {
-        Error::Damaged(Arc::new(Damage {
+        Error::Damaged(Arc::new(Corruption {
             partition: self.spec.partition.clone(),
             path: fetched.path().to_path_buf(),
             position: fetched.position(),
@@ -581,14 +583,14 @@ impl Log {
     /// # Errors
     /// [`Error::Fenced`] if this or an earlier fsync failed.
     pub(crate) fn sync_to(&self, offset: Offset) -> Result<()> {
-        if self.is_replica() { Ok(()) } else { self.sync_here(offset) }
+        if self.is_replica() { Ok(()) } else { self.sync_local(offset) }
     }
 
     /// Blocks until all records below `offset` are fsynced on this node, even if the log is replicated.
     ///
     /// # Errors
     /// [`Error::Fenced`] if this or an earlier fsync failed.
-    pub(crate) fn sync_here(&self, offset: Offset) -> Result<()> {
+    pub(crate) fn sync_local(&self, offset: Offset) -> Result<()> {
         if self.remote().is_some() { Ok(()) } else { self.flush.sync_to(self, offset) }
     }
 
@@ -598,24 +600,24 @@ impl Log {
     }
 
     /// Returns the reason why the log rejects appends, if it has failed or was deleted.
-    pub(crate) fn fence(&self) -> Option<&Fence> {
-        self.flush.fence()
+    pub(crate) fn failure(&self) -> Option<&LogFailure> {
+        self.flush.failure()
     }
 
     /// Closes the log cleanly: fsyncs all records and marks the control file as clean. The writer must have stopped
     /// accepting appends.
     pub(crate) fn close(&self) -> Result<()> {
-        let closed = self.sync_here(self.end()).and_then(|()| self.flush.mark_clean(self));
+        let closed = self.sync_local(self.end()).and_then(|()| self.flush.mark_clean(self));
         self.save_append_times();
         self.abandon();
         closed
     }
 
     /// Stops all work on the log because its topic was deleted and its files are about to be removed.
-    pub(crate) fn end_deleted(&self) {
+    pub(crate) fn mark_deleted(&self) {
         self.compactor.abandon();
         self.segments.abandon();
-        self.flush.end_deleted();
+        self.flush.mark_deleted();
     }
 
     /// Stops all background work on the log's files, so that another broker can open them.
@@ -629,12 +631,12 @@ impl Log {
     /// thread.
     pub(crate) fn request_flush(self: &Arc<Self>) {
         if !self.spec.fs.allows_threads() {
-            self.flush_behind(Why::Requested);
+            self.flush_in_background(FlushReason::Requested);
         } else if self.flush.request()
-            && self.spec.workers.flush.submit((Arc::downgrade(self), Why::Requested)).is_err()
+            && self.spec.workers.flush.submit((Arc::downgrade(self), FlushReason::Requested)).is_err()
         {
             // The thread could not be started. Clear the flag so that the next request tries again.
-            self.flush.begin_background(Why::Requested);
+            self.flush.begin_background(FlushReason::Requested);
         }
     }
 
@@ -648,9 +650,9 @@ impl Log {
             && self.spec.fs.allows_threads()
             && self.flush.schedule()
         {
-            let job = (Arc::downgrade(self), Why::Scheduled);
+            let job = (Arc::downgrade(self), FlushReason::Scheduled);
             if self.spec.workers.flush.submit_at(Deadline::after(interval), job).is_err() {
-                self.flush.begin_background(Why::Scheduled);
+                self.flush.begin_background(FlushReason::Scheduled);
             }
         }
     }
@@ -664,10 +666,10 @@ impl Log {
 
     /// Runs a background fsync of all appended records. A retriable failure schedules another attempt. Any other I/O
     /// error marks the log as failed, and later callers get that error.
-    fn flush_behind(self: &Arc<Self>, why: Why) {
+    fn flush_in_background(self: &Arc<Self>, why: FlushReason) {
         self.flush.begin_background(why);
         let _ = self.flush.catch_up(self);
-        if self.flush.retry().is_failing() && self.fence().is_none() && self.flush.durable() < self.end() {
+        if self.flush.retry().is_failing() && self.failure().is_none() && self.flush.durable() < self.end() {
             self.schedule_flush_after(Some(SYNC_RETRY_INTERVAL));
         }
     }
@@ -695,8 +697,8 @@ impl Log {
 }
 
 /// On a file system without threads, a manual clock takes the place of the checkpoint thread.
-impl Watcher for Log {
-    fn moved(&self) {
+impl ClockObserver for Log {
+    fn on_advance(&self) {
         self.flush.sync_checkpoint(self.spec.clock.uptime());
     }
 }
@@ -706,15 +708,15 @@ impl Watcher for Log {
 fn alert(LogSpec { alerts, is_replica, .. }: &LogSpec, report: &RecoveryReport) {
     let RecoveryReport { partition, end_offset, torn, quarantined, skipped, corrupt, rebuilt, .. } = report;
     for path in rebuilt {
-        alerts.tell_and_keep(Alert::FileRebuilt { partition: partition.clone(), path: path.clone() });
+        alerts.raise_and_retain(Alert::FileRebuilt { partition: partition.clone(), path: path.clone() });
     }
     for damage in skipped.iter().chain(corrupt) {
-        alerts.tell_and_keep(Alert::CorruptionFound { damage: Arc::new(damage.clone()) });
+        alerts.raise_and_retain(Alert::CorruptionFound { damage: Arc::new(damage.clone()) });
     }
     if let Some(torn) =
         torn.as_ref().filter(|torn| (torn.segments_removed > 0 && !is_replica) || !quarantined.is_empty())
     {
-        alerts.tell_and_keep(Alert::LogTruncated {
+        alerts.raise_and_retain(Alert::LogTruncated {
             partition: partition.clone(),
             end_offset: *end_offset,
             reason: torn.reason,
@@ -727,10 +729,10 @@ fn alert(LogSpec { alerts, is_replica, .. }: &LogSpec, report: &RecoveryReport) 
 mod test_logs {
     use super::*;
     use crate::batch::BatchBuilder;
-    use crate::common::config::{OnDamage, TopicConfig};
+    use crate::common::config::{OnCorruption, TopicConfig};
     use crate::common::record::Record;
     use crate::common::types::{Timestamp, TopicId, TopicName};
-    use crate::log::writer::Appending;
+    use crate::log::writer::EncodedBatch;
     use crate::platform::fs::{Fs, Simulated};
 
     impl LogSpec {
@@ -747,7 +749,7 @@ mod test_logs {
                 owner: Owner { topic: TopicId(1), partition: 0 },
                 settings: Arc::new(Settings::new(Arc::new(config))),
                 clock: Clock::manual(Timestamp(0)),
-                on_damage: OnDamage::Refuse,
+                on_damage: OnCorruption::Refuse,
                 min_free: 0,
                 budget: Arc::new(Budget::new(None, None)),
                 alerts: Arc::new(Alerts::new()),
@@ -764,7 +766,7 @@ mod test_logs {
         pub(crate) fn append_one(&mut self) {
             let mut batch = BatchBuilder::new();
             batch.push(&Record::new("v"), Timestamp(0)).expect("taken");
-            let appending = Appending { bytes: batch.seal(), count: 1, max_timestamp: Timestamp(0) };
+            let appending = EncodedBatch { bytes: batch.seal(), count: 1, max_timestamp: Timestamp(0) };
             self.append(appending).expect("appended");
         }
     }

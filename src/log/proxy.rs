@@ -18,38 +18,38 @@ use crate::platform::sync::{AtomicU64, Ordering};
 use crate::ring::Notify;
 
 /// The interface for reading a log from the nodes that store it.
-pub(crate) trait Source: Send + Sync + fmt::Debug {
+pub(crate) trait RemoteFetcher: Send + Sync + fmt::Debug {
     /// Returns the number of buffered bytes per reader at which prefetching pauses.
     fn read_ahead(&self) -> usize;
 
     /// Starts filling `feed` in the background until its reader is dropped. Does not block.
-    fn feed(&self, feed: Arc<Feed>);
+    fn start_prefetch(&self, feed: Arc<PrefetchBuffer>);
 
     /// Resolves the start position `start` to an offset. Blocks on an RPC to a replica.
     ///
     /// # Errors
     /// The errors of [`Log::offset_of`](crate::log::Log::offset_of), or [`Error::Timeout`] if no replica responds.
-    fn offset_of(&self, start: Start) -> Result<Told<Offset>>;
+    fn offset_of(&self, start: Start) -> Result<FetchResult<Offset>>;
 
     /// Returns the timestamp of the first record at or after `from`, if there is one. Blocks on an RPC to a replica.
     ///
     /// # Errors
     /// The errors of [`offset_of`](Self::offset_of).
-    fn time_of_next(&self, from: Offset) -> Result<Told<Option<Timestamp>>>;
+    fn time_of_next(&self, from: Offset) -> Result<FetchResult<Option<Timestamp>>>;
 }
 
 /// A replica's response, together with the offset range of its log at that time.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) struct Told<T> {
+pub(crate) struct FetchResult<T> {
     pub(crate) log: Range<Offset>,
     pub(crate) answer: T,
 }
 
 /// The local proxy for a log that is stored on other nodes.
 #[derive(Debug)]
-pub(crate) struct Remote {
-    source: Arc<dyn Source>,
+pub(crate) struct ProxyLog {
+    source: Arc<dyn RemoteFetcher>,
     /// The prefetch limit per reader in bytes, cached from the fetcher.
     ahead: usize,
     /// The last known log start offset. Neither `start` nor `end` ever decreases.
@@ -59,8 +59,8 @@ pub(crate) struct Remote {
     news: Arc<Notify>,
 }
 
-impl Remote {
-    pub(crate) fn new(source: Arc<dyn Source>, news: Arc<Notify>) -> Self {
+impl ProxyLog {
+    pub(crate) fn new(source: Arc<dyn RemoteFetcher>, news: Arc<Notify>) -> Self {
         Self { ahead: source.read_ahead(), source, start: AtomicU64::new(0), end: AtomicU64::new(0), news }
     }
 
@@ -77,7 +77,7 @@ impl Remote {
     }
 
     /// Advances the cached start and end offsets to at least those of `log`.
-    pub(crate) fn note(&self, log: Range<Offset>) {
+    pub(crate) fn advance_offsets(&self, log: Range<Offset>) {
         // Relaxed: the offset publishes no local data.
         self.start.fetch_max(log.start, Ordering::Relaxed);
         // Relaxed: the offset publishes no local data.
@@ -89,8 +89,8 @@ impl Remote {
     /// # Errors
     /// The errors of [`RemoteFetcher::offset_of`].
     pub(crate) fn offset_of(&self, start: Start) -> Result<Offset> {
-        let Told { log, answer } = self.source.offset_of(start)?;
-        self.note(log);
+        let FetchResult { log, answer } = self.source.offset_of(start)?;
+        self.advance_offsets(log);
         Ok(answer)
     }
 
@@ -99,16 +99,20 @@ impl Remote {
     /// # Errors
     /// The errors of [`RemoteFetcher::time_of_next`].
     pub(crate) fn time_of_next(&self, from: Offset) -> Result<Option<Timestamp>> {
-        let Told { log, answer } = self.source.time_of_next(from)?;
-        self.note(log);
+        let FetchResult { log, answer } = self.source.time_of_next(from)?;
+        self.advance_offsets(log);
         Ok(answer)
     }
 
     /// Starts prefetching at offset `next` and returns the reader of the fetched batches.
     pub(crate) fn read_from(self: &Arc<Self>, next: Offset) -> Reader {
         let state = State { next, ready: VecDeque::new(), bytes: 0, failure: None, has_left: false };
-        let feed = Arc::new(Feed { remote: Arc::clone(self), state: Mutex::new(state), calls: Notify::new() });
-        self.source.feed(Arc::clone(&feed));
+        let feed = Arc::new(PrefetchBuffer {
+            remote: Arc::clone(self),
+            state: Mutex::new(state),
+            wake_fetcher: Notify::new(),
+        });
+        self.source.start_prefetch(Arc::clone(&feed));
         Reader(feed)
     }
 }
@@ -138,11 +142,11 @@ impl Received {
 
 /// The prefetched batches of one reader. The reader and the fetch task share the buffer.
 #[derive(Debug)]
-pub(crate) struct Feed {
-    remote: Arc<Remote>,
+pub(crate) struct PrefetchBuffer {
+    remote: Arc<ProxyLog>,
     state: Mutex<State>,
     /// Wakes the fetch task when the buffer has capacity again or the reader is dropped.
-    calls: Notify,
+    wake_fetcher: Notify,
 }
 
 #[derive(Debug)]
@@ -158,11 +162,11 @@ struct State {
 
 /// The reading end of a prefetch buffer. Dropping it stops the prefetching.
 #[derive(Debug)]
-pub(crate) struct Reader(Arc<Feed>);
+pub(crate) struct Reader(Arc<PrefetchBuffer>);
 
 impl Reader {
     /// Returns whether a batch or an error is ready to be taken.
-    pub(crate) fn has_news(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         let state = self.0.state.lock();
         !state.ready.is_empty() || state.failure.is_some()
     }
@@ -182,7 +186,7 @@ impl Reader {
         let has_room = state.bytes < self.0.remote.ahead;
         drop(state);
         if has_room && !had_room {
-            self.0.calls.notify_all();
+            self.0.wake_fetcher.notify_all();
         }
         Ok(Ok(received))
     }
@@ -191,26 +195,26 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         self.0.state.lock().has_left = true;
-        self.0.calls.notify_all();
+        self.0.wake_fetcher.notify_all();
     }
 }
 
 /// The methods that the fetch task uses.
-impl Feed {
+impl PrefetchBuffer {
     /// Waits until the buffer has capacity, and returns the next offset to fetch. Returns `None` once the reader is
     /// dropped.
-    pub(crate) async fn until_room(&self) -> Option<Offset> {
+    pub(crate) async fn until_capacity(&self) -> Option<Offset> {
         let wanted = || {
             let state = self.state.lock();
             let has_room = state.bytes < self.remote.ahead;
             (state.has_left || has_room).then_some((!state.has_left).then_some(state.next))
         };
-        self.calls.until(wanted).await
+        self.wake_fetcher.until(wanted).await
     }
 
     /// Waits until the reader is dropped.
-    pub(crate) async fn until_left(&self) {
-        self.calls.until(|| self.state.lock().has_left.then_some(())).await;
+    pub(crate) async fn until_reader_dropped(&self) {
+        self.wake_fetcher.until(|| self.state.lock().has_left.then_some(())).await;
     }
 
     /// Returns the number of bytes to request in one fetch.
@@ -226,7 +230,7 @@ impl Feed {
     /// Adds fetched batches to the buffer and wakes the reader. `log` is the replica's offset range, and `next` is the
     /// next offset to fetch.
     pub(crate) fn put(&self, log: Range<Offset>, next: Offset, batches: Vec<Received>) {
-        self.remote.note(log);
+        self.remote.advance_offsets(log);
         {
             let mut state = self.state.lock();
             state.next = next.max(state.next);
@@ -256,22 +260,22 @@ mod tests {
 
     /// A fetcher that fetches nothing and hands the buffer to the test.
     #[derive(Debug, Default)]
-    struct Idle(Mutex<Option<Arc<Feed>>>);
+    struct Idle(Mutex<Option<Arc<PrefetchBuffer>>>);
 
-    impl Source for Idle {
+    impl RemoteFetcher for Idle {
         fn read_ahead(&self) -> usize {
             300
         }
 
-        fn feed(&self, feed: Arc<Feed>) {
+        fn start_prefetch(&self, feed: Arc<PrefetchBuffer>) {
             *self.0.lock() = Some(feed);
         }
 
-        fn offset_of(&self, _: Start) -> Result<Told<Offset>> {
+        fn offset_of(&self, _: Start) -> Result<FetchResult<Offset>> {
             Err(Error::Closed { what: "the test" })
         }
 
-        fn time_of_next(&self, _: Offset) -> Result<Told<Option<Timestamp>>> {
+        fn time_of_next(&self, _: Offset) -> Result<FetchResult<Option<Timestamp>>> {
             Err(Error::Closed { what: "the test" })
         }
     }
@@ -294,20 +298,20 @@ mod tests {
     #[test]
     fn prefetch_pauses_when_full_and_resumes_after_read() {
         let source = Arc::new(Idle::default());
-        let remote = Arc::new(Remote::new(Arc::clone(&source) as _, Arc::new(Notify::new())));
+        let remote = Arc::new(ProxyLog::new(Arc::clone(&source) as _, Arc::new(Notify::new())));
         let reader = remote.read_from(5);
         let feed = source.0.lock().take().expect("prefetching has started");
-        assert_eq!(now(feed.until_room()), Some(Some(5)));
+        assert_eq!(now(feed.until_capacity()), Some(Some(5)));
         feed.put(0..9, 7, vec![batch(5), batch(6)]);
-        assert_eq!(now(feed.until_room()), None, "the buffer is full");
+        assert_eq!(now(feed.until_capacity()), None, "the buffer is full");
         assert_eq!(reader.take().expect("no failure").expect("a batch").offsets, 5..6);
-        assert_eq!(now(feed.until_room()), Some(Some(7)));
+        assert_eq!(now(feed.until_capacity()), Some(Some(7)));
         feed.fail(Error::Closed { what: "the broker" });
         assert_eq!(reader.take().expect("buffered batches precede the error").expect("a batch").offsets, 6..7);
         reader.take().expect_err("the error follows the last batch");
-        assert_eq!(now(feed.until_left()), None);
+        assert_eq!(now(feed.until_reader_dropped()), None);
         drop(reader);
-        assert_eq!((now(feed.until_left()), now(feed.until_room())), (Some(()), Some(None)));
+        assert_eq!((now(feed.until_reader_dropped()), now(feed.until_capacity())), (Some(()), Some(None)));
         assert_eq!((remote.start(), remote.end()), (0, 9));
     }
 

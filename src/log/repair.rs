@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::batch::BatchView;
-use crate::common::error::{Damage, Error, Result};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::compaction::Paused;
 use crate::log::cursor::Cursor;
@@ -46,7 +46,7 @@ impl Log {
     ///
     /// # Errors
     /// Returns read errors other than corruption.
-    pub(crate) fn find_damage(self: &Arc<Self>, offset: Offset) -> Result<Option<Arc<Damage>>> {
+    pub(crate) fn find_corruption(self: &Arc<Self>, offset: Offset) -> Result<Option<Arc<Corruption>>> {
         let offsets = self.segment_around(offset.max(self.start()));
         let end = offsets.end.min(self.end());
         let mut cursor = Cursor::new(Arc::clone(self), offsets.start.max(self.start()));
@@ -98,10 +98,10 @@ impl Repair {
     pub(crate) fn begin(log: &Arc<Log>, offset: Offset, extent: Extent) -> Result<Option<Self>> {
         let Some(paused) = Paused::new(log)? else { return Ok(None) };
         // The recovery point is a byte position in a file, so only segments before it may be rewritten.
-        log.flush.pass_sealed(log)?;
+        log.flush.checkpoint_past_sealed(log)?;
         let damaged = log.segment_around(offset);
         let Some(limit) = log.flush.recovery_segment().filter(|limit| damaged.end <= *limit) else { return Ok(None) };
-        log.flush.hold_recovery_point(log)?;
+        log.flush.persist_recovery_point(log)?;
         let offsets = match extent {
             Extent::Segment => damaged,
             Extent::AllSealed => log.segment_around(log.start()).start..limit,
@@ -125,7 +125,7 @@ impl Repair {
     ///
     /// # Errors
     /// [`Error::StorageFull`], or a read error other than corruption.
-    pub(crate) fn keep_own(&mut self) -> Result<Option<Range<Offset>>> {
+    pub(crate) fn copy_local_batches(&mut self) -> Result<Option<Range<Offset>>> {
         let Range { start, end } = self.rest();
         let mut cursor = Cursor::new(Arc::clone(&self.log), start);
         loop {
@@ -191,12 +191,12 @@ impl Repair {
     ///
     /// # Errors
     /// [`Error::StorageFull`], [`Error::Io`], [`Error::Closed`].
-    pub(crate) fn finish(mut self, damage: &Damage) -> Result<bool> {
+    pub(crate) fn finish(mut self, damage: &Corruption) -> Result<bool> {
         let output = self.take_output()?;
         let (path, needed) = (output.path().to_path_buf(), output.len());
         let finished = output.finish(self.offsets.end, self.offsets.start);
         let segment = finished.map_err(|e| self.log.space_error("write", &path, e, needed))?;
-        self.log.spec.quarantine.put_aside(&*self.log.spec.fs, &damage.path);
+        self.log.spec.quarantine.save_copy(&*self.log.spec.fs, &damage.path);
         self.paused.swap(&self.bases, segment)
     }
 }

@@ -10,15 +10,15 @@ use crate::ring::Notify;
 /// A segment that may be corrupt. It may turn out to be intact, because the reader that reported it may have held a
 /// file that has since been replaced.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Suspect {
-    pub(crate) place: (TopicId, PartitionId),
+pub(crate) struct RepairCandidate {
+    pub(crate) partition_key: (TopicId, PartitionId),
     /// The segment's base offset, or 0 if records are missing before the first segment.
     pub(crate) base: Offset,
 }
 
 /// The status of a segment's repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Outlook {
+pub(crate) enum RepairStatus {
     /// The repair is pending, and readers wait for it.
     Awaited,
     /// The repair has taken too long, so readers get a corruption error. The node keeps retrying.
@@ -27,55 +27,58 @@ pub(crate) enum Outlook {
 
 /// The repair candidates of all logs of a broker.
 #[derive(Debug)]
-pub(crate) struct Suspects {
+pub(crate) struct RepairQueue {
     /// The status of each candidate. This is a leaf lock.
-    all: Mutex<BTreeMap<Suspect, Outlook>>,
-    news: Notify,
+    all: Mutex<BTreeMap<RepairCandidate, RepairStatus>>,
+    changed: Notify,
 }
 
-impl Suspects {
+impl RepairQueue {
     pub(crate) fn new() -> Self {
-        Self { all: Mutex::default(), news: Notify::new() }
+        Self { all: Mutex::default(), changed: Notify::new() }
     }
 
     /// Adds a segment to the queue unless it is already there, and returns its repair status.
-    pub(crate) fn report(&self, suspect: Suspect) -> Outlook {
-        let outlook = *self.all.lock().entry(suspect).or_insert(Outlook::Awaited);
-        self.news.notify_all();
+    pub(crate) fn report(&self, suspect: RepairCandidate) -> RepairStatus {
+        let outlook = *self.all.lock().entry(suspect).or_insert(RepairStatus::Awaited);
+        self.changed.notify_all();
         outlook
     }
 
     /// Returns whether readers should wait for the segment's repair.
-    pub(crate) fn is_awaited(&self, suspect: Suspect) -> bool {
-        self.all.lock().get(&suspect) == Some(&Outlook::Awaited)
+    pub(crate) fn is_awaited(&self, suspect: RepairCandidate) -> bool {
+        self.all.lock().get(&suspect) == Some(&RepairStatus::Awaited)
     }
 
     /// Returns the partitions that have a segment whose repair is overdue.
     pub(crate) fn overdue(&self) -> Vec<(TopicId, PartitionId)> {
         let all = self.all.lock();
-        all.iter().filter(|(_, outlook)| **outlook == Outlook::Overdue).map(|(suspect, _)| suspect.place).collect()
+        all.iter()
+            .filter(|(_, outlook)| **outlook == RepairStatus::Overdue)
+            .map(|(suspect, _)| suspect.partition_key)
+            .collect()
     }
 
     /// Blocks until the segment's repair finishes or becomes overdue. Returns `false` if `deadline` passes first.
-    pub(crate) fn wait(&self, suspect: Suspect, deadline: Deadline) -> bool {
-        self.news.wait(deadline, || (!self.is_awaited(suspect)).then_some(())).is_some()
+    pub(crate) fn wait(&self, suspect: RepairCandidate, deadline: Deadline) -> bool {
+        self.changed.wait(deadline, || (!self.is_awaited(suspect)).then_some(())).is_some()
     }
 
     /// Waits until the queue is not empty, and returns all candidates.
-    pub(crate) async fn until_any(&self) -> Vec<Suspect> {
+    pub(crate) async fn until_any(&self) -> Vec<RepairCandidate> {
         let all = || self.all.lock().keys().copied().collect::<Vec<_>>();
-        self.news.until(|| Some(all()).filter(|all| !all.is_empty())).await
+        self.changed.until(|| Some(all()).filter(|all| !all.is_empty())).await
     }
 
     /// Marks the segment's repair as overdue, so that readers stop waiting for it.
-    pub(crate) fn set_overdue(&self, suspect: Suspect) {
-        self.all.lock().insert(suspect, Outlook::Overdue);
-        self.news.notify_all();
+    pub(crate) fn set_overdue(&self, suspect: RepairCandidate) {
+        self.all.lock().insert(suspect, RepairStatus::Overdue);
+        self.changed.notify_all();
     }
 
     /// Removes a segment that is now intact or deleted from the queue, and wakes its readers.
-    pub(crate) fn clear(&self, suspect: Suspect) {
+    pub(crate) fn clear(&self, suspect: RepairCandidate) {
         self.all.lock().remove(&suspect);
-        self.news.notify_all();
+        self.changed.notify_all();
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
-use crate::log::proxy::Remote;
+use crate::log::proxy::ProxyLog;
 use crate::log::writer::LogWriter;
 use crate::log::{Log, LogSpec};
 use crate::platform::fs::{Fs, Simulated};
@@ -39,16 +39,16 @@ impl Log {
     ///
     /// # Errors
     /// The errors of [`open`](Self::open).
-    pub(crate) fn remote_twin(&self, remote: Remote) -> Result<Arc<Self>> {
+    pub(crate) fn open_proxy(&self, remote: ProxyLog) -> Result<Arc<Self>> {
         let (fs, dir) = (Simulated::memory(), std::path::PathBuf::from("/remote"));
         fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
-        remote.note(self.start()..self.known_end());
+        remote.advance_offsets(self.start()..self.known_end());
         let spec = LogSpec { fs: Arc::new(fs), dir, is_new: true, remote: Some(Arc::new(remote)), ..self.spec.clone() };
         Ok(Self::open(spec)?.0)
     }
 
     /// Redirects readers to `successor`, which must not have been read yet.
-    pub(crate) fn give_way_to(&self, successor: Arc<Self>) {
+    pub(crate) fn replace_with(&self, successor: Arc<Self>) {
         let is_unread = self.remote().is_none_or(|remote| successor.predecessor.set(Arc::clone(remote)).is_ok());
         assert!(
             is_unread && self.successor.set(successor).is_ok(),
@@ -63,7 +63,7 @@ impl Log {
     /// # Errors
     /// [`Error::Io`], or an error of [`open`](Self::open). The call can be retried.
     pub(crate) fn discard(&self) -> Result<(Arc<Self>, LogWriter)> {
-        self.end_deleted();
+        self.mark_deleted();
         // A deleted file keeps its disk space while it is mapped, and this `Log` outlives its files.
         self.flush.release_segments();
         self.segments.release_spares();

@@ -16,31 +16,31 @@ use crate::common::config::Retention;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::Log;
-use crate::log::segments::{Freed, Piece, Unit};
-use crate::storage::segment::{FIRST_FRAME, Found, Segment};
+use crate::log::segments::{Freed, SegmentEntry, Unit};
+use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
 
 /// The inputs of one retention check.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rule {
+pub(crate) struct RetentionCheck {
     pub(crate) retention: Retention,
     pub(crate) now: Timestamp,
     /// The lowest offset that any group has committed, or `None` if no group has committed or the offsets are unknown.
-    pub(crate) passed: Option<Offset>,
+    pub(crate) min_committed: Option<Offset>,
 }
 
 impl Log {
     /// Returns the end offset of the last segment that `rule` allows to be deleted, or `None` if all segments are kept.
-    pub(crate) fn end_of_old(&self, rule: &Rule) -> Option<Offset> {
-        if self.fence().is_some() {
+    pub(crate) fn deletable_end(&self, rule: &RetentionCheck) -> Option<Offset> {
+        if self.failure().is_some() {
             return None;
         }
         let durable = self.flush.durable();
-        let pieces = self.segments.pieces();
+        let pieces = self.segments.entries();
         let sealed = pieces.split_last().map_or(&[][..], |(_, sealed)| sealed);
         let on_disk = sealed.partition_point(|piece| piece.end <= durable);
         let sealed = &sealed[..on_disk];
         let Retention { bytes, age, records, until_consumed } = rule.retention;
-        let passed = rule.passed.filter(|_| until_consumed).unwrap_or(0);
+        let passed = rule.min_committed.filter(|_| until_consumed).unwrap_or(0);
         let counts = [
             bytes.map_or(0, |limit| self.beyond_limit(&pieces, Unit::Bytes, limit).min(sealed.len())),
             // A log has no more records than offsets, so as a rule nothing has to be counted.
@@ -56,7 +56,7 @@ impl Log {
 
     /// Returns how many of the oldest segments can be deleted so that the others still store at least `limit`. A segment
     /// that cannot be read counts as empty.
-    fn beyond_limit(&self, pieces: &[Piece], unit: Unit, limit: u64) -> usize {
+    fn beyond_limit(&self, pieces: &[SegmentEntry], unit: Unit, limit: u64) -> usize {
         let (mut count, mut kept) = (pieces.len(), 0);
         while kept < limit && count > 0 {
             count -= 1;
@@ -79,20 +79,20 @@ impl Log {
         let (mut position, mut records) = (FIRST_FRAME, 0);
         loop {
             match segment.at(position) {
-                Found::Batch { batch, end } => {
+                FrameRead::Batch { batch, end } => {
                     let header = batch.header();
                     records += if header.is_control() { 0 } else { u64::from(header.records_count) };
                     position = end;
                 }
-                Found::Hole(hole) if hole.resume_offset.is_some() => position = hole.resume,
-                Found::Hole(_) | Found::End => return records,
+                FrameRead::Hole(hole) if hole.resume_offset.is_some() => position = hole.resume,
+                FrameRead::Hole(_) | FrameRead::End => return records,
             }
         }
     }
 
     /// Returns how many of the oldest segments hold only records older than `age`. An unreadable segment is deleted
     /// together with the next readable one.
-    fn beyond_age(&self, sealed: &[Piece], now: Timestamp, age: Duration) -> usize {
+    fn beyond_age(&self, sealed: &[SegmentEntry], now: Timestamp, age: Duration) -> usize {
         let mut count = 0;
         let mut ahead = 0;
         for (at, piece) in sealed.iter().enumerate() {
@@ -110,17 +110,17 @@ impl Log {
     /// Returns the time from which the oldest segment's age is measured, if that segment is sealed and fsynced. An
     /// unreadable segment counts as infinitely old.
     pub(crate) fn oldest_sealed(&self, now: Timestamp) -> Option<Timestamp> {
-        let oldest = self.segments.open(self, self.first_to_go()?.base);
+        let oldest = self.segments.open(self, self.oldest_deletable()?.base);
         Some(oldest.map_or(Timestamp(i64::MIN), |oldest| self.retention_time(&oldest, now)))
     }
 
     /// Returns the end offset of the oldest segment, if that segment is sealed and fsynced.
     pub(crate) fn end_of_oldest(&self) -> Option<Offset> {
-        self.first_to_go().map(|oldest| oldest.end)
+        self.oldest_deletable().map(|oldest| oldest.end)
     }
 
-    fn first_to_go(&self) -> Option<Piece> {
-        let pieces = self.segments.pieces();
+    fn oldest_deletable(&self) -> Option<SegmentEntry> {
+        let pieces = self.segments.entries();
         let is_last = pieces.len() == 1;
         pieces.into_iter().next().filter(|oldest| !is_last && oldest.end <= self.flush.durable())
     }
@@ -149,12 +149,12 @@ impl Log {
     /// [`Error::Io`] if the log start offset could not be persisted. Nothing is deleted in that case.
     pub(crate) fn delete_segments_before_start(&self) -> Result<Freed> {
         let removed = {
-            let _arranging = self.segments.arrange();
+            let _arranging = self.segments.lock_for_edit();
             let start = self.start();
             let first = self.segments.base_of(start).filter(|first| !self.segments.before(*first).is_empty());
             let Some(first) = first else { return Ok(Freed::default()) };
-            self.flush.note_start(self, start, first)?;
-            self.segments.let_go_before(start, first)
+            self.flush.persist_log_start(self, start, first)?;
+            self.segments.unlink_before(start, first)
         };
         Ok(self.segments.remove_files(self, &removed))
     }
@@ -173,7 +173,7 @@ impl Log {
     pub(crate) fn delete_before(&self, offset: Offset) -> Result<Offset> {
         self.check_end(offset)?;
         // The log start offset must not exceed the flushed offset.
-        self.sync_here(offset)?;
+        self.sync_local(offset)?;
         self.move_start(|_| Some(offset))?;
         Ok(self.start())
     }
@@ -196,10 +196,10 @@ impl Log {
     fn move_start(&self, to: impl FnOnce(&Self) -> Option<Offset>) -> Result<Freed> {
         let Some(start) = to(self) else { return Ok(Freed::default()) };
         if start > self.start() {
-            self.before_losing(start)?;
+            self.before_truncation(start)?;
         }
         let removed = {
-            let _arranging = self.segments.arrange();
+            let _arranging = self.segments.lock_for_edit();
             if start <= self.start() {
                 return Ok(Freed::default());
             }
@@ -211,8 +211,8 @@ impl Log {
             if seeded_bug!("retention_files_before_start") {
                 self.segments.remove_files(self, &self.segments.before(first));
             }
-            self.flush.note_start(self, start, first)?;
-            self.segments.let_go_before(start, first)
+            self.flush.persist_log_start(self, start, first)?;
+            self.segments.unlink_before(start, first)
         };
         Ok(self.segments.remove_files(self, &removed))
     }

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use crate::common::error::{Damage, Error, Result};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::append_times::AppendTimes;
 use crate::log::{Log, LogSpec};
@@ -13,8 +13,8 @@ use crate::platform::counter::Counter;
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::storage::file_name::FileName;
-use crate::storage::segment::header::{NoHeader, VERSION_SUPPORTED};
-use crate::storage::segment::preallocated::Spare;
+use crate::storage::segment::header::{HeaderError, VERSION_SUPPORTED};
+use crate::storage::segment::preallocated::PreallocatedSegment;
 use crate::storage::segment::{FIRST_FRAME, Segment};
 
 /// The number of preallocated segments to keep ready. At full speed a segment fills in a few hundredths of a second.
@@ -51,7 +51,7 @@ struct Slot {
 
 /// An entry of the segment list. The segment's file need not be open.
 #[derive(Clone, Debug)]
-pub(crate) struct Piece {
+pub(crate) struct SegmentEntry {
     pub(crate) base: Offset,
     /// The base offset of the next segment, or [`Offset::MAX`] for the last segment.
     pub(crate) end: Offset,
@@ -85,7 +85,7 @@ pub(crate) enum Unit {
     Records,
 }
 
-impl Piece {
+impl SegmentEntry {
     /// Returns how much the segment stores, or 0 if `measure` fails. A sealed segment is measured only once.
     pub(crate) fn stored(&self, unit: Unit, measure: impl FnOnce() -> Option<u64>) -> u64 {
         let cache = match unit {
@@ -101,7 +101,7 @@ impl Piece {
 #[derive(Debug, Default)]
 struct Spares {
     /// The files that are ready for use, oldest first.
-    ready: Vec<Spare>,
+    ready: Vec<PreallocatedSegment>,
     /// The numbers of files that may already exist, possibly incomplete. They are reused first.
     left_over: Vec<u64>,
     next_number: u64,
@@ -157,10 +157,14 @@ impl Segments {
     }
 
     /// Returns all segments in order, each with its end offset. The last segment's end is [`Offset::MAX`].
-    pub(crate) fn pieces(&self) -> Vec<Piece> {
+    pub(crate) fn entries(&self) -> Vec<SegmentEntry> {
         let slots = self.slots.read();
         let ends = slots.iter().skip(1).map(|next| next.base).chain([Offset::MAX]);
-        slots.iter().zip(ends).map(|(slot, end)| Piece { base: slot.base, end, slot: Arc::clone(slot) }).collect()
+        slots
+            .iter()
+            .zip(ends)
+            .map(|(slot, end)| SegmentEntry { base: slot.base, end, slot: Arc::clone(slot) })
+            .collect()
     }
 
     /// Adds a new last segment, which takes `bytes` on the disk so far. It replaces an empty one with the same base offset.
@@ -205,10 +209,10 @@ impl Segments {
         let opened = Segment::open_sealed(&*spec.fs, &spec.dir, slot.base..end, spec.owner, is_durable);
         let segment = match opened {
             Ok(Ok(segment)) => Arc::new(segment),
-            Ok(Err(NoHeader::Version(found))) => {
+            Ok(Err(HeaderError::Version(found))) => {
                 return Err(Error::UnsupportedVersion { path: path(), found, supported: VERSION_SUPPORTED });
             }
-            Ok(Err(NoHeader::Damaged(reason))) => return Err(self.damaged(log, slot.base, end, reason)),
+            Ok(Err(HeaderError::Damaged(reason))) => return Err(self.damaged(log, slot.base, end, reason)),
             // Compaction replaced the segment after the lookup. The replacement covers the same offsets, so look again.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && !self.has(&slot) => {
                 drop(cached);
@@ -224,10 +228,10 @@ impl Segments {
     }
 
     fn damaged(&self, log: &Log, from: Offset, to: Offset, reason: &'static str) -> Error {
-        log.report_damage(from);
+        log.report_corruption(from);
         let spec = &log.spec;
         let path = FileName::Segment(from).path(&spec.dir);
-        Error::Damaged(Arc::new(Damage { partition: spec.partition.clone(), path, position: 0, from, to, reason }))
+        Error::Damaged(Arc::new(Corruption { partition: spec.partition.clone(), path, position: 0, from, to, reason }))
     }
 
     /// Returns the slot that covers `offset` and its end offset, which is `None` for the last segment.
@@ -253,7 +257,7 @@ impl Segments {
     }
 
     /// Returns whether the list has consecutive segments with exactly these base offsets.
-    pub(crate) fn are_there(&self, bases: &[Offset]) -> bool {
+    pub(crate) fn contains_run(&self, bases: &[Offset]) -> bool {
         let slots = self.slots.read();
         let first = slots.partition_point(|slot| bases.first().is_some_and(|first| slot.base < *first));
         let there = slots[first..].iter().map(|slot| slot.base);
@@ -266,7 +270,7 @@ impl Segments {
     }
 
     /// Records that the active segment now uses `bytes` on disk.
-    pub(crate) fn note_bytes(&self, bytes: u64) {
+    pub(crate) fn record_active_bytes(&self, bytes: u64) {
         if let Some(last) = self.slots.read().last() {
             // Relaxed: the size is used only for metrics and limits.
             last.bytes.fetch_max(bytes, Ordering::Relaxed);
@@ -274,7 +278,7 @@ impl Segments {
     }
 
     /// Returns a segment's size on disk in bytes, or 0 if it cannot be determined.
-    pub(crate) fn bytes_of(&self, log: &Log, piece: &Piece) -> u64 {
+    pub(crate) fn bytes_of(&self, log: &Log, piece: &SegmentEntry) -> u64 {
         // Relaxed: the size is used only for metrics and limits.
         let known = piece.slot.bytes.load(Ordering::Relaxed);
         if known > 0 {
@@ -312,19 +316,19 @@ impl Segments {
     }
 
     /// Takes the lock that keeps other threads from removing or replacing segments. Appending a segment stays possible.
-    pub(crate) fn arrange(&self) -> impl Drop + '_ {
+    pub(crate) fn lock_for_edit(&self) -> impl Drop + '_ {
         self.arranging.lock()
     }
 
     /// Returns the segments whose base offset is below `first`.
-    pub(crate) fn before(&self, first: Offset) -> Vec<Piece> {
-        self.pieces().into_iter().take_while(|piece| piece.base < first).collect()
+    pub(crate) fn before(&self, first: Offset) -> Vec<SegmentEntry> {
+        self.entries().into_iter().take_while(|piece| piece.base < first).collect()
     }
 
     /// Sets the log start offset to `start`, and removes and returns the segments before the one with base offset
     /// `first`. `start` must be in that segment and already persisted. The start offset moves first, so a reader that
     /// misses a segment can tell that it was deleted.
-    pub(crate) fn let_go_before(&self, start: Offset, first: Offset) -> Vec<Piece> {
+    pub(crate) fn unlink_before(&self, start: Offset, first: Offset) -> Vec<SegmentEntry> {
         // Release: pairs with the Acquire in `log_start`.
         self.log_start.store(start, Ordering::Release);
         let removed = self.before(first);
@@ -334,7 +338,7 @@ impl Segments {
 
     /// Deletes the files of segments that were removed from the list, and returns the freed space. A reader that still
     /// uses such a segment keeps its mapping. A file that cannot be deleted now is deleted at the next open.
-    pub(crate) fn remove_files(&self, log: &Log, removed: &[Piece]) -> Freed {
+    pub(crate) fn remove_files(&self, log: &Log, removed: &[SegmentEntry]) -> Freed {
         let mut freed = Freed::default();
         for piece in removed {
             let bytes = self.bytes_of(log, piece);
@@ -362,7 +366,7 @@ impl Segments {
 
     /// Returns a file of `bytes` bytes for the next segment. If no preallocated file fits, creates one and allocates
     /// its first `allocate` bytes.
-    pub(crate) fn take_spare(&self, log: &Log, bytes: u64, allocate: u64) -> Result<Spare> {
+    pub(crate) fn take_spare(&self, log: &Log, bytes: u64, allocate: u64) -> Result<PreallocatedSegment> {
         let (number, of_other_size) = {
             let mut spares = self.spares.lock();
             if spares.ready.first().is_some_and(|spare| spare.bytes() == bytes) {
@@ -379,7 +383,7 @@ impl Segments {
     }
 
     /// Returns a preallocated file to the pool after a failed roll.
-    pub(crate) fn give_back(&self, spare: Spare) {
+    pub(crate) fn give_back(&self, spare: PreallocatedSegment) {
         self.spares.lock().ready.insert(0, spare);
     }
 
@@ -400,7 +404,7 @@ impl Segments {
             };
             let bytes = log.spec.settings.segment_bytes();
             let made = self.make_spare(log, number, bytes, bytes, |spare| {
-                spare.fill_up()?;
+                spare.allocate_all()?;
                 if is_streaming { Ok(()) } else { spare.warm(&*log.spec.fs) }
             });
             match made {
@@ -418,14 +422,14 @@ impl Segments {
         number: u64,
         bytes: u64,
         allocate: u64,
-        finish: impl Fn(&mut Spare) -> std::io::Result<()>,
-    ) -> Result<Spare> {
+        finish: impl Fn(&mut PreallocatedSegment) -> std::io::Result<()>,
+    ) -> Result<PreallocatedSegment> {
         let LogSpec { fs, dir, .. } = &log.spec;
         // The space limits do not apply to an empty segment, because its predecessor can be deleted only once it
         // exists.
         let taken = (allocate > FIRST_FRAME).then(|| log.check_space(allocate)).transpose();
         let made = taken.and_then(|_taken| {
-            let made = Spare::make(&**fs, dir, number, bytes, allocate)
+            let made = PreallocatedSegment::make(&**fs, dir, number, bytes, allocate)
                 .and_then(|mut spare| finish(&mut spare).map(|()| spare));
             made.map_err(|e| log.space_error("create", &FileName::Spare(number).path(dir), e, allocate))
         });
@@ -465,7 +469,7 @@ impl Segments {
     }
 
     /// Records the current write pattern, which decides whether and how segments are preallocated.
-    pub(crate) fn expect(&self, is_streaming: bool, is_slow: bool) {
+    pub(crate) fn set_write_pattern(&self, is_streaming: bool, is_slow: bool) {
         let mut spares = self.spares.lock();
         (spares.is_streaming, spares.is_slow) = (is_streaming, is_slow);
     }

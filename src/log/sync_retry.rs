@@ -17,7 +17,7 @@ use crate::common::types::Offset;
 use crate::platform::fs::is_zeros;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
-use crate::storage::segment::{FIRST_FRAME, Found, Segment};
+use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
 
 /// The retriable sync failures of one log.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl SyncRetry {
     }
 
     /// Records a failure that may be retried.
-    pub(super) fn note_failure(&self, error: Error) {
+    pub(super) fn record_failure(&self, error: Error) {
         let mut state = self.state.lock();
         // Relaxed: ordered by the lock.
         self.must_rewrite.fetch_or(error.is_full(), Ordering::Relaxed);
@@ -51,7 +51,7 @@ impl SyncRetry {
     }
 
     /// Records a successful sync.
-    pub(super) fn note_success(&self) {
+    pub(super) fn record_success(&self) {
         self.state.lock().error = None;
     }
 
@@ -96,11 +96,11 @@ pub(super) fn verify(segment: &Segment, durable: Offset) -> io::Result<()> {
     let mut position = segment.position_before(durable);
     loop {
         position = match segment.at(position) {
-            Found::Batch { end, .. } => end,
+            FrameRead::Batch { end, .. } => end,
             // Older corruption is reported to its readers.
-            Found::Hole(hole) if hole.resume_offset.is_some_and(|next| next <= durable) => hole.resume,
-            Found::Hole(_) => return lost(),
-            Found::End => return Ok(()),
+            FrameRead::Hole(hole) if hole.resume_offset.is_some_and(|next| next <= durable) => hole.resume,
+            FrameRead::Hole(_) => return lost(),
+            FrameRead::End => return Ok(()),
         };
     }
 }

@@ -40,7 +40,7 @@ impl UntilDurable {
             // A quorum has already persisted the records, even if this node has not applied them yet.
             return Poll::Ready(Ok(()));
         }
-        let mut ask = || match log.fence() {
+        let mut ask = || match log.failure() {
             _ if log.durable_end() >= end => Some(Ok(())),
             Some(fence) => Some(Err(fence.error(log.partition()))),
             None => log.flush().retry().failure_since(&mut self.failures_seen).map(Err),

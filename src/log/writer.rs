@@ -9,12 +9,12 @@ use crate::common::config::PAGE;
 use crate::common::error::{Error, Result, is_full};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
 use crate::log::append_times::needs_append_time;
-use crate::log::disk_budget::{Spent, Taken};
+use crate::log::disk_budget::{BudgetExceeded, Reservation};
 use crate::log::{Log, LogSpec};
 use crate::storage::frame;
 use crate::storage::segment::header::Header;
-use crate::storage::segment::writer::{Pace, SegmentWriter};
-use crate::storage::segment::{FIRST_FRAME, Found, Span};
+use crate::storage::segment::writer::{SegmentWriter, WritePattern};
+use crate::storage::segment::{FIRST_FRAME, FrameRead, Span};
 
 /// The number of appended bytes that triggers a background fsync, regardless of the acks setting. This bounds the stall
 /// of a later fsync, keeps the log below the kernel's dirty page limit, and shortens the recovery scan.
@@ -49,7 +49,7 @@ pub(crate) struct LogWriter {
 
 /// An encoded and checksummed batch whose base offset is not assigned yet.
 #[derive(Debug)]
-pub(crate) struct Appending<'a> {
+pub(crate) struct EncodedBatch<'a> {
     /// The complete batch. The writer patches the base offset and leader epoch in place.
     pub(crate) bytes: &'a mut [u8],
     /// The number of offsets that the batch occupies.
@@ -86,9 +86,9 @@ impl LogWriter {
     /// # Errors
     /// [`Error::StorageFull`] and [`Error::Io`]: nothing was appended, and a later append may succeed.
     /// [`Error::Fenced`]: this or an earlier write failed, and no later one will succeed.
-    pub(crate) fn append(&mut self, appending: Appending<'_>) -> Result<Offset> {
-        let Appending { bytes, count, max_timestamp } = appending;
-        if let Some(fence) = self.log.fence() {
+    pub(crate) fn append(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
+        let EncodedBatch { bytes, count, max_timestamp } = appending;
+        if let Some(fence) = self.log.failure() {
             return Err(fence.error(self.log.partition()));
         }
         self.mark_open()?;
@@ -149,7 +149,7 @@ impl LogWriter {
         let last = if is_forced { self.log.segments.base_of(self.end) } else { self.segment() };
         let is_empty = last.is_none_or(|base| base == self.end);
         let is_to_roll = is_forced || self.is_old(now) || expired == Some(self.end);
-        if is_empty || !is_to_roll || self.log.fence().is_some() {
+        if is_empty || !is_to_roll || self.log.failure().is_some() {
             return Ok(false);
         }
         self.mark_open()?;
@@ -163,7 +163,7 @@ impl LogWriter {
     pub(crate) fn allocate_beyond_limits(&mut self) {
         const SMALL_APPEND: usize = 512;
         let Some(current) = &mut self.current else { return };
-        let Some(lacking) = current.lacks(SMALL_APPEND) else { return };
+        let Some(lacking) = current.range_to_reserve(SMALL_APPEND) else { return };
         let _ = [16 << 10, 1 << 10]
             .into_iter()
             .any(|bytes: u64| current.reserve(lacking.start..lacking.end.min(lacking.start + bytes)).is_ok());
@@ -180,7 +180,7 @@ impl LogWriter {
     }
 
     /// Returns the write pattern for the next append: streaming, or with blocking fsyncs between appends.
-    fn pace(&mut self, bytes: u64) -> Pace {
+    fn pace(&mut self, bytes: u64) -> WritePattern {
         let awaited = self.log.flush.syncs_awaited();
         // No producer waits for the fsync of a replica.
         if bytes >= STREAM_BATCH_BYTES || self.log.is_replica() {
@@ -189,7 +189,7 @@ impl LogWriter {
             (self.syncs_awaited, self.bytes_since) = (awaited, 0);
         }
         self.bytes_since = self.bytes_since.saturating_add(bytes);
-        if self.bytes_since > STREAM_BYTES { Pace::Stream } else { Pace::Synced }
+        if self.bytes_since > STREAM_BYTES { WritePattern::Stream } else { WritePattern::Synced }
     }
 
     /// Ensures that the active segment has capacity and allocated blocks for `len` more bytes, rolling if necessary.
@@ -221,7 +221,7 @@ impl LogWriter {
         // recovery point may already be in it: the new header must be durable before the rename.
         let replaces = self.segment() == Some(base_offset);
         let sync_header = || if replaces { fs.open(spare.path())?.sync_data() } else { Ok(()) };
-        if let Err(error) = spare.label(&header).and_then(|()| sync_header()) {
+        if let Err(error) = spare.write_header(&header).and_then(|()| sync_header()) {
             log.segments.give_back(spare);
             return Err(failed(error));
         }
@@ -244,7 +244,7 @@ impl LogWriter {
         self.current = Some(next);
         (self.begun, self.records_times) = (None, false);
         if self.end > 0 {
-            log.segments.expect(self.bytes_since > STREAM_BYTES, is_slow);
+            log.segments.set_write_pattern(self.bytes_since > STREAM_BYTES, is_slow);
             log.prepare_soon();
         }
         Ok(())
@@ -272,7 +272,7 @@ const EPOCH: LeaderEpoch = 0;
 /// first shows up here, and the write is undone. Any other error marks the log as failed.
 fn write_failed(log: &Log, current: &mut SegmentWriter, len: usize, error: io::Error) -> Error {
     if !is_full(&error) || current.segment().reserves_blocks() {
-        return log.flush.fence_off(log, error);
+        return log.flush.mark_failed(log, error);
     }
     current.undo_write(len);
     log.space_error("write", current.segment().path(), error, len as u64)
@@ -280,14 +280,14 @@ fn write_failed(log: &Log, current: &mut SegmentWriter, len: usize, error: io::E
 
 /// Allocates the few bytes of a seal. The space limits do not apply, because only a sealed segment can be deleted.
 fn reserve_seal(log: &Log, current: &mut SegmentWriter) -> Result<()> {
-    let seal = current.lacks(0).map(|more| more.start..more.end.min(more.start + frame::HEAD_LEN));
+    let seal = current.range_to_reserve(0).map(|more| more.start..more.end.min(more.start + frame::HEAD_LEN));
     let reserved = current.clear_residue().and_then(|()| seal.map_or(Ok(()), |seal| current.reserve(seal)));
     reserved.map_err(|e| log.space_error("allocate blocks for", current.segment().path(), e, frame::HEAD_LEN))
 }
 
 fn reserve(log: &Log, current: &mut SegmentWriter, len: usize) -> Result<()> {
     current.clear_residue().map_err(|e| log.space_error("zero", current.segment().path(), e, len as u64))?;
-    let Some(mut more) = current.lacks(len) else { return Ok(()) };
+    let Some(mut more) = current.range_to_reserve(len) else { return Ok(()) };
     // Near the end of the budget, a large allocation step would delete records or be rejected although the batch still
     // fits.
     if !log.spec.budget.is_below_mark(more.end - more.start) {
@@ -298,13 +298,13 @@ fn reserve(log: &Log, current: &mut SegmentWriter, len: usize) -> Result<()> {
     let path = current.segment().path().to_path_buf();
     let needed = more.end - more.start;
     current.reserve(more).map_err(|e| log.space_error("allocate blocks for", &path, e, needed))?;
-    log.segments.note_bytes(current.allocated());
+    log.segments.record_active_bytes(current.allocated());
     Ok(())
 }
 
 /// Estimates when the first record of a segment from an earlier session was appended. It is never later than now.
 fn first_time(log: &Log, current: &SegmentWriter) -> Option<Timestamp> {
-    let Found::Batch { batch, .. } = current.segment().at(FIRST_FRAME) else { return None };
+    let FrameRead::Batch { batch, .. } = current.segment().at(FIRST_FRAME) else { return None };
     let now = log.spec.clock.now();
     let timestamp = Some(batch.header().max_timestamp).filter(|timestamp| timestamp.0 >= 0);
     let recorded = log.segments.append_times().first(current.segment().base_offset());
@@ -314,17 +314,17 @@ fn first_time(log: &Log, current: &SegmentWriter) -> Option<Timestamp> {
 impl Log {
     /// Reserves `needed` bytes, or fails if that would violate the minimum free space or the broker's disk budget. The
     /// caller must hold the reservation until the bytes are allocated.
-    pub(crate) fn check_space(&self, needed: u64) -> Result<Taken<'_>> {
+    pub(crate) fn check_space(&self, needed: u64) -> Result<Reservation<'_>> {
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
         if *min_free > 0 {
             let free = fs.free_space(dir).map_err(|e| Error::io("query the free space of", dir, e))?;
             if free < min_free.saturating_add(needed) {
-                budget.note_refused(needed);
+                budget.record_rejected(needed);
                 let (path, min_free) = (dir.clone(), *min_free);
                 return Err(Error::StorageFull { path, free, needed, min_free, budget: None });
             }
         }
-        budget.take(needed, self.overdraft()).map_err(|Spent { limit, left }| {
+        budget.take(needed, self.overdraft()).map_err(|BudgetExceeded { limit, left }| {
             let (path, min_free) = (dir.clone(), *min_free);
             Error::StorageFull { path, free: left, needed, min_free, budget: Some(limit) }
         })
@@ -348,7 +348,7 @@ impl Log {
     /// Returns whether the disk budget is nearly used up, or the last rejected allocation would be rejected again.
     pub(crate) fn is_short_of_space(&self) -> bool {
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
-        let refused = budget.refused();
+        let refused = budget.last_rejected();
         !budget.is_below_mark(0)
             || budget.limit().is_some_and(|limit| budget.used().saturating_add(refused) > limit)
             || refused > 0 && fs.free_space(dir).is_ok_and(|free| free < min_free.saturating_add(refused))
@@ -360,7 +360,7 @@ impl Log {
             return Error::io(what, path, error);
         }
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
-        budget.note_refused(needed);
+        budget.record_rejected(needed);
         let free = fs.free_space(dir).unwrap_or(0);
         Error::StorageFull { path: path.to_path_buf(), free, needed, min_free: *min_free, budget: None }
     }

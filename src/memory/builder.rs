@@ -4,14 +4,14 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use crate::common::config::{self, Keep, OnFull, WaitStrategy, Want};
+use crate::common::config::{self, MemoryRetention, OnFull, OpenMode, WaitStrategy};
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::memory::channel::Channel;
 use crate::memory::handle::Handle;
-use crate::memory::registry::Directory;
+use crate::memory::registry::MemoryRegistry;
 use crate::memory::topic::Topic;
-use crate::ring::multicast::{Keeping, Layout, Policy};
+use crate::ring::multicast::{DropPolicy, Layout, RingConfig};
 
 /// A builder that opens or creates a memory topic or queue. The settings only apply on creation: an existing topic or
 /// queue keeps its own.
@@ -33,13 +33,13 @@ use crate::ring::multicast::{Keeping, Layout, Policy};
 #[must_use = "a builder does nothing until `open`, `create` or `open_or_create`"]
 pub struct Builder<H> {
     /// An error to return instead of opening the topic, if the caller is not allowed to use it.
-    refusal: Option<Error>,
-    directory: Arc<Directory>,
+    denied: Option<Error>,
+    registry: Arc<MemoryRegistry>,
     name: String,
     capacity: usize,
     on_full: OnFull,
-    keep: Keep,
-    layout: config::Layout,
+    keep: MemoryRetention,
+    layout: config::SlotLayout,
     has_single_producer: bool,
     closes_after_producers: bool,
     wait: WaitStrategy,
@@ -52,15 +52,15 @@ const CAPACITY_MIN: usize = 2;
 const CAPACITY_MAX: usize = 1 << 30;
 
 impl<H: Handle> Builder<H> {
-    pub(crate) fn new(directory: Arc<Directory>, name: &str, refusal: Option<Error>) -> Self {
+    pub(crate) fn new(directory: Arc<MemoryRegistry>, name: &str, refusal: Option<Error>) -> Self {
         Self {
-            refusal,
-            directory,
+            denied: refusal,
+            registry: directory,
             name: name.into(),
             capacity: CAPACITY_DEFAULT,
             on_full: OnFull::default(),
-            keep: Keep::default(),
-            layout: config::Layout::default(),
+            keep: MemoryRetention::default(),
+            layout: config::SlotLayout::default(),
             has_single_producer: false,
             closes_after_producers: false,
             wait: WaitStrategy::default(),
@@ -89,7 +89,7 @@ impl<H: Handle> Builder<H> {
 
     /// Sets the memory layout of the ring's slots. Default: [`SlotLayout::Dense`](crate::SlotLayout::Dense). A topic
     /// with a single producer is always dense.
-    pub fn layout(mut self, layout: config::Layout) -> Self {
+    pub fn layout(mut self, layout: config::SlotLayout) -> Self {
         self.layout = layout;
         self
     }
@@ -118,7 +118,7 @@ impl<H: Handle> Builder<H> {
     /// - [`Error::InvalidConfig`] if the capacity is out of range or cannot be allocated.
     /// - [`Error::Closed`] if the broker is closed.
     pub fn create(self) -> Result<H> {
-        self.find(Want::Create)
+        self.build(OpenMode::Create)
     }
 
     /// Opens an existing topic or queue.
@@ -130,7 +130,7 @@ impl<H: Handle> Builder<H> {
     /// - [`Error::InvalidName`] if the name is invalid.
     /// - [`Error::Closed`] if the broker is closed.
     pub fn open(self) -> Result<H> {
-        self.find(Want::Open)
+        self.build(OpenMode::Open)
     }
 
     /// Opens the topic or queue, or creates it if it does not exist. The settings of an existing one are not compared
@@ -140,44 +140,44 @@ impl<H: Handle> Builder<H> {
     /// The errors of [`open`](Self::open) and [`create`](Self::create), except [`Error::UnknownTopic`] and
     /// [`Error::TopicExists`].
     pub fn open_or_create(self) -> Result<H> {
-        self.find(Want::OpenOrCreate)
+        self.build(OpenMode::OpenOrCreate)
     }
 
-    fn find(self, want: Want) -> Result<H> {
-        if let Some(refusal) = self.refusal {
+    fn build(self, mode: OpenMode) -> Result<H> {
+        if let Some(refusal) = self.denied {
             return Err(refusal);
         }
         let name = TopicName::new_for_users(&self.name)?;
-        let directory = Arc::clone(&self.directory);
-        let policy = self.policy()?;
+        let directory = Arc::clone(&self.registry);
+        let policy = self.ring_config()?;
         let make = |name| {
             Channel::new(name, policy, self.wait)
-                .ok_or_else(|| self.refuse("there is no memory for this many values; use a smaller capacity"))
+                .ok_or_else(|| self.invalid_capacity("there is no memory for this many values; use a smaller capacity"))
         };
-        directory.open::<H>(name, want, make).map(H::new)
+        directory.open::<H>(name, mode, make).map(H::new)
     }
 
-    fn refuse(&self, limit: impl Into<String>) -> Error {
+    fn invalid_capacity(&self, limit: impl Into<String>) -> Error {
         Error::InvalidConfig { setting: "capacity", value: self.capacity.to_string(), limit: limit.into() }
     }
 
-    fn policy(&self) -> Result<Policy> {
+    fn ring_config(&self) -> Result<RingConfig> {
         if !(CAPACITY_MIN..=CAPACITY_MAX).contains(&self.capacity) {
-            return Err(self.refuse(format!("{CAPACITY_MIN} to {CAPACITY_MAX} values are allowed")));
+            return Err(self.invalid_capacity(format!("{CAPACITY_MIN} to {CAPACITY_MAX} values are allowed")));
         }
         let capacity = self.capacity.next_power_of_two();
-        Ok(Policy {
+        Ok(RingConfig {
             capacity,
             layout: match (self.has_single_producer, self.layout) {
                 (true, _) => Layout::Cursor,
-                (false, config::Layout::Dense) => Layout::Flags,
-                (false, config::Layout::Stamped) => Layout::Stamped,
+                (false, config::SlotLayout::Dense) => Layout::Flags,
+                (false, config::SlotLayout::Stamped) => Layout::Stamped,
             },
             on_full: self.on_full,
-            keeping: match (H::TAKES, self.keep) {
-                (true, _) => Keeping::UntilTaken,
-                (false, Keep::UntilOverwritten) => Keeping::UntilOverwritten,
-                (false, Keep::UntilConsumed) => Keeping::UntilConsumed,
+            drop_policy: match (H::TAKES, self.keep) {
+                (true, _) => DropPolicy::UntilTaken,
+                (false, MemoryRetention::UntilOverwritten) => DropPolicy::UntilOverwritten,
+                (false, MemoryRetention::UntilConsumed) => DropPolicy::UntilConsumed,
             },
             closes_after_writers: self.closes_after_producers,
         })
@@ -187,7 +187,7 @@ impl<H: Handle> Builder<H> {
 impl<T: Send + Sync + 'static> Builder<Topic<T>> {
     /// Sets how long the topic keeps a value before dropping it. Default:
     /// [`MemoryRetention::UntilOverwritten`](crate::MemoryRetention::UntilOverwritten).
-    pub fn keep(mut self, keep: Keep) -> Self {
+    pub fn keep(mut self, keep: MemoryRetention) -> Self {
         self.keep = keep;
         self
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::common::config::WaitStrategy;
 use crate::common::types::TopicName;
-use crate::ring::multicast::{Policy, Ring};
+use crate::ring::multicast::{Ring, RingConfig};
 
 /// A ring together with its topic's name and wait strategy. Cloning it is cheap.
 #[derive(Debug)]
@@ -12,15 +12,15 @@ pub(super) struct Channel<T> {
     pub(super) name: TopicName,
     pub(super) ring: Arc<Ring<T>>,
     pub(super) wait: WaitStrategy,
-    pub(super) source: Arc<Source<T>>,
+    pub(super) close_guard: Arc<CloseGuard<T>>,
 }
 
 impl<T> Channel<T> {
     /// Creates a channel with an empty ring. Returns `None` if the ring cannot be allocated.
-    pub(super) fn new(name: TopicName, policy: Policy, wait: WaitStrategy) -> Option<Self> {
+    pub(super) fn new(name: TopicName, policy: RingConfig, wait: WaitStrategy) -> Option<Self> {
         let ring = Arc::new(Ring::new(policy)?);
-        let source = Arc::new(Source(Arc::clone(&ring)));
-        Some(Self { name, ring, wait, source })
+        let source = Arc::new(CloseGuard(Arc::clone(&ring)));
+        Some(Self { name, ring, wait, close_guard: source })
     }
 
     pub(super) fn capacity(&self) -> usize {
@@ -30,17 +30,17 @@ impl<T> Channel<T> {
 
 impl<T> Clone for Channel<T> {
     fn clone(&self) -> Self {
-        let (ring, source) = (Arc::clone(&self.ring), Arc::clone(&self.source));
-        Self { name: self.name.clone(), ring, wait: self.wait, source }
+        let (ring, source) = (Arc::clone(&self.ring), Arc::clone(&self.close_guard));
+        Self { name: self.name.clone(), ring, wait: self.wait, close_guard: source }
     }
 }
 
 /// A guard that closes the ring when dropped. Everything that can still send shares it: topic handles, producers and
 /// the broker. Consumers therefore never wait for a value that cannot arrive.
 #[derive(Debug)]
-pub(super) struct Source<T>(Arc<Ring<T>>);
+pub(super) struct CloseGuard<T>(Arc<Ring<T>>);
 
-impl<T> Drop for Source<T> {
+impl<T> Drop for CloseGuard<T> {
     fn drop(&mut self) {
         self.0.close();
     }

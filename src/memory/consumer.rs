@@ -10,7 +10,7 @@ use crate::memory::channel::Channel;
 use crate::memory::error::{Lagged, RecvError, item};
 use crate::memory::topic::Topic;
 use crate::platform::time::Deadline;
-use crate::ring::multicast::{Joining, Reader, Start, Stop};
+use crate::ring::multicast::{JoinOptions, ReadError, Reader, Start};
 
 /// Maximum number of values that [`Consumer::poll`] claims from a shared group at once.
 const POLL_MAX: u64 = 32;
@@ -41,13 +41,13 @@ impl<T> Topic<T> {
 #[must_use = "a builder does nothing until `join`"]
 pub struct ConsumerBuilder<T> {
     channel: Channel<T>,
-    joining: Joining,
+    joining: JoinOptions,
     prefetch: usize,
 }
 
 impl<T> ConsumerBuilder<T> {
     fn new(channel: &Channel<T>, group: Option<Arc<str>>) -> Self {
-        let joining = Joining { group, start: Start::Latest, is_lossy: false };
+        let joining = JoinOptions { group, start: Start::Latest, is_lossy: false };
         Self { channel: channel.clone(), joining, prefetch: 1 }
     }
 
@@ -173,7 +173,7 @@ impl<T: Sync> Consumer<T> {
     /// - [`RecvError::Closed`] if the topic is closed and the group has read all of its values.
     #[inline(always)]
     pub fn recv_with<R>(&mut self, f: impl FnOnce(&T) -> R) -> Result<R, RecvError> {
-        for_ever(self.reader.wait(self.prefetch, Deadline::never()))?;
+        expect_no_timeout(self.reader.wait(self.prefetch, Deadline::never()))?;
         Ok(self.reader.read(f))
     }
 
@@ -187,7 +187,7 @@ impl<T: Sync> Consumer<T> {
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub fn poll(&mut self, timeout: Duration, f: impl FnMut(&T)) -> Result<usize, RecvError> {
-        if !wait_many(&mut self.reader, POLL_MAX, timeout)? {
+        if !wait_timeout(&mut self.reader, POLL_MAX, timeout)? {
             return Ok(0);
         }
         Ok(as_usize(self.reader.visit(u64::MAX, f)))
@@ -232,7 +232,7 @@ impl<T: Clone + Sync> Consumer<T> {
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub fn recv_timeout(&mut self, timeout: Duration) -> Result<Option<T>, RecvError> {
-        let is_there = wait_many(&mut self.reader, self.prefetch, timeout)?;
+        let is_there = wait_timeout(&mut self.reader, self.prefetch, timeout)?;
         Ok(is_there.then(|| self.reader.read(T::clone)))
     }
 
@@ -243,7 +243,7 @@ impl<T: Clone + Sync> Consumer<T> {
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub fn recv_batch(&mut self, values: &mut Vec<T>, max: usize, timeout: Duration) -> Result<usize, RecvError> {
         let max = max as u64;
-        if max == 0 || !wait_many(&mut self.reader, max, timeout)? {
+        if max == 0 || !wait_timeout(&mut self.reader, max, timeout)? {
             return Ok(0);
         }
         Ok(as_usize(self.reader.visit(max, |value| values.push(value.clone()))))
@@ -297,7 +297,7 @@ impl<T: Clone + Sync> Consumer<T> {
 }
 
 /// Blocks for up to `timeout` until `reader` has a value, and returns whether it has one.
-pub(super) fn wait_many<T>(reader: &mut Reader<T>, max: u64, timeout: Duration) -> Result<bool, RecvError> {
+pub(super) fn wait_timeout<T>(reader: &mut Reader<T>, max: u64, timeout: Duration) -> Result<bool, RecvError> {
     // Only read the clock if it is necessary to wait.
     let answer = match reader.ready(max) {
         None if !timeout.is_zero() => reader.wait(max, Deadline::after(timeout)),
@@ -309,7 +309,7 @@ pub(super) fn wait_many<T>(reader: &mut Reader<T>, max: u64, timeout: Duration) 
 
 /// Converts the result of a wait without a deadline, which cannot time out.
 #[inline(always)]
-pub(super) fn for_ever(answer: Option<Result<(), Stop>>) -> Result<(), RecvError> {
+pub(super) fn expect_no_timeout(answer: Option<Result<(), ReadError>>) -> Result<(), RecvError> {
     answer.expect("a wait without a deadline cannot time out").map_err(RecvError::from)
 }
 

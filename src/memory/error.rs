@@ -4,13 +4,14 @@ use std::fmt;
 
 use crate::common::error::Error;
 use crate::common::types::TopicName;
-use crate::ring::multicast::{Refusal, Stop};
+use crate::ring::multicast::{PushError, ReadError};
 
 // The messages apply to topics and queues alike, so they avoid the word "topic".
 /// The reason why a memory topic or queue rejected a value.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Refused {
+#[doc(alias = "Refused")]
+pub enum SendErrorKind {
     /// The topic or queue is full, and the call could not wait or timed out.
     #[error("the ring buffer of {0} is full; retry after its consumers catch up, or increase its capacity")]
     Full(TopicName),
@@ -19,11 +20,11 @@ pub enum Refused {
     Closed(TopicName),
 }
 
-impl Refused {
-    pub(super) fn new(refusal: Refusal, topic: &TopicName) -> Self {
+impl SendErrorKind {
+    pub(super) fn new(refusal: PushError, topic: &TopicName) -> Self {
         match refusal {
-            Refusal::Full => Self::Full(topic.clone()),
-            Refusal::Closed => Self::Closed(topic.clone()),
+            PushError::Full => Self::Full(topic.clone()),
+            PushError::Closed => Self::Closed(topic.clone()),
         }
     }
 
@@ -38,11 +39,11 @@ impl Refused {
     }
 }
 
-impl From<Refused> for Error {
-    fn from(refused: Refused) -> Self {
+impl From<SendErrorKind> for Error {
+    fn from(refused: SendErrorKind) -> Self {
         match refused {
-            Refused::Full(topic) => Self::TopicFull { topic: topic.as_str().into() },
-            Refused::Closed(topic) => Self::TopicClosed { topic: topic.as_str().into() },
+            SendErrorKind::Full(topic) => Self::TopicFull { topic: topic.as_str().into() },
+            SendErrorKind::Closed(topic) => Self::TopicClosed { topic: topic.as_str().into() },
         }
     }
 }
@@ -57,7 +58,7 @@ pub struct SendError<T> {
     /// The value that was not sent.
     pub value: T,
     /// The reason why the value was rejected.
-    pub refused: Refused,
+    pub refused: SendErrorKind,
 }
 
 impl<T> SendError<T> {
@@ -104,11 +105,11 @@ pub struct SendSliceError {
     /// The number of values that were sent, which is also the index of the first unsent value.
     pub sent: usize,
     /// The reason why the remaining values were rejected.
-    pub refused: Refused,
+    pub refused: SendErrorKind,
 }
 
 impl SendSliceError {
-    pub(super) fn new(sent: usize, refused: Refused) -> Self {
+    pub(super) fn new(sent: usize, refused: SendErrorKind) -> Self {
         Self { sent, refused }
     }
 
@@ -173,11 +174,11 @@ impl RecvError {
     }
 }
 
-impl From<Stop> for RecvError {
-    fn from(stop: Stop) -> Self {
+impl From<ReadError> for RecvError {
+    fn from(stop: ReadError) -> Self {
         match stop {
-            Stop::Lagged(missed) => Self::Lagged(Lagged { missed }),
-            Stop::Closed => Self::Closed,
+            ReadError::Lagged(missed) => Self::Lagged(Lagged { missed }),
+            ReadError::Closed => Self::Closed,
         }
     }
 }

@@ -149,7 +149,7 @@ mod builder;
 
 pub use builder::Builder;
 pub use consumer::{Consumer, ConsumerBuilder, Iter, TryIter};
-pub use error::{Lagged, RecvError, Refused, SendError, SendSliceError};
+pub use error::{Lagged, RecvError, SendError, SendErrorKind, SendSliceError};
 pub use handle::Handle;
 pub use metrics::{GroupMetrics, Metrics};
 pub use producer::{Permit, Producer};
@@ -157,4 +157,8 @@ pub use queue::Queue;
 pub use queue_consumer::{QueueConsumer, QueueIter, QueueTryIter};
 pub use topic::Topic;
 
-pub(crate) use registry::Directory;
+// Former names, which keep working.
+#[doc(hidden)]
+pub use self::SendErrorKind as Refused;
+
+pub(crate) use registry::MemoryRegistry;

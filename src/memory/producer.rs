@@ -7,11 +7,11 @@ use crate::common::config::OnFull;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::memory::channel::Channel;
-use crate::memory::error::{Refused, SendError, SendSliceError};
+use crate::memory::error::{SendError, SendErrorKind, SendSliceError};
 use crate::memory::queue::Queue;
 use crate::memory::topic::Topic;
 use crate::platform::time::Deadline;
-use crate::ring::multicast::{Copies, Front, Refusal, Source, Writer};
+use crate::ring::multicast::{BatchInput, PushError, SliceInput, VecInput, Writer};
 
 /// A producer that sends values to a memory topic or queue, in order. It is `Send`. Create one for each thread or task.
 ///
@@ -70,8 +70,8 @@ impl<T> Producer<T> {
     fn new(channel: &Channel<T>) -> Result<Self> {
         let topic = || channel.name.as_str().into();
         let writer = channel.ring.writer(channel.wait).map_err(|refusal| match refusal {
-            Refusal::Full => Error::ProducerInUse { topic: topic() },
-            Refusal::Closed => Error::TopicClosed { topic: topic() },
+            PushError::Full => Error::ProducerInUse { topic: topic() },
+            PushError::Closed => Error::TopicClosed { topic: topic() },
         })?;
         Ok(Self { writer, on_full: channel.ring.on_full(), channel: channel.clone() })
     }
@@ -101,7 +101,7 @@ impl<T> Producer<T> {
     /// full while a consumer is reading the oldest value or a producer is still writing it.
     #[inline(always)]
     pub fn try_send(&mut self, value: T) -> Result<(), SendError<T>> {
-        if self.writer.has_credit() { self.put(value) } else { self.try_send_slowly(value) }
+        if self.writer.has_credit() { self.put(value) } else { self.try_send_slow(value) }
     }
 
     /// Sends a value. If the topic is full, its [`OnFull`] policy applies: this call blocks until a slot is free,
@@ -111,7 +111,7 @@ impl<T> Producer<T> {
     /// Returns the value in the error if the topic is closed, or if it is full and uses [`OnFull::Reject`].
     #[inline(always)]
     pub fn send(&mut self, value: T) -> Result<(), SendError<T>> {
-        if self.writer.has_credit() { self.put(value) } else { self.send_slowly(value) }
+        if self.writer.has_credit() { self.put(value) } else { self.send_slow(value) }
     }
 
     /// Sends a value like [`send`](Self::send), but blocks for at most `timeout`.
@@ -121,7 +121,7 @@ impl<T> Producer<T> {
     /// a full topic fails immediately.
     pub fn send_timeout(&mut self, value: T, timeout: Duration) -> Result<(), SendError<T>> {
         match self.try_send(value) {
-            Err(SendError { value, refused: Refused::Full(_) }) if !timeout.is_zero() => {
+            Err(SendError { value, refused: SendErrorKind::Full(_) }) if !timeout.is_zero() => {
                 let reserved = self.reserve(Deadline::after(timeout));
                 self.put_reserved(value, reserved)
             }
@@ -136,8 +136,8 @@ impl<T> Producer<T> {
     /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`]. Either `make` was not called, or the
     /// topic was closed before the value was published and the value is dropped.
     #[inline]
-    pub fn send_with(&mut self, make: impl FnOnce() -> T) -> Result<(), Refused> {
-        self.reserve(Deadline::never()).map_err(|refusal| self.refused(refusal))?;
+    pub fn send_with(&mut self, make: impl FnOnce() -> T) -> Result<(), SendErrorKind> {
+        self.reserve(Deadline::never()).map_err(|refusal| self.error_kind(refusal))?;
         Permit(self).send(make()).map_err(|error| error.refused)
     }
 
@@ -146,8 +146,8 @@ impl<T> Producer<T> {
     /// # Errors
     /// Fails if the topic is full or closed. Either `make` was not called, or the topic was closed before the value was
     /// published and the value is dropped.
-    pub fn try_send_with(&mut self, make: impl FnOnce() -> T) -> Result<(), Refused> {
-        self.writer.try_reserve().map_err(|refusal| self.refused(refusal))?;
+    pub fn try_send_with(&mut self, make: impl FnOnce() -> T) -> Result<(), SendErrorKind> {
+        self.writer.try_reserve().map_err(|refusal| self.error_kind(refusal))?;
         Permit(self).send(make()).map_err(|error| error.refused)
     }
 
@@ -160,8 +160,8 @@ impl<T> Producer<T> {
     /// # Errors
     /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`]. A prefix may have been sent, and the
     /// unsent values remain in `values`.
-    pub fn send_batch(&mut self, values: &mut Vec<T>) -> Result<(), Refused> {
-        self.put_all(&mut Front::new(values), Deadline::never())
+    pub fn send_batch(&mut self, values: &mut Vec<T>) -> Result<(), SendErrorKind> {
+        self.put_all(&mut VecInput::new(values), Deadline::never())
     }
 
     /// Sends as many values from the front of `values` as fit without blocking, and returns their number. The unsent
@@ -169,8 +169,8 @@ impl<T> Producer<T> {
     ///
     /// # Errors
     /// Fails if the topic is so full that no value was sent, or if it is closed.
-    pub fn try_send_batch(&mut self, values: &mut Vec<T>) -> Result<usize, Refused> {
-        self.writer.try_put_all(&mut Front::new(values)).map_err(|refusal| self.refused(refusal))
+    pub fn try_send_batch(&mut self, values: &mut Vec<T>) -> Result<usize, SendErrorKind> {
+        self.writer.try_put_all(&mut VecInput::new(values)).map_err(|refusal| self.error_kind(refusal))
     }
 
     /// Sends all values like [`send_batch`](Self::send_batch), but blocks for at most `timeout` in total.
@@ -178,8 +178,8 @@ impl<T> Producer<T> {
     /// # Errors
     /// Fails if the topic is closed, or if not all values fit within `timeout`. With [`OnFull::Reject`], a full topic
     /// fails immediately. The unsent values remain in `values`.
-    pub fn send_batch_timeout(&mut self, values: &mut Vec<T>, timeout: Duration) -> Result<(), Refused> {
-        self.put_all(&mut Front::new(values), Deadline::after(timeout))
+    pub fn send_batch_timeout(&mut self, values: &mut Vec<T>, timeout: Duration) -> Result<(), SendErrorKind> {
+        self.put_all(&mut VecInput::new(values), Deadline::after(timeout))
     }
 
     /// Sends all values like [`send_batch`](Self::send_batch), but waits asynchronously while the topic is full.
@@ -189,8 +189,8 @@ impl<T> Producer<T> {
     /// # Errors
     /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`]. The unsent values remain in
     /// `values`.
-    pub async fn send_batch_async(&mut self, values: &mut Vec<T>) -> Result<(), Refused> {
-        self.put_all_async(&mut Front::new(values)).await
+    pub async fn send_batch_async(&mut self, values: &mut Vec<T>) -> Result<(), SendErrorKind> {
+        self.put_all_async(&mut VecInput::new(values)).await
     }
 
     /// Sends a value like [`send`](Self::send), but waits asynchronously while the topic is full.
@@ -201,7 +201,7 @@ impl<T> Producer<T> {
     /// # Errors
     /// Returns the value in the error if the topic is closed, or if it is full and uses [`OnFull::Reject`].
     pub async fn send_async(&mut self, value: T) -> Result<(), SendError<T>> {
-        let reserved = self.reserved_async().await;
+        let reserved = self.reserve_credit_async().await;
         self.put_reserved(value, reserved)
     }
 
@@ -211,14 +211,14 @@ impl<T> Producer<T> {
     /// # Errors
     /// Fails if the topic is full and uses [`OnFull::Reject`]. A closed topic is reported either here or by
     /// [`Permit::send`].
-    pub async fn reserve_async(&mut self) -> Result<Permit<'_, T>, Refused> {
-        match self.reserved_async().await {
+    pub async fn reserve_async(&mut self) -> Result<Permit<'_, T>, SendErrorKind> {
+        match self.reserve_credit_async().await {
             Ok(()) => Ok(Permit(self)),
-            Err(refusal) => Err(self.refused(refusal)),
+            Err(refusal) => Err(self.error_kind(refusal)),
         }
     }
 
-    async fn reserved_async(&mut self) -> Result<(), Refusal> {
+    async fn reserve_credit_async(&mut self) -> Result<(), PushError> {
         match self.on_full {
             OnFull::Reject => self.writer.try_reserve(),
             OnFull::Block | OnFull::DropOldest => self.writer.reserve_async(1).await,
@@ -227,18 +227,18 @@ impl<T> Producer<T> {
 
     #[cold]
     #[inline(never)]
-    fn send_slowly(&mut self, value: T) -> Result<(), SendError<T>> {
+    fn send_slow(&mut self, value: T) -> Result<(), SendError<T>> {
         let reserved = self.reserve(Deadline::never());
         self.put_reserved(value, reserved)
     }
 
     #[inline(never)]
-    fn try_send_slowly(&mut self, value: T) -> Result<(), SendError<T>> {
+    fn try_send_slow(&mut self, value: T) -> Result<(), SendError<T>> {
         let reserved = self.writer.try_reserve();
         self.put_reserved(value, reserved)
     }
 
-    fn reserve(&mut self, deadline: Deadline) -> Result<(), Refusal> {
+    fn reserve(&mut self, deadline: Deadline) -> Result<(), PushError> {
         match self.on_full {
             OnFull::Reject => self.writer.try_reserve(),
             OnFull::Block | OnFull::DropOldest => self.writer.reserve(deadline),
@@ -247,48 +247,48 @@ impl<T> Producer<T> {
 
     #[inline(always)]
     fn put(&mut self, value: T) -> Result<(), SendError<T>> {
-        self.writer.put(value).map_err(|value| self.refuse(value, Refusal::Closed))
+        self.writer.put(value).map_err(|value| self.send_error(value, PushError::Closed))
     }
 
     /// Sends the value if the reservation succeeded. Otherwise returns the value with the reservation's error.
     #[inline]
-    fn put_reserved(&mut self, value: T, reserved: Result<(), Refusal>) -> Result<(), SendError<T>> {
+    fn put_reserved(&mut self, value: T, reserved: Result<(), PushError>) -> Result<(), SendError<T>> {
         match reserved {
             Ok(()) => self.put(value),
-            Err(refusal) => Err(self.refuse(value, refusal)),
+            Err(refusal) => Err(self.send_error(value, refusal)),
         }
     }
 
-    fn put_all(&mut self, values: &mut impl Source<T>, deadline: Deadline) -> Result<(), Refused> {
+    fn put_all(&mut self, values: &mut impl BatchInput<T>, deadline: Deadline) -> Result<(), SendErrorKind> {
         let settled = match self.on_full {
             OnFull::Reject => self.try_put_all(values),
             OnFull::Block | OnFull::DropOldest => self.writer.put_all(values, deadline),
         };
-        settled.map_err(|refusal| self.refused(refusal))
+        settled.map_err(|refusal| self.error_kind(refusal))
     }
 
-    async fn put_all_async(&mut self, values: &mut impl Source<T>) -> Result<(), Refused> {
+    async fn put_all_async(&mut self, values: &mut impl BatchInput<T>) -> Result<(), SendErrorKind> {
         let settled = match self.on_full {
             OnFull::Reject => self.try_put_all(values),
             OnFull::Block | OnFull::DropOldest => self.writer.put_all_async(values).await,
         };
-        settled.map_err(|refusal| self.refused(refusal))
+        settled.map_err(|refusal| self.error_kind(refusal))
     }
 
     /// Sends all values without blocking, and fails with `Full` if any remain.
-    fn try_put_all(&mut self, values: &mut impl Source<T>) -> Result<(), Refusal> {
+    fn try_put_all(&mut self, values: &mut impl BatchInput<T>) -> Result<(), PushError> {
         self.writer.try_put_all(values)?;
-        if values.len() == 0 { Ok(()) } else { Err(Refusal::Full) }
+        if values.len() == 0 { Ok(()) } else { Err(PushError::Full) }
     }
 
     #[cold]
-    fn refuse(&self, value: T, refusal: Refusal) -> SendError<T> {
-        SendError { value, refused: self.refused(refusal) }
+    fn send_error(&self, value: T, refusal: PushError) -> SendError<T> {
+        SendError { value, refused: self.error_kind(refusal) }
     }
 
     #[cold]
-    fn refused(&self, refusal: Refusal) -> Refused {
-        Refused::new(refusal, &self.channel.name)
+    fn error_kind(&self, refusal: PushError) -> SendErrorKind {
+        SendErrorKind::new(refusal, &self.channel.name)
     }
 }
 
@@ -310,8 +310,8 @@ impl<T: Copy> Producer<T> {
     /// of the first unsent value.
     pub fn try_send_slice(&mut self, values: &[T]) -> Result<usize, SendSliceError> {
         let mut rest = values;
-        let settled = self.writer.try_put_all(&mut Copies::new(&mut rest));
-        settled.map_err(|refusal| SendSliceError::new(values.len() - rest.len(), self.refused(refusal)))
+        let settled = self.writer.try_put_all(&mut SliceInput::new(&mut rest));
+        settled.map_err(|refusal| SendSliceError::new(values.len() - rest.len(), self.error_kind(refusal)))
     }
 
     /// Sends copies of all values like [`send_slice`](Self::send_slice), but blocks for at most `timeout` in total.
@@ -331,13 +331,13 @@ impl<T: Copy> Producer<T> {
     ///
     /// # Errors
     /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`].
-    pub async fn send_slice_async(&mut self, values: &mut &[T]) -> Result<(), Refused> {
-        self.put_all_async(&mut Copies::new(values)).await
+    pub async fn send_slice_async(&mut self, values: &mut &[T]) -> Result<(), SendErrorKind> {
+        self.put_all_async(&mut SliceInput::new(values)).await
     }
 
     fn put_slice(&mut self, values: &[T], deadline: Deadline) -> Result<(), SendSliceError> {
         let mut rest = values;
-        let settled = self.put_all(&mut Copies::new(&mut rest), deadline);
+        let settled = self.put_all(&mut SliceInput::new(&mut rest), deadline);
         settled.map_err(|refused| SendSliceError::new(values.len() - rest.len(), refused))
     }
 }
@@ -366,7 +366,7 @@ impl<T> Permit<'_, T> {
 
 impl<T> Drop for Permit<'_, T> {
     fn drop(&mut self) {
-        self.0.writer.give_back_lone_credit();
+        self.0.writer.return_unused_credit();
     }
 }
 

@@ -5,11 +5,11 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crate::common::types::TopicName;
-use crate::memory::consumer::{for_ever, wait_many};
+use crate::memory::consumer::{expect_no_timeout, wait_timeout};
 use crate::memory::error::{RecvError, item};
 use crate::memory::queue::Queue;
 use crate::platform::time::Deadline;
-use crate::ring::multicast::{Joining, Reader, Start};
+use crate::ring::multicast::{JoinOptions, Reader, Start};
 
 impl<T> Queue<T> {
     /// Creates a consumer. Each value in the queue goes to one of its consumers.
@@ -23,7 +23,7 @@ impl<T> Queue<T> {
     /// A queue's only consumer claims up to 256 available values, regardless of this setting. Whenever a consumer
     /// joins, the other consumers' prefetched values go back to the queue.
     pub fn consumer_with_prefetch(&self, values: usize) -> QueueConsumer<T> {
-        let joining = Joining { group: None, start: Start::Oldest, is_lossy: false };
+        let joining = JoinOptions { group: None, start: Start::Oldest, is_lossy: false };
         let reader = self.0.ring.reader(&joining, self.0.wait);
         QueueConsumer { reader, prefetch: (values as u64).max(1), queue: self.0.name.clone() }
     }
@@ -53,7 +53,7 @@ impl<T> QueueConsumer<T> {
     ///   values. The next call continues after the gap.
     #[inline]
     pub fn take(&mut self) -> Result<T, RecvError> {
-        for_ever(self.reader.wait(self.prefetch, Deadline::never()))?;
+        expect_no_timeout(self.reader.wait(self.prefetch, Deadline::never()))?;
         Ok(self.reader.take())
     }
 
@@ -75,7 +75,7 @@ impl<T> QueueConsumer<T> {
     /// # Errors
     /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     pub fn take_timeout(&mut self, timeout: Duration) -> Result<Option<T>, RecvError> {
-        let is_there = wait_many(&mut self.reader, self.prefetch, timeout)?;
+        let is_there = wait_timeout(&mut self.reader, self.prefetch, timeout)?;
         Ok(is_there.then(|| self.reader.take()))
     }
 
@@ -86,7 +86,7 @@ impl<T> QueueConsumer<T> {
     /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     pub fn take_batch(&mut self, values: &mut Vec<T>, max: usize, timeout: Duration) -> Result<usize, RecvError> {
         let max = max as u64;
-        if max == 0 || !wait_many(&mut self.reader, max, timeout)? {
+        if max == 0 || !wait_timeout(&mut self.reader, max, timeout)? {
             return Ok(0);
         }
         Ok(self.reader.take_many(max, values))

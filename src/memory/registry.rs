@@ -4,7 +4,7 @@ use std::any::{Any, TypeId, type_name};
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::common::config::Want;
+use crate::common::config::OpenMode;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::memory::channel::Channel;
@@ -14,7 +14,7 @@ use crate::platform::sync::plain::Mutex;
 
 /// A broker's memory topics and queues by name, with their types.
 #[derive(Default)]
-pub(crate) struct Directory {
+pub(crate) struct MemoryRegistry {
     /// The registered topics. The only lock taken while this one is held is a ring's groups lock, to read its metrics.
     state: Mutex<State>,
 }
@@ -22,19 +22,19 @@ pub(crate) struct Directory {
 #[derive(Default)]
 struct State {
     is_closed: bool,
-    topics: BTreeMap<TopicName, Listed>,
+    topics: BTreeMap<TopicName, RegistryEntry>,
 }
 
-struct Listed {
+struct RegistryEntry {
     channel: Box<dyn AnyChannel>,
     /// The kind of handle and its value type, for error messages.
-    what: String,
+    description: String,
     handle: TypeId,
 }
 
-impl Listed {
+impl RegistryEntry {
     fn new<H: Handle>(channel: Channel<H::Value>) -> Self {
-        Self { channel: Box::new(channel), what: what::<H>(), handle: TypeId::of::<H>() }
+        Self { channel: Box::new(channel), description: describe::<H>(), handle: TypeId::of::<H>() }
     }
 
     fn is_closed(&self) -> bool {
@@ -42,19 +42,19 @@ impl Listed {
     }
 
     /// Returns the channel if it was registered with the handle type `H`.
-    fn opened<H: Handle>(&self) -> Option<Channel<H::Value>> {
+    fn downcast<H: Handle>(&self) -> Option<Channel<H::Value>> {
         let channel = self.channel.as_any().downcast_ref::<Channel<H::Value>>()?;
         (self.handle == TypeId::of::<H>()).then(|| channel.clone())
     }
 }
 
-impl Directory {
+impl MemoryRegistry {
     /// Opens or creates a topic or queue. An existing one must have the handle type `H`, so a topic cannot be opened as
     /// a queue or with another value type.
     pub(super) fn open<H: Handle>(
         &self,
         name: TopicName,
-        want: Want,
+        mode: OpenMode,
         make: impl FnOnce(TopicName) -> Result<Channel<H::Value>>,
     ) -> Result<Channel<H::Value>> {
         // Declared before the guard, so that it is dropped after unlocking. Dropping a closed topic runs user
@@ -66,17 +66,17 @@ impl Directory {
         }
         _closed = state.topics.extract_if(.., |_, listed| listed.is_closed()).collect();
         let listed = state.topics.get(&name);
-        match (listed, want) {
-            (Some(_), Want::Create) => Err(Error::TopicExists { topic: name.as_str().into() }),
-            (Some(listed), _) => listed.opened::<H>().ok_or_else(|| Error::WrongType {
+        match (listed, mode) {
+            (Some(_), OpenMode::Create) => Err(Error::TopicExists { topic: name.as_str().into() }),
+            (Some(listed), _) => listed.downcast::<H>().ok_or_else(|| Error::WrongType {
                 topic: name.as_str().into(),
-                is: listed.what.clone(),
-                asked: what::<H>(),
+                is: listed.description.clone(),
+                asked: describe::<H>(),
             }),
-            (None, Want::Open) => Err(Error::UnknownTopic { topic: name.as_str().into() }),
+            (None, OpenMode::Open) => Err(Error::UnknownTopic { topic: name.as_str().into() }),
             (None, _) => {
                 let channel = make(name.clone())?;
-                state.topics.insert(name, Listed::new::<H>(channel.clone()));
+                state.topics.insert(name, RegistryEntry::new::<H>(channel.clone()));
                 Ok(channel)
             }
         }
@@ -132,11 +132,11 @@ impl<T: Send + 'static> AnyChannel for Channel<T> {
 }
 
 /// Describes a handle type for error messages, such as "memory queue of u32".
-fn what<H: Handle>() -> String {
+fn describe<H: Handle>() -> String {
     format!("memory {} of {}", if H::TAKES { "queue" } else { "topic" }, type_name::<H::Value>())
 }
 
-impl fmt::Debug for Directory {
+impl fmt::Debug for MemoryRegistry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Directory").field("topics", &self.names()).finish_non_exhaustive()
     }

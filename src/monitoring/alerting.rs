@@ -6,16 +6,16 @@ use std::sync::{Arc, Weak};
 
 use crate::broker::Broker;
 use crate::broker::auth::resource::Operation;
-use crate::broker::extensions::Attached;
-use crate::broker::topic::maintenance::{Chore, Housekept};
+use crate::broker::extensions::BrokerService;
+use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::clients::admin::GroupHandle;
 use crate::common::error::Result;
-use crate::log::alert::{Alert, GroupLimit};
+use crate::log::alert::{Alert, LagThreshold};
 use crate::log::disk_budget::Budget;
 use crate::memory;
 #[cfg(feature = "metrics")]
 use crate::monitoring::recorder;
-use crate::monitoring::{DiskSnapshot, GroupSnapshot, Snapshot};
+use crate::monitoring::{DiskSnapshot, GroupSnapshot, MetricsSnapshot};
 use crate::platform::sync::plain::Mutex;
 
 impl Broker {
@@ -51,8 +51,8 @@ impl Broker {
     /// # Errors
     /// [`Error::Denied`](crate::Error::Denied), [`Error::Closed`](crate::Error::Closed).
     pub fn alerts(&self) -> Result<memory::Consumer<Alert>> {
-        self.check_keeper(Operation::Describe)?;
-        let alerts = self.registry().home().alerts.listen()?;
+        self.check_operator(Operation::Describe)?;
+        let alerts = self.registry().home().alerts.subscribe()?;
         self.watch();
         Ok(alerts)
     }
@@ -63,10 +63,17 @@ impl Broker {
     ///
     /// # Errors
     /// As [`alerts`](Self::alerts).
-    pub fn alert_beyond(&self, limit: GroupLimit) -> Result<()> {
-        self.check_keeper(Operation::Alter)?;
+    #[doc(alias = "alert_beyond")]
+    pub fn alert_on_lag(&self, limit: LagThreshold) -> Result<()> {
+        self.check_operator(Operation::Alter)?;
         self.watch().state.lock().limit = limit;
         Ok(())
+    }
+
+    /// The former name of [`alert_on_lag`](Self::alert_on_lag).
+    #[doc(hidden)]
+    pub fn alert_beyond(&self, limit: LagThreshold) -> Result<()> {
+        self.alert_on_lag(limit)
     }
 
     /// Reports all metrics to the recorder of the `metrics` crate that the application has installed: once now, and
@@ -90,12 +97,12 @@ impl Broker {
         Ok(())
     }
 
-    fn watch(&self) -> Arc<Watch> {
+    fn watch(&self) -> Arc<AlertMonitor> {
         // Load the offsets committed before this restart now, because a housekeeping pass opens nothing.
         let _ = self.all_groups().offsets_if_any();
-        let watch = self.attached(|| Watch { broker: self.detached(), state: Mutex::default() });
-        let chore: Weak<Watch> = Arc::downgrade(&watch);
-        self.registry().home().housekeeper.take_on(chore);
+        let watch = self.service(|| AlertMonitor { broker: self.detached(), state: Mutex::default() });
+        let chore: Weak<AlertMonitor> = Arc::downgrade(&watch);
+        self.registry().home().housekeeper.add_task(chore);
         watch
     }
 }
@@ -115,16 +122,23 @@ impl GroupHandle {
     ///
     /// # Errors
     /// As [`Broker::alerts`].
-    pub fn alert_beyond(&self, limit: GroupLimit) -> Result<()> {
-        self.broker().check_keeper(Operation::Alter)?;
+    #[doc(alias = "alert_beyond")]
+    pub fn alert_on_lag(&self, limit: LagThreshold) -> Result<()> {
+        self.broker().check_operator(Operation::Alter)?;
         self.broker().watch().state.lock().limits.insert(self.name().into(), limit);
         Ok(())
+    }
+
+    /// The former name of [`alert_on_lag`](Self::alert_on_lag).
+    #[doc(hidden)]
+    pub fn alert_beyond(&self, limit: LagThreshold) -> Result<()> {
+        self.alert_on_lag(limit)
     }
 }
 
 /// Maintenance task that checks the broker's metrics for alert conditions. It stops with the broker and does not keep
 /// the broker open.
-struct Watch {
+struct AlertMonitor {
     broker: Broker,
     /// Leaf lock: no other lock is taken while it is held.
     state: Mutex<State>,
@@ -133,8 +147,8 @@ struct Watch {
 #[derive(Debug, Default)]
 struct State {
     /// Default threshold, for groups without an entry in `limits`.
-    limit: GroupLimit,
-    limits: BTreeMap<String, GroupLimit>,
+    limit: LagThreshold,
+    limits: BTreeMap<String, LagThreshold>,
     /// Groups for which a lag alert was raised and that have not caught up yet.
     behind: BTreeSet<String>,
     /// Whether disk budget usage was above the alert threshold at the last check.
@@ -143,19 +157,19 @@ struct State {
     is_recording: bool,
 }
 
-impl Attached for Watch {
+impl BrokerService for AlertMonitor {
     fn end(&self) {}
 
     fn wait_ended(&self) {
-        self.broker.registry().home().housekeeper.let_off(self);
+        self.broker.registry().home().housekeeper.remove_task(self);
     }
 }
 
-impl Chore for Watch {
-    fn see_to(&self, _: &mut Housekept) -> Result<()> {
-        let snapshot = self.broker.look();
+impl MaintenanceTask for AlertMonitor {
+    fn run_maintenance(&self, _: &mut HousekeepingReport) -> Result<()> {
+        let snapshot = self.broker.collect_metrics();
         let alerts = self.state.lock().compare(&snapshot);
-        alerts.into_iter().for_each(|alert| self.broker.registry().home().alerts.tell(alert));
+        alerts.into_iter().for_each(|alert| self.broker.registry().home().alerts.raise(alert));
         #[cfg(feature = "metrics")]
         if self.state.lock().is_recording {
             recorder::record(&snapshot);
@@ -166,7 +180,7 @@ impl Chore for Watch {
 
 impl State {
     /// Returns the alerts for conditions that have changed since the previous call.
-    fn compare(&mut self, snapshot: &Snapshot) -> Vec<Alert> {
+    fn compare(&mut self, snapshot: &MetricsSnapshot) -> Vec<Alert> {
         let there: BTreeSet<&String> = snapshot.groups.iter().map(|group| &group.group).collect();
         self.behind.retain(|group| there.contains(group));
         let mut alerts: Vec<Alert> = snapshot.groups.iter().filter_map(|group| self.compare_group(group)).collect();
@@ -175,7 +189,7 @@ impl State {
     }
 
     fn compare_group(&mut self, snapshot: &GroupSnapshot) -> Option<Alert> {
-        let GroupLimit { lag: lag_max, unread_age: age_max } =
+        let LagThreshold { lag: lag_max, unread_age: age_max } =
             self.limits.get(&snapshot.group).copied().unwrap_or(self.limit);
         let (group, lag, age) = (snapshot.group.clone(), snapshot.lag(), snapshot.oldest_unread_age());
         let is_behind = lag_max.is_some_and(|max| lag > max) || age_max.is_some_and(|max| age > Some(max));

@@ -5,16 +5,16 @@
 //! reopened.
 
 use crate::clients::queue::metrics::QueueMetrics;
-use crate::common::metrics::{PartitionMetrics, PortMetrics};
+use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
 use crate::memory;
-use crate::monitoring::{GroupPartition, GroupSnapshot, PartitionSnapshot, Snapshot};
+use crate::monitoring::{GroupPartition, GroupSnapshot, MetricsSnapshot, PartitionSnapshot};
 
 /// A Prometheus metric family: all samples that share a metric name.
-pub(super) struct Family {
+pub(super) struct MetricFamily {
     pub(super) name: &'static str,
     pub(super) kind: Kind,
     pub(super) help: &'static str,
-    figure: Figure,
+    sample: Sample,
 }
 
 /// The Prometheus metric type.
@@ -26,8 +26,8 @@ pub(super) enum Kind {
 }
 
 /// The kind of object that a metric describes, with the function that reads its value.
-enum Figure {
-    Broker(fn(&Snapshot) -> Option<f64>),
+enum Sample {
+    Broker(fn(&MetricsSnapshot) -> Option<f64>),
     /// A per-topic metric: the sum over the topic's partitions.
     Topic(fn(&PartitionMetrics) -> u64),
     Partition(fn(&PartitionSnapshot) -> u64),
@@ -37,12 +37,12 @@ enum Figure {
     MemoryTopic(fn(&memory::Metrics) -> f64),
     /// A metric of named memory groups. Anonymous groups are omitted because they have no distinguishing label.
     MemoryGroup(fn(&memory::GroupMetrics) -> u64),
-    Port(fn(&PortMetrics) -> u64),
+    Port(fn(&ListenerMetrics) -> u64),
 }
 
-use Figure::{Broker, Group, GroupPartition as InPartition, MemoryGroup, MemoryTopic, Partition, Port, Queue, Topic};
+use Sample::{Broker, Group, GroupPartition as InPartition, MemoryGroup, MemoryTopic, Partition, Port, Queue, Topic};
 
-pub(super) const FAMILIES: &[Family] = &[
+pub(super) const FAMILIES: &[MetricFamily] = &[
     gauge(
         "headwater_ready",
         "1 if the broker is ready to serve all requests, otherwise 0",
@@ -174,12 +174,12 @@ pub(super) const FAMILIES: &[Family] = &[
     ),
 ];
 
-const fn gauge(name: &'static str, help: &'static str, figure: Figure) -> Family {
-    Family { name, kind: Kind::Gauge, help, figure }
+const fn gauge(name: &'static str, help: &'static str, figure: Sample) -> MetricFamily {
+    MetricFamily { name, kind: Kind::Gauge, help, sample: figure }
 }
 
-const fn counter(name: &'static str, help: &'static str, figure: Figure) -> Family {
-    Family { name, kind: Kind::Counter, help, figure }
+const fn counter(name: &'static str, help: &'static str, figure: Sample) -> MetricFamily {
+    MetricFamily { name, kind: Kind::Counter, help, sample: figure }
 }
 
 /// Converts an integer to a sample value. The conversion is exact up to 2^53.
@@ -190,10 +190,10 @@ const fn float(number: u64) -> f64 {
 /// Label names and values that identify one sample within a metric family.
 pub(super) type Labels<'a> = &'a [(&'static str, &'a str)];
 
-impl Family {
+impl MetricFamily {
     /// Calls the callback with the labels and value of each sample in this family. Each sample has a unique label set.
-    pub(super) fn each(&self, snapshot: &Snapshot, mut tell: impl FnMut(Labels<'_>, f64)) {
-        match self.figure {
+    pub(super) fn each(&self, snapshot: &MetricsSnapshot, mut tell: impl FnMut(Labels<'_>, f64)) {
+        match self.sample {
             Broker(figure) => figure(snapshot).into_iter().for_each(|value| tell(&[], value)),
             Topic(figure) => {
                 for topic in snapshot.topics.iter().filter(|topic| !topic.partitions.is_empty()) {
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn only_counter_names_end_in_total() {
-        for Family { name, kind, .. } in FAMILIES {
+        for MetricFamily { name, kind, .. } in FAMILIES {
             assert_eq!(name.ends_with("_total"), *kind == Kind::Counter, "{name}");
         }
     }

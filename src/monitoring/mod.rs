@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::active::Look;
+use crate::broker::group::active::GroupView;
 use crate::broker::group::state_machine::GroupState;
 use crate::broker::group::topic_metadata::TopicIdPartition;
-use crate::broker::listener_stats::{ClientSnapshot, PortGauge};
+use crate::broker::listener_stats::{ClientSnapshot, ListenerStats};
 use crate::broker::partition::Partition;
 use crate::broker::topic::metadata::Entry;
 use crate::clients::admin::GroupMember;
@@ -28,9 +28,9 @@ use crate::clients::queue::builder;
 use crate::clients::queue::metrics::QueueMetrics;
 use crate::common::config::{TopicConfig, Visibility};
 use crate::common::error::Result;
-use crate::common::metrics::{PartitionMetrics, PortMetrics};
+use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition};
-use crate::log::failure::Fence;
+use crate::log::failure::LogFailure;
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::memory;
 
@@ -39,11 +39,12 @@ use crate::memory;
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
-pub struct Snapshot {
+#[doc(alias = "Snapshot")]
+pub struct MetricsSnapshot {
     /// Time of the snapshot, by the broker's clock.
     pub at: Timestamp,
     /// Reasons why the broker is not ready. Empty if the broker is ready.
-    pub unready: Vec<Unready>,
+    pub unready: Vec<NotReadyReason>,
     /// Free disk space and disk budget usage.
     pub disk: DiskSnapshot,
     /// All topics, sorted by name. Includes the internal topics, whose names start with two underscores.
@@ -56,7 +57,7 @@ pub struct Snapshot {
     /// The memory topics and memory queues that are open, by name.
     pub memory_topics: Vec<MemoryTopicSnapshot>,
     /// The open Kafka listeners.
-    pub ports: Vec<PortSnapshot>,
+    pub ports: Vec<ListenerSnapshot>,
     /// Number of group members evicted since the broker was opened.
     pub members_evicted: u64,
     /// Records that groups and queues have [skipped](crate::Alert::RecordsSkipped) since the broker was opened.
@@ -67,7 +68,8 @@ pub struct Snapshot {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
-pub enum Unready {
+#[doc(alias = "Unready")]
+pub enum NotReadyReason {
     /// A topic is being opened, which can include crash recovery. Calls that open another topic wait until it finishes.
     Opening(TopicName),
     /// The partition has failed: it rejects writes because a write or fsync returned an error.
@@ -83,7 +85,7 @@ pub enum Unready {
     NoMajority,
 }
 
-impl fmt::Display for Unready {
+impl fmt::Display for NotReadyReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Opening(topic) => write!(f, "{topic} is being opened"),
@@ -213,11 +215,12 @@ pub struct MemoryTopicSnapshot {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
-pub struct PortSnapshot {
+#[doc(alias = "PortSnapshot")]
+pub struct ListenerSnapshot {
     /// The address that the listener is bound to.
     pub addr: SocketAddr,
     /// The listener's connection and request counters.
-    pub metrics: PortMetrics,
+    pub metrics: ListenerMetrics,
     /// The connected clients, with the client IDs that they sent.
     pub clients: Vec<ClientSnapshot>,
 }
@@ -258,11 +261,11 @@ impl Broker {
     ///
     /// # Errors
     /// [`Error::Denied`](crate::Error::Denied), [`Error::Closed`](crate::Error::Closed).
-    pub fn snapshot(&self) -> Result<Snapshot> {
-        self.check_keeper(Operation::Describe)?;
+    pub fn snapshot(&self) -> Result<MetricsSnapshot> {
+        self.check_operator(Operation::Describe)?;
         // Load the offsets committed before this restart. A read error is ignored here; group members receive it.
         let _ = self.all_groups().offsets_if_any();
-        Ok(self.look())
+        Ok(self.collect_metrics())
     }
 
     /// Returns the reasons why the broker is not ready, or an empty list if it is ready. This is cheaper than taking a
@@ -270,26 +273,33 @@ impl Broker {
     ///
     /// # Errors
     /// As [`snapshot`](Self::snapshot).
-    pub fn unready(&self) -> Result<Vec<Unready>> {
-        self.check_keeper(Operation::Describe)?;
+    #[doc(alias = "unready")]
+    pub fn readiness_problems(&self) -> Result<Vec<NotReadyReason>> {
+        self.check_operator(Operation::Describe)?;
         let partitions = self.registry().home().housekeeper.open();
         Ok(self.unready_of(partitions.iter(), &self.disk()))
     }
 
+    /// The former name of [`readiness_problems`](Self::readiness_problems).
+    #[doc(hidden)]
+    pub fn unready(&self) -> Result<Vec<NotReadyReason>> {
+        self.readiness_problems()
+    }
+
     /// Checks that the caller may perform `operation` on the cluster resource, and that the broker is open.
-    fn check_keeper(&self, operation: Operation) -> Result<()> {
+    fn check_operator(&self, operation: Operation) -> Result<()> {
         self.caller().check(operation, &Resource::CLUSTER)?;
         self.registry().home().check_open()
     }
 
     /// Builds a metrics snapshot without checking permissions or opening any topic.
-    fn look(&self) -> Snapshot {
+    fn collect_metrics(&self) -> MetricsSnapshot {
         let home = self.registry().home();
-        let open: Open = home.housekeeper.open().into_iter().map(|open| (open.log().place(), open)).collect();
+        let open: Open = home.housekeeper.open().into_iter().map(|open| (open.log().partition_key(), open)).collect();
         let listed = home.meta.topics();
         let names: BTreeMap<TopicId, TopicName> = listed.iter().map(|(name, entry)| (entry.id, name.clone())).collect();
         let disk = self.disk();
-        Snapshot {
+        MetricsSnapshot {
             at: home.clock.now(),
             unready: self.unready_of(open.values(), &disk),
             disk,
@@ -300,21 +310,25 @@ impl Broker {
                 .map(|(queue, metrics)| QueueSnapshot { queue, metrics })
                 .collect(),
             memory_topics: self.memory_metrics(),
-            ports: self.ports().into_iter().filter_map(PortSnapshot::new).collect(),
+            ports: self.ports().into_iter().filter_map(ListenerSnapshot::new).collect(),
             members_evicted: home.alerts.evicted(),
             records_skipped: home.alerts.skipped(),
         }
     }
 
-    fn unready_of<'a>(&self, open: impl Iterator<Item = &'a Arc<Partition>>, disk: &DiskSnapshot) -> Vec<Unready> {
+    fn unready_of<'a>(
+        &self,
+        open: impl Iterator<Item = &'a Arc<Partition>>,
+        disk: &DiskSnapshot,
+    ) -> Vec<NotReadyReason> {
         let home = self.registry().home();
-        let opening = self.registry().opening().map(Unready::Opening);
-        let fenced = open.filter(|partition| is_fenced(partition)).map(|it| Unready::Fenced(it.name().clone()));
-        let wanted_bytes = home.housekeeper.budget().refused();
+        let opening = self.registry().opening().map(NotReadyReason::Opening);
+        let fenced = open.filter(|partition| is_fenced(partition)).map(|it| NotReadyReason::Fenced(it.name().clone()));
+        let wanted_bytes = home.housekeeper.budget().last_rejected();
         let is_full = wanted_bytes > 0 && !disk.has_room(wanted_bytes);
-        let full = is_full.then_some(Unready::DiskFull { wanted_bytes });
+        let full = is_full.then_some(NotReadyReason::DiskFull { wanted_bytes });
         let is_alone = home.replication.get().is_some_and(|others| !others.has_majority());
-        let alone = is_alone.then_some(Unready::NoMajority);
+        let alone = is_alone.then_some(NotReadyReason::NoMajority);
         opening.into_iter().chain(fenced).chain(full).chain(alone).collect()
     }
 
@@ -331,7 +345,7 @@ impl Broker {
 
     fn group_snapshots(&self, names: &BTreeMap<TopicId, TopicName>, open: &Open) -> Vec<GroupSnapshot> {
         let groups = self.all_groups();
-        let (mut live, taken) = (groups.look(), groups.taken());
+        let (mut live, taken) = (groups.look(), groups.reserved_groups());
         let mut offsets: BTreeMap<String, BTreeMap<TopicIdPartition, Offset>> = BTreeMap::new();
         offsets.extend(live.iter_mut().map(|(group, look)| (group.clone(), std::mem::take(&mut look.begun))));
         offsets.extend(taken.iter().map(|group| (group.clone(), BTreeMap::new())));
@@ -345,7 +359,7 @@ impl Broker {
             let mut partitions: Vec<_> = offsets.into_iter().filter_map(partition).collect();
             partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
             let (state, generation, members) = match live.get(&group) {
-                Some(Look { group, .. }) => {
+                Some(GroupView { group, .. }) => {
                     let members = group.members.iter().map(|member| GroupMember::new(member, names, now)).collect();
                     (group.state, group.generation, members)
                 }
@@ -365,7 +379,7 @@ impl Broker {
         names: &BTreeMap<TopicId, TopicName>,
         open: Option<&Arc<Partition>>,
     ) -> Option<GroupPartition> {
-        let open = open.map(|open| (open.log(), open.transactions(), open.log().visible_end(Visibility::Committed)));
+        let open = open.map(|open| (open.log(), open.transactions(), open.log().visible_end(Visibility::APPENDED)));
         // Read errors are ignored here; consumers receive them. Proxy logs are skipped so that metrics never wait for
         // another node.
         let next = open.filter(|(log, ..)| log.remote().is_none()).and_then(|(log, index, end)| {
@@ -393,9 +407,9 @@ impl DiskSnapshot {
     }
 }
 
-impl PortSnapshot {
+impl ListenerSnapshot {
     /// Reads a listener's metrics. Returns `None` if the listener is closed.
-    fn new((addr, port): (SocketAddr, Arc<dyn PortGauge>)) -> Option<Self> {
+    fn new((addr, port): (SocketAddr, Arc<dyn ListenerStats>)) -> Option<Self> {
         let (metrics, mut clients) = (port.read()?, port.clients());
         clients.sort();
         Some(Self { addr, metrics, clients })
@@ -417,7 +431,7 @@ fn settings<S: serde::Serializer>(config: &TopicConfig, serializer: S) -> Result
 }
 
 fn is_fenced(partition: &Partition) -> bool {
-    matches!(partition.log().fence(), Some(Fence::Failed { .. }))
+    matches!(partition.log().failure(), Some(LogFailure::Failed { .. }))
 }
 
 #[cfg(all(test, feature = "json"))]

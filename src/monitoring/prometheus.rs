@@ -2,10 +2,10 @@
 
 use std::fmt::Write;
 
-use crate::monitoring::Snapshot;
-use crate::monitoring::metric_families::{FAMILIES, Family, Kind};
+use crate::monitoring::MetricsSnapshot;
+use crate::monitoring::metric_families::{FAMILIES, Kind, MetricFamily};
 
-impl Snapshot {
+impl MetricsSnapshot {
     /// Formats the snapshot in the Prometheus text format, for an application that has its own HTTP server. With the
     /// feature `network`, `Broker::serve_metrics` serves this text. [`docs::operations`](crate::docs::operations) lists
     /// the metrics.
@@ -27,8 +27,8 @@ impl Snapshot {
     }
 }
 
-fn write(family: &Family, snapshot: &Snapshot, page: &mut String) {
-    let Family { name, kind, help, .. } = family;
+fn write(family: &MetricFamily, snapshot: &MetricsSnapshot, page: &mut String) {
+    let MetricFamily { name, kind, help, .. } = family;
     let mut is_first = true;
     family.each(snapshot, |labels, value| {
         if std::mem::take(&mut is_first) {

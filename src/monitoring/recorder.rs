@@ -2,13 +2,13 @@
 
 use ::metrics::{Key, Label, Level, Metadata, with_recorder};
 
-use crate::monitoring::Snapshot;
+use crate::monitoring::MetricsSnapshot;
 use crate::monitoring::metric_families::{FAMILIES, Kind};
 
 static METADATA: Metadata<'static> = Metadata::new("headwater", Level::INFO, None);
 
 /// Reports every metric in `snapshot` to the installed recorder. Does nothing if no recorder is installed.
-pub(super) fn record(snapshot: &Snapshot) {
+pub(super) fn record(snapshot: &MetricsSnapshot) {
     with_recorder(|recorder| {
         for family in FAMILIES {
             match family.kind {
@@ -42,7 +42,7 @@ mod tests {
 
     /// Test recorder that stores the latest value of each metric.
     #[derive(Default)]
-    struct Heard(Arc<Mutex<BTreeMap<String, f64>>>);
+    struct TestRecorder(Arc<Mutex<BTreeMap<String, f64>>>);
 
     struct One(String, Arc<Mutex<BTreeMap<String, f64>>>);
 
@@ -70,7 +70,7 @@ mod tests {
         }
     }
 
-    impl Recorder for Heard {
+    impl Recorder for TestRecorder {
         fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
         fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
         fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
@@ -93,7 +93,7 @@ mod tests {
         let broker = Broker::in_memory().expect("a broker");
         let topic = broker.topic("orders").create().expect("a topic");
         let mut producer = topic.producer().expect("a producer");
-        let heard = Heard::default();
+        let heard = TestRecorder::default();
         let records = || {
             let figures = heard.0.lock();
             let is_meant = |key: &&String| key.contains("messagesin") && key.contains("orders");

@@ -34,7 +34,7 @@ impl Encryption {
     }
 
     /// Returns whether every client must present a certificate.
-    pub(crate) fn knows_clients(&self) -> bool {
+    pub(crate) fn requires_client_certificate(&self) -> bool {
         #[cfg(feature = "tls")]
         return self.client_auth == ClientAuth::Required;
         #[cfg(not(feature = "tls"))]
@@ -85,7 +85,7 @@ impl Stream<'_> {
 
     /// Sends the TLS `close_notify` alert if that is possible without waiting. Without it, the peer treats the close as
     /// a truncation attack.
-    pub(crate) async fn say_goodbye(&mut self) {
+    pub(crate) async fn send_close_notify(&mut self) {
         #[cfg(feature = "tls")]
         if let Self::Tls(stream) = self {
             std::future::poll_fn(|cx| {
@@ -96,7 +96,7 @@ impl Stream<'_> {
         }
     }
 
-    fn inner(self: Pin<&mut Self>) -> Pin<&mut dyn Both> {
+    fn inner(self: Pin<&mut Self>) -> Pin<&mut dyn Duplex> {
         match self.get_mut() {
             Self::Plain(socket) => Pin::new(&mut **socket),
             #[cfg(feature = "tls")]
@@ -106,9 +106,9 @@ impl Stream<'_> {
 }
 
 /// A bidirectional async stream, usable as a trait object.
-trait Both: AsyncRead + AsyncWrite + Unpin {}
+trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin> Both for T {}
+impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 impl AsyncRead for Stream<'_> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
@@ -160,7 +160,7 @@ mod tests {
         let signed = authority.sign_params(params);
         let client = Tls::pem_bytes(signed.certificate, signed.key, &authority.certificate).unwrap();
         let port = Encryption { tls: Some(authority.tls("127.0.0.1")), client_auth: ClientAuth::Requested };
-        let clients = [(client.client_config(), "User:CN=billing"), (authority.stranger(), "User:ANONYMOUS")];
+        let clients = [(client.client_config(), "User:CN=billing"), (authority.anonymous_client(), "User:ANONYMOUS")];
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         for (config, name) in clients {

@@ -19,7 +19,7 @@ impl Counter {
 
     /// Adds `n` with a load and a store, at a tenth of the cost of an atomic add. The caller must be the only writer,
     /// for example by holding a lock, or updates are lost.
-    pub(crate) fn add_alone(&self, n: u64) {
+    pub(crate) fn add_exclusive(&self, n: u64) {
         // Relaxed, both: there is one writer, and the counter does not synchronize any other memory.
         self.0.store(self.0.load(Ordering::Relaxed) + n, Ordering::Relaxed);
     }

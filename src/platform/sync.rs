@@ -167,7 +167,7 @@ mod asymmetric {
 
 /// Permanently lowers the scheduling priority of the calling thread. Does nothing on platforms other than Linux, or if
 /// the system call fails.
-pub(crate) fn step_back() {
+pub(crate) fn lower_thread_priority() {
     #[cfg(all(target_os = "linux", not(miri)))]
     {
         // On Linux each thread has its own nice value, and raising it needs no privileges.
@@ -199,7 +199,7 @@ mod tests {
         };
         let before = nice();
         let stepped_back = std::thread::spawn(move || {
-            step_back();
+            lower_thread_priority();
             nice()
         });
         assert_eq!((stepped_back.join().expect("the thread should not panic"), nice()), (NICE.max(before), before));

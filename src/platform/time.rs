@@ -35,14 +35,14 @@ struct Manual {
     /// The total time by which the clock was advanced. `Clock::jump` does not change it.
     uptime: AtomicU64,
     /// Observers of `Clock::advance`. No callback runs and no other lock is taken while this lock is held.
-    watchers: Mutex<Vec<Weak<dyn Watcher>>>,
+    watchers: Mutex<Vec<Weak<dyn ClockObserver>>>,
 }
 
 /// An observer of a manual clock. A thread cannot sleep until a manual clock reaches some time, so timers need this
 /// notification instead.
-pub(crate) trait Watcher: fmt::Debug + Send + Sync {
+pub(crate) trait ClockObserver: fmt::Debug + Send + Sync {
     /// Handles an advance of the clock. Runs on the thread that called `Clock::advance`.
-    fn moved(&self);
+    fn on_advance(&self);
 }
 
 impl Clock {
@@ -75,7 +75,7 @@ impl Clock {
                 watchers.retain(|watcher| watcher.strong_count() > 0);
                 watchers.iter().filter_map(Weak::upgrade).collect()
             };
-            watchers.iter().for_each(|watcher| watcher.moved());
+            watchers.iter().for_each(|watcher| watcher.on_advance());
         }
     }
 
@@ -86,7 +86,7 @@ impl Clock {
 
     /// Registers an observer that is called whenever a manual clock advances, until the observer is dropped. Does
     /// nothing for the system clock.
-    pub(crate) fn watch(&self, watcher: Weak<dyn Watcher>) {
+    pub(crate) fn watch(&self, watcher: Weak<dyn ClockObserver>) {
         if let Source::Manual(clock) = &self.0 {
             clock.watchers.lock().push(watcher);
         }

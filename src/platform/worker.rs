@@ -46,7 +46,7 @@ impl<T: Send + 'static> Worker<T> {
 
     /// Makes the thread exit after it has run the jobs that are due, without waiting for it. Jobs that are not yet due
     /// are dropped. A later job starts a new thread.
-    pub(crate) fn end(&self) {
+    pub(crate) fn stop(&self) {
         *self.jobs.lock() = None;
     }
 
@@ -71,7 +71,7 @@ fn run_one<T>(run: &dyn Fn(T), work: T) {
 }
 
 fn work<T>(jobs: &channel::Receiver<Job<T>>, run: &dyn Fn(T)) {
-    let mut later: BinaryHeap<Reverse<Later<T>>> = BinaryHeap::new();
+    let mut later: BinaryHeap<Reverse<DelayedJob<T>>> = BinaryHeap::new();
     loop {
         while let Some(Reverse(next)) = later.peek() {
             if next.due.left().is_some() {
@@ -79,16 +79,16 @@ fn work<T>(jobs: &channel::Receiver<Job<T>>, run: &dyn Fn(T)) {
             }
             later.pop().into_iter().for_each(|Reverse(job)| run_one(run, job.work));
         }
-        let patience =
+        let timeout =
             later.peek().map_or(std::time::Duration::MAX, |Reverse(next)| next.due.left().unwrap_or_default());
         let job = if later.is_empty() {
             jobs.recv().map_err(|_| RecvTimeoutError::Disconnected)
         } else {
-            jobs.recv_timeout(patience)
+            jobs.recv_timeout(timeout)
         };
         match job {
             Ok(Job { due: None, work }) => run_one(run, work),
-            Ok(Job { due: Some(due), work }) => later.push(Reverse(Later { due, work })),
+            Ok(Job { due: Some(due), work }) => later.push(Reverse(DelayedJob { due, work })),
             Err(RecvTimeoutError::Timeout) => {}
             // The worker was stopped or dropped, so the delayed jobs are no longer needed.
             Err(RecvTimeoutError::Disconnected) => return,
@@ -97,26 +97,26 @@ fn work<T>(jobs: &channel::Receiver<Job<T>>, run: &dyn Fn(T)) {
 }
 
 /// A delayed job, ordered by its deadline.
-struct Later<T> {
+struct DelayedJob<T> {
     due: Deadline,
     work: T,
 }
 
-impl<T> PartialEq for Later<T> {
+impl<T> PartialEq for DelayedJob<T> {
     fn eq(&self, other: &Self) -> bool {
         self.due == other.due
     }
 }
 
-impl<T> Eq for Later<T> {}
+impl<T> Eq for DelayedJob<T> {}
 
-impl<T> PartialOrd for Later<T> {
+impl<T> PartialOrd for DelayedJob<T> {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<T> Ord for Later<T> {
+impl<T> Ord for DelayedJob<T> {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.due.cmp(&other.due)
     }

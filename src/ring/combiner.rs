@@ -46,18 +46,18 @@ pub(crate) struct Combiner<W: Writer> {
     queue: Arc<Queue<W::Item>>,
     /// The combiner lock, which guards the writer and the queue's consumer. Lock order: the writer's own locks are
     /// taken while this one is held, never the reverse.
-    pen: CachePadded<Mutex<Desk<W>>>,
+    state: CachePadded<Mutex<CombinerState<W>>>,
     /// Number of threads that have announced that they are waiting for the lock. Each thread decrements it while
     /// holding the lock.
     announced: CachePadded<AtomicUsize>,
     /// Set when the holder has been writing for other threads for a long time and wants the next submitter to take
     /// over. If the flag is still set after that holder has left, the only cost is that one submitter waits for the
     /// lock once.
-    is_tired: AtomicBool,
+    wants_handoff: AtomicBool,
 }
 
 /// The state that the combiner lock guards.
-struct Desk<W: Writer> {
+struct CombinerState<W: Writer> {
     writer: W,
     drain: Drain<W::Item>,
 }
@@ -75,9 +75,9 @@ impl<W: Writer> Combiner<W> {
         let (queue, drain) = Queue::new(capacity);
         Self {
             queue,
-            pen: CachePadded::new(Mutex::new(Desk { writer, drain })),
+            state: CachePadded::new(Mutex::new(CombinerState { writer, drain })),
             announced: CachePadded::new(AtomicUsize::new(0)),
-            is_tired: AtomicBool::new(false),
+            wants_handoff: AtomicBool::new(false),
         }
     }
 
@@ -88,9 +88,9 @@ impl<W: Writer> Combiner<W> {
     pub(crate) fn submit(&self, item: W::Item) {
         match self.queue.push(item) {
             Ok(()) => {
-                if let Some(desk) = self.offer() {
+                if let Some(state) = self.try_lock_after_push() {
                     let mut panics = FirstPanic::default();
-                    self.serve(desk, &mut panics);
+                    self.combine(state, &mut panics);
                     panics.resume();
                 }
             }
@@ -104,14 +104,14 @@ impl<W: Writer> Combiner<W> {
     /// not call this combiner, because the lock is not reentrant.
     pub(crate) fn with<R>(&self, f: impl FnOnce(&mut W) -> R) -> R {
         let mut panics = FirstPanic::default();
-        let mut desk = self.take();
-        desk.catch_up(&mut panics);
-        let result = panics.run(|| f(&mut desk.writer));
-        panics.run(|| desk.writer.end_run());
-        let is_relieved = self.is_announced(&desk);
-        drop(desk);
-        if !is_relieved && let Some(desk) = self.look_again() {
-            self.serve(desk, &mut panics);
+        let mut state = self.lock_announced();
+        state.catch_up(&mut panics);
+        let result = panics.run(|| f(&mut state.writer));
+        panics.run(|| state.writer.end_run());
+        let is_relieved = self.has_announced_waiter(&state);
+        drop(state);
+        if !is_relieved && let Some(state) = self.recheck_queue() {
+            self.combine(state, &mut panics);
         }
         panics.resume();
         result.expect("`f` has a result, because a panic in `f` was resumed above")
@@ -119,12 +119,12 @@ impl<W: Writer> Combiner<W> {
 
     /// Tries to take the lock after a push. Returns `None` if another thread holds it and is sure to see the pushed
     /// item. If the holder has requested a handoff, waits for the lock instead.
-    fn offer(&self) -> Option<MutexGuard<'_, Desk<W>>> {
+    fn try_lock_after_push(&self) -> Option<MutexGuard<'_, CombinerState<W>>> {
         if is_seeded(Bug::CombinerNeverOffers) {
             return None;
         }
-        if let Some(desk) = self.pen.try_lock() {
-            return Some(desk);
+        if let Some(state) = self.state.try_lock() {
+            return Some(state);
         }
         if is_seeded(Bug::CombinerOffersUnfenced) {
             return None;
@@ -134,63 +134,63 @@ impl<W: Writer> Combiner<W> {
         // succeeds, this thread writes the item itself.
         // SeqCst: pairs with the fence in `recheck_queue`.
         fence(Ordering::SeqCst);
-        if let Some(desk) = self.pen.try_lock() {
-            return Some(desk);
+        if let Some(state) = self.state.try_lock() {
+            return Some(state);
         }
         // Relaxed (both): a later submitter sees a request that this one misses. The swap lets only one thread accept
         // it.
-        if self.is_tired.load(Ordering::Relaxed) && self.is_tired.swap(false, Ordering::Relaxed) {
-            return Some(self.take());
+        if self.wants_handoff.load(Ordering::Relaxed) && self.wants_handoff.swap(false, Ordering::Relaxed) {
+            return Some(self.lock_announced());
         }
         None
     }
 
     /// Blocks until it has the lock. After unlocking, the caller must recheck the queue, unless another thread has
     /// announced that it is waiting for the lock.
-    fn take(&self) -> MutexGuard<'_, Desk<W>> {
-        if let Some(desk) = self.pen.try_lock() {
-            return desk;
+    fn lock_announced(&self) -> MutexGuard<'_, CombinerState<W>> {
+        if let Some(state) = self.state.try_lock() {
+            return state;
         }
         // The counter is only read while the lock is held. The lock orders every earlier decrement before that read, so
         // a counted thread has yet to acquire the lock and will check the queue.
         // Relaxed is therefore enough, here and below: read-modify-write operations keep the count exact.
         self.announced.fetch_add(1, Ordering::Relaxed);
-        let desk = self.pen.lock();
+        let state = self.state.lock();
         if !is_seeded(Bug::CombinerStaysAnnounced) {
             self.announced.fetch_sub(1, Ordering::Relaxed); // Relaxed: ordered by the lock.
         }
-        desk
+        state
     }
 
     /// Returns whether another thread is waiting for the lock. The guard argument proves that the caller holds the
     /// lock.
-    fn is_announced(&self, _holding: &MutexGuard<'_, Desk<W>>) -> bool {
+    fn has_announced_waiter(&self, _holding: &MutexGuard<'_, CombinerState<W>>) -> bool {
         // Relaxed: ordered by the lock, as explained in `lock_announced`.
         self.announced.load(Ordering::Relaxed) > 0
     }
 
     /// Writes queued items until the queue is empty or another thread has announced that it will take the lock.
-    fn serve<'a>(&'a self, mut desk: MutexGuard<'a, Desk<W>>, panics: &mut FirstPanic) {
+    fn combine<'a>(&'a self, mut state: MutexGuard<'a, CombinerState<W>>, panics: &mut FirstPanic) {
         let run_max = self.queue.capacity();
         let mut served = 0;
         loop {
-            let taken = desk.run(run_max, panics);
+            let taken = state.run(run_max, panics);
             served += taken;
             if served >= RUNS_MAX * run_max {
                 // Relaxed: this is only a request. The holder still may not leave until another thread announces
                 // itself.
-                self.is_tired.store(true, Ordering::Relaxed);
+                self.wants_handoff.store(true, Ordering::Relaxed);
             }
-            let is_relieved = self.is_announced(&desk);
+            let is_relieved = self.has_announced_waiter(&state);
             if taken == run_max && !is_relieved {
                 continue;
             }
-            drop(desk);
+            drop(state);
             if is_relieved {
                 return;
             }
-            match self.look_again() {
-                Some(again) => desk = again,
+            match self.recheck_queue() {
+                Some(again) => state = again,
                 None => return,
             }
         }
@@ -198,7 +198,7 @@ impl<W: Writer> Combiner<W> {
 
     /// Checks the queue after unlocking. Returns the lock again if there is an item to write and no other thread has
     /// taken the lock.
-    fn look_again(&self) -> Option<MutexGuard<'_, Desk<W>>> {
+    fn recheck_queue(&self) -> Option<MutexGuard<'_, CombinerState<W>>> {
         if is_seeded(Bug::CombinerLeavesUnseen) {
             return None;
         }
@@ -206,11 +206,11 @@ impl<W: Writer> Combiner<W> {
             // SeqCst: pairs with the fence in `try_lock_after_push`.
             fence(Ordering::SeqCst);
         }
-        if self.queue.is_empty() { None } else { self.pen.try_lock() }
+        if self.queue.is_empty() { None } else { self.state.try_lock() }
     }
 }
 
-impl<W: Writer> Desk<W> {
+impl<W: Writer> CombinerState<W> {
     /// Writes up to `run_max` published items and ends the run. Stops early if a write panics. Returns the number of
     /// items that were popped.
     fn run(&mut self, run_max: usize, panics: &mut FirstPanic) -> usize {
@@ -255,12 +255,12 @@ mod tests {
 
     /// A writer that records its calls: `Some` for an item and `None` for the end of a run.
     #[derive(Default)]
-    struct Journal(Vec<Option<u32>>);
+    struct RecordingWriter(Vec<Option<u32>>);
 
     /// An item that makes `RecordingWriter::write` panic.
     const BAD: u32 = u32::MAX;
 
-    impl Writer for Journal {
+    impl Writer for RecordingWriter {
         type Item = u32;
 
         fn write(&mut self, item: u32) {
@@ -273,7 +273,7 @@ mod tests {
         }
     }
 
-    impl Journal {
+    impl RecordingWriter {
         fn items(&self) -> Vec<u32> {
             self.0.iter().copied().flatten().collect()
         }
@@ -281,27 +281,31 @@ mod tests {
 
     /// Runs `meanwhile` while another thread holds the lock inside `with`. That thread then runs `ending`. Returns
     /// whether its `with` call panicked.
-    fn while_held(combiner: &Combiner<Journal>, ending: fn(&mut Journal), meanwhile: impl FnOnce()) -> bool {
+    fn while_held(
+        combiner: &Combiner<RecordingWriter>,
+        ending: fn(&mut RecordingWriter),
+        meanwhile: impl FnOnce(),
+    ) -> bool {
         let (held, is_held) = mpsc::channel();
-        let (let_go, may_let_go) = mpsc::channel();
+        let (release, released) = mpsc::channel();
         thread::scope(|scope| {
             let holder = scope.spawn(move || {
                 combiner.with(|writer| {
                     held.send(()).expect("the test should be waiting");
-                    may_let_go.recv().expect("the test should release the holder");
+                    released.recv().expect("the test should release the holder");
                     ending(writer);
                 });
             });
             is_held.recv().expect("the holder should take the lock");
             meanwhile();
-            let_go.send(()).expect("the holder should be waiting");
+            release.send(()).expect("the holder should be waiting");
             holder.join().is_err()
         })
     }
 
     #[test]
     fn uncontended_submit_writes_item_and_ends_run() {
-        let combiner = Combiner::new(4, Journal::default());
+        let combiner = Combiner::new(4, RecordingWriter::default());
         combiner.submit(1);
         combiner.submit(2);
         assert_eq!(combiner.with(|writer| writer.0.clone()), [Some(1), None, Some(2), None]);
@@ -310,14 +314,14 @@ mod tests {
 
     #[test]
     fn holder_writes_items_of_nonblocking_submitters_in_one_run() {
-        let combiner = Combiner::new(4, Journal::default());
+        let combiner = Combiner::new(4, RecordingWriter::default());
         assert!(!while_held(&combiner, |writer| writer.write(0), || (1..=3).for_each(|n| combiner.submit(n))));
         assert_eq!(combiner.with(|writer| writer.0.clone()), [Some(0), None, Some(1), Some(2), Some(3), None]);
     }
 
     #[test]
     fn submit_to_full_queue_blocks_and_keeps_order() {
-        let combiner = Arc::new(Combiner::new(2, Journal::default()));
+        let combiner = Arc::new(Combiner::new(2, RecordingWriter::default()));
         let mut submitter = None;
         while_held(
             &combiner,
@@ -337,7 +341,7 @@ mod tests {
 
     #[test]
     fn write_panic_loses_one_item_and_propagates_to_holder() {
-        let combiner = Combiner::new(4, Journal::default());
+        let combiner = Combiner::new(4, RecordingWriter::default());
         let has_panicked =
             while_held(&combiner, |_| {}, || [1, BAD, 2, BAD].into_iter().for_each(|n| combiner.submit(n)));
         assert!(has_panicked, "the panic should propagate on the lock holder's thread");
@@ -347,7 +351,7 @@ mod tests {
 
     #[test]
     fn with_writes_earlier_items_first_despite_panic() {
-        let combiner = Arc::new(Combiner::new(4, Journal::default()));
+        let combiner = Arc::new(Combiner::new(4, RecordingWriter::default()));
         let (found, finds) = mpsc::channel();
         let mut taker = None;
         while_held(
@@ -369,28 +373,28 @@ mod tests {
 
     #[test]
     fn panic_in_with_strands_no_items() {
-        let combiner = Combiner::new(4, Journal::default());
+        let combiner = Combiner::new(4, RecordingWriter::default());
         assert!(while_held(&combiner, |_| panic!("deliberate panic in the holder"), || combiner.submit(1)));
         combiner
-            .pen
+            .state
             .try_lock()
             .map(|desk| assert_eq!(desk.writer.0, [None, Some(1), None]))
             .expect("the lock should be free");
         catch_unwind(AssertUnwindSafe(|| combiner.submit(BAD))).expect_err("the panic should propagate");
-        combiner.pen.try_lock().map(|desk| assert_eq!(desk.writer.items(), [1])).expect("the lock should be free");
+        combiner.state.try_lock().map(|desk| assert_eq!(desk.writer.items(), [1])).expect("the lock should be free");
     }
 
     /// A writer that keeps its first thread busy. Each write on that thread waits until there is another item, or until
     /// another thread is waiting for the lock.
     #[derive(Default)]
-    struct Unending {
-        combiner: OnceLock<Weak<Combiner<Unending>>>,
+    struct BusyWriter {
+        combiner: OnceLock<Weak<Combiner<BusyWriter>>>,
         is_busy: Arc<AtomicBool>,
         first: Option<thread::ThreadId>,
         written_by_first: usize,
     }
 
-    impl Writer for Unending {
+    impl Writer for BusyWriter {
         type Item = bool;
 
         fn write(&mut self, is_last: bool) {
@@ -415,7 +419,7 @@ mod tests {
         const CAPACITY: usize = 4;
         const FED: usize = 10_000;
         let is_busy = Arc::new(AtomicBool::new(false));
-        let writer = Unending { is_busy: Arc::clone(&is_busy), ..Unending::default() };
+        let writer = BusyWriter { is_busy: Arc::clone(&is_busy), ..BusyWriter::default() };
         let combiner = Arc::new(Combiner::new(CAPACITY, writer));
         combiner.with(|writer| writer.combiner.set(Arc::downgrade(&combiner))).expect("the combiner is set only once");
         thread::scope(|scope| {
@@ -443,7 +447,7 @@ mod tests {
     fn contended_combiner_writes_each_item_once_in_thread_order() {
         const THREADS: u32 = 8;
         const EACH: u32 = 20_000;
-        let combiner = Combiner::new(64, Journal::default());
+        let combiner = Combiner::new(64, RecordingWriter::default());
         thread::scope(|scope| {
             for thread in 0..THREADS {
                 let combiner = &combiner;
@@ -461,8 +465,8 @@ mod tests {
             }
         });
         // Avoid `with`, which would write stranded items and hide the bug.
-        let desk = combiner.pen.try_lock().expect("the lock should be free");
-        let items = desk.writer.items();
+        let state = combiner.state.try_lock().expect("the lock should be free");
+        let items = state.writer.items();
         assert_eq!(items.len(), (THREADS * EACH) as usize, "no item should be stranded");
         for thread in 0..THREADS {
             let own: Vec<u32> =

@@ -230,9 +230,9 @@ mod tests {
     }
 
     /// A value that counts drops. Dropping the value numbered 2 panics.
-    struct Fragile<'a>(usize, &'a AtomicUsize);
+    struct PanicsOnDrop<'a>(usize, &'a AtomicUsize);
 
-    impl Drop for Fragile<'_> {
+    impl Drop for PanicsOnDrop<'_> {
         fn drop(&mut self) {
             self.1.fetch_add(1, Ordering::Relaxed);
             assert_ne!(self.0, 2, "deliberate panic when dropping value 2");
@@ -242,12 +242,12 @@ mod tests {
     #[test]
     fn dropped_queue_drops_each_value_once_despite_panic() {
         let dropped = AtomicUsize::new(0);
-        let (queue, mut drain) = Queue::<Fragile>::new(4);
+        let (queue, mut drain) = Queue::<PanicsOnDrop>::new(4);
         for n in 0..6 {
             if n >= 4 {
                 assert_eq!(drain.pop().map(|value| value.0), Some(n - 4));
             }
-            assert!(queue.push(Fragile(n, &dropped)).is_ok());
+            assert!(queue.push(PanicsOnDrop(n, &dropped)).is_ok());
         }
         assert_eq!(dropped.load(Ordering::Relaxed), 2, "only the two popped values should be dropped");
         drop(queue);

@@ -17,7 +17,7 @@ use crossbeam::utils::CachePadded;
 use crate::common::config::WaitStrategy;
 use crate::platform::sync::{AtomicUsize, Barrier, IS_MODEL, Mutex, Ordering, spin_loop, thread, yield_now};
 use crate::platform::time::Deadline;
-use crate::ring::seeded_bugs::{Bug, is_light_half_left_out, is_seeded};
+use crate::ring::seeded_bugs::{Bug, is_light_barrier_skipped, is_seeded};
 
 /// An eventcount that wakes all threads and tasks waiting for a condition to change.
 pub(crate) struct Notify {
@@ -26,20 +26,20 @@ pub(crate) struct Notify {
     waiting: CachePadded<AtomicUsize>,
     barrier: Barrier,
     /// The waiters' wakers. No waker code runs and no other lock is taken while this lock is held.
-    registered: Mutex<Registered>,
+    registered: Mutex<WakerSlab>,
 }
 
 /// A slab of registered wakers. A notification removes them all and increments the epoch, which invalidates all keys.
 #[derive(Default)]
-struct Registered {
+struct WakerSlab {
     epoch: u64,
-    places: Vec<Option<Waker>>,
+    wakers: Vec<Option<Waker>>,
     free: Vec<usize>,
 }
 
 /// The key of a registered waker. It is valid only during the epoch in which it was issued.
 #[derive(Clone, Copy)]
-struct Place {
+struct WakerKey {
     epoch: u64,
     index: usize,
 }
@@ -50,13 +50,13 @@ impl Notify {
         Self {
             waiting: CachePadded::new(AtomicUsize::new(0)),
             barrier: Barrier::new(),
-            registered: Mutex::new(Registered::default()),
+            registered: Mutex::new(WakerSlab::default()),
         }
     }
 
     /// Creates a `Notify` for events that almost always have a waiter. Both sides use an ordinary fence, so waiting
     /// does not interrupt other cores with `membarrier`.
-    pub(crate) fn awaited() -> Self {
+    pub(crate) fn symmetric() -> Self {
         Self { barrier: Barrier::SYMMETRIC, ..Self::new() }
     }
 
@@ -67,7 +67,7 @@ impl Notify {
     /// did not cause it and the panic hook has already reported it.
     #[inline]
     pub(crate) fn notify_all(&self) {
-        if !is_light_half_left_out() {
+        if !is_light_barrier_skipped() {
             // The notifier changes the condition, runs this light barrier, and checks for waiters. A waiter registers,
             // runs the heavy barrier in `Waiting::arm`, and checks the condition. So at least one sees the other's
             // store.
@@ -88,7 +88,7 @@ impl Notify {
             registered.free.clear();
             // Relaxed: stored under the lock. A notifier that sees the old count only takes the lock unnecessarily.
             self.waiting.store(0, Ordering::Relaxed);
-            std::mem::take(&mut registered.places)
+            std::mem::take(&mut registered.wakers)
         };
         for waker in places.into_iter().flatten() {
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| waker.wake())) {
@@ -108,7 +108,11 @@ impl Notify {
 
     /// Blocks like [`wait`](Self::wait), but parks without spinning first. Use this for events that arrive over the
     /// network, because the thread that delivers them may need this core.
-    pub(crate) fn wait_asleep<R>(&self, deadline: Deadline, mut ready: impl FnMut() -> Option<R>) -> Option<R> {
+    pub(crate) fn wait_without_spinning<R>(
+        &self,
+        deadline: Deadline,
+        mut ready: impl FnMut() -> Option<R>,
+    ) -> Option<R> {
         ready().or_else(|| sleep(&[self], deadline, ready))
     }
 
@@ -121,33 +125,33 @@ impl Notify {
     /// Blocks like [`wait`](Self::wait), but spins as the caller's `backoff` directs, and updates its spin budget.
     pub(crate) fn wait_with<R>(
         &self,
-        patience: &mut Patience,
+        backoff: &mut SpinBackoff,
         deadline: Deadline,
         ready: impl FnMut() -> Option<R>,
     ) -> Option<R> {
-        wait_with(patience, &[self], deadline, ready)
+        wait_with(backoff, &[self], deadline, ready)
     }
 
     /// Registers `waker`, or updates an existing registration. Returns the registration's key.
-    fn register(&self, place: Option<Place>, waker: &Waker) -> Place {
+    fn register(&self, key: Option<WakerKey>, waker: &Waker) -> WakerKey {
         // Cloning and dropping a waker run user code, so both happen outside the lock.
         let mut spare = Some(waker.clone());
-        let place = {
+        let key = {
             let mut registered = self.registered.lock();
-            let place = registered.enter(place, &mut spare);
+            let key = registered.insert(key, &mut spare);
             // Relaxed: ordered by the heavy barrier in `Waiting::arm`.
             self.waiting.store(registered.count(), Ordering::Relaxed);
-            place
+            key
         };
         drop(spare);
-        place
+        key
     }
 
     /// Removes a registration, unless a notification has already removed it.
-    fn deregister(&self, place: Place) {
+    fn deregister(&self, key: WakerKey) {
         let waker = {
             let mut registered = self.registered.lock();
-            let waker = registered.leave(place);
+            let waker = registered.remove(key);
             // Relaxed: a notifier that sees the old count only takes the lock unnecessarily.
             self.waiting.store(registered.count(), Ordering::Relaxed);
             waker
@@ -163,47 +167,47 @@ impl fmt::Debug for Notify {
     }
 }
 
-impl Registered {
+impl WakerSlab {
     fn count(&self) -> usize {
-        self.places.len() - self.free.len()
+        self.wakers.len() - self.free.len()
     }
 
     /// Stores the waker under `key` if that key is still valid, or else under a new key. On return, `waker` holds the
     /// unused or replaced waker, if any, which the caller must drop outside the lock.
-    fn enter(&mut self, place: Option<Place>, waker: &mut Option<Waker>) -> Place {
-        if let Some(place) = place.filter(|place| place.epoch == self.epoch) {
-            let entry = &mut self.places[place.index];
+    fn insert(&mut self, key: Option<WakerKey>, waker: &mut Option<Waker>) -> WakerKey {
+        if let Some(key) = key.filter(|key| key.epoch == self.epoch) {
+            let entry = &mut self.wakers[key.index];
             let is_same = entry.as_ref().zip(waker.as_ref()).is_some_and(|(old, new)| old.will_wake(new));
             if !is_same {
                 std::mem::swap(entry, waker);
             }
-            return place;
+            return key;
         }
         let index = match self.free.pop() {
             Some(index) => {
-                self.places[index] = waker.take();
+                self.wakers[index] = waker.take();
                 index
             }
             None => {
-                self.places.push(waker.take());
-                self.places.len() - 1
+                self.wakers.push(waker.take());
+                self.wakers.len() - 1
             }
         };
-        Place { epoch: self.epoch, index }
+        WakerKey { epoch: self.epoch, index }
     }
 
-    fn leave(&mut self, place: Place) -> Option<Waker> {
+    fn remove(&mut self, key: WakerKey) -> Option<Waker> {
         if is_seeded(Bug::NotifyForgetsEpoch) {
-            let waker = self.places.get_mut(place.index).and_then(Option::take);
-            self.free.extend(waker.is_some().then_some(place.index));
+            let waker = self.wakers.get_mut(key.index).and_then(Option::take);
+            self.free.extend(waker.is_some().then_some(key.index));
             return waker;
         }
-        if place.epoch != self.epoch {
+        if key.epoch != self.epoch {
             return None;
         }
-        self.free.push(place.index);
-        let waker = self.places[place.index].take();
-        debug_assert!(waker.is_some(), "waker {} of epoch {} was removed twice", place.index, place.epoch);
+        self.free.push(key.index);
+        let waker = self.wakers[key.index].take();
+        debug_assert!(waker.is_some(), "waker {} of epoch {} was removed twice", key.index, key.epoch);
         waker
     }
 }
@@ -214,13 +218,13 @@ impl Registered {
 /// pointer to the `Notify`, such as `Arc<Notify>`.
 pub(crate) struct Waiting<N: Deref<Target = Notify>> {
     notify: N,
-    place: Option<Place>,
+    key: Option<WakerKey>,
 }
 
 impl<N: Deref<Target = Notify>> Waiting<N> {
     /// Creates a waiter that is not yet registered.
     pub(crate) fn new(notify: N) -> Self {
-        Self { notify, place: None }
+        Self { notify, key: None }
     }
 
     /// Returns `Poll::Ready` if `ready` returns `Some`. Otherwise registers the task's waker and returns
@@ -241,14 +245,14 @@ impl<N: Deref<Target = Notify>> Waiting<N> {
 
     /// Registers `waker`. The caller must check its condition again afterwards, before it sleeps.
     pub(crate) fn arm(&mut self, waker: &Waker) {
-        self.place = Some(self.notify.register(self.place, waker));
+        self.key = Some(self.notify.register(self.key, waker));
         // This pairs with the light barrier in `Notify::notify_all`.
         self.notify.barrier.heavy();
     }
 
     /// Deregisters the waker, if one is registered.
     pub(crate) fn disarm(&mut self) {
-        if let Some(place) = self.place.take() {
+        if let Some(place) = self.key.take() {
             self.notify.deregister(place);
         }
     }
@@ -262,14 +266,14 @@ impl<N: Deref<Target = Notify>> Drop for Waiting<N> {
 
 impl<N: Deref<Target = Notify>> fmt::Debug for Waiting<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Waiting").field("is_registered", &self.place.is_some()).finish_non_exhaustive()
+        f.debug_struct("Waiting").field("is_registered", &self.key.is_some()).finish_non_exhaustive()
     }
 }
 
 /// Calls the equivalent of [`Waiting::arm`] on several waiters, with a single heavy barrier for all of them.
 pub(crate) fn arm_all<N: Deref<Target = Notify>>(waiting: &mut [Waiting<N>], waker: &Waker) {
     for one in &mut *waiting {
-        one.place = Some(one.notify.register(one.place, waker));
+        one.key = Some(one.notify.register(one.key, waker));
     }
     // This pairs with the light barrier in each `Notify::notify_all`. Using the barrier of one of the waiters would be
     // wrong: it may be symmetric, and a symmetric fence does not order another `Notify`'s compiler-only fence.
@@ -278,11 +282,11 @@ pub(crate) fn arm_all<N: Deref<Target = Notify>>(waiting: &mut [Waiting<N>], wak
 
 /// Blocks like [`Notify::wait`], but wakes up when any of `notifies` is notified.
 pub(crate) fn wait_any<R>(notifies: &[&Notify], deadline: Deadline, ready: impl FnMut() -> Option<R>) -> Option<R> {
-    wait_with(&mut Patience::new(WaitStrategy::Park), notifies, deadline, ready)
+    wait_with(&mut SpinBackoff::new(WaitStrategy::Park), notifies, deadline, ready)
 }
 
 fn wait_with<R>(
-    patience: &mut Patience,
+    backoff: &mut SpinBackoff,
     notifies: &[&Notify],
     deadline: Deadline,
     mut ready: impl FnMut() -> Option<R>,
@@ -291,7 +295,7 @@ fn wait_with<R>(
         return Some(answer);
     }
     deadline.left()?;
-    if let Some(answer) = patience.ask_awake(deadline, &mut ready) {
+    if let Some(answer) = backoff.poll_before_parking(deadline, &mut ready) {
         return Some(answer);
     }
     sleep(notifies, deadline, ready)
@@ -318,14 +322,14 @@ fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() ->
 
 /// Adaptive policy for how long a waiter spins and yields before it parks.
 #[derive(Clone, Debug)]
-pub(crate) struct Patience {
+pub(crate) struct SpinBackoff {
     strategy: WaitStrategy,
     /// Number of spins for the next wait. It is halved when spinning fails, because the notifying thread is then
     /// probably waiting for this core.
     spins: u32,
 }
 
-impl Patience {
+impl SpinBackoff {
     /// Maximum number of spins before yielding, which takes about 4 µs.
     const SPINS_MAX: u32 = 100;
     const SPINS_MIN: u32 = 4;
@@ -340,20 +344,20 @@ impl Patience {
 
     /// Polls `ready` without parking. `BusySpin` and `Yield` poll until the deadline. `Park` polls for about as long as
     /// it would take to wake an idle core.
-    fn ask_awake<R>(&mut self, deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
+    fn poll_before_parking<R>(&mut self, deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
         if IS_MODEL {
             // The models test parking and waking. Spinning would only enlarge their state space.
             return None;
         }
         match self.strategy {
-            WaitStrategy::BusySpin => ask_on(deadline, ready, || (0..16).for_each(|_| spin_loop())),
-            WaitStrategy::Yield => self.ask_spinning(ready).or_else(|| ask_on(deadline, ready, yield_now)),
-            WaitStrategy::Park => self.ask_for_a_while(deadline, ready),
+            WaitStrategy::BusySpin => poll_until(deadline, ready, || (0..16).for_each(|_| spin_loop())),
+            WaitStrategy::Yield => self.poll_spinning(ready).or_else(|| poll_until(deadline, ready, yield_now)),
+            WaitStrategy::Park => self.poll_briefly(deadline, ready),
         }
     }
 
     /// Polls `ready` in a spin loop without yielding, and adapts the spin budget to the outcome.
-    fn ask_spinning<R>(&mut self, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
+    fn poll_spinning<R>(&mut self, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
         for _ in 0..self.spins {
             spin_loop();
             if let Some(answer) = ready() {
@@ -365,8 +369,8 @@ impl Patience {
         None
     }
 
-    fn ask_for_a_while<R>(&mut self, deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
-        if let Some(answer) = self.ask_spinning(ready) {
+    fn poll_briefly<R>(&mut self, deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
+        if let Some(answer) = self.poll_spinning(ready) {
             return Some(answer);
         }
         let awake = Deadline::after(Self::AWAKE_MAX);
@@ -384,7 +388,7 @@ impl Patience {
 }
 
 /// Alternates between `pass_time` and `ready` until `ready` returns `Some` or the deadline passes.
-fn ask_on<R>(deadline: Deadline, ready: &mut impl FnMut() -> Option<R>, mut pass_time: impl FnMut()) -> Option<R> {
+fn poll_until<R>(deadline: Deadline, ready: &mut impl FnMut() -> Option<R>, mut pass_time: impl FnMut()) -> Option<R> {
     loop {
         pass_time();
         if let Some(answer) = ready() {
@@ -416,19 +420,19 @@ mod tests {
 
     /// A waker that counts its wake-ups and can be configured to panic.
     #[derive(Default)]
-    struct Woken {
+    struct CountingWaker {
         times: AtomicUsize,
-        is_fragile: bool,
+        panics: bool,
     }
 
-    impl Wake for Woken {
+    impl Wake for CountingWaker {
         fn wake(self: Arc<Self>) {
             self.times.fetch_add(1, Ordering::Relaxed);
-            assert!(!self.is_fragile, "deliberate panic in a waker");
+            assert!(!self.panics, "deliberate panic in a waker");
         }
     }
 
-    impl Woken {
+    impl CountingWaker {
         fn times(&self) -> usize {
             self.times.load(Ordering::Relaxed)
         }
@@ -441,7 +445,7 @@ mod tests {
     #[test]
     fn pending_future_is_woken_once_per_registration() {
         let notify = Arc::new(Notify::new());
-        let woken = Arc::new(Woken::default());
+        let woken = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut cx = Context::from_waker(&waker);
         let mut waiting = Waiting::new(Arc::clone(&notify));
@@ -459,7 +463,7 @@ mod tests {
     #[test]
     fn future_wakes_the_task_that_polled_last() {
         let notify = Notify::new();
-        let tasks = [Arc::new(Woken::default()), Arc::new(Woken::default())];
+        let tasks = [Arc::new(CountingWaker::default()), Arc::new(CountingWaker::default())];
         let mut waiting = Waiting::new(&notify);
         for task in &tasks {
             let waker = Waker::from(Arc::clone(task));
@@ -472,7 +476,7 @@ mod tests {
     #[test]
     fn dropped_or_finished_future_frees_its_registration() {
         let notify = Notify::new();
-        let woken = Arc::new(Woken::default());
+        let woken = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut many: Vec<_> = (0..5).map(|_| Waiting::new(&notify)).collect();
         many.iter_mut().for_each(|waiting| waiting.arm(&waker));
@@ -486,7 +490,7 @@ mod tests {
         let mut done = Waiting::new(&notify);
         let polled = done.poll_ready(&mut Context::from_waker(&waker), || answers.next().flatten());
         assert_eq!((polled, waiting_count(&notify)), (Poll::Ready(1), 2), "the recheck should succeed and deregister");
-        assert_eq!(notify.registered.lock().places.len(), 5, "freed slots should be reused");
+        assert_eq!(notify.registered.lock().wakers.len(), 5, "freed slots should be reused");
         notify.notify_all();
         assert_eq!((woken.times(), Arc::strong_count(&woken)), (2, 2));
     }
@@ -494,7 +498,7 @@ mod tests {
     #[test]
     fn stale_registration_does_not_remove_newer_waker() {
         let notify = Notify::new();
-        let woken = Arc::new(Woken::default());
+        let woken = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut early = Waiting::new(&notify);
         early.arm(Waker::noop());
@@ -509,7 +513,8 @@ mod tests {
     #[test]
     fn panicking_waker_does_not_prevent_other_wakeups() {
         let notify = Notify::new();
-        let tasks = [true, false].map(|is_fragile| Arc::new(Woken { is_fragile, ..Woken::default() }));
+        let tasks =
+            [true, false].map(|is_fragile| Arc::new(CountingWaker { panics: is_fragile, ..CountingWaker::default() }));
         let mut many: Vec<_> = tasks.iter().map(|_| Waiting::new(&notify)).collect();
         for (waiting, task) in many.iter_mut().zip(&tasks) {
             waiting.arm(&Waker::from(Arc::clone(task)));
@@ -536,20 +541,20 @@ mod tests {
 
     #[test]
     fn wait_any_is_woken_by_each_notify() {
-        for spoken in 0..2 {
+        for notified in 0..2 {
             let notifies = [Notify::new(), Notify::new()];
-            let is_said = AtomicBool::new(false);
+            let is_set = AtomicBool::new(false);
             std::thread::scope(|scope| {
                 let waiter = scope.spawn(|| {
                     let both = [&notifies[0], &notifies[1]];
-                    wait_any(&both, Deadline::never(), || is_said.load(Ordering::Relaxed).then_some(()))
+                    wait_any(&both, Deadline::never(), || is_set.load(Ordering::Relaxed).then_some(()))
                 });
                 // Once registered, the waiter has stopped spinning and is parked or about to park.
                 while notifies.iter().any(|notify| waiting_count(notify) == 0) {
                     yield_now();
                 }
-                is_said.store(true, Ordering::Relaxed);
-                notifies[spoken].notify_all();
+                is_set.store(true, Ordering::Relaxed);
+                notifies[notified].notify_all();
                 assert_eq!(waiter.join().expect("the waiter should not panic"), Some(()));
             });
             assert!(notifies.iter().all(|notify| waiting_count(notify) == 0));

@@ -77,7 +77,7 @@ pub(crate) use planting::{is_seeded, plant};
 /// That is the case for the missing-fence bug itself, and for the missing-Release bugs that the fence would mask. In
 /// the models the light half is a full fence, which also releases earlier writes. In production it can be just a
 /// compiler fence, which does not.
-pub(crate) fn is_light_half_left_out() -> bool {
+pub(crate) fn is_light_barrier_skipped() -> bool {
     [Bug::NotifyWithoutFence, Bug::RingPublishesRelaxed, Bug::RingMarksRelaxed].into_iter().any(is_seeded)
 }
 

@@ -48,8 +48,8 @@ impl<T> Slot<T> {
             unsafe { place.cast::<T>().write(value) };
         });
         // Release: pairs with the Acquire in `stamp`, so the consumer sees the value. Relaxed is a seeded bug.
-        let hand_over = if is_seeded(Bug::QueuePublishesRelaxed) { Ordering::Relaxed } else { Ordering::Release };
-        self.stamp.store(position + 1, hand_over);
+        let ordering = if is_seeded(Bug::QueuePublishesRelaxed) { Ordering::Relaxed } else { Ordering::Release };
+        self.stamp.store(position + 1, ordering);
     }
 
     /// Moves the value out and passes the slot to the producer that will claim position `free_for`.

@@ -10,13 +10,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::kafka::context::connection_state::Peer;
-use crate::net::security::auth_state::Standing;
+use crate::kafka::context::connection_state::ConnectionState;
+use crate::net::security::auth_state::AuthState;
 use crate::net::task::{caught, unless};
-use crate::server::connection::End;
-use crate::server::http_connection::serve_page;
-use crate::server::kafka_connection::converse;
-use crate::server::listener_state::{Door, Place, count};
+use crate::server::connection::CloseReason;
+use crate::server::http_connection::serve_http;
+use crate::server::kafka_connection::serve_kafka;
+use crate::server::listener_state::{ConnectionPermit, ListenerState, count};
 
 /// Pause after a failed `accept`. The usual cause is running out of file descriptors, so an immediate retry would fail
 /// too.
@@ -25,7 +25,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 /// A listening socket and its permit. The socket is dropped first, so the address is free before `close` returns.
 pub(super) struct Listening {
     pub(super) listener: TcpListener,
-    pub(super) place: Place,
+    pub(super) place: ConnectionPermit,
 }
 
 pub(super) async fn accept(listening: Listening) {
@@ -47,26 +47,26 @@ pub(super) async fn accept(listening: Listening) {
         let id = theirs.id;
         let task = tokio::spawn(async move {
             let mut stream = stream;
-            let ended = caught(serve(&mut stream, address, &theirs.door)).await.map_err(End::from);
+            let ended = caught(serve(&mut stream, address, &theirs.door)).await.map_err(CloseReason::from);
             let counts = &theirs.door.counts;
             match ended.flatten() {
-                Err(End::Refused(refusal)) => {
+                Err(CloseReason::Refused(refusal)) => {
                     count(&counts.malformed);
                     event!(target: "headwater::network::transport", WARN, "connection closed: invalid request", peer = address, reason = refusal);
                 }
-                Err(End::Late) => {
+                Err(CloseReason::Late) => {
                     count(&counts.late);
                     event!(target: "headwater::network::transport", WARN, "connection closed: timed out", peer = address);
                 }
-                Err(End::Denied) => {
+                Err(CloseReason::Denied) => {
                     count(&counts.denied);
                     event!(target: "headwater::network::transport", WARN, "connection closed: not authenticated", peer = address);
                 }
-                Err(End::Panicked) => {
+                Err(CloseReason::Panicked) => {
                     count(&counts.panics);
                     event!(target: "headwater::network::transport", ERROR, "connection closed: the handler panicked", peer = address);
                 }
-                Err(End::Broken(error)) => {
+                Err(CloseReason::Broken(error)) => {
                     event!(target: "headwater::network::transport", DEBUG, "connection closed: I/O error", peer = address, reason = error)
                 }
                 Ok(()) => {}
@@ -76,29 +76,29 @@ pub(super) async fn accept(listening: Listening) {
             drop(stream);
         });
         // The task may have finished already.
-        if let Some(handle) = door.inside.lock().tasks.get_mut(&id) {
+        if let Some(handle) = door.connections.lock().tasks.get_mut(&id) {
             *handle = Some(task.abort_handle());
         }
     }
 }
 
 /// Performs the TLS handshake if configured, then serves the connection until it closes, fails or times out.
-async fn serve(socket: &mut TcpStream, address: SocketAddr, door: &Door) -> Result<(), End> {
+async fn serve(socket: &mut TcpStream, address: SocketAddr, door: &ListenerState) -> Result<(), CloseReason> {
     socket.set_nodelay(true)?;
     let reached = socket.local_addr()?;
     let late = Instant::now() + door.caps.frame_timeout;
     let mut shut = door.is_shut.subscribe();
     let accepting = unless(until_true(&mut shut), timeout_at(late, door.encryption.accept(socket)));
     let Some(accepted) = accepting.await else { return Ok(()) };
-    let (mut stream, principal) = accepted.map_err(|_| End::Late)?.map_err(|_| End::Denied)?;
+    let (mut stream, principal) = accepted.map_err(|_| CloseReason::Late)?.map_err(|_| CloseReason::Denied)?;
     // With SASL, the principal comes from the login and not from the client certificate.
-    let standing = if door.settings.sasl.is_some() { Standing::default() } else { Standing::known(principal) };
-    let peer = Arc::new(Peer::new(address, reached, standing));
+    let standing = if door.settings.sasl.is_some() { AuthState::default() } else { AuthState::known(principal) };
+    let peer = Arc::new(ConnectionState::new(address, reached, standing));
     let served = match &door.settings.pages {
-        Some(pages) => Box::pin(serve_page(&mut stream, &peer, door, &**pages)).await,
-        None => converse(&mut stream, &peer, door).await,
+        Some(pages) => Box::pin(serve_http(&mut stream, &peer, door, &**pages)).await,
+        None => serve_kafka(&mut stream, &peer, door).await,
     };
-    stream.say_goodbye().await;
+    stream.send_close_notify().await;
     served
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::kafka::framing::Refusal;
+use crate::kafka::framing::FrameError;
 use crate::kafka::protocol::wire::Pieces;
 use crate::net::stream::Stream;
 use crate::net::task::Panicked;
@@ -17,8 +17,8 @@ const SLICES: usize = 64;
 
 /// Reason why a connection ended abnormally.
 #[derive(Debug)]
-pub(super) enum End {
-    Refused(Refusal),
+pub(super) enum CloseReason {
+    Refused(FrameError),
     Broken(io::Error),
     Late,
     /// The client failed to authenticate, or did not authenticate in time.
@@ -26,42 +26,49 @@ pub(super) enum End {
     Panicked,
 }
 
-impl From<Refusal> for End {
-    fn from(refusal: Refusal) -> Self {
+impl From<FrameError> for CloseReason {
+    fn from(refusal: FrameError) -> Self {
         Self::Refused(refusal)
     }
 }
 
-impl From<Panicked> for End {
+impl From<Panicked> for CloseReason {
     fn from(Panicked: Panicked) -> Self {
         Self::Panicked
     }
 }
 
-impl From<io::Error> for End {
+impl From<io::Error> for CloseReason {
     fn from(error: io::Error) -> Self {
         Self::Broken(error)
     }
 }
 
 /// Writes a response. Fails if the client reads nothing for `write_timeout`.
-pub(super) async fn send(stream: &mut Stream<'_>, mut answer: Pieces, patience: Duration) -> Result<(), End> {
+pub(super) async fn send(
+    stream: &mut Stream<'_>,
+    mut answer: Pieces,
+    write_timeout: Duration,
+) -> Result<(), CloseReason> {
     while !answer.is_empty() {
         let mut slices = [IoSlice::new(&[]); SLICES];
-        let written = timeout(patience, stream.write_vectored(answer.slices(&mut slices))).await;
-        match written.map_err(|_| End::Late)?? {
+        let written = timeout(write_timeout, stream.write_vectored(answer.slices(&mut slices))).await;
+        match written.map_err(|_| CloseReason::Late)?? {
             0 => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
             written => answer.advance(written),
         }
     }
     // TLS may still hold buffered data.
-    Ok(timeout(patience, stream.flush()).await.map_err(|_| End::Late)??)
+    Ok(timeout(write_timeout, stream.flush()).await.map_err(|_| CloseReason::Late)??)
 }
 
 /// Awaits `future`, and fails with a timeout if the optional deadline `late` passes first.
-pub(super) async fn in_time<T>(late: Option<Instant>, future: impl Future<Output = Result<T, End>>) -> Result<T, End> {
+pub(super) async fn in_time<T>(
+    late: Option<Instant>,
+    future: impl Future<Output = Result<T, CloseReason>>,
+) -> Result<T, CloseReason> {
     match late {
-        Some(late) => timeout_at(late, future).await.map_err(|_| End::Late)?,
+        Some(late) => timeout_at(late, future).await.map_err(|_| CloseReason::Late)?,
         None => future.await,
     }
 }

@@ -7,31 +7,31 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::broker::auth::caller::Caller;
-use crate::kafka::context::Session;
-use crate::kafka::context::connection_state::Peer;
-use crate::kafka::context::server_state::Served;
+use crate::kafka::context::RequestContext;
+use crate::kafka::context::connection_state::ConnectionState;
+use crate::kafka::context::server_state::ServerState;
 use crate::kafka::handlers::sasl;
 use crate::kafka::protocol::wire::Pieces;
-use crate::net::http::endpoints::Pages;
-use crate::net::http::{self, Page, Request};
+use crate::net::http::endpoints::HttpHandler;
+use crate::net::http::{self, Request, Response};
 use crate::net::stream::Stream;
 use crate::net::task::unless;
 use crate::server::accept::until_true;
-use crate::server::connection::{End, send};
+use crate::server::connection::{CloseReason, send};
 use crate::server::kafka_connection::BUFFER_FREE;
-use crate::server::listener_state::{Door, Place, count};
+use crate::server::listener_state::{ConnectionPermit, ListenerState, count};
 use crate::server::memory_pool::PAGES_BYTES;
 
 /// Response header that makes a browser prompt for a user name and password.
 const ASK_LOGIN: &str = "WWW-Authenticate: Basic realm=\"Headwater\", charset=\"UTF-8\"\r\n";
 
 /// Reads one HTTP request and writes the response.
-pub(super) async fn serve_page(
+pub(super) async fn serve_http(
     stream: &mut Stream<'_>,
-    peer: &Arc<Peer>,
-    door: &Door,
-    pages: &dyn Pages,
-) -> Result<(), End> {
+    peer: &Arc<ConnectionState>,
+    door: &ListenerState,
+    pages: &dyn HttpHandler,
+) -> Result<(), CloseReason> {
     let mut come = Vec::new();
     let mut shut = door.is_shut.subscribe();
     let late = Instant::now() + door.caps.frame_timeout;
@@ -43,7 +43,7 @@ pub(super) async fn serve_page(
         }
         match unless(until_true(&mut shut), unless(sleep_until(late), stream.read_buf(&mut come))).await {
             None | Some(Some(Ok(0))) => return Ok(()),
-            Some(read) => read.ok_or(End::Late)??,
+            Some(read) => read.ok_or(CloseReason::Late)??,
         };
     };
     count(&door.counts.requests);
@@ -51,13 +51,13 @@ pub(super) async fn serve_page(
     let bytes = match log_in(&served, peer, door, &request).await {
         Some(caller) => {
             // Limit concurrent HTTP handlers, because Kafka requests need the same blocking threads.
-            let _place = door.making.acquire().await;
-            served.blocking(|| pages.page(served.broker(), &caller, &request).to_bytes(Some(&request))).await
+            let _place = door.http_permits.acquire().await;
+            served.blocking(|| pages.handle(served.broker(), &caller, &request).to_bytes(Some(&request))).await
         }
         None => {
             count(&door.counts.denied);
             let stranger =
-                Page::failure("401 Unauthorized", "authentication required; log in as a user of the broker\n");
+                Response::failure("401 Unauthorized", "authentication required; log in as a user of the broker\n");
             stranger.with_headers(ASK_LOGIN).to_bytes(Some(&request))
         }
     };
@@ -70,8 +70,10 @@ pub(super) async fn serve_page(
         Some(_) => send_bytes(stream, bytes, door).await,
         None => {
             drop(bytes);
-            let busy =
-                Page::failure("503 Service Unavailable", "the memory for HTTP responses is in use; try again later\n");
+            let busy = Response::failure(
+                "503 Service Unavailable",
+                "the memory for HTTP responses is in use; try again later\n",
+            );
             send_bytes(stream, busy.to_bytes(Some(&request)), door).await
         }
     }
@@ -79,8 +81,13 @@ pub(super) async fn serve_page(
 
 /// Authenticates an HTTP request and returns its caller. If the listener requires a login, each request must carry
 /// Basic credentials. Returns `None` if they are missing or wrong.
-async fn log_in(served: &Arc<Served>, peer: &Arc<Peer>, door: &Door, request: &Request) -> Option<Caller> {
-    let session = || Session::new(Arc::clone(served), Arc::clone(&door.settings), Arc::clone(peer), "".into());
+async fn log_in(
+    served: &Arc<ServerState>,
+    peer: &Arc<ConnectionState>,
+    door: &ListenerState,
+    request: &Request,
+) -> Option<Caller> {
+    let session = || RequestContext::new(Arc::clone(served), Arc::clone(&door.settings), Arc::clone(peer), "".into());
     if !peer.is_known() && !sasl::log_in_plainly(&session(), &request.plain_login()?).await {
         return None;
     }
@@ -88,10 +95,10 @@ async fn log_in(served: &Arc<Served>, peer: &Arc<Peer>, door: &Door, request: &R
 }
 
 /// Lets the HTTP handler sample the broker every `interval`, until the listener shuts down.
-pub(super) async fn look_on(place: Place, pages: Arc<dyn Pages>, interval: Duration) {
+pub(super) async fn sample_periodically(place: ConnectionPermit, pages: Arc<dyn HttpHandler>, interval: Duration) {
     let mut shut = place.door.is_shut.subscribe();
     while let Some(served) = place.door.served.upgrade() {
-        served.blocking(|| pages.look(served.broker())).await;
+        served.blocking(|| pages.sample(served.broker())).await;
         drop(served);
         if unless(until_true(&mut shut), sleep(interval)).await.is_none() {
             return;
@@ -99,7 +106,7 @@ pub(super) async fn look_on(place: Place, pages: Arc<dyn Pages>, interval: Durat
     }
 }
 
-async fn send_bytes(stream: &mut Stream<'_>, bytes: Vec<u8>, door: &Door) -> Result<(), End> {
+async fn send_bytes(stream: &mut Stream<'_>, bytes: Vec<u8>, door: &ListenerState) -> Result<(), CloseReason> {
     let mut answer = Pieces::default();
     answer.push(Arc::new(bytes));
     send(stream, answer, door.caps.idle_timeout).await

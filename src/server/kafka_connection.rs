@@ -14,17 +14,17 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::broker::auth::quota::Measure;
-use crate::kafka::context::Session;
-use crate::kafka::context::connection_state::Peer;
-use crate::kafka::fault::{self, Cut};
-use crate::kafka::framing::{Connection, Refusal};
-use crate::kafka::handlers::{FETCH, FOR_STRANGERS, sasl};
+use crate::broker::auth::quota::QuotaType;
+use crate::kafka::context::RequestContext;
+use crate::kafka::context::connection_state::ConnectionState;
+use crate::kafka::fault::{self, Disconnect};
+use crate::kafka::framing::{Connection, FrameError};
+use crate::kafka::handlers::{FETCH, UNAUTHENTICATED_APIS, sasl};
 use crate::net::stream::Stream;
 use crate::net::task::unless;
 use crate::server::accept::until_true;
-use crate::server::connection::{End, in_time, send};
-use crate::server::listener_state::{Door, count};
+use crate::server::connection::{CloseReason, in_time, send};
+use crate::server::listener_state::{ListenerState, count};
 
 /// Largest buffer that a connection may use without reserving memory from the shared pool.
 pub(super) const BUFFER_FREE: usize = 64 << 10;
@@ -35,14 +35,18 @@ const KEPT_TIMES: usize = 16;
 /// Minimum transfer rate for a large request, in bytes per second.
 const RATE_MIN: usize = 64 << 10;
 /// Maximum request size before the client has authenticated.
-const STRANGERS_FRAME: usize = 64 << 10;
+const UNAUTHENTICATED_FRAME_MAX: usize = 64 << 10;
 
 /// Serves Kafka requests on one connection until it closes, fails or times out.
-pub(super) async fn converse(stream: &mut Stream<'_>, peer: &Arc<Peer>, door: &Door) -> Result<(), End> {
-    door.inside.lock().add(peer);
+pub(super) async fn serve_kafka(
+    stream: &mut Stream<'_>,
+    peer: &Arc<ConnectionState>,
+    door: &ListenerState,
+) -> Result<(), CloseReason> {
+    door.connections.lock().add(peer);
     let request_bytes = door.settings.limits.request_bytes;
-    let mut inbox = Inbox {
-        connection: Connection::new(request_bytes.min(STRANGERS_FRAME)),
+    let mut inbox = ReadBuffer {
+        connection: Connection::new(request_bytes.min(UNAUTHENTICATED_FRAME_MAX)),
         peer,
         door,
         shut: door.is_shut.subscribe(),
@@ -51,18 +55,18 @@ pub(super) async fn converse(stream: &mut Stream<'_>, peer: &Arc<Peer>, door: &D
         login_by: Some(Instant::now() + door.caps.frame_timeout),
     };
     while !peer.is_known() {
-        if !answer_next(stream, &mut inbox).await? {
+        if !handle_next_request(stream, &mut inbox).await? {
             return Ok(());
         }
     }
     inbox.login_by = None;
     inbox.connection.allow(request_bytes);
-    while answer_next(stream, &mut inbox).await? {}
+    while handle_next_request(stream, &mut inbox).await? {}
     Ok(())
 }
 
 /// Reads and handles one request. Returns `false` if the connection should close.
-async fn answer_next(stream: &mut Stream<'_>, inbox: &mut Inbox<'_>) -> Result<bool, End> {
+async fn handle_next_request(stream: &mut Stream<'_>, inbox: &mut ReadBuffer<'_>) -> Result<bool, CloseReason> {
     let (door, peer, late) = (inbox.door, inbox.peer, inbox.login_by);
     if !in_time(late, inbox.receive(stream)).await? {
         return Ok(false);
@@ -72,19 +76,19 @@ async fn answer_next(stream: &mut Stream<'_>, inbox: &mut Inbox<'_>) -> Result<b
     count(&door.counts.requests);
     if peer.expects_token() {
         let Some(token) = inbox.connection.next_token()? else { return Ok(false) };
-        let session = Session::new(served, Arc::clone(&door.settings), Arc::clone(peer), "".into());
-        let answer = sasl::answer_token(&session, token).await.ok_or(End::Denied)?;
+        let session = RequestContext::new(served, Arc::clone(&door.settings), Arc::clone(peer), "".into());
+        let answer = sasl::answer_token(&session, token).await.ok_or(CloseReason::Denied)?;
         drop(session);
         in_time(late, send(stream, answer, door.caps.idle_timeout)).await?;
         return Ok(true);
     }
     let Some(mut request) = inbox.connection.next_request()? else { return Ok(false) };
-    peer.call(&request.client_id);
-    let session = Session::new(served, Arc::clone(&door.settings), Arc::clone(peer), request.client_id);
-    if !session.is_served() && !FOR_STRANGERS.contains(&request.header.api_key) {
-        return Err(End::Denied);
+    peer.set_client_id(&request.client_id);
+    let session = RequestContext::new(served, Arc::clone(&door.settings), Arc::clone(peer), request.client_id);
+    if !session.is_served() && !UNAUTHENTICATED_APIS.contains(&request.header.api_key) {
+        return Err(CloseReason::Denied);
     }
-    if peer.is_known() && session.is_in_doubt() {
+    if peer.is_known() && session.is_auth_stale() {
         // This node's access settings are stale: disconnect, so the client tries another node. The check follows the
         // login because it depends on the principal.
         return Ok(false);
@@ -92,12 +96,12 @@ async fn answer_next(stream: &mut Stream<'_>, inbox: &mut Inbox<'_>) -> Result<b
     // Do not charge unauthenticated clients. They would all share one quota, which an attacker could exhaust to block
     // logins.
     if peer.is_known() {
-        session.charge(&mut session.meter(Measure::Requests, None), 1);
+        session.charge(&mut session.meter(QuotaType::Requests, None), 1);
     }
     // Boxed because the handler's future is large and most connections are idle.
     let waits = request.header.api_key == FETCH;
     let answering = Box::pin(fault::answer(&door.script, &session, &request.header, &mut request.body));
-    let Some(answer) = unless(gone(stream.socket(), waits), answering).await else { return Ok(false) };
+    let Some(answer) = unless(disconnected(stream.socket(), waits), answering).await else { return Ok(false) };
     let (is_last, pause) = (session.is_last(), session.pause());
     // Release the broker before writing, so that a slow client cannot keep the data directory locked.
     drop(session);
@@ -107,25 +111,25 @@ async fn answer_next(stream: &mut Stream<'_>, inbox: &mut Inbox<'_>) -> Result<b
             in_time(late, send(stream, answer, door.caps.idle_timeout)).await?;
         }
         Ok(None) => {}
-        Err(Cut::Malformed(error)) => return Err(Refusal::from(error).into()),
-        Err(Cut::Scripted) => return Ok(false),
+        Err(Disconnect::Malformed(error)) => return Err(FrameError::from(error).into()),
+        Err(Disconnect::Scripted) => return Ok(false),
     }
     if is_last && !peer.is_known() {
-        return Err(End::Denied);
+        return Err(CloseReason::Denied);
     }
     if !is_last && !pause.is_zero() {
         // The response carried the throttle time. Read nothing from the client until that time has passed.
-        let quiet = unless(gone(stream.socket(), true), sleep(pause));
+        let quiet = unless(disconnected(stream.socket(), true), sleep(pause));
         let _ = unless(until_true(&mut inbox.shut), quiet).await;
     }
     Ok(!is_last)
 }
 
 /// The read side of a connection: buffered request bytes and the memory reserved for them.
-struct Inbox<'a> {
+struct ReadBuffer<'a> {
     connection: Connection,
-    peer: &'a Arc<Peer>,
-    pub(super) door: &'a Door,
+    peer: &'a Arc<ConnectionState>,
+    pub(super) door: &'a ListenerState,
     shut: watch::Receiver<bool>,
     /// Pool memory reserved for a buffer larger than [`BUFFER_FREE`].
     pub(super) memory: Option<OwnedSemaphorePermit>,
@@ -135,9 +139,9 @@ struct Inbox<'a> {
     login_by: Option<Instant>,
 }
 
-impl Inbox<'_> {
+impl ReadBuffer<'_> {
     /// Reads until a complete request is buffered. Returns `false` if the connection should close instead.
-    async fn receive(&mut self, stream: &mut Stream<'_>) -> Result<bool, End> {
+    async fn receive(&mut self, stream: &mut Stream<'_>) -> Result<bool, CloseReason> {
         if *self.shut.borrow() {
             return Ok(false);
         }
@@ -163,7 +167,7 @@ impl Inbox<'_> {
             let read = unless(until_true(&mut self.shut), unless(sleep_until(late), reading)).await;
             match read {
                 None | Some(Some(Ok(0))) => return Ok(false),
-                Some(read) => read.ok_or(End::Late)??,
+                Some(read) => read.ok_or(CloseReason::Late)??,
             };
         }
         Ok(true)
@@ -171,7 +175,7 @@ impl Inbox<'_> {
 
     /// Waits for the first bytes of a request. Returns `false` if the connection should close. Releases the read buffer
     /// if the connection stays idle for [`BUFFER_KEPT`].
-    async fn wait_idle(&mut self, stream: &mut Stream<'_>) -> Result<bool, End> {
+    async fn wait_idle(&mut self, stream: &mut Stream<'_>) -> Result<bool, CloseReason> {
         let caps = &self.door.caps;
         let patience = if self.is_new { caps.frame_timeout } else { caps.idle_timeout };
         let reading = timeout(BUFFER_KEPT.min(patience), stream.read_buf(self.connection.room()));
@@ -183,14 +187,14 @@ impl Inbox<'_> {
             }
             Some(Err(_)) => {}
         }
-        self.peer.rest();
+        self.peer.drop_cached();
         self.connection.shrink();
         self.memory = None;
         match unless(until_true(&mut self.shut), timeout(patience, stream.socket().readable())).await {
             None => Ok(false),
             Some(Ok(ready)) => Ok(ready.map(|()| true)?),
             // An idle timeout is a normal close, but a client that never sent anything counts as timed out.
-            Some(Err(_)) if self.is_new => Err(End::Late),
+            Some(Err(_)) if self.is_new => Err(CloseReason::Late),
             Some(Err(_)) => Ok(false),
         }
     }
@@ -210,7 +214,7 @@ impl Inbox<'_> {
 
     /// Waits for pool memory for the partially read request. Returns `false` if the listener shuts down. The socket is
     /// not read during the wait, so TCP applies backpressure to the client.
-    async fn reserve(&mut self) -> Result<bool, End> {
+    async fn reserve(&mut self) -> Result<bool, CloseReason> {
         // Release memory before waiting: two connections that each hold a part of the pool could deadlock.
         self.connection.shrink();
         self.memory = None;
@@ -225,14 +229,14 @@ impl Inbox<'_> {
     }
 
     /// Reserves pool memory for a response of `bytes` bytes. The caller holds the permit until the response is written.
-    async fn reserve_answer(&mut self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, End> {
+    async fn reserve_answer(&mut self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, CloseReason> {
         if bytes <= BUFFER_FREE {
             return Ok(None);
         }
         let memory = &self.door.memory;
         let max = memory.longest;
         let wanted = u32::try_from(bytes >> 10).ok().filter(|_| bytes <= max);
-        let wanted = wanted.ok_or(Refusal::Answer { bytes, max })?;
+        let wanted = wanted.ok_or(FrameError::Answer { bytes, max })?;
         if let Some(reserved) = memory.take(wanted) {
             return Ok(Some(reserved));
         }
@@ -245,7 +249,7 @@ impl Inbox<'_> {
 
 /// Completes when the client disconnects. Never completes if `is_of_interest` is false, or if unread data hides the
 /// disconnect.
-async fn gone(stream: &TcpStream, is_of_interest: bool) {
+async fn disconnected(stream: &TcpStream, is_of_interest: bool) {
     if !is_of_interest || stream.peek(&mut [0]).await.is_ok_and(|sent| sent > 0) {
         pending().await
     }

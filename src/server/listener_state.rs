@@ -8,26 +8,26 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 
-use crate::broker::listener_stats::{ClientSnapshot, PortGauge};
+use crate::broker::listener_stats::{ClientSnapshot, ListenerStats};
 use crate::common::error::Error;
-use crate::common::metrics::PortMetrics;
-use crate::kafka::context::connection_state::Peer;
-use crate::kafka::context::server_state::Served;
-use crate::kafka::context::settings::PortSettings;
-use crate::kafka::fault::Script;
+use crate::common::metrics::ListenerMetrics;
+use crate::kafka::context::connection_state::ConnectionState;
+use crate::kafka::context::server_state::ServerState;
+use crate::kafka::context::settings::ListenerSettings;
+use crate::kafka::fault::FaultInjector;
 use crate::net::stream::Encryption;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
-use crate::server::memory_pool::Memory;
+use crate::server::memory_pool::MemoryPool;
 
 /// Maximum number of HTTP responses that one listener generates concurrently.
 pub(super) const PAGES_MAX: usize = 4;
 
 /// Connection limits and timeouts of a listener.
 #[derive(Clone, Debug)]
-pub(crate) struct Caps {
+pub(crate) struct ConnectionLimits {
     /// Maximum number of open connections.
     pub(crate) connections: usize,
     /// Maximum number of open connections from one IP address.
@@ -39,7 +39,7 @@ pub(crate) struct Caps {
     pub(crate) idle_timeout: Duration,
 }
 
-impl Default for Caps {
+impl Default for ConnectionLimits {
     fn default() -> Self {
         Self {
             connections: 4096,
@@ -52,41 +52,41 @@ impl Default for Caps {
 
 /// Shared state of one listener: its settings, open connections and counters.
 #[derive(Debug)]
-pub(crate) struct Door {
+pub(crate) struct ListenerState {
     /// The server state. Upgraded only while a request is handled, so idle connections do not keep the broker open.
-    pub(super) served: Weak<Served>,
-    pub(super) settings: Arc<PortSettings>,
+    pub(super) served: Weak<ServerState>,
+    pub(super) settings: Arc<ListenerSettings>,
     pub(super) encryption: Encryption,
-    pub(super) caps: Caps,
+    pub(super) caps: ConnectionLimits,
     /// The memory pool shared by all listeners of the broker.
-    pub(super) memory: Memory,
+    pub(super) memory: MemoryPool,
     /// Permits that limit how many HTTP responses are generated concurrently.
-    pub(super) making: Semaphore,
+    pub(super) http_permits: Semaphore,
     pub(super) is_shut: watch::Sender<bool>,
     /// The listener's tasks and connection counts. Leaf lock: no other lock is taken while it is held.
-    pub(super) inside: Mutex<Inside>,
+    pub(super) connections: Mutex<Connections>,
     /// Notified when a connection or listener task ends.
     pub(super) left: Notify,
     pub(crate) counts: Counts,
     /// Faults injected into this listener for testing.
-    pub(crate) script: Script,
+    pub(crate) script: FaultInjector,
 }
 
 /// The running tasks of a listener: its accept loop and its connections.
 #[derive(Debug, Default)]
-pub(super) struct Inside {
+pub(super) struct Connections {
     last: u64,
     pub(super) tasks: HashMap<u64, Option<AbortHandle>>,
     connections: usize,
     /// Number of open connections per IP address. An entry is removed when its count reaches 0.
     by_address: HashMap<IpAddr, usize>,
     /// State of each Kafka connection. May contain dead entries for closed connections.
-    peers: Vec<Weak<Peer>>,
+    peers: Vec<Weak<ConnectionState>>,
 }
 
-impl Inside {
+impl Connections {
     /// Registers a new Kafka connection.
-    pub(super) fn add(&mut self, peer: &Arc<Peer>) {
+    pub(super) fn add(&mut self, peer: &Arc<ConnectionState>) {
         if self.peers.len() == self.peers.capacity() {
             // Remove dead entries before the vector has to grow.
             self.peers.retain(|peer| peer.strong_count() > 0);
@@ -113,7 +113,7 @@ pub(super) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-impl Door {
+impl ListenerState {
     /// Starts a graceful shutdown: stops accepting, and closes each connection after its in-flight request.
     pub(crate) fn shut(&self) {
         self.is_shut.send_replace(true);
@@ -121,12 +121,12 @@ impl Door {
 
     /// Waits until all connections and the accept loop have ended. Returns `false` if the deadline passes first.
     pub(crate) fn wait_empty(&self, deadline: Deadline) -> bool {
-        self.left.wait(deadline, || self.inside.lock().tasks.is_empty().then_some(())).is_some()
+        self.left.wait(deadline, || self.connections.lock().tasks.is_empty().then_some(())).is_some()
     }
 
     /// Aborts all remaining connection tasks, including those with a request in flight.
     pub(crate) fn clear(&self) {
-        let tasks: Vec<_> = self.inside.lock().tasks.values().flatten().cloned().collect();
+        let tasks: Vec<_> = self.connections.lock().tasks.values().flatten().cloned().collect();
         // Abort outside the lock, because each task takes it when its permit is dropped.
         tasks.iter().for_each(AbortHandle::abort);
     }
@@ -135,17 +135,17 @@ impl Door {
     ///
     /// # Errors
     /// [`Error::Closed`] if the broker is closed.
-    pub(crate) fn served(&self) -> Result<Arc<Served>, Error> {
+    pub(crate) fn served(&self) -> Result<Arc<ServerState>, Error> {
         self.served.upgrade().ok_or(Error::Closed { what: "the broker" })
     }
 
     /// Returns the listener's current counters.
-    pub(crate) fn metrics(&self) -> PortMetrics {
+    pub(crate) fn metrics(&self) -> ListenerMetrics {
         let counts = &self.counts;
         // Relaxed: the counters are independent of each other.
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        PortMetrics {
-            connections: self.inside.lock().connections,
+        ListenerMetrics {
+            connections: self.connections.lock().connections,
             accepted: read(&counts.accepted),
             refused: read(&counts.refused),
             requests: read(&counts.requests),
@@ -158,8 +158,8 @@ impl Door {
 
     /// Acquires a permit for a connection from `address`, or for one of the listener's own tasks if `address` is
     /// `None`. Returns `None` if a connection limit is reached.
-    pub(super) fn enter(self: &Arc<Self>, address: Option<IpAddr>) -> Option<Place> {
-        let mut inside = self.inside.lock();
+    pub(super) fn enter(self: &Arc<Self>, address: Option<IpAddr>) -> Option<ConnectionPermit> {
+        let mut inside = self.connections.lock();
         if let Some(address) = address {
             let from_there = inside.by_address.get(&address).copied().unwrap_or(0);
             if inside.connections >= self.caps.connections || from_there >= self.caps.connections_per_address {
@@ -171,31 +171,31 @@ impl Door {
         inside.last += 1;
         let id = inside.last;
         inside.tasks.insert(id, None);
-        Some(Place { door: Arc::clone(self), id, address })
+        Some(ConnectionPermit { door: Arc::clone(self), id, address })
     }
 }
 
-impl PortGauge for Door {
-    fn read(&self) -> Option<PortMetrics> {
+impl ListenerStats for ListenerState {
+    fn read(&self) -> Option<ListenerMetrics> {
         (!*self.is_shut.borrow()).then(|| self.metrics())
     }
 
     fn clients(&self) -> Vec<ClientSnapshot> {
-        self.inside.lock().peers.iter().filter_map(Weak::upgrade).map(|peer| peer.tell()).collect()
+        self.connections.lock().peers.iter().filter_map(Weak::upgrade).map(|peer| peer.snapshot()).collect()
     }
 }
 
 /// Registration of one task with its listener. Dropping it frees the connection slot, also after a panic or a runtime
 /// shutdown.
-pub(super) struct Place {
-    pub(super) door: Arc<Door>,
+pub(super) struct ConnectionPermit {
+    pub(super) door: Arc<ListenerState>,
     pub(super) id: u64,
     address: Option<IpAddr>,
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut inside = self.door.inside.lock();
+        let mut inside = self.door.connections.lock();
         inside.tasks.remove(&self.id);
         if let Some(address) = self.address {
             inside.connections -= 1;

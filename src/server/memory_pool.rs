@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::server::connection::End;
+use crate::server::connection::CloseReason;
 use crate::server::kafka_connection::BUFFER_FREE;
 
 /// Divisor for the share of the pool that is set aside for small requests: one eighth.
@@ -21,7 +21,7 @@ pub(super) const PAGES_BYTES: usize = 16 << 20;
 /// Waiters are served in FIFO order, so a large waiter blocks all later ones. Small requests therefore have a separate
 /// share of the pool.
 #[derive(Clone, Debug)]
-pub(super) struct Memory {
+pub(super) struct MemoryPool {
     /// Maximum size of one request or response, in bytes.
     pub(super) longest: usize,
     room: Arc<Semaphore>,
@@ -32,7 +32,7 @@ pub(super) struct Memory {
     pub(super) pages: Arc<Semaphore>,
 }
 
-impl Memory {
+impl MemoryPool {
     pub(super) fn new(bytes: usize) -> Self {
         let share = bytes / SHORT_SHARE;
         let room = |bytes: usize| Arc::new(Semaphore::new(bytes >> 10));
@@ -51,12 +51,12 @@ impl Memory {
     }
 
     /// Reserves `kib` KiB, waiting at most [`ROOM_MAX`], which matches a Kafka client's default request timeout.
-    pub(super) async fn wait_for(&self, kib: u32) -> Result<Option<OwnedSemaphorePermit>, End> {
+    pub(super) async fn wait_for(&self, kib: u32) -> Result<Option<OwnedSemaphorePermit>, CloseReason> {
         if let Some(taken) = self.take(kib) {
             return Ok(Some(taken));
         }
         let line = if kib <= self.short_max { &self.short } else { &self.room };
         let taken = timeout(ROOM_MAX, Arc::clone(line).acquire_many_owned(kib)).await;
-        taken.map(Result::ok).map_err(|_| End::Late)
+        taken.map(Result::ok).map_err(|_| CloseReason::Late)
     }
 }

@@ -16,15 +16,15 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::extensions::Attached;
+use crate::broker::extensions::BrokerService;
 use crate::common::error::{Error, Result};
-use crate::common::metrics::PortMetrics;
-use crate::kafka::context::server_state::Served;
-use crate::kafka::context::settings::{Limits, PortSettings};
-use crate::kafka::fault::{Fault, Scripted};
+use crate::common::metrics::ListenerMetrics;
+use crate::kafka::context::server_state::ServerState;
+use crate::kafka::context::settings::{Limits, ListenerSettings};
+use crate::kafka::fault::{Fault, InjectedFault};
 use crate::kafka::group::registry::ClientGroups;
-use crate::net::http::endpoints::{Monitoring, Pages};
-use crate::net::http::host_check::Names;
+use crate::net::http::endpoints::{HttpHandler, Monitoring};
+use crate::net::http::host_check::AllowedHosts;
 use crate::net::security::sasl::{Sasl, SaslMechanism};
 #[cfg(feature = "tls")]
 use crate::net::security::tls::{ClientAuth, Tls};
@@ -32,7 +32,7 @@ use crate::net::security::users;
 use crate::net::stream::Encryption;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
-use crate::server::listener_state::{Caps, Door};
+use crate::server::listener_state::{ConnectionLimits, ListenerState};
 use crate::server::runtime::Transport;
 
 /// Maximum time that a closing broker waits for its listeners. They stop immediately unless the system is overloaded.
@@ -60,7 +60,7 @@ impl Broker {
     ///
     /// # Errors
     /// [`Error::Listen`] with the OS error, [`Error::InvalidConfig`], [`Error::Denied`], [`Error::Closed`].
-    pub fn listen(&self, address: impl ToSocketAddrs) -> Result<Port> {
+    pub fn listen(&self, address: impl ToSocketAddrs) -> Result<Listener> {
         self.port().listen(address)
     }
 
@@ -95,17 +95,24 @@ impl Broker {
     ///
     /// # Errors
     /// As [`listen`](Self::listen).
-    pub fn observe(&self, address: impl ToSocketAddrs) -> Result<MetricsPort> {
-        self.port().observe(address)
+    #[doc(alias = "observe")]
+    pub fn serve_metrics(&self, address: impl ToSocketAddrs) -> Result<MetricsListener> {
+        self.port().serve_metrics(address)
+    }
+
+    /// The former name of [`serve_metrics`](Self::serve_metrics).
+    #[doc(hidden)]
+    pub fn observe(&self, address: impl ToSocketAddrs) -> Result<MetricsListener> {
+        self.serve_metrics(address)
     }
 
     /// Returns a builder for a listener with custom settings, such as TLS, SASL or connection limits.
-    pub fn port(&self) -> PortBuilder {
-        PortBuilder {
+    pub fn port(&self) -> ListenerBuilder {
+        ListenerBuilder {
             broker: self.clone(),
-            settings: PortSettings::default(),
+            settings: ListenerSettings::default(),
             encryption: Encryption::default(),
-            caps: Caps::default(),
+            caps: ConnectionLimits::default(),
             is_insecure_allowed: false,
         }
     }
@@ -116,19 +123,20 @@ impl Broker {
 /// Dropping it does not block. The listener stops accepting connections, finishes the requests in flight, and then
 /// closes its connections.
 #[must_use = "a listener is closed when it is dropped"]
-pub struct Port {
+#[doc(alias = "Port")]
+pub struct Listener {
     address: SocketAddr,
-    door: Arc<Door>,
+    door: Arc<ListenerState>,
 }
 
-impl Port {
+impl Listener {
     /// Returns the address that the listener is bound to.
     pub fn addr(&self) -> SocketAddr {
         self.address
     }
 
     /// Returns the listener's connection and request counters since it was opened.
-    pub fn metrics(&self) -> PortMetrics {
+    pub fn metrics(&self) -> ListenerMetrics {
         self.door.metrics()
     }
 
@@ -151,12 +159,19 @@ impl Port {
     /// # Errors
     /// [`Error::InvalidConfig`] for a fault that could never trigger. For a leader change, [`Error::UnknownPartition`]
     /// and the errors of [`TopicBuilder::open`](crate::TopicBuilder::open). [`Error::Closed`].
-    pub fn script(&self, fault: Fault) -> Result<()> {
+    #[doc(alias = "script")]
+    pub fn inject_fault(&self, fault: Fault) -> Result<()> {
         self.door.script.add(&*self.door.served()?, fault)
     }
 
+    /// The former name of [`inject_fault`](Self::inject_fault).
+    #[doc(hidden)]
+    pub fn script(&self, fault: Fault) -> Result<()> {
+        self.inject_fault(fault)
+    }
+
     /// Returns the injected faults in order, each with how often it has triggered and how many triggers remain.
-    pub fn faults(&self) -> Vec<Scripted> {
+    pub fn faults(&self) -> Vec<InjectedFault> {
         self.door.script.list()
     }
 
@@ -208,13 +223,13 @@ impl Port {
     }
 }
 
-impl Drop for Port {
+impl Drop for Listener {
     fn drop(&mut self) {
         self.door.shut();
     }
 }
 
-impl fmt::Debug for Port {
+impl fmt::Debug for Listener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Port").field("addr", &self.address).finish_non_exhaustive()
     }
@@ -224,9 +239,10 @@ impl fmt::Debug for Port {
 /// broker is closed or dropped.
 #[must_use = "a listener is closed when it is dropped"]
 #[derive(Debug)]
-pub struct MetricsPort(Port);
+#[doc(alias = "MetricsPort")]
+pub struct MetricsListener(Listener);
 
-impl MetricsPort {
+impl MetricsListener {
     /// Returns the address that the listener is bound to.
     pub fn addr(&self) -> SocketAddr {
         self.0.addr()
@@ -244,15 +260,16 @@ impl MetricsPort {
 /// Builder for a [`Listener`].
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until `listen`"]
-pub struct PortBuilder {
+#[doc(alias = "PortBuilder")]
+pub struct ListenerBuilder {
     pub(crate) broker: Broker,
-    pub(crate) settings: PortSettings,
+    pub(crate) settings: ListenerSettings,
     pub(crate) encryption: Encryption,
-    caps: Caps,
+    caps: ConnectionLimits,
     is_insecure_allowed: bool,
 }
 
-impl PortBuilder {
+impl ListenerBuilder {
     /// Sets the host and port that metadata responses give to clients. Default: the local address of the client's
     /// connection, which is correct unless there is a NAT or proxy in between.
     #[doc(alias = "advertised.listeners")]
@@ -364,14 +381,14 @@ impl PortBuilder {
     ///
     /// # Errors
     /// As [`Broker::listen`].
-    pub fn listen(self, address: impl ToSocketAddrs) -> Result<Port> {
+    pub fn listen(self, address: impl ToSocketAddrs) -> Result<Listener> {
         self.check()?;
         // Clients act as their own principals and not as this handle's, so opening a listener needs cluster permission.
         self.broker.caller().check(Operation::Alter, &Resource::CLUSTER)?;
-        self.broker.registry().home().check_keeps()?;
+        self.broker.registry().home().check_not_cluster_client()?;
         if self.settings.sasl.is_some() {
             // Load the users now, so that the first login does not wait for them.
-            users::ledger(&self.broker)?;
+            users::credential_store(&self.broker)?;
         }
         let mut refusal = None;
         for address in resolved(address)? {
@@ -385,7 +402,7 @@ impl PortBuilder {
                             .into(),
                 });
             }
-            let ports = self.broker.attached(Ports::default);
+            let ports = self.broker.service(Listeners::default);
             match ports.listen(&self, address)? {
                 Ok(port) => return Ok(port),
                 Err(source) => refusal = Some(Error::Listen { address: address.to_string(), source: Arc::new(source) }),
@@ -396,7 +413,7 @@ impl PortBuilder {
 
     /// Returns whether the listener both encrypts traffic and authenticates every client.
     fn is_secure(&self) -> bool {
-        self.encryption.is_on() && (self.settings.sasl.is_some() || self.encryption.knows_clients())
+        self.encryption.is_on() && (self.settings.sasl.is_some() || self.encryption.requires_client_certificate())
     }
 
     /// Opens an HTTP listener for monitoring instead of a Kafka listener: see [`Broker::serve_metrics`]. The settings
@@ -404,24 +421,35 @@ impl PortBuilder {
     ///
     /// # Errors
     /// As [`Broker::listen`].
-    pub fn observe(mut self, address: impl ToSocketAddrs) -> Result<MetricsPort> {
+    #[doc(alias = "observe")]
+    pub fn serve_metrics(mut self, address: impl ToSocketAddrs) -> Result<MetricsListener> {
         // The monitoring endpoints have no login, so SASL must not count towards a secure listener.
         self.settings.sasl = None;
         let addresses = resolved(address)?;
         // Check `Host` only on plaintext loopback listeners. A public listener's names are unknown here, and with TLS
         // the certificate proves the name.
         let is_local = !self.encryption.is_on() && addresses.iter().all(is_loopback);
-        let names = is_local.then(|| Names::new(self.settings.advertised.as_ref()));
-        self.serve_pages(Arc::new(Monitoring { names }), &addresses[..])
+        let names = is_local.then(|| AllowedHosts::new(self.settings.advertised.as_ref()));
+        self.serve_pages(Arc::new(Monitoring { allowed_hosts: names }), &addresses[..])
+    }
+
+    /// The former name of [`serve_metrics`](Self::serve_metrics).
+    #[doc(hidden)]
+    pub fn observe(self, address: impl ToSocketAddrs) -> Result<MetricsListener> {
+        self.serve_metrics(address)
     }
 
     /// Opens an HTTP listener that serves `pages`, instead of a Kafka listener.
     ///
     /// # Errors
     /// As [`Broker::listen`].
-    pub(crate) fn serve_pages(mut self, pages: Arc<dyn Pages>, address: impl ToSocketAddrs) -> Result<MetricsPort> {
+    pub(crate) fn serve_pages(
+        mut self,
+        pages: Arc<dyn HttpHandler>,
+        address: impl ToSocketAddrs,
+    ) -> Result<MetricsListener> {
         self.settings.pages = Some(pages);
-        self.listen(address).map(MetricsPort)
+        self.listen(address).map(MetricsListener)
     }
 
     fn check(&self) -> Result<()> {
@@ -440,7 +468,7 @@ impl PortBuilder {
             let limit = "without TLS the password is sent in clear text; enable TLS or set `allow_insecure`".into();
             return Err(Error::InvalidConfig { setting: "sasl.enabled.mechanisms", value: "PLAIN".into(), limit });
         }
-        if self.encryption.knows_clients() && !self.encryption.is_on() {
+        if self.encryption.requires_client_certificate() && !self.encryption.is_on() {
             let limit = "client certificates do not work without `tls`; configure it".into();
             return Err(Error::InvalidConfig { setting: "ssl.client.auth", value: "required".into(), limit });
         }
@@ -463,7 +491,7 @@ fn is_loopback(address: &SocketAddr) -> bool {
 
 /// All listeners of a broker. They share one runtime and stop with the broker.
 #[derive(Debug, Default)]
-struct Ports(Mutex<State>);
+struct Listeners(Mutex<State>);
 
 #[derive(Debug, Default)]
 enum State {
@@ -473,16 +501,16 @@ enum State {
     Running {
         transport: Transport,
         /// The server state. Only this field and the requests in flight hold strong references.
-        served: Arc<Served>,
-        doors: Vec<Weak<Door>>,
+        served: Arc<ServerState>,
+        doors: Vec<Weak<ListenerState>>,
     },
     /// The broker has closed. Connection tasks may still be ending.
-    Ended { doors: Vec<Weak<Door>> },
+    Ended { doors: Vec<Weak<ListenerState>> },
 }
 
-impl Ports {
+impl Listeners {
     /// Opens a listener on `address`. The inner error comes from the operating system.
-    fn listen(&self, builder: &PortBuilder, address: SocketAddr) -> Result<std::io::Result<Port>> {
+    fn listen(&self, builder: &ListenerBuilder, address: SocketAddr) -> Result<std::io::Result<Listener>> {
         let mut state = self.0.lock();
         // Check under the lock, so that a concurrent broker close also stops this listener.
         builder.broker.registry().home().check_open()?;
@@ -491,21 +519,21 @@ impl Ports {
                 Ok(transport) => transport,
                 Err(error) => return Ok(Err(error)),
             };
-            let served = Arc::new(Served::new(&builder.broker, transport.host()));
+            let served = Arc::new(ServerState::new(&builder.broker, transport.host()));
             *state = State::Running { transport, served, doors: Vec::new() };
         }
         let State::Running { transport, served, doors } = &mut *state else {
             return Err(Error::Closed { what: "the broker" });
         };
-        let PortBuilder { settings, encryption, caps, .. } = builder.clone();
-        let door = Arc::new(transport.door(served, settings, encryption, caps));
+        let ListenerBuilder { settings, encryption, caps, .. } = builder.clone();
+        let door = Arc::new(transport.new_listener_state(served, settings, encryption, caps));
         doors.retain(|door| door.strong_count() > 0);
         doors.push(Arc::downgrade(&door));
         let listening = transport.listen(address, &door);
         if let Ok(address) = &listening
             && builder.settings.pages.is_none()
         {
-            let gauge: Weak<Door> = Arc::downgrade(&door);
+            let gauge: Weak<ListenerState> = Arc::downgrade(&door);
             builder.broker.add_port(*address, gauge);
             ClientGroups::start(served);
             if let Some(nodes) = served.nodes() {
@@ -515,11 +543,11 @@ impl Ports {
                 nodes.announce(host, port);
             }
         }
-        Ok(listening.map(|address| Port { address, door }))
+        Ok(listening.map(|address| Listener { address, door }))
     }
 }
 
-impl Attached for Ports {
+impl BrokerService for Listeners {
     fn end(&self) {
         let mut state = self.0.lock();
         match std::mem::take(&mut *state) {

@@ -14,17 +14,17 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
-use crate::kafka::context::executor::{Host, Task};
-use crate::kafka::context::server_state::Served;
-use crate::kafka::context::settings::PortSettings;
-use crate::kafka::fault::Script;
+use crate::kafka::context::executor::{Executor, Task};
+use crate::kafka::context::server_state::ServerState;
+use crate::kafka::context::settings::ListenerSettings;
+use crate::kafka::fault::FaultInjector;
 use crate::net::stream::Encryption;
 use crate::platform::sync::plain::Mutex;
 use crate::ring::Notify;
 use crate::server::accept::{Listening, accept};
-use crate::server::http_connection::look_on;
-use crate::server::listener_state::{Caps, Counts, Door, PAGES_MAX};
-use crate::server::memory_pool::Memory;
+use crate::server::http_connection::sample_periodically;
+use crate::server::listener_state::{ConnectionLimits, Counts, ListenerState, PAGES_MAX};
+use crate::server::memory_pool::MemoryPool;
 
 /// The `listen` backlog: connections that the kernel queues until they are accepted.
 const BACKLOG: u32 = 1024;
@@ -37,7 +37,7 @@ const THREADS_SPARE: usize = 32;
 #[derive(Debug)]
 pub(crate) struct Transport {
     runtime: Runtime,
-    pub(super) memory: Memory,
+    pub(super) memory: MemoryPool,
 }
 
 impl Transport {
@@ -50,36 +50,36 @@ impl Transport {
         let builder = &mut Builder::new_multi_thread();
         let builder = builder.worker_threads(cores.clamp(2, 4)).max_blocking_threads(BLOCKED_MAX + THREADS_SPARE);
         let runtime = builder.thread_name("headwater-network").enable_all().build()?;
-        Ok(Self { runtime, memory: Memory::new(memory) })
+        Ok(Self { runtime, memory: MemoryPool::new(memory) })
     }
 
     /// Creates the state for a new listener.
-    pub(crate) fn door(
+    pub(crate) fn new_listener_state(
         &self,
-        served: &Arc<Served>,
-        mut settings: PortSettings,
+        served: &Arc<ServerState>,
+        mut settings: ListenerSettings,
         encryption: Encryption,
-        caps: Caps,
-    ) -> Door {
+        caps: ConnectionLimits,
+    ) -> ListenerState {
         // A larger request could never reserve its memory.
         settings.limits.request_bytes = settings.limits.request_bytes.min(self.memory.longest);
-        Door {
+        ListenerState {
             served: Arc::downgrade(served),
             settings: Arc::new(settings),
             encryption,
             memory: self.memory.clone(),
-            making: Semaphore::new(PAGES_MAX),
+            http_permits: Semaphore::new(PAGES_MAX),
             caps,
             is_shut: watch::Sender::new(false),
-            inside: Mutex::default(),
+            connections: Mutex::default(),
             left: Notify::new(),
             counts: Counts::default(),
-            script: Script::new(),
+            script: FaultInjector::new(),
         }
     }
 
     /// Returns the executor that request handlers use for blocking work and timers.
-    pub(crate) fn host(&self) -> Box<dyn Host> {
+    pub(crate) fn host(&self) -> Box<dyn Executor> {
         let (blocked, computing) = (Semaphore::new(BLOCKED_MAX), Semaphore::new(1));
         Box::new(Threads { blocked, computing })
     }
@@ -89,7 +89,7 @@ impl Transport {
     ///
     /// # Errors
     /// The operating system's error if the address cannot be bound.
-    pub(crate) fn listen(&self, address: SocketAddr, door: &Arc<Door>) -> io::Result<SocketAddr> {
+    pub(crate) fn listen(&self, address: SocketAddr, door: &Arc<ListenerState>) -> io::Result<SocketAddr> {
         let _context = self.runtime.enter();
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         // Unix only: on Windows, `SO_REUSEADDR` would let two sockets listen on one address.
@@ -104,7 +104,7 @@ impl Transport {
             && let Some(interval) = pages.interval()
         {
             let place = door.enter(None).expect("the sampler task is exempt from connection limits");
-            self.runtime.spawn(look_on(place, Arc::clone(pages), interval));
+            self.runtime.spawn(sample_periodically(place, Arc::clone(pages), interval));
         }
         Ok(address)
     }
@@ -134,7 +134,7 @@ impl Threads {
     }
 }
 
-impl Host for Threads {
+impl Executor for Threads {
     fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         Box::pin(self.run(&self.blocked, work))
     }

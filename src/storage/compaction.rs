@@ -34,7 +34,7 @@ use crate::common::types::{Offset, Timestamp};
 use crate::platform::fs::{File, Fs};
 use crate::storage::control_file::Owner;
 use crate::storage::file_name::FileName;
-use crate::storage::frame::{ALIGN, Head, Kind, Place};
+use crate::storage::frame::{ALIGN, FrameLocation, Head, Kind};
 use crate::storage::index::Index;
 use crate::storage::offset_map::{Hash, OffsetMap};
 use crate::storage::segment::header::{Compacted, Header, NEVER};
@@ -42,14 +42,14 @@ use crate::storage::segment::{FIRST_FRAME, Segment, Span, index_frame};
 
 /// Attribute bit: the base timestamp is the delete horizon, from which the batch's tombstones or transaction marker may
 /// be removed.
-const DATED_BIT: i16 = 1 << 6;
+const DELETE_HORIZON_BIT: i16 = 1 << 6;
 
 /// Error for a batch that compaction cannot evaluate. The segment that contains the batch is left uncompacted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Unreadable;
 
 /// Returns the bytes of a batch with its records decompressed, or [`Unreadable`] if decompression fails.
-pub(crate) fn judgeable<'a>(batch: &BatchView<'a>) -> Result<Cow<'a, [u8]>, Unreadable> {
+pub(crate) fn decompressed<'a>(batch: &BatchView<'a>) -> Result<Cow<'a, [u8]>, Unreadable> {
     if batch.header().compression() == Compression::None {
         return Ok(Cow::Borrowed(batch.bytes()));
     }
@@ -100,7 +100,7 @@ impl Uncommitted {
 
 /// Decides which records compaction keeps.
 #[derive(Clone, Copy)]
-pub(crate) struct Judge<'a> {
+pub(crate) struct RecordFilter<'a> {
     /// The latest offset of each key in a part of the log that ends at `known_to`.
     pub(crate) last: &'a OffsetMap,
     /// The end of the range that the key map covers. Records at or after this offset are always kept.
@@ -112,12 +112,12 @@ pub(crate) struct Judge<'a> {
     pub(crate) now: Timestamp,
     /// The delete horizon to assign to tombstones and markers that have none. `None` if an earlier segment could not be
     /// compacted, because an older record of the same key or transaction may then still exist.
-    pub(crate) date: Option<Timestamp>,
+    pub(crate) delete_horizon: Option<Timestamp>,
 }
 
 /// The result of filtering one batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum BatchRetention {
     /// The batch is kept unchanged.
     Same,
     /// The batch was rewritten.
@@ -151,21 +151,21 @@ impl Scratch {
     }
 }
 
-impl Judge<'_> {
+impl RecordFilter<'_> {
     /// Filters a batch. If the batch changes, writes the new version to `scratch.out`. Batches must be passed in log
     /// order.
     ///
     /// # Errors
     /// [`Unreadable`]. The content of `scratch` is then unspecified.
-    pub(crate) fn judge(&self, batch: &BatchView<'_>, scratch: &mut Scratch) -> Result<Verdict, Unreadable> {
+    pub(crate) fn judge(&self, batch: &BatchView<'_>, scratch: &mut Scratch) -> Result<BatchRetention, Unreadable> {
         let header = batch.header();
         scratch.out.clear();
         if header.base_offset >= self.known_to {
-            Ok(Verdict::Same)
+            Ok(BatchRetention::Same)
         } else if header.is_control() {
             self.judge_marker(batch, scratch)
         } else if header.records_count == 0 {
-            Ok(if self.keeps_header(header) { Verdict::Same } else { Verdict::Gone { removed: 0 } })
+            Ok(if self.keeps_header(header) { BatchRetention::Same } else { BatchRetention::Gone { removed: 0 } })
         } else if self.uncommitted.is_aborted(header)? {
             Ok(self.remove_all(batch, &mut scratch.out))
         } else {
@@ -173,25 +173,25 @@ impl Judge<'_> {
         }
     }
 
-    fn judge_marker(&self, marker: &BatchView<'_>, scratch: &mut Scratch) -> Result<Verdict, Unreadable> {
+    fn judge_marker(&self, marker: &BatchView<'_>, scratch: &mut Scratch) -> Result<BatchRetention, Unreadable> {
         let header = marker.header();
         if scratch.awaiting_marker.remove(&header.producer_id) {
-            return Ok(Verdict::Same);
+            return Ok(BatchRetention::Same);
         }
-        match (date_of(header), self.date) {
+        match (delete_horizon_of(header), self.delete_horizon) {
             (Some(date), _) if date <= self.now => Ok(self.remove_all(marker, &mut scratch.out)),
             (None, Some(date)) => {
                 scratch.out.extend_from_slice(marker.bytes());
-                redate(&mut scratch.out, header.base_timestamp, date)?;
+                set_delete_horizon(&mut scratch.out, header.base_timestamp, date)?;
                 reseal(&mut scratch.out);
-                Ok(Verdict::Changed { removed: 0 })
+                Ok(BatchRetention::Changed { removed: 0 })
             }
-            _ => Ok(Verdict::Same),
+            _ => Ok(BatchRetention::Same),
         }
     }
 
-    fn judge_records(&self, stored: &BatchView<'_>, scratch: &mut Scratch) -> Result<Verdict, Unreadable> {
-        let bytes = judgeable(stored)?;
+    fn judge_records(&self, stored: &BatchView<'_>, scratch: &mut Scratch) -> Result<BatchRetention, Unreadable> {
+        let bytes = decompressed(stored)?;
         let batch = BatchView::parse(&bytes).map_err(|_| Unreadable)?;
         let header = batch.header();
         let Scratch { out, awaiting_marker, hashes } = scratch;
@@ -200,9 +200,9 @@ impl Judge<'_> {
             let record = record.map_err(|_| Unreadable)?;
             hashes.push(record.key.map(|key| self.last.hash(key)));
         }
-        self.last.bring_near(hashes.iter().flatten().copied());
+        self.last.prefetch(hashes.iter().flatten().copied());
         let mut hashes = hashes.iter();
-        let mut kept = Kept { count: 0, latest: Timestamp(i64::MIN), has_undated: false };
+        let mut kept = RetainedRecords { count: 0, latest: Timestamp(i64::MIN), has_undated: false };
         let mut records = batch.records();
         // The start of the run of retained records that have not been copied yet.
         let mut run = records.rest();
@@ -227,36 +227,36 @@ impl Judge<'_> {
             awaiting_marker.insert(header.producer_id);
         }
         let removed = header.records_count - kept.count;
-        let date = self.date.filter(|_| kept.has_undated);
+        let date = self.delete_horizon.filter(|_| kept.has_undated);
         if removed == 0 && date.is_none() {
-            return Ok(Verdict::Same);
+            return Ok(BatchRetention::Same);
         }
         if out.is_empty() {
             out.extend_from_slice(&bytes[..HEADER_LEN]);
         }
         out.extend_from_slice(run);
         if let Some(date) = date {
-            redate(out, header.base_timestamp, date)?;
+            set_delete_horizon(out, header.base_timestamp, date)?;
         }
         kept.seal(header, out);
         let codec = stored.header().compression();
         if codec != Compression::None {
             *out = compression::deflate(out, codec).map_err(|_| Unreadable)?;
         }
-        Ok(Verdict::Changed { removed })
+        Ok(BatchRetention::Changed { removed })
     }
 
     /// Removes all records of a batch. If its header has to stay, writes that to `out`.
-    fn remove_all(&self, batch: &BatchView<'_>, out: &mut Vec<u8>) -> Verdict {
+    fn remove_all(&self, batch: &BatchView<'_>, out: &mut Vec<u8>) -> BatchRetention {
         let header = batch.header();
         let removed = header.records_count;
         if !self.keeps_header(header) {
-            return Verdict::Gone { removed };
+            return BatchRetention::Gone { removed };
         }
         out.clear();
         out.extend_from_slice(&batch.bytes()[..HEADER_LEN]);
         // The header belongs to no transaction any more, so it does not keep the marker in the log.
-        let mut attributes = header.attributes & !(CODEC_MASK | TRANSACTIONAL_BIT | DATED_BIT);
+        let mut attributes = header.attributes & !(CODEC_MASK | TRANSACTIONAL_BIT | DELETE_HORIZON_BIT);
         let mut base_timestamp = -1;
         if header.is_control() {
             // Some clients fail on a control batch without a record.
@@ -271,7 +271,7 @@ impl Judge<'_> {
         put_field(out, BASE_TIMESTAMP_AT, base_timestamp.to_be_bytes());
         put_field(out, RECORDS_COUNT_AT, 0_u32.to_be_bytes());
         reseal(out);
-        Verdict::Changed { removed }
+        BatchRetention::Changed { removed }
     }
 
     fn keeps(&self, header: &BatchHeader, record: &RecordView<'_>, key: Option<Hash>) -> bool {
@@ -286,7 +286,7 @@ impl Judge<'_> {
             Some(last) if last == offset && seeded_bug!("compaction_drops_last_value") => return false,
             _ => {}
         }
-        let is_over = is_tombstone(record) && date_of(header).is_some_and(|date| date <= self.now);
+        let is_over = is_tombstone(record) && delete_horizon_of(header).is_some_and(|date| date <= self.now);
         !is_over
     }
 
@@ -298,8 +298,8 @@ impl Judge<'_> {
 }
 
 /// Returns the batch's delete horizon, if it has one: the time from which its tombstones or marker may be removed.
-fn date_of(header: &BatchHeader) -> Option<Timestamp> {
-    (header.attributes & DATED_BIT != 0).then_some(header.base_timestamp)
+fn delete_horizon_of(header: &BatchHeader) -> Option<Timestamp> {
+    (header.attributes & DELETE_HORIZON_BIT != 0).then_some(header.base_timestamp)
 }
 
 fn is_tombstone(record: &RecordView<'_>) -> bool {
@@ -308,23 +308,23 @@ fn is_tombstone(record: &RecordView<'_>) -> bool {
 
 /// Returns whether a batch contains a tombstone. Assumes that it does if the batch cannot be decompressed.
 fn has_tombstone(batch: &BatchView<'_>) -> bool {
-    let Ok(bytes) = judgeable(batch) else { return true };
+    let Ok(bytes) = decompressed(batch) else { return true };
     BatchView::parse(&bytes).is_ok_and(|batch| batch.records().flatten().any(|record| is_tombstone(&record)))
 }
 
 /// Statistics of the records retained from one batch.
-struct Kept {
+struct RetainedRecords {
     count: u32,
     latest: Timestamp,
     /// Whether a retained tombstone still needs a delete horizon.
     has_undated: bool,
 }
 
-impl Kept {
+impl RetainedRecords {
     fn note(&mut self, header: &BatchHeader, record: &RecordView<'_>, is_known: bool) {
         self.count += 1;
         self.latest = self.latest.max(record.timestamp);
-        self.has_undated |= is_tombstone(record) && is_known && date_of(header).is_none();
+        self.has_undated |= is_tombstone(record) && is_known && delete_horizon_of(header).is_none();
     }
 
     /// Updates the record count, maximum timestamp, length and checksum in the header of the rewritten batch.
@@ -340,7 +340,7 @@ impl Kept {
 
 /// Stores the delete horizon as the batch's base timestamp, and adjusts the deltas so that record timestamps do not
 /// change.
-fn redate(batch: &mut Vec<u8>, base: Timestamp, date: Timestamp) -> Result<(), Unreadable> {
+fn set_delete_horizon(batch: &mut Vec<u8>, base: Timestamp, date: Timestamp) -> Result<(), Unreadable> {
     let mut out = Vec::with_capacity(batch.len() + batch.len() / 4);
     out.extend_from_slice(&batch[..HEADER_LEN]);
     let mut reader = Reader::new(&batch[HEADER_LEN..]);
@@ -356,7 +356,7 @@ fn redate(batch: &mut Vec<u8>, base: Timestamp, date: Timestamp) -> Result<(), U
         out.extend_from_slice(body.rest());
     }
     let attributes = i16::from_be_bytes([out[ATTRIBUTES_AT], out[ATTRIBUTES_AT + 1]]);
-    put_field(&mut out, ATTRIBUTES_AT, (attributes | DATED_BIT).to_be_bytes());
+    put_field(&mut out, ATTRIBUTES_AT, (attributes | DELETE_HORIZON_BIT).to_be_bytes());
     put_field(&mut out, BASE_TIMESTAMP_AT, date.0.to_be_bytes());
     *batch = out;
     Ok(())
@@ -428,7 +428,7 @@ impl Output {
     /// Appends a batch.
     pub(crate) fn put(&mut self, batch: &[u8]) -> io::Result<()> {
         let view = BatchView::parse(batch).map_err(|_| io::Error::other("compaction produced an invalid batch"))?;
-        let place = Place { generation: self.header.generation, position: self.state.position };
+        let place = FrameLocation { generation: self.header.generation, position: self.state.position };
         let len = u32::try_from(batch.len()).expect("a batch is shorter than a segment");
         let head = Head::new(place, Kind::Batch, len, batch);
         let end = head.end(place.position);
@@ -457,7 +457,7 @@ impl Output {
     }
 
     /// Discards everything appended since `mark`.
-    pub(crate) fn go_back_to(&mut self, mark: Mark) -> io::Result<()> {
+    pub(crate) fn rollback_to(&mut self, mark: Mark) -> io::Result<()> {
         self.state = mark.0;
         let position = self.state.position;
         if position < self.written {
@@ -477,7 +477,13 @@ impl Output {
             self.write()?;
         }
         let State { index, position, tombstones_go, has_producers } = self.state;
-        let compacted = Some(Compacted { end_offset, clean_to, tombstones_go, has_producers, may_have_stubs: false });
+        let compacted = Some(Compacted {
+            end_offset,
+            clean_to,
+            earliest_delete_horizon: tombstones_go,
+            has_producers,
+            may_have_stubs: false,
+        });
         let header = Header { bytes: position, compacted, ..self.header };
         let mut page = header.encode();
         page.resize(FIRST_FRAME as usize, 0);
@@ -494,10 +500,10 @@ impl State {
     fn note(&mut self, position: u64, end: u64, batch: &BatchView<'_>) {
         debug_assert!(position.is_multiple_of(ALIGN), "a frame at {position}");
         let header = batch.header();
-        self.index.note(index_frame(position, end, Span::of(batch)));
+        self.index.add_frame(index_frame(position, end, Span::of(batch)));
         self.position = end;
         // A batch keeps its delete horizon after its tombstones are removed, so check that one remains.
-        if let Some(date) = date_of(header).filter(|_| header.is_control() || has_tombstone(batch)) {
+        if let Some(date) = delete_horizon_of(header).filter(|_| header.is_control() || has_tombstone(batch)) {
             self.tombstones_go = self.tombstones_go.min(date);
         }
         self.has_producers |= header.producer_id >= 0;
@@ -551,17 +557,17 @@ mod tests {
     impl Case {
         fn new(superseded: &[u8], producers: &[(i64, Offset)]) -> Self {
             let mut last = OffsetMap::new(256, usize::MAX, [1, 2]);
-            superseded.iter().for_each(|key| assert!(last.note(last.hash(&[*key]), BASE + 5_000)));
+            superseded.iter().for_each(|key| assert!(last.insert(last.hash(&[*key]), BASE + 5_000)));
             Self { last, producers: producers.iter().copied().collect(), uncommitted: Uncommitted::default() }
         }
 
-        fn judge(&self, date: Option<Timestamp>) -> Judge<'_> {
+        fn judge(&self, date: Option<Timestamp>) -> RecordFilter<'_> {
             let Self { last, producers, uncommitted } = self;
-            Judge { last, known_to: BASE + 10_000, producers, uncommitted, now: NOW, date }
+            RecordFilter { last, known_to: BASE + 10_000, producers, uncommitted, now: NOW, delete_horizon: date }
         }
     }
 
-    fn judged(judge: &Judge<'_>, bytes: &[u8]) -> (Verdict, Vec<u8>) {
+    fn judged(judge: &RecordFilter<'_>, bytes: &[u8]) -> (BatchRetention, Vec<u8>) {
         let mut scratch = Scratch::default();
         let verdict = judge.judge(&BatchView::parse(bytes).expect("a batch"), &mut scratch).expect("readable");
         (verdict, scratch.out)
@@ -600,18 +606,18 @@ mod tests {
             let removed = (all.len() - stays.len()) as u32;
             let has_tombstones = stays.iter().any(|record| record.2.is_none());
             if stays.is_empty() {
-                prop_assert_eq!(verdict, Verdict::Gone { removed });
+                prop_assert_eq!(verdict, BatchRetention::Gone { removed });
             } else if removed == 0 && !(has_tombstones && date.is_some()) {
-                prop_assert_eq!(verdict, Verdict::Same);
+                prop_assert_eq!(verdict, BatchRetention::Same);
             } else {
-                prop_assert_eq!(verdict, Verdict::Changed { removed });
+                prop_assert_eq!(verdict, BatchRetention::Changed { removed });
                 prop_assert_eq!(records(&out), stays);
                 let (before, after) = (BatchHeader::parse(&bytes).expect("sane"), BatchHeader::parse(&out).expect("sane"));
                 prop_assert_eq!((before.base_offset, before.end_offset()), (after.base_offset, after.end_offset()));
                 let latest = records(&out).iter().map(|record| NOW.0.wrapping_add(record.3)).max();
                 prop_assert_eq!(Some(after.max_timestamp.0), latest);
                 let is_dated = has_tombstones && date.is_some();
-                prop_assert_eq!(date_of(&after).map(|date| date.0), date.filter(|_| is_dated));
+                prop_assert_eq!(delete_horizon_of(&after).map(|date| date.0), date.filter(|_| is_dated));
             }
         }
     }
@@ -620,15 +626,15 @@ mod tests {
     fn tombstone_is_removed_only_at_its_delete_horizon() {
         let bytes = batch_of(&[(1, None, 0), (2, Some(vec![9]), 0)], 0, -1);
         let case = Case::new(&[], &[]);
-        assert_eq!(judged(&case.judge(None), &bytes).0, Verdict::Same, "no delete horizon was assigned");
+        assert_eq!(judged(&case.judge(None), &bytes).0, BatchRetention::Same, "no delete horizon was assigned");
         for (ms, goes) in [(1, false), (0, true), (-1, true)] {
             let (_, dated) = judged(&case.judge(Some(Timestamp(NOW.0 + ms))), &bytes);
             let (verdict, out) = judged(&case.judge(Some(Timestamp(NOW.0 + 99))), &dated);
             if goes {
-                assert_eq!(verdict, Verdict::Changed { removed: 1 }, "{ms}");
+                assert_eq!(verdict, BatchRetention::Changed { removed: 1 }, "{ms}");
                 assert_eq!(records(&out), [(BASE + 1, 2, Some(vec![9]), 0)], "{ms}");
             } else {
-                assert_eq!(verdict, Verdict::Same, "{ms}: an existing delete horizon must not change");
+                assert_eq!(verdict, BatchRetention::Same, "{ms}: an existing delete horizon must not change");
             }
         }
     }
@@ -637,13 +643,17 @@ mod tests {
     fn records_beyond_offset_map_and_last_header_are_kept() {
         let bytes = batch_of(&[(1, Some(vec![1]), 0), (1, None, 0), (1, Some(vec![2]), 0)], 0, -1);
         let case = Case::new(&[1], &[]);
-        let judge = Judge { known_to: BASE + 1, ..case.judge(Some(NOW)) };
+        let judge = RecordFilter { known_to: BASE + 1, ..case.judge(Some(NOW)) };
         let (verdict, out) = judged(&judge, &bytes);
-        assert_eq!(verdict, Verdict::Changed { removed: 1 });
+        assert_eq!(verdict, BatchRetention::Changed { removed: 1 });
         assert_eq!(records(&out).len(), 2);
-        assert_eq!(date_of(&BatchHeader::parse(&out).expect("sane")), None, "the tombstone is beyond the offset map");
-        let (verdict, out) = judged(&Judge { known_to: BASE + 3, ..case.judge(None) }, &bytes);
-        assert_eq!((verdict, records(&out).len()), (Verdict::Changed { removed: 3 }, 0));
+        assert_eq!(
+            delete_horizon_of(&BatchHeader::parse(&out).expect("sane")),
+            None,
+            "the tombstone is beyond the offset map"
+        );
+        let (verdict, out) = judged(&RecordFilter { known_to: BASE + 3, ..case.judge(None) }, &bytes);
+        assert_eq!((verdict, records(&out).len()), (BatchRetention::Changed { removed: 3 }, 0));
         assert_eq!(BatchHeader::parse(&out).expect("sane").end_offset(), BASE + 3);
     }
 
@@ -653,18 +663,18 @@ mod tests {
         let with_headers = batch_of(&[(1, Some(vec![1]), 0), (1, Some(vec![2]), 0)], 0, 42);
         let last = Case::new(&[1], &[(42, BASE)]);
         let (verdict, out) = judged(&last.judge(None), &plain);
-        assert_eq!((verdict, records(&out).len()), (Verdict::Changed { removed: 2 }, 0));
+        assert_eq!((verdict, records(&out).len()), (BatchRetention::Changed { removed: 2 }, 0));
         let header = BatchHeader::parse(&out).expect("sane");
         assert_eq!((header.producer_id, header.producer_epoch, header.base_sequence), (42, 3, 7));
         assert_eq!((header.last_offset(), header.max_timestamp), (BASE + 1, NOW));
-        assert_eq!(judged(&last.judge(None), &out).0, Verdict::Same, "the producer has no later batch");
+        assert_eq!(judged(&last.judge(None), &out).0, BatchRetention::Same, "the producer has no later batch");
 
         let (verdict, emptied) = judged(&last.judge(None), &with_headers);
-        assert_eq!((verdict, records(&emptied).len()), (Verdict::Changed { removed: 2 }, 0));
+        assert_eq!((verdict, records(&emptied).len()), (BatchRetention::Changed { removed: 2 }, 0));
 
         let later = Case::new(&[1], &[(42, BASE + 100)]);
         for (batch, removed) in [(&plain, 2), (&with_headers, 2), (&out, 0), (&emptied, 0)] {
-            assert_eq!(judged(&later.judge(None), batch).0, Verdict::Gone { removed });
+            assert_eq!(judged(&later.judge(None), batch).0, BatchRetention::Gone { removed });
         }
     }
 
@@ -673,7 +683,7 @@ mod tests {
         let bytes = batch_of(&[(1, Some(vec![1]), 5), (2, None, 9)], 1 << 3, -1);
         let case = Case::new(&[1], &[]);
         let (verdict, out) = judged(&case.judge(Some(Timestamp(NOW.0 + 1_000))), &bytes);
-        assert_eq!(verdict, Verdict::Changed { removed: 1 });
+        assert_eq!(verdict, BatchRetention::Changed { removed: 1 });
         assert_eq!(records(&out), [(BASE + 1, 2, None, 9)], "expected the batch's timestamp");
     }
 
@@ -688,16 +698,16 @@ mod tests {
         let case = Case::new(&[0], &[]);
         for codec in CODECS {
             let (verdict, out) = judged(&case.judge(Some(NOW)), &pack(&plain, codec));
-            assert_eq!(verdict, Verdict::Changed { removed: 1 }, "{codec}");
+            assert_eq!(verdict, BatchRetention::Changed { removed: 1 }, "{codec}");
             let batch = BatchView::parse(&out).expect("a batch");
             batch.verify().expect("valid checksum");
             assert_eq!(batch.header().compression(), codec);
             assert!(out.len() < plain.len() / 10, "{codec}: {} of {} bytes", out.len(), plain.len());
-            assert_eq!(records(&judgeable(&batch).expect("readable")), records(&plain)[1..], "{codec}");
+            assert_eq!(records(&decompressed(&batch).expect("readable")), records(&plain)[1..], "{codec}");
             assert!(has_tombstone(&batch), "{codec}: the segment would not record its delete horizon");
 
             let (verdict, out) = judged(&case.judge(None), &out);
-            assert_eq!(verdict, Verdict::Changed { removed: 1 }, "{codec}");
+            assert_eq!(verdict, BatchRetention::Changed { removed: 1 }, "{codec}");
             assert!(!has_tombstone(&BatchView::parse(&out).expect("a batch")), "{codec}");
 
             // As in Kafka, an empty batch is not compressed.

@@ -46,7 +46,7 @@ pub(crate) struct RecoveryPoint {
 
 /// The shutdown state of a log, as stored in the control file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Left {
+pub(crate) enum ShutdownState {
     /// A broker has the log open, or crashed while it was open.
     Open,
     /// The log was closed cleanly, so the recovery point is the end of the log.
@@ -65,7 +65,7 @@ pub(crate) struct Control {
     /// The OS boot ID at the time of writing.
     pub(crate) boot_id: u128,
     /// The shutdown state.
-    pub(crate) left: Left,
+    pub(crate) left: ShutdownState,
 }
 
 impl Control {
@@ -90,9 +90,9 @@ impl Control {
         bytes[..8].copy_from_slice(MAGIC);
         bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
         bytes[12] = match self.left {
-            Left::Open => 0,
-            Left::Clean => 1,
-            Left::Fenced => 2,
+            ShutdownState::Open => 0,
+            ShutdownState::Clean => 1,
+            ShutdownState::Fenced => 2,
         };
         bytes[FLAGS_AT] = if has_producers { HAS_PRODUCERS } else { 0 };
         bytes[16..24].copy_from_slice(&sequence.to_le_bytes());
@@ -118,9 +118,9 @@ impl Control {
         let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
         let version = u32::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
         let left = match bytes[12] {
-            0 => Left::Open,
-            1 => Left::Clean,
-            2 => Left::Fenced,
+            0 => ShutdownState::Open,
+            1 => ShutdownState::Clean,
+            2 => ShutdownState::Fenced,
             _ => return Slot::Unknown(version),
         };
         if version != VERSION {
@@ -178,7 +178,7 @@ struct Written {
 
 /// The open control file of a partition.
 #[derive(Debug)]
-pub(crate) struct Checkpoint {
+pub(crate) struct ControlFile {
     file: Arc<dyn File>,
     owner: Owner,
     /// The newer slot.
@@ -188,7 +188,7 @@ pub(crate) struct Checkpoint {
     pub(crate) has_producers: bool,
 }
 
-impl Checkpoint {
+impl ControlFile {
     /// Opens or creates the control file in `dir`. Also returns its content, or `None` if it has no valid slot.
     ///
     /// # Errors
@@ -247,29 +247,29 @@ mod tests {
     fn control_file_of_another_partition_is_ignored() {
         let (disk, dir) = (Simulated::new(1), Path::new("/p"));
         disk.create_dir(dir).expect("made");
-        Checkpoint::open(&disk, dir, OWNER).expect("created").0.write(&control(1)).expect("written");
-        assert!(Checkpoint::open(&disk, dir, OWNER).expect("opens").1.is_some());
+        ControlFile::open(&disk, dir, OWNER).expect("created").0.write(&control(1)).expect("written");
+        assert!(ControlFile::open(&disk, dir, OWNER).expect("opens").1.is_some());
         for other in [Owner { partition: 2, ..OWNER }, Owner { topic: TopicId(8), ..OWNER }] {
-            assert_eq!(Checkpoint::open(&disk, dir, other).expect("opens").1, None);
+            assert_eq!(ControlFile::open(&disk, dir, other).expect("opens").1, None);
         }
     }
 
     fn control(offset: Offset) -> Control {
         let recovery_point = RecoveryPoint { offset, segment: 3, position: 4096 };
-        Control { log_start: 3, recovery_point, boot_id: 9, left: Left::Open }
+        Control { log_start: 3, recovery_point, boot_id: 9, left: ShutdownState::Open }
     }
 
     #[test]
     fn torn_newer_slot_falls_back_to_older_slot() {
         let (disk, dir) = (Simulated::new(1), Path::new("/p"));
         disk.create_dir(dir).expect("made");
-        let (mut checkpoint, nothing) = Checkpoint::open(&disk, dir, OWNER).expect("created");
+        let (mut checkpoint, nothing) = ControlFile::open(&disk, dir, OWNER).expect("created");
         assert_eq!(nothing, None);
         for offset in 1..=4 {
             checkpoint.write(&control(offset)).expect("written");
         }
         let read =
-            || Checkpoint::open(&disk, dir, OWNER).expect("opens").1.map(|control| control.recovery_point.offset);
+            || ControlFile::open(&disk, dir, OWNER).expect("opens").1.map(|control| control.recovery_point.offset);
         assert_eq!(read(), Some(4));
         disk.corrupt(dir.join(CONTROL), |bytes| bytes[20] ^= 1).expect("there"); // sequence 4 lies in slot 0
         assert_eq!(read(), Some(3));
@@ -281,7 +281,7 @@ mod tests {
     fn newer_control_file_version_is_rejected() {
         let (disk, dir) = (Simulated::new(1), Path::new("/p"));
         disk.create_dir(dir).expect("made");
-        Checkpoint::open(&disk, dir, OWNER).expect("created").0.write(&control(1)).expect("written");
+        ControlFile::open(&disk, dir, OWNER).expect("created").0.write(&control(1)).expect("written");
         disk.corrupt(dir.join(CONTROL), |bytes| {
             let slot = &mut bytes[4096..4096 + SLOT_USED];
             slot[8] = 2;
@@ -289,7 +289,7 @@ mod tests {
             slot[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
         })
         .expect("there");
-        let refusal = Checkpoint::open(&disk, dir, OWNER).expect_err("version 2");
+        let refusal = ControlFile::open(&disk, dir, OWNER).expect_err("version 2");
         assert!(matches!(refusal, Error::UnsupportedVersion { found: 2, supported: 1, .. }), "{refusal}");
     }
 }

@@ -53,14 +53,14 @@ impl Kind {
 
 /// The location of a frame, to which its tag and CRC bind it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
+pub(crate) struct FrameLocation {
     /// The segment's generation.
     pub(crate) generation: u64,
     /// The frame's first byte in the file.
     pub(crate) position: u64,
 }
 
-impl Place {
+impl FrameLocation {
     /// Returns the tag of a frame at this location. The tag is never 0, so zeroed bytes are never a valid frame (F-9).
     fn tag(self) -> u32 {
         // The splitmix64 finalizer: every input bit affects the upper half of the result.
@@ -85,19 +85,19 @@ pub(crate) struct Head {
 impl Head {
     /// Creates the head of a frame at `place` for `payload`. For a pad frame, `len` is the padding length and `payload`
     /// is ignored.
-    pub(crate) fn new(place: Place, kind: Kind, len: u32, payload: &[u8]) -> Self {
+    pub(crate) fn new(place: FrameLocation, kind: Kind, len: u32, payload: &[u8]) -> Self {
         assert!(len <= LEN_MAX, "a frame of {len} bytes exceeds the maximum length ({LEN_MAX})");
         let head = Self { kind, len, crc: 0, flags: 0 };
         Self { crc: head.checksum(place, payload), ..head }
     }
 
     /// Returns the commit word of this head at `place`.
-    pub(crate) fn word(self, place: Place) -> u64 {
+    pub(crate) fn word(self, place: FrameLocation) -> u64 {
         (u64::from(place.tag()) << 32) | u64::from(self.low())
     }
 
     /// Encodes the whole head for `place`, to be written in one call.
-    pub(crate) fn encode(self, place: Place) -> [u8; HEAD_LEN as usize] {
+    pub(crate) fn encode(self, place: FrameLocation) -> [u8; HEAD_LEN as usize] {
         let mut bytes = [0; HEAD_LEN as usize];
         bytes[..CRC_AT].copy_from_slice(&self.word(place).to_le_bytes());
         bytes[CRC_AT..].copy_from_slice(&self.tail());
@@ -114,7 +114,7 @@ impl Head {
 
     /// Decodes a head. Returns `None` if the tag does not match `place` or the kind is unknown, which means that no
     /// frame was committed there.
-    pub(crate) fn read(place: Place, bytes: [u8; HEAD_LEN as usize]) -> Option<Self> {
+    pub(crate) fn read(place: FrameLocation, bytes: [u8; HEAD_LEN as usize]) -> Option<Self> {
         let word = u64::from_le_bytes(bytes[..8].try_into().expect("8 bytes"));
         if (word >> 32) as u32 != place.tag() {
             return None;
@@ -126,7 +126,7 @@ impl Head {
     }
 
     /// Checks the flags, and the CRC against `place` and `payload`. Returns the reason if the frame is invalid.
-    pub(crate) fn check(self, place: Place, payload: &[u8]) -> Result<(), &'static str> {
+    pub(crate) fn check(self, place: FrameLocation, payload: &[u8]) -> Result<(), &'static str> {
         if seeded_bug!("no_crc_check") {
             return Ok(());
         }
@@ -148,7 +148,7 @@ impl Head {
         self.kind.bits() | self.len
     }
 
-    fn checksum(self, place: Place, payload: &[u8]) -> u32 {
+    fn checksum(self, place: FrameLocation, payload: &[u8]) -> u32 {
         let covered = match self.kind {
             Kind::Batch => &payload[..BATCH_HEAD_LEN.min(payload.len())],
             Kind::Pad => &[],
@@ -191,7 +191,7 @@ pub(crate) enum Frame<'a> {
 
 /// Decodes and validates the frame at `place`, given the segment's bytes from that position in `rest`. Returns the
 /// reason if the frame is invalid or incomplete.
-pub(crate) fn decode(place: Place, rest: &[u8]) -> Result<Frame<'_>, &'static str> {
+pub(crate) fn decode(place: FrameLocation, rest: &[u8]) -> Result<Frame<'_>, &'static str> {
     let (head, rest) = rest.split_first_chunk().ok_or("a frame head is truncated")?;
     let head = Head::read(place, *head).ok_or("an expected frame is missing")?;
     match head.kind {
@@ -208,9 +208,9 @@ pub(crate) fn decode(place: Place, rest: &[u8]) -> Result<Frame<'_>, &'static st
 mod tests {
     use super::*;
 
-    const PLACE: Place = Place { generation: 0x1234_5678_9abc_def0, position: 4096 };
+    const PLACE: FrameLocation = FrameLocation { generation: 0x1234_5678_9abc_def0, position: 4096 };
 
-    fn encode(place: Place, payload: &[u8]) -> [u8; 16] {
+    fn encode(place: FrameLocation, payload: &[u8]) -> [u8; 16] {
         Head::new(place, Kind::Batch, u32::try_from(payload.len()).expect("short"), payload).encode(place)
     }
 
@@ -221,7 +221,7 @@ mod tests {
         let head = Head::read(PLACE, bytes).expect("committed here");
         head.check(PLACE, &payload).expect("whole");
         assert_eq!(head.end(4096), 4096 + 16 + 64);
-        for other in [Place { position: 4104, ..PLACE }, Place { generation: 1, ..PLACE }] {
+        for other in [FrameLocation { position: 4104, ..PLACE }, FrameLocation { generation: 1, ..PLACE }] {
             assert_eq!(Head::read(other, bytes), None, "the tag belongs to another place");
             // Even where the tags collide, the checksum knows the place.
             assert_ne!(head.check(other, &payload), Ok(()));
@@ -246,7 +246,7 @@ mod tests {
     #[test]
     fn zeros_are_never_a_frame() {
         for position in (4096..1 << 20).step_by(8) {
-            assert_eq!(Head::read(Place { generation: 0, position }, [0; 16]), None);
+            assert_eq!(Head::read(FrameLocation { generation: 0, position }, [0; 16]), None);
         }
     }
 }

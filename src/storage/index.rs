@@ -56,7 +56,7 @@ impl Default for Index {
 impl Index {
     /// Adds a frame to the index. Frames must be added in order and without gaps. A frame that is already indexed is
     /// ignored.
-    pub(crate) fn note(&mut self, frame: Frame) {
+    pub(crate) fn add_frame(&mut self, frame: Frame) {
         if frame.position < self.end {
             return;
         }
@@ -151,7 +151,7 @@ mod tests {
         for i in 0..100u64 {
             let position = 4096 + i * 2048;
             let max_timestamp = Timestamp(i.cast_signed() * 10 + 10);
-            index.note(Frame { position, end: position + 2048, base_offset: 1000 + i * 3, max_timestamp });
+            index.add_frame(Frame { position, end: position + 2048, base_offset: 1000 + i * 3, max_timestamp });
         }
         index
     }
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn adding_an_indexed_frame_changes_nothing() {
         let mut index = sample();
-        index.note(Frame { position: 4096, end: 9000, base_offset: 1, max_timestamp: Timestamp(i64::MAX) });
+        index.add_frame(Frame { position: 4096, end: 9000, base_offset: 1, max_timestamp: Timestamp(i64::MAX) });
         assert_eq!(index, sample());
     }
 

@@ -11,7 +11,7 @@ pub(crate) struct OffsetMap {
     secret: [u64; 2],
     /// The slots, each with both halves of the hash and the offset plus one. An all-zero slot is empty, so zeroed
     /// memory is an empty map and costs nothing until it is touched.
-    places: Vec<[u64; 3]>,
+    slots: Vec<[u64; 3]>,
     len: usize,
     len_max: usize,
 }
@@ -21,18 +21,18 @@ pub(crate) struct OffsetMap {
 pub(crate) struct Hash([u64; 2]);
 
 /// The size of one slot in bytes.
-const PLACE_BYTES: usize = size_of::<[u64; 3]>();
+const SLOT_BYTES: usize = size_of::<[u64; 3]>();
 /// The maximum load factor in percent, chosen to keep probe sequences short.
 const FULL_PERCENT: usize = 75;
 /// The minimum number of slots, so that compaction makes progress even with a tiny memory limit.
-const PLACES_MIN: usize = 1024;
+const SLOTS_MIN: usize = 1024;
 
 impl OffsetMap {
     /// Creates a map for `keys` keys, or for as many as fit into `bytes_max` bytes if that is fewer.
     pub(crate) fn new(keys: u64, bytes_max: usize, secret: [u64; 2]) -> Self {
         let wanted = usize::try_from(keys).unwrap_or(usize::MAX).saturating_mul(100) / FULL_PERCENT + 1;
-        let places = wanted.min(bytes_max / PLACE_BYTES).max(PLACES_MIN);
-        Self { secret, places: vec![[0; 3]; places], len: 0, len_max: places.saturating_mul(FULL_PERCENT) / 100 }
+        let places = wanted.min(bytes_max / SLOT_BYTES).max(SLOTS_MIN);
+        Self { secret, slots: vec![[0; 3]; places], len: 0, len_max: places.saturating_mul(FULL_PERCENT) / 100 }
     }
 
     /// Hashes a key with this map's secret. The result is meaningful only for this map.
@@ -42,22 +42,22 @@ impl OffsetMap {
 
     /// Prefetches the slots of these hashes. The map is usually larger than the CPU caches, and loading many slots
     /// together overlaps the cache misses.
-    pub(crate) fn bring_near(&self, hashes: impl Iterator<Item = Hash>) {
-        let all = hashes.fold(0, |all, hash| all ^ self.places[self.first_place(hash)][2]);
+    pub(crate) fn prefetch(&self, hashes: impl Iterator<Item = Hash>) {
+        let all = hashes.fold(0, |all, hash| all ^ self.slots[self.first_slot(hash)][2]);
         std::hint::black_box(all);
     }
 
     /// Records `offset` as the latest offset of a key. Offsets must be inserted in non-decreasing order. Returns
     /// `false` and changes nothing if the key is new and the map is full.
-    pub(crate) fn note(&mut self, hash: Hash, offset: Offset) -> bool {
-        let at = self.place(hash);
-        if self.places[at][2] == 0 {
+    pub(crate) fn insert(&mut self, hash: Hash, offset: Offset) -> bool {
+        let at = self.find_slot(hash);
+        if self.slots[at][2] == 0 {
             if self.len >= self.len_max {
                 return false;
             }
             self.len += 1;
         }
-        self.places[at] = [hash.0[0], hash.0[1], offset + 1];
+        self.slots[at] = [hash.0[0], hash.0[1], offset + 1];
         true
     }
 
@@ -67,25 +67,25 @@ impl OffsetMap {
 
     /// Returns the latest offset recorded for a key.
     pub(crate) fn last(&self, hash: Hash) -> Option<Offset> {
-        self.places[self.place(hash)][2].checked_sub(1)
+        self.slots[self.find_slot(hash)][2].checked_sub(1)
     }
 
     /// Returns the index of the slot that holds `hash`, or of the empty slot where it would be inserted.
-    fn place(&self, hash: Hash) -> usize {
-        let mut at = self.first_place(hash);
+    fn find_slot(&self, hash: Hash) -> usize {
+        let mut at = self.first_slot(hash);
         loop {
-            let place = &self.places[at];
+            let place = &self.slots[at];
             if place[2] == 0 || place[..2] == hash.0 {
                 return at;
             }
-            at = if at + 1 == self.places.len() { 0 } else { at + 1 };
+            at = if at + 1 == self.slots.len() { 0 } else { at + 1 };
         }
     }
 
     /// Returns the first slot to probe. The upper bits of the product are as uniform as a remainder and need no
     /// division.
-    fn first_place(&self, hash: Hash) -> usize {
-        ((u128::from(hash.0[0]) * self.places.len() as u128) >> 64) as usize
+    fn first_slot(&self, hash: Hash) -> usize {
+        ((u128::from(hash.0[0]) * self.slots.len() as u128) >> 64) as usize
     }
 }
 
@@ -162,7 +162,7 @@ mod tests {
         let mut model = BTreeMap::new();
         for offset in 0..5_000_u64 {
             let key = (offset * 7919 % 1_000).to_string().into_bytes();
-            assert!(map.note(map.hash(&key), offset), "there is room for every key");
+            assert!(map.insert(map.hash(&key), offset), "there is room for every key");
             model.insert(key, offset);
         }
         for (key, offset) in model {
@@ -178,9 +178,9 @@ mod tests {
         let mut map = OffsetMap::new(u64::MAX, 0, [1, 2]);
         let secret = OffsetMap::new(0, 0, [1, 2]);
         let key = |number: u64| secret.hash(&number.to_le_bytes());
-        let full = (0..).find(|number| !map.note(key(*number), *number)).expect("it is bounded");
-        assert!((500..1024).contains(&full), "{full} keys in {PLACES_MIN} places");
-        assert!(map.note(key(0), 5_000));
+        let full = (0..).find(|number| !map.insert(key(*number), *number)).expect("it is bounded");
+        assert!((500..1024).contains(&full), "{full} keys in {SLOTS_MIN} places");
+        assert!(map.insert(key(0), 5_000));
         assert_eq!((map.last(key(0)), map.last(key(full))), (Some(5_000), None));
     }
 }

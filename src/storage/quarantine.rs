@@ -29,7 +29,7 @@ impl Quarantine {
 
     /// Copies a file into the quarantine at most once, prefixing its name with the partition's name. Errors are
     /// ignored: a failed copy is retried when the corruption is next encountered, and a missing file gets no copy.
-    pub(crate) fn put_aside(&self, fs: &dyn Fs, path: &Path) {
+    pub(crate) fn save_copy(&self, fs: &dyn Fs, path: &Path) {
         let Some(name) = path.file_name() else { return };
         if self.copied.lock().contains(name) {
             return;
@@ -44,11 +44,12 @@ impl Quarantine {
     ///
     /// # Errors
     /// [`Error::Io`]. A file is removed only after it has been copied completely.
-    pub(crate) fn take_out(&self, fs: &dyn Fs, dir: &Path, is_meant: impl Fn(&str) -> bool) -> Result<()> {
+    pub(crate) fn move_files(&self, fs: &dyn Fs, dir: &Path, is_meant: impl Fn(&str) -> bool) -> Result<()> {
         let names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
         for name in names.iter().filter(|name| is_meant(name)) {
             let path = dir.join(name);
-            self.copy_anew(fs, &path, name, 0).map_err(|e| Error::io("copy into the quarantine", &path, e))?;
+            self.copy_with_unique_name(fs, &path, name, 0)
+                .map_err(|e| Error::io("copy into the quarantine", &path, e))?;
             fs.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
         }
         fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))
@@ -57,11 +58,11 @@ impl Quarantine {
     /// Copies the header of a segment and everything from `position` on, durably, and returns the copy's path.
     pub(crate) fn save_tail(&self, fs: &dyn Fs, path: &Path, position: u64) -> io::Result<PathBuf> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        self.copy_anew(fs, path, &format!("{name}.cut"), position)
+        self.copy_with_unique_name(fs, path, &format!("{name}.cut"), position)
     }
 
     /// Copies a file under `name`, or under `name` and a random suffix if an earlier copy has that name.
-    fn copy_anew(&self, fs: &dyn Fs, path: &Path, name: &str, position: u64) -> io::Result<PathBuf> {
+    fn copy_with_unique_name(&self, fs: &dyn Fs, path: &Path, name: &str, position: u64) -> io::Result<PathBuf> {
         let mut free = name.to_owned();
         loop {
             if let Some(copy) = self.copy(fs, path, &free, position)? {
@@ -123,9 +124,9 @@ mod tests {
         for bytes in [b"old", b"new"] {
             disk.create(&dir.join("0.log")).and_then(|file| file.write_at(bytes, 0)).expect("written");
             disk.set_capacity(0);
-            quarantine.take_out(&disk, dir, |_| true).expect_err("there is no room");
+            quarantine.move_files(&disk, dir, |_| true).expect_err("there is no room");
             disk.set_capacity(u64::MAX);
-            quarantine.take_out(&disk, dir, |_| true).expect("taken out");
+            quarantine.move_files(&disk, dir, |_| true).expect("taken out");
         }
         let kept: Vec<_> = disk.files().iter().map(|path| disk.read_file(path).expect("there")).collect();
         assert_eq!(kept, [b"old", b"new"]);

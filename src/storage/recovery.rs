@@ -16,29 +16,29 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::common::config::{OnDamage, SEGMENT_BYTES_MAX};
-use crate::common::error::{Damage, Error, Result, is_full};
+use crate::common::config::{OnCorruption, SEGMENT_BYTES_MAX};
+use crate::common::error::{Corruption, Error, Result, is_full};
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::fs::{File, Fs};
-use crate::storage::control_file::{Checkpoint, Control, Left, Owner, RecoveryPoint};
+use crate::storage::control_file::{Control, ControlFile, Owner, RecoveryPoint, ShutdownState};
 use crate::storage::file_name::{CONTROL, FileName};
 use crate::storage::frame::HEAD_LEN;
 use crate::storage::quarantine::Quarantine;
-use crate::storage::scanner::{Window, has_bytes};
+use crate::storage::scanner::{FrameScanner, has_bytes};
 use crate::storage::segment::FIRST_FRAME;
-use crate::storage::segment::header::{Header, NoHeader, VERSION_SUPPORTED};
+use crate::storage::segment::header::{Header, HeaderError, VERSION_SUPPORTED};
 use crate::storage::segment::writer::Tail;
 use crate::storage::truncation::{QuarantinedTail, Truncation};
 
 /// The partition directory and settings that recovery works with.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Site<'a> {
+pub(crate) struct RecoveryContext<'a> {
     pub(crate) fs: &'a dyn Fs,
     pub(crate) dir: &'a Path,
     pub(crate) owner: Owner,
     /// The partition's name, for errors and reports.
     pub(crate) partition: &'a TopicPartition,
-    pub(crate) on_damage: OnDamage,
+    pub(crate) on_damage: OnCorruption,
     pub(crate) quarantine: &'a Quarantine,
     /// Free space, in bytes, that must remain after a copy to the quarantine.
     pub(crate) min_free: u64,
@@ -53,7 +53,7 @@ pub struct RecoveryReport {
     /// The partition that was recovered.
     pub partition: TopicPartition,
     /// How the partition was last shut down.
-    pub ended: Ended,
+    pub ended: ShutdownKind,
     /// The log end offset after recovery: the offset after the last record.
     pub end_offset: Offset,
     /// The point at which the log was truncated, if it was: the first invalid frame in the part that was not known to
@@ -62,10 +62,10 @@ pub struct RecoveryReport {
     /// Valid batches that followed the truncation point, and the files in which they were saved.
     pub quarantined: Vec<QuarantinedTail>,
     /// Corrupt ranges that were skipped, as the broker's [`OnCorruption`] policy allows.
-    pub skipped: Vec<Damage>,
+    pub skipped: Vec<Corruption>,
     /// Corrupt ranges that were left in the log under [`OnCorruption::Refuse`]. A reader that reaches one gets an
     /// error. Recovery reads only the end of the log, so this list may be incomplete.
-    pub corrupt: Vec<Damage>,
+    pub corrupt: Vec<Corruption>,
     /// Files that were missing or unusable, and whose content was rebuilt from the segments.
     pub rebuilt: Vec<PathBuf>,
 }
@@ -73,7 +73,8 @@ pub struct RecoveryReport {
 /// The way in which a partition was last shut down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub enum Ended {
+#[doc(alias = "Ended")]
+pub enum ShutdownKind {
     /// The partition is new and has not been opened before.
     New,
     /// The partition was closed cleanly.
@@ -116,7 +117,7 @@ pub(crate) struct Recovered {
     pub(crate) durable: RecoveryPoint,
     /// The position of the next frame.
     pub(crate) end: RecoveryPoint,
-    pub(crate) checkpoint: Checkpoint,
+    pub(crate) checkpoint: ControlFile,
     /// Whether this recovery has already durably marked the log as open in the control file.
     pub(crate) is_marked_open: bool,
     /// The sequence numbers of the existing preallocated segment files.
@@ -125,10 +126,10 @@ pub(crate) struct Recovered {
 }
 
 /// Opens a partition's directory and recovers it from a crash, if there was one.
-pub(crate) fn recover(site: Site<'_>) -> Result<Recovered> {
-    let Site { fs, dir, .. } = site;
+pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
+    let RecoveryContext { fs, dir, .. } = site;
     let boot_id = fs.boot_id().map_err(|e| Error::io("read the boot id for", dir, e))?;
-    let (mut checkpoint, control) = Checkpoint::open(fs, dir, site.owner)?;
+    let (mut checkpoint, control) = ControlFile::open(fs, dir, site.owner)?;
     let mut listing = list(site)?;
     listing.finish_compaction(site)?;
     let Listing { mut bases, spares, has_snapshot, .. } = listing;
@@ -150,14 +151,14 @@ pub(crate) fn recover(site: Site<'_>) -> Result<Recovered> {
         }
     }
     control.recovery_point = past_dropped(&control, &bases, ended);
-    let mut walk = LogWalk::through(site, ended, &bases, control.recovery_point, is_rebuilt)?;
-    if walk.ended == Ended::ProcessDied && walk.has_lost_writes()? {
+    let mut walk = LogScan::through(site, ended, &bases, control.recovery_point, is_rebuilt)?;
+    if walk.ended == ShutdownKind::ProcessDied && walk.has_lost_writes()? {
         // No boot has the ID 0. If this recovery is interrupted, the next one must not trust the page cache either.
         control.boot_id = 0;
         unless_full(checkpoint.write(&control)).map_err(|e| Error::io("write the control file of", dir, e))?;
-        walk = LogWalk::through(site, Ended::MachineDied, &bases, control.recovery_point, is_rebuilt)?;
+        walk = LogScan::through(site, ShutdownKind::MachineDied, &bases, control.recovery_point, is_rebuilt)?;
     }
-    let LogWalk { ended, end, tail, keep, reason, skipped, corrupt, .. } = walk;
+    let LogScan { ended, end, tail, keep, reason, skipped, corrupt, .. } = walk;
     let report = RecoveryReport {
         partition: site.partition.clone(),
         ended,
@@ -171,7 +172,7 @@ pub(crate) fn recover(site: Site<'_>) -> Result<Recovered> {
     let mut recovered = Recovered {
         bases,
         tail,
-        log_start: if ended == Ended::New { end.offset } else { control.log_start },
+        log_start: if ended == ShutdownKind::New { end.offset } else { control.log_start },
         end_offset: end.offset,
         durable: control.recovery_point,
         end,
@@ -187,17 +188,17 @@ pub(crate) fn recover(site: Site<'_>) -> Result<Recovered> {
     match ended {
         // After a clean shutdown there is nothing to truncate, except possibly a segment that was created but never
         // written.
-        Ended::Closed if keep == recovered.bases.len() => {}
-        Ended::Closed => recovered.truncate(site, keep, reason)?,
+        ShutdownKind::Closed if keep == recovered.bases.len() => {}
+        ShutdownKind::Closed => recovered.truncate(site, keep, reason)?,
         // All data is still in the page cache. The log's first fsync makes it durable; see `Flush::settle`.
-        Ended::ProcessDied => {
+        ShutdownKind::ProcessDied => {
             recovered.drop_used_spares(site)?;
             recovered.truncate(site, keep, reason)?;
             if let Some((tail, torn)) = recovered.tail.as_ref().zip(recovered.report.torn.as_ref()) {
                 tail.file.sync_data().map_err(|e| Error::io("sync", &torn.path, e))?;
             }
         }
-        Ended::New | Ended::MachineDied | Ended::Fenced => {
+        ShutdownKind::New | ShutdownKind::MachineDied | ShutdownKind::Fenced => {
             if !seeded_bug!("spare_reused") {
                 recovered.drop_spares(site)?;
             }
@@ -214,15 +215,15 @@ fn unless_full(written: io::Result<()>) -> io::Result<bool> {
     written.map(|()| true).or_else(|error| if is_full(&error) { Ok(false) } else { Err(error) })
 }
 
-fn ended(control: Option<&Control>, is_empty: bool, boot_id: u128) -> Ended {
+fn ended(control: Option<&Control>, is_empty: bool, boot_id: u128) -> ShutdownKind {
     match control {
-        None if is_empty => Ended::New,
-        None => Ended::MachineDied,
+        None if is_empty => ShutdownKind::New,
+        None => ShutdownKind::MachineDied,
         Some(control) => match control.left {
-            Left::Clean => Ended::Closed,
-            Left::Fenced => Ended::Fenced,
-            Left::Open if control.boot_id == boot_id => Ended::ProcessDied,
-            Left::Open => Ended::MachineDied,
+            ShutdownState::Clean => ShutdownKind::Closed,
+            ShutdownState::Fenced => ShutdownKind::Fenced,
+            ShutdownState::Open if control.boot_id == boot_id => ShutdownKind::ProcessDied,
+            ShutdownState::Open => ShutdownKind::MachineDied,
         },
     }
 }
@@ -237,7 +238,7 @@ fn rebuilt(bases: &[Offset], boot_id: u128) -> Control {
         log_start: bases.first().copied().unwrap_or(0),
         recovery_point: RecoveryPoint { offset: last, segment: last, position: FIRST_FRAME },
         boot_id,
-        left: Left::Open,
+        left: ShutdownState::Open,
     }
 }
 
@@ -253,7 +254,7 @@ struct Listing {
     has_snapshot: bool,
 }
 
-fn list(site: Site<'_>) -> Result<Listing> {
+fn list(site: RecoveryContext<'_>) -> Result<Listing> {
     let names = site.fs.list(site.dir).map_err(|e| Error::io("list", site.dir, e))?;
     let mut listing = Listing::default();
     for name in names {
@@ -274,7 +275,7 @@ fn list(site: Site<'_>) -> Result<Listing> {
 
 impl Listing {
     /// Completes an interrupted compaction: deletes unfinished outputs and swaps in finished ones (F-22).
-    fn finish_compaction(&mut self, site: Site<'_>) -> Result<()> {
+    fn finish_compaction(&mut self, site: RecoveryContext<'_>) -> Result<()> {
         for base in self.cleaned.drain(..) {
             remove(site, FileName::Cleaned(base))?;
         }
@@ -284,18 +285,18 @@ impl Listing {
         Ok(())
     }
 
-    fn finish_swap(&mut self, site: Site<'_>, base: Offset) -> Result<()> {
+    fn finish_swap(&mut self, site: RecoveryContext<'_>, base: Offset) -> Result<()> {
         let swap = FileName::Swap(base).path(site.dir);
         let header = || Header::read(&*site.fs.open_read(&swap)?, base, site.owner);
         let covers = match header().map_err(|e| Error::io("read", &swap, e))? {
-            Err(NoHeader::Version(found)) => {
+            Err(HeaderError::Version(found)) => {
                 return Err(Error::UnsupportedVersion { path: swap, found, supported: VERSION_SUPPORTED });
             }
             Ok(Header { compacted: Some(compacted), .. }) => Some(compacted.end_offset),
             // The swap file was durable, so it is corrupt. Prefer the original segment if it still exists. Otherwise
             // install the corrupt file, so that readers report the corruption.
-            Ok(_) | Err(NoHeader::Damaged(_)) if self.bases.contains(&base) => None,
-            Ok(_) | Err(NoHeader::Damaged(_)) => Some(base),
+            Ok(_) | Err(HeaderError::Damaged(_)) if self.bases.contains(&base) => None,
+            Ok(_) | Err(HeaderError::Damaged(_)) => Some(base),
         };
         let Some(end) = covers else {
             // The swap file may hold the only copy of segments that were already removed. If it cannot be copied to the
@@ -347,25 +348,25 @@ fn is_point_dropped(control: &Control, bases: &[Offset]) -> bool {
 ///
 /// In that case all synced data was deleted, and the remainder was not synced. After a power failure even the directory
 /// entry of the next segment may be missing.
-fn past_dropped(control: &Control, bases: &[Offset], ended: Ended) -> RecoveryPoint {
+fn past_dropped(control: &Control, bases: &[Offset], ended: ShutdownKind) -> RecoveryPoint {
     if !is_point_dropped(control, bases) {
         return control.recovery_point;
     }
     let base = match bases.first() {
         Some(first) if *first <= control.log_start => *first,
-        _ if !matches!(ended, Ended::Closed | Ended::New) => control.log_start,
+        _ if !matches!(ended, ShutdownKind::Closed | ShutdownKind::New) => control.log_start,
         _ => return control.recovery_point,
     };
     RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME }
 }
 
-fn remove_segment(site: Site<'_>, base: Offset) -> Result<()> {
+fn remove_segment(site: RecoveryContext<'_>, base: Offset) -> Result<()> {
     remove(site, FileName::Index(base))?;
     remove(site, FileName::Segment(base))
 }
 
 /// Removes a file, ignoring the error if it does not exist.
-fn remove(site: Site<'_>, name: FileName) -> Result<()> {
+fn remove(site: RecoveryContext<'_>, name: FileName) -> Result<()> {
     let path = name.path(site.dir);
     match site.fs.remove(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", &path, error)),
@@ -373,7 +374,7 @@ fn remove(site: Site<'_>, name: FileName) -> Result<()> {
     }
 }
 
-fn sync_dir(site: Site<'_>) -> Result<()> {
+fn sync_dir(site: RecoveryContext<'_>) -> Result<()> {
     if seeded_bug!("no_directory_sync") {
         return Ok(());
     }
@@ -383,7 +384,7 @@ fn sync_dir(site: Site<'_>) -> Result<()> {
 impl Recovered {
     /// Creates an empty file in place of the lost producer snapshots. The file needs no disk space and is not a valid
     /// snapshot, so it forces producer state to be rebuilt from the start of the log (F-20).
-    fn replace_snapshots(&mut self, site: Site<'_>) -> Result<()> {
+    fn replace_snapshots(&mut self, site: RecoveryContext<'_>) -> Result<()> {
         let path = FileName::Producers(self.log_start).path(site.dir);
         site.fs.create(&path).map_err(|e| Error::io("create", &path, e))?;
         self.report.rebuilt.push(path);
@@ -392,7 +393,7 @@ impl Recovered {
 
     /// Removes the preallocated files that already have a segment header. An unchanged boot ID does not prove that no
     /// rename was lost; see [`drop_spares`](Self::drop_spares) for the danger.
-    fn drop_used_spares(&mut self, site: Site<'_>) -> Result<()> {
+    fn drop_used_spares(&mut self, site: RecoveryContext<'_>) -> Result<()> {
         for number in std::mem::take(&mut self.spares) {
             let path = FileName::Spare(number).path(site.dir);
             let is_used = || has_bytes(&*site.fs.open_read(&path)?, 0, FIRST_FRAME);
@@ -410,7 +411,7 @@ impl Recovered {
     ///
     /// After a power failure, such a file may be a segment with frames whose rename was lost. If the file were reused,
     /// a second power failure could keep its new name but lose the new header that invalidates the old frames.
-    fn drop_spares(&mut self, site: Site<'_>) -> Result<()> {
+    fn drop_spares(&mut self, site: RecoveryContext<'_>) -> Result<()> {
         for number in self.spares.drain(..) {
             let path = FileName::Spare(number).path(site.dir);
             site.fs.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
@@ -419,23 +420,24 @@ impl Recovered {
     }
 
     /// Fsyncs the recovered log and advances the recovery point in the control file, before any record is read.
-    fn settle(&mut self, site: Site<'_>, before: Control, boot_id: u128) -> Result<()> {
+    fn settle(&mut self, site: RecoveryContext<'_>, before: Control, boot_id: u128) -> Result<()> {
         if let Err(error) = self.sync(site, before.recovery_point.segment) {
             // Mark the log as failed, so that the next open does not trust the page cache.
-            let _ = self.checkpoint.write(&Control { left: Left::Fenced, ..before });
+            let _ = self.checkpoint.write(&Control { left: ShutdownState::Fenced, ..before });
             return Err(error);
         }
         self.durable = self.end;
-        let control = Control { log_start: self.log_start, recovery_point: self.durable, boot_id, left: Left::Open };
+        let control =
+            Control { log_start: self.log_start, recovery_point: self.durable, boot_id, left: ShutdownState::Open };
         let noted = self.checkpoint.write(&control).and_then(|()| self.checkpoint.sync());
         // An old control file will do until the first append, but a new partition must have one.
-        let noted = if self.report.ended == Ended::New { noted.map(|()| true) } else { unless_full(noted) };
+        let noted = if self.report.ended == ShutdownKind::New { noted.map(|()| true) } else { unless_full(noted) };
         self.is_marked_open = noted.map_err(|e| Error::io("write", site.dir.join(CONTROL), e))?;
         Ok(())
     }
 
     /// Fsyncs the segments with a base offset of at least `from`, and then the directory.
-    fn sync(&self, site: Site<'_>, from: Offset) -> Result<()> {
+    fn sync(&self, site: RecoveryContext<'_>, from: Offset) -> Result<()> {
         for base in self.bases.iter().filter(|base| **base >= from) {
             let path = FileName::Segment(*base).path(site.dir);
             let sync = || match &self.tail {
@@ -451,8 +453,8 @@ impl Recovered {
     /// the last one. The caller must fsync that segment.
     ///
     /// If the old bytes remained, a power failure could make them reappear after newly appended frames.
-    fn truncate(&mut self, site: Site<'_>, keep: usize, reason: Option<&'static str>) -> Result<()> {
-        let Site { fs, dir, owner, quarantine, min_free, .. } = site;
+    fn truncate(&mut self, site: RecoveryContext<'_>, keep: usize, reason: Option<&'static str>) -> Result<()> {
+        let RecoveryContext { fs, dir, owner, quarantine, min_free, .. } = site;
         let mut truncation = Truncation { fs, dir, owner, quarantine, min_free, saved: Vec::new() };
         let before = self.bases.len();
         // Remove the last segment first, so that an interruption leaves no gap in the log.
@@ -469,7 +471,7 @@ impl Recovered {
             sync_dir(site)?;
         }
         let is_loss = match self.report.ended {
-            Ended::Closed => !truncation.saved.is_empty(),
+            ShutdownKind::Closed => !truncation.saved.is_empty(),
             _ => had_bytes || segments_removed > 0,
         };
         self.report.torn = is_loss.then(|| TornTail {
@@ -484,9 +486,9 @@ impl Recovered {
 }
 
 /// A scan of the segments from the recovery point to the end of the log.
-struct LogWalk<'a> {
-    site: Site<'a>,
-    ended: Ended,
+struct LogScan<'a> {
+    site: RecoveryContext<'a>,
+    ended: ShutdownKind,
     /// Whether the log was closed cleanly, so that the control file gives its end.
     is_clean: bool,
     /// Whether the control file was unusable, so that the synced length of the last segment is unknown.
@@ -498,8 +500,8 @@ struct LogWalk<'a> {
     keep: usize,
     /// The reason why the frame at the end of the scan is invalid.
     reason: Option<&'static str>,
-    skipped: Vec<Damage>,
-    corrupt: Vec<Damage>,
+    skipped: Vec<Corruption>,
+    corrupt: Vec<Corruption>,
 }
 
 /// An upper bound on the number of offsets in one segment. If the last segment is unreadable, its record count is
@@ -510,18 +512,18 @@ pub(crate) const OFFSETS_MAX: u64 = SEGMENT_BYTES_MAX;
 type Opened = (Arc<dyn File>, Header);
 
 /// The reason why the scan of one segment stopped.
-enum Stop {
+enum ScanStop {
     /// The segment is sealed, or full.
     Sealed,
     /// The next frame is missing or invalid, for the given reason.
     Broken(&'static str),
 }
 
-impl<'a> LogWalk<'a> {
+impl<'a> LogScan<'a> {
     /// Scans the log from `start` to its end without modifying any segment.
     fn through(
-        site: Site<'a>,
-        ended: Ended,
+        site: RecoveryContext<'a>,
+        ended: ShutdownKind,
         bases: &'a [Offset],
         start: RecoveryPoint,
         is_rebuilt: bool,
@@ -529,7 +531,7 @@ impl<'a> LogWalk<'a> {
         // Drop the page cache, because pages whose fsync failed look valid but will never reach the disk. After a
         // reboot, an earlier recovery attempt may have left such pages. The scan then reads from disk. Dirty pages are
         // not dropped.
-        if matches!(ended, Ended::Fenced | Ended::MachineDied) && !seeded_bug!("cache_believed") {
+        if matches!(ended, ShutdownKind::Fenced | ShutdownKind::MachineDied) && !seeded_bug!("cache_believed") {
             for base in bases.iter().filter(|base| **base >= start.segment) {
                 let path = FileName::Segment(*base).path(site.dir);
                 let forget = || -> io::Result<()> { site.fs.open(&path)?.forget_cache() };
@@ -539,7 +541,7 @@ impl<'a> LogWalk<'a> {
         let mut walk = Self {
             site,
             ended,
-            is_clean: ended == Ended::Closed,
+            is_clean: ended == ShutdownKind::Closed,
             is_rebuilt,
             bases,
             end: start,
@@ -549,8 +551,8 @@ impl<'a> LogWalk<'a> {
             skipped: Vec::new(),
             corrupt: Vec::new(),
         };
-        if ended == Ended::New && !site.is_new {
-            walk.nothing()?;
+        if ended == ShutdownKind::New && !site.is_new {
+            walk.without_files()?;
         }
         walk.run().map(|()| walk)
     }
@@ -561,7 +563,7 @@ impl<'a> LogWalk<'a> {
             return Ok(true);
         }
         let Some(Tail { header, file, position, .. }) = &self.tail else { return Ok(false) };
-        let behind = Window::new(&**file, header).valid_offsets(*position);
+        let behind = FrameScanner::new(&**file, header).valid_offsets(*position);
         Ok(behind.map_err(|e| self.unreadable(header, e))?.is_some())
     }
 
@@ -587,43 +589,45 @@ impl<'a> LogWalk<'a> {
                 if is_last {
                     return Ok(());
                 }
-                self.go_on_at(at + 1)?;
+                self.continue_at(at + 1)?;
                 at += 1;
                 continue;
             }
-            if self.ended == Ended::Closed {
+            if self.ended == ShutdownKind::Closed {
                 if is_last && self.take_closed(&file, header)? {
                     return Ok(());
                 }
                 // Data follows the recorded end, so the control file is an outdated version.
-                self.ended = Ended::MachineDied;
+                self.ended = ShutdownKind::MachineDied;
             }
             match self.segment(&*file, &header)? {
-                Stop::Sealed if is_last => return Ok(()),
-                Stop::Sealed if self.bases[at + 1] == self.end.offset => at += 1,
-                Stop::Sealed => {
+                ScanStop::Sealed if is_last => return Ok(()),
+                ScanStop::Sealed if self.bases[at + 1] == self.end.offset => at += 1,
+                ScanStop::Sealed => {
                     return self.stop_at(at, file, header, "the next segment does not start at the expected offset");
                 }
-                Stop::Broken(reason) if self.is_corrupt(&*file, &header)? => match self.next_whole(&*file, &header)? {
-                    // A valid batch follows, so this is corruption and not a torn tail.
-                    Some((position, offset)) => {
-                        self.leave_corrupt(offset, reason)?;
-                        self.end.position = position;
+                ScanStop::Broken(reason) if self.is_corrupt(&*file, &header)? => {
+                    match self.next_whole(&*file, &header)? {
+                        // A valid batch follows, so this is corruption and not a torn tail.
+                        Some((position, offset)) => {
+                            self.leave_corrupt(offset, reason)?;
+                            self.end.position = position;
+                        }
+                        None if is_last => return self.stop_at(at, file, header, reason),
+                        None => {
+                            self.leave_corrupt(self.bases[at + 1], reason)?;
+                            at += 1;
+                        }
                     }
-                    None if is_last => return self.stop_at(at, file, header, reason),
-                    None => {
-                        self.leave_corrupt(self.bases[at + 1], reason)?;
-                        at += 1;
-                    }
-                },
-                Stop::Broken(reason) => return self.stop_at(at, file, header, reason),
+                }
+                ScanStop::Broken(reason) => return self.stop_at(at, file, header, reason),
             }
         }
     }
 
     /// Moves on to the segment at index `at` after an intact one. Reports corruption if offsets are missing between
     /// them.
-    fn go_on_at(&mut self, at: usize) -> Result<()> {
+    fn continue_at(&mut self, at: usize) -> Result<()> {
         if self.bases[at] == self.end.offset {
             return Ok(());
         }
@@ -632,7 +636,7 @@ impl<'a> LogWalk<'a> {
 
     /// Returns the byte position and base offset of the next valid batch after the invalid frame.
     fn next_whole(&self, file: &dyn File, header: &Header) -> Result<Option<(u64, Offset)>> {
-        let next = Window::new(file, header).next_whole(self.end.position, self.end.offset);
+        let next = FrameScanner::new(file, header).next_valid_batch(self.end.position, self.end.offset);
         next.map_err(|e| self.unreadable(header, e))
     }
 
@@ -642,10 +646,10 @@ impl<'a> LogWalk<'a> {
 
     /// Returns whether the invalid frame at the end of the scan is corrupt, as opposed to the result of a lost write.
     fn is_corrupt(&self, file: &dyn File, header: &Header) -> Result<bool> {
-        if self.ended != Ended::ProcessDied {
+        if self.ended != ShutdownKind::ProcessDied {
             return Ok(false);
         }
-        let is_unwritten = Window::new(file, header).is_unwritten(self.end.position);
+        let is_unwritten = FrameScanner::new(file, header).is_unwritten(self.end.position);
         Ok(!is_unwritten.map_err(|e| self.unreadable(header, e))?)
     }
 
@@ -654,7 +658,7 @@ impl<'a> LogWalk<'a> {
     fn leave_corrupt(&mut self, to: Offset, reason: &'static str) -> Result<()> {
         if to > self.end.offset {
             match self.damage(self.end.position, to, reason) {
-                Err(Error::Damaged(damage)) => self.corrupt.push(Damage::clone(&damage)),
+                Err(Error::Damaged(damage)) => self.corrupt.push(Corruption::clone(&damage)),
                 skipped => skipped?,
             }
             self.end.offset = to;
@@ -670,15 +674,15 @@ impl<'a> LogWalk<'a> {
         match header {
             Ok(header) if len < header.bytes => Ok(Err("the file is shorter than its header says")),
             Ok(header) => Ok(Ok((file, header))),
-            Err(NoHeader::Damaged(reason)) => Ok(Err(reason)),
-            Err(NoHeader::Version(found)) => {
+            Err(HeaderError::Damaged(reason)) => Ok(Err(reason)),
+            Err(HeaderError::Version(found)) => {
                 Err(Error::UnsupportedVersion { path, found, supported: VERSION_SUPPORTED })
             }
         }
     }
 
     /// Handles an existing partition that has neither a control file nor a segment.
-    fn nothing(&mut self) -> Result<()> {
+    fn without_files(&mut self) -> Result<()> {
         self.damage(0, OFFSETS_MAX, "the partition's files are missing")?;
         self.end = RecoveryPoint { offset: OFFSETS_MAX, segment: OFFSETS_MAX, position: FIRST_FRAME };
         Ok(())
@@ -692,7 +696,7 @@ impl<'a> LogWalk<'a> {
         if offset == segment && position == FIRST_FRAME && next.is_none() {
             return Ok(());
         }
-        if position == FIRST_FRAME && offset == segment && self.ended != Ended::Closed {
+        if position == FIRST_FRAME && offset == segment && self.ended != ShutdownKind::Closed {
             self.keep = self.bases.partition_point(|base| *base < segment);
             return Ok(());
         }
@@ -713,7 +717,7 @@ impl<'a> LogWalk<'a> {
         let base = self.bases[at];
         let was_durable = self.is_rebuilt || self.end.segment == base && self.end.position > FIRST_FRAME;
         let held_nothing = self.is_clean && at + 1 == self.bases.len() && self.end.offset == base;
-        if held_nothing || !was_durable && self.ended != Ended::Closed {
+        if held_nothing || !was_durable && self.ended != ShutdownKind::Closed {
             self.keep = at;
             self.reason = Some(reason);
             return Ok(());
@@ -736,7 +740,7 @@ impl<'a> LogWalk<'a> {
     fn take_closed(&mut self, file: &Arc<dyn File>, header: Header) -> Result<bool> {
         let RecoveryPoint { offset, position, .. } = self.end;
         let is_full = position + HEAD_LEN > header.bytes;
-        let frame = (!is_full).then(|| Window::new(&**file, &header).span(position)).transpose();
+        let frame = (!is_full).then(|| FrameScanner::new(&**file, &header).span(position)).transpose();
         match frame.map_err(|e| self.unreadable(&header, e))? {
             Some(Ok(Some(_))) => return Ok(false),
             // Old frames may follow a pad frame, so never append over one.
@@ -761,24 +765,24 @@ impl<'a> LogWalk<'a> {
     }
 
     /// Scans the frames of one segment, starting at `self.end`.
-    fn segment(&mut self, file: &dyn File, header: &Header) -> Result<Stop> {
-        let mut window = Window::new(file, header);
+    fn segment(&mut self, file: &dyn File, header: &Header) -> Result<ScanStop> {
+        let mut window = FrameScanner::new(file, header);
         loop {
             let position = self.end.position;
             if position + HEAD_LEN > header.bytes {
-                return Ok(Stop::Sealed);
+                return Ok(ScanStop::Sealed);
             }
             match window.span(position).map_err(|e| self.unreadable(header, e))? {
-                Ok(None) => return Ok(Stop::Sealed),
+                Ok(None) => return Ok(ScanStop::Sealed),
                 // F-13: offsets have no gaps.
                 Ok(Some((span, _))) if span.base_offset != self.end.offset => {
-                    return Ok(Stop::Broken("a batch does not start at the expected offset"));
+                    return Ok(ScanStop::Broken("a batch does not start at the expected offset"));
                 }
                 Ok(Some((span, end))) => {
                     self.end.offset = span.end_offset;
                     self.end.position = end;
                 }
-                Err(reason) => return Ok(Stop::Broken(reason)),
+                Err(reason) => return Ok(ScanStop::Broken(reason)),
             }
         }
     }
@@ -789,7 +793,7 @@ impl<'a> LogWalk<'a> {
     }
 
     fn damage_from(&mut self, from: Offset, position: u64, to: Offset, reason: &'static str) -> Result<()> {
-        let damage = Damage {
+        let damage = Corruption {
             partition: self.site.partition.clone(),
             path: FileName::Segment(self.end.segment).path(self.site.dir),
             position,
@@ -798,10 +802,10 @@ impl<'a> LogWalk<'a> {
             reason,
         };
         match self.site.on_damage {
-            OnDamage::Refuse => Err(Error::Damaged(Arc::new(damage))),
+            OnCorruption::Refuse => Err(Error::Damaged(Arc::new(damage))),
             on_damage => {
-                if on_damage == OnDamage::Quarantine {
-                    self.site.quarantine.put_aside(self.site.fs, &damage.path);
+                if on_damage == OnCorruption::Quarantine {
+                    self.site.quarantine.save_copy(self.site.fs, &damage.path);
                 }
                 self.end.offset = damage.to;
                 self.skipped.push(damage);

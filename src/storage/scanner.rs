@@ -7,7 +7,7 @@ use std::ops::{ControlFlow, Range};
 
 use crate::common::types::Offset;
 use crate::platform::fs::{File, is_zeros};
-use crate::storage::frame::{self, Frame, HEAD_LEN, Head, Kind, Place};
+use crate::storage::frame::{self, Frame, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::segment::Span;
 use crate::storage::segment::header::Header;
 
@@ -17,14 +17,14 @@ const SECTOR: u64 = 512;
 const PAGE: u64 = 4096;
 
 /// Reads the frames of a segment file through a buffer.
-pub(crate) struct Window<'a> {
+pub(crate) struct FrameScanner<'a> {
     file: &'a dyn File,
     header: &'a Header,
     bytes: Vec<u8>,
     start: u64,
 }
 
-impl<'a> Window<'a> {
+impl<'a> FrameScanner<'a> {
     const PIECE: u64 = 1 << 20;
 
     pub(crate) fn new(file: &'a dyn File, header: &'a Header) -> Self {
@@ -33,7 +33,7 @@ impl<'a> Window<'a> {
 
     /// Returns the frame at `position`, or the reason why it is invalid.
     pub(crate) fn frame(&mut self, position: u64) -> io::Result<Result<Frame<'_>, &'static str>> {
-        let place = Place { generation: self.header.generation, position };
+        let place = FrameLocation { generation: self.header.generation, position };
         self.load(position, HEAD_LEN)?;
         if let Some(head) = self.rest(position).first_chunk().and_then(|head| Head::read(place, *head))
             && head.kind == Kind::Batch
@@ -54,7 +54,7 @@ impl<'a> Window<'a> {
 
     /// Finds the first valid batch after the invalid frame at `broken` whose base offset is greater than `offset`.
     /// Returns the batch's byte position and base offset.
-    pub(crate) fn next_whole(&mut self, broken: u64, offset: Offset) -> io::Result<Option<(u64, Offset)>> {
+    pub(crate) fn next_valid_batch(&mut self, broken: u64, offset: Offset) -> io::Result<Option<(u64, Offset)>> {
         let mut from = broken + frame::ALIGN;
         while let Some((frame, span)) = self.next_batch(from)? {
             if span.base_offset > offset {
@@ -83,7 +83,7 @@ impl<'a> Window<'a> {
     pub(crate) fn is_unwritten(&mut self, position: u64) -> io::Result<bool> {
         self.load(position, HEAD_LEN)?;
         let Some(head) = self.rest(position).first_chunk().copied() else { return Ok(true) };
-        let len = match Head::read(Place { generation: self.header.generation, position }, head) {
+        let len = match Head::read(FrameLocation { generation: self.header.generation, position }, head) {
             Some(head) if head.kind == Kind::Batch => HEAD_LEN + u64::from(head.len),
             _ => return Ok(is_zeros(&head[..frame::CRC_AT])),
         };

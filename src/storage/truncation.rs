@@ -15,7 +15,7 @@ use crate::platform::fs::{File, Fs};
 use crate::storage::control_file::Owner;
 use crate::storage::file_name::FileName;
 use crate::storage::quarantine::Quarantine;
-use crate::storage::scanner::{Window, data_ranges, has_bytes};
+use crate::storage::scanner::{FrameScanner, data_ranges, has_bytes};
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::Header;
 use crate::storage::segment::writer::Tail;
@@ -62,7 +62,7 @@ impl Truncation<'_> {
             }
             let file = fs.open_read(&path)?;
             let offsets = match Header::read(&*file, base, self.owner)? {
-                Ok(header) => match Window::new(&*file, &header).valid_offsets(FIRST_FRAME)? {
+                Ok(header) => match FrameScanner::new(&*file, &header).valid_offsets(FIRST_FRAME)? {
                     None => return fs.remove(&path),
                     offsets => offsets,
                 },
@@ -91,7 +91,7 @@ impl Truncation<'_> {
         if data.is_empty() {
             return Ok(false);
         }
-        let offsets = Window::new(&*tail.file, &tail.header).valid_offsets(tail.position).map_err(unreadable)?;
+        let offsets = FrameScanner::new(&*tail.file, &tail.header).valid_offsets(tail.position).map_err(unreadable)?;
         if offsets.is_some() && !self.copy(&*tail.file, &path, tail.position, offsets.clone()) {
             self.saved.push(QuarantinedTail { path, offsets, is_copy: false });
             tail.is_frozen = true;

@@ -6,7 +6,7 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
 use crate::broker::Broker;
-use crate::broker::state_store::changelog::{Change, Journal, Strange};
+use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::common::error::{Error, Result};
 use crate::platform::fs::Simulated;
 use crate::platform::fs::simulated::{Fault, FaultKind, OpKind};
@@ -19,7 +19,7 @@ type Entries = BTreeMap<String, u64>;
 
 struct Table {
     broker: Broker,
-    journal: Journal,
+    journal: Changelog,
     entries: Mutex<Entries>,
 }
 
@@ -35,12 +35,13 @@ impl Table {
     fn open(fs: &Simulated) -> Result<Self> {
         let broker = Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open()?;
         let mut entries = Entries::new();
-        let journal = Journal::open(broker.registry(), TOPIC, |key, value| {
-            let name = String::from_utf8(key.to_vec()).map_err(|_| Strange::Malformed("a key is not text"))?;
+        let journal = Changelog::open(broker.registry(), TOPIC, |key, value| {
+            let name =
+                String::from_utf8(key.to_vec()).map_err(|_| RecordDecodeError::Malformed("a key is not text"))?;
             match value {
                 None => entries.remove(&name),
                 Some(value) => {
-                    let number = value.first_chunk().ok_or(Strange::Malformed("a value is too short"))?;
+                    let number = value.first_chunk().ok_or(RecordDecodeError::Malformed("a value is too short"))?;
                     entries.insert(name, u64::from_le_bytes(*number))
                 }
             };
@@ -49,7 +50,7 @@ impl Table {
         Ok(Self { broker, journal, entries: Mutex::new(entries) })
     }
 
-    fn note(&self, name: &str, number: Option<u64>) -> Result<u64> {
+    fn set(&self, name: &str, number: Option<u64>) -> Result<u64> {
         let mut entries = self.entries.lock();
         let end = self.journal.append([encode(name, number)])?;
         match number {
@@ -59,8 +60,8 @@ impl Table {
         Ok(end)
     }
 
-    fn note_synced(&self, name: &str, number: Option<u64>) -> Result<()> {
-        let end = self.note(name, number)?;
+    fn set_synced(&self, name: &str, number: Option<u64>) -> Result<()> {
+        let end = self.set(name, number)?;
         self.journal.log().sync_to(end)
     }
 
@@ -89,7 +90,7 @@ impl Table {
     }
 }
 
-fn machine() -> Simulated {
+fn simulated_fs() -> Simulated {
     Simulated::new(1).without_write_back()
 }
 
@@ -112,16 +113,16 @@ fn changes_during_rewrite_survive_restart() {
     // Guards against a restart restoring an older value than a commit that was acknowledged during a rewrite.
     for seed in 0..60 {
         let mut random = Random(seed);
-        let fs = machine();
+        let fs = simulated_fs();
         let table = Table::open(&fs).expect("opens");
         for number in 0..random.below(12) {
-            table.note(&name(number), Some(number)).expect("recorded");
+            table.set(&name(number), Some(number)).expect("recorded");
         }
         for round in 0..random.below(4) {
             let between = |table: &Table| {
                 for _ in 0..random.below(4) {
                     let what = (random.below(3) > 0).then(|| 1000 * (round + 1) + random.below(100));
-                    table.note(&name(random.below(14)), what).expect("recorded");
+                    table.set(&name(random.below(14)), what).expect("recorded");
                 }
             };
             table.rewrite(between).expect("rewritten");
@@ -138,10 +139,10 @@ fn changes_during_rewrite_survive_restart() {
 #[test]
 fn changes_proceed_while_rewrite_waits_for_fsync() {
     // Guards against one fsync blocking the commits of every group.
-    let fs = machine();
+    let fs = simulated_fs();
     let table = Arc::new(Table::open(&fs).expect("opens"));
     for number in 0..5 {
-        table.note_synced(&name(number), Some(number)).expect("recorded");
+        table.set_synced(&name(number), Some(number)).expect("recorded");
     }
     let (theirs, during) = (Arc::clone(&table), Arc::new(Mutex::new(0)));
     let count = Arc::clone(&during);
@@ -150,7 +151,7 @@ fn changes_proceed_while_rewrite_waits_for_fsync() {
             // This hook runs on the rewriting thread, so it would deadlock if the rewrite held the table's lock.
             let mut count = count.lock();
             *count += 1;
-            theirs.note(&name(0), Some(100 + *count)).expect("recorded");
+            theirs.set(&name(0), Some(100 + *count)).expect("recorded");
         }
     });
     table.rewrite(|_| {}).expect("rewritten");
@@ -163,14 +164,14 @@ fn changes_proceed_while_rewrite_waits_for_fsync() {
 #[test]
 fn power_failure_during_rewrite_loses_no_synced_change() {
     // Write enough for the rewrite to delete segments, because only a deletion can lose data.
-    let fs = machine();
+    let fs = simulated_fs();
     let table = Table::open(&fs).expect("opens");
     for number in 0..1200 {
         // Half of the keys are written only once, at the start, so their only records are in a deleted segment.
         let is_first = number < 40;
-        table.note(&name(if is_first { number } else { number % 20 }), Some(number)).expect("recorded");
+        table.set(&name(if is_first { number } else { number % 20 }), Some(number)).expect("recorded");
     }
-    table.note_synced(&name(3), None).expect("recorded");
+    table.set_synced(&name(3), None).expect("recorded");
     let (wanted, looked) = (table.entries(), Arc::new(Mutex::new(0)));
     let count = Arc::clone(&looked);
     let start = table.journal.log().start();
@@ -191,10 +192,10 @@ fn power_failure_during_rewrite_loses_no_synced_change() {
 
 #[test]
 fn rewrite_copies_table_larger_than_a_segment() {
-    let fs = machine();
+    let fs = simulated_fs();
     let table = Table::open(&fs).expect("opens");
     for number in 0..1300 {
-        table.note(&format!("key-{number}"), Some(number)).expect("recorded");
+        table.set(&format!("key-{number}"), Some(number)).expect("recorded");
     }
     let start = table.journal.log().end();
     table.rewrite(|_| {}).expect("rewritten");
@@ -209,13 +210,13 @@ fn rewrite_copies_table_larger_than_a_segment() {
 fn failed_rewrite_loses_no_entry() {
     let kinds = [OpKind::SetLen, OpKind::Allocate, OpKind::WriteAt, OpKind::SyncData, OpKind::Remove, OpKind::SyncDir];
     for (kind, nth) in kinds.into_iter().flat_map(|kind| (0..4).map(move |nth| (kind, nth))) {
-        let fs = machine();
+        let fs = simulated_fs();
         let table = Table::open(&fs).expect("opens");
         for number in 0..1200 {
             let is_first = number < 40;
-            table.note(&name(if is_first { number } else { number % 20 }), Some(number)).expect("recorded");
+            table.set(&name(if is_first { number } else { number % 20 }), Some(number)).expect("recorded");
         }
-        table.note_synced(&name(3), None).expect("recorded");
+        table.set_synced(&name(3), None).expect("recorded");
         let seen = Arc::new(Mutex::new(0));
         fs.fail(Fault::once(FaultKind::Eio).only(kind).after(nth));
         let rewritten = table.rewrite(|_| *seen.lock() += 1);
@@ -228,49 +229,49 @@ fn failed_rewrite_loses_no_entry() {
 
 #[test]
 fn rewrite_threshold_counts_records_and_backs_off() {
-    let fs = machine();
+    let fs = simulated_fs();
     let table = Table::open(&fs).expect("opens");
     let short = |number: u64| Change { key: "k".into(), value: Some(number.to_le_bytes().into()) };
     table.journal.append((0..4100).map(short)).expect("recorded");
-    assert!(!table.journal.is_mostly_old(1), "the threshold is 4096 + 4 * entries");
+    assert!(!table.journal.needs_rewrite(1), "the threshold is 4096 + 4 * entries");
     table.journal.append([short(1)]).expect("recorded");
-    assert!(table.journal.is_mostly_old(1));
-    assert!(!table.journal.is_mostly_old(2));
+    assert!(table.journal.needs_rewrite(1));
+    assert!(!table.journal.needs_rewrite(2));
     drop(table);
 
     let table = Table::open(&fs).expect("opens");
-    assert!(table.journal.is_mostly_old(1), "4101 records were read");
+    assert!(table.journal.needs_rewrite(1), "4101 records were read");
     let refused = table.journal.rewrite(|| Err(Error::Closed { what: "the test" }));
     assert_eq!(refused.expect_err("the callback's error").kind(), "closed");
     table.journal.append((0..4095).map(short)).expect("recorded");
-    assert!(!table.journal.is_mostly_old(1), "backs off after a failed rewrite");
+    assert!(!table.journal.needs_rewrite(1), "backs off after a failed rewrite");
     table.journal.append((0..2).map(short)).expect("recorded");
-    assert!(table.journal.is_mostly_old(1));
+    assert!(table.journal.needs_rewrite(1));
     let mut calls = 0;
     let rewritten = table.journal.rewrite(|| {
         calls += 1;
-        assert!(!table.journal.is_mostly_old(1), "a rewrite is in progress");
+        assert!(!table.journal.needs_rewrite(1), "a rewrite is in progress");
         table.journal.rewrite(|| panic!("a second rewrite started")).expect("a nested rewrite is a no-op");
         table.journal.append([short(9)])?;
         Ok(ControlFlow::Break(()))
     });
     rewritten.expect("rewritten");
-    assert!(!table.journal.is_mostly_old(1));
+    assert!(!table.journal.needs_rewrite(1));
     assert_eq!(calls, 1);
     table.journal.append((0..8195).map(short)).expect("recorded");
-    assert!(!table.journal.is_mostly_old(1), "the threshold doubles after the first rewrite");
+    assert!(!table.journal.needs_rewrite(1), "the threshold doubles after the first rewrite");
     table.journal.append([short(1)]).expect("recorded");
-    assert!(table.journal.is_mostly_old(1));
+    assert!(table.journal.needs_rewrite(1));
 }
 
 #[test]
 fn append_batches_up_to_64_kib_and_rejects_oversized_change() {
-    let fs = machine();
+    let fs = simulated_fs();
     let table = Table::open(&fs).expect("opens");
     let batches = |table: &Table| {
         let metrics = |topic: &str| {
             let name = crate::common::types::TopicName::new(topic).expect("a name");
-            let want = crate::common::config::Want::Open;
+            let want = crate::common::config::OpenMode::Open;
             table.broker.registry().topic(&name, want, &Default::default()).expect("the topic exists").metrics()
         };
         metrics(TOPIC)[0].batches_appended
@@ -289,15 +290,15 @@ fn append_batches_up_to_64_kib_and_rejects_oversized_change() {
 
 #[test]
 fn undecodable_record_reports_offsets_or_version() {
-    let fs = machine();
+    let fs = simulated_fs();
     let table = Table::open(&fs).expect("opens");
-    table.note("fine", Some(1)).expect("recorded");
+    table.set("fine", Some(1)).expect("recorded");
     table.journal.append([Change { key: "short".into(), value: Some(vec![1]) }]).expect("recorded");
     let registry = table.broker.registry();
     let refusal = Table::open(&fs.kill()).err().expect("a value is too short");
     assert!(matches!(&refusal, Error::Damaged(damage) if (damage.from, damage.to) == (1, 2)), "{refusal}");
     assert!(refusal.to_string().contains("a value is too short"), "{refusal}");
-    let later = Journal::open(registry, TOPIC, |_, _| Err(Strange::Version { found: 3, supported: 2 }));
+    let later = Changelog::open(registry, TOPIC, |_, _| Err(RecordDecodeError::Version { found: 3, supported: 2 }));
     let refusal = later.expect_err("a later version");
     assert!(matches!(refusal, Error::UnsupportedVersion { found: 3, supported: 2, .. }), "{refusal}");
 }

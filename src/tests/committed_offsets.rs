@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::broker::group::offsets::{Commit, METADATA_BYTES_MAX, Note, Offsets};
+use crate::broker::group::offsets::{Commit, METADATA_BYTES_MAX, OffsetAndMetadata, Offsets};
 use crate::common::error::Result;
 use crate::common::types::{Timestamp, TopicId};
 use crate::platform::fs::Simulated;
@@ -56,7 +56,7 @@ impl World {
     }
 
     /// Simulates a process kill and reopens the broker.
-    fn again(self, fs: &Simulated) -> (Simulated, Self) {
+    fn restart(self, fs: &Simulated) -> (Simulated, Self) {
         let fs = fs.kill();
         let world = open(&fs, &self.clock);
         (fs, world)
@@ -75,11 +75,11 @@ fn group_offsets_expire_together_after_retention() {
     world.clock.advance(Duration::from_millis(1));
     assert_eq!(world.expire(&[]), 1);
     assert_eq!((world.offset("old", 0), world.offset("mixed", 0)), (None, Some(6)), "`mixed` committed later");
-    let (fs, world) = world.again(&fs);
+    let (fs, world) = world.restart(&fs);
     assert_eq!((world.offset("old", 0), world.offset("mixed", 0)), (None, Some(6)), "after a restart");
     world.clock.advance(5 * DAY);
     assert_eq!(world.expire(&[]), 2);
-    let (_, world) = world.again(&fs);
+    let (_, world) = world.restart(&fs);
     assert_eq!((world.offset("mixed", 0), world.offset("mixed", 1)), (None, None));
 }
 
@@ -92,7 +92,7 @@ fn active_group_without_commits_keeps_offsets_across_restart() {
         world.clock.advance(WEEK / 16);
         assert_eq!(world.expire(&["quiet"]), 0);
     }
-    let (fs, world) = world.again(&fs);
+    let (fs, world) = world.restart(&fs);
     assert_eq!(world.expire(&[]), 0, "expiry runs before the consumer rejoins");
     world.clock.advance(WEEK);
     assert_eq!(world.expire(&[]), 0, "a week after the group was last active");
@@ -101,7 +101,7 @@ fn active_group_without_commits_keeps_offsets_across_restart() {
     let end = world.offsets.journal().end();
     assert_eq!(world.expire(&[]), 1);
     assert_eq!(world.offsets.journal().end() - end, 3, "a resume point and two tombstones: commit, liveness");
-    let (_, world) = world.again(&fs);
+    let (_, world) = world.restart(&fs);
     assert_eq!(world.offset("quiet", 0), None);
 }
 
@@ -126,7 +126,7 @@ fn backward_clock_jump_expires_nothing_early() {
     world.clock.jump(Timestamp(0));
     assert_eq!(world.expire(&[]), 0);
     world.commit("born in 1970", 0, 1);
-    let (_, world) = world.again(&fs);
+    let (_, world) = world.restart(&fs);
     world.commit("later in 1970", 0, 2);
     world.clock.jump(Timestamp(NOW.0 + 1000));
     assert_eq!(world.expire(&[]), 0);
@@ -171,19 +171,19 @@ fn expiry_handles_maximum_and_zero_retention() {
 #[test]
 fn minimum_offset_is_that_of_slowest_group() {
     let (_, world) = world();
-    assert_eq!(world.offsets.passed().get(&(TOPIC, 1)).copied(), None);
+    assert_eq!(world.offsets.min_committed().get(&(TOPIC, 1)).copied(), None);
     for (group, partition, offset) in [("a", 1, 9), ("b", 1, 4), ("c", 0, 1), ("c", 2, 2), ("zz", 1, 7)] {
         world.commit(group, partition, offset);
     }
     world.offsets.commit("other", &[Commit { topic: TopicId(8), partition: 1, offset: 0 }]).expect("committed");
     assert_eq!(
-        [0, 1, 2, 3].map(|partition| world.offsets.passed().get(&(TOPIC, partition)).copied()),
+        [0, 1, 2, 3].map(|partition| world.offsets.min_committed().get(&(TOPIC, partition)).copied()),
         [Some(1), Some(4), Some(2), None]
     );
     world.commit("b", 1, 20);
-    assert_eq!(world.offsets.passed().get(&(TOPIC, 1)).copied(), Some(7));
+    assert_eq!(world.offsets.min_committed().get(&(TOPIC, 1)).copied(), Some(7));
     world.offsets.remove("zz", &[(TOPIC, 1)]).expect("removed");
-    assert_eq!(world.offsets.passed().get(&(TOPIC, 1)).copied(), Some(9));
+    assert_eq!(world.offsets.min_committed().get(&(TOPIC, 1)).copied(), Some(9));
 }
 
 #[test]
@@ -216,15 +216,17 @@ fn removal_affects_only_named_offsets_and_is_durable() {
 fn commit_persists_epoch_and_size_limited_metadata() {
     let (fs, world) = world();
     let longest = "ä".repeat(METADATA_BYTES_MAX / 2);
-    let note = |metadata| Note { leader_epoch: Some(3), metadata, ..Note::from(commit(0, 5)) };
-    world.offsets.note("g", &[note(&longest)]).expect("at the limit");
+    let note =
+        |metadata| OffsetAndMetadata { leader_epoch: Some(3), metadata, ..OffsetAndMetadata::from(commit(0, 5)) };
+    world.offsets.commit_with_metadata("g", &[note(&longest)]).expect("at the limit");
     let too_long = format!("{longest}x");
-    let refusal = world.offsets.note("g", &[note("fine"), note(&too_long)]).expect_err("over the limit");
+    let refusal =
+        world.offsets.commit_with_metadata("g", &[note("fine"), note(&too_long)]).expect_err("over the limit");
     assert_eq!(
         refusal.to_string(),
         "offset.metadata.max.bytes = 4097 is rejected: commit metadata must be at most 4096 bytes"
     );
-    let (_, world) = world.again(&fs);
+    let (_, world) = world.restart(&fs);
     let (_, _, committed) = world.offsets.of_group("g").remove(0);
     assert_eq!((committed.leader_epoch, committed.metadata), (Some(3), longest));
     assert_eq!((committed.offset, committed.committed_at), (5, NOW));
@@ -270,11 +272,11 @@ fn random_operations_match_model_across_rewrites_and_restarts() {
             }
         }
         let end = world.offsets.journal().end();
-        world.offsets.keep_short();
+        world.offsets.rewrite_if_due();
         rewrites += u32::from(world.offsets.journal().end() > end);
         assert_eq!(table(&world), wanted, "round {round}");
         if round % 10 == 9 {
-            (fs, world) = world.again(&fs);
+            (fs, world) = world.restart(&fs);
             assert_eq!(table(&world), wanted, "after {round} and a restart");
             sync(&world).expect("synced");
             assert_eq!(table(&open(&fs.crash(round), &world.clock)), wanted, "after {round} and a power cut");
@@ -302,7 +304,7 @@ fn commits_proceed_during_changelog_rewrite() {
             theirs.commit("another", 0, number);
         }
     });
-    world.offsets.keep_short();
+    world.offsets.rewrite_if_due();
     fs.on_operation(|_, _| {});
     let syncs = syncs.load(std::sync::atomic::Ordering::SeqCst);
     assert!(syncs > 0, "nothing was synced: the log was not rewritten");
@@ -342,7 +344,7 @@ fn rewrite_does_not_overwrite_concurrent_commit() {
 fn queue_commits_never_fsync() {
     let (fs, world) = world();
     let queue = world.broker.all_groups().take("q").expect("the group is unused");
-    let note = |offset| queue.note(&[commit(0, offset)], "").expect("recorded");
+    let note = |offset| queue.commit(&[commit(0, offset)], "").expect("recorded");
     note(0);
     let synced = fs.operations_of(OpKind::SyncData);
     (1..5_000).for_each(note);

@@ -12,7 +12,7 @@ use crate::broker::topic::handle::Topic;
 use crate::common::config::{CleanupPolicy, Start, TopicConfig};
 use crate::common::record::Record;
 use crate::common::types::{Offset, Timestamp};
-use crate::log::writer::Appending;
+use crate::log::writer::EncodedBatch;
 use crate::platform::fs::Simulated;
 
 /// Appends records, each with its timestamp, as one compressed batch.
@@ -24,7 +24,7 @@ fn append(topic: &Topic, codec: Compression, records: &[(Record<'_>, i64)]) -> O
     let mut bytes = pack(&batch.take(), codec);
     let checked = validate::check(&mut bytes, &mut { usize::MAX }).expect("a valid batch");
     let partition = topic.partition(0).expect("partition 0 exists");
-    let appending = Appending { bytes: &mut bytes, count: checked.count, max_timestamp: checked.max_timestamp };
+    let appending = EncodedBatch { bytes: &mut bytes, count: checked.count, max_timestamp: checked.max_timestamp };
     partition.append(appending).expect("appended")
 }
 

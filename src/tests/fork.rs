@@ -15,7 +15,7 @@ use crate::common::record::Record;
 use crate::storage::mmap::fork;
 
 const DIR: &str = "HEADWATER_TEST_FORK_DIR";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a command that runs one test of this module as the host process, with `dir` as its data directory.
 fn host(test: &str, dir: &Path) -> Command {
@@ -60,7 +60,7 @@ fn forked_child_changes_no_file_and_leaves_lock_held() {
         let is_refused = errors.iter().all(|error| format!("{error:?}").contains("forked from"));
         let is_locked = matches!(Broker::open(&dir), Err(Error::Locked { .. }));
         drop((producer, topic));
-        let is_closed = !matches!(broker.close(PATIENCE), Err(Error::Timeout { .. }));
+        let is_closed = !matches!(broker.close(TIMEOUT), Err(Error::Timeout { .. }));
         eprintln!("{errors:?}, locked: {is_locked}, closed: {is_closed}");
         std::process::exit(i32::from(!(is_refused && is_locked && is_closed)));
     };
@@ -69,7 +69,7 @@ fn forked_child_changes_no_file_and_leaves_lock_held() {
     assert!(files(&dir) == before, "the child has changed a file");
     assert!(matches!(Broker::open(&dir), Err(Error::Locked { .. })), "the child has released the lock");
     assert_eq!(producer.send(Record::new("after")).expect("appended").offset, 2);
-    broker.close(PATIENCE).expect("closed");
+    broker.close(TIMEOUT).expect("closed");
 }
 
 #[test]
@@ -93,5 +93,5 @@ fn forked_child_does_not_keep_dead_parents_lock() {
     assert!(parent.wait().expect("the parent exits").success());
     let broker = Broker::open(dir.path()).expect("the lock was released when the parent exited");
     let mut consumer = broker.topic("t").open().and_then(|topic| topic.consumer(Start::Earliest).build()).expect("t");
-    assert_eq!(consumer.poll(PATIENCE).expect("readable").expect("a batch").iter().count(), 1);
+    assert_eq!(consumer.poll(TIMEOUT).expect("readable").expect("a batch").iter().count(), 1);
 }

@@ -8,8 +8,8 @@ use crate::broker::Broker;
 use crate::broker::auth::acl::Acl;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::state_store::changelog::{Change, Strange};
-use crate::broker::state_store::table::{Ledger, Shared, Table};
+use crate::broker::state_store::changelog::{Change, RecordDecodeError};
+use crate::broker::state_store::table::{ReplicatedStore, StateStore, Table};
 use crate::platform::fs::{Fs, Simulated};
 use crate::platform::sync::plain::Mutex;
 
@@ -26,8 +26,11 @@ impl Table for Names {
         Change { key: name.clone().into_bytes(), value: holds.then(|| vec![7; 30_000]) }
     }
 
-    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self::Entry, Strange> {
-        Ok((String::from_utf8(key.to_vec()).map_err(|_| Strange::Malformed("the key is not UTF-8"))?, value.is_some()))
+    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self::Entry, RecordDecodeError> {
+        Ok((
+            String::from_utf8(key.to_vec()).map_err(|_| RecordDecodeError::Malformed("the key is not UTF-8"))?,
+            value.is_some(),
+        ))
     }
 
     fn apply(&self, entries: Vec<Self::Entry>) {
@@ -50,7 +53,7 @@ impl Table for Names {
 #[test]
 fn catch_up_drops_entry_whose_tombstone_was_truncated() {
     let broker = Broker::in_memory().expect("opened");
-    let ledger = || Ledger::open(Arc::clone(broker.registry()), Names::default()).expect("opened");
+    let ledger = || StateStore::open(Arc::clone(broker.registry()), Names::default()).expect("opened");
     let (ours, theirs) = (ledger(), ledger());
     let note = |name: &str, holds| ours.change(|_| Ok(vec![(name.into(), holds)])).expect("recorded");
     note("shop", true);

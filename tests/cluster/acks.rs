@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use headwater::{Acks, Broker, Error, Record, Start};
 
-use super::{addresses, numbers, open};
+use super::{addresses, open, read_numbers};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn standalone_broker_rejects_replicated_acks() {
@@ -17,7 +17,7 @@ fn standalone_broker_rejects_replicated_acks() {
         producer.clone().build().err(),
         producer.build_idempotent("till").err(),
         broker.consumer("billing", Start::Earliest).topics(["orders"]).commit_acks(Acks::Replicated).build().err(),
-        broker.queue("mailers").topic("orders").ack_acks(Acks::Replicated).build().err(),
+        broker.queue("mailers").topic("orders").ack_durability(Acks::Replicated).build().err(),
     ] {
         assert!(matches!(refused, Some(Error::NoCluster { .. })), "{refused:?}");
     }
@@ -35,9 +35,9 @@ fn cluster_accepts_replicated_acks_from_nodes_and_clients() {
         producer.send(Record::new(&number.to_be_bytes())).expect("sent");
         let billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).commit_acks(Acks::Replicated);
         let mut billing = billing.build().expect("a member");
-        billing.poll(PATIENCE).expect("polled").expect("a record").commit().expect("committed");
+        billing.poll(TIMEOUT).expect("polled").expect("a record").commit().expect("committed");
     }
-    assert_eq!(numbers(&nodes[1], "orders", 2), [0, 1]);
-    let mailers = nodes[0].queue("mailers").topic("orders").ack_acks(Acks::Replicated).build().expect("a queue");
-    mailers.take(PATIENCE).expect("taken").expect("a job").ack().expect("acked");
+    assert_eq!(read_numbers(&nodes[1], "orders", 2), [0, 1]);
+    let mailers = nodes[0].queue("mailers").topic("orders").ack_durability(Acks::Replicated).build().expect("a queue");
+    mailers.take(TIMEOUT).expect("taken").expect("a job").ack().expect("acked");
 }

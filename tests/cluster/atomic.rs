@@ -6,16 +6,18 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use headwater::fs::Simulated;
-use headwater::{AtomicBatch, Batch, Broker, Cluster, ConsumerBuilder, Error, Producer, Record, Result, Start, Topic};
+use headwater::{
+    AtomicBatch, Batch, Broker, ClusterConfig, ConsumerBuilder, Error, Producer, Record, Result, Start, Topic,
+};
 
-use super::{addresses, sent, until};
+use super::{addresses, send_numbers, until};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const OUTPUTS: [&str; 2] = ["invoices", "audit"];
 const PARTITIONS: u32 = 3;
 
 fn open(at: usize, seeds: &[String], disk: &Simulated) -> Broker {
-    let cluster = Cluster::new(["a", "b", "c"][at], &seeds[at]).seeds(seeds).bootstrap_expect(seeds.len() as u32);
+    let cluster = ClusterConfig::new(["a", "b", "c"][at], &seeds[at]).seeds(seeds).bootstrap_expect(seeds.len() as u32);
     let broker = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
     // Use small files, because a simulated disk scans the whole file on each fsync.
     broker.cluster(cluster.log_segment_bytes(64 << 10).insecure()).open().expect("a node")
@@ -107,18 +109,18 @@ fn atomic_batch_rejects_invalid_records_and_stores_the_rest() {
 #[test]
 fn replaced_member_cannot_commit_or_store_output() {
     let node = open(0, &addresses(1), &Simulated::memory());
-    sent(&topics(&node), 0..6);
+    send_numbers(&topics(&node), 0..6);
     let mut producers = producers(&node).unwrap();
-    let mut zombie = billing(&node).instance("till").build().expect("a member");
-    let stale = zombie.poll(PATIENCE).unwrap().expect("records");
-    let mut successor = billing(&node).instance("till").build().expect("a member");
+    let mut zombie = billing(&node).group_instance_id("till").build().expect("a member");
+    let stale = zombie.poll(TIMEOUT).unwrap().expect("records");
+    let mut successor = billing(&node).group_instance_id("till").build().expect("a member");
     let output = copies(&stale, &mut producers).unwrap();
     let refused = stale.commit_with(output).expect_err("the member was replaced");
     assert!(matches!(*refused.error, Error::Evicted { .. }), "{refused}");
     assert_eq!(refused.records.len(), 12);
     assert_each_once(&node, 0);
 
-    let batch = successor.poll(PATIENCE).unwrap().expect("records");
+    let batch = successor.poll(TIMEOUT).unwrap().expect("records");
     let output = copies(&batch, &mut producers).unwrap();
     batch.commit_with(output).expect("committed");
     assert!(successor.positions().iter().all(|(partition, at)| successor.committed(partition) == Some(*at)));
@@ -128,9 +130,9 @@ fn replaced_member_cannot_commit_or_store_output() {
 #[test]
 fn records_are_redelivered_after_rejected_output() {
     let node = open(0, &addresses(1), &Simulated::memory());
-    sent(&topics(&node), 0..6);
+    send_numbers(&topics(&node), 0..6);
     let (mut producers, mut member) = (producers(&node).unwrap(), billing(&node).build().expect("a member"));
-    let batch = member.poll(PATIENCE).unwrap().expect("records");
+    let batch = member.poll(TIMEOUT).unwrap().expect("records");
     let output = copies(&batch, &mut producers).unwrap();
     node.delete_topic("audit").expect("deleted");
     assert_eq!(batch.commit_with(output).unwrap_err().error.kind(), "topic_deleted");
@@ -162,7 +164,7 @@ fn atomic_batch_survives_crash_after_one_topic_is_deleted() {
 }
 
 /// Calls `act` once, at the `nth` operation on the topic's files from now on. Returns a flag that is set afterwards.
-fn in_the_middle(disk: &Simulated, topic: &Topic, nth: u32, act: fn(&Simulated)) -> Arc<AtomicBool> {
+fn on_nth_operation(disk: &Simulated, topic: &Topic, nth: u32, act: fn(&Simulated)) -> Arc<AtomicBool> {
     let (id, seen, is_done) = (topic.id().to_string(), AtomicU32::new(0), Arc::new(AtomicBool::new(false)));
     let theirs = Arc::clone(&is_done);
     disk.on_operation(move |disk, operation| {
@@ -180,7 +182,7 @@ fn atomic_batch_interrupted_by_full_disk_is_stored_once() {
     let node = open(0, &addresses(1), &disk);
     topics(&node);
     let batch = large(&node, 120);
-    in_the_middle(&disk, &node.topic("audit").open().unwrap(), 0, |disk| disk.set_capacity(0));
+    on_nth_operation(&disk, &node.topic("audit").open().unwrap(), 0, |disk| disk.set_capacity(0));
     std::thread::scope(|scope| {
         scope.spawn(|| batch.send().expect("sent"));
         until("a full disk", || node.cluster().unwrap().status().is_short_of_space);
@@ -236,7 +238,7 @@ fn processing_is_exactly_once_across_power_cuts() {
         });
         let first = coordinator.unwrap();
         let audit = nodes[first].topic("audit").open().unwrap();
-        let is_cut = in_the_middle(&disks[first], &audit, 20 + round, Simulated::cut_power);
+        let is_cut = on_nth_operation(&disks[first], &audit, 20 + round, Simulated::cut_power);
         let values: Vec<_> = (round * PER_ROUND..(round + 1) * PER_ROUND).map(u32::to_be_bytes).collect();
         orders.send_batch(&Vec::from_iter(values.iter().map(|value| Record::new(value).key(value)))).expect("sent");
         until("the power cut", || is_cut.load(Ordering::SeqCst));
@@ -260,7 +262,7 @@ fn processing_is_exactly_once_across_power_cuts() {
 #[test]
 fn async_send_and_commit_match_blocking_calls() {
     let node = open(0, &addresses(1), &Simulated::memory());
-    sent(&topics(&node), 3..6);
+    send_numbers(&topics(&node), 3..6);
     let (mut member, mut producers) = (billing(&node).build().expect("a member"), producers(&node).expect("producers"));
     tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(async {
         large(&node, 3).send_async().await.expect("sent");

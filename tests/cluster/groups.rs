@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::fs::simulated::OpKind;
-use headwater::{Broker, Cluster, Error, Event, GroupDescription, Record, Start, TopicPartition};
+use headwater::{Broker, ClusterConfig, Error, Event, GroupDescription, Record, Start, TopicPartition};
 
-use super::{addresses, numbers, open, sent, until};
+use super::{addresses, open, read_numbers, send_numbers, until};
 
 const PARTITIONS: u32 = 6;
 const RECORDS: u32 = 600;
@@ -113,10 +113,10 @@ fn group_across_three_nodes_survives_coordinator_shutdown() {
     println!("node {gone} coordinates, and closes after {} records", seen.lock().unwrap().done.len());
     let orders = nodes[(gone + 1) % 3].as_ref().unwrap().topic("orders").open().expect("exists");
     std::thread::scope(|scope| {
-        scope.spawn(|| sent(&orders, RECORDS / 2..RECORDS * 3 / 4));
+        scope.spawn(|| send_numbers(&orders, RECORDS / 2..RECORDS * 3 / 4));
         nodes[gone].take().unwrap().close(Duration::from_secs(30)).expect("closed");
     });
-    sent(&orders, RECORDS * 3 / 4..RECORDS);
+    send_numbers(&orders, RECORDS * 3 / 4..RECORDS);
     until("all records to be read", || workers.iter().all(|worker| worker.is_finished()));
     workers.into_iter().for_each(|worker| worker.join().expect("the worker did not panic"));
     let Seen { done, unsure, .. } = &*seen.lock().unwrap();
@@ -129,7 +129,7 @@ fn group_across_three_nodes_survives_coordinator_shutdown() {
 fn group_admin_calls_work_from_any_node() {
     let mut nodes = three();
     let orders = nodes[0].as_ref().unwrap().topic("orders").create().expect("created");
-    sent(&orders, 0..20);
+    send_numbers(&orders, 0..20);
     drop(orders);
     let at = coordinator(&nodes);
     let [one, other] = [(at + 1) % 3, (at + 2) % 3].map(|other| nodes[other].clone().unwrap());
@@ -162,13 +162,13 @@ fn group_admin_calls_work_from_any_node() {
 fn queue_keeps_acks_when_reopened_on_another_node() {
     let mut nodes = three();
     let jobs = nodes[0].as_ref().unwrap().topic("jobs").create().expect("created");
-    sent(&jobs, 0..20);
+    send_numbers(&jobs, 0..20);
     drop(jobs);
     let at = coordinator(&nodes);
     let other = (at + 1) % 3;
     let build = |node: &Option<Broker>| node.as_ref().unwrap().queue("mailers").topic("jobs").build();
     let number = |job: &headwater::Delivery| u32::from_be_bytes(job.record().value().try_into().unwrap());
-    nodes.iter().flatten().for_each(|node| assert_eq!(numbers(node, "jobs", 20).len(), 20));
+    nodes.iter().flatten().for_each(|node| assert_eq!(read_numbers(node, "jobs", 20).len(), 20));
     let queue = build(&nodes[other]).expect("opened on a node that is not the coordinator");
     assert!(matches!(build(&nodes[at]), Err(Error::GroupInUse { .. })));
     let mut acked = BTreeSet::new();
@@ -219,7 +219,7 @@ fn idempotent_producer_deduplicates_across_nodes() {
 fn retention_keeps_records_during_a_groups_first_commit() {
     let (disk, stall) = (Simulated::memory(), Arc::new(Mutex::new(())));
     let node = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
-    let node = node.cluster(Cluster::new("a", "127.0.0.1:0").insecure()).open().expect("a node");
+    let node = node.cluster(ClusterConfig::new("a", "127.0.0.1:0").insecure()).open().expect("a node");
     let orders = node.topic("orders").segment_bytes(64 << 10).create().expect("created");
     orders.alter(|config| config.retention.until_consumed = true).expect("altered");
     let mut producer = orders.producer().expect("a producer");
@@ -288,7 +288,7 @@ fn members_keep_partitions_when_coordinator_changes() {
 fn members_of_killed_process_do_not_delay_its_successor() {
     let open = |disk: &Simulated| {
         let node = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
-        node.cluster(Cluster::new("a", "127.0.0.1:0").shards(1).insecure()).open().expect("a node")
+        node.cluster(ClusterConfig::new("a", "127.0.0.1:0").shards(1).insecure()).open().expect("a node")
     };
     let join = |node: &Broker| node.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
     let disk = Simulated::memory();
@@ -315,7 +315,7 @@ fn group_started_at_latest_keeps_position_after_failover() {
     let join = || node.consumer("billing", Start::Latest).topics(["orders"]).build().expect("a member");
     let first = join();
     assert_eq!(first.positions().len(), 1);
-    sent(&node.topic("orders").open().expect("exists"), 0..3);
+    send_numbers(&node.topic("orders").open().expect("exists"), 0..3);
     nodes[gone].take().unwrap().close(Duration::from_secs(30)).expect("closed");
     // The first member leaves without a commit, and its successor must get the three records.
     let mut second = join();

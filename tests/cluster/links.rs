@@ -8,11 +8,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// Length of the handshake that a node sends first. Its last eight bytes are the node ID.
-const GREETING_LEN: usize = 32;
+const HANDSHAKE_LEN: usize = 32;
 
 /// A fault on one direction of a link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Trouble {
+pub(crate) enum LinkFault {
     /// Each chunk of bytes is delayed by this duration.
     Slow(Duration),
     /// Bytes are held back until the link is healed.
@@ -22,15 +22,15 @@ pub(crate) enum Trouble {
 #[derive(Default)]
 pub(crate) struct Links {
     state: Mutex<State>,
-    mended: Condvar,
+    healed: Condvar,
 }
 
 #[derive(Default)]
 struct State {
     /// Active faults, keyed by the IDs of the sending and the receiving node.
-    troubles: BTreeMap<(u64, u64), Trouble>,
+    faults: BTreeMap<(u64, u64), LinkFault>,
     /// True once all nodes have IDs. Connections opened without an ID are then closed, so that their nodes reconnect.
-    are_known: bool,
+    ids_assigned: bool,
 }
 
 impl Links {
@@ -38,14 +38,14 @@ impl Links {
         self.state.lock().expect("the lock is not poisoned")
     }
 
-    pub(crate) fn trouble(&self, from: u64, to: u64, trouble: Trouble) {
-        self.state().troubles.insert((from, to), trouble);
+    pub(crate) fn inject(&self, from: u64, to: u64, trouble: LinkFault) {
+        self.state().faults.insert((from, to), trouble);
     }
 
     /// Clears all faults, and records that every node now has an ID.
-    pub(crate) fn mend(&self) {
-        *self.state() = State { troubles: BTreeMap::new(), are_known: true };
-        self.mended.notify_all();
+    pub(crate) fn heal(&self) {
+        *self.state() = State { faults: BTreeMap::new(), ids_assigned: true };
+        self.healed.notify_all();
     }
 
     /// Accepts connections for `node` on `listener`, and forwards them to the node's real address `to`.
@@ -61,7 +61,7 @@ impl Links {
     }
 
     fn connect(self: Arc<Self>, mut caller: TcpStream, node: u64, to: &str) -> std::io::Result<()> {
-        let mut greeting = [0; GREETING_LEN];
+        let mut greeting = [0; HANDSHAKE_LEN];
         caller.read_exact(&mut greeting)?;
         let from = u64::from_le_bytes(*greeting.last_chunk().expect("the handshake has at least eight bytes"));
         self.pass(from, node);
@@ -77,9 +77,9 @@ impl Links {
     fn pump(&self, mut source: TcpStream, mut sink: TcpStream, (from, to): (u64, u64)) {
         let mut bytes = vec![0; 64 << 10];
         while let Ok(len @ 1..) = source.read(&mut bytes) {
-            let is_stranger = (from == 0 || to == 0) && self.state().are_known;
+            let lacks_node_id = (from == 0 || to == 0) && self.state().ids_assigned;
             self.pass(from, to);
-            if is_stranger || sink.write_all(&bytes[..len]).is_err() {
+            if lacks_node_id || sink.write_all(&bytes[..len]).is_err() {
                 break;
             }
         }
@@ -89,10 +89,10 @@ impl Links {
     /// Blocks while the link from `from` to `to` is cut, then applies its delay.
     fn pass(&self, from: u64, to: u64) {
         let mut state = self.state();
-        while let Some(Trouble::Cut) = state.troubles.get(&(from, to)) {
-            state = self.mended.wait(state).expect("the lock is not poisoned");
+        while let Some(LinkFault::Cut) = state.faults.get(&(from, to)) {
+            state = self.healed.wait(state).expect("the lock is not poisoned");
         }
-        if let Some(Trouble::Slow(by)) = state.troubles.get(&(from, to)).copied() {
+        if let Some(LinkFault::Slow(by)) = state.faults.get(&(from, to)).copied() {
             drop(state);
             std::thread::sleep(by);
         }

@@ -26,12 +26,12 @@ mod visitors;
 
 use std::time::{Duration, Instant};
 
-use headwater::{Broker, Cluster, Record, Start};
+use headwater::{Broker, ClusterConfig, Record, Start};
 
 use crate::ports::addresses;
 
 fn open(name: &str, address: &str, seeds: &[String]) -> Broker {
-    let cluster = Cluster::new(name, address).seeds(seeds).bootstrap_expect(seeds.len().max(1) as u32).insecure();
+    let cluster = ClusterConfig::new(name, address).seeds(seeds).bootstrap_expect(seeds.len().max(1) as u32).insecure();
     Broker::builder().in_memory().cluster(cluster).open().expect("a node")
 }
 
@@ -67,7 +67,7 @@ fn records_sent_to_one_node_reach_all_nodes() {
     println!("{:#?}", nodes[1].cluster().expect("a cluster").status());
 }
 
-fn sent(topic: &headwater::Topic, range: std::ops::Range<u32>) {
+fn send_numbers(topic: &headwater::Topic, range: std::ops::Range<u32>) {
     let mut producer = topic.producer().expect("a producer");
     for number in range {
         producer.send(Record::new(&number.to_be_bytes())).expect("sent");
@@ -75,7 +75,7 @@ fn sent(topic: &headwater::Topic, range: std::ops::Range<u32>) {
 }
 
 /// Reads a topic on `node` until at least `count` records have arrived. Returns their values as numbers.
-fn numbers(node: &Broker, topic: &str, count: usize) -> Vec<u32> {
+fn read_numbers(node: &Broker, topic: &str, count: usize) -> Vec<u32> {
     until("the topic", || node.topic(topic).open().is_ok());
     let mut reader = node.topic(topic).open().expect("exists").consumer(Start::Earliest).build().expect("a reader");
     let mut numbers = Vec::new();
@@ -91,53 +91,53 @@ fn cluster_continues_without_a_node_which_later_catches_up() {
     let seeds = addresses(3);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let open = |at: usize| {
-        let cluster = Cluster::new(["a", "b", "c"][at], &seeds[at]).seeds(&seeds).bootstrap_expect(3).insecure();
+        let cluster = ClusterConfig::new(["a", "b", "c"][at], &seeds[at]).seeds(&seeds).bootstrap_expect(3).insecure();
         Broker::builder().data_dir(dirs[at].path()).min_free_bytes(0).cluster(cluster).open().expect("a node")
     };
     let mut nodes: Vec<_> = (0..3).map(|at| Some(open(at))).collect();
     let orders = nodes[1].as_ref().unwrap().topic("orders").create().expect("created");
-    sent(&orders, 0..50);
+    send_numbers(&orders, 0..50);
     drop(orders);
     // The first node starts as the leader of all shards.
     nodes[0].take().unwrap().close(Duration::from_secs(10)).expect("closed");
     let orders = nodes[1].as_ref().unwrap().topic("orders").open().expect("exists");
     let since = Instant::now();
-    sent(&orders, 50..100);
+    send_numbers(&orders, 50..100);
     println!("50 sends after the leader closed took {:?}", since.elapsed());
     nodes[0] = Some(open(0));
     let all: Vec<u32> = (0..100).collect();
     for node in nodes.iter().flatten() {
-        assert_eq!(numbers(node, "orders", 100), all);
+        assert_eq!(read_numbers(node, "orders", 100), all);
     }
     drop(orders);
     // Stop all nodes, one after another, and restart them together.
     nodes.iter_mut().for_each(|node| drop(node.take()));
     let nodes: Vec<_> = (0..3).map(open).collect();
-    sent(&nodes[2].topic("orders").open().expect("exists"), 100..150);
+    send_numbers(&nodes[2].topic("orders").open().expect("exists"), 100..150);
     let all: Vec<u32> = (0..150).collect();
-    nodes.iter().for_each(|node| assert_eq!(numbers(node, "orders", 150), all));
+    nodes.iter().for_each(|node| assert_eq!(read_numbers(node, "orders", 150), all));
 }
 
 #[test]
 fn a_cluster_of_one_grows_and_shrinks() {
     let seeds = addresses(3);
     let open = |name: &str, at: usize| {
-        let cluster = Cluster::new(name, &seeds[at]).seeds(&seeds[..1]).shards(2).insecure();
+        let cluster = ClusterConfig::new(name, &seeds[at]).seeds(&seeds[..1]).shards(2).insecure();
         Broker::builder().in_memory().cluster(cluster).open().expect("a node")
     };
     let first = open("a", 0);
     let orders = first.topic("orders").create().expect("created");
-    sent(&orders, 0..500);
+    send_numbers(&orders, 0..500);
     let others = [open("b", 1), open("c", 2)];
     let all: Vec<u32> = (0..500).collect();
-    others.iter().for_each(|node| assert_eq!(numbers(node, "orders", 500), all));
+    others.iter().for_each(|node| assert_eq!(read_numbers(node, "orders", 500), all));
     let voters = |node: &Broker| node.cluster().unwrap().status().shards.iter().map(|shard| shard.voters.len()).min();
     until("three voters", || voters(&first) == Some(3));
     first.cluster().unwrap().remove("b").expect("committed");
     until("two voters", || voters(&first) == Some(2));
     until("the member count to drop", || first.cluster().unwrap().status().members.len() == 2);
-    sent(&others[1].topic("orders").open().unwrap(), 500..510);
-    assert_eq!(numbers(&first, "orders", 510).len(), 510);
+    send_numbers(&others[1].topic("orders").open().unwrap(), 500..510);
+    assert_eq!(read_numbers(&first, "orders", 510).len(), 510);
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn close_flushes_lingering_records() {
     for (ticket, offset) in tickets.into_iter().zip(0..) {
         assert_eq!(ticket.wait().expect("committed"), offset);
     }
-    assert_eq!(numbers(&nodes[0], "orders", 10), (0..10).collect::<Vec<_>>());
+    assert_eq!(read_numbers(&nodes[0], "orders", 10), (0..10).collect::<Vec<_>>());
 }
 
 #[test]
@@ -161,12 +161,12 @@ fn lost_files_are_restored_from_other_nodes() {
     let seeds = addresses(3);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let open = |at: usize| {
-        let cluster = Cluster::new(["a", "b", "c"][at], &seeds[at]).seeds(&seeds).bootstrap_expect(3).insecure();
+        let cluster = ClusterConfig::new(["a", "b", "c"][at], &seeds[at]).seeds(&seeds).bootstrap_expect(3).insecure();
         Broker::builder().data_dir(dirs[at].path()).min_free_bytes(0).cluster(cluster).open().expect("a node")
     };
     let mut nodes: Vec<_> = (0..3).map(open).collect();
-    sent(&nodes[0].topic("orders").create().expect("created"), 0..100);
-    assert_eq!(numbers(&nodes[2], "orders", 100).len(), 100);
+    send_numbers(&nodes[0].topic("orders").create().expect("created"), 0..100);
+    assert_eq!(read_numbers(&nodes[2], "orders", 100).len(), 100);
     let all: Vec<u32> = (0..120).collect();
 
     // Delete the node's partition files.
@@ -177,14 +177,14 @@ fn lost_files_are_restored_from_other_nodes() {
         }
     }
     nodes.push(open(2));
-    sent(&nodes[0].topic("orders").open().expect("exists"), 100..120);
-    assert_eq!(numbers(&nodes[2], "orders", 120), all);
+    send_numbers(&nodes[0].topic("orders").open().expect("exists"), 100..120);
+    assert_eq!(read_numbers(&nodes[2], "orders", 120), all);
 
     // Delete the whole directory. The node rejoins with a new ID.
     drop(nodes.pop());
     std::fs::remove_dir_all(dirs[2].path()).expect("removed");
     nodes.push(open(2));
-    assert_eq!(numbers(&nodes[2], "orders", 120), all);
+    assert_eq!(read_numbers(&nodes[2], "orders", 120), all);
     let status = || nodes[0].cluster().expect("a cluster").status();
     until("the old node ID to be removed", || {
         let status = status();

@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::inspect::Directory;
-use headwater::{Broker, Cluster, ClusterStatus, Error, Record, Unready};
+use headwater::{Broker, ClusterConfig, ClusterStatus, Error, NotReadyReason, Record};
 
 use crate::placement::status;
-use crate::{addresses, numbers, open, sent, until};
+use crate::{addresses, open, read_numbers, send_numbers, until};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
 fn open_at(name: &str, address: &str, seeds: &[String], dir: &Path) -> Broker {
-    let cluster = Cluster::new(name, address).seeds(seeds).bootstrap_expect(seeds.len() as u32).insecure();
+    let cluster = ClusterConfig::new(name, address).seeds(seeds).bootstrap_expect(seeds.len() as u32).insecure();
     Broker::builder().data_dir(dir).min_free_bytes(0).cluster(cluster).open().expect("a node")
 }
 
@@ -80,7 +80,7 @@ fn nodes_can_leave_except_the_last_one() {
     let seeds = addresses(3);
     let mut nodes: Vec<_> = NAMES.iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds)).collect();
     let orders = nodes[0].topic("orders").create().expect("created");
-    sent(&orders, 0..10);
+    send_numbers(&orders, 0..10);
     for left in [2, 1] {
         let node = nodes.pop().expect("at least one");
         node.cluster().expect("a cluster").leave(Duration::from_secs(60)).expect("left the cluster");
@@ -89,8 +89,8 @@ fn nodes_can_leave_except_the_last_one() {
             node.topic("orders").open().expect("a copy").producer().expect("a producer").send(Record::new("x"));
         assert!(matches!(*refused.expect_err("the node has left").error, Error::NotAMember));
     }
-    sent(&orders, 10..20);
-    assert_eq!(numbers(&nodes[0], "orders", 20), (0..20).collect::<Vec<_>>());
+    send_numbers(&orders, 10..20);
+    assert_eq!(read_numbers(&nodes[0], "orders", 20), (0..20).collect::<Vec<_>>());
     let refused = nodes[0]
         .cluster()
         .expect("a cluster")
@@ -110,8 +110,8 @@ fn oversized_batch_is_rejected_without_blocking_others() {
     let refused = producer.send(Record::new(&long)).expect_err("the record is too large to replicate");
     assert!(matches!(*refused.error, Error::InvalidRecord { .. }), "{refused}");
     drop(producer);
-    sent(&orders, 0..10);
-    assert_eq!(numbers(&nodes[2], "orders", 10), (0..10).collect::<Vec<_>>());
+    send_numbers(&orders, 0..10);
+    assert_eq!(read_numbers(&nodes[2], "orders", 10), (0..10).collect::<Vec<_>>());
 }
 
 /// The log has more than 10,000 entries, so the new node starts from a Raft snapshot.
@@ -119,31 +119,31 @@ fn oversized_batch_is_rejected_without_blocking_others() {
 fn joining_node_gets_only_undeleted_records() {
     let seeds = addresses(2);
     let open = |name: &str, at: usize| {
-        let cluster = Cluster::new(name, &seeds[at]).seeds(&seeds[..1]).shards(1).insecure();
+        let cluster = ClusterConfig::new(name, &seeds[at]).seeds(&seeds[..1]).shards(1).insecure();
         Broker::builder().in_memory().cluster(cluster).open().expect("a node")
     };
     let first = open("a", 0);
     let [gone, orders] = ["gone", "orders"].map(|name| first.topic(name).create().expect("created"));
-    sent(&gone, 0..100);
-    sent(&orders, 0..10_500);
+    send_numbers(&gone, 0..100);
+    send_numbers(&orders, 0..10_500);
     gone.delete_records_before(0, 100).expect("deleted");
     orders.delete_records_before(0, 5_000).expect("deleted");
-    sent(&orders, 10_500..21_000);
+    send_numbers(&orders, 10_500..21_000);
     let second = open("b", 1);
-    assert_eq!(numbers(&second, "orders", 16_000), (5_000..21_000).collect::<Vec<_>>());
+    assert_eq!(read_numbers(&second, "orders", 16_000), (5_000..21_000).collect::<Vec<_>>());
     until("the new node to become a voter", || status(&first).shards.iter().all(|shard| shard.voters.len() == 2));
-    sent(&gone, 100..101);
-    assert_eq!(numbers(&second, "gone", 1), [100]);
+    send_numbers(&gone, 100..101);
+    assert_eq!(read_numbers(&second, "gone", 1), [100]);
 }
 
 #[test]
 fn node_at_new_address_replaces_lost_node_by_name() {
     let seeds = addresses(4);
     let mut nodes: Vec<_> = NAMES.iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds[..3])).collect();
-    sent(&nodes[0].topic("orders").create().expect("created"), 0..10);
+    send_numbers(&nodes[0].topic("orders").create().expect("created"), 0..10);
     drop(nodes.pop());
     nodes.push(open("c", &seeds[3], &seeds[..3]));
-    assert_eq!(numbers(&nodes[2], "orders", 10), (0..10).collect::<Vec<_>>());
+    assert_eq!(read_numbers(&nodes[2], "orders", 10), (0..10).collect::<Vec<_>>());
     until("the new node to replace the old voter", || {
         let status = status(&nodes[0]);
         status.members.len() == 3 && status.shards.iter().all(|shard| shard.voters == [1, 2, 4])
@@ -154,16 +154,16 @@ fn node_at_new_address_replaces_lost_node_by_name() {
 fn duplicate_node_name_is_rejected_until_original_stops() {
     let seeds = addresses(3);
     let mut nodes: Vec<_> = NAMES.iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds)).collect();
-    sent(&nodes[0].topic("orders").create().expect("created"), 0..10);
+    send_numbers(&nodes[0].topic("orders").create().expect("created"), 0..10);
     until("three members", || status(&nodes[0]).members.len() == 3);
 
-    let twin = Cluster::new("c", "127.0.0.1:0").seeds(&seeds).bootstrap_expect(3).insecure();
+    let twin = ClusterConfig::new("c", "127.0.0.1:0").seeds(&seeds).bootstrap_expect(3).insecure();
     let twin = Broker::builder().in_memory().cluster(twin).open().expect("a node");
     until("the node to report the name conflict", || {
         status(&twin).failure.is_some_and(|why| why.contains("\"c\"") && why.contains(&seeds[2]))
     });
     drop(nodes.pop());
-    assert_eq!(numbers(&twin, "orders", 10), (0..10).collect::<Vec<_>>());
+    assert_eq!(read_numbers(&twin, "orders", 10), (0..10).collect::<Vec<_>>());
     assert_eq!(status(&twin).failure, None);
 }
 
@@ -172,19 +172,19 @@ fn forced_new_cluster_stays_separate_from_old_cluster() {
     let seeds = addresses(4);
     let dirs: Vec<_> = (0..4).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let nodes: Vec<_> = (0..3).map(|at| open_at(NAMES[at], &seeds[at], &seeds[..3], dirs[at].path())).collect();
-    sent(&nodes[0].topic("orders").create().expect("created"), 0..100);
-    assert_eq!(numbers(&nodes[2], "orders", 100).len(), 100);
+    send_numbers(&nodes[0].topic("orders").create().expect("created"), 0..100);
+    assert_eq!(read_numbers(&nodes[2], "orders", 100).len(), 100);
     let lost = status(&nodes[2]).cluster.expect("a cluster ID");
     drop(nodes);
 
     let recover = |lost: &str| {
-        let cluster = Cluster::new("c", &seeds[2]).insecure().recover_alone(lost);
+        let cluster = ClusterConfig::new("c", &seeds[2]).insecure().force_new_cluster(lost);
         Broker::builder().data_dir(dirs[2].path()).min_free_bytes(0).cluster(cluster).open()
     };
     assert!(matches!(recover("00"), Err(Error::InvalidConfig { .. })), "the node never belonged to that cluster");
     let left = recover(&lost).expect("recovered");
-    sent(&left.topic("orders").open().expect("exists"), 100..110);
-    assert_eq!(numbers(&left, "orders", 110), (0..110).collect::<Vec<_>>());
+    send_numbers(&left.topic("orders").open().expect("exists"), 100..110);
+    assert_eq!(read_numbers(&left, "orders", 110), (0..110).collect::<Vec<_>>());
     until("the node to be the only member", || status(&left).members.iter().map(|member| &*member.name).eq(["c"]));
     left.close(Duration::from_secs(10)).expect("closed");
     assert!(
@@ -196,7 +196,7 @@ fn forced_new_cluster_stays_separate_from_old_cluster() {
     let left = open_at("c", &seeds[2], &seeds[2..3], dirs[2].path());
     let old = open_at("a", &seeds[0], &seeds[..3], dirs[0].path());
     let new = open_at("d", &seeds[3], &seeds[2..3], dirs[3].path());
-    assert_eq!(numbers(&new, "orders", 110).len(), 110);
+    assert_eq!(read_numbers(&new, "orders", 110).len(), 110);
     until("two members", || status(&left).shards.iter().all(|shard| shard.voters.len() == 2));
     assert_ne!(status(&old).cluster, status(&left).cluster);
     assert!(
@@ -210,7 +210,7 @@ fn node_with_full_disk_waits_without_blocking_others() {
     let seeds = addresses(3);
     let disks: Vec<_> = (0..3).map(|_| Simulated::memory()).collect();
     let open = |at: usize| {
-        let cluster = Cluster::new(NAMES[at], &seeds[at]).seeds(&seeds).bootstrap_expect(3).insecure();
+        let cluster = ClusterConfig::new(NAMES[at], &seeds[at]).seeds(&seeds).bootstrap_expect(3).insecure();
         let broker = Broker::builder().fs(disks[at].clone()).data_dir("/data").min_free_bytes(0);
         broker.cluster(cluster).open().expect("a node")
     };
@@ -223,15 +223,15 @@ fn node_with_full_disk_waits_without_blocking_others() {
     let node = &nodes[(leader + 1) % 3];
     until("the topic", || node.topic("orders").open().is_ok());
     let orders = node.topic("orders").open().expect("exists");
-    sent(&orders, 0..200);
+    send_numbers(&orders, 0..200);
     assert!(status(&nodes[leader]).is_short_of_space, "the node has not noticed its full disk after 200 records");
     assert!(!status(node).is_short_of_space);
     let is_in_sync =
         |status: ClusterStatus| status.shards.iter().any(|shard| shard.in_sync.contains(&(leader as u64 + 1)));
     until("the node to be out of sync in every shard", || !is_in_sync(status(node)));
-    assert_eq!(numbers(node, "orders", 200).len(), 200);
+    assert_eq!(read_numbers(node, "orders", 200).len(), 200);
     disks[leader].set_capacity(u64::MAX);
-    assert_eq!(numbers(&nodes[leader], "orders", 200), (0..200).collect::<Vec<_>>());
+    assert_eq!(read_numbers(&nodes[leader], "orders", 200), (0..200).collect::<Vec<_>>());
     until("the node to have space again", || !status(&nodes[leader]).is_short_of_space);
 }
 
@@ -253,12 +253,12 @@ fn disk_failure_during_bootstrap_does_not_block_cluster() {
             }
         });
         let open = |at: usize| {
-            let cluster = Cluster::new(NAMES[at], &seeds[at]).seeds(&seeds).bootstrap_expect(3).insecure();
+            let cluster = ClusterConfig::new(NAMES[at], &seeds[at]).seeds(&seeds).bootstrap_expect(3).insecure();
             let broker = Broker::builder().fs(disks[at].clone()).data_dir("/data").min_free_bytes(0);
             broker.cluster(cluster).open().expect("a node")
         };
         let nodes: Vec<_> = (0..3).map(open).collect();
-        sent(&nodes[1].topic("orders").partitions(6).create().expect("created"), 0..20);
+        send_numbers(&nodes[1].topic("orders").partitions(6).create().expect("created"), 0..20);
     }
 }
 
@@ -266,17 +266,23 @@ fn disk_failure_during_bootstrap_does_not_block_cluster() {
 fn node_is_ready_only_while_it_has_quorum() {
     let seeds = addresses(3);
     let mut nodes = vec![open("a", &seeds[0], &seeds)];
-    assert_eq!(nodes[0].unready().expect("queried"), [Unready::NoMajority], "there is no cluster yet");
+    assert_eq!(
+        nodes[0].readiness_problems().expect("queried"),
+        [NotReadyReason::NoMajority],
+        "there is no cluster yet"
+    );
     nodes.extend((1..3).map(|at| open(NAMES[at], &seeds[at], &seeds)));
-    until("all nodes to be ready", || nodes.iter().all(|node| node.unready().expect("queried").is_empty()));
-    let port = nodes[0].observe("127.0.0.1:0").expect("a port");
+    until("all nodes to be ready", || nodes.iter().all(|node| node.readiness_problems().expect("queried").is_empty()));
+    let port = nodes[0].serve_metrics("127.0.0.1:0").expect("a port");
     nodes.truncate(1);
-    until("the node to report the lost quorum", || nodes[0].unready().expect("queried") == [Unready::NoMajority]);
+    until("the node to report the lost quorum", || {
+        nodes[0].readiness_problems().expect("queried") == [NotReadyReason::NoMajority]
+    });
     let mut monitor = TcpStream::connect(port.addr()).expect("connected");
     monitor.write_all(b"GET /ready HTTP/1.1\r\nHost: localhost\r\n\r\n").expect("write the request");
     let mut answer = String::new();
     monitor.read_to_string(&mut answer).expect("text");
-    assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("most others"), "{answer}");
+    assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("quorum"), "{answer}");
 }
 
 /// Records written by a standalone broker would be missing on the other nodes, which would reuse their offsets.
@@ -284,7 +290,7 @@ fn node_is_ready_only_while_it_has_quorum() {
 fn cluster_directory_rejects_standalone_broker_but_allows_inspection() {
     let (seeds, dir) = (addresses(1), tempfile::tempdir().expect("a directory"));
     let node = open_at("a", &seeds[0], &seeds, dir.path());
-    sent(&node.topic("orders").create().expect("created"), 0..10);
+    send_numbers(&node.topic("orders").create().expect("created"), 0..10);
     node.close(Duration::from_secs(10)).expect("closed");
 
     let refused = Broker::open(dir.path()).expect_err("the directory belongs to a cluster");
@@ -295,7 +301,7 @@ fn cluster_directory_rejects_standalone_broker_but_allows_inspection() {
         directory.read(&orders.expect("the partition is listed"), |_| ControlFlow::Continue(())).expect("read");
     assert_eq!((report.records, report.damaged), (10, 0));
     let node = open_at("a", &seeds[0], &seeds, dir.path());
-    assert_eq!(numbers(&node, "orders", 10), (0..10).collect::<Vec<_>>());
+    assert_eq!(read_numbers(&node, "orders", 10), (0..10).collect::<Vec<_>>());
 }
 
 /// A deleted file uses disk space for as long as it is mapped.
@@ -303,7 +309,7 @@ fn cluster_directory_rejects_standalone_broker_but_allows_inspection() {
 #[cfg(target_os = "linux")]
 fn every_shard_unmaps_files_of_deleted_topic() {
     let dir = tempfile::tempdir().expect("a directory");
-    let cluster = Cluster::new("a", "127.0.0.1:0").insecure();
+    let cluster = ClusterConfig::new("a", "127.0.0.1:0").insecure();
     let node = Broker::builder().data_dir(dir.path()).min_free_bytes(0).cluster(cluster).open().expect("a node");
     let orders = node.topic("orders").partitions(2).create().expect("created");
     for partition in 0..2 {
@@ -324,12 +330,12 @@ fn node_and_client_open_and_drop_in_async_task() {
     for mut runtime in [Builder::new_current_thread(), Builder::new_multi_thread()] {
         runtime.enable_all().build().expect("a runtime").block_on(async {
             let node = open("a", "127.0.0.1:0", &[]);
-            sent(&node.topic("orders").create().expect("created"), 0..3);
+            send_numbers(&node.topic("orders").create().expect("created"), 0..3);
             until("the node to become a member", || !status(&node).members.is_empty());
             let address = status(&node).members.remove(0).address;
             let visitor = Broker::connect([&address]).insecure().open().expect("connected");
-            assert_eq!(numbers(&visitor, "orders", 3), [0, 1, 2]);
-            let twin = Broker::builder().in_memory().cluster(Cluster::new("b", address).insecure()).open();
+            assert_eq!(read_numbers(&visitor, "orders", 3), [0, 1, 2]);
+            let twin = Broker::builder().in_memory().cluster(ClusterConfig::new("b", address).insecure()).open();
             assert!(matches!(twin, Err(Error::Listen { .. })), "{twin:?}");
         });
     }

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::fs::{Fs, Simulated};
-use headwater::{Broker, Cluster, ClusterStatus, Record, Start, Topic, Unready};
+use headwater::{Broker, ClusterConfig, ClusterStatus, NotReadyReason, Record, Start, Topic};
 
 use crate::{addresses, until};
 
 /// Number of shards, and also of partitions per topic, so that each shard has one partition.
 const SHARDS: u32 = 6;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether, in one node's view, every shard is on its preferred nodes and in sync, and the node stores only the
 /// metadata shard and the shards in which it votes.
@@ -42,8 +42,8 @@ impl Machines {
         Self { addresses: addresses(5), disks: (0..5).map(|_| Simulated::memory()).collect() }
     }
 
-    fn cluster(&self, at: usize) -> Cluster {
-        let cluster = Cluster::new(format!("n{at}"), &self.addresses[at]).seeds(&self.addresses[..1]);
+    fn cluster(&self, at: usize) -> ClusterConfig {
+        let cluster = ClusterConfig::new(format!("n{at}"), &self.addresses[at]).seeds(&self.addresses[..1]);
         cluster.shards(SHARDS).replication_factor(3).log_segment_bytes(64 << 10).insecure()
     }
 
@@ -51,11 +51,11 @@ impl Machines {
         self.open_as(at, self.cluster(at))
     }
 
-    fn open_as(&self, at: usize, cluster: Cluster) -> Broker {
+    fn open_as(&self, at: usize, cluster: ClusterConfig) -> Broker {
         self.try_open(at, cluster).expect("a node")
     }
 
-    fn try_open(&self, at: usize, cluster: Cluster) -> headwater::Result<Broker> {
+    fn try_open(&self, at: usize, cluster: ClusterConfig) -> headwater::Result<Broker> {
         Broker::builder().fs(self.disks[at].clone()).data_dir("/data").min_free_bytes(0).cluster(cluster).open()
     }
 
@@ -67,7 +67,7 @@ impl Machines {
     }
 
     /// Sends to another topic until node `at` has truncated all of its current Raft log segments.
-    fn until_checkpointed(&self, at: usize, node: &Broker) {
+    fn until_raft_log_truncated(&self, at: usize, node: &Broker) {
         let segments = || self.disks[at].list("/data/cluster/log".as_ref()).expect("listed");
         let other = node.topic("other").partitions(SHARDS).create().expect("created");
         send(&other, 0..50);
@@ -128,7 +128,7 @@ impl Reader {
 
     fn read_to(&mut self, end: u64) {
         while self.1.iter().any(|next| *next < end) {
-            for record in &self.0.poll(PATIENCE).expect("polled").expect("more records") {
+            for record in &self.0.poll(TIMEOUT).expect("polled").expect("more records") {
                 let next = &mut self.1[record.partition() as usize];
                 assert!(record.offset() == *next && record.value() == value(*next), "{record:?} is not number {next}");
                 *next += 1;
@@ -154,7 +154,7 @@ fn cluster_grows_to_five_and_shrinks_under_load() {
         until("each node to hold four partitions", || (0..5).all(|at| kept(at) == 4));
         nodes.iter().for_each(|node| Reader::new(node).read_to(50));
         for node in nodes.drain(1..) {
-            node.cluster().expect("a cluster").leave(PATIENCE).expect("left the cluster");
+            node.cluster().expect("a cluster").leave(TIMEOUT).expect("left the cluster");
         }
     };
     let sent = std::thread::scope(|scope| {
@@ -186,14 +186,14 @@ fn queues_and_idempotent_producers_work_without_local_replica() {
         loader.send(number, Record::new("x").partition(partition)).expect("sent").is_new()
     };
     assert!(is_new(&nodes[0], 7));
-    nodes.pop().expect("the last").close(PATIENCE).expect("closed");
+    nodes.pop().expect("the last").close(TIMEOUT).expect("closed");
     let last = machines.open(3);
     assert_eq!(orders(&last).offsets(partition).expect("offsets from another node"), 0..3);
     assert_eq!([is_new(&last, 7), is_new(&last, 8)], [false, true]);
 
     let mailers = last.queue("mailers").topic("orders").build().expect("a queue");
     for _ in 0..2 * SHARDS + 2 {
-        mailers.take(PATIENCE).expect("taken").expect("a job").ack().expect("done");
+        mailers.take(TIMEOUT).expect("taken").expect("a job").ack().expect("done");
     }
 }
 
@@ -222,8 +222,8 @@ fn lost_partition_is_restored_without_new_writes() {
     let mut nodes = machines.open_all(3);
     let topic = orders(&nodes[0]);
     send(&topic, 0..3);
-    machines.until_checkpointed(2, &nodes[0]);
-    nodes.pop().expect("the last").close(PATIENCE).expect("closed");
+    machines.until_raft_log_truncated(2, &nodes[0]);
+    nodes.pop().expect("the last").close(TIMEOUT).expect("closed");
     for file in (0..SHARDS).flat_map(|partition| machines.files(2, &topic, partition)) {
         machines.disks[2].remove(file.as_ref()).expect("removed");
     }
@@ -263,12 +263,12 @@ fn forced_new_cluster_keeps_local_shards_and_empties_others() {
     nodes[0].group("billing").reset(Start::Latest, ["orders"]).expect("set");
     let work = |node: &Broker, jobs| {
         let mailers = node.queue("mailers").topic("orders").build().expect("a queue");
-        (0..jobs).for_each(|_| mailers.take(PATIENCE).expect("taken").expect("a job").ack().expect("done"));
+        (0..jobs).for_each(|_| mailers.take(TIMEOUT).expect("taken").expect("a job").ack().expect("done"));
     };
     work(&nodes[0], 1);
     drop(nodes);
     // Interrupt the recovery before the node becomes leader. The next start must finish it.
-    let hasty = machines.cluster(0).recover_alone(lost).request_timeout(Duration::from_millis(1));
+    let hasty = machines.cluster(0).force_new_cluster(lost).request_timeout(Duration::from_millis(1));
     assert_eq!(machines.try_open(0, hasty).expect_err("recovery takes longer than 1 ms").kind(), "timeout");
     let left = machines.open(0);
     let topic = orders(&left);
@@ -287,20 +287,20 @@ fn forced_new_cluster_continues_without_lost_partition_tail() {
     let node = machines.open_all(1).remove(0);
     let topic = orders(&node);
     send(&topic, 0..50);
-    machines.until_checkpointed(0, &node);
+    machines.until_raft_log_truncated(0, &node);
     let lost = status(&node).cluster.expect("a cluster ID");
-    node.close(PATIENCE).expect("closed");
+    node.close(TIMEOUT).expect("closed");
     machines.files(0, &topic, 2).iter().for_each(|file| machines.disks[0].remove(file.as_ref()).expect("removed"));
-    let left = machines.open_as(0, machines.cluster(0).recover_alone(lost));
+    let left = machines.open_as(0, machines.cluster(0).force_new_cluster(lost));
     send(&orders(&left), 50..51);
     Reader(Reader::new(&left).0, [0, 0, 50, 0, 0, 0]).read_to(51);
 }
 
 /// Returns a node with 1.8 MB of records, and a node that has just joined and needs twelve seconds to copy them.
-fn one_and_a_slow_one(machines: &Machines) -> [Broker; 2] {
+fn node_and_slow_joiner(machines: &Machines) -> [Broker; 2] {
     let first = machines.open_all(1).remove(0);
     send(&orders(&first), 0..50);
-    machines.until_checkpointed(0, &first);
+    machines.until_raft_log_truncated(0, &first);
     let second = machines.open_as(1, machines.cluster(1).catch_up_rate(150_000.try_into().expect("not 0")));
     until("the second node to join", || status(&second).members.len() == 2);
     [first, second]
@@ -310,9 +310,9 @@ fn one_and_a_slow_one(machines: &Machines) -> [Broker; 2] {
 #[test]
 fn only_voter_leaves_while_successor_is_catching_up() {
     let machines = Machines::new();
-    let ([first, second], since) = (one_and_a_slow_one(&machines), Instant::now());
+    let ([first, second], since) = (node_and_slow_joiner(&machines), Instant::now());
     Reader::new(&second).read_to(50);
-    first.cluster().expect("a cluster").leave(PATIENCE).expect("left the cluster");
+    first.cluster().expect("a cluster").leave(TIMEOUT).expect("left the cluster");
     assert!(since.elapsed() > Duration::from_secs(5), "the throttled catch-up took only {:?}", since.elapsed());
     send(&orders(&second), 50..51);
     Reader::new(&second).read_to(51);
@@ -322,13 +322,13 @@ fn only_voter_leaves_while_successor_is_catching_up() {
 #[test]
 fn forced_new_cluster_with_partial_copy_stores_new_records() {
     let machines = Machines::new();
-    let nodes = one_and_a_slow_one(&machines);
+    let nodes = node_and_slow_joiner(&machines);
     let topics = [orders(&nodes[1]), nodes[1].topic("other").open().expect("exists")];
     let copied = |topic: &Topic| (0..SHARDS).filter(|at| machines.has_records(1, topic, *at)).count();
     until("a part to be copied", || topics.iter().any(|topic| copied(topic) > 1));
     let lost = status(&nodes[1]).cluster.expect("a cluster ID");
     drop((topics, nodes));
-    let left = machines.open_as(1, machines.cluster(1).recover_alone(lost));
+    let left = machines.open_as(1, machines.cluster(1).force_new_cluster(lost));
     for topic in ["orders", "other"].map(|name| left.topic(name).open().expect("exists")) {
         for partition in 0..SHARDS {
             let at = topic.producer().expect("a producer").send(Record::new("new").partition(partition)).expect("sent");
@@ -341,7 +341,7 @@ fn forced_new_cluster_with_partial_copy_stores_new_records() {
 fn non_voter_detects_removal_and_loss_of_quorum() {
     let machines = Machines::new();
     let mut nodes = machines.open_all(5);
-    nodes.pop().expect("the last").close(PATIENCE).expect("closed");
+    nodes.pop().expect("the last").close(TIMEOUT).expect("closed");
     nodes[0].cluster().expect("a cluster").remove("n4").expect("committed");
     until_spread(&nodes);
     let removed = machines.open(4);
@@ -349,7 +349,9 @@ fn non_voter_detects_removal_and_loss_of_quorum() {
 
     let learner = status(&nodes[0]).shards[0].learners[0];
     nodes.retain(|node| status(node).node == Some(learner));
-    until("the learner to report the lost quorum", || nodes[0].unready().expect("queried") == [Unready::NoMajority]);
+    until("the learner to report the lost quorum", || {
+        nodes[0].readiness_problems().expect("queried") == [NotReadyReason::NoMajority]
+    });
 }
 
 /// The joining node must not keep requesting the records of the deleted topic.
@@ -358,7 +360,7 @@ fn node_joins_from_snapshot_containing_deleted_topic() {
     let machines = Machines::new();
     let mut nodes = machines.open_all(1);
     send(&orders(&nodes[0]), 0..3);
-    machines.until_checkpointed(0, &nodes[0]);
+    machines.until_raft_log_truncated(0, &nodes[0]);
     std::thread::sleep(Duration::from_secs(1)); // Wait until the node has stopped taking Raft snapshots.
     nodes[0].delete_topic("orders").expect("deleted");
     nodes.push(machines.open(1));
@@ -372,7 +374,7 @@ fn bootstrap_node_rejoins_after_losing_its_disk() {
     let mut machines = Machines::new();
     let mut nodes = machines.open_all(3);
     send(&orders(&nodes[1]), 0..3);
-    nodes.remove(0).close(PATIENCE).expect("closed");
+    nodes.remove(0).close(TIMEOUT).expect("closed");
     machines.disks[0] = Simulated::memory();
     nodes.push(machines.open(0));
     until("the node to join a cluster", || status(&nodes[2]).cluster.is_some());

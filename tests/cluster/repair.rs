@@ -13,22 +13,22 @@ use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
 use headwater::{
-    Alert, Broker, CleanupPolicy, Cluster, Consumer, Error, OnDamage, Record, Start, Timestamp, Topic, TopicConfig,
-    memory,
+    Alert, Broker, CleanupPolicy, ClusterConfig, Consumer, Error, OnCorruption, Record, Start, Timestamp, Topic,
+    TopicConfig, memory,
 };
 
 use crate::placement::status;
 use crate::{addresses, until};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of records in the topic. Fifteen records fill a segment.
 const RECORDS: u64 = 70;
 
 /// A function that corrupts a file at a byte position.
-type Harm = fn(&Simulated, &Path, usize) -> std::io::Result<()>;
+type Corrupter = fn(&Simulated, &Path, usize) -> std::io::Result<()>;
 
 /// Three nodes with the topic `orders`.
-struct Three {
+struct ThreeNodes {
     seeds: Vec<String>,
     disks: Vec<Simulated>,
     nodes: Vec<Option<Broker>>,
@@ -39,7 +39,7 @@ fn value(number: u64) -> Vec<u8> {
     format!("{:.<3900}", format!("<order {number}>")).into_bytes()
 }
 
-impl Three {
+impl ThreeNodes {
     fn new(policy: CleanupPolicy) -> Self {
         let (disks, clock) = ((0..3).map(Simulated::new).collect(), Clock::manual(Timestamp(1_700_000_000_000)));
         let mut three = Self { seeds: addresses(3), disks, nodes: vec![None; 3], clock };
@@ -52,19 +52,19 @@ impl Three {
         three
     }
 
-    fn open(&mut self, at: usize, with: impl FnOnce(Cluster) -> Cluster) {
+    fn open(&mut self, at: usize, with: impl FnOnce(ClusterConfig) -> ClusterConfig) {
         self.close(at);
-        let cluster = Cluster::new(["a", "b", "c"][at], &self.seeds[at]).seeds(&self.seeds).bootstrap_expect(3);
+        let cluster = ClusterConfig::new(["a", "b", "c"][at], &self.seeds[at]).seeds(&self.seeds).bootstrap_expect(3);
         // Use small files, because the cost of a simulated disk grows with file size.
         let cluster = cluster.shards(2).log_segment_bytes(256 << 10).insecure();
         let broker = Broker::builder().fs(self.disks[at].clone()).data_dir("/data").clock(self.clock.clone());
         // A cluster node must ignore this `Skip` policy.
-        let broker = broker.min_free_bytes(0).on_damage(OnDamage::Skip);
+        let broker = broker.min_free_bytes(0).on_corruption(OnCorruption::Skip);
         self.nodes[at] = Some(broker.cluster(with(cluster)).open().expect("a node"));
     }
 
     fn close(&mut self, at: usize) {
-        self.nodes[at].take().into_iter().for_each(|node| node.close(PATIENCE).expect("closed"));
+        self.nodes[at].take().into_iter().for_each(|node| node.close(TIMEOUT).expect("closed"));
     }
 
     fn node(&self, at: usize) -> &Broker {
@@ -124,7 +124,7 @@ impl Three {
 fn read(reader: &mut Consumer, end: u64) -> Vec<u64> {
     let mut offsets = Vec::new();
     while offsets.last() != Some(&(end - 1)) {
-        let batch = reader.poll(PATIENCE).expect("polled").expect("more records");
+        let batch = reader.poll(TIMEOUT).expect("polled").expect("more records");
         for record in batch.iter().filter(|record| !record.value().is_empty()) {
             assert!(record.value() == value(record.offset()), "wrong value at offset {}", record.offset());
             offsets.push(record.offset());
@@ -137,17 +137,17 @@ fn until_repaired(alerts: &mut memory::Consumer<Alert>) {
     until("the repair", || matches!(alerts.try_recv(), Ok(Some(Alert::SegmentRepaired { .. }))));
 }
 
-fn impatient(cluster: Cluster) -> Cluster {
+fn with_short_timeout(cluster: ClusterConfig) -> ClusterConfig {
     cluster.request_timeout(Duration::from_millis(50))
 }
 
 #[test]
 fn segment_corruption_is_repaired_transparently_for_consumers() {
-    let mut three = Three::new(CleanupPolicy::Delete);
+    let mut three = ThreeNodes::new(CleanupPolicy::Delete);
     // Restart the node, so that no sealed segment is still mapped.
     three.open(2, |cluster| cluster);
     let (disk, mut alerts) = (three.disks[2].clone(), three.node(2).alerts().expect("an alert receiver"));
-    let harms: [(u64, Harm); 6] = [
+    let harms: [(u64, Corrupter); 6] = [
         (20, |disk, path, at| disk.corrupt(path, |bytes| bytes[at] ^= 1)),
         (20, |disk, path, at| disk.corrupt(path, |bytes| bytes[at..at + 4096].fill(0))),
         (35, |disk, path, at| disk.corrupt(path, |bytes| bytes.truncate(at))),
@@ -164,13 +164,13 @@ fn segment_corruption_is_repaired_transparently_for_consumers() {
     assert_eq!(disk.files().iter().filter(|path| path.starts_with("/data/quarantine")).count(), 4);
     three.send(RECORDS..RECORDS + 5);
     (0..2).for_each(|at| three.close(at));
-    three.open(2, impatient);
+    three.open(2, with_short_timeout);
     assert_eq!(read(&mut three.reader(2), RECORDS + 5), Vec::from_iter(0..RECORDS + 5));
 }
 
 #[test]
 fn segments_deleted_while_node_is_down_are_restored() {
-    let mut three = Three::new(CleanupPolicy::Delete);
+    let mut three = ThreeNodes::new(CleanupPolicy::Delete);
     three.orders(2).delete_records_before(0, 3).expect("committed");
     three.close(2);
     for offset in [5, 35] {
@@ -182,7 +182,7 @@ fn segments_deleted_while_node_is_down_are_restored() {
 
 #[test]
 fn missing_first_segment_is_restored_after_log_start_advances() {
-    let mut three = Three::new(CleanupPolicy::Delete);
+    let mut three = ThreeNodes::new(CleanupPolicy::Delete);
     three.close(2);
     three.disks[2].remove(&three.find(2, &value(5)).0).expect("exists");
     three.open(2, |cluster| cluster);
@@ -194,7 +194,7 @@ fn missing_first_segment_is_restored_after_log_start_advances() {
 
 #[test]
 fn log_with_corrupt_last_segment_keeps_earlier_segments() {
-    let mut three = Three::new(CleanupPolicy::Delete);
+    let mut three = ThreeNodes::new(CleanupPolicy::Delete);
     (0..3).for_each(|at| three.close(at));
     three.disks[2].corrupt(three.find(2, &value(RECORDS - 1)).0, |bytes| bytes[20] ^= 1).expect("exists");
     three.open(2, |cluster| cluster);
@@ -206,7 +206,7 @@ fn log_with_corrupt_last_segment_keeps_earlier_segments() {
 #[test]
 fn one_good_copy_of_each_batch_is_enough() {
     for policy in [CleanupPolicy::Delete, CleanupPolicy::Compact] {
-        let three = Three::new(policy);
+        let three = ThreeNodes::new(policy);
         for (at, offset) in [(0, 20), (0, 21), (1, 21), (1, 22), (2, 20), (2, 22)] {
             three.flip(at, &value(offset));
         }
@@ -216,14 +216,14 @@ fn one_good_copy_of_each_batch_is_enough() {
 
 #[test]
 fn read_fails_without_replicas_and_resumes_after_repair() {
-    let mut three = Three::new(CleanupPolicy::Delete);
+    let mut three = ThreeNodes::new(CleanupPolicy::Delete);
     (0..2).for_each(|at| three.close(at));
-    three.open(2, impatient);
+    three.open(2, with_short_timeout);
     three.flip(2, &value(20));
     let (mut reader, mut alerts) = (three.reader(2), three.node(2).alerts().expect("an alert receiver"));
     assert_eq!(read(&mut reader, 20), Vec::from_iter(0..20));
-    let told = reader.poll(PATIENCE).map(drop).expect_err("no other replica is running");
-    assert!(matches!(&told, Error::Damaged(damage) if (damage.from, damage.to) == (20, 21)), "{told}");
+    let error = reader.poll(TIMEOUT).map(drop).expect_err("no other replica is running");
+    assert!(matches!(&error, Error::Damaged(damage) if (damage.from, damage.to) == (20, 21)), "{error}");
     assert!(matches!(alerts.try_recv(), Ok(Some(Alert::RepairOverdue { .. }))));
     three.open(1, |cluster| cluster);
     until_repaired(&mut alerts);
@@ -232,8 +232,8 @@ fn read_fails_without_replicas_and_resumes_after_repair() {
 
 #[test]
 fn leader_that_cannot_repair_leaves_isr_and_transfers_leadership() {
-    let mut three = Three::new(CleanupPolicy::Delete);
-    let preferred = |three: &Three| {
+    let mut three = ThreeNodes::new(CleanupPolicy::Delete);
+    let preferred = |three: &ThreeNodes| {
         let status = status(three.node(0));
         let leader = status.leader_of(&three.orders(0), 0)?;
         status.shards.iter().all(|shard| shard.leader == shard.preferred.first().copied()).then_some(leader)
@@ -244,7 +244,7 @@ fn leader_that_cannot_repair_leaves_isr_and_transfers_leadership() {
         leader.is_some()
     });
     let at = (0..3).find(|at| status(three.node(*at)).node == leader).expect("a member");
-    three.open(at, impatient);
+    three.open(at, with_short_timeout);
     let (other, orders) = (three.node((at + 1) % 3), three.orders((at + 1) % 3));
     until("the node to lead again", || status(other).leader_of(&orders, 0) == leader);
     // A repair has to create a file.
@@ -252,7 +252,7 @@ fn leader_that_cannot_repair_leaves_isr_and_transfers_leadership() {
     three.flip(at, &value(20));
     let mut reader = three.reader(at);
     read(&mut reader, 20);
-    assert!(matches!(reader.poll(PATIENCE).map(drop), Err(Error::Damaged(_))));
+    assert!(matches!(reader.poll(TIMEOUT).map(drop), Err(Error::Damaged(_))));
     let in_sync = || status(other).shards.iter().filter(|shard| shard.in_sync.len() == 3).count();
     until("another leader", || status(other).leader_of(&orders, 0).is_some_and(|now| Some(now) != leader));
     until("the node to be out of sync in that shard only", || in_sync() == 1);
@@ -264,7 +264,7 @@ fn leader_that_cannot_repair_leaves_isr_and_transfers_leadership() {
 
 #[test]
 fn scrub_finds_corruption_in_unread_segments() {
-    let mut three = Three::new(CleanupPolicy::Delete);
+    let mut three = ThreeNodes::new(CleanupPolicy::Delete);
     three.open(2, |cluster| cluster.scrub_interval(Duration::ZERO));
     let mut alerts = three.node(2).alerts().expect("an alert receiver");
     three.flip(2, &value(20));
@@ -274,7 +274,7 @@ fn scrub_finds_corruption_in_unread_segments() {
 
 #[test]
 fn repair_between_differently_compacted_replicas_keeps_key_deleted() {
-    let mut three = Three::new(CleanupPolicy::Compact);
+    let mut three = ThreeNodes::new(CleanupPolicy::Compact);
     three.orders(0).producer().expect("a producer").send(Record::tombstone(&5_u64.to_be_bytes())).expect("sent");
     three.send(RECORDS + 1..100);
     (0..3).for_each(|at| three.open(at, |cluster| cluster));
@@ -294,7 +294,7 @@ fn repair_between_differently_compacted_replicas_keeps_key_deleted() {
 /// Otherwise the replica would resume from its log end, miss the deletion and keep the value forever.
 #[test]
 fn tombstone_is_kept_while_a_replica_is_down() {
-    let mut three = Three::new(CleanupPolicy::Compact);
+    let mut three = ThreeNodes::new(CleanupPolicy::Compact);
     three.close(2);
     three.orders(0).producer().expect("a producer").send(Record::tombstone(&5_u64.to_be_bytes())).expect("sent");
     three.send(RECORDS + 1..100);
@@ -309,12 +309,12 @@ fn tombstone_is_kept_while_a_replica_is_down() {
 
 #[test]
 fn groups_and_queues_resume_after_corruption() {
-    let mut three = Three::new(CleanupPolicy::Delete);
+    let mut three = ThreeNodes::new(CleanupPolicy::Delete);
     let join = |node: &Broker, group| node.consumer(group, Start::Earliest).topics(["orders"]).max_poll_records(10);
     let groups = ["billing", "shipping", "mailing"];
     for group in groups {
         let mut member = join(three.node(0), group).build().expect("a member");
-        member.poll(PATIENCE).expect("polled").expect("records").commit().expect("committed");
+        member.poll(TIMEOUT).expect("polled").expect("records").commit().expect("committed");
     }
     three.node(0).topic("later").create().expect("created");
     until("all nodes to know the topic", || (0..3).all(|at| three.node(at).topic("later").open().is_ok()));
@@ -328,13 +328,13 @@ fn groups_and_queues_resume_after_corruption() {
     }
     three.flip(0, &value(0));
     let queue = three.node(0).queue("packers").topic("orders").build().expect("a queue");
-    assert_eq!(queue.take(PATIENCE).expect("taken").expect("at least one").offset(), 0);
+    assert_eq!(queue.take(TIMEOUT).expect("taken").expect("at least one").offset(), 0);
 }
 
 #[test]
 fn kafka_fetch_gets_storage_error_until_repair() {
     const KAFKA_STORAGE_ERROR: i16 = 56;
-    let three = Three::new(CleanupPolicy::Delete);
+    let three = ThreeNodes::new(CleanupPolicy::Delete);
     // Corrupt a record on every node, because any of them may be the leader.
     (0..3).for_each(|at| three.flip(at, &value(20 + at as u64)));
     let ports: Vec<_> = (0..3).map(|at| three.node(at).listen("127.0.0.1:0").expect("a port")).collect();
@@ -359,7 +359,7 @@ fn kafka_fetch_gets_storage_error_until_repair() {
 #[test]
 fn power_cut_during_repair_leaves_old_or_new_segment() {
     const HIT: u64 = RECORDS - 3;
-    let mut three = Three::new(CleanupPolicy::Delete);
+    let mut three = ThreeNodes::new(CleanupPolicy::Delete);
     three.open(2, |cluster| cluster);
     three.flip(2, &value(HIT));
     let (mut reader, images) = (three.reader(2), Arc::new(Mutex::new(Vec::new())));
@@ -375,9 +375,9 @@ fn power_cut_during_repair_leaves_old_or_new_segment() {
     let mut are_repaired = Vec::new();
     for image in images {
         three.disks[2] = image;
-        three.open(2, impatient);
+        three.open(2, with_short_timeout);
         let from = |offset| three.orders(2).consumer(Start::Offset(offset)).build().expect("a reader");
-        let before = three.reader(2).poll(PATIENCE).expect("polled").expect("records").len() as u64;
+        let before = three.reader(2).poll(TIMEOUT).expect("polled").expect("records").len() as u64;
         assert!([HIT, RECORDS].contains(&before), "{before} records are left");
         assert_eq!(read(&mut from(HIT + 1), RECORDS), Vec::from_iter(HIT + 1..RECORDS));
         are_repaired.push(before == RECORDS);

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use headwater::time::Clock;
-use headwater::{Broker, Cluster, Record, Retention, Start, Timestamp};
+use headwater::{Broker, ClusterConfig, Record, Retention, Start, Timestamp};
 
 use crate::ports::addresses;
-use crate::{numbers, until};
+use crate::{read_numbers, until};
 
 #[test]
 fn replicas_apply_retention_to_unopened_topics_after_restart() {
@@ -14,7 +14,7 @@ fn replicas_apply_retention_to_unopened_topics_after_restart() {
     let (seeds, clock) = (addresses(3), Clock::manual(Timestamp(1_700_000_000_000)));
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let open = |at: usize| {
-        let cluster = Cluster::new(["a", "b", "c"][at], &seeds[at]).seeds(&seeds).bootstrap_expect(3).shards(1);
+        let cluster = ClusterConfig::new(["a", "b", "c"][at], &seeds[at]).seeds(&seeds).bootstrap_expect(3).shards(1);
         let builder = Broker::builder().data_dir(dirs[at].path()).min_free_bytes(0).clock(clock.clone());
         builder.housekeeping_interval(Duration::from_millis(20)).cluster(cluster.insecure()).open().expect("a node")
     };
@@ -27,7 +27,7 @@ fn replicas_apply_retention_to_unopened_topics_after_restart() {
         .send(Record::new(&7_u32.to_be_bytes()).timestamp(Timestamp(-1)))
         .expect("sent");
     for node in &nodes {
-        assert_eq!(numbers(node, "t", 1), [7]);
+        assert_eq!(read_numbers(node, "t", 1), [7]);
         assert_eq!(node.housekeep().expect("housekeeping").segments_rolled, 0);
         assert_eq!(node.topic("t").open().expect("exists").config(), topic.config());
     }
@@ -45,7 +45,7 @@ fn replicas_apply_retention_to_unopened_topics_after_restart() {
 fn full_disk_budget_rejects_sends_until_records_are_consumed() {
     let dir = tempfile::tempdir().expect("a directory");
     let builder = Broker::builder().data_dir(dir.path()).min_free_bytes(0).disk_budget(2 << 20);
-    let node = builder.cluster(Cluster::new("a", "127.0.0.1:0").shards(1).insecure()).open().expect("a node");
+    let node = builder.cluster(ClusterConfig::new("a", "127.0.0.1:0").shards(1).insecure()).open().expect("a node");
     let topic = node.topic("t").segment_bytes(64 << 10).retention(Retention::forever().until_consumed());
     let topic = topic.create().expect("created");
     let mut producer = topic.producer().expect("a producer");

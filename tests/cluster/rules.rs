@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use headwater::{Acl, Broker, Cluster, Operation, Principal, Quota, QuotaEntity, Record, Resource, Start};
+use headwater::{Acl, Broker, ClusterConfig, Operation, Principal, Quota, QuotaEntity, Record, Resource, Start};
 
-use crate::{addresses, sent, until};
+use crate::{addresses, send_numbers, until};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
@@ -15,8 +15,8 @@ fn node(at: usize, seeds: &[String], dir: &Path) -> Broker {
 }
 
 fn node_with(at: usize, seeds: &[String], dir: &Path, rules_max_age: Duration) -> Broker {
-    let cluster = Cluster::new(NAMES[at], &seeds[at]).seeds(seeds).bootstrap_expect(3).insecure();
-    let cluster = cluster.rules_max_age(rules_max_age);
+    let cluster = ClusterConfig::new(NAMES[at], &seeds[at]).seeds(seeds).bootstrap_expect(3).insecure();
+    let cluster = cluster.max_auth_staleness(rules_max_age);
     Broker::builder().data_dir(dir).min_free_bytes(0).cluster(cluster).open().expect("a node")
 }
 
@@ -29,7 +29,7 @@ fn acl_changes_apply_on_all_nodes_and_open_handles() {
     let seeds = addresses(3);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let mut nodes: Vec<_> = (0..3).map(|at| node(at, &seeds, dirs[at].path())).collect();
-    sent(&nodes[0].topic("orders").create().expect("created"), 0..10);
+    send_numbers(&nodes[0].topic("orders").create().expect("created"), 0..10);
     let shop = Principal::user("shop");
     nodes[0].acls().add([may_read(&shop)]).expect("added");
     let mut readers: Vec<_> = nodes
@@ -109,7 +109,7 @@ fn node_without_quorum_allows_access_if_acls_never_existed() {
     let seeds = addresses(3);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let nodes: Vec<_> = (0..3).map(|at| node(at, &seeds, dirs[at].path())).collect();
-    sent(&nodes[0].topic("orders").create().expect("created"), 0..10);
+    send_numbers(&nodes[0].topic("orders").create().expect("created"), 0..10);
     until("the node to persist its membership", || dirs[2].path().join("cluster/shard-0").exists());
     until("the topic", || nodes[2].topic("orders").open().is_ok());
     drop(nodes);
@@ -124,7 +124,7 @@ fn isolated_node_denies_access_after_max_auth_staleness() {
     let seeds = addresses(3);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().expect("a directory")).collect();
     let mut nodes: Vec<_> = (0..3).map(|at| node_with(at, &seeds, dirs[at].path(), Duration::from_secs(4))).collect();
-    sent(&nodes[0].topic("orders").create().expect("created"), 0..10);
+    send_numbers(&nodes[0].topic("orders").create().expect("created"), 0..10);
     let shop = Principal::user("shop");
     nodes[0].acls().add([may_read(&shop)]).expect("added");
     until("the ACL", || nodes[2].acls().list().expect("listed").len() == 1);

@@ -4,9 +4,9 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use headwater::{Broker, Cluster, Record, Unready};
+use headwater::{Broker, ClusterConfig, NotReadyReason, Record};
 
-use crate::links::{Links, Trouble};
+use crate::links::{LinkFault, Links};
 use crate::placement::{is_placed, status};
 use crate::{addresses, until};
 
@@ -21,12 +21,12 @@ fn linked(count: usize) -> (Arc<Links>, Vec<Broker>) {
     };
     let seeds: Vec<_> = (1..).zip(&own).map(relay).collect();
     let open = |at: usize| {
-        let cluster = Cluster::new(format!("n{at}"), &seeds[at]).listen(&own[at]).seeds(&seeds).shards(1);
+        let cluster = ClusterConfig::new(format!("n{at}"), &seeds[at]).listen(&own[at]).seeds(&seeds).shards(1);
         Broker::builder().in_memory().cluster(cluster.bootstrap_expect(count as u32).insecure()).open().expect("a node")
     };
     let nodes: Vec<_> = (0..count).map(open).collect();
     until("the cluster", || nodes.iter().map(status).all(|now| is_placed(&now) && now.shards[0].leader == Some(1)));
-    links.mend();
+    links.heal();
     (links, nodes)
 }
 
@@ -36,7 +36,7 @@ fn batch_slower_than_election_timeout_is_replicated() {
     let (links, nodes) = linked(3);
     let orders = nodes[1].topic("orders").max_message_bytes(5 << 20).create().expect("created");
     // The delay applies to each 64 KiB, which makes three seconds in total.
-    [2, 3].into_iter().for_each(|to| links.trouble(1, to, Trouble::Slow(Duration::from_millis(50))));
+    [2, 3].into_iter().for_each(|to| links.inject(1, to, LinkFault::Slow(Duration::from_millis(50))));
     let before = status(&nodes[0]).shards.remove(0);
     orders.producer().expect("a producer").send(Record::new(&vec![7; 4 << 20])).expect("sent");
     let after = status(&nodes[0]).shards.remove(0);
@@ -51,14 +51,16 @@ fn batch_slower_than_election_timeout_is_replicated() {
 #[test]
 fn follower_isolated_with_leader_is_not_ready() {
     let (links, nodes) = linked(5);
-    until("the node to be ready", || nodes[1].unready().expect("queried").is_empty());
+    until("the node to be ready", || nodes[1].readiness_problems().expect("queried").is_empty());
     for (few, most) in [1, 2].into_iter().flat_map(|few| [(few, 3), (few, 4), (few, 5)]) {
-        links.trouble(few, most, Trouble::Cut);
-        links.trouble(most, few, Trouble::Cut);
+        links.inject(few, most, LinkFault::Cut);
+        links.inject(most, few, LinkFault::Cut);
     }
-    until("the node to report the lost quorum", || nodes[1].unready().expect("queried") == [Unready::NoMajority]);
-    links.mend();
-    until("the node to be ready again", || nodes[1].unready().expect("queried").is_empty());
+    until("the node to report the lost quorum", || {
+        nodes[1].readiness_problems().expect("queried") == [NotReadyReason::NoMajority]
+    });
+    links.heal();
+    until("the node to be ready again", || nodes[1].readiness_problems().expect("queried").is_empty());
 }
 
 #[test]
@@ -71,13 +73,14 @@ fn tls_cluster_rejects_clients_without_trusted_certificate() {
     });
     let seeds = addresses(3);
     let open = |at: usize| {
-        let cluster = Cluster::new(format!("n{at}"), &seeds[at]).seeds(&seeds).bootstrap_expect(3).tls(tls.clone());
+        let cluster =
+            ClusterConfig::new(format!("n{at}"), &seeds[at]).seeds(&seeds).bootstrap_expect(3).tls(tls.clone());
         Broker::builder().in_memory().cluster(cluster).open().expect("a node")
     };
     let nodes: Vec<_> = (0..3).map(open).collect();
-    crate::sent(&nodes[0].topic("orders").create().expect("created"), 0..3);
+    crate::send_numbers(&nodes[0].topic("orders").create().expect("created"), 0..3);
     let visitor = Broker::connect(&seeds).tls(tls).open().expect("connected");
-    assert_eq!([&nodes[2], &visitor].map(|broker| crate::numbers(broker, "orders", 3)), [[0, 1, 2]; 2]);
+    assert_eq!([&nodes[2], &visitor].map(|broker| crate::read_numbers(broker, "orders", 3)), [[0, 1, 2]; 2]);
 
     let knocking = || Broker::connect(&seeds).request_timeout(Duration::from_secs(2));
     knocking().tls(strange).open().expect_err("the certificate is not trusted");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use headwater::{Broker, Error, Record, Retention, Start};
 
-use super::{addresses, open, sent, until};
+use super::{addresses, open, send_numbers, until};
 
 const RECORDS: u32 = 3000;
 
@@ -19,7 +19,7 @@ fn cluster_client_shares_topics_and_groups_with_nodes() {
     let nodes: Vec<_> = ["a", "b"].iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds)).collect();
     let remote = Broker::connect(&seeds[1..]).insecure().open().expect("connected");
     let orders = remote.topic("orders").partitions(2).create().expect("created");
-    sent(&orders, 0..100);
+    send_numbers(&orders, 0..100);
     let ends = |topic: &headwater::Topic| (0..2).map(|at| topic.offsets(at).expect("queried").end).sum::<u64>();
     assert_eq!(ends(&orders), 100);
     until("the topic", || nodes[0].topic("orders").open().is_ok());
@@ -111,7 +111,7 @@ fn cluster_client_fails_over_without_loss_duplicates_or_reordering() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             // Send some records one by one, and the rest in batches that are in flight together.
-            sent(&orders, 0..RECORDS / 10);
+            send_numbers(&orders, 0..RECORDS / 10);
             let mut producer = orders.producer().expect("a producer");
             let send = |number: u32| producer.send_nowait(Record::new(&number.to_be_bytes())).expect("taken");
             let tickets: Vec<_> = (RECORDS / 10..RECORDS).map(send).collect();
@@ -147,7 +147,7 @@ fn cluster_client_times_out_on_node_without_quorum() {
     let seeds = addresses(3);
     let nodes = ["a", "b", "c"].iter().zip(&seeds);
     let mut nodes: Vec<_> = nodes.map(|(name, address)| open(name, address, &seeds)).collect();
-    sent(&nodes[0].topic("orders").create().expect("created"), 0..10);
+    send_numbers(&nodes[0].topic("orders").create().expect("created"), 0..10);
     until("the topic", || nodes.iter().all(|node| node.topic("orders").open().is_ok()));
     let remote = Broker::connect(&seeds).insecure().request_timeout(Duration::from_secs(5)).open().expect("connected");
     let orders = remote.topic("orders").open().expect("exists");

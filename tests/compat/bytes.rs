@@ -53,7 +53,7 @@ fn crc(polynomial: u32, bytes: &[u8]) -> u32 {
 /// One slot of a control file (F-5).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Control {
-    pub(crate) left: u8,
+    pub(crate) shutdown_state: u8,
     pub(crate) sequence: u64,
     pub(crate) boot_id: u128,
     pub(crate) log_start: u64,
@@ -83,7 +83,7 @@ impl Control {
         assert!(slot[13] <= 1, "F-5: flags");
         assert!(slot[14..16].iter().chain(&slot[96..]).all(|byte| *byte == 0), "F-5: zeros");
         Some(Self {
-            left: slot[12],
+            shutdown_state: slot[12],
             sequence: le64(slot, 16),
             boot_id: le128(slot, 24),
             log_start: le64(slot, 40),
@@ -101,7 +101,7 @@ impl Control {
         let slot = &mut file[(self.sequence as usize % 2) * SLOT..];
         slot[..8].copy_from_slice(b"HWCNTRL\0");
         slot[8..12].copy_from_slice(&1_u32.to_le_bytes());
-        slot[12] = self.left;
+        slot[12] = self.shutdown_state;
         slot[24..40].copy_from_slice(&self.boot_id.to_le_bytes());
         for (at, number) in
             [(16, self.sequence), (40, self.log_start), (48, self.offset), (56, self.segment), (64, self.position)]
@@ -110,12 +110,12 @@ impl Control {
         }
         slot[72..88].copy_from_slice(&self.topic.to_le_bytes());
         slot[88..92].copy_from_slice(&self.partition.to_le_bytes());
-        sum(slot, 92);
+        write_checksum(slot, 92);
     }
 }
 
 /// Writes the CRC-32 of `bytes[..at]` at position `at`.
-pub(crate) fn sum(bytes: &mut [u8], at: usize) {
+pub(crate) fn write_checksum(bytes: &mut [u8], at: usize) {
     let crc = crc32(&bytes[..at]);
     bytes[at..at + 4].copy_from_slice(&crc.to_le_bytes());
 }
@@ -138,7 +138,7 @@ pub(crate) struct Compacted {
     pub(crate) flags: u32,
     pub(crate) end_offset: u64,
     pub(crate) clean_to: u64,
-    pub(crate) tombstones_go: i64,
+    pub(crate) delete_horizon: i64,
 }
 
 impl Compacted {
@@ -149,7 +149,7 @@ impl Compacted {
             flags: le32(file, 68),
             end_offset: le64(file, 72),
             clean_to: le64(file, 80),
-            tombstones_go: le64(file, 88).cast_signed(),
+            delete_horizon: le64(file, 88).cast_signed(),
         }
     }
 }

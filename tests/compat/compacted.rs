@@ -145,7 +145,7 @@ fn compacted_segment_has_range_header_and_no_padding() {
         let (file, what) = (directory.compacted(), directory.what);
         let header = Header::read(&file);
         let date = NOW.0 + 2 * HOUR.as_millis() as i64;
-        let Some(Compacted { flags, end_offset, clean_to, tombstones_go }) = header.compacted else {
+        let Some(Compacted { flags, end_offset, clean_to, delete_horizon: tombstones_go }) = header.compacted else {
             panic!("F-22: {what}")
         };
         assert_eq!((header.base_offset, flags, end_offset, clean_to), (0, 0, ACTIVE, ACTIVE), "F-22: {what}");
@@ -203,7 +203,7 @@ fn corrupt_swap_file_replaces_no_segment() {
     let broker = directory.open();
     let mut consumer = broker.topic("state").open().expect("opens").consumer(Start::Earliest).build().expect("built");
     let refusal = consumer.poll(Duration::ZERO).map(drop).expect_err("F-22: the segment is corrupt");
-    assert!(refusal.is_damaged(), "F-22: {refusal}");
+    assert!(refusal.is_corrupt(), "F-22: {refusal}");
 }
 
 /// `tests/data/compacted-v2-stubs` was written by the release that left stubs. Three idempotent librdkafka producers sent

@@ -19,7 +19,7 @@ use headwater::{Broker, CleanupPolicy, Error, Record, Start, Timestamp, Topic, T
 
 use crate::image::DIR;
 use crate::random::Random;
-use crate::session::held;
+use crate::session::lock;
 
 const TOPIC: &str = "t";
 const SEGMENT: u64 = 64 << 10;
@@ -50,7 +50,7 @@ struct Model {
     now: i64,
 }
 
-struct Watch {
+struct CrashInjector {
     model: Mutex<Model>,
     random: Mutex<Random>,
     tally: Arc<Tally>,
@@ -62,7 +62,7 @@ struct Watch {
 }
 
 /// Runs several sessions on one simulated disk, with a crash after each. Returns the first violation as an error.
-pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
+pub(crate) fn run_seed(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let mut fs = Simulated::new(random.next());
     if random.one_in(3) {
@@ -73,7 +73,7 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     }
     let mut model = Model::default();
     for session in 0..2 + random.below(4) {
-        let watch = Arc::new(Watch {
+        let watch = Arc::new(CrashInjector {
             model: Mutex::new(model),
             random: Mutex::new(Random::new(random.next())),
             tally: Arc::clone(tally),
@@ -85,32 +85,32 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
         let hook = Arc::clone(&watch);
         fs.on_operation(move |fs, operation| {
             let moment = || format!("before {:?} of {}", operation.kind, operation.path.display());
-            hook.look(fs, moment);
+            hook.check_crash_point(fs, moment);
             if hook.until_cut.fetch_sub(1, Ordering::Relaxed) == 0 {
                 hook.is_cut.store(true, Ordering::Relaxed);
                 fs.cut_power();
             }
         });
-        let lived = live(&fs, &watch, &mut random);
+        let lived = run_session(&fs, &watch, &mut random);
         fs.on_operation(|_, _| {});
-        let lived = held(&watch.violation).take().map_or(lived, Err);
+        let lived = lock(&watch.violation).take().map_or(lived, Err);
         lived.map_err(|problem| format!("session {session}: {problem}"))?;
-        model = held(&watch.model).clone();
+        model = lock(&watch.model).clone();
         let is_killed = random.one_in(4) && !watch.is_cut.load(Ordering::Relaxed);
         fs = if is_killed { fs.kill() } else { fs.crash(random.next()) };
     }
-    look(&fs, &model).map(drop)
+    verify(&fs, &model).map(drop)
 }
 
 /// Runs one session until it completes or the power is cut.
-fn live(fs: &Simulated, watch: &Watch, random: &mut Random) -> Result<(), String> {
+fn run_session(fs: &Simulated, watch: &CrashInjector, random: &mut Random) -> Result<(), String> {
     let is_cut = || watch.is_cut.load(Ordering::Relaxed);
-    let model = held(&watch.model).clone();
-    let (broker, clock, topic) = match look(fs, &model) {
+    let model = lock(&watch.model).clone();
+    let (broker, clock, topic) = match verify(fs, &model) {
         Err(_) if is_cut() => return Ok(()),
         found => {
             let (broker, clock, topic, end) = found?;
-            let mut model = held(&watch.model);
+            let mut model = lock(&watch.model);
             model.sent.truncate(end);
             model.synced = end;
             (broker, clock, topic)
@@ -127,16 +127,16 @@ fn live(fs: &Simulated, watch: &Watch, random: &mut Random) -> Result<(), String
             return Ok(());
         }
         called.map_err(|error| format!("call {number} failed: {error}"))?;
-        held(&watch.violation).clone().map_or(Ok(()), Err)?;
-        watch.look(fs, || format!("after call {number}"));
+        lock(&watch.violation).clone().map_or(Ok(()), Err)?;
+        watch.check_crash_point(fs, || format!("after call {number}"));
     }
     Ok(())
 }
 
-fn compact(broker: &Broker, clock: &Clock, watch: &Watch, random: &mut Random) -> Result<(), Error> {
+fn compact(broker: &Broker, clock: &Clock, watch: &CrashInjector, random: &mut Random) -> Result<(), Error> {
     let later = random.below(2 * RETENTION.as_secs());
     clock.advance(Duration::from_secs(later));
-    held(&watch.model).now += later as i64 * 1_000;
+    lock(&watch.model).now += later as i64 * 1_000;
     let kept = broker.housekeep()?;
     watch.tally.segments.fetch_add(kept.segments_compacted, Ordering::Relaxed);
     watch.tally.records.fetch_add(kept.records_compacted, Ordering::Relaxed);
@@ -153,43 +153,45 @@ fn send(topic: &Topic, model: &Mutex<Model>, random: &mut Random) -> Result<(), 
             value.resize(100 + random.index(12_000), b'v');
             value
         });
-        held(model).sent.push((key.clone(), value.clone()));
+        lock(model).sent.push((key.clone(), value.clone()));
         let record = match &value {
             Some(value) => Record::new(value).key(&key),
             None => Record::tombstone(&key),
         };
         let sent = producer.send(record)?;
-        let mut model = held(model);
+        let mut model = lock(model);
         assert_eq!(sent.offset as usize + 1, model.sent.len(), "the record did not get the next offset");
         model.synced = model.sent.len();
     }
     Ok(())
 }
 
-impl Watch {
-    fn look(&self, fs: &Simulated, moment: impl Fn() -> String) {
-        if self.is_cut.load(Ordering::Relaxed) || held(&self.violation).is_some() {
+impl CrashInjector {
+    fn check_crash_point(&self, fs: &Simulated, moment: impl Fn() -> String) {
+        if self.is_cut.load(Ordering::Relaxed) || lock(&self.violation).is_some() {
             return;
         }
-        let mut random = held(&self.random);
+        let mut random = lock(&self.random);
         if self.is_sending.load(Ordering::Relaxed) && !random.one_in(20) {
             return;
         }
-        let model = held(&self.model).clone();
+        let model = lock(&self.model).clone();
         for _ in 0..2 {
             let seed = if random.one_in(6) { random.below(2) } else { random.next() };
             self.tally.power.fetch_add(1, Ordering::Relaxed);
-            self.look_at(&fs.crash(seed), &model, &mut random, &|| format!("{}, a crash with seed {seed}", moment()));
+            self.check_fork(&fs.crash(seed), &model, &mut random, &|| {
+                format!("{}, a crash with seed {seed}", moment())
+            });
         }
         if random.one_in(2) {
             self.tally.process.fetch_add(1, Ordering::Relaxed);
-            self.look_at(&fs.kill(), &model, &mut random, &|| format!("{}, a kill", moment()));
+            self.check_fork(&fs.kill(), &model, &mut random, &|| format!("{}, a kill", moment()));
         }
     }
 
     /// Verifies a crashed disk. One time in four, also compacts the topic, crashes again and verifies the result.
-    fn look_at(&self, fs: &Simulated, model: &Model, random: &mut Random, moment: &dyn Fn() -> String) {
-        let looked = look(fs, model).and_then(|(broker, clock, _, end)| {
+    fn check_fork(&self, fs: &Simulated, model: &Model, random: &mut Random, moment: &dyn Fn() -> String) {
+        let looked = verify(fs, model).and_then(|(broker, clock, _, end)| {
             if !random.one_in(4) {
                 return Ok(());
             }
@@ -197,18 +199,18 @@ impl Watch {
             clock.advance(2 * RETENTION);
             broker.housekeep().map_err(|error| format!("compaction failed: {error}"))?;
             self.tally.again.fetch_add(1, Ordering::Relaxed);
-            look(&fs.crash(random.next()), &model)
+            verify(&fs.crash(random.next()), &model)
                 .map(drop)
                 .map_err(|problem| format!("after compaction and a second crash: {problem}"))
         });
         if let Err(problem) = looked {
-            held(&self.violation).get_or_insert_with(|| format!("{}: {problem}", moment()));
+            lock(&self.violation).get_or_insert_with(|| format!("{}: {problem}", moment()));
         }
     }
 }
 
 /// Opens the broker and checks the topic against the model. The last value returned is the log end offset.
-fn look(fs: &Simulated, model: &Model) -> Result<(Broker, Clock, Topic, usize), String> {
+fn verify(fs: &Simulated, model: &Model) -> Result<(Broker, Clock, Topic, usize), String> {
     let clock = Clock::manual(Timestamp(1_700_000_000_000 + model.now));
     let builder = Broker::builder().fs(fs.clone()).data_dir(DIR).min_free_bytes(0).clock(clock.clone());
     let broker = builder.open().map_err(|error| format!("cannot open the broker: {error}"))?;

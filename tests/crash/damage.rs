@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
-use headwater::{Acks, Broker, Error, OnDamage, Record, Start, Timestamp, Topic};
+use headwater::{Acks, Broker, Error, OnCorruption, Record, Start, Timestamp, Topic};
 
 use crate::image::{self, DIR, TOPIC};
 use crate::model::{Loss, Model, Partition};
 use crate::random::Random;
-use crate::session::{Call, Session, Settings, Sizes, World, held};
+use crate::session::{Call, Session, Settings, Sizes, World, lock};
 
 /// A data directory to corrupt, with the model of its contents.
 pub(crate) struct Base {
@@ -100,10 +100,10 @@ pub(crate) fn base(seed: u64) -> Result<Base, String> {
             fs = fs.crash(random.next());
         }
     }
-    let mut model = held(&world.model).clone();
+    let mut model = lock(&world.model).clone();
     // Find out which records survived. Recovery runs on a fork, so that `fs` stays as the crash left it.
     let twin = if loss == Loss::Power { fs.crash(0) } else { fs.kill() };
-    let found = image::look(&twin, &model, loss)?;
+    let found = image::verify(&twin, &model, loss)?;
     let durable = found.ends.clone();
     model.adopt(&found.ends, durable.into_iter());
     Ok(Base { fs, model, is_closed, has_lost_power: loss == Loss::Power })
@@ -133,9 +133,10 @@ pub(crate) fn case(bases: &[Base], seed: u64, tally: &Tally) -> Result<(), Strin
         Change::Grow,
         Change::Remove,
     ]);
-    let on_damage = random.pick(&[OnDamage::Refuse, OnDamage::Refuse, OnDamage::Skip, OnDamage::Quarantine]);
+    let on_damage =
+        random.pick(&[OnCorruption::Refuse, OnCorruption::Refuse, OnCorruption::Skip, OnCorruption::Quarantine]);
     let what = apply(&fs, change, path, &of_kind, &mut random).map_err(|error| error.to_string())?;
-    let looked = look(&fs, base, kind, on_damage, &mut random, tally);
+    let looked = verify(&fs, base, kind, on_damage, &mut random, tally);
     looked.map_err(|problem| format!("{what}, {on_damage:?}, closed: {}: {problem}", base.is_closed))
 }
 
@@ -194,16 +195,16 @@ fn apply(
     Ok(format!("{name} at {at} ({other}), blocks of {block}"))
 }
 
-fn look(
+fn verify(
     fs: &Simulated,
     base: &Base,
     kind: Kind,
-    on_damage: OnDamage,
+    on_damage: OnCorruption,
     random: &mut Random,
     tally: &Tally,
 ) -> Result<(), String> {
     let clock = Clock::manual(Timestamp(1_700_000_000_000));
-    let broker = Broker::builder().fs(fs.clone()).data_dir(DIR).clock(clock).min_free_bytes(0).on_damage(on_damage);
+    let broker = Broker::builder().fs(fs.clone()).data_dir(DIR).clock(clock).min_free_bytes(0).on_corruption(on_damage);
     let opened = broker.open().and_then(|broker| {
         let topic = broker.topic(TOPIC).open()?;
         Ok((broker, topic))
@@ -213,7 +214,7 @@ fn look(
         Err(error) => {
             tally.refused.fetch_add(1, Ordering::Relaxed);
             let is_said = match error {
-                Error::Damaged(_) => on_damage == OnDamage::Refuse && kind != Kind::Index,
+                Error::Damaged(_) => on_damage == OnCorruption::Refuse && kind != Kind::Index,
                 Error::NotADataDirectory { .. } => kind == Kind::Meta,
                 // The corruption may have changed a version number.
                 Error::UnsupportedVersion { .. } => kind != Kind::Index,
@@ -273,7 +274,7 @@ fn read(
     topic: &Topic,
     partition: u32,
     log: &Partition,
-    on_damage: OnDamage,
+    on_damage: OnCorruption,
 ) -> Result<(BTreeSet<u64>, Vec<Range<u64>>), String> {
     const ERRORS_MAX: usize = 1000;
     let (mut read, mut lost): (BTreeSet<u64>, Vec<Range<u64>>) = Default::default();
@@ -287,7 +288,7 @@ fn read(
             Ok(Some(batch)) => {
                 let mine = batch.skipped().iter().filter(|damage| damage.partition.partition == partition);
                 lost.extend(mine.map(|damage| damage.from..damage.to));
-                if on_damage == OnDamage::Refuse && !batch.skipped().is_empty() {
+                if on_damage == OnCorruption::Refuse && !batch.skipped().is_empty() {
                     return Err("corruption was skipped although the policy is Refuse".into());
                 }
                 for record in batch.iter().filter(|record| record.partition() == partition) {
@@ -299,7 +300,7 @@ fn read(
                 }
                 continue;
             }
-            Err(Error::Damaged(damage)) if on_damage == OnDamage::Refuse => damage,
+            Err(Error::Damaged(damage)) if on_damage == OnCorruption::Refuse => damage,
             Err(error) => return Err(format!("the read failed: {error}")),
         };
         if damage.partition.partition == partition {

@@ -12,11 +12,11 @@ use headwater::fs::Simulated;
 use crate::image;
 use crate::model::{Loss, Model};
 use crate::random::Random;
-use crate::session::{Call, Session, Settings, Sizes, World, held};
+use crate::session::{Call, Session, Settings, Sizes, World, lock};
 
 /// Maximum number of unsynced items for which all subsets are checked. Above it, random subsets are checked.
 const ITEMS_MAX: usize = 12;
-const DRAWN: u64 = 256;
+const SAMPLED_SUBSETS: u64 = 256;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -102,7 +102,7 @@ fn run(settings: &Settings, is_nearly_full: bool, script: &[Step], tally: &Arc<T
         if at + 1 == script.len() {
             let (world, tally) = (Arc::clone(&world), Arc::clone(tally));
             let random = Mutex::new(Random::new(7));
-            fs.on_operation(move |fs, _| look_at_all(fs, &world, &random, &tally));
+            fs.on_operation(move |fs, _| check_all_subsets(fs, &world, &random, &tally));
         }
         match step {
             Step::Call(call) => {
@@ -119,7 +119,7 @@ fn run(settings: &Settings, is_nearly_full: bool, script: &[Step], tally: &Arc<T
             }
         }
     }
-    look_at_all(&fs, &world, &Mutex::new(random), tally);
+    check_all_subsets(&fs, &world, &Mutex::new(random), tally);
     session.abandon();
     world.take_violation()
 }
@@ -128,20 +128,20 @@ fn open(fs: &Simulated, world: &Arc<World>, settings: &Settings) -> Result<Sessi
     Session::open(fs, world, settings, Loss::Process)?.map_err(|error| format!("cannot open the broker: {error}"))
 }
 
-fn look_at_all(fs: &Simulated, world: &World, random: &Mutex<Random>, tally: &Tally) {
-    if held(&world.violation).is_some() {
+fn check_all_subsets(fs: &Simulated, world: &World, random: &Mutex<Random>, tally: &Tally) {
+    if lock(&world.violation).is_some() {
         return;
     }
-    let looked = world.note_published().and_then(|()| {
+    let looked = world.record_published().and_then(|()| {
         let items = fs.unsynced();
-        let model = held(&world.model);
+        let model = lock(&world.model);
         let is_whole = items.len() <= ITEMS_MAX;
         if is_whole { &tally.whole } else { &tally.drawn }.fetch_add(1, Ordering::Relaxed);
-        let subsets = if is_whole { 1 << items.len() } else { DRAWN };
+        let subsets = if is_whole { 1 << items.len() } else { SAMPLED_SUBSETS };
         for number in 0..subsets {
-            let kept = if is_whole { number } else { held(random).next() };
+            let kept = if is_whole { number } else { lock(random).next() };
             let keep = |index: usize| kept.rotate_right(index as u32) & 1 == 1;
-            let looked = image::look(&fs.crash_keeping(keep), &model, Loss::Power);
+            let looked = image::verify(&fs.crash_keeping(keep), &model, Loss::Power);
             looked.map_err(|problem| {
                 let spared: Vec<_> =
                     items.iter().enumerate().filter(|(at, _)| keep(*at)).map(|(_, item)| item).collect();
@@ -152,6 +152,6 @@ fn look_at_all(fs: &Simulated, world: &World, random: &Mutex<Random>, tally: &Ta
         Ok(())
     });
     if let Err(problem) = looked {
-        held(&world.violation).get_or_insert(problem);
+        lock(&world.violation).get_or_insert(problem);
     }
 }

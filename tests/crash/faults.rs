@@ -17,7 +17,7 @@ use headwater::{Acks, Error, Visibility};
 use crate::image;
 use crate::model::{Loss, Model};
 use crate::random::Random;
-use crate::session::{Call, Session, Settings, World, held};
+use crate::session::{Call, Session, Settings, World, lock};
 
 #[derive(Default)]
 pub(crate) struct Tally {
@@ -74,12 +74,12 @@ fn session(seed: u64, fault: Fault, tally: &Tally) -> Result<bool, String> {
         Err(error) => Err(error),
         Ok(broker) => {
             let ends = Vec::new();
-            let found = image::Found { broker, topic: None, ends, committed: Vec::new() };
+            let found = image::Recovered { broker, topic: None, ends, committed: Vec::new() };
             Session::of(found, &world, &settings, Loss::Process)?
         }
     };
     match opened {
-        Err(error) => is_typed(&error, tally)?,
+        Err(error) => check_disk_error(&error, tally)?,
         Ok(mut session) => {
             let mut mended_at = None;
             for number in 0..CALLS {
@@ -92,8 +92,8 @@ fn session(seed: u64, fault: Fault, tally: &Tally) -> Result<bool, String> {
                 else {
                     continue;
                 };
-                is_typed(&error, tally)?;
-                if mended_at.is_some_and(|at| number >= at) && !error.is_fenced() {
+                check_disk_error(&error, tally)?;
+                if mended_at.is_some_and(|at| number >= at) && !error.is_partition_failed() {
                     return Err(format!("call {number}, {call:?}, failed after the disk was healed: {error}"));
                 }
                 mended_at = mended_at.or(Some(number + 3));
@@ -102,7 +102,7 @@ fn session(seed: u64, fault: Fault, tally: &Tally) -> Result<bool, String> {
             session.call(Call::Read(Visibility::Durable), &mut random)?.map_err(|error| error.to_string())?;
             if choice.one_in(3) {
                 if let Err(error) = session.close()? {
-                    is_typed(&error, tally)?;
+                    check_disk_error(&error, tally)?;
                 }
             } else {
                 session.abandon();
@@ -112,7 +112,7 @@ fn session(seed: u64, fault: Fault, tally: &Tally) -> Result<bool, String> {
     let was_met = fs.operations() > from;
     fs.heal();
     if has_sync_failed.load(Ordering::Relaxed) {
-        held(&world.model).partitions.iter_mut().for_each(|log| log.is_fenced = true);
+        lock(&world.model).partitions.iter_mut().for_each(|log| log.is_failed = true);
     }
     let loss = match choice.below(4) {
         0 => Loss::Process,
@@ -125,7 +125,7 @@ fn session(seed: u64, fault: Fault, tally: &Tally) -> Result<bool, String> {
             Loss::Power
         }
     };
-    go_on(&fs, &world, &settings, loss, &mut choice)?;
+    verify_after_healing(&fs, &world, &settings, loss, &mut choice)?;
     Ok(was_met)
 }
 
@@ -150,9 +150,9 @@ fn recovery(seed: u64, loss: Loss, fault: Fault, tally: &Tally) -> Result<bool, 
     for _ in 0..2 {
         let opened = image::open(&fs).and_then(|broker| broker.topic(image::TOPIC).open());
         if let Err(error) = opened {
-            is_typed(&error, tally)?;
+            check_disk_error(&error, tally)?;
             // Unsynced data may now never reach the disk: a failed fsync voids the guarantee of `Acks::Appended`.
-            held(&world.model).partitions.iter_mut().for_each(|log| log.is_fenced = true);
+            lock(&world.model).partitions.iter_mut().for_each(|log| log.is_failed = true);
         }
     }
     let was_met = fs.operations() > from;
@@ -165,13 +165,13 @@ fn recovery(seed: u64, loss: Loss, fault: Fault, tally: &Tally) -> Result<bool, 
         // The process exited partway through recovery from the power cut.
         (_, _) => (fs, Loss::Both),
     };
-    go_on(&fs, &world, &settings, loss, &mut choice)?;
+    verify_after_healing(&fs, &world, &settings, loss, &mut choice)?;
     Ok(was_met)
 }
 
 /// Reopens the healed disk and checks that all guaranteed records are present. Then writes more records and checks that
 /// they survive a power cut.
-fn go_on(
+fn verify_after_healing(
     fs: &Simulated,
     world: &Arc<World>,
     settings: &Settings,
@@ -185,7 +185,7 @@ fn go_on(
         called.map_err(|error| format!("after reopening, {call:?} failed: {error}"))?;
     }
     for seed in [0, random.next()] {
-        let looked = image::look(&fs.crash(seed), &held(&world.model), Loss::Power);
+        let looked = image::verify(&fs.crash(seed), &lock(&world.model), Loss::Power);
         looked.map_err(|problem| format!("reopened after {loss:?}, then a power cut with seed {seed}: {problem}"))?;
     }
     session.abandon();
@@ -193,7 +193,7 @@ fn go_on(
 }
 
 /// Checks that `error` is one of the variants that report a disk failure.
-fn is_typed(error: &Error, tally: &Tally) -> Result<(), String> {
+fn check_disk_error(error: &Error, tally: &Tally) -> Result<(), String> {
     tally.refusals.fetch_add(1, Ordering::Relaxed);
     match error {
         Error::Io { .. } | Error::StorageFull { .. } | Error::Fenced { .. } => Ok(()),

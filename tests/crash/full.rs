@@ -15,7 +15,7 @@ use crate::image::{self, DIR};
 use crate::model::{Loss, Model};
 use crate::random::Random;
 use crate::report::Row;
-use crate::session::{Call, Session, Settings, World, held};
+use crate::session::{Call, Session, Settings, World, lock};
 
 const STEP: u64 = 4096;
 /// Number of capacity steps: enough for three segments and their auxiliary files.
@@ -53,9 +53,9 @@ fn one(seed: u64, step: u64, row: &Row) -> Result<(), String> {
         // Halfway through, check crashes on the full disk and then lift the limit.
         if number == CALLS / 2 {
             session.call(Call::Read(Visibility::Committed), &mut random)?.map_err(|error| error.to_string())?;
-            let looked = image::look(&fs.crash(random.next()), &held(&world.model), Loss::Power);
+            let looked = image::verify(&fs.crash(random.next()), &lock(&world.model), Loss::Power);
             looked.map_err(|problem| format!("a power cut on the full disk: {problem}"))?;
-            let looked = image::look(&fs.kill(), &held(&world.model), Loss::Process);
+            let looked = image::verify(&fs.kill(), &lock(&world.model), Loss::Process);
             looked.map_err(|problem| format!("a kill on the full disk: {problem}"))?;
             fs.set_capacity(u64::MAX);
         }
@@ -70,7 +70,7 @@ fn one(seed: u64, step: u64, row: &Row) -> Result<(), String> {
     }
     row.detail("refusals", refusals);
     session.close()?.map_err(|error| error.to_string())?;
-    image::look(&fs.crash(0), &held(&world.model), Loss::Power).map(drop)
+    image::verify(&fs.crash(0), &lock(&world.model), Loss::Power).map(drop)
 }
 
 fn open(fs: &Simulated, world: &Arc<World>, settings: &Settings) -> Result<Session, String> {

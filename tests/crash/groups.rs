@@ -50,7 +50,7 @@ struct Group {
 }
 
 /// One consumer, with the state derived from the events that it received.
-struct Person {
+struct MemberModel {
     id: u64,
     /// The consumer's member ID. It changes when the consumer is evicted and rejoins.
     member: Option<String>,
@@ -62,7 +62,7 @@ struct Person {
     stale: Vec<Revoked>,
     last_poll: Duration,
     /// The last time at which the member had no undelivered group event. Each poll delivers at most one event.
-    all_heard: Duration,
+    events_drained_at: Duration,
     /// True if the member has missed a deadline, so that the group may evict it or has already done so.
     was_late: bool,
 }
@@ -80,7 +80,7 @@ impl From<String> for Stop {
 }
 
 /// Runs several sessions on one simulated disk, with a crash after each. Returns the first violation as an error.
-pub(crate) fn life(seed: u64, tally: &Tally) -> Result<(), String> {
+pub(crate) fn run_seed(seed: u64, tally: &Tally) -> Result<(), String> {
     let mut random = Random::new(seed);
     let assignors = [Assignor::CooperativeSticky, Assignor::CooperativeSticky, Assignor::Sticky, Assignor::Range];
     let mut group = Group {
@@ -130,7 +130,7 @@ impl Group {
     fn session(&mut self, fs: &Simulated, is_last: bool, random: &mut Random, tally: &Tally) -> Result<(), Stop> {
         self.owners.clear();
         let broker = self.open(fs).map_err(|error| cut_or(&error, "cannot open the broker"))?;
-        let mut people: Vec<Person> = Vec::new();
+        let mut people: Vec<MemberModel> = Vec::new();
         for number in 0..random.below(80) {
             self.step(&broker, &mut people, number, random, tally)?;
         }
@@ -140,7 +140,7 @@ impl Group {
     fn step(
         &mut self,
         broker: &Broker,
-        people: &mut Vec<Person>,
+        people: &mut Vec<MemberModel>,
         number: u64,
         random: &mut Random,
         tally: &Tally,
@@ -170,13 +170,13 @@ impl Group {
         Ok(())
     }
 
-    fn join(&mut self, broker: &Broker, id: u64) -> Result<Person, Stop> {
+    fn join(&mut self, broker: &Broker, id: u64) -> Result<MemberModel, Stop> {
         let consumer = broker.consumer("g", Start::Earliest).topics(["t"]).assignor(self.assignor);
-        let consumer = consumer.poll_timeout(POLL_TIMEOUT).rebalance_timeout(self.rebalance_timeout);
+        let consumer = consumer.max_poll_interval(POLL_TIMEOUT).rebalance_timeout(self.rebalance_timeout);
         let consumer = consumer.max_poll_records(3).commit_acks(Acks::Synced).build();
         let consumer = consumer.map_err(|error| cut_or(&error, "cannot build the consumer"))?;
         let (reads, finishing, stale) = (BTreeMap::new(), Vec::new(), Vec::new());
-        Ok(Person {
+        Ok(MemberModel {
             id,
             member: consumer.member_id(),
             consumer,
@@ -184,25 +184,25 @@ impl Group {
             finishing,
             stale,
             last_poll: self.now,
-            all_heard: self.now,
+            events_drained_at: self.now,
             was_late: false,
         })
     }
 
-    fn leave(&mut self, person: Person) {
+    fn leave(&mut self, person: MemberModel) {
         // The member's pending revocations are dropped with it.
         self.owners.retain(|_, owner| *owner != person.id);
     }
 
-    fn pass_time(&mut self, people: &mut [Person], time: Duration) {
+    fn pass_time(&mut self, people: &mut [MemberModel], time: Duration) {
         self.clock.advance(time);
         self.now += time;
         for person in people {
             let is_holding = |(since, _): &(Duration, Revoked)| self.now >= *since + self.rebalance_timeout;
             // The group may have revoked a partition without the member having seen the event yet.
-            let is_deaf = self.now >= person.all_heard + self.rebalance_timeout;
+            let missed_revocation = self.now >= person.events_drained_at + self.rebalance_timeout;
             let is_silent = self.now >= person.last_poll + POLL_TIMEOUT;
-            person.was_late |= is_silent || is_deaf || person.finishing.iter().any(is_holding);
+            person.was_late |= is_silent || missed_revocation || person.finishing.iter().any(is_holding);
         }
     }
 
@@ -219,15 +219,15 @@ impl Group {
         Ok(())
     }
 
-    fn poll(&mut self, people: &mut [Person], at: usize, commits: bool, tally: &Tally) -> Result<(), Stop> {
-        self.notice(&mut people[at])?;
+    fn poll(&mut self, people: &mut [MemberModel], at: usize, commits: bool, tally: &Tally) -> Result<(), Stop> {
+        self.detect_eviction(&mut people[at])?;
         let polled = self.poll_as(people, at, commits, tally);
-        self.notice(&mut people[at])?;
+        self.detect_eviction(&mut people[at])?;
         polled
     }
 
     /// Detects an eviction by the change of member ID, and marks the member's pending revocations as stale.
-    fn notice(&mut self, person: &mut Person) -> Result<(), Stop> {
+    fn detect_eviction(&mut self, person: &mut MemberModel) -> Result<(), Stop> {
         let member = person.consumer.member_id();
         if member == person.member {
             return Ok(());
@@ -248,10 +248,11 @@ impl Group {
         Ok(())
     }
 
-    fn poll_as(&mut self, people: &mut [Person], at: usize, commits: bool, tally: &Tally) -> Result<(), Stop> {
+    fn poll_as(&mut self, people: &mut [MemberModel], at: usize, commits: bool, tally: &Tally) -> Result<(), Stop> {
         let now = self.now;
         let was_late = people[at].was_late;
-        let Person { id, consumer, reads, finishing, last_poll, all_heard, .. } = &mut people[at];
+        let MemberModel { id, consumer, reads, finishing, last_poll, events_drained_at: all_heard, .. } =
+            &mut people[at];
         let (id, polled) = (*id, consumer.poll_event(Duration::ZERO));
         *last_poll = now;
         // A revocation delivered by this poll may have started as early as this.
@@ -371,8 +372,8 @@ impl Group {
     }
 
     /// Commits the member's current positions, some time after the poll that returned the records.
-    fn commit_late(&mut self, person: &mut Person, tally: &Tally) -> Result<(), Stop> {
-        let Person { id, consumer, reads, was_late, .. } = person;
+    fn commit_late(&mut self, person: &mut MemberModel, tally: &Tally) -> Result<(), Stop> {
+        let MemberModel { id, consumer, reads, was_late, .. } = person;
         let read = consumer.positions().into_iter().filter(|(partition, _)| reads.contains_key(&partition.partition));
         let offsets: Vec<_> = read.collect();
         let ends = offsets.iter().map(|(partition, offset)| (partition.partition, *offset)).collect();
@@ -380,7 +381,7 @@ impl Group {
     }
 
     /// Completes one pending revocation, with or without a commit. A stale revocation's commit must be rejected.
-    fn finish_one(&mut self, person: &mut Person, random: &mut Random, tally: &Tally) -> Result<(), Stop> {
+    fn finish_one(&mut self, person: &mut MemberModel, random: &mut Random, tally: &Tally) -> Result<(), Stop> {
         if let Some(stale) = person.stale.pop() {
             return match stale.commit_positions() {
                 Err(Error::Evicted { .. }) => Ok(()),
@@ -403,7 +404,7 @@ impl Group {
     }
 
     /// Completes all of the member's pending revocations without committing.
-    fn let_go(&mut self, person: &mut Person) {
+    fn release_revoked(&mut self, person: &mut MemberModel) {
         for (_, revoked) in person.finishing.drain(..) {
             let given: BTreeSet<u32> = revoked.positions().map(|(partition, _)| partition.partition).collect();
             self.owners.retain(|partition, owner| !(given.contains(partition) && *owner == person.id));
@@ -411,8 +412,8 @@ impl Group {
     }
 
     /// Makes all members release revoked partitions, poll and commit until every record is consumed.
-    fn finish(&mut self, broker: &Broker, mut people: Vec<Person>, tally: &Tally) -> Result<(), Stop> {
-        people.iter_mut().for_each(|person| self.let_go(person));
+    fn finish(&mut self, broker: &Broker, mut people: Vec<MemberModel>, tally: &Tally) -> Result<(), Stop> {
+        people.iter_mut().for_each(|person| self.release_revoked(person));
         people.push(self.join(broker, u64::MAX)?);
         // A late member may only now learn of its eviction, and a partition may change owner more than once.
         self.pass_time(&mut people, Duration::ZERO);
@@ -423,7 +424,7 @@ impl Group {
                 let before = (people[at].consumer.positions(), people[at].finishing.len());
                 self.poll(&mut people, at, true, tally)?;
                 was_quiet &= before == (people[at].consumer.positions(), people[at].finishing.len());
-                self.let_go(&mut people[at]);
+                self.release_revoked(&mut people[at]);
             }
             if was_quiet && round > 5 {
                 break;
@@ -433,7 +434,7 @@ impl Group {
             }
         }
         // Commit the records that earlier polls returned without a commit.
-        for Person { id, consumer, reads, .. } in &people {
+        for MemberModel { id, consumer, reads, .. } in &people {
             self.note_commit(*id, false, reads, consumer.commit_offsets(consumer.positions()), tally)?;
         }
         let read: BTreeSet<u32> = people.iter().flat_map(|person| person.reads.keys().copied()).collect();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::time::Clock;
-use headwater::{Broker, Ended, Error, Start, Timestamp, Topic, TopicPartition, Visibility};
+use headwater::{Broker, Error, ShutdownKind, Start, Timestamp, Topic, TopicPartition, Visibility};
 
 use crate::model::{Loss, Model};
 
@@ -13,7 +13,7 @@ pub(crate) const TOPIC: &str = "orders";
 pub(crate) const GROUP: &str = "billing";
 
 /// The state found after recovery, with the broker still open.
-pub(crate) struct Found {
+pub(crate) struct Recovered {
     pub(crate) broker: Broker,
     /// The topic, or `None` if the crash undid its creation.
     pub(crate) topic: Option<Topic>,
@@ -30,11 +30,11 @@ pub(crate) fn open(fs: &Simulated) -> Result<Broker, Error> {
 }
 
 /// Opens the broker, reads all records and committed offsets, and checks them against the model.
-pub(crate) fn look(fs: &Simulated, model: &Model, loss: Loss) -> Result<Found, String> {
+pub(crate) fn verify(fs: &Simulated, model: &Model, loss: Loss) -> Result<Recovered, String> {
     let broker = open(fs).map_err(|error| format!("cannot open the broker: {error}"))?;
     let topic = match broker.topic(TOPIC).open() {
         Err(Error::UnknownTopic { .. }) if !model.exists => {
-            return Ok(Found { broker, topic: None, ends: Vec::new(), committed: Vec::new() });
+            return Ok(Recovered { broker, topic: None, ends: Vec::new(), committed: Vec::new() });
         }
         opened => opened.map_err(|error| format!("cannot open the topic: {error}"))?,
     };
@@ -56,7 +56,7 @@ pub(crate) fn look(fs: &Simulated, model: &Model, loss: Loss) -> Result<Found, S
             checked.map_err(|problem| format!("partition {partition}: {problem}"))?;
         }
     }
-    Ok(Found { broker, topic: Some(topic), ends, committed })
+    Ok(Recovered { broker, topic: Some(topic), ends, committed })
 }
 
 /// Reads a topic from its first record to its last, checks each, and returns where each partition ended.
@@ -85,16 +85,17 @@ pub(crate) fn read(topic: &Topic, model: &Model, visibility: Visibility) -> Resu
 fn check_reports(topic: &Topic, loss: Loss) -> Result<(), String> {
     for (report, metrics) in topic.recovery().zip(topic.metrics()) {
         let is_plausible = match report.ended {
-            Ended::New | Ended::Closed => report.torn.is_none(),
-            Ended::ProcessDied => loss != Loss::Power,
-            Ended::MachineDied => loss != Loss::Process,
+            ShutdownKind::New | ShutdownKind::Closed => report.torn.is_none(),
+            ShutdownKind::ProcessDied => loss != Loss::Power,
+            ShutdownKind::MachineDied => loss != Loss::Process,
             _ => true,
         };
         if !is_plausible || !report.skipped.is_empty() || report.end_offset != metrics.log_end {
             return Err(format!("impossible recovery report after {loss:?}: {report:?} with {metrics:?}"));
         }
         // Records that are readable now must survive the next power cut.
-        if (loss == Loss::Power || report.ended == Ended::MachineDied) && metrics.durable_end != metrics.log_end {
+        if (loss == Loss::Power || report.ended == ShutdownKind::MachineDied) && metrics.durable_end != metrics.log_end
+        {
             return Err(format!("the recovered records are not durable: {metrics:?}"));
         }
     }

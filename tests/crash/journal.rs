@@ -15,7 +15,7 @@ use headwater::{Acks, Broker, Consumer, Error, Record, Start, TopicName, TopicPa
 
 use crate::model::Loss;
 use crate::random::Random;
-use crate::report::held;
+use crate::report::lock;
 
 const TOPIC: &str = "t";
 const PARTITIONS: u32 = 3;
@@ -35,30 +35,30 @@ pub(crate) struct Tally {
 }
 
 /// A group number and a partition.
-type Place = (usize, u32);
+type GroupPartition = (usize, u32);
 
 /// The committed offsets that recovery may find for one group in one partition.
 #[derive(Clone, Default, Debug)]
-struct Noted {
+struct ExpectedOffset {
     /// The offset expected after a kill, unless a commit is in flight.
     appended: Option<u64>,
     /// The offset expected after a power cut, unless a later commit was attempted.
     synced: Option<u64>,
     tried: Vec<Option<u64>>,
-    under_way: Option<Option<u64>>,
+    in_flight: Option<Option<u64>>,
 }
 
-impl Noted {
+impl ExpectedOffset {
     fn expect(&self, found: Option<u64>, loss: Loss) -> Result<(), String> {
         let is_right = match loss {
-            Loss::Process => found == self.appended || self.under_way == Some(found),
+            Loss::Process => found == self.appended || self.in_flight == Some(found),
             _ => found == self.synced || self.tried.contains(&found),
         };
         if is_right { Ok(()) } else { Err(format!("found {found:?} after {loss:?} loss; the model has {self:?}")) }
     }
 }
 
-type Model = BTreeMap<Place, Noted>;
+type Model = BTreeMap<GroupPartition, ExpectedOffset>;
 
 struct World {
     model: Mutex<Model>,
@@ -76,7 +76,7 @@ fn name(group: usize) -> String {
     format!("{group:0>249}")
 }
 
-fn place(partition: u32) -> TopicPartition {
+fn topic_partition(partition: u32) -> TopicPartition {
     TopicPartition { topic: TopicName::new(TOPIC).expect("a name"), partition }
 }
 
@@ -92,7 +92,7 @@ fn committed(broker: &Broker, group: usize) -> Result<BTreeMap<u32, u64>, String
 }
 
 /// Checks the committed offsets on a crashed disk. Returns the model, updated with the offsets found.
-fn look(fs: &Simulated, model: &Model, loss: Loss) -> Result<Model, String> {
+fn verify(fs: &Simulated, model: &Model, loss: Loss) -> Result<Model, String> {
     let broker = open(fs)?;
     let mut found = model.clone();
     for group in 0..GROUPS {
@@ -101,7 +101,7 @@ fn look(fs: &Simulated, model: &Model, loss: Loss) -> Result<Model, String> {
             let noted = found.get_mut(&(group, partition)).expect("the model has every group and partition");
             let offset = offsets.get(&partition).copied();
             noted.expect(offset, loss).map_err(|problem| format!("group {group}, partition {partition}: {problem}"))?;
-            (noted.appended, noted.under_way) = (offset, None);
+            (noted.appended, noted.in_flight) = (offset, None);
             if loss == Loss::Process {
                 noted.tried.push(offset);
             } else {
@@ -114,7 +114,7 @@ fn look(fs: &Simulated, model: &Model, loss: Loss) -> Result<Model, String> {
 }
 
 /// Returns the four initial disks: with and without a unified page cache, and with and without kernel write-back.
-fn beginnings() -> &'static [Simulated; 4] {
+fn initial_disks() -> &'static [Simulated; 4] {
     static MADE: OnceLock<[Simulated; 4]> = OnceLock::new();
     MADE.get_or_init(|| {
         let plain = || Simulated::new(7);
@@ -142,12 +142,12 @@ fn fill(fs: &Simulated) {
         broker.group(&name(group)).set_offsets(offsets, "").expect("set");
     };
     for group in 0..GROUPS {
-        set(group, &[0, 1, 2].map(|partition| (place(partition), first_offset(group))));
+        set(group, &[0, 1, 2].map(|partition| (topic_partition(partition), first_offset(group))));
     }
     let mut left = FILLED - GROUPS * PARTITIONS as usize;
     while left > 0 {
         let count = left.min(200);
-        set(1, &vec![(place(0), first_offset(1)); count]);
+        set(1, &vec![(topic_partition(0), first_offset(1)); count]);
         left -= count;
     }
     broker.close(Duration::from_secs(60)).expect("closed");
@@ -159,12 +159,12 @@ fn first_offset(group: usize) -> u64 {
 }
 
 /// Runs three sessions. Each starts from a crash of the previous one.
-pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
+pub(crate) fn run_seed(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
-    let mut fs = random.pick(&[0, 1, 2, 3].map(|number: usize| &beginnings()[number])).crash(random.next());
+    let mut fs = random.pick(&[0, 1, 2, 3].map(|number: usize| &initial_disks()[number])).crash(random.next());
     let noted = |group: usize| {
         let offset = Some(first_offset(group));
-        Noted { appended: offset, synced: offset, ..Noted::default() }
+        ExpectedOffset { appended: offset, synced: offset, ..ExpectedOffset::default() }
     };
     let places = (0..GROUPS).flat_map(|group| (0..PARTITIONS).map(move |partition| (group, partition)));
     let mut model: Model = places.map(|place| (place, noted(place.0))).collect();
@@ -178,26 +178,26 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
             until_copied: AtomicU64::new(random.below(60)),
             copied: Mutex::default(),
         });
-        let lived = live(&fs, &world, &mut random);
+        let lived = run_session(&fs, &world, &mut random);
         fs.on_operation(|_, _| {});
-        held(&world.bystander).take();
-        let violation = held(&world.violation).take();
+        lock(&world.bystander).take();
+        let violation = lock(&world.violation).take();
         lived.and(violation.map_or(Ok(()), Err)).map_err(|problem| format!("session {session}: {problem}"))?;
-        let (next, before) = held(&world.copied).take().unwrap_or_else(|| {
-            let model = held(&world.model).clone();
+        let (next, before) = lock(&world.copied).take().unwrap_or_else(|| {
+            let model = lock(&world.model).clone();
             (fs.crash(random.next()), model)
         });
-        model = look(&next.crash(1), &before, Loss::Power)
+        model = verify(&next.crash(1), &before, Loss::Power)
             .map_err(|problem| format!("after session {session}: {problem}"))?;
         fs = next;
     }
     Ok(())
 }
 
-fn live(fs: &Simulated, world: &Arc<World>, random: &mut Random) -> Result<(), String> {
+fn run_session(fs: &Simulated, world: &Arc<World>, random: &mut Random) -> Result<(), String> {
     let broker = open(fs)?;
     let bystander = broker.consumer(&name(BYSTANDER), Start::Earliest).topics([TOPIC]).max_poll_records(1);
-    *held(&world.bystander) = Some(bystander.commit_acks(Acks::Appended).build().map_err(|e| e.to_string())?);
+    *lock(&world.bystander) = Some(bystander.commit_acks(Acks::Appended).build().map_err(|e| e.to_string())?);
     let watching = Arc::clone(world);
     fs.on_operation(move |fs, operation| watching.before(fs, operation));
     for number in 0..4 + random.below(8) {
@@ -209,8 +209,8 @@ fn live(fs: &Simulated, world: &Arc<World>, random: &mut Random) -> Result<(), S
             _ => world.set(&broker, random),
         };
         called.map_err(|problem| format!("call {number}, of kind {call}: {problem}"))?;
-        world.look(fs, || format!("after call {number}"));
-        if let Some(problem) = held(&world.violation).take() {
+        world.check_crash_point(fs, || format!("after call {number}"));
+        if let Some(problem) = lock(&world.violation).take() {
             return Err(problem);
         }
     }
@@ -234,7 +234,7 @@ impl World {
         let offsets: Vec<(u32, u64)> =
             (0..count).map(|_| (random.below(3) as u32, random.below(RECORDS + 1))).collect();
         self.begin(group, offsets.iter().map(|(partition, offset)| (*partition, Some(*offset))));
-        let named: Vec<_> = offsets.iter().map(|(partition, offset)| (place(*partition), *offset)).collect();
+        let named: Vec<_> = offsets.iter().map(|(partition, offset)| (topic_partition(*partition), *offset)).collect();
         broker.group(&name(group)).set_offsets(&named, "").map_err(refused)?;
         self.end(group, offsets.iter().map(|(partition, offset)| (*partition, Some(*offset))), Acks::Synced);
         Ok(())
@@ -255,7 +255,7 @@ impl World {
     fn delete_offsets(&self, broker: &Broker, random: &mut Random) -> Result<(), String> {
         let (group, partition) = (any_group(random), random.below(3) as u32);
         self.begin(group, [(partition, None)]);
-        broker.group(&name(group)).delete_offsets(&[place(partition)]).map_err(refused)?;
+        broker.group(&name(group)).delete_offsets(&[topic_partition(partition)]).map_err(refused)?;
         self.end(group, [(partition, None)], Acks::Synced);
         Ok(())
     }
@@ -281,19 +281,19 @@ impl World {
     }
 
     fn begin(&self, group: usize, offsets: impl IntoIterator<Item = (u32, Option<u64>)>) {
-        let mut model = held(&self.model);
+        let mut model = lock(&self.model);
         for (partition, offset) in offsets {
             let noted = model.get_mut(&(group, partition)).expect("the model has every group and partition");
             noted.tried.push(offset);
-            noted.under_way = Some(offset);
+            noted.in_flight = Some(offset);
         }
     }
 
     fn end(&self, group: usize, offsets: impl IntoIterator<Item = (u32, Option<u64>)>, acks: Acks) {
-        let mut model = held(&self.model);
+        let mut model = lock(&self.model);
         for (partition, offset) in offsets {
             let noted = model.get_mut(&(group, partition)).expect("the model has every group and partition");
-            (noted.appended, noted.under_way) = (offset, None);
+            (noted.appended, noted.in_flight) = (offset, None);
             if acks == Acks::Synced {
                 noted.synced = offset;
                 noted.tried.clear();
@@ -306,49 +306,49 @@ impl World {
         if operation.kind == OpKind::Remove && is_segment {
             self.tally.rewrites.fetch_add(1, Ordering::Relaxed);
         }
-        self.look(fs, || {
+        self.check_crash_point(fs, || {
             format!("before operation {}, {:?} of {:?}", operation.number, operation.kind, operation.path)
         });
         // Commit from another group while this call waits for an fsync, possibly in the middle of a rewrite.
-        if operation.kind == OpKind::SyncData && is_segment && held(&self.random).one_in(2) {
+        if operation.kind == OpKind::SyncData && is_segment && lock(&self.random).one_in(2) {
             self.commit_between(fs);
         }
     }
 
     fn commit_between(&self, fs: &Simulated) {
         // If the consumer is already taken, this operation belongs to the bystander's own commit.
-        let Some(mut consumer) = held(&self.bystander).take() else { return };
+        let Some(mut consumer) = lock(&self.bystander).take() else { return };
         let committed = self.commit_next(&mut consumer, BYSTANDER, Acks::Appended);
-        *held(&self.bystander) = Some(consumer);
+        *lock(&self.bystander) = Some(consumer);
         match committed {
             Ok(()) => {
                 self.tally.between.fetch_add(1, Ordering::Relaxed);
-                self.look(fs, || "after a concurrent commit".into());
+                self.check_crash_point(fs, || "after a concurrent commit".into());
             }
-            Err(error) => _ = held(&self.violation).get_or_insert(format!("a concurrent commit failed: {error}")),
+            Err(error) => _ = lock(&self.violation).get_or_insert(format!("a concurrent commit failed: {error}")),
         }
     }
 
     /// Checks the state that a power cut would leave now, and one time in three also the state after a kill.
-    fn look(&self, fs: &Simulated, at: impl Fn() -> String) {
-        if held(&self.violation).is_some() {
+    fn check_crash_point(&self, fs: &Simulated, at: impl Fn() -> String) {
+        if lock(&self.violation).is_some() {
             return;
         }
         let (seed, kills, keeps) = {
-            let mut random = held(&self.random);
+            let mut random = lock(&self.random);
             (random.next() % 64, random.one_in(3), self.until_copied.fetch_sub(1, Ordering::Relaxed) == 1)
         };
-        let model = held(&self.model).clone();
-        let mut looked = look(&fs.crash(seed), &model, Loss::Power).map(drop);
+        let model = lock(&self.model).clone();
+        let mut looked = verify(&fs.crash(seed), &model, Loss::Power).map(drop);
         if kills && looked.is_ok() {
-            looked = look(&fs.kill(), &model, Loss::Process).map(drop);
+            looked = verify(&fs.kill(), &model, Loss::Process).map(drop);
         }
         self.tally.states.fetch_add(1 + u64::from(kills), Ordering::Relaxed);
         if let Err(problem) = looked {
-            held(&self.violation).get_or_insert(format!("{}: {problem}", at()));
+            lock(&self.violation).get_or_insert(format!("{}: {problem}", at()));
         }
         if keeps {
-            *held(&self.copied) = Some((fs.crash(seed), model));
+            *lock(&self.copied) = Some((fs.crash(seed), model));
         }
     }
 }

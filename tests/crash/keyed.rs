@@ -21,20 +21,20 @@ pub(crate) struct Tally {
     pub(crate) again: AtomicU64,
 }
 
-type Place = (u32, u64);
+type PartitionOffset = (u32, u64);
 
 /// The expected state, kept outside the broker.
 #[derive(Default)]
 struct Model {
     /// Number of records in each partition. All of them are synced.
     ends: BTreeMap<u32, u64>,
-    done: Mutex<BTreeSet<Place>>,
+    done: Mutex<BTreeSet<PartitionOffset>>,
     /// The offsets committed by the last run that finished cleanly.
     committed: BTreeMap<u32, u64>,
 }
 
 /// Runs several sessions on one simulated disk, with no power cut in the last. Returns the first violation as an error.
-pub(crate) fn life(seed: u64, tally: &Tally) -> Result<(), String> {
+pub(crate) fn run_seed(seed: u64, tally: &Tally) -> Result<(), String> {
     let mut random = Random::new(seed);
     let mut fs = Simulated::new(random.next());
     let partitions = 1 + random.below(3) as u32;

@@ -66,7 +66,7 @@ fn value(seed: u64, number: u64, size: usize) -> Vec<u8> {
 }
 
 /// Kills a writer `kills` times and verifies the log after each kill. Returns the number of acknowledged records.
-pub(crate) fn kill_again_and_again(kills: u64, test: &str) -> Result<u64, String> {
+pub(crate) fn kill_repeatedly(kills: u64, test: &str) -> Result<u64, String> {
     let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
     let data = directory.path().join("data");
     let mut random = Random::new(0x5eed);
@@ -74,7 +74,7 @@ pub(crate) fn kill_again_and_again(kills: u64, test: &str) -> Result<u64, String
     for kill in 0..kills {
         let at = |problem: String| format!("kill {kill}: {problem}");
         run_and_kill(&data, kill, test, &mut random, &mut acked).map_err(at)?;
-        look(&data, &acked).map_err(at)?;
+        verify(&data, &acked).map_err(at)?;
     }
     Ok(acked.len() as u64)
 }
@@ -97,7 +97,7 @@ fn run_and_kill(
         .spawn();
     let mut child = child.map_err(|error| error.to_string())?;
     let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped"));
-    let patience = random.below(400);
+    let acks_before_kill = random.below(400);
     let mut line = String::new();
     let mut seen = 0;
     loop {
@@ -117,18 +117,18 @@ fn run_and_kill(
             return Err(format!("offset {offset} was acked twice; the first checksum was {before}"));
         }
         seen += 1;
-        if seen == patience + 1 {
+        if seen == acks_before_kill + 1 {
             // The writer has run ahead to an arbitrary point. Its later acknowledgements are still in the pipe.
             child.kill().map_err(|error| error.to_string())?;
         }
     }
     let _ = child.kill();
     child.wait().map_err(|error| error.to_string())?;
-    if seen <= patience { Err("the writer exited before it was killed".into()) } else { Ok(()) }
+    if seen <= acks_before_kill { Err("the writer exited before it was killed".into()) } else { Ok(()) }
 }
 
 /// Opens the data directory and checks that every acknowledged record is present.
-fn look(data: &Path, acked: &BTreeMap<u64, String>) -> Result<(), String> {
+fn verify(data: &Path, acked: &BTreeMap<u64, String>) -> Result<(), String> {
     let refused = |error: headwater::Error| error.to_string();
     let broker = Broker::open(data).map_err(refused)?;
     let topic = broker.topic(TOPIC).open().map_err(refused)?;

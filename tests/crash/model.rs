@@ -65,7 +65,7 @@ pub(crate) struct Partition {
     pub(crate) synced: u64,
     /// True if the partition has failed. The failed call's record may or may not be in the log, and no later record may
     /// be acknowledged.
-    pub(crate) is_fenced: bool,
+    pub(crate) is_failed: bool,
     pub(crate) commits: Commits,
 }
 
@@ -94,7 +94,7 @@ impl Model {
     pub(crate) fn begin_session(&mut self) {
         self.writer += 1;
         for partition in &mut self.partitions {
-            partition.is_fenced = false;
+            partition.is_failed = false;
         }
     }
 
@@ -146,7 +146,7 @@ impl Partition {
         match loss {
             Loss::Power | Loss::Both => self.synced,
             // After a failed fsync, the page cache cannot be trusted.
-            Loss::Process if self.is_fenced => self.synced,
+            Loss::Process if self.is_failed => self.synced,
             Loss::Process => self.appended.max(self.synced),
         }
     }
@@ -187,7 +187,7 @@ impl Partition {
     /// Checks that `found` is a valid committed offset after `loss`, for a log that ends at `end`.
     pub(crate) fn check_commit(&self, found: Option<u64>, end: u64, loss: Loss) -> Result<(), String> {
         let Commits { synced, appended, tried } = &self.commits;
-        let is_all_there = loss == Loss::Process && !self.is_fenced;
+        let is_all_there = loss == Loss::Process && !self.is_failed;
         let must = if is_all_there { appended } else { synced };
         let newest = found == *must || found.is_some_and(|found| tried.contains(&found));
         // Attempts made before the newest surviving commit are stale and must not reappear.

@@ -11,7 +11,7 @@ use headwater::fs::Simulated;
 use headwater::{Acl, Broker, Operation, Principal, Quota, QuotaEntity, Resource};
 
 use crate::random::Random;
-use crate::session::held;
+use crate::session::lock;
 
 #[derive(Default)]
 pub(crate) struct Tally {
@@ -30,7 +30,7 @@ struct Stored {
 #[derive(Default)]
 struct World {
     acked: Stored,
-    under_way: Option<Stored>,
+    in_flight: Option<Stored>,
     /// True once the creation of an ACL has been acknowledged.
     is_closed: bool,
     violation: Option<String>,
@@ -39,17 +39,17 @@ struct World {
 impl World {
     fn check(&self, fs: &Simulated) -> Result<(), String> {
         let broker = open(fs)?;
-        let told = |error: headwater::Error| error.to_string();
-        let acls = broker.acls().list().map_err(told)?.into_iter().collect();
-        let quota = broker.quotas().list().map_err(told)?.first().and_then(|(_, quota)| quota.produce_bytes);
+        let text = |error: headwater::Error| error.to_string();
+        let acls = broker.acls().list().map_err(text)?.into_iter().collect();
+        let quota = broker.quotas().list().map_err(text)?.first().and_then(|(_, quota)| quota.produce_bytes);
         let found = Stored { acls, quota };
-        if found != self.acked && self.under_way.as_ref() != Some(&found) {
+        if found != self.acked && self.in_flight.as_ref() != Some(&found) {
             return Err(format!(
                 "found {found:?}, but {:?} was acked and {:?} is in flight",
-                self.acked, self.under_way
+                self.acked, self.in_flight
             ));
         }
-        let stranger = broker.as_principal(Principal::user("stranger")).map_err(told)?;
+        let stranger = broker.as_principal(Principal::user("stranger")).map_err(text)?;
         let is_out = stranger.topic("t").create().is_err_and(|error| error.kind() == "denied");
         if self.is_closed && !is_out {
             return Err("an ACL has existed, but a user without permission can create topics again".into());
@@ -68,22 +68,22 @@ fn acl(number: u64) -> Acl {
 }
 
 /// Makes twelve random changes on one disk, and checks a crash at every disk operation.
-pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
+pub(crate) fn run_seed(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let fs = Simulated::new(random.next());
     let broker = open(&fs)?;
     let world: Arc<Mutex<World>> = Arc::default();
     let (watched, forks, counted) = (Arc::clone(&world), Mutex::new(random.clone()), Arc::clone(tally));
     fs.on_operation(move |fs, _| {
-        let mut world = held(&watched);
-        let mut random = held(&forks);
+        let mut world = lock(&watched);
+        let mut random = lock(&forks);
         let fork = if random.one_in(3) { fs.kill() } else { fs.crash(random.next()) };
         counted.states.fetch_add(1, Ordering::Relaxed);
         let checked = world.check(&fork);
         world.violation = world.violation.take().or(checked.err());
     });
     for _ in 0..12 {
-        let before = held(&world).acked.clone();
+        let before = lock(&world).acked.clone();
         let mut after = before.clone();
         let some: Vec<Acl> = (0..1 + random.below(3)).map(|_| acl(random.below(5))).collect();
         let kind = random.below(3);
@@ -92,7 +92,7 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
             1 => after.acls.retain(|acl| !some.contains(acl)),
             _ => after.quota = Some(random.below(4)).filter(|bytes| *bytes > 0),
         }
-        held(&world).under_way = Some(after.clone());
+        lock(&world).in_flight = Some(after.clone());
         let changed = match kind {
             0 => broker.acls().add(some),
             1 => broker.acls().remove(|acl| some.contains(acl)).map(drop),
@@ -102,9 +102,9 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
         };
         changed.map_err(|error| format!("a change failed: {error}"))?;
         tally.changes.fetch_add(1, Ordering::Relaxed);
-        let mut world = held(&world);
+        let mut world = lock(&world);
         world.is_closed |= !after.acls.is_empty();
-        (world.acked, world.under_way) = (after, None);
+        (world.acked, world.in_flight) = (after, None);
         if let Some(violation) = world.violation.take() {
             return Err(violation);
         }

@@ -14,7 +14,7 @@ use headwater::fs::simulated::Operation;
 use crate::image;
 use crate::model::{Loss, Model};
 use crate::random::Random;
-use crate::session::{Call, Session, Settings, World, held};
+use crate::session::{Call, Session, Settings, World, lock};
 
 /// Numbers of crash states checked, by kind of crash.
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(crate) struct Tally {
 }
 
 /// The hook that runs before each disk operation. It checks crash states and eventually cuts the power.
-struct Watch {
+struct CrashInjector {
     world: Arc<World>,
     settings: Settings,
     random: Mutex<Random>,
@@ -39,7 +39,7 @@ struct Watch {
 }
 
 /// Runs several sessions on one simulated disk, with a crash after each. Returns the first violation as an error.
-pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
+pub(crate) fn run_seed(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let settings = Settings::of(&mut random);
     let world = World::new(Model::new(settings.partitions, settings.has_group));
@@ -47,7 +47,7 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut loss = Loss::Process;
     let sessions = 2 + random.below(3);
     for session in 0..sessions {
-        let watch = Arc::new(Watch {
+        let watch = Arc::new(CrashInjector {
             world: Arc::clone(&world),
             settings: settings.clone(),
             random: Mutex::new(Random::new(random.next())),
@@ -58,13 +58,13 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
         });
         let hook = Arc::clone(&watch);
         fs.on_operation(move |fs, operation| hook.before_operation(fs, operation));
-        let lived = live(&fs, &watch, loss, &mut random);
+        let lived = run_session(&fs, &watch, loss, &mut random);
         fs.on_operation(|_, _| {});
         let lived = lived.and_then(|()| world.take_violation());
         lived.map_err(|problem| format!("session {session} of {settings:?}: {problem}"))?;
         if random.one_in(4) && !watch.is_cut.load(Ordering::Relaxed) {
             // The kill may also come before recovery has finished.
-            let is_open = held(&watch.before).is_none();
+            let is_open = lock(&watch.before).is_none();
             loss = if is_open || loss == Loss::Process { Loss::Process } else { Loss::Both };
             fs = fs.kill();
         } else {
@@ -76,8 +76,8 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
 }
 
 /// Runs one session until it completes or the power is cut.
-fn live(fs: &Simulated, watch: &Arc<Watch>, loss: Loss, random: &mut Random) -> Result<(), String> {
-    let Watch { world, settings, .. } = &**watch;
+fn run_session(fs: &Simulated, watch: &Arc<CrashInjector>, loss: Loss, random: &mut Random) -> Result<(), String> {
+    let CrashInjector { world, settings, .. } = &**watch;
     let is_cut = || watch.is_cut.load(Ordering::Relaxed);
     let opened = match Session::open(fs, world, settings, loss) {
         // After a power cut every operation fails. The next session verifies the disk.
@@ -85,7 +85,7 @@ fn live(fs: &Simulated, watch: &Arc<Watch>, loss: Loss, random: &mut Random) -> 
         opened => opened?,
     };
     let mut session = opened.map_err(|error| format!("cannot open the broker: {error}"))?;
-    *held(&watch.before) = None;
+    *lock(&watch.before) = None;
     for number in 0..random.below(14) {
         let call = Call::any(settings, random);
         let called = session.call(call, random);
@@ -96,7 +96,7 @@ fn live(fs: &Simulated, watch: &Arc<Watch>, loss: Loss, random: &mut Random) -> 
         if let Err(error) = called.map_err(|problem| format!("call {number}: {problem}"))? {
             return Err(format!("call {number}, {call:?}, failed: {error}"));
         }
-        watch.look(fs, || format!("after {call:?}"));
+        watch.check_crash_point(fs, || format!("after {call:?}"));
         world.take_violation()?;
     }
     match random.below(3) {
@@ -106,16 +106,16 @@ fn live(fs: &Simulated, watch: &Arc<Watch>, loss: Loss, random: &mut Random) -> 
                 return Ok(());
             }
             closed?.map_err(|error| format!("cannot close the broker: {error}"))?;
-            watch.look(fs, || "after the close".into());
+            watch.check_crash_point(fs, || "after the close".into());
         }
         _ => session.abandon(),
     }
     Ok(())
 }
 
-impl Watch {
+impl CrashInjector {
     fn before_operation(&self, fs: &Simulated, operation: Operation<'_>) {
-        self.look(fs, || {
+        self.check_crash_point(fs, || {
             format!("before operation {}, {:?} of {:?}", operation.number, operation.kind, operation.path)
         });
         if self.until_cut.fetch_sub(1, Ordering::Relaxed) == 0 {
@@ -125,36 +125,36 @@ impl Watch {
     }
 
     /// Forks the disk and verifies the states that a crash at this moment could leave.
-    fn look(&self, fs: &Simulated, moment: impl Fn() -> String) {
-        if self.is_cut.load(Ordering::Relaxed) || held(&self.world.violation).is_some() {
+    fn check_crash_point(&self, fs: &Simulated, moment: impl Fn() -> String) {
+        if self.is_cut.load(Ordering::Relaxed) || lock(&self.world.violation).is_some() {
             return;
         }
-        let looked = self.world.note_published().and_then(|()| {
-            let mut random = held(&self.random);
-            let model = held(&self.world.model);
-            let killed = match *held(&self.before) {
+        let looked = self.world.record_published().and_then(|()| {
+            let mut random = lock(&self.random);
+            let model = lock(&self.world.model);
+            let killed = match *lock(&self.before) {
                 Some(Loss::Power | Loss::Both) => Loss::Both,
                 _ => Loss::Process,
             };
             for _ in 0..3 {
                 // Seeds 0 and 1 keep none or all of the unsynced writes. Other seeds keep a random subset.
                 let seed = if random.one_in(12) { random.below(2) } else { random.next() };
-                self.look_at(&fs.crash(seed), &model, Loss::Power, &mut random, 0)
+                self.check_fork(&fs.crash(seed), &model, Loss::Power, &mut random, 0)
                     .map_err(|problem| format!("a crash with seed {seed}: {problem}"))?;
             }
             if random.one_in(2) {
-                self.look_at(&fs.kill(), &model, killed, &mut random, 0)
+                self.check_fork(&fs.kill(), &model, killed, &mut random, 0)
                     .map_err(|problem| format!("a kill: {problem}"))?;
             }
             Ok(())
         });
         if let Err(problem) = looked {
-            held(&self.world.violation).get_or_insert_with(|| format!("{}: {problem}", moment()));
+            lock(&self.world.violation).get_or_insert_with(|| format!("{}: {problem}", moment()));
         }
     }
 
     /// Verifies one fork. One time in eight, also writes to the fork, crashes it again and recurses.
-    fn look_at(
+    fn check_fork(
         &self,
         fs: &Simulated,
         model: &Model,
@@ -169,7 +169,7 @@ impl Watch {
         };
         count.fetch_add(1, Ordering::Relaxed);
         self.tally.again.fetch_add(u64::from(depth > 0), Ordering::Relaxed);
-        let found = image::look(fs, model, loss)?;
+        let found = image::verify(fs, model, loss)?;
         if depth == DEPTH_MAX || !random.one_in(8) {
             return Ok(());
         }
@@ -181,11 +181,11 @@ impl Watch {
             let called = session.call(call, random).map_err(|problem| format!("after recovery, {problem}"))?;
             called.map_err(|error| format!("after recovery, {call:?} failed: {error}"))?;
         }
-        world.note_published()?;
+        world.record_published()?;
         for _ in 0..3 {
             let (fork, loss) =
                 if random.one_in(4) { (fs.kill(), Loss::Process) } else { (fs.crash(random.next()), Loss::Power) };
-            let looked = self.look_at(&fork, &held(&world.model), loss, random, depth + 1);
+            let looked = self.check_fork(&fork, &lock(&world.model), loss, random, depth + 1);
             looked.map_err(|problem| format!("after a further {loss:?} loss: {problem}"))?;
         }
         session.abandon();

@@ -12,7 +12,7 @@ use headwater::fs::Simulated;
 use headwater::{Acks, Broker, IdempotentProducer, Record, SEQUENCE_HEADER, Start, Topic};
 
 use crate::random::Random;
-use crate::session::held;
+use crate::session::lock;
 
 const DIR: &str = "/data";
 const TOPIC: &str = "orders";
@@ -37,7 +37,7 @@ struct Promised {
     synced: u64,
 }
 
-struct Watch {
+struct CrashInjector {
     promised: Mutex<Promised>,
     random: Mutex<Random>,
     violation: Mutex<Option<String>>,
@@ -49,13 +49,13 @@ struct Watch {
 }
 
 /// Runs three sessions on one simulated disk. Each ends with a power cut or a kill.
-pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
+pub(crate) fn run_seed(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let mut fs = Simulated::new(random.next());
     let size = random.pick(&[20, 700, 6000, 12_000]);
     let mut promised = Promised::default();
     for session in 0..3 {
-        let watch = Arc::new(Watch {
+        let watch = Arc::new(CrashInjector {
             promised: Mutex::new(promised),
             random: Mutex::new(Random::new(random.next())),
             violation: Mutex::new(None),
@@ -65,11 +65,11 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
         });
         let hook = Arc::clone(&watch);
         fs.on_operation(move |fs, _| hook.before_operation(fs));
-        let lived = live(&fs, &watch, &mut random);
+        let lived = run_session(&fs, &watch, &mut random);
         fs.on_operation(|_, _| {});
-        let found = held(&watch.violation).take();
+        let found = lock(&watch.violation).take();
         found.map_or(lived, Err).map_err(|problem| format!("session {session}, values of {size} bytes: {problem}"))?;
-        promised = *held(&watch.promised);
+        promised = *lock(&watch.promised);
         if random.one_in(3) {
             fs = fs.kill();
         } else {
@@ -81,17 +81,17 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
 }
 
 /// Acts as an application: queries the last sequence number and sends from there until the session ends.
-fn live(fs: &Simulated, watch: &Watch, random: &mut Random) -> Result<(), String> {
+fn run_session(fs: &Simulated, watch: &CrashInjector, random: &mut Random) -> Result<(), String> {
     let broker = open(fs)?;
     let topic = topic(&broker)?;
     // Copy the value, because the disk hook takes the same lock.
-    let promised = *held(&watch.promised);
+    let promised = *lock(&watch.promised);
     let known = check(&topic, promised)?;
     // The reported sequence number is as durable as an acknowledgement to that producer.
     watch.promise(|promised| (promised.appended, promised.synced) = (known, known));
     let mut next = known;
     let mut plain = topic.producer_builder().acks(Acks::Appended).build().map_err(text)?;
-    while watch.left.load(Ordering::Relaxed) > 0 && held(&watch.violation).is_none() {
+    while watch.left.load(Ordering::Relaxed) > 0 && lock(&watch.violation).is_none() {
         let acks = random.pick(&[Acks::Synced, Acks::Appended]);
         let mut producer = topic.producer_builder().acks(acks).build_idempotent(NAME).map_err(text)?;
         for _ in 0..1 + random.below(6) {
@@ -118,19 +118,19 @@ fn live(fs: &Simulated, watch: &Watch, random: &mut Random) -> Result<(), String
     Ok(())
 }
 
-impl Watch {
+impl CrashInjector {
     fn promise(&self, change: impl FnOnce(&mut Promised)) {
-        change(&mut held(&self.promised));
+        change(&mut lock(&self.promised));
     }
 
     /// Forks the disk with a power cut or a kill, verifies the fork, and resends everything to it.
     fn before_operation(&self, fs: &Simulated) {
         self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).ok();
-        if held(&self.violation).is_some() {
+        if lock(&self.violation).is_some() {
             return;
         }
-        let mut promised = *held(&self.promised);
-        let mut random = held(&self.random);
+        let mut promised = *lock(&self.promised);
+        let mut random = lock(&self.random);
         let fork = if random.one_in(3) {
             self.tally.process.fetch_add(1, Ordering::Relaxed);
             fs.kill()
@@ -139,17 +139,17 @@ impl Watch {
             promised.appended = promised.synced;
             fs.crash(random.next())
         };
-        let again = self.go_on(&fork, promised, &mut random).and_then(|()| {
+        let again = self.verify_and_resend(&fork, promised, &mut random).and_then(|()| {
             // Every record has now been acknowledged as synced.
             let all = Promised { sent: promised.sent, appended: promised.sent, synced: promised.sent };
-            self.go_on(&fork.crash(random.next()), all, &mut random)
+            self.verify_and_resend(&fork.crash(random.next()), all, &mut random)
         });
         if let Err(problem) = again {
-            held(&self.violation).get_or_insert_with(|| format!("with {promised:?}: {problem}"));
+            lock(&self.violation).get_or_insert_with(|| format!("with {promised:?}: {problem}"));
         }
     }
 
-    fn go_on(&self, fs: &Simulated, promised: Promised, random: &mut Random) -> Result<(), String> {
+    fn verify_and_resend(&self, fs: &Simulated, promised: Promised, random: &mut Random) -> Result<(), String> {
         let topic = topic(&open(fs)?)?;
         let known = check(&topic, promised)?;
         let mut producer = topic.producer_builder().build_idempotent(NAME).map_err(text)?;

@@ -18,7 +18,7 @@ use headwater::{Acks, Backoff, Broker, Delivery, Error, Queue, Record, Start, Ti
 
 use crate::model::Loss;
 use crate::random::Random;
-use crate::session::held;
+use crate::session::lock;
 
 const DELIVERIES_MAX: u32 = 3;
 const VISIBILITY: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ pub(crate) struct Tally {
 
 /// The expected outcome for a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Standing {
+enum JobState {
     /// A call is in flight or was interrupted by a crash, so any outcome is valid.
     Unknown,
     /// The job must be delivered or dead-lettered.
@@ -48,18 +48,18 @@ enum Standing {
     /// The job must be dead-lettered and must not be delivered again.
     Rejected,
     /// The job has used all its deliveries and must be dead-lettered.
-    Buried,
+    DeadLettered,
     /// The job is being redriven. It must be delivered, at the latest after another redrive.
-    Returning,
+    Redriving,
     /// The job has been redriven and must be delivered.
-    Back,
+    Redriven,
 }
 
 #[derive(Clone, Debug)]
 struct Job {
-    standing: Standing,
+    state: JobState,
     /// True if the job may exist in several copies, because a crash may have interrupted its redrive.
-    is_loose: bool,
+    may_be_duplicated: bool,
     /// Upper bound on the number of deliveries. It is exact if `is_exact` is set, when no crash has lost any state.
     deliveries: u32,
     is_exact: bool,
@@ -100,7 +100,7 @@ struct Session {
     held: Vec<Delivery>,
 }
 
-pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
+pub(crate) fn run_seed(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let acks = random.pick(&[Acks::Synced, Acks::Synced, Acks::Appended]);
     let mut model = Model { jobs: Vec::new(), wall: 1_700_000_000_000, acks, is_taking: false };
@@ -119,11 +119,11 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
             before: loss,
             stride: if is_long { 8 } else { 1 },
         });
-        let lived = live(&fs, &world, &mut random, is_long && session == 0);
+        let lived = run_session(&fs, &world, &mut random, is_long && session == 0);
         fs.on_operation(|_, _| {});
-        let lived = lived.and_then(|()| held(&world.violation).take().map_or(Ok(()), Err));
+        let lived = lived.and_then(|()| lock(&world.violation).take().map_or(Ok(()), Err));
         lived.map_err(|problem| format!("session {session}, acks {acks:?}: {problem}"))?;
-        model = held(&world.model).clone();
+        model = lock(&world.model).clone();
         let is_cut = world.is_cut.load(Ordering::Relaxed);
         if random.one_in(3) && !is_cut {
             let is_open = world.is_open.load(Ordering::Relaxed);
@@ -134,14 +134,14 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
             fs = fs.crash(random.next());
         }
         model.lose(loss);
-        for job in model.jobs.iter_mut().filter(|job| job.standing == Standing::Returning) {
-            job.standing = Standing::Unknown;
+        for job in model.jobs.iter_mut().filter(|job| job.state == JobState::Redriving) {
+            job.state = JobState::Unknown;
         }
     }
     Ok(())
 }
 
-fn live(fs: &Simulated, world: &Arc<World>, random: &mut Random, is_long: bool) -> Result<(), String> {
+fn run_session(fs: &Simulated, world: &Arc<World>, random: &mut Random, is_long: bool) -> Result<(), String> {
     let hook = Arc::clone(world);
     let watch = move |fs: &Simulated, operation: Operation<'_>| hook.before_operation(fs, operation);
     if !is_long {
@@ -163,8 +163,8 @@ fn live(fs: &Simulated, world: &Arc<World>, random: &mut Random, is_long: bool) 
             return Ok(());
         }
         called.map_err(|problem| format!("call {number}: {problem}"))?;
-        world.look(fs, || format!("after call {number}"));
-        if held(&world.violation).is_some() {
+        world.check_crash_point(fs, || format!("after call {number}"));
+        if lock(&world.violation).is_some() {
             return Ok(());
         }
     }
@@ -190,7 +190,7 @@ fn open(fs: &Simulated, clock: &Clock, acks: Acks) -> Result<(Broker, Topic, Que
         .max_deliveries(DELIVERIES_MAX)
         .visibility_timeout(VISIBILITY)
         .backoff(Backoff::fixed(Duration::from_secs(5)))
-        .ack_acks(acks)
+        .ack_durability(acks)
         .build()?;
     Ok((broker, orders, queue))
 }
@@ -215,8 +215,8 @@ impl Model {
             if loss != Loss::Process {
                 job.is_exact = false;
                 job.not_before = 0;
-                if self.acks == Acks::Appended && matches!(job.standing, Standing::Acked | Standing::Rejected) {
-                    job.standing = Standing::Unknown;
+                if self.acks == Acks::Appended && matches!(job.state, JobState::Acked | JobState::Rejected) {
+                    job.state = JobState::Unknown;
                 }
             }
         }
@@ -226,7 +226,7 @@ impl Model {
 impl Session {
     fn open(fs: &Simulated, world: &Arc<World>) -> Result<Self, Error> {
         let (wall, acks) = {
-            let model = held(&world.model);
+            let model = lock(&world.model);
             (model.wall, model.acks)
         };
         let clock = Clock::manual(Timestamp(wall));
@@ -235,7 +235,7 @@ impl Session {
     }
 
     fn model(&self) -> std::sync::MutexGuard<'_, Model> {
-        held(&self.world.model)
+        lock(&self.world.model)
     }
 
     /// Processes jobs until the changelog is about to be rewritten. Leaves one job in 100 unacked.
@@ -246,14 +246,14 @@ impl Session {
             let number = number_of(job.record().value());
             let standing = if number % 100 == 3 {
                 drop(job);
-                Standing::Open
+                JobState::Open
             } else {
                 job.ack().map_err(text)?;
-                Standing::Acked
+                JobState::Acked
             };
             let mut model = self.model();
             let job = model.at(number);
-            (job.standing, job.deliveries) = (standing, 1);
+            (job.state, job.deliveries) = (standing, 1);
         }
         Ok(())
     }
@@ -261,13 +261,14 @@ impl Session {
     /// Sends `count` jobs. A job that is appended but not synced need not survive until it has been delivered.
     fn send(&self, count: usize, acks: Acks) -> Result<(), Error> {
         let first = self.model().jobs.len();
-        let job = Job { standing: Standing::Unknown, is_loose: false, deliveries: 0, is_exact: true, not_before: 0 };
+        let job =
+            Job { state: JobState::Unknown, may_be_duplicated: false, deliveries: 0, is_exact: true, not_before: 0 };
         self.model().jobs.extend(vec![job; count]);
         let values: Vec<[u8; 8]> = (first..first + count).map(|number| (number as u64).to_be_bytes()).collect();
         let records: Vec<Record<'_>> = values.iter().map(Record::new).collect();
         self.orders.producer_builder().acks(acks).build()?.send_batch(&records).map_err(Error::from)?;
         if acks == Acks::Synced {
-            self.model().jobs[first..].iter_mut().for_each(|job| job.standing = Standing::Open);
+            self.model().jobs[first..].iter_mut().for_each(|job| job.state = JobState::Open);
         }
         Ok(())
     }
@@ -280,7 +281,7 @@ impl Session {
                 self.send(1 + random.index(4), acks).map_err(text("send"))
             }
             4..9 => self.take(1 + random.index(4)),
-            9..12 => self.answer(random, Standing::Acked, "ack", |_, job| job.ack()),
+            9..12 => self.settle(random, JobState::Acked, "ack", |_, job| job.ack()),
             12 => self.ack_all(),
             13 | 14 => {
                 let delay = random.pick(&[0, 0, 10, 40]);
@@ -293,7 +294,7 @@ impl Session {
                 }
                 Ok(())
             }
-            16 => self.answer(random, Standing::Rejected, "reject", |_, job| job.reject()),
+            16 => self.settle(random, JobState::Rejected, "reject", |_, job| job.reject()),
             17 | 18 => {
                 let by = Duration::from_secs(random.pick(&[1, 5, 20, 40]));
                 self.clock.advance(by);
@@ -312,12 +313,12 @@ impl Session {
             let number = number_of(job.record().value());
             let mut model = self.model();
             let wall = model.wall;
-            model.at(number).check_delivery(number, job.deliveries(), wall)?;
+            model.at(number).check_delivery(number, job.delivery_count(), wall)?;
             let known = model.at(number);
-            (known.deliveries, known.is_exact, known.not_before) = (job.deliveries(), !known.is_loose, 0);
+            (known.deliveries, known.is_exact, known.not_before) = (job.delivery_count(), !known.may_be_duplicated, 0);
             // A delivered job is on disk, and cannot have been acked earlier.
-            if matches!(known.standing, Standing::Unknown | Standing::Back) && !known.is_loose {
-                known.standing = Standing::Open;
+            if matches!(known.state, JobState::Unknown | JobState::Redriven) && !known.may_be_duplicated {
+                known.state = JobState::Open;
             }
             drop(model);
             self.held.push(job);
@@ -326,10 +327,10 @@ impl Session {
     }
 
     /// Settles a random held job with `answer`, whether or not its visibility timeout has expired.
-    fn answer(
+    fn settle(
         &mut self,
         random: &mut Random,
-        standing: Standing,
+        standing: JobState,
         what: &str,
         answer: impl FnOnce(&Self, Delivery) -> Result<(), Error>,
     ) -> Result<(), String> {
@@ -338,14 +339,14 @@ impl Session {
         }
         let job = self.held.swap_remove(random.index(self.held.len()));
         let number = number_of(job.record().value());
-        let before = std::mem::replace(&mut self.model().at(number).standing, Standing::Unknown);
+        let before = std::mem::replace(&mut self.model().at(number).state, JobState::Unknown);
         let answered = answer(self, job);
         let mut model = self.model();
         match answered {
             // Only one copy was settled, so the job's state stays unknown.
-            Ok(()) if before == Standing::Unknown => {}
-            Ok(()) => model.at(number).standing = standing,
-            Err(Error::DeliveryExpired { .. }) => model.at(number).standing = before,
+            Ok(()) if before == JobState::Unknown => {}
+            Ok(()) => model.at(number).state = standing,
+            Err(Error::DeliveryExpired { .. }) => model.at(number).state = before,
             Err(error) => return Err(format!("{what}: {error}")),
         }
         Ok(())
@@ -353,8 +354,8 @@ impl Session {
 
     fn retry(&mut self, random: &mut Random, delay: Duration) -> Result<(), String> {
         let mut told = None;
-        self.answer(random, Standing::Open, "retry", |session, job| {
-            let (number, deliveries) = (number_of(job.record().value()), job.deliveries());
+        self.settle(random, JobState::Open, "retry", |session, job| {
+            let (number, deliveries) = (number_of(job.record().value()), job.delivery_count());
             job.retry_after(delay)?;
             told = Some((number, deliveries, session.model().wall + delay.as_millis() as i64));
             Ok(())
@@ -363,8 +364,8 @@ impl Session {
             let mut model = self.model();
             let job = model.at(number);
             job.not_before = not_before;
-            if deliveries == DELIVERIES_MAX && job.standing == Standing::Open {
-                job.standing = Standing::Buried;
+            if deliveries == DELIVERIES_MAX && job.state == JobState::Open {
+                job.state = JobState::DeadLettered;
             }
         }
         Ok(())
@@ -373,15 +374,15 @@ impl Session {
     fn ack_all(&mut self) -> Result<(), String> {
         let jobs = std::mem::take(&mut self.held);
         let numbers: Vec<usize> = jobs.iter().map(|job| number_of(job.record().value())).collect();
-        let before: Vec<Standing> = numbers
+        let before: Vec<JobState> = numbers
             .iter()
-            .map(|number| std::mem::replace(&mut self.model().at(*number).standing, Standing::Unknown))
+            .map(|number| std::mem::replace(&mut self.model().at(*number).state, JobState::Unknown))
             .collect();
         match self.queue.ack_all(jobs) {
             Ok(()) => {
                 for (number, before) in numbers.into_iter().zip(before) {
-                    if before != Standing::Unknown {
-                        self.model().at(number).standing = Standing::Acked;
+                    if before != JobState::Unknown {
+                        self.model().at(number).state = JobState::Acked;
                     }
                 }
                 Ok(())
@@ -396,15 +397,15 @@ impl Session {
         let text = |error: Error| format!("redrive: {error}");
         let dead = self.broker.topic("dead").open().map_err(text)?;
         // During the redrive, a dead letter may or may not be back in the queue, but none may be lost.
-        let letters = letters(&dead)?;
+        let letters = count_dead_letters(&dead)?;
         let before: Vec<Job> = self.model().jobs.clone();
         for number in letters.keys() {
             let mut model = self.model();
             let job = model.at(*number);
             // A redriven job stays in the dead-letter topic, so such a job is only known to exist in some form.
-            job.standing =
-                if is_new(&before[*number], &letters[number]) { Standing::Returning } else { Standing::Unknown };
-            job.is_loose = true;
+            job.state =
+                if is_new(&before[*number], &letters[number]) { JobState::Redriving } else { JobState::Unknown };
+            job.may_be_duplicated = true;
             job.is_exact = false;
         }
         let sent = self.queue.redrive(u64::MAX).map_err(text)?;
@@ -416,7 +417,7 @@ impl Session {
         for (number, copies) in letters {
             if is_new(&before[number], &copies) {
                 let mut model = self.model();
-                model.at(number).standing = Standing::Back;
+                model.at(number).state = JobState::Redriven;
                 model.at(number).not_before = 0;
             }
         }
@@ -426,7 +427,7 @@ impl Session {
 
 /// Returns whether a dead letter has never been redriven and is the only copy of its job.
 fn is_new(job: &Job, letters: &u32) -> bool {
-    !job.is_loose && *letters == 1 && matches!(job.standing, Standing::Rejected | Standing::Buried)
+    !job.may_be_duplicated && *letters == 1 && matches!(job.state, JobState::Rejected | JobState::DeadLettered)
 }
 
 impl Job {
@@ -435,12 +436,12 @@ impl Job {
         if deliveries == 0 || deliveries > DELIVERIES_MAX {
             return told("that count is out of range");
         }
-        if self.is_loose {
+        if self.may_be_duplicated {
             return Ok(());
         }
-        match self.standing {
-            Standing::Acked => return told("it was acked"),
-            Standing::Rejected => return told("it was rejected"),
+        match self.state {
+            JobState::Acked => return told("it was acked"),
+            JobState::Rejected => return told("it was rejected"),
             _ => {}
         }
         if deliveries > self.deliveries + 1 || (self.is_exact && deliveries != self.deliveries + 1) {
@@ -455,7 +456,7 @@ impl Job {
 
 impl World {
     fn before_operation(&self, fs: &Simulated, operation: Operation<'_>) {
-        self.look(fs, || {
+        self.check_crash_point(fs, || {
             format!("before operation {}, {:?} of {:?}", operation.number, operation.kind, operation.path)
         });
         if self.until_cut.fetch_sub(1, Ordering::Relaxed) == 0 {
@@ -465,21 +466,21 @@ impl World {
     }
 
     /// Forks the disk and verifies the states that a crash at this moment could leave.
-    fn look(&self, fs: &Simulated, moment: impl Fn() -> String) {
-        if self.is_cut.load(Ordering::Relaxed) || held(&self.violation).is_some() {
+    fn check_crash_point(&self, fs: &Simulated, moment: impl Fn() -> String) {
+        if self.is_cut.load(Ordering::Relaxed) || lock(&self.violation).is_some() {
             return;
         }
-        let mut random = held(&self.random);
+        let mut random = lock(&self.random);
         if !random.one_in(self.stride) {
             return;
         }
         let is_open = self.is_open.load(Ordering::Relaxed);
         let killed = if is_open || self.before == Loss::Process { Loss::Process } else { Loss::Both };
         for (fork, loss) in [(fs.crash(random.next()), Loss::Power), (fs.crash(0), Loss::Power), (fs.kill(), killed)] {
-            let mut model = held(&self.model).clone();
+            let mut model = lock(&self.model).clone();
             model.lose(loss);
             if let Err(problem) = self.check(&fork, &model, &mut random) {
-                *held(&self.violation) = Some(format!("{}: after {loss:?} loss: {problem}", moment()));
+                *lock(&self.violation) = Some(format!("{}: after {loss:?} loss: {problem}", moment()));
                 return;
             }
             let count = if loss == Loss::Power { &self.tally.power } else { &self.tally.process };
@@ -499,21 +500,21 @@ impl World {
             for job in &taken {
                 let number = number_of(job.record().value());
                 let known = model.jobs.get_mut(number).ok_or_else(|| format!("job {number} was never sent"))?;
-                known.deliveries = known.deliveries.max(job.deliveries());
-                if known.standing == Standing::Back {
-                    known.standing = Standing::Open;
+                known.deliveries = known.deliveries.max(job.delivery_count());
+                if known.state == JobState::Redriven {
+                    known.state = JobState::Open;
                 }
             }
             fork = if random.one_in(2) { fork.kill() } else { fork.crash(random.next()) };
             model.lose(Loss::Power);
             self.tally.again.fetch_add(1, Ordering::Relaxed);
         }
-        work_off(&fork, &model)
+        drain_and_verify(&fork, &model)
     }
 }
 
 /// Opens the queue, takes every job that becomes available, and compares the result with the model.
-fn work_off(fork: &Simulated, model: &Model) -> Result<(), String> {
+fn drain_and_verify(fork: &Simulated, model: &Model) -> Result<(), String> {
     let text = |error: Error| format!("cannot drain the queue: {error}");
     let clock = Clock::manual(Timestamp(model.wall));
     let (broker, _orders, queue) = open(fork, &clock, Acks::Appended).map_err(text)?;
@@ -522,7 +523,7 @@ fn work_off(fork: &Simulated, model: &Model) -> Result<(), String> {
     let mut wall = model.wall;
     for round in 0..6 {
         if round == 3 {
-            if model.jobs.iter().all(|job| job.standing != Standing::Returning) {
+            if model.jobs.iter().all(|job| job.state != JobState::Redriving) {
                 break;
             }
             queue.redrive(u64::MAX).map_err(text)?;
@@ -536,7 +537,7 @@ fn work_off(fork: &Simulated, model: &Model) -> Result<(), String> {
                 back.insert(number);
                 continue;
             }
-            known.check_delivery(number, job.deliveries(), wall)?;
+            known.check_delivery(number, job.delivery_count(), wall)?;
             *came.entry(number).or_default() += 1;
         }
         queue.ack_all(jobs).map_err(text)?;
@@ -544,21 +545,21 @@ fn work_off(fork: &Simulated, model: &Model) -> Result<(), String> {
         wall += HOUR.as_millis() as i64;
     }
     let dead = broker.topic("dead").open().map_err(text)?;
-    let letters = letters(&dead)?;
+    let letters = count_dead_letters(&dead)?;
     for (number, job) in model.jobs.iter().enumerate() {
         let (comes, is_letter) = (came.contains_key(&number), letters.contains_key(&number));
-        let is_well = match job.standing {
+        let is_well = match job.state {
             // `check_delivery` has already rejected redeliveries of acked jobs
-            Standing::Unknown | Standing::Acked => true,
-            Standing::Open => comes || is_letter,
-            Standing::Rejected | Standing::Buried => is_letter,
-            Standing::Returning => comes || back.contains(&number),
-            Standing::Back => comes || letters.get(&number).is_some_and(|copies| *copies > 1),
+            JobState::Unknown | JobState::Acked => true,
+            JobState::Open => comes || is_letter,
+            JobState::Rejected | JobState::DeadLettered => is_letter,
+            JobState::Redriving => comes || back.contains(&number),
+            JobState::Redriven => comes || letters.get(&number).is_some_and(|copies| *copies > 1),
         };
         if !is_well {
             return Err(format!("job {number} delivered: {comes}, dead-lettered: {is_letter}; expected {job:?}"));
         }
-        if came.get(&number).is_some_and(|times| *times > 1) && !job.is_loose {
+        if came.get(&number).is_some_and(|times| *times > 1) && !job.may_be_duplicated {
             return Err(format!("job {number} was delivered more than once: {job:?}"));
         }
     }
@@ -566,7 +567,7 @@ fn work_off(fork: &Simulated, model: &Model) -> Result<(), String> {
 }
 
 /// Returns the number of dead letters for each job.
-fn letters(dead: &Topic) -> Result<BTreeMap<usize, u32>, String> {
+fn count_dead_letters(dead: &Topic) -> Result<BTreeMap<usize, u32>, String> {
     let text = |error: Error| format!("cannot read the dead letters: {error}");
     let mut letters = BTreeMap::new();
     let mut consumer = dead.consumer(Start::Earliest).build().map_err(text)?;

@@ -11,11 +11,11 @@ use headwater::fs::simulated::Unsynced;
 use headwater::fs::{Fs, Simulated};
 use headwater::{Acks, Alert};
 
-use crate::image::{self, Found};
+use crate::image::{self, Recovered};
 use crate::model::{Loss, Model};
 use crate::random::Random;
 use crate::report::Row;
-use crate::session::{Call, Session, Settings, Sizes, World, held};
+use crate::session::{Call, Session, Settings, Sizes, World, lock};
 
 /// Runs a workload that ends with unsynced records, loses some of them, and checks recovery.
 pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
@@ -46,8 +46,8 @@ pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
         after.set_capacity(0);
         row.detail("on a full disk", 1);
     }
-    let model = held(&world.model).clone();
-    let found = image::look(&after, &model, Loss::Both)?;
+    let model = lock(&world.model).clone();
+    let found = image::verify(&after, &model, Loss::Both)?;
     if let Some(sector) = lost_sector {
         row.detail("valid records saved", check_saved(&fs, &after, &found, &model, &sector)?);
     }
@@ -61,7 +61,7 @@ pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
     for acks in [Acks::Appended, Acks::Synced] {
         send(&mut session, acks, 1, &mut random)?;
         for seed in [1, random.next()] {
-            let looked = image::look(&after.crash(seed), &held(&world.model), Loss::Power);
+            let looked = image::verify(&after.crash(seed), &lock(&world.model), Loss::Power);
             looked.map_err(|problem| format!("a second crash with seed {seed}: {problem}"))?;
         }
     }
@@ -92,7 +92,7 @@ fn keep_boot_id(fs: &Simulated) {
 fn check_saved(
     before: &Simulated,
     after: &Simulated,
-    found: &Found,
+    found: &Recovered,
     model: &Model,
     (lost_path, lost_at): &(PathBuf, u64),
 ) -> Result<u64, String> {

@@ -34,7 +34,7 @@ pub(crate) struct Row {
 impl Row {
     /// Starts a row. Blocks until no other row is running.
     pub(crate) fn begin(number: u32, fault: &'static str, unit: &'static str) -> Self {
-        let turn = held(&TURN);
+        let turn = lock(&TURN);
         Self {
             number,
             fault,
@@ -57,7 +57,7 @@ impl Row {
 
     /// Adds `n` to the counter named `what`, which is printed next to the number of cases.
     pub(crate) fn detail(&self, what: &str, n: u64) {
-        let mut details = held(&self.details);
+        let mut details = lock(&self.details);
         match details.iter_mut().find(|(name, _)| name == what) {
             Some((_, count)) => *count += n,
             None => details.push((what.into(), n)),
@@ -88,7 +88,7 @@ impl Row {
                 let outcome = outcome.unwrap_or_else(|panic| Err(format!("a panic: {}", message(&*panic))));
                 if let Err(problem) = outcome {
                     HAS_FAILED.store(true, Ordering::Relaxed);
-                    held(&self.violation).get_or_insert(format!("{}: {problem}", name(number)));
+                    lock(&self.violation).get_or_insert(format!("{}: {problem}", name(number)));
                 }
             }
         };
@@ -104,10 +104,10 @@ impl Row {
     /// If the row found a violation.
     #[track_caller]
     pub(crate) fn end(self, rows: usize) {
-        let violation = held(&self.violation).take();
+        let violation = lock(&self.violation).take();
         let seconds = self.started.elapsed().as_secs_f64();
         let cases = self.cases();
-        let details: Vec<String> = held(&self.details).iter().map(|(name, n)| format!("{n} {name}")).collect();
+        let details: Vec<String> = lock(&self.details).iter().map(|(name, n)| format!("{n} {name}")).collect();
         let text = format!(
             "{:>3}  {:<44} {:>8} {:<9} {:>6.1} s  {} violations{}{}",
             self.number,
@@ -119,18 +119,21 @@ impl Row {
             if details.is_empty() { "" } else { "  " },
             details.join(", "),
         );
-        say(&text);
+        print_uncaptured(&text);
         if let Some(violation) = violation {
             panic!("row {}, {}: {violation}", self.number, self.fault);
         }
-        let mut table = held(&TABLE);
+        let mut table = lock(&TABLE);
         let states = if self.unit == "states" { cases } else { 0 };
         table.push(Line { row: self.number, text, states });
         if table.len() == rows {
             table.sort_by_key(|line| line.row);
             let lines: Vec<&str> = table.iter().map(|line| &*line.text).collect();
             let states: u64 = table.iter().map(|line| line.states).sum();
-            say(&format!("\nrow  fault\n{}\n{states} crash states explored, 0 violations", lines.join("\n")));
+            print_uncaptured(&format!(
+                "\nrow  fault\n{}\n{states} crash states explored, 0 violations",
+                lines.join("\n")
+            ));
         }
     }
 }
@@ -141,12 +144,12 @@ fn message(panic: &(dyn Any + Send)) -> String {
 }
 
 /// Prints directly to stdout, bypassing the test harness's capture, so that passing rows are shown too.
-fn say(text: &str) {
+fn print_uncaptured(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
 /// Locks a mutex and ignores poisoning. The thread that panicked reports its own panic.
-pub(crate) fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

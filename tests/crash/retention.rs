@@ -14,7 +14,7 @@ use headwater::{Broker, Error, Producer, Record, Retention, Start, Topic, TopicC
 
 use crate::image;
 use crate::random::Random;
-use crate::session::held;
+use crate::session::lock;
 
 const TOPIC: &str = "t";
 const SEGMENT: u64 = 64 << 10;
@@ -71,7 +71,7 @@ enum Pending {
     Housekeep,
 }
 
-struct Watch {
+struct CrashInjector {
     model: Mutex<Model>,
     random: Mutex<Random>,
     tally: Arc<Tally>,
@@ -81,7 +81,7 @@ struct Watch {
 }
 
 /// Runs several sessions on one simulated disk, with a crash after each. Returns the first violation as an error.
-pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
+pub(crate) fn run_seed(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut random = Random::new(seed);
     let mut fs = Simulated::new(random.next());
     if random.one_in(4) {
@@ -90,7 +90,7 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
     let mut model = Model::default();
     for session in 0..2 + random.below(3) {
         model.session = session;
-        let watch = Arc::new(Watch {
+        let watch = Arc::new(CrashInjector {
             model: Mutex::new(model),
             random: Mutex::new(Random::new(random.next())),
             tally: Arc::clone(tally),
@@ -100,26 +100,26 @@ pub(crate) fn life(seed: u64, tally: &Arc<Tally>) -> Result<(), String> {
         });
         let hook = Arc::clone(&watch);
         fs.on_operation(move |fs, operation| hook.before_operation(fs, operation.number));
-        let lived = live(&fs, &watch, &mut random);
+        let lived = run_session(&fs, &watch, &mut random);
         fs.on_operation(|_, _| {});
-        let lived = held(&watch.violation).take().map_or(lived, Err);
+        let lived = lock(&watch.violation).take().map_or(lived, Err);
         lived.map_err(|problem| format!("session {session}: {problem}"))?;
-        model = held(&watch.model).clone();
+        model = lock(&watch.model).clone();
         fs =
             if random.one_in(4) && !watch.is_cut.load(Ordering::Relaxed) { fs.kill() } else { fs.crash(random.next()) };
     }
-    look(&fs, &model).map(drop)
+    verify(&fs, &model).map(drop)
 }
 
 /// Runs one session until it completes or the power is cut.
-fn live(fs: &Simulated, watch: &Arc<Watch>, random: &mut Random) -> Result<(), String> {
+fn run_session(fs: &Simulated, watch: &Arc<CrashInjector>, random: &mut Random) -> Result<(), String> {
     let is_cut = || watch.is_cut.load(Ordering::Relaxed);
-    let model = held(&watch.model).clone();
-    let broker = match look_without_appending(fs, &model) {
+    let model = lock(&watch.model).clone();
+    let broker = match verify_without_appending(fs, &model) {
         Err(_) if is_cut() => return Ok(()),
         found => {
             let (broker, found) = found?;
-            *held(&watch.model) = found;
+            *lock(&watch.model) = found;
             broker
         }
     };
@@ -129,9 +129,9 @@ fn live(fs: &Simulated, watch: &Arc<Watch>, random: &mut Random) -> Result<(), S
             return Ok(());
         }
         let called = called.map_err(|error| format!("call {number} failed: {error}"));
-        held(&watch.violation).clone().map_or(called, Err)?;
-        held(&watch.model).pending = Pending::Nothing;
-        watch.look(fs, || format!("after call {number}"));
+        lock(&watch.violation).clone().map_or(called, Err)?;
+        lock(&watch.model).pending = Pending::Nothing;
+        watch.check_crash_point(fs, || format!("after call {number}"));
     }
     if random.one_in(3) {
         let closed = broker.close(Duration::from_secs(60));
@@ -140,17 +140,17 @@ fn live(fs: &Simulated, watch: &Arc<Watch>, random: &mut Random) -> Result<(), S
     Ok(())
 }
 
-fn call(broker: &Broker, watch: &Watch, random: &mut Random) -> Result<(), Error> {
-    let Some(known) = held(&watch.model).topic.clone() else { return create(broker, watch, random) };
+fn call(broker: &Broker, watch: &CrashInjector, random: &mut Random) -> Result<(), Error> {
+    let Some(known) = lock(&watch.model).topic.clone() else { return create(broker, watch, random) };
     let topic = broker.topic(TOPIC).open()?;
-    let expect = |pending| held(&watch.model).pending = pending;
+    let expect = |pending| lock(&watch.model).pending = pending;
     match random.below(16) {
         0..8 => send(&topic, watch, random),
         8..10 => {
             expect(Pending::Housekeep);
             broker.housekeep()?;
             for (partition, log) in
-                held(&watch.model).topic.iter_mut().flat_map(|t| t.partitions.iter_mut()).enumerate()
+                lock(&watch.model).topic.iter_mut().flat_map(|t| t.partitions.iter_mut()).enumerate()
             {
                 let start = topic.offsets(partition as u32)?.start;
                 watch.tally.starts_moved.fetch_add(u64::from(start > log.start), Ordering::Relaxed);
@@ -164,7 +164,7 @@ fn call(broker: &Broker, watch: &Watch, random: &mut Random) -> Result<(), Error
             let to = start + random.below(end - start + 1);
             expect(Pending::Start { partition, to });
             assert_eq!(topic.delete_records_before(partition as u32, to)?, to);
-            let mut model = held(&watch.model);
+            let mut model = lock(&watch.model);
             model.topic.as_mut().expect("the model has the topic").partitions[partition].start = to;
             watch.tally.starts_moved.fetch_add(1, Ordering::Relaxed);
             Ok(())
@@ -178,7 +178,7 @@ fn call(broker: &Broker, watch: &Watch, random: &mut Random) -> Result<(), Error
             }
             expect(Pending::Alter(config.clone()));
             topic.alter(|altered| *altered = config.clone())?;
-            let mut model = held(&watch.model);
+            let mut model = lock(&watch.model);
             let topic = model.topic.as_mut().expect("the model has the topic");
             topic.partitions.resize(config.partitions as usize, Log::default());
             topic.config = config;
@@ -190,7 +190,7 @@ fn call(broker: &Broker, watch: &Watch, random: &mut Random) -> Result<(), Error
             // Deletion must work with or without an open handle.
             let topic = random.one_in(2).then_some(topic);
             broker.delete_topic(TOPIC)?;
-            held(&watch.model).topic = None;
+            lock(&watch.model).topic = None;
             drop(topic);
             watch.tally.deleted.fetch_add(1, Ordering::Relaxed);
             Ok(())
@@ -203,23 +203,23 @@ fn retention(random: &mut Random) -> Retention {
     random.pick(&[all, all.records(5), all.records(0), Retention::bytes(2 * SEGMENT), Retention::bytes(0)])
 }
 
-fn create(broker: &Broker, watch: &Watch, random: &mut Random) -> Result<(), Error> {
+fn create(broker: &Broker, watch: &CrashInjector, random: &mut Random) -> Result<(), Error> {
     let mut config = TopicConfig::default();
     (config.segment_bytes, config.max_message_bytes) = (SEGMENT, SEGMENT as u32 / 4 - 64);
     (config.partitions, config.retention) = (1 + random.below(2) as u32, retention(random));
     let partitions = vec![Log::default(); config.partitions as usize];
     let topic = TopicModel { id: None, config: config.clone(), partitions };
     {
-        let mut model = held(&watch.model);
+        let mut model = lock(&watch.model);
         (model.topic, model.pending) = (Some(topic), Pending::Create);
     }
     let made = broker.topic(TOPIC).config(config).create()?;
-    held(&watch.model).topic.as_mut().expect("the model has the topic").id = Some(made.id());
+    lock(&watch.model).topic.as_mut().expect("the model has the topic").id = Some(made.id());
     Ok(())
 }
 
 /// Sends up to four records and waits for the acknowledgement of each.
-fn send(topic: &Topic, watch: &Watch, random: &mut Random) -> Result<(), Error> {
+fn send(topic: &Topic, watch: &CrashInjector, random: &mut Random) -> Result<(), Error> {
     let mut producer = topic.producer()?;
     for _ in 0..1 + random.below(4) {
         let partition = random.below(topic.metrics().len() as u64) as u32;
@@ -235,7 +235,7 @@ fn send_one(producer: &mut Producer, partition: u32, model: &Mutex<Model>) -> Re
     };
     let mut value = Vec::new();
     {
-        let mut model = held(model);
+        let mut model = lock(model);
         let session = model.session;
         let sent =
             model.topic.as_ref().expect("the model has the topic").partitions[partition as usize].sent.len() as u64;
@@ -243,7 +243,7 @@ fn send_one(producer: &mut Producer, partition: u32, model: &Mutex<Model>) -> Re
         log(&mut model, &|log, session| log.sent.push(session));
     }
     let sent = producer.send(Record::new(&value).partition(partition))?;
-    log(&mut held(model), &|log, _| {
+    log(&mut lock(model), &|log, _| {
         assert_eq!(sent.offset + 1, log.sent.len() as u64, "the record did not get the next offset");
         log.synced = sent.offset + 1;
     });
@@ -258,42 +258,42 @@ fn value_of(session: u64, offset: u64) -> Vec<u8> {
     value
 }
 
-impl Watch {
+impl CrashInjector {
     fn before_operation(&self, fs: &Simulated, number: u64) {
-        self.look(fs, || format!("before operation {number}"));
+        self.check_crash_point(fs, || format!("before operation {number}"));
         if self.until_cut.fetch_sub(1, Ordering::Relaxed) == 0 {
             self.is_cut.store(true, Ordering::Relaxed);
             fs.cut_power();
         }
     }
 
-    fn look(&self, fs: &Simulated, moment: impl Fn() -> String) {
-        if self.is_cut.load(Ordering::Relaxed) || held(&self.violation).is_some() {
+    fn check_crash_point(&self, fs: &Simulated, moment: impl Fn() -> String) {
+        if self.is_cut.load(Ordering::Relaxed) || lock(&self.violation).is_some() {
             return;
         }
-        let model = held(&self.model).clone();
+        let model = lock(&self.model).clone();
         let (seed, kills) = {
-            let mut random = held(&self.random);
+            let mut random = lock(&self.random);
             (if random.one_in(6) { random.below(2) } else { random.next() }, random.one_in(3))
         };
         self.tally.power.fetch_add(1, Ordering::Relaxed);
-        let crashed = look(&fs.crash(seed), &model).map_err(|problem| format!("a crash with seed {seed}: {problem}"));
+        let crashed = verify(&fs.crash(seed), &model).map_err(|problem| format!("a crash with seed {seed}: {problem}"));
         let killed = if kills {
             self.tally.process.fetch_add(1, Ordering::Relaxed);
-            look(&fs.kill(), &model).map_err(|problem| format!("a kill: {problem}"))
+            verify(&fs.kill(), &model).map_err(|problem| format!("a kill: {problem}"))
         } else {
             Ok(())
         };
         if let Err(problem) = crashed.and(killed) {
             let text = format!("{}, with {:?} pending: {problem}", moment(), model.pending);
-            held(&self.violation).get_or_insert(text);
+            lock(&self.violation).get_or_insert(text);
         }
     }
 }
 
 /// Checks a crashed disk against the model, then checks that every partition accepts an append.
-fn look(fs: &Simulated, model: &Model) -> Result<(), String> {
-    let (broker, found) = look_without_appending(fs, model)?;
+fn verify(fs: &Simulated, model: &Model) -> Result<(), String> {
+    let (broker, found) = verify_without_appending(fs, model)?;
     let Some(topic) = &found.topic else { return Ok(()) };
     let opened = broker.topic(TOPIC).open().map_err(|error| error.to_string())?;
     let mut producer = opened.producer().map_err(|error| error.to_string())?;
@@ -312,7 +312,7 @@ fn look(fs: &Simulated, model: &Model) -> Result<(), String> {
 }
 
 /// Checks a crashed disk against the model. Returns the open broker and a model of the recovered state.
-fn look_without_appending(fs: &Simulated, model: &Model) -> Result<(Broker, Model), String> {
+fn verify_without_appending(fs: &Simulated, model: &Model) -> Result<(Broker, Model), String> {
     let broker = image::open(fs).map_err(|error| format!("cannot open the broker: {error}"))?;
     let opened = match broker.topic(TOPIC).open() {
         Err(Error::UnknownTopic { .. }) => None,
@@ -346,13 +346,13 @@ fn look_without_appending(fs: &Simulated, model: &Model) -> Result<(Broker, Mode
     partitions.resize(config.partitions as usize, Log::default());
     for (partition, log) in partitions.iter_mut().enumerate() {
         let at = |problem: String| format!("partition {partition}: {problem}");
-        *log = look_at_log(&opened, partition, log, &model.pending).map_err(at)?;
+        *log = verify_log(&opened, partition, log, &model.pending).map_err(at)?;
     }
     let topic = Some(TopicModel { id: Some(opened.id()), config: config.as_ref().clone(), partitions });
     Ok((broker, Model { topic, pending: Pending::Nothing, session: model.session }))
 }
 
-fn look_at_log(topic: &Topic, partition: usize, log: &Log, pending: &Pending) -> Result<Log, String> {
+fn verify_log(topic: &Topic, partition: usize, log: &Log, pending: &Pending) -> Result<Log, String> {
     let Range { start, end } = topic.offsets(partition as u32).map_err(|error| error.to_string())?;
     let may_begin = match pending {
         Pending::Start { partition: at, to } if *at == partition => [log.start, *to].contains(&start),

@@ -8,10 +8,10 @@ use std::time::Duration;
 use headwater::fs::Simulated;
 use headwater::{Acks, Broker, Consumer, Error, Producer, Record, Start, Topic, Visibility};
 
-use crate::image::{self, DIR, Found, GROUP, TOPIC};
+use crate::image::{self, DIR, GROUP, Recovered, TOPIC};
 use crate::model::{Loss, Model, Sent};
 use crate::random::Random;
-pub(crate) use crate::report::held;
+pub(crate) use crate::report::lock;
 
 /// Random settings that stay fixed for all sessions of one run.
 #[derive(Clone, Debug)]
@@ -136,10 +136,10 @@ impl World {
 
     /// Checks the offsets that the broker reports now, and records the flushed offsets as guarantees. Readers act on
     /// these offsets, so they must hold from the moment they are visible.
-    pub(crate) fn note_published(&self) -> Result<(), String> {
-        let Some(topic) = held(&self.topic).clone() else { return Ok(()) };
-        let mut model = held(&self.model);
-        let mut published = held(&self.published);
+    pub(crate) fn record_published(&self) -> Result<(), String> {
+        let Some(topic) = lock(&self.topic).clone() else { return Ok(()) };
+        let mut model = lock(&self.model);
+        let mut published = lock(&self.published);
         for (partition, metrics) in topic.metrics().iter().enumerate() {
             let (end, durable) = (metrics.log_end, metrics.durable_end);
             let log = &mut model.partitions[partition];
@@ -158,7 +158,7 @@ impl World {
     }
 
     pub(crate) fn take_violation(&self) -> Result<(), String> {
-        held(&self.violation).take().map_or(Ok(()), Err)
+        lock(&self.violation).take().map_or(Ok(()), Err)
     }
 }
 
@@ -182,21 +182,21 @@ impl Session {
         settings: &Settings,
         loss: Loss,
     ) -> Result<Result<Self, Error>, String> {
-        let model = held(&world.model).clone();
-        let found = image::look(fs, &model, loss)?;
+        let model = lock(&world.model).clone();
+        let found = image::verify(fs, &model, loss)?;
         Self::of(found, world, settings, loss)
     }
 
     /// Starts a session on a recovered broker, and adopts the recovered state into the model.
     pub(crate) fn of(
-        found: Found,
+        found: Recovered,
         world: &Arc<World>,
         settings: &Settings,
         loss: Loss,
     ) -> Result<Result<Self, Error>, String> {
-        let Found { broker, topic, ends, committed } = found;
+        let Recovered { broker, topic, ends, committed } = found;
         {
-            let mut model = held(&world.model);
+            let mut model = lock(&world.model);
             if let Some(topic) = &topic {
                 model.adopt(&ends, topic.metrics().iter().map(|metrics| metrics.durable_end));
             }
@@ -210,12 +210,12 @@ impl Session {
             None => create(&broker, settings),
         };
         let open = |topic: Topic| -> Result<Self, Error> {
-            held(&world.model).exists = true;
-            held(&world.published).clear();
+            lock(&world.model).exists = true;
+            lock(&world.published).clear();
             // Let the records of one call share one batch, up to the topic's batch limit.
             let producer = topic.producer_builder().batch_bytes(1 << 20);
             let (synced, appended) = (producer.clone().build()?, producer.acks(Acks::Appended).build()?);
-            *held(&world.topic) = Some(topic.clone());
+            *lock(&world.topic) = Some(topic.clone());
             let (world, settings) = (Arc::clone(world), settings.clone());
             Ok(Self { world, settings, broker, topic, synced, appended, group: None })
         };
@@ -233,12 +233,12 @@ impl Session {
         };
         let called = called.map_err(|problem| format!("{call:?}: {problem}"))?;
         self.world.take_violation()?;
-        self.world.note_published()?;
+        self.world.record_published()?;
         Ok(called)
     }
 
     fn model(&self) -> std::sync::MutexGuard<'_, Model> {
-        held(&self.world.model)
+        lock(&self.world.model)
     }
 
     fn producer(&mut self, acks: Acks) -> &mut Producer {
@@ -252,7 +252,7 @@ impl Session {
         let answer = self.producer(acks).send(record(&sent[0], partition)).map(|metadata| metadata.offset);
         Ok(match answer {
             Ok(offset) => self.acked(partition, acks, first, &[offset]).map(Ok)?,
-            Err(refused) => Err(self.refused(partition, first, *refused.error)),
+            Err(refused) => Err(self.record_failure(partition, first, *refused.error)),
         })
     }
 
@@ -290,7 +290,7 @@ impl Session {
                 Err(refused) => {
                     if refused.record.is_none() {
                         kept.push(sent);
-                        if !refused.error.is_fenced() {
+                        if !refused.error.is_partition_failed() {
                             return Err(format!(
                                 "a record's outcome is unknown, but the partition has not failed: {}",
                                 refused.error
@@ -309,8 +309,8 @@ impl Session {
         }
         Ok(match failed {
             None => Ok(()),
-            Some(error) if error.is_fenced() => {
-                self.model().at(partition).is_fenced = true;
+            Some(error) if error.is_partition_failed() => {
+                self.model().at(partition).is_failed = true;
                 Err(error)
             }
             Some(error) => Err(error),
@@ -348,7 +348,7 @@ impl Session {
                 Some(error) => {
                     let is_fenced = matches!(error, Error::Fenced { partition: at, .. } if at.partition == *partition);
                     if is_fenced {
-                        self.model().at(*partition).is_fenced = true;
+                        self.model().at(*partition).is_failed = true;
                         continue;
                     }
                     // These records are in the log, but may not be synced.
@@ -369,7 +369,7 @@ impl Session {
         let durable = self.topic.metrics().into_iter().map(|metrics| metrics.durable_end);
         for ((partition, end), durable) in ends.into_iter().enumerate().zip(durable) {
             let log = &model.partitions[partition];
-            let may_be_fenced = log.is_fenced || self.world.has_faults.load(Ordering::Relaxed);
+            let may_be_fenced = log.is_failed || self.world.has_faults.load(Ordering::Relaxed);
             let least = if visibility == Visibility::Durable || may_be_fenced { durable } else { log.appended };
             if end < least {
                 return Err(format!(
@@ -407,7 +407,7 @@ impl Session {
         let moved: Vec<(usize, u64)> =
             ends.iter().copied().enumerate().filter(|(at, end)| before[*at].1 != *end).collect();
         {
-            let mut model = held(&self.world.model);
+            let mut model = lock(&self.world.model);
             for (partition, end) in &moved {
                 model.partitions[*partition].commits.tried.push(*end);
             }
@@ -417,7 +417,7 @@ impl Session {
             self.group = None;
             return Ok(Err(error));
         }
-        let mut model = held(&self.world.model);
+        let mut model = lock(&self.world.model);
         for (partition, end) in moved {
             let log = &mut model.partitions[partition];
             log.commits.appended = Some(end);
@@ -456,7 +456,7 @@ impl Session {
         }
         let mut model = self.model();
         let log = model.at(partition);
-        if log.is_fenced {
+        if log.is_failed {
             return Err(format!("partition {partition}: {offsets:?} were acked after a failed sync"));
         }
         let end = first + offsets.len() as u64;
@@ -468,10 +468,10 @@ impl Session {
     }
 
     /// Records a failed send. The records from offset `from` are not in the log, unless the partition has failed.
-    fn refused(&self, partition: u32, from: u64, error: Error) -> Error {
+    fn record_failure(&self, partition: u32, from: u64, error: Error) -> Error {
         let mut model = self.model();
-        if error.is_fenced() {
-            model.at(partition).is_fenced = true;
+        if error.is_partition_failed() {
+            model.at(partition).is_failed = true;
         } else {
             model.take_back(partition, from);
         }
@@ -482,11 +482,11 @@ impl Session {
     pub(crate) fn close(self) -> Result<Result<(), Error>, String> {
         let Self { world, broker, .. } = self;
         let closed = broker.close(Duration::from_secs(60));
-        *held(&world.topic) = None;
+        *lock(&world.topic) = None;
         if closed.is_ok() {
-            let mut model = held(&world.model);
+            let mut model = lock(&world.model);
             for log in &mut model.partitions {
-                if log.is_fenced {
+                if log.is_failed {
                     return Err("close succeeded although a partition had failed".into());
                 }
                 log.synced = log.appended;
@@ -500,7 +500,7 @@ impl Session {
 
     /// Drops the broker without closing it.
     pub(crate) fn abandon(self) {
-        *held(&self.world.topic) = None;
+        *lock(&self.world.topic) = None;
     }
 }
 

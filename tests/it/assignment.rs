@@ -98,8 +98,8 @@ fn partitions_are_reassigned_when_members_join_and_leave() {
 #[test]
 fn stalled_member_is_evicted_and_its_commit_rejected() {
     let (broker, clock) = broker_with(2, 10);
-    let mut stalled = joining(&broker).poll_timeout(MINUTE).build().expect("a consumer");
-    let mut other = joining(&broker).poll_timeout(100 * MINUTE).build().expect("a consumer");
+    let mut stalled = joining(&broker).max_poll_interval(MINUTE).build().expect("a consumer");
+    let mut other = joining(&broker).max_poll_interval(100 * MINUTE).build().expect("a consumer");
     let batch = stalled.poll(Duration::ZERO).expect("a poll").expect("records");
     assert_eq!(batch.len(), 5, "this poll revoked one partition");
     clock.advance(MINUTE - Duration::from_millis(1));
@@ -123,8 +123,8 @@ fn stalled_member_is_evicted_and_its_commit_rejected() {
 #[test]
 fn member_waiting_in_poll_survives_timeout_and_clock_jump() {
     let (broker, clock) = broker_with(1, 0);
-    let mut waiting = joining(&broker).poll_timeout(MINUTE).build().expect("a consumer");
-    let mut other = joining(&broker).poll_timeout(1000 * MINUTE).build().expect("a consumer");
+    let mut waiting = joining(&broker).max_poll_interval(MINUTE).build().expect("a consumer");
+    let mut other = joining(&broker).max_poll_interval(1000 * MINUTE).build().expect("a consumer");
     let mut task = Context::from_waker(Waker::noop());
     {
         let mut poll = pin!(waiting.poll_async());
@@ -216,7 +216,8 @@ fn latest_start_skips_nothing_on_rebalance_before_first_commit() {
 #[test]
 fn static_member_keeps_partitions_until_session_timeout_or_replacement() {
     let (broker, clock) = broker_with(2, 0);
-    let named = |name: &str| joining(&broker).instance(name).session_timeout(MINUTE).build().expect("a consumer");
+    let named =
+        |name: &str| joining(&broker).group_instance_id(name).session_timeout(MINUTE).build().expect("a consumer");
     let (mut a, mut b) = (named("a"), named("b"));
     settle(&mut [&mut a, &mut b]);
     let (of_a, of_b) = (owned(&a), owned(&b));
@@ -245,7 +246,7 @@ fn static_member_keeps_partitions_until_session_timeout_or_replacement() {
 #[test]
 fn evicted_static_member_cannot_displace_its_successor() {
     let (broker, clock) = broker_with(2, 4);
-    let named = || joining(&broker).instance("a").poll_timeout(MINUTE).build().expect("a consumer");
+    let named = || joining(&broker).group_instance_id("a").max_poll_interval(MINUTE).build().expect("a consumer");
     let (mut stalled, mut other) = (named(), member(&broker));
     settle(&mut [&mut stalled, &mut other]);
     clock.advance(MINUTE);
@@ -308,7 +309,7 @@ fn async_member_takes_over_from_stalled_member() {
     let broker = crate::support::open_dir(dir.path());
     let topic = broker.topic("t").create().expect("a topic");
     topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
-    let mut stalled = joining(&broker).poll_timeout(Duration::from_millis(50)).build().expect("a consumer");
+    let mut stalled = joining(&broker).max_poll_interval(Duration::from_millis(50)).build().expect("a consumer");
     let batch = stalled.poll(Duration::ZERO).expect("a poll").expect("a record");
     let mut other = member(&broker);
     let lent = block_on(other.poll_async()).expect("a poll").len();
@@ -353,7 +354,7 @@ fn async_member_receives_revocation_and_can_commit() {
 fn offsets_of_empty_group_expire_after_offsets_retention() {
     const DAY: Duration = Duration::from_secs(86_400);
     let clock = Clock::manual(Timestamp(1_000_000));
-    let builder = || crate::support::builder_on(&crate::support::machine()).clock(clock.clone());
+    let builder = || crate::support::builder_on(&crate::support::simulated_fs()).clock(clock.clone());
     let refusal = builder().offsets_retention(Duration::from_secs(1)).open().expect_err("below the minimum");
     assert!(refusal.to_string().contains("offsets.retention.minutes"), "{refusal}");
 

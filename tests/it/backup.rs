@@ -10,11 +10,13 @@ use std::time::Duration;
 
 use headwater::fs::simulated::{Fault, FaultKind, OpKind, Operation};
 use headwater::fs::{Fs, Simulated};
-use headwater::inspect::{Directory, Seen};
-use headwater::{Broker, CleanupPolicy, Error, OnDamage, Principal, Record, Retention, Topic};
+use headwater::inspect::{Directory, Item};
+use headwater::{Broker, CleanupPolicy, Error, OnCorruption, Principal, Record, Retention, Topic};
 
-use crate::support::{SMALL, builder_on, close, directory, drain, machine, numbered, open_dir, open_on, partition_of};
-use crate::support::{quick, reader, records, segments, small_topic, until, values};
+use crate::support::{
+    SMALL, builder_on, close, directory, drain, numbered, open_dir, open_on, partition_of, simulated_fs,
+};
+use crate::support::{reader, records, segments, small_topic, unsynced_producer, values, wait_until};
 
 const COPY: &str = "/backups/copy";
 
@@ -61,7 +63,7 @@ fn backup_with(fs: &Simulated, broker: &Broker, at: Range<u64>, work: impl Fn() 
 #[test]
 fn backup_has_acked_records_and_offsets_within_its_logs() {
     for (at, burst) in [(1, 8), (3, 8), (6, 8), (9, 8), (13, 8), (16, 8), (40, 1)] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         // In name order, one topic is copied before the offsets topic and the other after it.
         let topic = |name| broker.topic(name).segment_bytes(SMALL).retention(Retention::forever().until_consumed());
@@ -95,7 +97,7 @@ fn backup_has_acked_records_and_offsets_within_its_logs() {
 #[test]
 fn backup_during_compaction_keeps_every_key_and_resurrects_none() {
     for at in [1, 2, 4, 6, 9, 12] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic =
             broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("created");
@@ -104,7 +106,7 @@ fn backup_during_compaction_keeps_every_key_and_resurrects_none() {
             .expect("altered");
         append(&topic, "deleted");
         (0..15).for_each(|number| _ = append(&topic, &format!("k{number}")));
-        quick(&topic).send(Record::tombstone("deleted")).expect("sent");
+        unsynced_producer(&topic).send(Record::tombstone("deleted")).expect("sent");
         commit(&broker, "t", 0);
         let source = broker.clone();
         let copy = backup_with(&fs, &broker, 0..at, move || {
@@ -140,15 +142,15 @@ fn backup_follows_new_and_deleted_topics_queue_acks_and_named_producers() {
         (1..3).for_each(|number| _ = producer.send(number, Record::new("job")).expect("sent"));
     };
     for at in 0..8 {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
-        quick(&small_topic(&broker, "doomed")).send(Record::new("v0")).expect("sent");
-        quick(&small_topic(&broker, "jobs")).send(Record::new("job")).expect("sent");
+        unsynced_producer(&small_topic(&broker, "doomed")).send(Record::new("v0")).expect("sent");
+        unsynced_producer(&small_topic(&broker, "jobs")).send(Record::new("job")).expect("sent");
         assert_eq!(take(&broker), Some(0));
         let source = broker.clone();
         let copy = backup_with(&fs, &broker, at..at + 1, move || {
             source.delete_topic("doomed").expect("deleted");
-            quick(&small_topic(&source, "new")).send(Record::new("v0")).expect("sent");
+            unsynced_producer(&small_topic(&source, "new")).send(Record::new("v0")).expect("sent");
             load(&source);
             assert_eq!(take(&source), Some(1));
         });
@@ -166,13 +168,13 @@ fn backup_follows_new_and_deleted_topics_queue_acks_and_named_producers() {
 fn broker_with_records(fs: &Simulated) -> (Broker, Topic) {
     let broker = open_on(fs);
     let topic = small_topic(&broker, "t");
-    numbered(0..3).iter().for_each(|value| _ = quick(&topic).send(Record::new(value)).expect("sent"));
+    numbered(0..3).iter().for_each(|value| _ = unsynced_producer(&topic).send(Record::new(value)).expect("sent"));
     (broker, topic)
 }
 
 #[test]
 fn interrupted_backup_is_rejected_or_complete() {
-    let fs = machine();
+    let fs = simulated_fs();
     let (broker, _) = broker_with_records(&fs);
     let images = Arc::new(Mutex::new(Vec::new()));
     let theirs = Arc::clone(&images);
@@ -199,7 +201,7 @@ fn interrupted_backup_is_rejected_or_complete() {
 #[test]
 fn failed_backup_leaves_an_empty_target_and_can_be_repeated() {
     for at in 0.. {
-        let fs = machine();
+        let fs = simulated_fs();
         let (broker, _) = broker_with_records(&fs);
         fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::WriteAt).after(fs.operations_of(OpKind::WriteAt) + at));
         let Err(error) = broker.backup(COPY) else { return assert!(at > 3, "{at} writes") };
@@ -211,7 +213,7 @@ fn failed_backup_leaves_an_empty_target_and_can_be_repeated() {
 
 #[test]
 fn backup_of_corrupt_log_fails_unless_corruption_is_skipped() {
-    let fs = machine();
+    let fs = simulated_fs();
     let (broker, topic) = broker_with_records(&fs);
     let segment = segments(&fs, &topic).remove(0);
     close(broker);
@@ -223,9 +225,9 @@ fn backup_of_corrupt_log_fails_unless_corruption_is_skipped() {
     let refusal = builder_on(&fs).backup(COPY).expect_err("it is corrupt");
     assert!(matches!(&refusal, Error::Damaged(damage) if (damage.from, damage.to) == (1, 2)), "{refusal}");
 
-    let report = builder_on(&fs).on_damage(OnDamage::Skip).backup(COPY).expect("backed up");
+    let report = builder_on(&fs).on_corruption(OnCorruption::Skip).backup(COPY).expect("backed up");
     assert_eq!(report.skipped.iter().map(|damage| (damage.from, damage.to)).collect::<Vec<_>>(), [(1, 2)]);
-    let copy = builder_on(&fs).data_dir(COPY).on_damage(OnDamage::Skip).open().expect("it opens");
+    let copy = builder_on(&fs).data_dir(COPY).on_corruption(OnCorruption::Skip).open().expect("it opens");
     let read = drain(&mut reader(&copy.topic("t").open().expect("it opens")));
     assert_eq!(read.iter().map(|record| record.offset).collect::<Vec<_>>(), [0, 2]);
 }
@@ -248,7 +250,7 @@ fn backup_target_must_be_empty_and_outside_the_source() {
     Directory::open(&target).and_then(|copy| copy.check()).expect("the first backup is intact");
 
     let greedy = Broker::builder().data_dir(&data).min_free_bytes(u64::MAX);
-    quick(&small_topic(&broker, "t")).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).send(Record::new("v0")).expect("sent");
     assert!(greedy.backup(dir.path().join("full")).expect_err("no disk is that large").is_full());
 
     let guarded = Broker::builder().in_memory().deny_by_default().open().expect("it opens");
@@ -259,7 +261,7 @@ fn backup_target_must_be_empty_and_outside_the_source() {
 #[test]
 fn backup_of_in_memory_broker_is_compact_on_disk() {
     let (dir, broker) = (directory(), Broker::in_memory().expect("it opens"));
-    quick(&broker.topic("t").create().expect("created")).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&broker.topic("t").create().expect("created")).send(Record::new("v0")).expect("sent");
     let report = broker.backup(dir.path()).expect("backed up");
     assert_eq!((report.topics, report.skipped.len()), (1, 0));
     assert!(
@@ -283,8 +285,8 @@ fn verify(path: &Path) {
     directory.check().expect("the files are consistent");
     for partition in directory.partitions() {
         let read = directory.read(&partition, |seen| match seen {
-            Seen::Record(_) => ControlFlow::Continue(()),
-            Seen::Damage(damage) => panic!("{damage}"),
+            Item::Record(_) => ControlFlow::Continue(()),
+            Item::Damage(damage) => panic!("{damage}"),
         });
         assert!(matches!(read, Ok(_) | Err(Error::TopicDeleted { .. })), "{read:?}");
     }
@@ -317,7 +319,7 @@ fn backup_and_verify_of_a_real_directory_under_concurrent_load() {
         });
         let backups = scope.spawn(|| {
             for round in 1..=4 {
-                until("the logs roll", || acked.load(Ordering::SeqCst) >= 25 * round);
+                wait_until("the logs roll", || acked.load(Ordering::SeqCst) >= 25 * round);
                 let (before, target) = (acked.load(Ordering::SeqCst), dir.path().join(round.to_string()));
                 broker.backup(&target).expect("backed up");
                 verify(&target);

@@ -10,7 +10,9 @@ use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::{Broker, Error, Record};
 
-use crate::support::{DATA, builder_on, close, directory, files, machine, open_dir, open_on, quick, segments};
+use crate::support::{
+    DATA, builder_on, close, directory, files, open_dir, open_on, segments, simulated_fs, unsynced_producer,
+};
 use crate::support::{small_topic, values};
 
 #[test]
@@ -20,7 +22,7 @@ fn open_creates_parent_directories_and_reopen_keeps_data() {
     let broker = open_dir(&path);
     assert_eq!(broker.data_dir(), path);
     assert_eq!(broker.topics(), []);
-    quick(&small_topic(&broker, "orders")).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&small_topic(&broker, "orders")).send(Record::new("v0")).expect("sent");
     close(broker);
     let broker = open_dir(&path);
     assert_eq!(broker.topics().iter().map(|name| name.as_str()).collect::<Vec<_>>(), ["orders"]);
@@ -36,7 +38,7 @@ fn new_directories_are_private_and_existing_modes_are_kept() {
     let mode = |path: &str| fs::metadata(dir.path().join(path)).expect("the file exists").permissions().mode() & 0o777;
     let open = |path: &str| {
         let broker = open_dir(&dir.path().join(path));
-        quick(&small_topic(&broker, "orders")).send(Record::new("v")).expect("sent");
+        unsynced_producer(&small_topic(&broker, "orders")).send(Record::new("v")).expect("sent");
         close(broker);
     };
     open("new");
@@ -52,7 +54,7 @@ fn open_accepts_empty_or_partly_initialized_directory() {
     let dir = directory();
     close(open_dir(dir.path()));
 
-    let fs = machine();
+    let fs = simulated_fs();
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncDir));
     let refusal = builder_on(&fs).open().expect_err("the directory cannot be synced");
     assert!(matches!(&refusal, Error::Io { what: "sync", path, .. } if path == Path::new(DATA)), "{refusal}");
@@ -96,7 +98,7 @@ fn missing_data_dir_error_names_the_setting() {
 
 #[test]
 fn io_error_on_open_names_operation_and_path() {
-    let fs = machine();
+    let fs = simulated_fs();
     for (kind, what) in [(OpKind::CreateDir, "create"), (OpKind::Lock, "lock"), (OpKind::List, "list")] {
         // The directory must exist, or there is nothing to list.
         let path = Path::new(DATA);
@@ -113,7 +115,7 @@ fn io_error_on_open_names_operation_and_path() {
 #[test]
 fn directory_stays_locked_until_last_handle_is_dropped() {
     for is_simulated in [false, true] {
-        let (dir, fs) = (directory(), machine());
+        let (dir, fs) = (directory(), simulated_fs());
         let open = || match is_simulated {
             true => builder_on(&fs).open(),
             false => Broker::open(dir.path()),
@@ -144,7 +146,7 @@ fn directory_stays_locked_until_last_handle_is_dropped() {
 fn child_process_holds_directory_until_stdin_closes() {
     let path = std::env::var_os("HEADWATER_TEST_DIR").expect("the parent sets HEADWATER_TEST_DIR");
     let broker = Broker::open(path).expect("the directory is unlocked");
-    quick(&small_topic(&broker, "t")).send(Record::new("theirs")).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).send(Record::new("theirs")).expect("sent");
     let mut out = std::io::stdout();
     writeln!(out, "\nit is open").and_then(|()| out.flush()).expect("stdout is open");
     std::io::stdin().read_line(&mut String::new()).expect("stdin is readable");
@@ -179,10 +181,10 @@ fn files_of_newer_version_are_rejected_and_left_unchanged() {
             *bytes = text.into_bytes();
         })
     };
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    quick(&topic).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
     let segment = segments(&fs, &topic).remove(0);
     let control = files(&fs, &topic, "control").remove(0);
     close(broker);
@@ -222,7 +224,7 @@ fn files_of_newer_version_are_rejected_and_left_unchanged() {
 
 #[test]
 fn corrupt_topic_metadata_is_rejected_not_treated_as_empty() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     small_topic(&broker, "t");
     close(broker);
@@ -241,7 +243,7 @@ fn corrupt_topic_metadata_is_rejected_not_treated_as_empty() {
 fn in_memory_brokers_are_independent_and_clones_share_state() {
     let (one, other) = (Broker::in_memory().expect("a broker"), Broker::in_memory().expect("another"));
     let clone = one.clone();
-    quick(&small_topic(&one, "t")).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&small_topic(&one, "t")).send(Record::new("v0")).expect("sent");
     drop(one);
     assert_eq!(other.topic("t").open().expect_err("does not exist").kind(), "unknown_topic");
     assert_eq!(values(&clone.topic("t").open().expect("opened")), ["v0"]);

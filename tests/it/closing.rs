@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::fs::simulated::OpKind;
-use headwater::{Acks, Broker, Ended, Record, Start, Visibility};
+use headwater::{Acks, Broker, Record, ShutdownKind, Start, Visibility};
 
 use crate::support::{
-    FOR_EVER, Gate, PATIENCE, SMALL, block_on, builder_on, close, directory, joined, machine, numbered, open_dir,
-    open_on, patient, quick, reader, small_topic, values,
+    FOREVER, Gate, SMALL, TEST_TIMEOUT, block_on, builder_on, close, directory, join_thread, lingering_producer,
+    numbered, open_dir, open_on, reader, simulated_fs, small_topic, unsynced_producer, values,
 };
 
 /// Sends until the broker is closed or `is_over` is set. Returns the number of acked records.
-fn send_until_refused(topic: &headwater::Topic, partition: u32, is_over: &AtomicBool) -> usize {
-    let mut producer = patient(topic, Acks::Appended);
+fn send_until_closed(topic: &headwater::Topic, partition: u32, is_over: &AtomicBool) -> usize {
+    let mut producer = lingering_producer(topic, Acks::Appended);
     for number in 0.. {
         if is_over.load(Ordering::SeqCst) {
             return number;
@@ -53,16 +53,16 @@ fn reopen_after_close_with_sends_in_flight_keeps_acked_records() {
         let before: Vec<u64> = (0..2).map(|partition| topic.offsets(partition).expect("a partition").end).collect();
         let threads = [0, 1].map(|partition| {
             let topic = topic.clone();
-            thread::spawn(move || send_until_refused(&topic, partition, &AtomicBool::new(false)))
+            thread::spawn(move || send_until_closed(&topic, partition, &AtomicBool::new(false)))
         });
         let log_end = || topic.metrics().iter().map(|partition| partition.records_appended).min();
-        crate::support::until("both send", || log_end() > Some(3));
+        crate::support::wait_until("both send", || log_end() > Some(3));
         close(broker);
         // The producer threads may still be running, but the directory must already be unlocked.
         let next = Broker::open(dir.path()).expect("the directory is free at once");
         drop(next);
         for (slot, thread) in threads.into_iter().enumerate() {
-            acked[slot] = before[slot] as usize + joined("a producer sees the close", thread);
+            acked[slot] = before[slot] as usize + join_thread("a producer sees the close", thread);
         }
     }
 }
@@ -79,14 +79,14 @@ fn reopen_after_dropping_all_handles_keeps_acked_records() {
         let is_over = Arc::new(AtomicBool::new(false));
         let thread = {
             let (topic, is_over) = (topic.clone(), Arc::clone(&is_over));
-            thread::spawn(move || send_until_refused(&topic, 0, &is_over))
+            thread::spawn(move || send_until_closed(&topic, 0, &is_over))
         };
-        crate::support::until("it sends", || topic.metrics()[0].records_appended > 3);
+        crate::support::wait_until("it sends", || topic.metrics()[0].records_appended > 3);
         // The timer thread of a lingering producer must not keep the directory locked.
         let mut lingering = topic.producer_builder().linger(Duration::from_millis(1)).build().expect("a producer");
         drop(lingering.send_nowait(Record::new("lingering")).expect("accepted"));
         is_over.store(true, Ordering::SeqCst);
-        acked = end + joined("the producer ends", thread) as u64 + 1;
+        acked = end + join_thread("the producer ends", thread) as u64 + 1;
         drop((broker, topic));
         drop(lingering);
     }
@@ -98,11 +98,11 @@ fn dropping_producer_and_broker_appends_buffered_records() {
     for acks in [Acks::Appended, Acks::Synced] {
         let fs = Simulated::memory();
         let broker = open_on(&fs);
-        quick(&small_topic(&broker, "t")).send(Record::new("v0")).expect("sent");
+        unsynced_producer(&small_topic(&broker, "t")).send(Record::new("v0")).expect("sent");
         close(broker);
 
         let broker = open_on(&fs);
-        let mut producer = patient(&small_topic(&broker, "t"), acks);
+        let mut producer = lingering_producer(&small_topic(&broker, "t"), acks);
         let ticket = producer.send_nowait(Record::new("v1")).expect("accepted");
         drop(ticket);
         drop(broker);
@@ -115,14 +115,14 @@ fn dropping_producer_and_broker_appends_buffered_records() {
 fn send_future_of_dropped_broker_does_not_overwrite_newer_records() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
-    let mut producer = patient(&small_topic(&broker, "t"), Acks::Appended);
+    let mut producer = lingering_producer(&small_topic(&broker, "t"), Acks::Appended);
     producer.send(Record::new("v0")).expect("sent");
     let ticket = producer.send_nowait(Record::new("v1")).expect("accepted");
     drop((broker, producer));
     let Ok(next) = builder_on(&fs).open() else { return };
     let topic = small_topic(&next, "t");
     let mut found = values(&topic);
-    quick(&topic).send(Record::new("theirs")).expect("sent");
+    unsynced_producer(&topic).send(Record::new("theirs")).expect("sent");
     found.push("theirs".into());
     match ticket.wait() {
         Ok(offset) => {
@@ -139,7 +139,7 @@ fn close_flushes_buffered_records_and_completes_futures() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).create().expect("a topic");
-    let mut producer = patient(&topic, Acks::Synced);
+    let mut producer = lingering_producer(&topic, Acks::Synced);
     let mut take = |value, partition| producer.send_nowait(Record::new(value).partition(partition)).expect("accepted");
     let tickets = [take("v0", 0), take("v2", 1), take("v1", 0)];
     close(broker);
@@ -147,12 +147,12 @@ fn close_flushes_buffered_records_and_completes_futures() {
     let broker = open_dir(dir.path());
     let topic = broker.topic("t").open().expect("a topic");
     assert_eq!(values(&topic), numbered(0..3));
-    assert!(topic.recovery().all(|report| report.ended == Ended::Closed && report.torn.is_none()));
+    assert!(topic.recovery().all(|report| report.ended == ShutdownKind::Closed && report.torn.is_none()));
 }
 
 #[test]
 fn recovery_reports_how_previous_session_ended() {
-    let fs = machine();
+    let fs = simulated_fs();
     let ended = |fs: &Simulated| {
         let broker = open_on(fs);
         let topic = small_topic(&broker, "t");
@@ -161,17 +161,17 @@ fn recovery_reports_how_previous_session_ended() {
         (broker, ended)
     };
     let (broker, first) = ended(&fs);
-    assert_eq!(first, Ended::New);
+    assert_eq!(first, ShutdownKind::New);
     close(broker);
     let (broker, second) = ended(&fs);
-    assert_eq!(second, Ended::Closed);
+    assert_eq!(second, ShutdownKind::Closed);
     drop(broker);
     let (_broker, third) = ended(&fs);
-    assert_eq!(third, Ended::ProcessDied, "dropping counts as a process exit");
+    assert_eq!(third, ShutdownKind::ProcessDied, "dropping counts as a process exit");
     let (_broker, fourth) = ended(&fs.kill());
-    assert_eq!(fourth, Ended::ProcessDied);
+    assert_eq!(fourth, ShutdownKind::ProcessDied);
     let (_broker, fifth) = ended(&fs.crash(0));
-    assert_eq!(fifth, Ended::MachineDied);
+    assert_eq!(fifth, ShutdownKind::MachineDied);
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn closed_broker_rejects_calls_and_returns_the_record() {
     assert_eq!(refused.into_inner().value_bytes(), Some(&b"v2"[..]));
     let refused = producer.send_batch(&[Record::new("v3")]).expect_err("closed");
     assert!(refused.error.is_closed() && refused.sent == [None], "{refused}");
-    assert!(consumer.poll(FOR_EVER).expect_err("closed").is_closed());
+    assert!(consumer.poll(FOREVER).expect_err("closed").is_closed());
     assert!(block_on(consumer.poll_async()).expect_err("closed").is_closed());
     assert!(topic.producer().expect_err("closed").is_closed());
     assert!(topic.consumer(Start::Earliest).build().expect_err("closed").is_closed());
@@ -202,7 +202,7 @@ fn closed_broker_rejects_calls_and_returns_the_record() {
     assert!(again.topic("t").open().expect_err("closed").is_closed());
     assert!(again.topic("u").create().expect_err("closed").is_closed());
     assert_eq!(topic.metrics()[0].log_end, 1, "rejected records were not appended");
-    again.close(PATIENCE).expect("closing twice is fine");
+    again.close(TEST_TIMEOUT).expect("closing twice is fine");
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn close_wakes_waiting_poll_with_closed_error() {
             let thread = thread::spawn(move || {
                 started.send(()).expect("the test is receiving");
                 let polled = match is_async {
-                    false => consumer.poll(FOR_EVER).map(|_| ()),
+                    false => consumer.poll(FOREVER).map(|_| ()),
                     true => block_on(consumer.poll_async()).map(|_| ()),
                 };
                 polled.expect_err("there were no records to fetch")
@@ -226,7 +226,7 @@ fn close_wakes_waiting_poll_with_closed_error() {
             // The thread is usually blocked by now. If it is not, the test covers less but still passes.
             (0..2000).for_each(|_| thread::yield_now());
             close(broker);
-            let error = joined(&format!("a {visibility:?} poll sees the close"), thread);
+            let error = join_thread(&format!("a {visibility:?} poll sees the close"), thread);
             assert!(error.is_closed(), "{error}");
         }
     }
@@ -237,12 +237,12 @@ fn close_times_out_and_continues_in_background() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    quick(&topic).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
     let gate = Gate::hold(&fs, OpKind::SyncData, |_| true);
     let clone = broker.clone();
     let late = broker.close(Duration::ZERO).expect_err("the fsync is blocked");
     assert_eq!(late.kind(), "timeout", "{late}");
-    gate.until_somebody_waits();
+    gate.wait_until_blocked();
     let refused = builder_on(&fs).open().expect_err("the directory is still being written");
     assert_eq!(refused.kind(), "locked");
     // A second close waits for the first, and must not unlock the directory while the first is still running.
@@ -250,23 +250,23 @@ fn close_times_out_and_continues_in_background() {
     assert_eq!(late.kind(), "timeout", "{late}");
     assert_eq!(builder_on(&fs).open().expect_err("still locked").kind(), "locked");
     gate.open();
-    crate::support::until("the background close ends", || builder_on(&fs).open().is_ok());
+    crate::support::wait_until("the background close ends", || builder_on(&fs).open().is_ok());
     let topic = small_topic(&open_on(&fs), "t");
     assert_eq!(values(&topic), numbered(0..1));
-    assert_eq!(topic.recovery().next().expect("a partition").ended, Ended::Closed);
+    assert_eq!(topic.recovery().next().expect("a partition").ended, ShutdownKind::Closed);
 }
 
 #[test]
 fn cancelled_close_async_continues_in_background() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
-    quick(&small_topic(&broker, "t")).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).send(Record::new("v0")).expect("sent");
     block_on(broker.close_async()).expect("closed");
 
     let broker = open_on(&fs);
-    quick(&small_topic(&broker, "t")).send(Record::new("v1")).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).send(Record::new("v1")).expect("sent");
     let gate = Gate::hold(&fs, OpKind::SyncData, |_| true);
-    let woken = Arc::new(crate::support::Woken::default());
+    let woken = Arc::new(crate::support::CountingWaker::default());
     {
         let waker = std::task::Waker::from(Arc::clone(&woken));
         let mut closing = std::pin::pin!(broker.close_async());
@@ -274,8 +274,11 @@ fn cancelled_close_async_continues_in_background() {
         assert!(polled.is_pending(), "the fsync is blocked");
     }
     gate.open();
-    crate::support::until("the background close ends", || builder_on(&fs).open().is_ok());
+    crate::support::wait_until("the background close ends", || builder_on(&fs).open().is_ok());
     assert_eq!(woken.times(), 0, "a task that was cancelled was woken");
     let topic = small_topic(&open_on(&fs), "t");
-    assert_eq!((values(&topic), topic.recovery().next().expect("a partition").ended), (numbered(0..2), Ended::Closed));
+    assert_eq!(
+        (values(&topic), topic.recovery().next().expect("a partition").ended),
+        (numbered(0..2), ShutdownKind::Closed)
+    );
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use headwater::codec::{Bytes, Codec, CodecError, Utf8};
 use headwater::{Acks, Broker, Error, Record, Start, Timestamp, TypedRecord};
 
-use crate::support::{FOR_EVER, block_on, close, directory, open_dir, quick};
+use crate::support::{FOREVER, block_on, close, directory, open_dir, unsynced_producer};
 
 /// Codec for decimal numbers. It fails to encode 7, as JSON fails to encode some values.
 struct Decimal;
@@ -46,7 +46,7 @@ fn typed_sends_preserve_value_key_headers_timestamp_and_order() {
     let topic = broker.topic("t").partitions(3).create().expect("a topic");
     let numbers = topic.typed(Decimal);
     let mut producer =
-        numbers.producer_with(|builder| builder.acks(Acks::Appended).linger(FOR_EVER)).expect("a producer");
+        numbers.producer_with(|builder| builder.acks(Acks::Appended).linger(FOREVER)).expect("a producer");
     producer.send(&0).expect("sent");
     producer.send_keyed("k", &1).expect("sent");
     let ticket = producer.send_nowait(&2).expect("accepted");
@@ -113,7 +113,7 @@ fn unencodable_value_is_rejected_before_sending() {
 fn undecodable_record_is_reported_and_next_poll_continues() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
-    quick(&topic).send_batch(&["1", "one", "2"].map(Record::new)).expect("sent");
+    unsynced_producer(&topic).send_batch(&["1", "one", "2"].map(Record::new)).expect("sent");
     let group = || broker.consumer("g", Start::Earliest).topics(["t"]).max_poll_records(2).build().expect("a member");
 
     // A consumer that stops at the error has committed nothing, so the next consumer gets the same error.
@@ -122,7 +122,7 @@ fn undecodable_record_is_reported_and_next_poll_continues() {
         let batch = stopping.poll(Duration::ZERO).expect("a poll").expect("records");
         let sum: headwater::Result<u32> = batch.iter().map(|record| Ok(record?.into_value().unwrap_or_default())).sum();
         let refusal = sum.expect_err("`one` is no number");
-        assert_eq!(refusal.to_string(), "offset 1 of t-0 is no value of type u32: invalid digit found in string");
+        assert_eq!(refusal.to_string(), "offset 1 of t-0 cannot be decoded as u32: invalid digit found in string");
         assert!(matches!(refusal, Error::Codec { .. }));
         drop(batch);
         let batch = stopping.poll(Duration::ZERO).expect("a poll").expect("the position has advanced");
@@ -160,7 +160,7 @@ fn dyn_codec_is_shared_between_threads() {
                 for number in 0..100 {
                     drop(producer.send_nowait(&(100 + 100 * thread + number)).expect("accepted"));
                 }
-                producer.close(FOR_EVER).expect("closed");
+                producer.close(FOREVER).expect("closed");
             });
         }
     });
@@ -217,5 +217,5 @@ fn serde_values_round_trip_as_json_and_postcard() {
     let mut consumer = small.typed::<Order, _>(Json).consumer(Start::Earliest).expect("a consumer");
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
     let refused = batch.iter().next().expect("a record").expect_err("not JSON");
-    assert!(refused.to_string().starts_with("offset 0 of small-0 is no value of type it::codec::"), "{refused}");
+    assert!(refused.to_string().starts_with("offset 0 of small-0 cannot be decoded as it::codec::"), "{refused}");
 }

@@ -12,19 +12,20 @@ use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::time::Clock;
 use headwater::{
-    Broker, BrokerBuilder, CleanupPolicy, Error, Housekept, OnDamage, Record, Retention, SendError, Start, Timestamp,
-    Topic, TopicConfig, Visibility,
+    Broker, BrokerBuilder, CleanupPolicy, Error, HousekeepingReport, OnCorruption, Record, Retention, SendError, Start,
+    Timestamp, Topic, TopicConfig, Visibility,
 };
 
 use crate::support::{
-    Gate, PATIENCE, SMALL, builder_on, close, files, joined, machine, partition_of, reader, segments, until,
+    Gate, SMALL, TEST_TIMEOUT, builder_on, close, files, join_thread, partition_of, reader, segments, simulated_fs,
+    wait_until,
 };
 
 const START: Timestamp = Timestamp(1_700_000_000_000);
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Offset, key and value of a record.
-type Kept = (u64, Vec<u8>, Option<Vec<u8>>);
+type LogEntry = (u64, Vec<u8>, Option<Vec<u8>>);
 
 fn clocked(fs: &Simulated) -> (Clock, BrokerBuilder) {
     let clock = Clock::manual(START);
@@ -47,7 +48,7 @@ fn eager_topic(broker: &Broker) -> Topic {
 }
 
 /// Reads all records from `start` on.
-fn read_from(topic: &Topic, start: Start) -> Vec<Kept> {
+fn read_from(topic: &Topic, start: Start) -> Vec<LogEntry> {
     let mut consumer = topic.consumer(start).build().expect("a consumer");
     let mut read = Vec::new();
     while let Some(batch) = consumer.poll(Duration::ZERO).expect("a poll") {
@@ -59,16 +60,16 @@ fn read_from(topic: &Topic, start: Start) -> Vec<Kept> {
     read
 }
 
-fn read(topic: &Topic) -> Vec<Kept> {
+fn read(topic: &Topic) -> Vec<LogEntry> {
     read_from(topic, Start::Earliest)
 }
 
-fn offsets(kept: &[Kept]) -> Vec<u64> {
+fn offsets(kept: &[LogEntry]) -> Vec<u64> {
     kept.iter().map(|(offset, ..)| *offset).collect()
 }
 
 /// Returns the latest value of each key after applying the records in order.
-fn state(kept: &[Kept]) -> BTreeMap<Vec<u8>, Vec<u8>> {
+fn state(kept: &[LogEntry]) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut state = BTreeMap::new();
     for (_, key, value) in kept {
         match value {
@@ -97,7 +98,7 @@ fn roll(topic: &Topic) {
     }
 }
 
-fn housekeep(broker: &Broker) -> Housekept {
+fn housekeep(broker: &Broker) -> HousekeepingReport {
     broker.housekeep().expect("housekeeping succeeds")
 }
 
@@ -105,7 +106,7 @@ fn housekeep(broker: &Broker) -> Housekept {
 
 #[test]
 fn compaction_keeps_last_record_of_each_key_at_its_offset() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
     send_in_turn(&topic, &["a", "b", "c"], 300);
@@ -156,7 +157,7 @@ fn compacted_topic_rejects_record_without_key() {
 
 #[test]
 fn keyless_records_from_before_compaction_was_enabled_are_kept() {
-    let broker = clocked(&machine()).1.open().expect("opens");
+    let broker = clocked(&simulated_fs()).1.open().expect("opens");
     let mut config = eager();
     config.cleanup_policy = CleanupPolicy::Delete;
     let topic = broker.topic("t").config(config).create().expect("created");
@@ -173,7 +174,7 @@ fn keyless_records_from_before_compaction_was_enabled_are_kept() {
 
 #[test]
 fn tombstone_expires_after_delete_retention_and_key_stays_deleted() {
-    let fs = machine();
+    let fs = simulated_fs();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("opens");
     let topic = eager_topic(&broker);
@@ -206,7 +207,7 @@ fn tombstone_expires_after_delete_retention_and_key_stays_deleted() {
 
 #[test]
 fn tombstone_retention_starts_at_first_compaction() {
-    let fs = machine();
+    let fs = simulated_fs();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("opens");
     let topic = eager_topic(&broker);
@@ -223,7 +224,7 @@ fn tombstone_retention_starts_at_first_compaction() {
 
 #[test]
 fn compaction_respects_min_lag_and_dirty_ratio() {
-    let fs = machine();
+    let fs = simulated_fs();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("opens");
     let mut config = eager();
@@ -249,7 +250,7 @@ fn compaction_respects_min_lag_and_dirty_ratio() {
 
 #[test]
 fn keys_exceeding_memory_limit_are_compacted_in_several_passes() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = clocked(&fs).1.compaction_memory(0).open().expect("opens");
     let topic = eager_topic(&broker);
     let mut producer = topic.producer().expect("a producer");
@@ -277,7 +278,7 @@ fn keys_exceeding_memory_limit_are_compacted_in_several_passes() {
 
 #[test]
 fn small_adjacent_segments_are_merged() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
     for round in 0..6 {
@@ -296,7 +297,7 @@ fn small_adjacent_segments_are_merged() {
 
 #[test]
 fn compaction_preserves_consumer_progress_and_borrowed_records() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
     send_in_turn(&topic, &["a", "b", "c"], 300);
@@ -338,7 +339,7 @@ fn reader_of(topic: &Topic, first: u64) -> headwater::Consumer {
 
 #[test]
 fn start_at_removed_offset_or_timestamp_finds_next_record() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
     let mut producer = topic.producer().expect("a producer");
@@ -362,7 +363,7 @@ fn start_at_removed_offset_or_timestamp_finds_next_record() {
 
 #[test]
 fn consumer_reaches_high_watermark_across_trailing_gap() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = clocked(&fs).1.open().expect("opens");
     let mut config = eager();
     (config.flush_interval, config.delete_retention) = (None, Duration::ZERO);
@@ -375,7 +376,7 @@ fn consumer_reaches_high_watermark_across_trailing_gap() {
         producer.send(bulk(key)).expect("sent");
     }
     producer.send(Record::tombstone(b"k")).expect("the last of its segment");
-    crate::support::quick(&topic).send(bulk("e")).expect("sent");
+    crate::support::unsynced_producer(&topic).send(bulk("e")).expect("sent");
     drop((producer, topic, broker));
     // Finds a crash after which the second segment exists but is empty.
     let (fs, broker, topic) = (0..500)
@@ -391,7 +392,7 @@ fn consumer_reaches_high_watermark_across_trailing_gap() {
     housekeep(&broker);
     assert_eq!(offsets(&read(&topic)), [1, 2, 3, 4], "the tombstone has expired");
     // The next record is appended but not fsynced.
-    crate::support::quick(&topic).send(bulk("e")).expect("sent");
+    crate::support::unsynced_producer(&topic).send(bulk("e")).expect("sent");
     housekeep(&broker);
     assert_eq!(offsets(&read(&topic)), [1, 2, 3, 4, 6]);
     let durable = topic.consumer(Start::Earliest).visibility(Visibility::Durable).build();
@@ -400,13 +401,13 @@ fn consumer_reaches_high_watermark_across_trailing_gap() {
     assert!(durable.poll(Duration::ZERO).expect("a poll").is_none());
     assert_eq!((durable.position(&partition_of("t", 0)), durable.lag()), (Some(6), 0));
     topic.producer().expect("a producer").send(bulk("f")).expect("sent");
-    assert_eq!(durable.poll(PATIENCE).expect("a poll").expect("new records").len(), 2);
+    assert_eq!(durable.poll(TEST_TIMEOUT).expect("a poll").expect("new records").len(), 2);
     assert_eq!(fs.files().iter().filter(|path| path.to_string_lossy().ends_with(".swap")).count(), 0);
 }
 
 #[test]
 fn lost_frames_in_compacted_segment_are_reported_as_corruption() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
     let keys: Vec<String> = (0..90).map(|number| format!("{number}")).collect();
@@ -433,7 +434,7 @@ fn lost_frames_in_compacted_segment_are_reported_as_corruption() {
         drop(topic);
         close(opened);
 
-        let opened = builder_on(&fs).on_damage(OnDamage::Skip).open().expect("opens");
+        let opened = builder_on(&fs).on_corruption(OnCorruption::Skip).open().expect("opens");
         let topic = eager_topic(&opened);
         let left = read(&topic);
         assert!(left.len() < kept.len() && left.iter().all(|record| kept.contains(record)), "byte {at}");
@@ -464,7 +465,7 @@ impl Random {
 /// Every record that was sent, including tombstones, in offset order.
 #[derive(Default)]
 struct Model {
-    sent: Vec<Kept>,
+    sent: Vec<LogEntry>,
 }
 
 impl Model {
@@ -517,7 +518,7 @@ impl Model {
 fn random_runs_preserve_last_value_of_each_key() {
     for seed in 0..40 {
         let mut random = Random(seed);
-        let mut fs = machine();
+        let mut fs = simulated_fs();
         let clock = Clock::manual(START);
         let mut model = Model::default();
         let open = |fs: &Simulated| {
@@ -531,7 +532,7 @@ fn random_runs_preserve_last_value_of_each_key() {
             let mut seen = Vec::new();
             for _ in 0..random.below(4) {
                 model.send_some(&topic, &mut random);
-                let before = seen.last().map_or(0, |record: &Kept| record.0);
+                let before = seen.last().map_or(0, |record: &LogEntry| record.0);
                 for _ in 0..random.below(50) {
                     let Some(batch) = behind.poll(Duration::ZERO).expect("a poll") else { break };
                     seen.extend(batch.iter().map(|record| {
@@ -583,7 +584,7 @@ fn random_runs_preserve_last_value_of_each_key() {
 
 #[test]
 fn io_error_during_compaction_loses_no_record() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
     send_in_turn(&topic, &["a", "b", "c", "d"], 300);
@@ -620,7 +621,7 @@ fn io_error_during_compaction_loses_no_record() {
 
 #[test]
 fn close_stops_compaction_before_further_renames() {
-    let fs = machine();
+    let fs = simulated_fs();
     for kind in [OpKind::SyncData, OpKind::Rename] {
         let fs = fs.kill();
         let broker = clocked(&fs).1.open().expect("opens");
@@ -630,22 +631,22 @@ fn close_stops_compaction_before_further_renames() {
         let gate = Gate::hold(&fs, kind, |path| path.to_string_lossy().ends_with(".cleaned"));
         let clone = broker.clone();
         let compaction = std::thread::spawn(move || clone.housekeep());
-        gate.until_somebody_waits();
+        gate.wait_until_blocked();
         // Close waits for a rename in progress, but not for any other compaction I/O.
-        let closing = std::thread::spawn(move || broker.close(PATIENCE));
+        let closing = std::thread::spawn(move || broker.close(TEST_TIMEOUT));
         if kind == OpKind::SyncData {
-            until("the broker is closed", || closing.is_finished());
+            wait_until("the broker is closed", || closing.is_finished());
         }
         if kind == OpKind::Rename {
             gate.open();
         }
-        joined("the broker closes", closing).expect("closes");
+        join_thread("the broker closes", closing).expect("closes");
         let of_next = clocked(&fs).1.open().expect("opens");
         let topic = eager_topic(&of_next);
         let names_changed = || [OpKind::Create, OpKind::Rename, OpKind::Remove].map(|kind| fs.operations_of(kind));
         let before_the_end = names_changed();
         gate.open();
-        drop(joined("the compaction ends", compaction));
+        drop(join_thread("the compaction ends", compaction));
         if kind == OpKind::SyncData {
             assert_eq!(names_changed(), before_the_end, "the old compaction changed the next broker's files");
             assert_eq!(read(&topic), before);
@@ -669,39 +670,39 @@ fn long_compaction_blocks_neither_retention_nor_disk_budget() {
         let compacted = eager_topic(&broker);
         let gate = Gate::hold(&fs, OpKind::SyncData, |path| path.to_string_lossy().ends_with(".cleaned"));
         send_in_turn(&compacted, &["a", "b"], 150);
-        gate.until_somebody_waits();
+        gate.wait_until_blocked();
 
         let retention = if budget.is_some() { Retention::bytes(1 << 30) } else { Retention::bytes(0) };
         let other = broker.topic("other").segment_bytes(SMALL).retention(retention).create().expect("created");
         let mut producer = other.producer().expect("a producer");
-        until("old segments are deleted while compaction is blocked", || {
+        wait_until("old segments are deleted while compaction is blocked", || {
             // With a disk budget, a send may fail briefly for lack of space.
             let _ = producer.send(Record::new(&[b'x'; 10_000]));
             other.offsets(0).expect("partition 0").start > 0
         });
         gate.open();
-        until("the compaction resumes", || read(&compacted).len() < 150);
+        wait_until("the compaction resumes", || read(&compacted).len() < 150);
     }
 }
 
 /// Deletes records while a compaction is blocked before an operation of `kind` on its output file.
 fn delete_during(kind: OpKind, is_to_end_first: bool) {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
     send_in_turn(&topic, &["a", "b", "c"], 300);
     let gate = Gate::hold(&fs, kind, |path| path.to_string_lossy().ends_with(".cleaned"));
     let clone = broker.clone();
     let compaction = std::thread::spawn(move || clone.housekeep());
-    gate.until_somebody_waits();
+    gate.wait_until_blocked();
     let other = topic.clone();
     let deletion = std::thread::spawn(move || other.delete_records_before(0, 150));
     if is_to_end_first {
-        until("the deletion ends", || deletion.is_finished());
+        wait_until("the deletion ends", || deletion.is_finished());
     }
     gate.open();
-    joined("the compaction", compaction).expect("housekeeping succeeds");
-    assert_eq!(joined("the deletion", deletion).expect("deleted"), 150);
+    join_thread("the compaction", compaction).expect("housekeeping succeeds");
+    assert_eq!(join_thread("the deletion", deletion).expect("deleted"), 150);
     for _ in 0..2 {
         let left = read(&topic);
         assert!(left.iter().all(|record| record.0 >= 150), "{kind:?}: {:?}", offsets(&left));
@@ -725,7 +726,7 @@ fn records_deleted_during_compaction_stay_deleted() {
 
 #[test]
 fn producer_sequence_survives_compaction_of_its_records() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
     let mut named = topic.producer_builder().build_idempotent("loader").expect("a producer");
@@ -755,7 +756,7 @@ fn producer_sequence_survives_compaction_of_its_records() {
 
 #[test]
 fn superseded_last_record_of_idempotent_producer_is_removed() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = clocked(&fs).1.open().expect("opens");
     let topic = eager_topic(&broker);
     // All of the first producer's batch is superseded, and the last record of the second one's.
@@ -780,7 +781,7 @@ fn superseded_last_record_of_idempotent_producer_is_removed() {
 
 #[test]
 fn deleted_key_stays_deleted_when_retention_overtakes_compaction() {
-    let fs = machine();
+    let fs = simulated_fs();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("opens");
     let topic = eager_topic(&broker);
@@ -798,10 +799,10 @@ fn deleted_key_stays_deleted_when_retention_overtakes_compaction() {
     let gate = Gate::hold(&fs, OpKind::SyncData, |path| path.to_string_lossy().ends_with(".cleaned"));
     let clone = broker.clone();
     let compaction = std::thread::spawn(move || clone.housekeep());
-    gate.until_somebody_waits();
+    gate.wait_until_blocked();
     topic.delete_records_before(0, 4).expect("deleted");
     gate.open();
-    joined("the compaction", compaction).expect("housekeeping succeeds");
+    join_thread("the compaction", compaction).expect("housekeeping succeeds");
     for _ in 0..2 {
         clock.advance(HOUR);
         housekeep(&broker);
@@ -812,7 +813,7 @@ fn deleted_key_stays_deleted_when_retention_overtakes_compaction() {
 
 #[test]
 fn compaction_frees_space_when_disk_or_budget_is_full() {
-    let fs = machine();
+    let fs = simulated_fs();
     let builders = [builder_on(&fs).disk_budget(6 * SMALL), builder_on(&fs).min_free_bytes(2 * SMALL)];
     for (builder, capacity) in builders.into_iter().zip([u64::MAX, 8 * SMALL]) {
         let broker = builder.open().expect("a broker");
@@ -831,7 +832,7 @@ fn compaction_frees_space_when_disk_or_budget_is_full() {
 
 #[test]
 fn trailing_tombstone_expires_and_log_end_offset_is_kept() {
-    let fs = machine();
+    let fs = simulated_fs();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("a broker");
     let topic = eager_topic(&broker);
@@ -847,7 +848,7 @@ fn trailing_tombstone_expires_and_log_end_offset_is_kept() {
     assert!(consumer.poll(Duration::ZERO).expect("a poll").is_none());
     assert_eq!((consumer.position(&partition_of("t", 0)), consumer.lag()), (Some(2), 0));
     let before = fs.operations();
-    assert_eq!(broker.housekeep().expect("housekeeping succeeds"), Housekept::default());
+    assert_eq!(broker.housekeep().expect("housekeeping succeeds"), HousekeepingReport::default());
     assert_eq!(fs.operations(), before, "idle housekeeping did I/O");
     producer.send(Record::new("v").key("other")).expect("sent");
     broker.housekeep().expect("housekeeping succeeds");

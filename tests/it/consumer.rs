@@ -10,8 +10,9 @@ use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::{Acks, Broker, Error, Offset, Record, Start, Timestamp, Topic, Visibility};
 
 use crate::support::{
-    FOR_EVER, PATIENCE, Read, SMALL, Woken, block_on, close, directory, drain, joined, machine, numbered, open_dir,
-    open_on, partition_of, patient, quick, reader, segments, small_topic, values,
+    CountingWaker, FOREVER, ReadRecord, SMALL, TEST_TIMEOUT, block_on, close, directory, drain, join_thread,
+    lingering_producer, numbered, open_dir, open_on, partition_of, reader, segments, simulated_fs, small_topic,
+    unsynced_producer, values,
 };
 
 /// Returns the initial position of a consumer that starts at `start`, and the offset of the first record that it
@@ -31,7 +32,7 @@ fn consumer_begins_at_configured_start() {
     assert_eq!(first(&topic, Start::Offset(0)), (0, None), "the end offset of an empty log is valid");
     assert_eq!(first(&topic, Start::Timestamp(Timestamp(0))), (0, None));
     let batch: Vec<_> = numbered(0..10);
-    quick(&topic).send_batch(&batch.iter().map(Record::new).collect::<Vec<_>>()).expect("sent");
+    unsynced_producer(&topic).send_batch(&batch.iter().map(Record::new).collect::<Vec<_>>()).expect("sent");
     assert_eq!(first(&topic, Start::Earliest), (0, Some(0)));
     assert_eq!(first(&topic, Start::Latest), (10, None));
     assert_eq!(first(&topic, Start::Offset(7)), (7, Some(7)), "also in the middle of a batch");
@@ -40,7 +41,7 @@ fn consumer_begins_at_configured_start() {
     let Error::OffsetOutOfRange { partition, offset: 11, first: 0, end: 10 } = refusal else { panic!("{refusal}") };
     assert_eq!(partition, partition_of("t", 0));
     let mut latest = topic.consumer(Start::Latest).build().expect("a consumer");
-    quick(&topic).send(Record::new("new")).expect("sent");
+    unsynced_producer(&topic).send(Record::new("new")).expect("sent");
     assert_eq!(drain(&mut latest).iter().map(|record| record.offset).collect::<Vec<_>>(), [10]);
 }
 
@@ -49,7 +50,7 @@ fn timestamp_start_finds_first_match_among_unordered_timestamps() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let topic = small_topic(&broker, "t");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     // Spans several segments. Most timestamps are in order, some are far too low or too high, and several are equal.
     let filler = [b'x'; 1000];
     let times: Vec<i64> = (0..400)
@@ -84,7 +85,7 @@ fn poll_respects_record_and_byte_limits() {
     let topic = small_topic(&broker, "t");
     let all = numbered(0..25);
     for some in all.chunks(10) {
-        quick(&topic).send_batch(&some.iter().map(Record::new).collect::<Vec<_>>()).expect("sent");
+        unsynced_producer(&topic).send_batch(&some.iter().map(Record::new).collect::<Vec<_>>()).expect("sent");
     }
     let mut consumer = topic.consumer(Start::Earliest).max_poll_records(4).build().expect("a consumer");
     let mut read = Vec::new();
@@ -120,7 +121,7 @@ fn default_poll_returns_at_most_500_records() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let all = vec![Record::new("v"); 1200];
-    quick(&topic).send_batch(&all).expect("sent");
+    unsynced_producer(&topic).send_batch(&all).expect("sent");
     let mut consumer = reader(&topic);
     let lens: Vec<_> = (0..3).map(|_| consumer.poll(Duration::ZERO).expect("a poll").expect("records").len()).collect();
     assert_eq!(lens, [500, 500, 200]);
@@ -131,7 +132,7 @@ fn seek_into_partly_fetched_batch_resumes_at_exact_offset() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     let all = numbered(0..10);
-    quick(&topic).send_batch(&all.iter().map(Record::new).collect::<Vec<_>>()).expect("sent");
+    unsynced_producer(&topic).send_batch(&all.iter().map(Record::new).collect::<Vec<_>>()).expect("sent");
     let mut consumer = topic.consumer(Start::Earliest).max_poll_records(3).build().expect("a consumer");
     let place = partition_of("t", 0);
     let next = |consumer: &mut headwater::Consumer| {
@@ -145,7 +146,7 @@ fn seek_into_partly_fetched_batch_resumes_at_exact_offset() {
         assert_eq!(next(&mut consumer), Some(expected));
     }
     // Seeks into another batch while the current one is partly consumed.
-    quick(&topic).send_batch(&vec![Record::new("v"); 5]).expect("sent");
+    unsynced_producer(&topic).send_batch(&vec![Record::new("v"); 5]).expect("sent");
     assert_eq!(next(&mut consumer), Some(vec![3, 4, 5]));
     consumer.seek(&place, 12).expect("a valid offset");
     assert_eq!(next(&mut consumer), Some(vec![12, 13, 14]));
@@ -156,10 +157,10 @@ fn seek_into_partly_fetched_batch_resumes_at_exact_offset() {
     let refusal = consumer.seek(&place, 16).expect_err("past the end");
     assert!(matches!(refusal, Error::OffsetOutOfRange { offset: 16, first: 0, end: 15, .. }), "{refusal}");
     assert_eq!(consumer.position(&place), Some(15), "a rejected seek keeps the position");
-    for stranger in [partition_of("t", 1), partition_of("u", 0)] {
-        let refusal = consumer.seek(&stranger, 0).expect_err("not assigned");
-        assert!(matches!(&refusal, Error::NotAssigned { partition } if *partition == stranger), "{refusal}");
-        assert_eq!((consumer.position(&stranger), consumer.partition_lag(&stranger)), (None, None));
+    for unassigned in [partition_of("t", 1), partition_of("u", 0)] {
+        let refusal = consumer.seek(&unassigned, 0).expect_err("not assigned");
+        assert!(matches!(&refusal, Error::NotAssigned { partition } if *partition == unassigned), "{refusal}");
+        assert_eq!((consumer.position(&unassigned), consumer.partition_lag(&unassigned)), (None, None));
     }
 }
 
@@ -170,8 +171,8 @@ fn partitions_are_polled_round_robin_and_in_order() {
     let two = broker.topic("two").create().expect("a topic");
     for number in 0..40 {
         let value = format!("v{number}");
-        quick(&one).send(Record::new(&value).partition(number % 2)).expect("sent");
-        quick(&two).send(Record::new(&value)).expect("sent");
+        unsynced_producer(&one).send(Record::new(&value).partition(number % 2)).expect("sent");
+        unsynced_producer(&two).send(Record::new(&value)).expect("sent");
     }
     let topics = ["one", "two", "one"]; // the duplicate is ignored
     let builder = broker.consumer("g", Start::Earliest).topics(topics).max_poll_records(5);
@@ -217,7 +218,7 @@ fn waiting_poll_is_woken_by_send_from_another_thread() {
         let thread = thread::spawn(move || {
             for round in 0..rounds {
                 let batch = match round % 2 {
-                    0 => consumer.poll(FOR_EVER).expect("a poll").expect("the poll does not time out"),
+                    0 => consumer.poll(FOREVER).expect("a poll").expect("the poll does not time out"),
                     _ => block_on(consumer.poll_async()).expect("a poll"),
                 };
                 lent.send(batch.len()).expect("the test is receiving");
@@ -226,9 +227,9 @@ fn waiting_poll_is_woken_by_send_from_another_thread() {
         let mut producer = topic.producer().expect("a producer");
         for round in 0..rounds {
             producer.send(Record::new("v").partition(round % 3)).expect("sent");
-            assert_eq!(told.recv_timeout(PATIENCE), Ok(1), "round {round}, {visibility:?}");
+            assert_eq!(told.recv_timeout(TEST_TIMEOUT), Ok(1), "round {round}, {visibility:?}");
         }
-        joined("the consumer ends", thread);
+        join_thread("the consumer ends", thread);
     }
 }
 
@@ -237,28 +238,28 @@ fn async_poll_is_woken_once_and_is_cancel_safe() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut consumer = reader(&topic);
-    let woken: Arc<Woken> = Arc::default();
+    let woken: Arc<CountingWaker> = Arc::default();
     let waker = Waker::from(Arc::clone(&woken));
     {
         let mut polling = Box::pin(consumer.poll_async());
         assert!(polling.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-        quick(&topic).send(Record::new("v0")).expect("sent");
+        unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
         assert_eq!(woken.times(), 1);
     }
     assert_eq!(consumer.position(&partition_of("t", 0)), Some(0), "cancelled after it was woken");
-    quick(&topic).send(Record::new("v1")).expect("sent");
+    unsynced_producer(&topic).send(Record::new("v1")).expect("sent");
     assert_eq!(woken.times(), 1, "a cancelled poll was woken");
     assert_eq!(block_on(consumer.poll_async()).expect("a poll").len(), 2);
 }
 
 #[test]
 fn durable_consumer_sees_only_fsynced_records() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).flush_interval(None).create().expect("a topic");
     let mut durable = topic.consumer(Start::Earliest).visibility(Visibility::Durable).build().expect("a consumer");
     let mut committed = reader(&topic);
-    let mut unsynced = quick(&topic);
+    let mut unsynced = unsynced_producer(&topic);
     let mut synced = topic.producer().expect("a producer");
     let mut read = Vec::new();
     for round in 0..20 {
@@ -284,7 +285,7 @@ fn borrowed_records_stay_valid_while_segments_roll() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let topic = small_topic(&broker, "t");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     let value = |number: u64| format!("{number:0>1000}");
     for number in 0..10 {
         producer.send(Record::new(&value(number))).expect("sent");
@@ -309,7 +310,7 @@ fn borrowed_records_stay_valid_while_segments_roll() {
 fn owned_record_outlives_its_batch() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
-    quick(&topic).send(Record::new("v0").key("k").header("h", "1").timestamp(Timestamp(3))).expect("sent");
+    unsynced_producer(&topic).send(Record::new("v0").key("k").header("h", "1").timestamp(Timestamp(3))).expect("sent");
     let mut consumer = reader(&topic);
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
     // Converts an item of the iterator, as the documentation of `RecordView` describes.
@@ -320,9 +321,9 @@ fn owned_record_outlives_its_batch() {
 
 #[test]
 fn commit_without_group_fails() {
-    let fs = machine();
+    let fs = simulated_fs();
     let topic = small_topic(&open_on(&fs), "t");
-    quick(&topic).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
     let mut consumer = reader(&topic);
     assert_eq!((consumer.group(), consumer.committed(&partition_of("t", 0))), (None, None));
     let syncs = fs.operations_of(OpKind::SyncData);
@@ -336,7 +337,7 @@ fn commit_without_group_fails() {
 
 #[test]
 fn poll_reports_transient_open_error_and_then_succeeds() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let mut producer = topic.producer().expect("a producer");
@@ -350,7 +351,7 @@ fn poll_reports_transient_open_error_and_then_succeeds() {
     let refusal = consumer.poll(Duration::ZERO).expect_err("no file descriptor");
     assert!(matches!(&refusal, Error::Io { what: "open", .. }) && refusal.is_retriable(), "{refusal}");
     assert_eq!(consumer.position(&partition_of("t", 0)), Some(0));
-    let offsets: Vec<_> = drain(&mut consumer).into_iter().map(|Read { offset, .. }| offset).collect();
+    let offsets: Vec<_> = drain(&mut consumer).into_iter().map(|ReadRecord { offset, .. }| offset).collect();
     assert_eq!(offsets, (0..200).collect::<Vec<_>>());
 }
 
@@ -359,7 +360,7 @@ fn slow_consumer_does_not_block_producer() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
     let mut slow = reader(&topic);
-    let mut producer = patient(&topic, Acks::Appended);
+    let mut producer = lingering_producer(&topic, Acks::Appended);
     for value in numbered(0..20_000) {
         drop(producer.send_nowait(Record::new(&value)).expect("accepted"));
     }

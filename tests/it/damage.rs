@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use headwater::fs::Simulated;
-use headwater::{Broker, Consumer, Damage, Error, OnDamage, Record, Start, Timestamp};
+use headwater::{Broker, Consumer, Corruption, Error, OnCorruption, Record, Start, Timestamp};
 
 use crate::support::{
-    DATA, SMALL, builder_on, close, directory, machine, open_on, partition_of, reader, segments, small_topic,
+    DATA, SMALL, builder_on, close, directory, open_on, partition_of, reader, segments, simulated_fs, small_topic,
 };
 
 /// Number of records in each batch.
@@ -22,7 +22,7 @@ fn value(offset: u64) -> String {
 /// Writes several segments of topic `t` and closes the broker. Returns the file system, the segment paths and the
 /// number of records.
 fn written() -> (Simulated, Vec<PathBuf>, u64) {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let mut producer = topic.producer().expect("a producer");
@@ -45,7 +45,7 @@ fn base(segment: &Path) -> u64 {
 
 /// Polls until the end of the log or an error, and checks each value. Returns the offsets read, the skipped ranges and
 /// the error.
-fn read(consumer: &mut Consumer) -> (Vec<u64>, Vec<Damage>, Option<Error>) {
+fn read(consumer: &mut Consumer) -> (Vec<u64>, Vec<Corruption>, Option<Error>) {
     let (mut offsets, mut skipped) = (Vec::new(), Vec::new());
     loop {
         match consumer.poll(Duration::ZERO) {
@@ -68,7 +68,7 @@ fn read(consumer: &mut Consumer) -> (Vec<u64>, Vec<Damage>, Option<Error>) {
 
 /// Returns the offsets in the corrupt ranges, and asserts that no range extends past `end`.
 #[track_caller]
-fn lost_of<'a>(damages: impl IntoIterator<Item = &'a Damage>, end: u64, what: &str) -> BTreeSet<u64> {
+fn lost_of<'a>(damages: impl IntoIterator<Item = &'a Corruption>, end: u64, what: &str) -> BTreeSet<u64> {
     let all = damages.into_iter().flat_map(|damage| {
         assert!(damage.from < damage.to && damage.to <= end, "{what}: the log ends at {end}: {damage}");
         damage.from..damage.to
@@ -76,8 +76,8 @@ fn lost_of<'a>(damages: impl IntoIterator<Item = &'a Damage>, end: u64, what: &s
     all.collect()
 }
 
-fn opened(fs: &Simulated, on_damage: OnDamage) -> Broker {
-    builder_on(fs).on_damage(on_damage).open().expect("a broker")
+fn opened(fs: &Simulated, on_damage: OnCorruption) -> Broker {
+    builder_on(fs).on_corruption(on_damage).open().expect("a broker")
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn corruption_error_names_location_and_seek_skips_it() {
     let mut consumer = reader(&topic);
     let (before, _, error) = read(&mut consumer);
     let Some(Error::Damaged(damage)) = error else { panic!("{error:?}") };
-    let Damage { partition, path, position, from, to, reason } = (*damage).clone();
+    let Corruption { partition, path, position, from, to, reason } = (*damage).clone();
     assert_eq!((&partition, &path), (&partition_of("t", 0), &segments[1]));
     assert_eq!(
         (before, to - from),
@@ -103,7 +103,7 @@ fn corruption_error_names_location_and_seek_skips_it() {
     for _ in 0..3 {
         assert_eq!(consumer.position(&partition), Some(from));
         let again = consumer.poll(Duration::ZERO).expect_err("still corrupt");
-        assert!(matches!(&again, Error::Damaged(same) if *same == damage) && again.is_damaged(), "{again}");
+        assert!(matches!(&again, Error::Damaged(same) if *same == damage) && again.is_corrupt(), "{again}");
     }
     consumer.seek(&partition, to).expect("a valid offset");
     let (after, _, error) = read(&mut consumer);
@@ -121,7 +121,7 @@ fn skipped_corruption_is_counted_and_reported_with_next_batch() {
     let (fs, segments, count) = written();
     fs.corrupt(&segments[0], |bytes| bytes[4096 + 100] ^= 1).expect("the file exists");
     fs.corrupt(&segments[2], |bytes| bytes[30_000..36_000].fill(0)).expect("the file exists");
-    let broker = opened(&fs, OnDamage::Skip);
+    let broker = opened(&fs, OnCorruption::Skip);
     let topic = small_topic(&broker, "t");
     let (offsets, skipped, error) = read(&mut reader(&topic));
     assert!(error.is_none(), "{error:?}");
@@ -153,7 +153,7 @@ fn corruption_at_log_end_is_reported_with_empty_batch() {
     let from = base(last);
     fs.corrupt(last, |bytes| bytes[4096..].iter_mut().step_by(64).for_each(|byte| *byte ^= 1))
         .expect("the file exists");
-    let broker = opened(&fs, OnDamage::Skip);
+    let broker = opened(&fs, OnCorruption::Skip);
     let topic = small_topic(&broker, "t");
     let mut consumer = topic.consumer(Start::Offset(from)).build().expect("a consumer");
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("a batch reports the corruption");
@@ -170,7 +170,7 @@ fn corruption_at_log_end_is_reported_with_empty_batch() {
 fn quarantine_skips_corruption_and_copies_the_file() {
     let (fs, segments, count) = written();
     fs.corrupt(&segments[1], |bytes| bytes[20_000] ^= 0x10).expect("the file exists");
-    let broker = opened(&fs, OnDamage::Quarantine);
+    let broker = opened(&fs, OnCorruption::Quarantine);
     let topic = small_topic(&broker, "t");
     for _ in 0..2 {
         let (offsets, skipped, error) = read(&mut reader(&topic));
@@ -197,7 +197,7 @@ fn quarantine_skips_corruption_and_copies_the_file() {
     let mut bytes = std::fs::read(&segment).expect("the file exists");
     bytes[4096 + 90] ^= 1;
     std::fs::write(&segment, &bytes).expect("written");
-    let builder = Broker::builder().data_dir(dir.path()).on_damage(OnDamage::Quarantine);
+    let builder = Broker::builder().data_dir(dir.path()).on_corruption(OnCorruption::Quarantine);
     let topic = small_topic(&builder.open().expect("a broker"), "t");
     assert_eq!(read(&mut reader(&topic)).1.len(), 1);
     let copies: Vec<_> = std::fs::read_dir(dir.path().join("quarantine")).expect("the directory exists").collect();
@@ -220,7 +220,7 @@ fn unreadable_segment_is_reported_with_its_exact_offsets() {
         ("missing", |fs, path| headwater::fs::Fs::remove(fs, path).expect("removed")),
     ];
     for (what, break_it) in breaks {
-        for on_damage in [OnDamage::Refuse, OnDamage::Skip, OnDamage::Quarantine] {
+        for on_damage in [OnCorruption::Refuse, OnCorruption::Skip, OnCorruption::Quarantine] {
             let (fs, segments, count) = written();
             let lost = base(&segments[1])..base(&segments[2]);
             break_it(&fs, &segments[1]);
@@ -229,7 +229,7 @@ fn unreadable_segment_is_reported_with_its_exact_offsets() {
             let mut consumer = reader(&topic);
             let (mut offsets, skipped, error) = read(&mut consumer);
             match on_damage {
-                OnDamage::Refuse => {
+                OnCorruption::Refuse => {
                     let Some(Error::Damaged(damage)) = error else { panic!("{what}: {error:?}") };
                     assert_eq!(damage.from..damage.to, lost, "{what}");
                     assert_eq!(damage.path, segments[1], "{what}");
@@ -250,7 +250,7 @@ fn unreadable_segment_is_reported_with_its_exact_offsets() {
             }
             assert_eq!(offsets, (0..lost.start).chain(lost.end..count).collect::<Vec<_>>(), "{what} {on_damage:?}");
             if what != "missing" {
-                let copies = usize::from(on_damage == OnDamage::Quarantine);
+                let copies = usize::from(on_damage == OnCorruption::Quarantine);
                 assert_eq!(quarantined(&fs).len(), copies, "{what} {on_damage:?}: copies");
             }
         }
@@ -265,7 +265,7 @@ fn timestamp_start_skips_corruption_under_skip_policy() {
         fs.corrupt(&segments[1], |bytes| bytes[at] ^= 1).expect("the file exists");
         let behind = base(&segments[2]) + 5;
         let start = Start::Timestamp(Timestamp(behind as i64));
-        let broker = opened(&fs, OnDamage::Skip);
+        let broker = opened(&fs, OnCorruption::Skip);
         let topic = small_topic(&broker, "t");
         let mut consumer = topic.consumer(start).build().expect("the corruption is skipped");
         assert_eq!(read(&mut consumer).0, (behind..count).collect::<Vec<_>>(), "header: {break_header}");
@@ -275,31 +275,31 @@ fn timestamp_start_skips_corruption_under_skip_policy() {
 #[test]
 fn corruption_found_during_recovery_follows_policy() {
     // The process is killed with two segments after the recovery point, so recovery scans both.
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).flush_interval(None).create().expect("a topic");
-    let mut producer = crate::support::quick(&topic);
+    let mut producer = crate::support::unsynced_producer(&topic);
     for offset in 0..150 {
         producer.send(Record::new(&value(offset))).expect("sent");
     }
     let found = segments(&fs, &topic);
     assert_eq!(found.len(), 2, "{found:?}");
-    for on_damage in [OnDamage::Refuse, OnDamage::Skip, OnDamage::Quarantine] {
+    for on_damage in [OnCorruption::Refuse, OnCorruption::Skip, OnCorruption::Quarantine] {
         let fs = fs.kill();
         fs.corrupt(&found[0], |bytes| bytes[20_000] ^= 1).expect("the file exists");
         let broker = opened(&fs, on_damage);
         let topic = match broker.topic("t").open() {
             Err(refusal) => {
                 let Error::Damaged(damage) = &refusal else { panic!("{refusal}") };
-                assert_eq!((on_damage, &damage.path), (OnDamage::Refuse, &found[0]));
+                assert_eq!((on_damage, &damage.path), (OnCorruption::Refuse, &found[0]));
                 continue;
             }
             Ok(topic) => topic,
         };
         let (offsets, skipped, error) = read(&mut reader(&topic));
-        if on_damage == OnDamage::Refuse {
+        if on_damage == OnCorruption::Refuse {
             // It is equally valid to open the topic and report the corruption on read.
-            assert!(error.is_some_and(|error| error.is_damaged()), "acked records were lost without an error");
+            assert!(error.is_some_and(|error| error.is_corrupt()), "acked records were lost without an error");
             continue;
         }
         assert!(error.is_none(), "{error:?}");
@@ -308,13 +308,13 @@ fn corruption_found_during_recovery_follows_policy() {
         let missing: BTreeSet<u64> = (0..150).filter(|offset| !offsets.contains(offset)).collect();
         assert!(missing.is_subset(&told), "{on_damage:?}: {missing:?} are lost, {told:?} were reported");
         assert_eq!(missing.len(), 1, "{on_damage:?}: one record was corrupt");
-        assert_eq!(quarantined(&fs).len(), usize::from(on_damage == OnDamage::Quarantine), "{on_damage:?}: copies");
+        assert_eq!(quarantined(&fs).len(), usize::from(on_damage == OnCorruption::Quarantine), "{on_damage:?}: copies");
     }
 }
 
 #[test]
 fn corruption_after_process_kill_is_not_a_torn_tail() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let mut producer = topic.producer().expect("a producer");
@@ -330,7 +330,7 @@ fn corruption_after_process_kill_is_not_a_torn_tail() {
     let Ok(topic) = broker.topic("t").open() else { return };
     let (offsets, _, error) = read(&mut reader(&topic));
     assert!(
-        error.as_ref().is_some_and(Error::is_damaged) && topic.offsets(0).expect("the partition exists").end == 40,
+        error.as_ref().is_some_and(Error::is_corrupt) && topic.offsets(0).expect("the partition exists").end == 40,
         "{} of 40 acked records are left, the log ends at {}, and no corruption is reported: {error:?}",
         offsets.len(),
         topic.offsets(0).expect("the partition exists").end
@@ -340,7 +340,7 @@ fn corruption_after_process_kill_is_not_a_torn_tail() {
 #[test]
 fn any_bit_flip_yields_correct_records_or_reported_loss() {
     let (fs, segments, count) = written();
-    let place = partition_of("t", 0);
+    let partition = partition_of("t", 0);
     let mut cases = 0;
     for (segment, path) in segments.iter().enumerate() {
         let len = fs.read_file(path).expect("the file exists").len();
@@ -352,7 +352,7 @@ fn any_bit_flip_yields_correct_records_or_reported_loss() {
 
             let skipping = fs.kill();
             flip(&skipping);
-            let broker = opened(&skipping, OnDamage::Skip);
+            let broker = opened(&skipping, OnCorruption::Skip);
             let topic = broker.topic("t").open().expect(&what);
             let (offsets, skipped, error) = read(&mut reader(&topic));
             assert!(error.is_none(), "{what}: {error:?}");
@@ -363,11 +363,11 @@ fn any_bit_flip_yields_correct_records_or_reported_loss() {
 
             let refusing = fs.kill();
             flip(&refusing);
-            let broker = opened(&refusing, OnDamage::Refuse);
+            let broker = opened(&refusing, OnCorruption::Refuse);
             let topic = match broker.topic("t").open() {
                 Ok(topic) => topic,
                 Err(refusal) => {
-                    assert!(refusal.is_damaged(), "{what}: {refusal}");
+                    assert!(refusal.is_corrupt(), "{what}: {refusal}");
                     continue;
                 }
             };
@@ -382,7 +382,7 @@ fn any_bit_flip_yields_correct_records_or_reported_loss() {
                 assert_eq!(damage.from, next, "{what}");
                 assert!(damage.to > next, "{what}: an endless loop");
                 next = damage.to;
-                consumer.seek(&place, next).expect(&what);
+                consumer.seek(&partition, next).expect(&what);
             }
             assert_eq!(next, count, "{what}");
         }

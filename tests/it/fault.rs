@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use headwater::fs::simulated::{Allocation, Fault, FaultKind, OpKind};
 use headwater::fs::{Fs, Simulated};
-use headwater::{Acks, Ended, Error, Record, Start, Visibility};
+use headwater::{Acks, Error, Record, ShutdownKind, Start, Visibility};
 
 use crate::support::{
-    DATA, Gate, PATIENCE, SMALL, block_on, builder_on, close, drain, files, joined, machine, numbered, open_on,
-    partition_of, patient, quick, reader, segments, small_topic, until, values,
+    DATA, Gate, SMALL, TEST_TIMEOUT, block_on, builder_on, close, drain, files, join_thread, lingering_producer,
+    numbered, open_on, partition_of, reader, segments, simulated_fs, small_topic, unsynced_producer, values,
+    wait_until,
 };
 
 fn is_segment(path: &std::path::Path) -> bool {
@@ -51,28 +52,34 @@ fn failed_fsync_fails_all_waiters_and_later_sends() {
             told.send((waiter, refused)).expect("the test is receiving");
         }));
     }
-    until("all are appended", || topic.metrics()[0].log_end == 8);
-    gate.until_somebody_waits();
+    wait_until("all are appended", || topic.metrics()[0].log_end == 8);
+    gate.wait_until_blocked();
     gate.open();
     for _ in 0..6 {
-        let (waiter, refused) = hears.recv_timeout(PATIENCE).expect("every waiter gets a result");
+        let (waiter, refused) = hears.recv_timeout(TEST_TIMEOUT).expect("every waiter gets a result");
         let (error, may_be_there) = refused.expect_err("the fsync failed");
         let Error::Fenced { partition, durable_end, .. } = &error else { panic!("waiter {waiter}: {error}") };
         assert_eq!((partition, *durable_end), (&partition_of("t", 0), 2));
         assert!(may_be_there, "waiter {waiter}: an appended record was returned, so a retry would duplicate it");
     }
-    threads.into_iter().for_each(|thread| joined("a waiter", thread));
+    threads.into_iter().for_each(|thread| join_thread("a waiter", thread));
 
     // The fault is gone and another fsync would succeed, but the partition must not retry it.
     let refused = producer.send(Record::new("later")).expect_err("the partition failed");
-    assert!(refused.error.is_fenced() && !refused.error.is_retriable(), "{refused}");
+    assert!(refused.error.is_partition_failed() && !refused.error.is_retriable(), "{refused}");
     let refused =
         producer.send_nowait(Record::new("later")).expect("accepted").wait().expect_err("the partition failed");
-    assert!(refused.error.is_fenced(), "{refused}");
+    assert!(refused.error.is_partition_failed(), "{refused}");
     assert_eq!(refused.record.expect("it was not appended").value.as_deref(), Some(&b"later"[..]));
-    assert!(producer.send_batch(&[Record::new("later")]).expect_err("the partition failed").error.is_fenced());
     assert!(
-        quick(&topic).send(Record::new("later")).expect_err("the partition failed").error.is_fenced(),
+        producer.send_batch(&[Record::new("later")]).expect_err("the partition failed").error.is_partition_failed()
+    );
+    assert!(
+        unsynced_producer(&topic)
+            .send(Record::new("later"))
+            .expect_err("the partition failed")
+            .error
+            .is_partition_failed(),
         "with any acks"
     );
     assert_eq!(topic.metrics()[0].log_end, 8);
@@ -82,7 +89,7 @@ fn failed_fsync_fails_all_waiters_and_later_sends() {
         assert_eq!((read, consumer.lag()), (numbered(0..2), 0), "{visibility:?}: reads stop at the flushed offset");
     }
     other.producer().expect("a producer").send(Record::new("v0")).expect("other partitions still work");
-    assert!(broker.close(PATIENCE).expect_err("not everything was synced").is_fenced());
+    assert!(broker.close(TEST_TIMEOUT).expect_err("not everything was synced").is_partition_failed());
 }
 
 #[test]
@@ -100,14 +107,14 @@ fn reopening_failed_partition_keeps_acked_records() {
         fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData).after(fs.operations_of(OpKind::SyncData)));
         let batch: Vec<_> = (5..9).map(|number| format!("v{number}")).collect();
         let refused = producer.send_batch(&batch.iter().map(Record::new).collect::<Vec<_>>());
-        assert!(refused.expect_err("the sync failed").error.is_fenced(), "seed {seed}");
-        let closed = broker.close(PATIENCE).expect_err("the partition failed");
-        assert!(closed.is_fenced(), "seed {seed}: {closed}");
+        assert!(refused.expect_err("the sync failed").error.is_partition_failed(), "seed {seed}");
+        let closed = broker.close(TEST_TIMEOUT).expect_err("the partition failed");
+        assert!(closed.is_partition_failed(), "seed {seed}: {closed}");
         drop((topic, producer));
 
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
-        assert_eq!(topic.recovery().next().expect("a partition").ended, Ended::Fenced, "seed {seed}");
+        assert_eq!(topic.recovery().next().expect("a partition").ended, ShutdownKind::Fenced, "seed {seed}");
         let found = values(&topic);
         assert!(found == numbered(0..5) || found == numbered(0..9), "seed {seed}: {found:?}");
         topic.producer().expect("a producer").send(Record::new("new")).expect("sends succeed again");
@@ -120,11 +127,11 @@ fn reopening_failed_partition_keeps_acked_records() {
 
 #[test]
 fn consumer_of_failed_partition_reads_only_durable_records() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).flush_interval(None).create().expect("a topic");
     topic.producer().expect("a producer").send(Record::new("v0")).expect("synced");
-    quick(&topic).send(Record::new("v1")).expect("appended");
+    unsynced_producer(&topic).send(Record::new("v1")).expect("appended");
     let mut consumer = reader(&topic);
     assert_eq!(drain(&mut consumer).len(), 2, "both records are appended");
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
@@ -138,7 +145,7 @@ fn consumer_of_failed_partition_reads_only_durable_records() {
 #[test]
 fn write_error_fails_the_partition() {
     for kind in [FaultKind::Eio, FaultKind::ShortWrite] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
         let mut producer = topic.producer().expect("a producer");
@@ -146,9 +153,9 @@ fn write_error_fails_the_partition() {
         let large = vec![b'x'; 8_000]; // large batches use a write call, not the memory map
         fs.fail(Fault::once(kind).only(OpKind::WriteAt));
         let refused = producer.send(Record::new(&large)).expect_err("the write failed");
-        assert!(refused.error.is_fenced(), "{kind:?}: {refused}");
+        assert!(refused.error.is_partition_failed(), "{kind:?}: {refused}");
         assert_eq!(values(&topic), ["v0"]);
-        assert!(broker.close(PATIENCE).expect_err("the partition failed").is_fenced());
+        assert!(broker.close(TEST_TIMEOUT).expect_err("the partition failed").is_partition_failed());
         drop((topic, producer));
         let topic = small_topic(&open_on(&fs), "t");
         assert_eq!(values(&topic), ["v0"], "{kind:?}: half a record was read");
@@ -159,7 +166,7 @@ fn write_error_fails_the_partition() {
 
 #[test]
 fn full_disk_rejects_sends_allows_reads_and_recovers() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let mut producer = topic.producer().expect("a producer");
@@ -185,7 +192,7 @@ fn full_disk_rejects_sends_allows_reads_and_recovers() {
     let mut consumer = reader(&topic);
     assert_eq!(drain(&mut consumer).len(), sent, "stored records stay readable");
     // Buffered records are returned through their futures.
-    let mut holding = patient(&topic, Acks::Appended);
+    let mut holding = lingering_producer(&topic, Acks::Appended);
     let tickets = [0, 1].map(|_| holding.send_nowait(Record::new(&value(sent))).expect("accepted"));
     for ticket in tickets {
         let refused = ticket.wait().expect_err("full");
@@ -208,12 +215,12 @@ fn full_disk_rejects_sends_allows_reads_and_recovers() {
 
 #[test]
 fn min_free_bytes_is_enforced_and_named_in_error() {
-    let fs = machine();
+    let fs = simulated_fs();
     fs.set_capacity(2 << 20);
     let floor = 1 << 20;
     let broker = builder_on(&fs).min_free_bytes(floor).open().expect("a broker");
     let topic = small_topic(&broker, "t");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     let value = [b'x'; 1000];
     let error = loop {
         if let Err(refused) = producer.send(Record::new(&value)) {
@@ -234,10 +241,10 @@ fn min_free_bytes_is_enforced_and_named_in_error() {
 #[test]
 fn roll_without_file_descriptors_fails_and_is_retried() {
     for kind in [OpKind::Create, OpKind::Rename, OpKind::WriteAt, OpKind::Map] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
-        let mut producer = quick(&topic);
+        let mut producer = unsynced_producer(&topic);
         let value = [b'x'; 500]; // goes through the memory map, so only the roll calls the file system
         producer.send(Record::new(&value)).expect("the first segment");
         fs.fail(Fault::forever(FaultKind::Emfile).only(kind));
@@ -273,7 +280,7 @@ fn roll_without_file_descriptors_fails_and_is_retried() {
 #[test]
 fn sends_fail_until_control_file_can_be_written() {
     for kind in [OpKind::WriteAt, OpKind::SyncData] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         small_topic(&broker, "t").producer().expect("a producer").send(Record::new("v0")).expect("sent");
         close(broker);
@@ -284,7 +291,7 @@ fn sends_fail_until_control_file_can_be_written() {
         let refused = producer.send(Record::new("v1")).expect_err("the control file cannot be written");
         fs.heal();
         let is_said = matches!(&*refused.error, Error::Io { path, .. } if path.ends_with("control"));
-        assert!(is_said || refused.error.is_fenced(), "{kind:?}: {refused}");
+        assert!(is_said || refused.error.is_partition_failed(), "{kind:?}: {refused}");
         assert_eq!(values(&topic), ["v0"], "{kind:?}");
         if is_said {
             assert_eq!(producer.send(refused.into_inner()).expect("the retry succeeds").offset, 1);
@@ -297,7 +304,7 @@ fn sends_fail_until_control_file_can_be_written() {
 #[test]
 fn topic_open_reports_io_error_and_succeeds_on_retry() {
     for kind in [OpKind::Open, OpKind::ReadAt, OpKind::List] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         small_topic(&broker, "t").producer().expect("a producer").send(Record::new("v0")).expect("sent");
         drop(broker);
@@ -318,10 +325,10 @@ fn topic_open_reports_io_error_and_succeeds_on_retry() {
 fn full_copy_on_write_disk_rejects_write_without_torn_tail() {
     // On ext4 the smallest record would go through the memory map. The largest is written in two parts.
     for (len, room) in [(100, 0), (10_000, 0), (10_000, 8192), (100_000, 8192)] {
-        let fs = machine().with_allocation(Allocation::CopyOnWrite);
+        let fs = simulated_fs().with_allocation(Allocation::CopyOnWrite);
         let broker = open_on(&fs);
         let topic = broker.topic("t").segment_bytes(1 << 20).create().expect("a topic");
-        let mut producer = quick(&topic);
+        let mut producer = unsynced_producer(&topic);
         producer.send(Record::new("v0")).expect("appended");
         producer.send(Record::new("v1")).expect("appended");
         topic.producer().expect("a producer").send(Record::new("v2")).expect("synced");
@@ -348,7 +355,7 @@ fn fsync_enospc_on_copy_on_write_disk_is_retried_safely() {
         let mut producer = topic.producer().expect("a producer");
         let sent = ["0", "1", "2", "3"].map(|digit| digit.repeat(3000));
         producer.send(Record::new(&sent[0])).expect("synced");
-        quick(&topic).send(Record::new(&sent[1])).expect("appended");
+        unsynced_producer(&topic).send(Record::new(&sent[1])).expect("appended");
         fs.fail(Fault::forever(FaultKind::Enospc).only(OpKind::SyncData));
         let unsynced = match seed % 2 {
             0 => producer.send(Record::new(&sent[2])).expect_err("no space").error,
@@ -365,7 +372,7 @@ fn fsync_enospc_on_copy_on_write_disk_is_retried_safely() {
 
 #[test]
 fn pages_dropped_after_fsync_enospc_fail_the_partition() {
-    let fs = machine().with_allocation(Allocation::CopyOnWrite);
+    let fs = simulated_fs().with_allocation(Allocation::CopyOnWrite);
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(1 << 20).create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
@@ -373,5 +380,5 @@ fn pages_dropped_after_fsync_enospc_fail_the_partition() {
     fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SyncData));
     assert!(producer.send(Record::new(&vec![b'x'; 100_000])).expect_err("no space").error.is_full());
     fs.open(&segments(&fs, &topic)[0]).and_then(|file| file.forget_cache()).expect("evicted");
-    assert!(producer.send(Record::new("v1")).expect_err("an earlier record was lost").error.is_fenced());
+    assert!(producer.send(Record::new("v1")).expect_err("an earlier record was lost").error.is_partition_failed());
 }

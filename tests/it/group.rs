@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
-use headwater::{Acks, Broker, Consumer, Error, OnDamage, Record, Start};
+use headwater::{Acks, Broker, Consumer, Error, OnCorruption, Record, Start};
 
 use crate::support::{
-    DATA, block_on, builder_on, close, directory, drain, machine, numbered, open_dir, open_on, partition_of, quick,
-    small_topic,
+    DATA, block_on, builder_on, close, directory, drain, numbered, open_dir, open_on, partition_of, simulated_fs,
+    small_topic, unsynced_producer,
 };
 
 fn member(broker: &Broker, group: &str) -> Consumer {
@@ -34,19 +34,19 @@ fn send(broker: &Broker, count: usize) {
 
 #[test]
 fn committed_offsets_survive_close_drop_kill_and_power_cut() {
-    let fs = machine();
+    let fs = simulated_fs();
     let mut broker = open_on(&fs);
     send(&broker, 12);
-    let place = partition_of("t", 0);
+    let partition = partition_of("t", 0);
     let mut fs = fs;
     for (round, end) in ["close", "drop", "kill", "crash"].into_iter().enumerate() {
         let mut consumer = member(&broker, "g");
         assert_eq!(consumer.group(), Some("g"));
         let next = 3 * round as u64;
-        assert_eq!(consumer.committed(&place), (round > 0).then_some(next), "before {end}");
-        assert_eq!((consumer.position(&place), consumer.lag()), (Some(next), 12 - next));
+        assert_eq!(consumer.committed(&partition), (round > 0).then_some(next), "before {end}");
+        assert_eq!((consumer.position(&partition), consumer.lag()), (Some(next), 12 - next));
         assert_eq!(take(&mut consumer, true), [next, next + 1, next + 2]);
-        assert_eq!(consumer.committed(&place), Some(next + 3));
+        assert_eq!(consumer.committed(&partition), Some(next + 3));
         drop(consumer);
         match end {
             "close" => close(broker),
@@ -112,7 +112,7 @@ fn commit_covers_only_partitions_of_its_batch() {
     let dir = directory();
     let broker = open_dir(dir.path());
     let topic = broker.topic("t").partitions(3).create().expect("a topic");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     for number in 0..9 {
         producer.send(Record::new("v").partition(number % 3)).expect("sent");
     }
@@ -138,11 +138,11 @@ fn commit_covers_only_partitions_of_its_batch() {
 #[test]
 fn commit_follows_commit_acks_and_syncs_records_first() {
     for (acks, is_async) in [Acks::Appended, Acks::Synced].into_iter().flat_map(|acks| [(acks, false), (acks, true)]) {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = broker.topic("t").segment_bytes(64 << 10).flush_interval(None).create().expect("a topic");
         topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
-        quick(&topic).send_batch(&[Record::new("v1"), Record::new("v2")]).expect("sent");
+        unsynced_producer(&topic).send_batch(&[Record::new("v1"), Record::new("v2")]).expect("sent");
         let builder = broker.consumer("g", Start::Earliest).topics(["t"]).commit_acks(acks);
         let mut consumer = builder.build().expect("a consumer");
         let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
@@ -165,13 +165,13 @@ fn commit_follows_commit_acks_and_syncs_records_first() {
 
 #[test]
 fn unsynced_commit_is_never_durable_before_its_records() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(64 << 10).flush_interval(None).create().expect("a topic");
     let other = small_topic(&broker, "other");
     topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
     other.producer().expect("a producer").send(Record::new("v0")).expect("sent");
-    quick(&topic).send_batch(&[Record::new("v1"), Record::new("v2")]).expect("sent");
+    unsynced_producer(&topic).send_batch(&[Record::new("v1"), Record::new("v2")]).expect("sent");
     let builder = broker.consumer("g", Start::Earliest).topics(["t"]).commit_acks(Acks::Appended);
     let mut consumer = builder.build().expect("a consumer");
     consumer.poll(Duration::ZERO).expect("a poll").expect("records").commit().expect("committed");
@@ -182,7 +182,7 @@ fn unsynced_commit_is_never_durable_before_its_records() {
     let after = open_on(&fs.crash(0));
     let topic = small_topic(&after, "t");
     let end = topic.offsets(0).expect("the partition exists").end;
-    quick(&topic).send_batch(&vec![Record::new("new"); 5]).expect("sent");
+    unsynced_producer(&topic).send_batch(&vec![Record::new("new"); 5]).expect("sent");
     let mut consumer = member(&after, "g");
     let committed = consumer.committed(&partition_of("t", 0)).unwrap_or(0);
     assert!(committed <= end, "{committed} were committed, {end} survived: {:?} is skipped", end..committed);
@@ -191,7 +191,7 @@ fn unsynced_commit_is_never_durable_before_its_records() {
 
 #[test]
 fn commit_on_full_disk_leaves_offset_unchanged() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     send(&broker, 6);
     let mut consumer = member(&broker, "g");
@@ -217,42 +217,42 @@ fn bytes_of_commits(fs: &Simulated, own: &headwater::Topic) -> usize {
 #[test]
 fn offsets_topic_stays_small_and_survives_restart() {
     // Makes 30,000 commits of one record each, then checks two groups directly, after a kill and after a power cut.
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    quick(&topic).send_batch(&vec![Record::new("v"); 100]).expect("sent");
+    unsynced_producer(&topic).send_batch(&vec![Record::new("v"); 100]).expect("sent");
     let commit = |group: &str| {
         let builder = broker.consumer(group, Start::Earliest).topics(["t"]).max_poll_records(1);
         builder.commit_acks(Acks::Appended).build().expect("a consumer")
     };
     let (mut often, mut once) = (commit("often"), commit("once"));
     assert_eq!(take(&mut once, true), [0]);
-    let place = partition_of("t", 0);
+    let partition = partition_of("t", 0);
     let mut committed = 0;
     for round in 0..30_000 {
         if round % 100 == 0 {
-            often.seek(&place, 0).expect("a valid offset");
+            often.seek(&partition, 0).expect("a valid offset");
         }
         committed = take(&mut often, true)[0] + 1;
         if round % 7_001 == 0 {
-            often.seek(&place, 0).expect("a valid offset");
+            often.seek(&partition, 0).expect("a valid offset");
         }
         if round % 1_000 == 0 {
             // No background thread runs housekeeping here, and these commits do not wait for an fsync.
             broker.housekeep().expect("housekeeping");
         }
     }
-    assert_eq!(often.committed(&place), Some(committed));
+    assert_eq!(often.committed(&partition), Some(committed));
     let bytes = bytes_of_commits(&fs, &topic);
     // The files would take 5 MiB if the changelog were never rewritten.
     assert!(bytes <= 3 << 20, "30,000 commits of two groups take {bytes} bytes");
     for after in [fs.kill(), {
-        broker.clone().close(crate::support::PATIENCE).expect("closed");
+        broker.clone().close(crate::support::TEST_TIMEOUT).expect("closed");
         fs.crash(0)
     }] {
         let broker = open_on(&after);
-        assert_eq!(member(&broker, "often").committed(&place), Some(committed));
-        assert_eq!(member(&broker, "once").committed(&place), Some(1));
+        assert_eq!(member(&broker, "often").committed(&partition), Some(committed));
+        assert_eq!(member(&broker, "once").committed(&partition), Some(1));
         let reads = after.operations_of(OpKind::ReadAt) + after.operations_of(OpKind::OpenRead);
         assert!(reads < 100, "opening took {reads} reads");
     }
@@ -260,7 +260,7 @@ fn offsets_topic_stays_small_and_survives_restart() {
 
 #[test]
 fn out_of_range_commit_fails_poll_until_seek() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     send(&broker, 6);
     take(&mut member(&broker, "g"), true);
@@ -272,11 +272,11 @@ fn out_of_range_commit_fails_poll_until_seek() {
     }
     let broker = open_on(&fs);
     let refusal = broker.consumer("g", Start::Earliest).topics(["t"]).build().expect_err("the files are missing");
-    assert!(refusal.is_damaged(), "{refusal}");
+    assert!(refusal.is_corrupt(), "{refusal}");
     drop(broker);
     // With `OnCorruption::Skip`, the log restarts after the highest offset that it can have had, so no offset is
     // reused.
-    let broker = builder_on(&fs).on_damage(OnDamage::Skip).open().expect("a broker");
+    let broker = builder_on(&fs).on_corruption(OnCorruption::Skip).open().expect("a broker");
     let start = small_topic(&broker, "t").offsets(0).expect("the partition exists").start;
     assert!(start > 6, "the log goes on at {start}");
     let mut consumer = member(&broker, "g");
@@ -295,7 +295,7 @@ fn out_of_range_commit_fails_poll_until_seek() {
 
 #[test]
 fn invalid_start_offset_does_not_affect_other_members() {
-    let broker = open_on(&machine());
+    let broker = open_on(&simulated_fs());
     send(&broker, 2);
     small_topic(&broker, "u");
     // Keeps the group and its in-memory state alive.
@@ -307,7 +307,7 @@ fn invalid_start_offset_does_not_affect_other_members() {
 
 #[test]
 fn offset_start_does_not_override_out_of_range_commit() {
-    let broker = open_on(&machine());
+    let broker = open_on(&simulated_fs());
     send(&broker, 6);
     take(&mut member(&broker, "g"), true);
     broker.topic("t").open().expect("opened").delete_records_before(0, 5).expect("deleted");
@@ -320,11 +320,11 @@ fn offset_start_does_not_override_out_of_range_commit() {
 
 #[test]
 fn commit_succeeds_when_another_topic_of_batch_was_deleted() {
-    let broker = open_on(&machine());
+    let broker = open_on(&simulated_fs());
     for (name, is_async) in [("gone", false), ("gone-too", true)] {
         let kept = small_topic(&broker, "kept");
         for topic in [&small_topic(&broker, name), &kept] {
-            quick(topic).send(Record::new("v")).expect("sent");
+            unsynced_producer(topic).send(Record::new("v")).expect("sent");
         }
         let mut consumer = broker.consumer("g", Start::Earliest).topics([name, "kept"]).build().expect("a consumer");
         let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("two records");
@@ -340,7 +340,7 @@ fn commit_succeeds_when_another_topic_of_batch_was_deleted() {
 
 #[test]
 fn corrupt_commits_are_reported_and_can_be_skipped() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     send(&broker, 6);
     let mut consumer = member(&broker, "g");
@@ -355,7 +355,7 @@ fn corrupt_commits_are_reported_and_can_be_skipped() {
     });
     fs.corrupt(commits.expect("a segment"), |bytes| bytes[4096 + 16 + 61 + 10] ^= 1).expect("the file exists");
     let refusal = open_on(&fs).consumer("g", Start::Earliest).topics(["t"]).build().expect_err("corrupt");
-    assert!(refusal.is_damaged(), "{refusal}");
-    let skipping = builder_on(&fs).on_damage(OnDamage::Skip).open().expect("a broker");
+    assert!(refusal.is_corrupt(), "{refusal}");
+    let skipping = builder_on(&fs).on_corruption(OnCorruption::Skip).open().expect("a broker");
     assert_eq!(member(&skipping, "g").committed(&partition_of("t", 0)), Some(6), "the second commit is intact");
 }

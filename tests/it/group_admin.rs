@@ -8,13 +8,15 @@ use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::time::Clock;
 use headwater::{Assignor, Broker, Consumer, Error, GroupState, Offset, Record, Start, Timestamp, TopicPartition};
 
-use crate::support::{builder_on, close, drain, machine, open_on, partition_of, quick, small_topic, until};
+use crate::support::{
+    builder_on, close, drain, open_on, partition_of, simulated_fs, small_topic, unsynced_producer, wait_until,
+};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Creates topic `t` with two partitions. Each has `records` records, with timestamps of 1,000 ms, 2,000 ms and so on.
-fn world(records: i64) -> (Simulated, Broker) {
-    let fs = machine();
+fn broker_with_records(records: i64) -> (Simulated, Broker) {
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").partitions(2).segment_bytes(64 << 10).create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
@@ -49,7 +51,7 @@ fn names(broker: &Broker) -> Vec<(String, GroupState, usize)> {
 
 #[test]
 fn groups_are_listed_and_queries_create_nothing() {
-    let (fs, broker) = world(3);
+    let (fs, broker) = broker_with_records(3);
     assert_eq!(names(&broker), []);
     assert_eq!(broker.group("g").offsets().expect("none"), []);
     for refusal in [broker.group("g").describe().err(), broker.group("g").delete().err()] {
@@ -77,10 +79,10 @@ fn describe_reports_members_assignments_and_lag() {
     let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
     let topic = broker.topic("t").partitions(3).create().expect("a topic");
     for partition in 0..3 {
-        quick(&topic).send_batch(&vec![Record::new("v").partition(partition); 10]).expect("sent");
+        unsynced_producer(&topic).send_batch(&vec![Record::new("v").partition(partition); 10]).expect("sent");
     }
     let joining = || broker.consumer("g", Start::Earliest).topics(["t"]).max_poll_records(4);
-    let mut first = joining().instance("first").assignor(Assignor::Range).build().expect("joined");
+    let mut first = joining().group_instance_id("first").assignor(Assignor::Range).build().expect("joined");
     let mut second = joining().assignor(Assignor::Range).build().expect("joined");
     for _ in 0..4 {
         let _ = first.poll(Duration::ZERO).expect("a poll");
@@ -119,9 +121,9 @@ fn describe_reports_members_assignments_and_lag() {
 
 #[test]
 fn a_group_without_members_is_described_by_its_offsets() {
-    let (fs, broker) = world(5);
+    let (fs, broker) = broker_with_records(5);
     read_all(member(&broker, "g"));
-    quick(&small_topic(&broker, "t")).send_batch(&vec![Record::new("v").partition(1); 2]).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).send_batch(&vec![Record::new("v").partition(1); 2]).expect("sent");
     for broker in [broker, open_on(&fs.kill())] {
         let described = broker.group("g").describe().expect("described");
         assert_eq!((described.state, described.generation), (GroupState::Empty, 0));
@@ -133,7 +135,7 @@ fn a_group_without_members_is_described_by_its_offsets() {
 
 #[test]
 fn deleting_topic_removes_its_committed_offsets() {
-    let (_, broker) = world(3);
+    let (_, broker) = broker_with_records(3);
     small_topic(&broker, "other").producer().expect("a producer").send(Record::new("v")).expect("sent");
     read_all(broker.consumer("both", Start::Earliest).topics(["t", "other"]).build().expect("a consumer"));
     read_all(member(&broker, "one"));
@@ -152,7 +154,7 @@ fn deleting_topic_removes_its_committed_offsets() {
 
 #[test]
 fn deleted_group_stays_deleted_after_power_cut() {
-    let (fs, broker) = world(4);
+    let (fs, broker) = broker_with_records(4);
     read_all(member(&broker, "g"));
     read_all(member(&broker, "other"));
     let alive = member(&broker, "g");
@@ -171,7 +173,7 @@ fn deleted_group_stays_deleted_after_power_cut() {
 
 #[test]
 fn offsets_of_single_partitions_can_be_deleted() {
-    let (fs, broker) = world(4);
+    let (fs, broker) = broker_with_records(4);
     read_all(member(&broker, "g"));
     let group = broker.group("g");
     for (wrong, kind) in [(partition_of("t", 2), "unknown_partition"), (partition_of("u", 0), "unknown_topic")] {
@@ -189,7 +191,7 @@ fn offsets_of_single_partitions_can_be_deleted() {
 
 #[test]
 fn reset_offsets_take_effect_and_survive_power_cut() {
-    let (fs, broker) = world(6);
+    let (fs, broker) = broker_with_records(6);
     read_all(member(&broker, "g"));
     let group = broker.group("g");
     let cases = [
@@ -216,9 +218,9 @@ fn reset_offsets_take_effect_and_survive_power_cut() {
 
 #[test]
 fn rejected_reset_changes_nothing() {
-    let (_, broker) = world(6);
+    let (_, broker) = broker_with_records(6);
     read_all(member(&broker, "g"));
-    quick(&small_topic(&broker, "t")).send(Record::new("v").partition(1)).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).send(Record::new("v").partition(1)).expect("sent");
     let group = broker.group("g");
     // Partition 0 ends at 6, partition 1 at 7.
     let refusal = group.reset(Start::Offset(7), ["t"]).expect_err("partition 0 does not have it");
@@ -241,7 +243,7 @@ fn rejected_reset_changes_nothing() {
 
 #[test]
 fn set_offsets_stores_offset_and_metadata_per_partition() {
-    let (fs, broker) = world(6);
+    let (fs, broker) = broker_with_records(6);
     let group = broker.group("g");
     let place = |partition: u32, offset: Offset| (partition_of("t", partition), offset);
     group.set_offsets(&[place(0, 4)], "moved here by the migration of May").expect("set");
@@ -258,11 +260,11 @@ fn set_offsets_stores_offset_and_metadata_per_partition() {
 
 #[test]
 fn reset_fsyncs_records_before_committing_offsets() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(64 << 10).flush_interval(None).create().expect("a topic");
     topic.producer().expect("a producer").send(Record::new("synced")).expect("sent");
-    quick(&topic).send_batch(&[Record::new("v1"), Record::new("v2")]).expect("sent");
+    unsynced_producer(&topic).send_batch(&[Record::new("v1"), Record::new("v2")]).expect("sent");
     broker.group("g").reset(Start::Latest, ["t"]).expect("set");
     let after = open_on(&fs.crash(0));
     let end = small_topic(&after, "t").offsets(0).expect("the partition exists").end;
@@ -271,11 +273,11 @@ fn reset_fsyncs_records_before_committing_offsets() {
 
 #[test]
 fn disk_error_leaves_group_offsets_unchanged() {
-    let (fs, broker) = world(6);
+    let (fs, broker) = broker_with_records(6);
     let group = broker.group("g");
     fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SetLen));
     assert!(group.reset(Start::Latest, ["t"]).expect_err("the disk is full").is_full());
-    assert_eq!(group.describe().expect_err("nothing was committed").kind(), "unknown_group");
+    assert_eq!(group.describe().expect_err("cannot commit").kind(), "unknown_group");
     group.reset(Start::Offset(3), ["t"]).expect("space is free again");
     assert_eq!(offsets(&broker, "g"), [(0, 3), (1, 3)]);
     // After a failed fsync, the deletion must not be reported as successful.
@@ -288,7 +290,7 @@ fn disk_error_leaves_group_offsets_unchanged() {
 fn stalled_member_does_not_block_group_deletion() {
     let clock = Clock::manual(Timestamp(1_000_000));
     let broker = builder_on(&Simulated::memory()).clock(clock.clone()).open().expect("a broker");
-    quick(&small_topic(&broker, "t")).send(Record::new("v")).expect("sent");
+    unsynced_producer(&small_topic(&broker, "t")).send(Record::new("v")).expect("sent");
     read_all(member(&broker, "g"));
     let mut stalled = member(&broker, "g");
     let _ = stalled.poll(Duration::ZERO).expect("a poll");
@@ -300,7 +302,7 @@ fn stalled_member_does_not_block_group_deletion() {
 
 #[test]
 fn open_queue_counts_as_active_group() {
-    let (_, broker) = world(3);
+    let (_, broker) = broker_with_records(3);
     let queue = broker.queue("mailers").topic("t").build().expect("a queue");
     queue.take(Duration::ZERO).expect("readable").expect("a job").ack().expect("done");
     assert_eq!(names(&broker), [("mailers".into(), GroupState::Stable, 1)]);
@@ -312,7 +314,7 @@ fn open_queue_counts_as_active_group() {
 
 #[test]
 fn group_admin_calls_fail_after_close() {
-    let (_, broker) = world(3);
+    let (_, broker) = broker_with_records(3);
     read_all(member(&broker, "g"));
     let (group, other) = (broker.group("g"), broker.clone());
     close(broker);
@@ -334,12 +336,12 @@ fn group_admin_calls_fail_after_close() {
 #[test]
 fn reset_racing_with_join_applies_or_is_rejected() {
     // Otherwise the commit of a member that has just joined could undo the operator's reset.
-    let (_, broker) = world(40);
+    let (_, broker) = broker_with_records(40);
     read_all(member(&broker, "g"));
     std::thread::scope(|scope| {
         let resetting = scope.spawn(|| {
             let mut done = 0_u64;
-            until("the group is reset twenty times", || {
+            wait_until("the group is reset twenty times", || {
                 match broker.group("g").reset(Start::Offset(done), ["t"]) {
                     Ok(_) => done += 1,
                     Err(error) => assert_eq!(error.kind(), "group_not_empty", "{error}"),

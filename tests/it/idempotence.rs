@@ -9,12 +9,12 @@ use std::time::Duration;
 use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::{
-    Acks, Broker, CleanupPolicy, Error, IdempotentProducer, Record, RecordMetadata, SEQUENCE_HEADER, Stored, Topic,
+    Acks, Broker, CleanupPolicy, Error, IdempotentProducer, Record, RecordMetadata, SEQUENCE_HEADER, SendOutcome, Topic,
 };
 
 use crate::support::{
-    DATA, SMALL, close, files, joined, machine, numbered, open_on, patient, quick, records, segments, small_topic,
-    values,
+    DATA, SMALL, close, files, join_thread, lingering_producer, numbered, open_on, records, segments, simulated_fs,
+    small_topic, unsynced_producer, values,
 };
 
 fn loader(topic: &Topic) -> IdempotentProducer {
@@ -22,24 +22,24 @@ fn loader(topic: &Topic) -> IdempotentProducer {
 }
 
 /// Sends `v<number>` for each number, one by one.
-fn send(producer: &mut IdempotentProducer, numbers: std::ops::Range<u64>) -> Vec<Stored> {
+fn send(producer: &mut IdempotentProducer, numbers: std::ops::Range<u64>) -> Vec<SendOutcome> {
     numbers.map(|number| producer.send(number, Record::new(&format!("v{number}"))).expect("stored")).collect()
 }
 
 /// Sends `v<number>` for each number, in one batch.
-fn send_batch(producer: &mut IdempotentProducer, numbers: std::ops::Range<u64>) -> Result<Vec<Stored>, Error> {
+fn send_batch(producer: &mut IdempotentProducer, numbers: std::ops::Range<u64>) -> Result<Vec<SendOutcome>, Error> {
     let values: Vec<_> = numbers.clone().map(|number| format!("v{number}")).collect();
     let records: Vec<_> = numbers.zip(values.iter().map(Record::new)).collect();
     producer.send_batch(&records)
 }
 
-fn new_ones(stored: &[Stored]) -> usize {
+fn new_ones(stored: &[SendOutcome]) -> usize {
     stored.iter().filter(|one| one.is_new()).count()
 }
 
 /// Fills about `segments` segments with records from a non-idempotent producer.
 fn fill(topic: &Topic, segments: u64) {
-    let (mut plain, value) = (quick(topic), vec![b'x'; 4000]);
+    let (mut plain, value) = (unsynced_producer(topic), vec![b'x'; 4000]);
     for _ in 0..segments * SMALL / 4096 {
         plain.send(Record::new(&value)).expect("sent");
     }
@@ -53,13 +53,13 @@ fn duplicate_returns_original_offset_and_is_not_stored() {
     let topic = small_topic(&broker, "t");
     let mut producer = loader(&topic);
     let at = |offset| RecordMetadata { partition: 0, offset };
-    quick(&topic).send(Record::new("v")).expect("sent");
-    assert_eq!(send(&mut producer, 10..12), [Stored::Now(at(1)), Stored::Now(at(2))]);
+    unsynced_producer(&topic).send(Record::new("v")).expect("sent");
+    assert_eq!(send(&mut producer, 10..12), [SendOutcome::Now(at(1)), SendOutcome::Now(at(2))]);
     let again = send_batch(&mut producer, 11..14).expect("stored");
-    assert_eq!(again, [Stored::Before(Some(at(2))), Stored::Now(at(3)), Stored::Now(at(4))]);
+    assert_eq!(again, [SendOutcome::Before(Some(at(2))), SendOutcome::Now(at(3)), SendOutcome::Now(at(4))]);
     assert_eq!(send(&mut producer, 12..13)[0].metadata(), Some(at(3)));
     // A number below the last one counts as a duplicate even if it was never sent. Its offset is unknown.
-    assert_eq!(send(&mut producer, 5..6), [Stored::Before(None)]);
+    assert_eq!(send(&mut producer, 5..6), [SendOutcome::Before(None)]);
     assert_eq!(values(&topic), ["v", "v10", "v11", "v12", "v13"]);
     assert_eq!(producer.last_sequence(0).expect("the last sequence"), Some(13));
 }
@@ -76,7 +76,7 @@ fn sequence_number_is_the_last_header() {
 
 #[test]
 fn retry_after_full_disk_stores_one_copy_in_order() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let mut producer = loader(&topic);
@@ -115,7 +115,7 @@ fn sequence_number_of_invalid_record_can_be_skipped() {
     assert_eq!(error.kind(), "record_too_large");
     assert_eq!(topic.offsets(0).expect("the partition exists"), 0..0, "nothing was sent");
     let error = producer.send_batch(&[(3, Record::new("a")), (3, Record::new("b"))]).expect_err("repeated number");
-    assert!(error.to_string().contains("3 comes behind 3"), "{error}");
+    assert!(error.to_string().contains("3 follows 3"), "{error}");
     let stored = producer.send_batch(&[(1, Record::new("v1")), (3, Record::new("v3"))]).expect("stored");
     assert_eq!(new_ones(&stored), 2);
 }
@@ -167,7 +167,7 @@ fn threads_competing_for_producer_name_store_each_number_once() {
         })
     };
     let threads: Vec<_> = (0..3).map(work).collect();
-    threads.into_iter().for_each(|thread| joined("a loader", thread));
+    threads.into_iter().for_each(|thread| join_thread("a loader", thread));
     let mut consumer = crate::support::reader(&topic);
     let read: Vec<_> = crate::support::drain(&mut consumer).into_iter().map(|record| record.value).collect();
     assert_eq!(read, (0..END).map(|number| number.to_string()).collect::<Vec<_>>());
@@ -221,7 +221,7 @@ fn fenced_producer_is_rejected_by_added_partitions() {
 
 #[test]
 fn failed_batch_must_be_retried_first_on_all_its_partitions() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).open_or_create().expect("a topic");
     let mut producer = topic.producer_builder().acks(Acks::Appended).build_idempotent("loader").expect("a producer");
@@ -246,7 +246,7 @@ fn failed_batch_must_be_retried_first_on_all_its_partitions() {
 
 #[test]
 fn deleting_topic_removes_only_its_producer_names() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let kept = small_topic(&broker, "kept");
     send(&mut loader(&kept), 0..2);
@@ -265,7 +265,7 @@ fn deleting_topic_removes_only_its_producer_names() {
 
 #[test]
 fn producer_resumes_at_last_sequence_after_close() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     send(&mut loader(&topic), 0..5);
@@ -286,7 +286,7 @@ fn producer_resumes_at_last_sequence_after_close() {
 
 #[test]
 fn after_power_cut_only_lost_records_are_stored_again() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").flush_interval(None).segment_bytes(SMALL).open_or_create().expect("a topic");
     send(&mut loader(&topic), 0..3);
@@ -308,7 +308,7 @@ fn after_power_cut_only_lost_records_are_stored_again() {
 
 #[test]
 fn duplicate_is_acked_only_at_requested_durability() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").flush_interval(None).open_or_create().expect("a topic");
     let mut fast = topic.producer_builder().acks(Acks::Appended).build_idempotent("loader").expect("a producer");
@@ -321,14 +321,14 @@ fn duplicate_is_acked_only_at_requested_durability() {
 
 #[test]
 fn retry_after_failed_fsync_and_restart_stores_one_copy() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let mut producer = loader(&topic);
     send(&mut producer, 0..2);
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData).after(fs.operations_of(OpKind::SyncData)));
     let refused = producer.send(2, Record::new("v2")).expect_err("the sync failed");
-    assert!(refused.error.is_fenced(), "{}", refused.error);
+    assert!(refused.error.is_partition_failed(), "{}", refused.error);
     drop((producer, topic, broker));
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
@@ -338,7 +338,7 @@ fn retry_after_failed_fsync_and_restart_stores_one_copy() {
 
 #[test]
 fn producer_snapshot_precedes_first_append_and_deletion() {
-    let fs = machine();
+    let fs = simulated_fs();
     let topic = small_topic(&open_on(&fs), "t");
     let mut producer = loader(&topic);
     let fail = || fs.fail(Fault::once(FaultKind::Eio).only(OpKind::Rename));
@@ -354,7 +354,7 @@ fn producer_snapshot_precedes_first_append_and_deletion() {
 
 #[test]
 fn open_reads_producer_snapshot_instead_of_whole_log() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     send(&mut loader(&topic), 0..5);
@@ -362,7 +362,7 @@ fn open_reads_producer_snapshot_instead_of_whole_log() {
     fill(&topic, 6);
     // The first send waits for an fsync. The second one runs when the records that a snapshot covers are durable.
     topic.producer().expect("a producer").send(Record::new("synced")).expect("sent");
-    quick(&topic).send(Record::new("behind")).expect("sent");
+    unsynced_producer(&topic).send(Record::new("behind")).expect("sent");
     let end = topic.offsets(0).expect("the partition exists").end;
     let snapshots = files(&fs, &topic, ".producers");
     assert_eq!(snapshots.len(), 2, "{snapshots:?}");
@@ -384,7 +384,7 @@ fn open_reads_producer_snapshot_instead_of_whole_log() {
 
 #[test]
 fn producer_state_is_rebuilt_from_log_without_snapshots() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     send(&mut loader(&topic), 0..5);
@@ -414,7 +414,7 @@ fn producer_state_is_rebuilt_from_log_without_snapshots() {
 
 #[test]
 fn producer_state_survives_record_deletion() {
-    let fs = machine();
+    let fs = simulated_fs();
     let topic = small_topic(&open_on(&fs), "t");
     send(&mut loader(&topic), 0..5);
     topic.delete_records_before(0, 5).expect("deleted");
@@ -429,7 +429,7 @@ fn producer_state_survives_record_deletion() {
 
 #[test]
 fn producer_state_survives_compaction() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact);
     let topic = topic.flush_interval(None).open_or_create().expect("a topic");
@@ -437,7 +437,7 @@ fn producer_state_survives_compaction() {
     for number in 0..3 {
         producer.send(number, Record::new("old").key("k")).expect("stored");
     }
-    let (mut plain, value) = (quick(&topic), vec![b'x'; 4000]);
+    let (mut plain, value) = (unsynced_producer(&topic), vec![b'x'; 4000]);
     for _ in 0..3 * SMALL / 4096 {
         plain.send(Record::new(&value).key("k")).expect("sent");
     }
@@ -452,7 +452,7 @@ fn producer_state_survives_compaction() {
 
 #[test]
 fn producers_file_with_newer_version_or_bad_checksum_is_rejected() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     send(&mut loader(&topic), 0..1);
@@ -472,7 +472,7 @@ fn producers_file_with_newer_version_or_bad_checksum_is_rejected() {
 
 #[test]
 fn topic_without_idempotent_producer_has_no_producer_files() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     fill(&topic, 3);
@@ -492,7 +492,7 @@ fn one_conditional_send_wins_and_others_get_log_end() {
     let work = |_| {
         let topic = topic.clone();
         thread::spawn(move || {
-            let mut producer = quick(&topic);
+            let mut producer = unsynced_producer(&topic);
             for _ in 0..EACH {
                 let mut expected = topic.offsets(0).expect("the partition exists").end;
                 // The value depends on the state that was read: each record contains the offset that it must get.
@@ -508,7 +508,7 @@ fn one_conditional_send_wins_and_others_get_log_end() {
         })
     };
     let threads: Vec<_> = (0..3).map(work).collect();
-    threads.into_iter().for_each(|thread| joined("a writer", thread));
+    threads.into_iter().for_each(|thread| join_thread("a writer", thread));
     let mut consumer = crate::support::reader(&topic);
     let read: Vec<_> = crate::support::drain(&mut consumer).into_iter().map(|record| record.value).collect();
     assert_eq!(read, numbered(0..3 * EACH as usize));
@@ -518,7 +518,7 @@ fn one_conditional_send_wins_and_others_get_log_end() {
 fn conditional_batch_is_atomic() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").max_message_bytes(2048).open_or_create().expect("a topic");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     let some = [Record::new("a"), Record::new("b")];
     assert_eq!(producer.send_batch_if_next_offset(0, 0, &some).expect("stored"), 0..2);
     let refusal = producer.send_batch_if_next_offset(0, 0, &some).expect_err("the end is 2");
@@ -542,7 +542,7 @@ fn conditional_batch_is_atomic() {
 fn conditional_send_flushes_buffered_records_first() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = small_topic(&broker, "t");
-    let mut producer = patient(&topic, Acks::Appended);
+    let mut producer = lingering_producer(&topic, Acks::Appended);
     let held = producer.send_nowait(Record::new("v0")).expect("accepted");
     let refused = producer.send_if_next_offset(0, 0, Record::new("v1")).expect_err("a buffered record takes offset 0");
     assert!(matches!(*refused.error, Error::UnexpectedOffset { end: 1, .. }), "{}", refused.error);
@@ -556,7 +556,7 @@ fn idempotent_and_conditional_sends_fail_after_close() {
     let fs = Simulated::new(5);
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    let (mut plain, mut once) = (quick(&topic), loader(&topic));
+    let (mut plain, mut once) = (unsynced_producer(&topic), loader(&topic));
     close(broker);
     assert!(plain.send_if_next_offset(0, 0, Record::new("v")).expect_err("closed").error.is_closed());
     assert!(once.send(0, Record::new("v")).expect_err("closed").error.is_closed());

@@ -11,9 +11,11 @@ use std::time::Duration;
 use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::time::Clock;
-use headwater::{Broker, Consumer, ConsumerRecord, Error, ForEachKeyError, Record, Start, Stop, Timestamp, Topic};
+use headwater::{
+    Broker, Consumer, ConsumerRecord, Error, ForEachKeyError, Record, Start, StopHandle, Timestamp, Topic,
+};
 
-use crate::support::{FOR_EVER, drain, machine, open_on, partition_of, quick, until};
+use crate::support::{FOREVER, drain, open_on, partition_of, simulated_fs, unsynced_producer, wait_until};
 
 /// Creates an in-memory topic with `records` records. The values are `v0`, `v1`, …, and the keys cycle through `k0` to
 /// `k{keys - 1}`.
@@ -27,7 +29,7 @@ fn topic_of(partitions: u32, keys: usize, records: usize) -> (Broker, Topic) {
 fn send(topic: &Topic, keys: usize, numbers: std::ops::Range<usize>) {
     let words: Vec<_> = numbers.map(|number| (format!("k{}", number % keys), format!("v{number}"))).collect();
     let records: Vec<_> = words.iter().map(|(key, value)| Record::new(value).key(key)).collect();
-    quick(topic).send_batch(&records).expect("sent");
+    unsynced_producer(topic).send_batch(&records).expect("sent");
 }
 
 fn member(broker: &Broker) -> Consumer {
@@ -39,9 +41,9 @@ fn number(record: &ConsumerRecord<'_>) -> usize {
     text.trim_start_matches('v').parse().expect("a number")
 }
 
-type Place = (u32, u64);
+type PartitionOffset = (u32, u64);
 
-fn place(record: &ConsumerRecord<'_>) -> Place {
+fn partition_offset(record: &ConsumerRecord<'_>) -> PartitionOffset {
     (record.partition(), record.offset())
 }
 
@@ -86,7 +88,7 @@ fn different_keys_run_concurrently_and_one_key_never_does() {
             assert!(at_work.lock().expect("not poisoned").insert(key.clone()), "{key:?} is already being processed");
             // Each set of four calls waits for its other members, which requires four different keys.
             let round = met.fetch_add(1, Ordering::SeqCst) / 4;
-            until("all four keys are in progress", || met.load(Ordering::SeqCst) >= 4 * (round + 1));
+            wait_until("all four keys are in progress", || met.load(Ordering::SeqCst) >= 4 * (round + 1));
             at_work.lock().expect("not poisoned").remove(&key);
             Ok::<(), Infallible>(())
         })
@@ -98,11 +100,11 @@ fn different_keys_run_concurrently_and_one_key_never_does() {
 fn keyless_records_are_processed_concurrently() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
-    quick(&topic).send_batch(&["v0", "v1", "v2"].map(Record::new)).expect("sent");
+    unsynced_producer(&topic).send_batch(&["v0", "v1", "v2"].map(Record::new)).expect("sent");
     let met = AtomicUsize::new(0);
     let report = member(&broker).for_each_key(3).idle_timeout(Duration::ZERO).run(|_| {
         met.fetch_add(1, Ordering::SeqCst);
-        until("all three are in progress", || met.load(Ordering::SeqCst) == 3);
+        wait_until("all three are in progress", || met.load(Ordering::SeqCst) == 3);
         Ok::<(), Infallible>(())
     });
     assert_eq!(report.expect("all are done").records, 3);
@@ -113,17 +115,17 @@ fn slow_key_blocks_neither_other_keys_nor_polling() {
     let (broker, topic) = topic_of(1, 10, 100);
     let (others, more_sent) = (AtomicUsize::new(0), AtomicBool::new(false));
     let mut consumer = broker.consumer("g", Start::Earliest).topics(["t"]).max_poll_records(7).build().expect("built");
-    let stop = Stop::new();
+    let stop = StopHandle::new();
     let report = consumer.for_each_key(2).until(&stop).run(|record| {
         if number(&record) != 0 {
             others.fetch_add(1, Ordering::SeqCst);
             return Ok(());
         }
-        until("all of the other keys are done", || others.load(Ordering::SeqCst) == 90);
+        wait_until("all of the other keys are done", || others.load(Ordering::SeqCst) == 90);
         assert!(!more_sent.swap(true, Ordering::SeqCst));
         // The other worker and the dispatcher are idle by now.
         send(&topic, 10, 101..102);
-        until("the new record is processed", || others.load(Ordering::SeqCst) == 91);
+        wait_until("the new record is processed", || others.load(Ordering::SeqCst) == 91);
         stop.stop();
         Ok::<(), Infallible>(())
     });
@@ -138,7 +140,7 @@ fn max_in_flight_limits_records_after_a_slow_one() {
     let (behind, is_let_go) = (AtomicUsize::new(0), AtomicBool::new(false));
     let report = member(&broker).for_each_key(4).max_in_flight(10).idle_timeout(Duration::ZERO).run(|record| {
         if record.offset() == 0 {
-            until("the next nine records are done", || behind.load(Ordering::SeqCst) == 9);
+            wait_until("the next nine records are done", || behind.load(Ordering::SeqCst) == 9);
             is_let_go.store(true, Ordering::SeqCst);
         } else {
             assert!(
@@ -158,13 +160,13 @@ fn max_in_flight_limits_records_after_a_slow_one() {
 fn run_until_failure(
     consumer: &mut Consumer,
     fails: impl Fn(usize) -> Option<String> + Sync,
-) -> (BTreeSet<Place>, ForEachKeyError<String>) {
+) -> (BTreeSet<PartitionOffset>, ForEachKeyError<String>) {
     let done = Mutex::new(BTreeSet::new());
     let ended = consumer.for_each_key(4).idle_timeout(Duration::ZERO).run(|record| {
         if let Some(reason) = fails(number(&record)) {
             return Err(reason);
         }
-        assert!(done.lock().expect("not poisoned").insert(place(&record)), "done twice");
+        assert!(done.lock().expect("not poisoned").insert(partition_offset(&record)), "done twice");
         Ok(())
     });
     (done.into_inner().expect("not poisoned"), ended.expect_err("one of them fails"))
@@ -221,8 +223,8 @@ fn lowest_failed_offset_is_reported() {
     let (_, error) = run_until_failure(&mut consumer, |number| {
         // The first four records all fail, in reverse order.
         at_work.fetch_add(1, Ordering::SeqCst);
-        until("four are in progress", || at_work.load(Ordering::SeqCst) >= 4);
-        until("the later records have failed", || at_work.load(Ordering::SeqCst) >= 4 + (3 - number));
+        wait_until("four are in progress", || at_work.load(Ordering::SeqCst) >= 4);
+        wait_until("the later records have failed", || at_work.load(Ordering::SeqCst) >= 4 + (3 - number));
         at_work.fetch_add(1, Ordering::SeqCst);
         Some(format!("{number} fails"))
     });
@@ -253,7 +255,7 @@ fn worker_panic_is_reported_and_consumer_stays_usable() {
 
 #[test]
 fn power_cut_redelivers_exactly_the_uncommitted_records() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").partitions(2).create().expect("a topic");
     send(&topic, 10, 0..200);
@@ -273,7 +275,7 @@ fn power_cut_redelivers_exactly_the_uncommitted_records() {
 
 #[test]
 fn progress_is_committed_periodically() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").create().expect("a topic");
     send(&topic, 1, 0..20);
@@ -285,7 +287,7 @@ fn progress_is_committed_periodically() {
             if record.offset() >= 10 && record.offset() % 5 == 4 {
                 // Checks what a power cut would leave now. At most five records are in flight. The earlier ones are
                 // committed, or will be before this call returns.
-                until("the dispatcher commits", || {
+                wait_until("the dispatcher commits", || {
                     let image = fs.crash(0);
                     let committed = open_on(&image);
                     let committed = member(&committed).committed(&partition_of("t", 0)).unwrap_or_default();
@@ -303,10 +305,10 @@ fn progress_is_committed_periodically() {
 fn stop_ends_busy_or_idle_run_without_gaps() {
     let (broker, _topic) = topic_of(2, 50, 2_000);
     let mut consumer = member(&broker);
-    let (stop, done) = (Stop::new(), Mutex::new(BTreeSet::new()));
+    let (stop, done) = (StopHandle::new(), Mutex::new(BTreeSet::new()));
     let report = consumer.for_each_key(4).until(&stop).run(|record| {
         let mut done = done.lock().expect("not poisoned");
-        done.insert(place(&record));
+        done.insert(partition_offset(&record));
         if done.len() == 300 {
             stop.stop();
         }
@@ -328,11 +330,11 @@ fn stop_ends_busy_or_idle_run_without_gaps() {
     assert_eq!(again.expect("stopped before it began").records, 0);
 
     drain(&mut consumer);
-    let stop = Stop::new();
+    let stop = StopHandle::new();
     thread::scope(|scope| {
         let run = scope.spawn(|| consumer.for_each_key(4).until(&stop).run(|_| Ok::<(), Infallible>(())));
         stop.stop();
-        until("the run ends", || run.is_finished());
+        wait_until("the run ends", || run.is_finished());
     });
 }
 
@@ -361,8 +363,8 @@ fn run_handles_empty_topic_zero_settings_and_closed_broker() {
     }
     thread::scope(|scope| {
         let run = scope.spawn(|| consumer.for_each_key(2).run(nothing));
-        broker.clone().close(FOR_EVER).expect("closed");
-        until("the run ends", || run.is_finished());
+        broker.clone().close(FOREVER).expect("closed");
+        wait_until("the run ends", || run.is_finished());
         let refusal = run.join().expect("no panic").expect_err("the broker is closed");
         assert!(matches!(&refusal, ForEachKeyError::Consumer(error) if error.is_closed()), "{refusal}");
     });
@@ -371,7 +373,7 @@ fn run_handles_empty_topic_zero_settings_and_closed_broker() {
 #[test]
 fn failed_commit_ends_run_and_is_reported() {
     for fails_at in [None, Some(5)] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = broker.topic("t").create().expect("a topic");
         send(&topic, 3, 0..10);
@@ -382,9 +384,9 @@ fn failed_commit_ends_run_and_is_reported() {
             .idle_timeout(Duration::ZERO)
             .run(|record| if Some(number(&record)) == fails_at { Err("no") } else { Ok(()) });
         match ended.expect_err("nothing can be synced") {
-            ForEachKeyError::Consumer(error) => assert!(fails_at.is_none() && error.is_fenced(), "{error}"),
+            ForEachKeyError::Consumer(error) => assert!(fails_at.is_none() && error.is_partition_failed(), "{error}"),
             ForEachKeyError::Refused { record, error: "no" } => {
-                assert!(record.commit_error.is_some_and(|error| error.is_fenced()));
+                assert!(record.commit_error.is_some_and(|error| error.is_partition_failed()));
                 assert_eq!((Some(record.offset), fails_at), (Some(5), Some(5)));
             }
             other => panic!("{other:?}"),
@@ -394,11 +396,16 @@ fn failed_commit_ends_run_and_is_reported() {
 }
 
 /// Consumes in the group and counts each record in `done`, until the members together have processed `all` records.
-fn read_with_others(consumer: &mut Consumer, stop: &Stop, done: &Mutex<BTreeMap<Place, usize>>, all: usize) {
-    let run = consumer.for_each_key(2).max_in_flight(20).commit_every(FOR_EVER).until(stop);
+fn read_with_others(
+    consumer: &mut Consumer,
+    stop: &StopHandle,
+    done: &Mutex<BTreeMap<PartitionOffset, usize>>,
+    all: usize,
+) {
+    let run = consumer.for_each_key(2).max_in_flight(20).commit_every(FOREVER).until(stop);
     run.run(|record| {
         let mut done = done.lock().expect("not poisoned");
-        *done.entry(place(&record)).or_default() += 1;
+        *done.entry(partition_offset(&record)).or_default() += 1;
         if done.len() == all {
             stop.stop();
         }
@@ -410,23 +417,23 @@ fn read_with_others(consumer: &mut Consumer, stop: &Stop, done: &Mutex<BTreeMap<
 #[test]
 fn rebalance_during_run_neither_duplicates_nor_skips_records() {
     let (broker, topic) = topic_of(6, 60, 3_000);
-    let (stop, done) = (Stop::new(), Mutex::new(BTreeMap::new()));
+    let (stop, done) = (StopHandle::new(), Mutex::new(BTreeMap::new()));
     thread::scope(|scope| {
         for number in 0..3 {
             let mut consumer = member(&broker);
             let (stop, done) = (&stop, &done);
             scope.spawn(move || read_with_others(&mut consumer, stop, done, 6_000));
             let so_far = 500 * (number + 1);
-            until("some are done before the next one joins", || done.lock().expect("no panic").len() >= so_far);
+            wait_until("some are done before the next one joins", || done.lock().expect("no panic").len() >= so_far);
         }
         // This member leaves while the others are working.
-        let (leaving, seen) = (Stop::new(), AtomicUsize::new(0));
+        let (leaving, seen) = (StopHandle::new(), AtomicUsize::new(0));
         member(&broker)
             .for_each_key(2)
             .until(&leaving)
             .idle_timeout(Duration::from_secs(5))
             .run(|record| {
-                *done.lock().expect("not poisoned").entry(place(&record)).or_default() += 1;
+                *done.lock().expect("not poisoned").entry(partition_offset(&record)).or_default() += 1;
                 if seen.fetch_add(1, Ordering::SeqCst) == 20 {
                     leaving.stop();
                 }
@@ -457,20 +464,20 @@ fn slow_record_causes_eviction_and_run_rejoins() {
         builder.rebalance_timeout(Duration::from_secs(10)).build().expect("a member")
     };
     for partition in 0..2 {
-        quick(&topic).send(Record::new("v0").partition(partition)).expect("sent");
+        unsynced_producer(&topic).send(Record::new("v0").partition(partition)).expect("sent");
     }
-    let (stop, at_work, is_over) = (Stop::new(), AtomicUsize::new(0), AtomicBool::new(false));
+    let (stop, at_work, is_over) = (StopHandle::new(), AtomicUsize::new(0), AtomicBool::new(false));
     thread::scope(|scope| {
         let mut slow = joining();
         let run = scope.spawn(|| {
             let report = slow.for_each_key(2).until(&stop).run(|record| {
                 at_work.fetch_add(1, Ordering::SeqCst);
-                until("the partitions are reassigned", || record.offset() > 0 || is_over.load(Ordering::SeqCst));
+                wait_until("the partitions are reassigned", || record.offset() > 0 || is_over.load(Ordering::SeqCst));
                 Ok::<(), Infallible>(())
             });
             (report, slow)
         });
-        until("both are in progress", || at_work.load(Ordering::SeqCst) == 2);
+        wait_until("both are in progress", || at_work.load(Ordering::SeqCst) == 2);
         let mut other = joining();
         // One partition is revoked, but a record in progress delays its release. The slow member is evicted for the
         // delay.
@@ -481,7 +488,7 @@ fn slow_record_causes_eviction_and_run_rejoins() {
             );
         }
         let mut read = BTreeSet::new();
-        until("the other member reads", || {
+        wait_until("the other member reads", || {
             clock.advance(Duration::from_secs(1));
             read.extend(drain(&mut other).into_iter().map(|read| read.partition));
             !read.is_empty()
@@ -490,11 +497,11 @@ fn slow_record_causes_eviction_and_run_rejoins() {
         is_over.store(true, Ordering::SeqCst);
         // The slow member has rejoined. It processes the uncommitted records and the new ones.
         for partition in 0..2 {
-            quick(&topic).send(Record::new("v1").partition(partition)).expect("sent");
+            unsynced_producer(&topic).send(Record::new("v1").partition(partition)).expect("sent");
         }
-        until("the run continues", || at_work.load(Ordering::SeqCst) >= 6);
+        wait_until("the run continues", || at_work.load(Ordering::SeqCst) >= 6);
         stop.stop();
-        until("the run ends", || run.is_finished());
+        wait_until("the run ends", || run.is_finished());
         let (report, slow) = run.join().expect("no panic");
         report.expect("it was stopped");
         for partition in 0..2 {
@@ -509,19 +516,19 @@ fn stopping_run_is_not_evicted_while_finishing_last_record() {
     let broker = Broker::builder().fs(Simulated::memory()).data_dir("/memory").min_free_bytes(0).clock(clock.clone());
     let broker = broker.open().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
-    quick(&topic).send(Record::new("v")).expect("sent");
+    unsynced_producer(&topic).send(Record::new("v")).expect("sent");
     let joining = || broker.consumer("g", Start::Earliest).topics(["t"]).build().expect("a member");
-    let (stop, is_at_work, is_over) = (Stop::new(), AtomicBool::new(false), AtomicBool::new(false));
+    let (stop, is_at_work, is_over) = (StopHandle::new(), AtomicBool::new(false), AtomicBool::new(false));
     let (mut slow, mut other) = (joining(), joining());
     thread::scope(|scope| {
         let run = scope.spawn(|| {
             slow.for_each_key(1).until(&stop).run(|_| {
                 is_at_work.store(true, Ordering::SeqCst);
-                until("the test releases the worker", || is_over.load(Ordering::SeqCst));
+                wait_until("the test releases the worker", || is_over.load(Ordering::SeqCst));
                 Ok::<(), Infallible>(())
             })
         });
-        until("the record is in progress", || is_at_work.load(Ordering::SeqCst));
+        wait_until("the record is in progress", || is_at_work.load(Ordering::SeqCst));
         stop.stop();
         // The stopped run no longer polls. It only waits for its record.
         let mut lent = 0;
@@ -541,12 +548,12 @@ fn throttled_run_continues_when_the_throttle_ends() {
     let (broker, topic) = topic_of(1, 1, 0);
     let value = vec![0; 100_000];
     for _ in 0..RECORDS {
-        quick(&topic).send(Record::new(&value)).expect("the record is sent");
+        unsynced_producer(&topic).send(Record::new(&value)).expect("the record is sent");
     }
     let quota = headwater::Quota { fetch_bytes: Some(300_000), ..headwater::Quota::default() };
     broker.quotas().set(headwater::QuotaEntity::Topic(Some(topic.name().clone())), quota).expect("the quota is set");
 
-    let (stop, (done, finished)) = (Stop::new(), std::sync::mpsc::channel());
+    let (stop, (done, finished)) = (StopHandle::new(), std::sync::mpsc::channel());
     let mut consumer = member(&broker);
     thread::scope(|scope| {
         scope.spawn(|| {

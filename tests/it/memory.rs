@@ -4,13 +4,13 @@
 use std::thread;
 use std::time::Duration;
 
-use headwater::memory::{Lagged, RecvError, Refused, SendSliceError, Topic};
-use headwater::{Broker, Error, Layout, OnFull, Record, WaitStrategy};
+use headwater::memory::{Lagged, RecvError, SendErrorKind, SendSliceError, Topic};
+use headwater::{Broker, Error, OnFull, Record, SlotLayout, WaitStrategy};
 
 use crate::memory_support::{
-    MOMENT, Scales, broker, drain, new_queue, new_topic, poll_once, queue, spawn_asleep, topic,
+    DropTracker, SHORT_TIMEOUT, broker, drain, new_queue, new_topic, poll_once, queue, spawn_asleep, topic,
 };
-use crate::support::{FOR_EVER, joined, quick, until};
+use crate::support::{FOREVER, join_thread, unsynced_producer, wait_until};
 
 fn names(broker: &Broker) -> Vec<String> {
     broker.memory_topics().iter().map(ToString::to_string).collect()
@@ -56,7 +56,7 @@ fn memory_and_durable_topics_have_separate_namespaces() {
     let broker = broker();
     let durable = broker.topic("t").create().expect("created");
     let memory = broker.memory_topic::<u32>("t").create().expect("created");
-    quick(&durable).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&durable).send(Record::new("v0")).expect("sent");
     assert_eq!(memory.metrics().sent, 0);
     assert_eq!((names(&broker).len(), broker.topics().len()), (1, 1));
 }
@@ -104,7 +104,7 @@ fn capacity_is_rounded_to_power_of_two_and_validated() {
 
 #[test]
 fn ring_holds_exactly_its_capacity_in_every_layout() {
-    for (layout, single) in [(Layout::Dense, false), (Layout::Stamped, false), (Layout::Dense, true)] {
+    for (layout, single) in [(SlotLayout::Dense, false), (SlotLayout::Stamped, false), (SlotLayout::Dense, true)] {
         for capacity in [2, 8, 1000] {
             let mut builder = new_topic().capacity(capacity).layout(layout);
             builder = if single { builder.single_producer() } else { builder };
@@ -177,8 +177,8 @@ fn closed_topic_frees_its_name_and_keeps_its_handles() {
 
 #[test]
 fn values_of_replaced_topic_are_dropped_outside_registry_lock() {
-    struct Curious(Option<Broker>);
-    impl Drop for Curious {
+    struct ListsTopicsOnDrop(Option<Broker>);
+    impl Drop for ListsTopicsOnDrop {
         fn drop(&mut self) {
             if let Some(broker) = &self.0 {
                 assert_eq!(names(broker), ["t"], "called from a value's drop");
@@ -186,12 +186,12 @@ fn values_of_replaced_topic_are_dropped_outside_registry_lock() {
         }
     }
     let broker = broker();
-    let old = broker.memory_topic::<Curious>("t").create().expect("created");
-    old.producer().expect("a producer").send(Curious(Some(broker.clone()))).expect("sent");
+    let old = broker.memory_topic::<ListsTopicsOnDrop>("t").create().expect("created");
+    old.producer().expect("a producer").send(ListsTopicsOnDrop(Some(broker.clone()))).expect("sent");
     old.close();
     drop(old);
     let taking = thread::spawn(move || broker.memory_topic::<u32>("t").create().map(|_| ()));
-    joined("the name is taken again", taking).expect("the name is reused");
+    join_thread("the name is taken again", taking).expect("the name is reused");
 }
 
 // ── Sending ──
@@ -205,7 +205,7 @@ fn send_error_returns_value_and_converts_to_error() {
         producer.send(value.to_owned()).expect("capacity");
     }
     let refused = producer.send("c".to_owned()).expect_err("full");
-    assert!(refused.is_full() && refused.refused == Refused::Full(topic.name().clone()), "{refused}");
+    assert!(refused.is_full() && refused.refused == SendErrorKind::Full(topic.name().clone()), "{refused}");
     assert!(refused.to_string().contains("the ring of t is full"), "{refused}");
     assert_eq!(refused.value, "c");
     let error = Error::from(refused);
@@ -231,11 +231,11 @@ fn sender_blocks_until_slowest_group_reads() {
     producer.send(1).expect("capacity");
     assert_eq!(drain(&mut fast), [0, 1]);
     let sending = thread::spawn(move || (producer.send(2), producer));
-    until("the sender has waited", || topic.metrics().sent == 2);
-    thread::sleep(MOMENT);
+    wait_until("the sender has waited", || topic.metrics().sent == 2);
+    thread::sleep(SHORT_TIMEOUT);
     assert!(!sending.is_finished(), "the sender did not block");
     assert_eq!(slow.recv(), Ok(0));
-    let (sent, _producer) = joined("the sender resumes", sending);
+    let (sent, _producer) = join_thread("the sender resumes", sending);
     sent.expect("sent");
     assert_eq!((drain(&mut slow), drain(&mut fast)), (vec![1, 2], vec![2]));
     assert!(topic.metrics().blocked > Duration::ZERO);
@@ -248,17 +248,17 @@ fn send_timeout_waits_for_capacity_then_returns_value() {
     let mut producer = topic.producer().expect("a producer");
     producer.send_timeout(0, Duration::ZERO).expect("free capacity needs no wait");
     producer.send_timeout(1, Duration::MAX).expect("capacity");
-    for timeout in [Duration::ZERO, MOMENT] {
+    for timeout in [Duration::ZERO, SHORT_TIMEOUT] {
         let refused = producer.send_timeout(2, timeout).expect_err("full");
         assert!(refused.is_full() && refused.into_inner() == 2);
     }
     let sending = spawn_asleep(move || (producer.send_timeout(2, Duration::MAX), producer));
     assert_eq!(reader.recv(), Ok(0));
-    let (sent, mut producer) = joined("the sender resumes", sending);
+    let (sent, mut producer) = join_thread("the sender resumes", sending);
     sent.expect("sent");
     assert_eq!(drain(&mut reader), [1, 2]);
     topic.close();
-    assert!(producer.send_timeout(3, FOR_EVER).expect_err("closed").is_closed());
+    assert!(producer.send_timeout(3, FOREVER).expect_err("closed").is_closed());
 }
 
 #[test]
@@ -272,18 +272,18 @@ fn send_with_calls_closure_only_if_there_is_capacity() {
     assert!(producer.try_send_with(|| unreachable!("the ring is full")).expect_err("full").is_full());
     assert_eq!(drain(&mut reader), [0, 1]);
     // If the topic is closed while the closure runs, the value is dropped and no consumer sees it.
-    let scales = Scales::default();
+    let scales = DropTracker::default();
     let topic = crate::memory_support::topic(2);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     let make = || {
         topic.close();
-        scales.load(0)
+        scales.value(0)
     };
     assert!(producer.send_with(make).expect_err("closed").is_closed());
     assert_eq!(scales.alive(), 0);
     assert!(matches!(reader.try_recv(), Err(RecvError::Closed)));
-    assert!(producer.try_send_with(|| scales.load(0)).expect_err("closed").is_closed());
+    assert!(producer.try_send_with(|| scales.value(0)).expect_err("closed").is_closed());
     assert_eq!(scales.alive(), 0);
 }
 
@@ -306,7 +306,7 @@ fn send_batch_sends_prefix_that_fits_and_keeps_rest() {
     let mut values = Vec::from_iter(9..109);
     let sending = thread::spawn(move || (producer.send_batch(&mut values), values, producer));
     let read: Vec<_> = (9..109).map(|_| reader.recv().expect("sent")).collect();
-    let (sent, left, mut producer) = joined("the batch is sent", sending);
+    let (sent, left, mut producer) = join_thread("the batch is sent", sending);
     assert_eq!((sent, left, read), (Ok(()), vec![], Vec::from_iter(9..109)));
 
     topic.close();
@@ -329,11 +329,11 @@ fn batch_send_with_timeout_reports_unsent_values() {
     );
     assert_eq!(producer.send_slice_timeout(&[6], Duration::MAX), Ok(()));
     values.extend(7..10);
-    for timeout in [Duration::ZERO, MOMENT] {
+    for timeout in [Duration::ZERO, SHORT_TIMEOUT] {
         assert!(producer.send_batch_timeout(&mut values, timeout).expect_err("full").is_full());
         assert_eq!(values, [8, 9], "one value fitted");
     }
-    let refused = producer.send_slice_timeout(&[8, 9], MOMENT).expect_err("full");
+    let refused = producer.send_slice_timeout(&[8, 9], SHORT_TIMEOUT).expect_err("full");
     assert!(refused.is_full() && !refused.is_closed() && refused.sent == 0, "{refused}");
     assert!(producer.try_send_slice(&[8, 9]).expect_err("none was sent").is_full());
     assert_eq!(reader.recv(), Ok(0));
@@ -347,7 +347,7 @@ fn batch_send_with_timeout_reports_unsent_values() {
         (sent, producer.send_slice_timeout(second, Duration::MAX), producer)
     });
     let read: Vec<_> = (1..100).map(|_| reader.recv().expect("sent")).collect();
-    let (batch, slice, mut producer) = joined("all is sent", sending);
+    let (batch, slice, mut producer) = join_thread("all is sent", sending);
     assert_eq!((batch, slice, read), (Ok(()), Ok(()), Vec::from_iter(1..100)));
 
     topic.close();
@@ -360,7 +360,7 @@ fn batch_send_with_timeout_reports_unsent_values() {
     );
     assert!(matches!(Error::from(refused), Error::TopicClosed { topic } if topic == "t"));
     assert!(producer.try_send_slice(&[1]).expect_err("closed").is_closed());
-    assert!(producer.send_batch_timeout(&mut vec![1], FOR_EVER).expect_err("closed").is_closed());
+    assert!(producer.send_batch_timeout(&mut vec![1], FOREVER).expect_err("closed").is_closed());
 }
 
 #[test]
@@ -374,13 +374,13 @@ fn batch_send_under_reject_policy_sends_what_fits() {
     assert_eq!((producer.send_batch(&mut values), &values[..]), (Ok(()), &[][..]));
     assert_eq!(
         producer.send_slice(&[6, 7, 8]),
-        Err(SendSliceError { sent: 2, refused: Refused::Full(topic.name().clone()) })
+        Err(SendSliceError { sent: 2, refused: SendErrorKind::Full(topic.name().clone()) })
     );
     assert_eq!((producer.send_slice(&[]), drain(&mut reader)), (Ok(()), vec![4, 5, 6, 7]));
     // With `OnFull::Reject` a send never waits, whatever its timeout.
     let mut values = Vec::from_iter(8..13);
-    assert!(producer.send_batch_timeout(&mut values, FOR_EVER).expect_err("one is left").is_full());
-    assert_eq!(producer.send_slice_timeout(&values, FOR_EVER).map_err(|refused| refused.sent), Err(0));
+    assert!(producer.send_batch_timeout(&mut values, FOREVER).expect_err("one is left").is_full());
+    assert_eq!(producer.send_slice_timeout(&values, FOREVER).map_err(|refused| refused.sent), Err(0));
     assert_eq!((values, drain(&mut reader)), (vec![12], vec![8, 9, 10, 11]));
 }
 
@@ -397,17 +397,17 @@ fn send_slice_keeps_order_and_reports_count_on_error() {
         let values = Vec::from_iter(0..100_u32);
         let sending = thread::spawn(move || (producer.send_slice(&values), producer));
         let read: Vec<_> = (0..100).map(|_| reader.recv().expect("sent")).collect();
-        let (sent, mut producer) = joined("the slice is sent", sending);
+        let (sent, mut producer) = join_thread("the slice is sent", sending);
         assert_eq!((sent, read), (Ok(()), Vec::from_iter(0..100)));
 
         // The topic is closed while the sender waits. The values already sent can be read, and the error gives their
         // count.
         let values = Vec::from_iter(0..20_u32);
         let sending = thread::spawn(move || (producer.send_slice(&values), producer));
-        until("the ring is full", || topic.metrics().depth == 8);
+        wait_until("the ring is full", || topic.metrics().depth == 8);
         topic.close();
-        let (sent, _) = joined("the sender sees the close", sending);
-        assert_eq!(sent, Err(SendSliceError { sent: 8, refused: Refused::Closed(topic.name().clone()) }));
+        let (sent, _) = join_thread("the sender sees the close", sending);
+        assert_eq!(sent, Err(SendSliceError { sent: 8, refused: SendErrorKind::Closed(topic.name().clone()) }));
         assert_eq!(drain(&mut reader), Vec::from_iter(0..8));
     }
 }
@@ -526,7 +526,7 @@ fn queue_errors_never_mention_a_topic() {
         assert!(!text.contains("topic") && (text.contains("of q ") || text.starts_with("q ")), "{text}");
     }
     let mut taker = queue.consumer();
-    assert_eq!(taker.take_batch(&mut Vec::new(), 9, FOR_EVER), Ok(2));
+    assert_eq!(taker.take_batch(&mut Vec::new(), 9, FOREVER), Ok(2));
     let end = taker.take().expect_err("closed");
     assert!(!end.to_string().contains("topic") && !Error::from(end).to_string().contains("topic"), "{end}");
 }
@@ -541,9 +541,9 @@ fn every_receive_method_sees_values_sent_after_joining() {
     let mut reader = topic.consumer();
     assert_eq!((reader.position(), reader.lag(), reader.missed()), (1, 0, 0));
     assert_eq!((reader.try_recv(), reader.recv_timeout(Duration::ZERO)), (Ok(None), Ok(None)));
-    assert_eq!(reader.recv_timeout(MOMENT), Ok(None));
+    assert_eq!(reader.recv_timeout(SHORT_TIMEOUT), Ok(None));
     assert_eq!(reader.poll(Duration::ZERO, |_| unreachable!("nothing is there")), Ok(0));
-    assert_eq!(reader.poll(MOMENT, |_| unreachable!("nothing is there")), Ok(0));
+    assert_eq!(reader.poll(SHORT_TIMEOUT, |_| unreachable!("nothing is there")), Ok(0));
     assert_eq!(poll_once(reader.recv_async()), None);
 
     let sent: Vec<_> = (0..20).map(|number| format!("v{number}")).collect();
@@ -551,14 +551,14 @@ fn every_receive_method_sees_values_sent_after_joining() {
     assert_eq!(reader.lag(), 20);
     let mut read = vec![reader.recv().expect("a value")];
     read.push(reader.try_recv().expect("a value").expect("a value"));
-    read.push(reader.recv_timeout(FOR_EVER).expect("a value").expect("a value"));
+    read.push(reader.recv_timeout(FOREVER).expect("a value").expect("a value"));
     assert_eq!(reader.recv_with(|value| read.push(value.clone())), Ok(()));
     read.push(poll_once(reader.recv_async()).expect("a value").expect("a value"));
     assert_eq!((reader.position(), reader.lag()), (6, 15));
-    assert_eq!(reader.recv_batch(&mut read, 0, FOR_EVER), Ok(0), "none were asked for");
-    assert_eq!(reader.recv_batch(&mut read, 3, FOR_EVER), Ok(3));
+    assert_eq!(reader.recv_batch(&mut read, 0, FOREVER), Ok(0), "none were asked for");
+    assert_eq!(reader.recv_batch(&mut read, 3, FOREVER), Ok(3));
     read.extend(reader.iter().take(2).map(|value| value.expect("nothing was missed")));
-    assert_eq!(reader.poll(FOR_EVER, |value| read.push(value.clone())), Ok(10));
+    assert_eq!(reader.poll(FOREVER, |value| read.push(value.clone())), Ok(10));
     assert_eq!((read, reader.position(), reader.lag()), (sent, 21, 0));
     assert_eq!(reader.recv_batch(&mut Vec::new(), usize::MAX, Duration::ZERO), Ok(0));
 }
@@ -591,12 +591,12 @@ fn every_blocking_receive_method_gets_the_next_value() {
         |reader| reader.recv_with(|value| *value).expect("sent"),
         |reader| {
             let mut last = 0;
-            assert_eq!(reader.poll(FOR_EVER, |value| last = *value), Ok(1));
+            assert_eq!(reader.poll(FOREVER, |value| last = *value), Ok(1));
             last
         },
         |reader| {
             let mut values = Vec::new();
-            assert_eq!(reader.recv_batch(&mut values, 9, FOR_EVER), Ok(1));
+            assert_eq!(reader.recv_batch(&mut values, 9, FOREVER), Ok(1));
             values[0]
         },
         |reader| reader.iter().next().expect("not closed").expect("nothing missed"),
@@ -608,10 +608,10 @@ fn every_blocking_receive_method_gets_the_next_value() {
         let reading = thread::spawn(move || ways.map(|wait| wait(&mut reader)));
         // Sends one value at a time, so that each method has to wait.
         for value in 1..=6 {
-            until("the value before was read", || topic.metrics().depth == 0);
+            wait_until("the value before was read", || topic.metrics().depth == 0);
             producer.send(value).expect("sent");
         }
-        assert_eq!(joined("all were read", reading), [1, 2, 3, 4, 5, 6], "{strategy:?}");
+        assert_eq!(join_thread("all were read", reading), [1, 2, 3, 4, 5, 6], "{strategy:?}");
     }
 }
 
@@ -621,11 +621,11 @@ fn blocked_reader_and_sender_park_and_are_woken() {
     let (mut reader, mut producer) = (topic.consumer(), topic.producer().expect("a producer"));
     let reading = spawn_asleep(move || (reader.recv(), reader));
     producer.send(7).expect("capacity");
-    let (value, mut reader) = joined("the reader is woken", reading);
+    let (value, mut reader) = join_thread("the reader is woken", reading);
     assert_eq!(value, Ok(7));
     let sending = spawn_asleep(move || (0..3).for_each(|value| producer.send(value).expect("sent")));
     assert_eq!((topic.metrics().depth, reader.recv()), (2, Ok(0)));
-    joined("the sender is woken", sending);
+    join_thread("the sender is woken", sending);
     assert_eq!(drain(&mut reader), [1, 2]);
 }
 
@@ -709,15 +709,15 @@ fn every_receive_method_reports_lag_before_next_value() {
     let ways: [Read; 6] = [
         |reader| reader.recv(),
         |reader| reader.try_recv().map(|value| value.expect("a value")),
-        |reader| reader.recv_timeout(FOR_EVER).map(|value| value.expect("a value")),
+        |reader| reader.recv_timeout(FOREVER).map(|value| value.expect("a value")),
         |reader| {
             let mut first = None;
-            reader.poll(FOR_EVER, |value| first = first.or(Some(*value)))?;
+            reader.poll(FOREVER, |value| first = first.or(Some(*value)))?;
             Ok(first.expect("a value"))
         },
         |reader| {
             let mut values = Vec::new();
-            reader.recv_batch(&mut values, 9, FOR_EVER)?;
+            reader.recv_batch(&mut values, 9, FOREVER)?;
             Ok(values[0])
         },
         |reader| poll_once(reader.recv_async()).expect("a value"),

@@ -8,10 +8,10 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use headwater::memory::{Builder, Consumer, Producer, RecvError, Topic};
-use headwater::{Keep, Layout, OnFull, WaitStrategy};
+use headwater::{MemoryRetention, OnFull, SlotLayout, WaitStrategy};
 
-use crate::memory_support::{Scales, broker, drain, new_queue, new_topic, queue, read_to_end, take_all, topic};
-use crate::support::{FOR_EVER, PATIENCE, block_on, joined, until};
+use crate::memory_support::{DropTracker, broker, drain, new_queue, new_topic, queue, read_to_end, take_all, topic};
+use crate::support::{FOREVER, TEST_TIMEOUT, block_on, join_thread, wait_until};
 
 // ── Closing ──
 
@@ -34,10 +34,10 @@ fn every_group_drains_closed_topic_before_closed_error() {
     for reader in [&mut behind, &mut ahead] {
         assert_eq!(reader.recv(), Err(RecvError::Closed));
         assert_eq!(reader.try_recv(), Err(RecvError::Closed));
-        assert_eq!(reader.recv_timeout(FOR_EVER), Err(RecvError::Closed));
+        assert_eq!(reader.recv_timeout(FOREVER), Err(RecvError::Closed));
         assert_eq!(reader.recv_with(|value| *value), Err(RecvError::Closed));
-        assert_eq!(reader.poll(FOR_EVER, |_| ()), Err(RecvError::Closed));
-        assert_eq!(reader.recv_batch(&mut Vec::new(), 1, FOR_EVER), Err(RecvError::Closed));
+        assert_eq!(reader.poll(FOREVER, |_| ()), Err(RecvError::Closed));
+        assert_eq!(reader.recv_batch(&mut Vec::new(), 1, FOREVER), Err(RecvError::Closed));
         assert_eq!(block_on(reader.recv_async()), Err(RecvError::Closed));
         assert_eq!((reader.iter().next(), reader.try_iter().next(), reader.lag()), (None, None, 0));
     }
@@ -61,7 +61,7 @@ fn close_wakes_all_waiters_and_returns_unsent_values() {
                     started.fetch_add(1, Ordering::SeqCst);
                     match way {
                         0 => producer.send(10).expect_err("closed").into_inner(),
-                        1 => producer.send_timeout(11, PATIENCE).expect_err("closed").into_inner(),
+                        1 => producer.send_timeout(11, TEST_TIMEOUT).expect_err("closed").into_inner(),
                         2 => block_on(producer.send_async(12)).expect_err("closed").into_inner(),
                         _ => {
                             let mut batch = vec![13, 14];
@@ -81,13 +81,13 @@ fn close_wakes_all_waiters_and_returns_unsent_values() {
                 move || block_on(waiting.recv_async())
             }),
         ];
-        until("all senders have started", || started.load(Ordering::SeqCst) == 4);
+        wait_until("all senders have started", || started.load(Ordering::SeqCst) == 4);
         thread::sleep(Duration::from_millis(2));
         topic.close();
-        let back: Vec<_> = senders.into_iter().map(|sender| joined("a sender sees the close", sender)).collect();
+        let back: Vec<_> = senders.into_iter().map(|sender| join_thread("a sender sees the close", sender)).collect();
         assert_eq!(back, [10, 11, 12, 13]);
         for reader in readers {
-            assert_eq!(joined("a reader sees the close", reader), Err(RecvError::Closed));
+            assert_eq!(join_thread("a reader sees the close", reader), Err(RecvError::Closed));
         }
         let mut reader = reader;
         assert_eq!(read_to_end(&mut reader), (vec![1, 2], 0), "{strategy:?}");
@@ -107,8 +107,8 @@ fn closing_the_broker_closes_its_memory_topics_and_queues() {
         move || waiting.recv()
     });
     let other = broker.clone();
-    broker.close(PATIENCE).expect("it closes");
-    assert_eq!(joined("the waiter sees the close", waiting), Err(RecvError::Closed));
+    broker.close(TEST_TIMEOUT).expect("it closes");
+    assert_eq!(join_thread("the waiter sees the close", waiting), Err(RecvError::Closed));
     assert!(topic.is_closed() && queue.is_closed());
     producers.iter_mut().for_each(|producer| assert!(producer.send(2).expect_err("closed").is_closed()));
     assert_eq!((reader.recv(), reader.recv()), (Ok(1), Err(RecvError::Closed)));
@@ -136,7 +136,7 @@ fn close_after_producers_closes_when_last_producer_drops() {
     assert!(!topic.is_closed());
     let reading = thread::spawn(move || read_to_end(&mut reader));
     drop(two);
-    assert_eq!(joined("the reader ends", reading), (vec![1], 0));
+    assert_eq!(join_thread("the reader ends", reading), (vec![1], 0));
     assert!(topic.is_closed() && topic.producer().expect_err("closed").is_closed());
 
     let queue = new_queue().close_after_producers().create().expect("a queue");
@@ -147,16 +147,16 @@ fn close_after_producers_closes_when_last_producer_drops() {
 
 #[test]
 fn close_is_allowed_from_callback_and_value_drop() {
-    struct Last(Topic<Last>, Scales);
+    struct Last(Topic<Last>, DropTracker);
     impl Drop for Last {
         fn drop(&mut self) {
             self.0.close();
             self.0.metrics();
-            drop(self.1.load(0));
+            drop(self.1.value(0));
         }
     }
-    let scales = Scales::default();
-    let topic = new_topic().capacity(2).keep(Keep::UntilConsumed).create().expect("a topic");
+    let scales = DropTracker::default();
+    let topic = new_topic().capacity(2).keep(MemoryRetention::UntilConsumed).create().expect("a topic");
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     producer.send(Last(topic.clone(), scales.clone())).expect("capacity");
@@ -180,7 +180,7 @@ fn close_is_allowed_from_callback_and_value_drop() {
 // ── Closing under load ──
 
 /// Sends from one thread per producer until the topic is closed. Returns the accepted values and the rejected values.
-fn fire(producers: Vec<Producer<u64>>) -> (BTreeSet<u64>, BTreeSet<u64>) {
+fn send_until_closed(producers: Vec<Producer<u64>>) -> (BTreeSet<u64>, BTreeSet<u64>) {
     let send = |sender: u64, mut producer: Producer<u64>| {
         move || {
             let (mut accepted, mut refused) = (Vec::new(), Vec::new());
@@ -228,7 +228,7 @@ fn fire(producers: Vec<Producer<u64>>) -> (BTreeSet<u64>, BTreeSet<u64>) {
         (0..).zip(producers).map(|(sender, producer)| thread::spawn(send(sender, producer))).collect();
     let (mut accepted, mut refused) = (BTreeSet::new(), BTreeSet::new());
     for sender in senders {
-        let (of_one, back) = joined("a sender ends", sender);
+        let (of_one, back) = join_thread("a sender ends", sender);
         assert!(of_one.is_sorted());
         accepted.extend(of_one);
         refused.extend(back);
@@ -236,7 +236,7 @@ fn fire(producers: Vec<Producer<u64>>) -> (BTreeSet<u64>, BTreeSet<u64>) {
     (accepted, refused)
 }
 
-fn each_of_several(builder: Builder<Topic<u64>>, layout: Option<Layout>) -> Builder<Topic<u64>> {
+fn with_layout(builder: Builder<Topic<u64>>, layout: Option<SlotLayout>) -> Builder<Topic<u64>> {
     match layout {
         Some(layout) => builder.layout(layout),
         None => builder.single_producer(),
@@ -246,10 +246,10 @@ fn each_of_several(builder: Builder<Topic<u64>>, layout: Option<Layout>) -> Buil
 #[test]
 fn close_under_load_delivers_exactly_accepted_values_to_each_group() {
     for round in 0..24 {
-        let layout = [Some(Layout::Dense), Some(Layout::Stamped), None][round % 3];
-        let keep = if round % 4 < 2 { Keep::UntilOverwritten } else { Keep::UntilConsumed };
+        let layout = [Some(SlotLayout::Dense), Some(SlotLayout::Stamped), None][round % 3];
+        let keep = if round % 4 < 2 { MemoryRetention::UntilOverwritten } else { MemoryRetention::UntilConsumed };
         let builder = new_topic().capacity([2, 8, 64, 1024][round % 4]).keep(keep);
-        let topic = each_of_several(builder, layout).create().expect("a topic");
+        let topic = with_layout(builder, layout).create().expect("a topic");
         let mut alone = topic.consumer();
         let members = [topic.group("g").join(), topic.group("g").prefetch(4).join()];
         let reading_alone = thread::spawn({
@@ -267,7 +267,7 @@ fn close_under_load_delivers_exactly_accepted_values_to_each_group() {
         });
         type Read = fn(&mut Consumer<u64>, &mut Vec<u64>) -> bool;
         let ways: [Read; 2] = [
-            |reader, values| reader.poll(PATIENCE, |value| values.push(*value)).is_ok(),
+            |reader, values| reader.poll(TEST_TIMEOUT, |value| values.push(*value)).is_ok(),
             |reader, values| block_on(reader.recv_async()).map(|value| values.push(value)).is_ok(),
         ];
         let reading_shared: Vec<JoinHandle<Vec<u64>>> = members
@@ -282,15 +282,17 @@ fn close_under_load_delivers_exactly_accepted_values_to_each_group() {
             })
             .collect();
         let senders = if layout.is_some() { 4 } else { 1 };
-        let (accepted, refused) = fire((0..senders).map(|_| topic.producer().expect("a producer")).collect());
+        let (accepted, refused) =
+            send_until_closed((0..senders).map(|_| topic.producer().expect("a producer")).collect());
         assert!(accepted.is_disjoint(&refused));
 
-        let values = joined("the reader ends", reading_alone);
+        let values = join_thread("the reader ends", reading_alone);
         for sender in 0..senders {
             let of_one = values.iter().filter(|value| **value >> 32 == sender);
             assert!(of_one.is_sorted(), "round {round}: out of order");
         }
-        let shared: Vec<u64> = reading_shared.into_iter().flat_map(|reader| joined("a member ends", reader)).collect();
+        let shared: Vec<u64> =
+            reading_shared.into_iter().flat_map(|reader| join_thread("a member ends", reader)).collect();
         for (who, values) in [("alone", values), ("shared", shared)] {
             let read: BTreeSet<_> = values.iter().copied().collect();
             assert_eq!(read.len(), values.len(), "round {round}, {who}: a value was read twice");
@@ -317,7 +319,7 @@ fn queue_closed_under_load_delivers_exactly_accepted_values() {
                     loop {
                         let taken = match taker {
                             0 => consumer.take().map(|value| values.push(value)),
-                            1 => consumer.take_batch(&mut values, 5, PATIENCE).map(|_| ()),
+                            1 => consumer.take_batch(&mut values, 5, TEST_TIMEOUT).map(|_| ()),
                             _ => block_on(consumer.take_async()).map(|value| values.push(value)),
                         };
                         match taken {
@@ -332,10 +334,10 @@ fn queue_closed_under_load_delivers_exactly_accepted_values() {
                 })
             })
             .collect();
-        let (accepted, refused) = fire((0..4).map(|_| queue.producer().expect("a producer")).collect());
+        let (accepted, refused) = send_until_closed((0..4).map(|_| queue.producer().expect("a producer")).collect());
         let (mut taken, mut missed) = (Vec::new(), 0);
         for taker in takers {
-            let (values, missed_by_one) = joined("a taker ends", taker);
+            let (values, missed_by_one) = join_thread("a taker ends", taker);
             taken.extend(values);
             missed += missed_by_one;
         }
@@ -350,11 +352,11 @@ fn queue_closed_under_load_delivers_exactly_accepted_values() {
 
 #[test]
 fn under_load_every_value_is_dropped_once() {
-    for keep in [None, Some(Keep::UntilOverwritten), Some(Keep::UntilConsumed)] {
-        let scales = Scales::default();
-        let sender = |mut producer: Producer<crate::memory_support::Load>, scales: &Scales| {
+    for keep in [None, Some(MemoryRetention::UntilOverwritten), Some(MemoryRetention::UntilConsumed)] {
+        let scales = DropTracker::default();
+        let sender = |mut producer: Producer<crate::memory_support::TrackedValue>, scales: &DropTracker| {
             let scales = scales.clone();
-            thread::spawn(move || (0..).take_while(|number| producer.send(scales.load(*number)).is_ok()).count())
+            thread::spawn(move || (0..).take_while(|number| producer.send(scales.value(*number)).is_ok()).count())
         };
         match keep {
             None => {
@@ -365,7 +367,7 @@ fn under_load_every_value_is_dropped_once() {
                 // The consumers leave, one of them with prefetched values, so the remaining values are never taken.
                 drop(takers);
                 queue.close();
-                let sent: usize = senders.into_iter().map(|sender| joined("a sender ends", sender)).sum();
+                let sent: usize = senders.into_iter().map(|sender| join_thread("a sender ends", sender)).sum();
                 assert_eq!(queue.metrics().sent, sent as u64);
                 assert_eq!(scales.alive(), sent as i64 - 500);
             }
@@ -375,10 +377,10 @@ fn under_load_every_value_is_dropped_once() {
                 let senders = [(); 3].map(|()| sender(topic.producer().expect("a producer"), &scales));
                 for turn in 0..500 {
                     readers.iter_mut().for_each(|reader| drop(reader.recv().expect("open")));
-                    assert!(keep == Keep::UntilOverwritten || turn % 50 > 0 || scales.alive() <= 8 + 4);
+                    assert!(keep == MemoryRetention::UntilOverwritten || turn % 50 > 0 || scales.alive() <= 8 + 4);
                 }
                 topic.close();
-                let sent: usize = senders.into_iter().map(|sender| joined("a sender ends", sender)).sum();
+                let sent: usize = senders.into_iter().map(|sender| join_thread("a sender ends", sender)).sum();
                 assert!(sent >= 500);
             }
         }
@@ -391,7 +393,7 @@ fn under_load_every_value_is_dropped_once() {
 #[test]
 fn no_wake_up_is_lost_with_more_threads_than_cores() {
     const EACH: u64 = 700;
-    for layout in [Layout::Dense, Layout::Stamped] {
+    for layout in [SlotLayout::Dense, SlotLayout::Stamped] {
         let topic = new_topic::<u64>().capacity(2).layout(layout).create().expect("a topic");
         let read = Arc::new(AtomicUsize::new(0));
         let readers: Vec<_> = (0..6)
@@ -404,7 +406,7 @@ fn no_wake_up_is_lost_with_more_threads_than_cores() {
                         let value = match way % 3 {
                             0 => member.recv(),
                             1 => block_on(member.recv_async()),
-                            _ => member.recv_timeout(PATIENCE).map(|value| value.expect("a wake-up was lost")),
+                            _ => member.recv_timeout(TEST_TIMEOUT).map(|value| value.expect("a wake-up was lost")),
                         };
                         match value {
                             Ok(value) => sum += value,
@@ -426,14 +428,14 @@ fn no_wake_up_is_lost_with_more_threads_than_cores() {
                         match way % 3 {
                             0 => producer.send(value).expect("open"),
                             1 => block_on(producer.send_async(value)).expect("open"),
-                            _ => producer.send_timeout(value, PATIENCE).expect("a wake-up was lost"),
+                            _ => producer.send_timeout(value, TEST_TIMEOUT).expect("a wake-up was lost"),
                         }
                     }
                 })
             })
             .collect();
-        senders.into_iter().for_each(|sender| joined("a sender ends", sender));
-        let sum: u64 = readers.into_iter().map(|reader| joined("a reader ends", reader)).sum();
+        senders.into_iter().for_each(|sender| join_thread("a sender ends", sender));
+        let sum: u64 = readers.into_iter().map(|reader| join_thread("a reader ends", reader)).sum();
         assert_eq!(sum, 6 * EACH * (EACH + 1) / 2, "{layout:?}");
     }
 }
@@ -461,8 +463,8 @@ fn ping_pong_loses_no_value_under_any_wait_strategy() {
                 }
                 there.close();
             });
-            joined("all turns are over", asking);
-            joined("the echo ends", echo);
+            join_thread("all turns are over", asking);
+            join_thread("the echo ends", echo);
         }
     }
 }

@@ -5,19 +5,19 @@ use std::thread;
 use std::time::Duration;
 
 use headwater::memory::{Queue, RecvError};
-use headwater::{Keep, Layout, OnFull};
+use headwater::{MemoryRetention, OnFull, SlotLayout};
 
-use crate::memory_support::{Scales, broker, drain, expect_panic, new_queue, new_topic, poll_once, queue, topic};
-use crate::support::{FOR_EVER, joined};
+use crate::memory_support::{DropTracker, broker, drain, expect_panic, new_queue, new_topic, poll_once, queue, topic};
+use crate::support::{FOREVER, join_thread};
 
 #[test]
 fn value_is_dropped_when_overwritten() {
-    let scales = Scales::default();
+    let scales = DropTracker::default();
     let topic = topic(4);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     for number in 0..10 {
-        producer.send(scales.load(number)).expect("capacity");
+        producer.send(scales.value(number)).expect("capacity");
         assert_eq!(reader.recv_with(|load| load.number), Ok(number));
         assert_eq!(scales.alive(), (number as i64 + 1).min(4), "after {number}");
     }
@@ -29,12 +29,12 @@ fn value_is_dropped_when_overwritten() {
 
 #[test]
 fn until_consumed_drops_value_after_last_group_reads_it() {
-    let scales = Scales::default();
-    let topic = new_topic().capacity(4).keep(Keep::UntilConsumed).create().expect("a topic");
+    let scales = DropTracker::default();
+    let topic = new_topic().capacity(4).keep(MemoryRetention::UntilConsumed).create().expect("a topic");
     let (mut one, mut two) = (topic.consumer(), topic.group("two").join());
     let mut producer = topic.producer().expect("a producer");
     for number in 0..3 {
-        producer.send(scales.load(number)).expect("capacity");
+        producer.send(scales.value(number)).expect("capacity");
     }
     one.recv_with(|_| ()).expect("a value");
     assert_eq!(scales.alive(), 3, "the other group has not read it");
@@ -47,7 +47,7 @@ fn until_consumed_drops_value_after_last_group_reads_it() {
     assert_eq!(scales.alive(), 0);
 
     // A new group that starts at the oldest value does not see values that were already consumed.
-    producer.send(scales.load(3)).expect("capacity");
+    producer.send(scales.value(3)).expect("capacity");
     two.recv_with(|_| ()).expect("a value");
     let mut late = topic.consumer_builder().from_oldest().join();
     assert!(late.try_recv().expect("open").is_none());
@@ -62,18 +62,19 @@ fn values_are_dropped_with_last_handle_in_any_order() {
         .filter(|order| (0..4).all(|part| order.contains(&part)))
         .collect();
     assert_eq!(orders.len(), 24);
-    for (order, keep) in orders.iter().flat_map(|order| [(order, Some(Keep::UntilConsumed)), (order, None)]) {
-        let scales = Scales::default();
+    for (order, keep) in orders.iter().flat_map(|order| [(order, Some(MemoryRetention::UntilConsumed)), (order, None)])
+    {
+        let scales = DropTracker::default();
         let broker = broker();
         let builder = broker.memory_topic("t").capacity(8).keep(keep.unwrap_or_default());
         let topic = builder.create().expect("a topic");
         let mut reader = topic.group("g").prefetch(4).join();
         let mut producer = topic.producer().expect("a producer");
         for number in 0..14 {
-            producer.send(scales.load(number)).expect("capacity");
+            producer.send(scales.value(number)).expect("capacity");
             reader.recv_with(|load| assert_eq!(load.number, number)).expect("a value");
         }
-        (14..20).for_each(|number| producer.send(scales.load(number)).expect("capacity"));
+        (14..20).for_each(|number| producer.send(scales.value(number)).expect("capacity"));
         reader.recv_with(|_| ()).expect("a value");
         let (mut broker, mut topic, mut producer, mut reader) =
             (Some(broker), Some(topic), Some(producer), Some(reader));
@@ -88,12 +89,12 @@ fn values_are_dropped_with_last_handle_in_any_order() {
         }
         assert_eq!(scales.alive(), 0, "{order:?}, {keep:?}");
 
-        let scales = Scales::default();
+        let scales = DropTracker::default();
         let broker = self::broker();
         let queue: Queue<_> = broker.memory_queue("q").capacity(8).create().expect("a queue");
         let (mut taker, mut other) = (queue.consumer_with_prefetch(4), queue.consumer());
         let mut producer = queue.producer().expect("a producer");
-        (0..8).for_each(|number| producer.send(scales.load(number)).expect("capacity"));
+        (0..8).for_each(|number| producer.send(scales.value(number)).expect("capacity"));
         drop((taker.take().expect("a value"), other.take().expect("a value")));
         assert_eq!(scales.alive(), 6);
         let (mut broker, mut queue, mut producer) = (Some(broker), Some(queue), Some(producer));
@@ -126,7 +127,7 @@ fn topic_stays_open_while_any_handle_can_send() {
     let reading = thread::spawn(move || (reader.recv(), reader.recv(), reader.recv()));
     drop(producer);
     let end = Err(RecvError::Closed);
-    assert_eq!(joined("the reader sees the close", reading), (Ok(2), end, end));
+    assert_eq!(join_thread("the reader sees the close", reading), (Ok(2), end, end));
 
     // Either the queue handle or the broker is enough to keep the queue open.
     let broker = self::broker();
@@ -146,7 +147,7 @@ fn topic_stays_open_while_any_handle_can_send() {
 
 #[test]
 fn panic_in_send_with_leaves_topic_unchanged() {
-    for (layout, single) in [(Layout::Dense, false), (Layout::Stamped, false), (Layout::Dense, true)] {
+    for (layout, single) in [(SlotLayout::Dense, false), (SlotLayout::Stamped, false), (SlotLayout::Dense, true)] {
         let builder = new_topic().capacity(4).layout(layout);
         let topic = if single { builder.single_producer() } else { builder }.create().expect("a topic");
         let mut reader = topic.consumer();
@@ -181,7 +182,7 @@ fn callback_panic_consumes_only_the_current_value() {
     assert_eq!((alone.position(), alone.lag()), (1, 15));
     let mut visited = Vec::new();
     expect_panic("at the fifth", || {
-        alone.poll(FOR_EVER, |value| {
+        alone.poll(FOREVER, |value| {
             visited.push(*value);
             assert!(*value != 5, "at the fifth");
         })
@@ -193,7 +194,7 @@ fn callback_panic_consumes_only_the_current_value() {
     let [one, two] = &mut members;
     let mut visited = Vec::new();
     expect_panic("at the second", || {
-        one.poll(FOR_EVER, |value| {
+        one.poll(FOREVER, |value| {
             visited.push(*value);
             assert!(*value != 1, "at the second");
         })
@@ -209,24 +210,24 @@ fn callback_panic_consumes_only_the_current_value() {
 
 #[test]
 fn value_whose_clone_panics_counts_as_read() {
-    let scales = Scales::default();
+    let scales = DropTracker::default();
     let topic = topic(8);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
-    (0..8).for_each(|number| producer.send(scales.load(number)).expect("capacity"));
-    scales.break_a_clone();
+    (0..8).for_each(|number| producer.send(scales.value(number)).expect("capacity"));
+    scales.panic_on_next_clone();
     expect_panic("a clone", || reader.recv());
-    scales.break_a_clone();
+    scales.panic_on_next_clone();
     expect_panic("a clone", || reader.try_recv());
-    scales.break_a_clone();
-    expect_panic("a clone", || reader.recv_timeout(FOR_EVER));
-    scales.break_a_clone();
+    scales.panic_on_next_clone();
+    expect_panic("a clone", || reader.recv_timeout(FOREVER));
+    scales.panic_on_next_clone();
     expect_panic("a clone", || poll_once(reader.recv_async()));
     let mut values = Vec::new();
-    scales.break_a_clone();
-    expect_panic("a clone", || reader.recv_batch(&mut values, 9, FOR_EVER));
+    scales.panic_on_next_clone();
+    expect_panic("a clone", || reader.recv_batch(&mut values, 9, FOREVER));
     assert_eq!(values.len(), 0);
-    assert_eq!(reader.recv_batch(&mut values, 9, FOR_EVER), Ok(3));
+    assert_eq!(reader.recv_batch(&mut values, 9, FOREVER), Ok(3));
     assert_eq!(values.iter().map(|load| load.number).collect::<Vec<_>>(), [5, 6, 7]);
     assert_eq!(scales.alive(), 8 + 3);
     drop((values, reader, producer, topic));
@@ -235,16 +236,16 @@ fn value_whose_clone_panics_counts_as_read() {
 
 #[test]
 fn drop_panic_of_overwritten_value_propagates_after_the_send() {
-    let scales = Scales::default();
+    let scales = DropTracker::default();
     let topic = topic(4);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     for number in 0..4 {
-        producer.send(scales.explosive(number)).expect("capacity");
+        producer.send(scales.panicking_value(number)).expect("capacity");
     }
     assert_eq!(reader.poll(Duration::ZERO, |_| ()), Ok(4));
-    expect_panic("a drop", || producer.send(scales.load(4)));
-    let mut batch = vec![scales.load(5), scales.load(6), scales.load(7)];
+    expect_panic("a drop", || producer.send(scales.value(4)));
+    let mut batch = vec![scales.value(5), scales.value(6), scales.value(7)];
     while let left @ 1.. = batch.len() {
         expect_panic("a drop", || producer.send_batch(&mut batch));
         assert!(batch.len() < left, "some were sent");
@@ -253,18 +254,18 @@ fn drop_panic_of_overwritten_value_propagates_after_the_send() {
     assert_eq!(reader.poll(Duration::ZERO, |load| numbers.push(load.number)), Ok(4));
     assert_eq!(numbers, [4, 5, 6, 7]);
     assert_eq!(scales.alive(), 4, "a value of the batch leaked");
-    producer.send(scales.load(8)).expect("the producer still works");
+    producer.send(scales.value(8)).expect("the producer still works");
     drop((reader, producer, topic));
     assert_eq!(scales.alive(), 0);
 }
 
 #[test]
 fn drop_panic_of_consumed_value_does_not_stall_topic() {
-    let scales = Scales::default();
-    let topic = new_topic().capacity(4).keep(Keep::UntilConsumed).create().expect("a topic");
+    let scales = DropTracker::default();
+    let topic = new_topic().capacity(4).keep(MemoryRetention::UntilConsumed).create().expect("a topic");
     let (mut one, mut two) = (topic.consumer(), topic.consumer());
     let mut producer = topic.producer().expect("a producer");
-    (0..4).for_each(|number| producer.send(scales.explosive(number)).expect("capacity"));
+    (0..4).for_each(|number| producer.send(scales.panicking_value(number)).expect("capacity"));
     assert_eq!(one.poll(Duration::ZERO, |_| ()), Ok(4));
     expect_panic("a drop", || two.recv_with(|_| ()));
     assert_eq!((scales.alive(), two.lag()), (3, 3));
@@ -274,18 +275,18 @@ fn drop_panic_of_consumed_value_does_not_stall_topic() {
     // A value's drop can also panic while a consumer is being dropped.
     expect_panic("a drop", || drop(two));
     assert_eq!(scales.alive(), 0);
-    (4..8).for_each(|number| producer.try_send(scales.load(number)).expect("all slots are free"));
+    (4..8).for_each(|number| producer.try_send(scales.value(number)).expect("all slots are free"));
     assert_eq!(one.poll(Duration::ZERO, |_| ()), Ok(4));
     assert_eq!(scales.alive(), 0);
 }
 
 #[test]
 fn ring_drops_remaining_values_after_a_drop_panics() {
-    let scales = Scales::default();
+    let scales = DropTracker::default();
     let (topic, queue) = (topic(8), queue(8));
     let (mut to_topic, mut to_queue) = (topic.producer().expect("a producer"), queue.producer().expect("a producer"));
     for number in 0..5 {
-        let load = |number| if number % 2 == 0 { scales.load(number) } else { scales.explosive(number) };
+        let load = |number| if number % 2 == 0 { scales.value(number) } else { scales.panicking_value(number) };
         to_topic.send(load(number)).expect("capacity");
         to_queue.send(load(number)).expect("capacity");
     }
@@ -299,15 +300,15 @@ fn ring_drops_remaining_values_after_a_drop_panics() {
 
 #[test]
 fn drop_panic_of_evicted_queue_value_loses_no_capacity() {
-    let scales = Scales::default();
+    let scales = DropTracker::default();
     let queue = new_queue().capacity(4).on_full(OnFull::DropOldest).create().expect("a queue");
     let mut producer = queue.producer().expect("a producer");
-    (0..4).for_each(|number| producer.send(scales.explosive(number)).expect("capacity"));
+    (0..4).for_each(|number| producer.send(scales.panicking_value(number)).expect("capacity"));
     for number in 0..4 {
         // The panic aborts the send and drops its value. The slot stays available.
-        expect_panic("a drop", || producer.send(scales.load(100)));
+        expect_panic("a drop", || producer.send(scales.value(100)));
         assert_eq!(scales.alive(), 3);
-        producer.try_send(scales.load(4 + number)).expect("capacity");
+        producer.try_send(scales.value(4 + number)).expect("capacity");
     }
     queue.close();
     let mut taker = queue.consumer();

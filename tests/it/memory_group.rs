@@ -7,10 +7,10 @@ use std::thread;
 use std::time::Duration;
 
 use headwater::memory::{Consumer, Lagged, RecvError, Topic};
-use headwater::{Keep, OnFull};
+use headwater::{MemoryRetention, OnFull};
 
-use crate::memory_support::{Scales, drain, new_topic, read_to_end, spawn_asleep, topic};
-use crate::support::{FOR_EVER, PATIENCE, joined, until};
+use crate::memory_support::{DropTracker, drain, new_topic, read_to_end, spawn_asleep, topic};
+use crate::support::{FOREVER, TEST_TIMEOUT, join_thread, wait_until};
 
 /// Returns the member count, lag and dropped count of a named group.
 #[track_caller]
@@ -86,7 +86,7 @@ fn concurrent_members_neither_lose_nor_duplicate_values() {
         topic.close();
         let mut all = Vec::new();
         for reader in readers {
-            let (values, missed) = joined("a member ends", reader);
+            let (values, missed) = join_thread("a member ends", reader);
             // After the close, members take over each other's prefetched values, so order holds only without prefetch.
             assert!((prefetch > 1 || values.is_sorted()) && missed == 0);
             all.extend(values);
@@ -197,7 +197,7 @@ fn returned_values_can_be_split_and_returned_again() {
     assert_eq!(second.recv(), Ok(1));
     let mut third = topic.group("g").join();
     let mut batch = Vec::new();
-    assert_eq!(third.recv_batch(&mut batch, usize::MAX, FOR_EVER), Ok(11), "the second member holds 2 to 4");
+    assert_eq!(third.recv_batch(&mut batch, usize::MAX, FOREVER), Ok(11), "the second member holds 2 to 4");
     assert_eq!(batch, Vec::from_iter(5..16));
     drop(second);
     assert_eq!(drain(&mut third), Vec::from_iter((2..5).chain(16..32)));
@@ -229,7 +229,7 @@ fn waiting_member_is_woken_by_returned_values() {
     let mut staying = topic.group("g").join();
     let reading = spawn_asleep(move || [staying.recv(), staying.recv()]);
     drop(leaving);
-    assert_eq!(joined("the other member is woken", reading), [Ok(1), Ok(2)]);
+    assert_eq!(join_thread("the other member is woken", reading), [Ok(1), Ok(2)]);
 }
 
 #[test]
@@ -242,14 +242,14 @@ fn dropping_last_member_removes_group_and_unblocks_senders() {
         (4..10).for_each(|value| producer.send(value).expect("open"));
         producer
     });
-    until("the ring is full", || topic.metrics().sent == 4);
+    wait_until("the ring is full", || topic.metrics().sent == 4);
     let [mut one, two] = members;
     drop(two);
     thread::yield_now();
     assert_eq!((one.recv(), topic.metrics().producers), (Ok(0), 1));
     assert!(!sending.is_finished(), "the remaining member blocks the sender");
     drop(one);
-    let mut producer = joined("the sender is unblocked", sending);
+    let mut producer = join_thread("the sender is unblocked", sending);
     let metrics = topic.metrics();
     assert_eq!((metrics.sent, metrics.groups), (10, vec![]));
     // Joining under the old name creates a new group.
@@ -274,7 +274,7 @@ fn groups_joining_under_load_see_contiguous_values() {
                     let mut visitor = if from_oldest { builder.from_oldest() } else { builder }.join();
                     let begin = visitor.position();
                     for expected in begin..begin + round % 20 {
-                        match visitor.recv_timeout(PATIENCE) {
+                        match visitor.recv_timeout(TEST_TIMEOUT) {
                             Ok(Some(value)) => assert_eq!(value, expected, "round {round}"),
                             Err(RecvError::Closed) => return,
                             other => panic!("{other:?}"),
@@ -288,17 +288,17 @@ fn groups_joining_under_load_see_contiguous_values() {
         (0..6_000).for_each(|value| assert_eq!(whole.recv(), Ok(value)));
         whole
     });
-    joined("all is sent", sending);
-    drop(joined("all is read", reading));
+    join_thread("all is sent", sending);
+    drop(join_thread("all is read", reading));
     topic.close();
-    visitors.into_iter().for_each(|visitor| joined("a short-lived consumer ends", visitor));
+    visitors.into_iter().for_each(|visitor| join_thread("a short-lived consumer ends", visitor));
     assert_eq!(topic.metrics().groups, []);
 }
 
 // ── Lossy groups ──
 
 /// Reads the available values into `received`, and adds the number of missed values to `missed`.
-fn take_in(reader: &mut Consumer<u32>, received: &mut Vec<u32>, missed: &mut u64) {
+fn drain_counting_missed(reader: &mut Consumer<u32>, received: &mut Vec<u32>, missed: &mut u64) {
     for value in reader.try_iter() {
         value.map_or_else(|lagged| *missed += lagged.missed, |value| received.push(value));
     }
@@ -316,7 +316,7 @@ fn lossy_group_never_blocks_and_accounts_for_every_value() {
                 producer.try_send(sent).expect("never full");
                 sent += 1;
             }
-            take_in(&mut screen, &mut received, &mut missed);
+            drain_counting_missed(&mut screen, &mut received, &mut missed);
             assert_eq!(received.len() as u64 + missed, u64::from(sent), "after {run} more");
             assert_eq!((screen.missed(), received.last(), screen.lag()), (missed, Some(&(sent - 1)), 0));
         }
@@ -343,11 +343,11 @@ fn first_member_decides_whether_group_is_lossy() {
 
 #[test]
 fn lossy_group_idle_after_lag_error_blocks_no_sender() {
-    type Hear = fn(&mut Consumer<u32>) -> RecvError;
-    let ways: [Hear; 3] = [
+    type RecvLagged = fn(&mut Consumer<u32>) -> RecvError;
+    let ways: [RecvLagged; 3] = [
         |screen| screen.recv().expect_err("a gap"),
-        |screen| screen.poll(FOR_EVER, |_| ()).expect_err("a gap"),
-        |screen| screen.recv_batch(&mut Vec::new(), 9, FOR_EVER).expect_err("a gap"),
+        |screen| screen.poll(FOREVER, |_| ()).expect_err("a gap"),
+        |screen| screen.recv_batch(&mut Vec::new(), 9, FOREVER).expect_err("a gap"),
     ];
     for (index, hear) in ways.into_iter().enumerate() {
         let topic = topic::<u32>(16);
@@ -359,7 +359,7 @@ fn lossy_group_idle_after_lag_error_blocks_no_sender() {
             producer.try_send(value).unwrap_or_else(|refused| panic!("way {index}, value {value}: {refused}"));
         });
         let (mut received, mut missed) = (Vec::new(), first);
-        take_in(&mut screen, &mut received, &mut missed);
+        drain_counting_missed(&mut screen, &mut received, &mut missed);
         assert_eq!(received.len() as u64 + missed, 60, "way {index}");
     }
 }
@@ -379,7 +379,7 @@ fn lossy_group_misses_only_values_read_by_blocking_group() {
     (8..13).for_each(|value| producer.try_send(value).expect("the lossy group does not block"));
     assert_eq!(drain(&mut worker), Vec::from_iter(8..13));
     let (mut received, mut missed) = (Vec::new(), 0);
-    take_in(&mut screen, &mut received, &mut missed);
+    drain_counting_missed(&mut screen, &mut received, &mut missed);
     assert_eq!(missed + received.len() as u64, 13);
     assert_eq!(received, Vec::from_iter(13 - received.len() as u32..13));
     assert_eq!((group(&topic, "worker").2, group(&topic, "screen").2, worker.missed()), (0, missed, 0));
@@ -407,11 +407,11 @@ fn each_missed_value_is_reported_to_one_member_once() {
             sent += 1;
         }
         for _ in 0..round % 7 {
-            take_in_one(&mut members[round as usize % 3], &mut received, &mut missed);
+            recv_counting_missed(&mut members[round as usize % 3], &mut received, &mut missed);
         }
     }
     for member in &mut members {
-        take_in(member, &mut received, &mut missed);
+        drain_counting_missed(member, &mut received, &mut missed);
     }
     assert_eq!(received.len() as u64 + missed, u64::from(sent));
     assert_eq!((group(&topic, "g").2, members[0].missed(), members[2].missed()), (missed, missed, missed));
@@ -422,7 +422,7 @@ fn each_missed_value_is_reported_to_one_member_once() {
     assert_eq!(drain(&mut topic.group("g").join()), [0; 0]);
 }
 
-fn take_in_one(reader: &mut Consumer<u32>, received: &mut Vec<u32>, missed: &mut u64) {
+fn recv_counting_missed(reader: &mut Consumer<u32>, received: &mut Vec<u32>, missed: &mut u64) {
     match reader.try_recv() {
         Ok(value) => received.extend(value),
         Err(RecvError::Lagged(lagged)) => *missed += lagged.missed,
@@ -460,7 +460,7 @@ fn closed_is_reported_only_when_no_member_is_busy() {
         });
         (first, busy)
     });
-    enters.recv_timeout(PATIENCE).expect("the callback is running");
+    enters.recv_timeout(TEST_TIMEOUT).expect("the callback is running");
     topic.close();
     assert_eq!((other.recv(), other.recv()), (Ok(2), Ok(3)));
     assert_eq!(
@@ -470,10 +470,10 @@ fn closed_is_reported_only_when_no_member_is_busy() {
     );
     let waiting = spawn_asleep(move || [other.recv(), other.recv()]);
     go_on.send(()).expect("it waits");
-    let (first, mut busy) = joined("the callback ends", visiting);
+    let (first, mut busy) = join_thread("the callback ends", visiting);
     assert_eq!(first, Ok(0));
     // The first member is now idle with value 1 prefetched, so the waiting member takes that value.
-    assert_eq!(joined("the other member is woken", waiting), [Ok(1), Err(RecvError::Closed)]);
+    assert_eq!(join_thread("the other member is woken", waiting), [Ok(1), Err(RecvError::Closed)]);
     assert_eq!(busy.recv(), Err(RecvError::Closed));
 }
 
@@ -495,9 +495,9 @@ fn missed_count_of_lossy_group_is_exact_under_load() {
                 })
             })
             .collect();
-        senders.into_iter().for_each(|sender| joined("a sender ends", sender));
+        senders.into_iter().for_each(|sender| join_thread("a sender ends", sender));
         topic.close();
-        let ((values, missed), reader) = joined("the reader ends", alone);
+        let ((values, missed), reader) = join_thread("the reader ends", alone);
         assert_eq!(values.len() as u64 + missed, 9_000, "{on_full:?}");
         assert_eq!(reader.missed(), missed);
         for sender in 0..3 {
@@ -505,7 +505,7 @@ fn missed_count_of_lossy_group_is_exact_under_load() {
         }
         let (mut shared, mut missed) = (Vec::new(), 0);
         for screen in screens {
-            let (values, missed_here) = joined("a lossy member ends", screen);
+            let (values, missed_here) = join_thread("a lossy member ends", screen);
             shared.extend(values);
             missed += missed_here;
         }
@@ -528,7 +528,7 @@ fn metrics_are_exact() {
     let mut members = [topic.group("g").prefetch(4).join(), topic.group("g").join()];
     producers[0].send_batch(&mut Vec::from_iter(0..20)).expect("capacity");
     producers[1].send(20).expect("capacity");
-    alone.recv_batch(&mut Vec::new(), 5, FOR_EVER).expect("a value");
+    alone.recv_batch(&mut Vec::new(), 5, FOREVER).expect("a value");
     members[0].recv().expect("a value");
     members[1].recv().expect("a value");
     let metrics = topic.metrics();
@@ -552,12 +552,12 @@ fn metrics_are_exact() {
 
 #[test]
 fn until_consumed_keeps_values_prefetched_by_a_member() {
-    let scales = Scales::default();
-    let topic = new_topic().capacity(8).keep(Keep::UntilConsumed).create().expect("a topic");
+    let scales = DropTracker::default();
+    let topic = new_topic().capacity(8).keep(MemoryRetention::UntilConsumed).create().expect("a topic");
     let mut holding = topic.group("g").prefetch(4).join();
     let mut quick = topic.group("g").join();
     let mut producer = topic.producer().expect("a producer");
-    (0..8).for_each(|number| producer.send(scales.load(number)).expect("capacity"));
+    (0..8).for_each(|number| producer.send(scales.value(number)).expect("capacity"));
     let number = holding.recv_with(|load| load.number).expect("a value");
     assert_eq!((number, scales.alive()), (0, 7));
     assert_eq!(quick.poll(Duration::ZERO, |_| ()), Ok(2));

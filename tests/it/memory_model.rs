@@ -9,7 +9,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use headwater::{Keep, Layout, OnFull};
+use headwater::{MemoryRetention, OnFull, SlotLayout};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -74,9 +74,9 @@ struct Setting {
     kind: Kind,
     capacity: u64,
     on_full: OnFull,
-    keep: Keep,
+    keep: MemoryRetention,
     /// Slot layout, or `None` for a single-producer ring.
-    layout: Option<Layout>,
+    layout: Option<SlotLayout>,
 }
 
 /// One operation of a run. Producer and reader indices are taken modulo the current count.
@@ -84,7 +84,7 @@ struct Setting {
 enum Step {
     Send {
         producer: usize,
-        way: SendWay,
+        way: SendMethod,
     },
     SendMany {
         producer: usize,
@@ -106,14 +106,14 @@ enum Step {
     },
     Read {
         reader: usize,
-        way: ReadWay,
+        way: ReadMethod,
     },
     ReadMany {
         reader: usize,
-        way: ManyWay,
+        way: BatchReadMethod,
     },
     /// Sends from inside a `recv_with` callback, while a value is borrowed.
-    SendFromVisitor {
+    SendFromCallback {
         reader: usize,
         producer: usize,
     },
@@ -129,7 +129,7 @@ struct Join {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum SendWay {
+enum SendMethod {
     Try,
     Wait,
     Timeout,
@@ -140,7 +140,7 @@ enum SendWay {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum ReadWay {
+enum ReadMethod {
     Try,
     Wait,
     Timeout,
@@ -150,7 +150,7 @@ enum ReadWay {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum ManyWay {
+enum BatchReadMethod {
     Poll,
     PollTask,
     Batch {
@@ -163,14 +163,14 @@ enum ManyWay {
 }
 
 fn setting(kind: Kind, policies: &'static [OnFull]) -> impl Strategy<Value = Setting> {
-    let layouts = vec![None, Some(Layout::Dense), Some(Layout::Stamped)];
-    let keeps = vec![Keep::UntilOverwritten, Keep::UntilConsumed];
+    let layouts = vec![None, Some(SlotLayout::Dense), Some(SlotLayout::Stamped)];
+    let keeps = vec![MemoryRetention::UntilOverwritten, MemoryRetention::UntilConsumed];
     (select(vec![2, 4, 8, 16]), select(policies), select(keeps), select(layouts))
         .prop_map(move |(capacity, on_full, keep, layout)| Setting { kind, capacity, on_full, keep, layout })
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    use {ManyWay as M, ReadWay as R, SendWay as S};
+    use {BatchReadMethod as M, ReadMethod as R, SendMethod as S};
     let send_ways = vec![S::Try, S::Wait, S::Timeout, S::With, S::TryWith, S::Task, S::Permit];
     let read_ways = vec![R::Try, R::Wait, R::Timeout, R::Lend, R::Task, R::Iter];
     let many_way = prop_oneof![
@@ -195,7 +195,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => who().prop_map(|reader| Step::Leave { reader }),
         20 => (who(), select(read_ways)).prop_map(|(reader, way)| Step::Read { reader, way }),
         8 => (who(), many_way).prop_map(|(reader, way)| Step::ReadMany { reader, way }),
-        3 => (who(), who()).prop_map(|(reader, producer)| Step::SendFromVisitor { reader, producer }),
+        3 => (who(), who()).prop_map(|(reader, producer)| Step::SendFromCallback { reader, producer }),
         1 => prop_oneof![9 => Just(Step::NewProducer), 1 => Just(Step::Close)],
     ]
 }

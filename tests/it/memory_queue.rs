@@ -5,10 +5,10 @@ use std::thread;
 use std::time::Duration;
 
 use headwater::memory::{Lagged, RecvError};
-use headwater::{Layout, OnFull};
+use headwater::{OnFull, SlotLayout};
 
-use crate::memory_support::{MOMENT, Scales, new_queue, poll_once, queue, take_all};
-use crate::support::{FOR_EVER, joined};
+use crate::memory_support::{DropTracker, SHORT_TIMEOUT, new_queue, poll_once, queue, take_all};
+use crate::support::{FOREVER, join_thread};
 
 #[test]
 fn queue_without_consumers_keeps_values_and_fills_up() {
@@ -41,7 +41,7 @@ fn queue_accepts_values_that_are_neither_clone_nor_sync() {
     queue.producer().expect("a producer").send(one).expect("capacity");
     let mut taker = queue.consumer();
     let taking = thread::spawn(move || taker.take().map(|value| value.0.get()));
-    assert_eq!(joined("it is taken", taking), Ok(1));
+    assert_eq!(join_thread("it is taken", taking), Ok(1));
 }
 
 #[test]
@@ -50,21 +50,21 @@ fn every_take_method_delivers_values_once_in_order() {
     let (mut one, mut two) = (queue.consumer(), queue.clone().consumer());
     let mut producer = queue.producer().expect("a producer");
     assert_eq!(
-        (one.try_take(), one.take_timeout(Duration::ZERO), one.take_timeout(MOMENT)),
+        (one.try_take(), one.take_timeout(Duration::ZERO), one.take_timeout(SHORT_TIMEOUT)),
         (Ok(None), Ok(None), Ok(None))
     );
-    assert_eq!(one.take_batch(&mut Vec::new(), 9, MOMENT), Ok(0));
+    assert_eq!(one.take_batch(&mut Vec::new(), 9, SHORT_TIMEOUT), Ok(0));
     producer.send_batch(&mut Vec::from_iter(0..20)).expect("sent");
     let mut taken = vec![one.take().expect("a value")];
     taken.push(two.try_take().expect("a value").expect("a value"));
-    taken.push(one.take_timeout(FOR_EVER).expect("a value").expect("a value"));
-    assert_eq!(two.take_batch(&mut taken, 0, FOR_EVER), Ok(0));
-    assert_eq!(two.take_batch(&mut taken, 3, FOR_EVER), Ok(3));
+    taken.push(one.take_timeout(FOREVER).expect("a value").expect("a value"));
+    assert_eq!(two.take_batch(&mut taken, 0, FOREVER), Ok(0));
+    assert_eq!(two.take_batch(&mut taken, 3, FOREVER), Ok(3));
     taken.push(poll_once(one.take_async()).expect("a value").expect("a value"));
     taken.extend(two.iter().take(2));
     assert_eq!(taken, Vec::from_iter(0..9));
     // A batch is at most the consumer's fair share.
-    let count = one.take_batch(&mut taken, usize::MAX, FOR_EVER).expect("a value");
+    let count = one.take_batch(&mut taken, usize::MAX, FOREVER).expect("a value");
     assert!((1..=11).contains(&count), "{count}");
     taken.extend(take_all(&mut two));
     assert_eq!(taken, Vec::from_iter(0..20));
@@ -72,11 +72,11 @@ fn every_take_method_delivers_values_once_in_order() {
 
 #[test]
 fn drop_oldest_queue_counts_drops_and_iterator_skips_gap() {
-    let scales = Scales::default();
+    let scales = DropTracker::default();
     let queue = new_queue().capacity(4).on_full(OnFull::DropOldest).create().expect("a queue");
     let mut producer = queue.producer().expect("a producer");
     for number in 0..7 {
-        producer.send(scales.load(number)).expect("never rejected");
+        producer.send(scales.value(number)).expect("never rejected");
         assert_eq!(scales.alive(), (number as i64 + 1).min(4), "the oldest is dropped at once");
     }
     assert_eq!(queue.metrics().groups[0].dropped, 3);
@@ -84,7 +84,7 @@ fn drop_oldest_queue_counts_drops_and_iterator_skips_gap() {
     let Err(lagged) = taker.take() else { panic!("three were dropped") };
     assert_eq!(lagged, RecvError::Lagged(Lagged { missed: 3 }));
     assert_eq!(taker.take().map(|load| load.number), Ok(3));
-    (7..10).for_each(|number| producer.send(scales.load(number)).expect("never rejected"));
+    (7..10).for_each(|number| producer.send(scales.value(number)).expect("never rejected"));
     queue.close();
     let left: Vec<_> = taker.iter().map(|load| load.number).collect();
     assert_eq!(left.last(), Some(&9));
@@ -115,8 +115,8 @@ fn queue_iterator_ends_permanently_when_closed_and_empty() {
     let mut iter = taker.iter();
     assert_eq!((iter.next(), iter.next(), iter.next(), iter.next()), (Some(1), Some(2), None, None));
     assert_eq!((taker.take(), taker.try_take()), (Err(RecvError::Closed), Err(RecvError::Closed)));
-    assert_eq!(taker.take_timeout(FOR_EVER), Err(RecvError::Closed));
-    assert_eq!(taker.take_batch(&mut Vec::new(), 1, FOR_EVER), Err(RecvError::Closed));
+    assert_eq!(taker.take_timeout(FOREVER), Err(RecvError::Closed));
+    assert_eq!(taker.take_batch(&mut Vec::new(), 1, FOREVER), Err(RecvError::Closed));
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn take_batch_respects_max_with_prefetched_values() {
 
 #[test]
 fn only_consumer_prefetches_and_returns_values_when_another_joins() {
-    for (layout, prefetch) in [(None, 1), (Some(Layout::Dense), 1), (Some(Layout::Stamped), 9)] {
+    for (layout, prefetch) in [(None, 1), (Some(SlotLayout::Dense), 1), (Some(SlotLayout::Stamped), 9)] {
         let builder = new_queue().capacity(64);
         let builder = match layout {
             Some(layout) => builder.layout(layout),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use headwater::Broker;
 use headwater::memory::{Builder, Consumer, Queue, QueueConsumer, RecvError, Topic};
 
-use crate::support::{PATIENCE, until};
+use crate::support::{TEST_TIMEOUT, wait_until};
 
 pub(crate) fn broker() -> Broker {
     Broker::in_memory().expect("a broker")
@@ -76,31 +76,31 @@ pub(crate) fn poll_once<F: Future>(future: F) -> Option<F::Output> {
 
 /// Factory of `TrackedValue`s. It counts the live ones, and can make their `drop` or `clone` panic.
 #[derive(Clone, Default)]
-pub(crate) struct Scales(Arc<Weighed>);
+pub(crate) struct DropTracker(Arc<TrackerState>);
 
 #[derive(Default)]
-struct Weighed {
+struct TrackerState {
     alive: AtomicI64,
     clones_panic: AtomicBool,
 }
 
 /// A value that its `DropTracker` counts while it is alive.
-pub(crate) struct Load {
+pub(crate) struct TrackedValue {
     pub(crate) number: u64,
-    is_explosive: bool,
-    scales: Scales,
+    panics_on_drop: bool,
+    tracker: DropTracker,
 }
 
-impl Scales {
-    pub(crate) fn load(&self, number: u64) -> Load {
+impl DropTracker {
+    pub(crate) fn value(&self, number: u64) -> TrackedValue {
         self.0.alive.fetch_add(1, Ordering::SeqCst);
-        Load { number, is_explosive: false, scales: self.clone() }
+        TrackedValue { number, panics_on_drop: false, tracker: self.clone() }
     }
 
     /// Returns a value whose `drop` panics.
-    pub(crate) fn explosive(&self, number: u64) -> Load {
-        let mut load = self.load(number);
-        load.is_explosive = true;
+    pub(crate) fn panicking_value(&self, number: u64) -> TrackedValue {
+        let mut load = self.value(number);
+        load.panics_on_drop = true;
         load
     }
 
@@ -110,23 +110,23 @@ impl Scales {
     }
 
     /// Makes the next `clone` of a value panic.
-    pub(crate) fn break_a_clone(&self) {
+    pub(crate) fn panic_on_next_clone(&self) {
         self.0.clones_panic.store(true, Ordering::SeqCst);
     }
 }
 
-impl Clone for Load {
+impl Clone for TrackedValue {
     /// Returns a clone that does not panic on drop, even if the original does.
     fn clone(&self) -> Self {
-        assert!(!self.scales.0.clones_panic.swap(false, Ordering::SeqCst), "a clone that panics");
-        self.scales.load(self.number)
+        assert!(!self.tracker.0.clones_panic.swap(false, Ordering::SeqCst), "a clone that panics");
+        self.tracker.value(self.number)
     }
 }
 
-impl Drop for Load {
+impl Drop for TrackedValue {
     fn drop(&mut self) {
-        self.scales.0.alive.fetch_sub(1, Ordering::SeqCst);
-        assert!(!self.is_explosive, "a drop that panics");
+        self.tracker.0.alive.fetch_sub(1, Ordering::SeqCst);
+        assert!(!self.panics_on_drop, "a drop that panics");
     }
 }
 
@@ -149,20 +149,20 @@ pub(crate) fn spawn_asleep<R: Send + 'static>(act: impl FnOnce() -> R + Send + '
         tell.send(std::fs::read_link("/proc/thread-self").ok()).expect("the test is receiving");
         act()
     });
-    let own = told.recv_timeout(PATIENCE).expect("the thread starts");
+    let own = told.recv_timeout(TEST_TIMEOUT).expect("the thread starts");
     match own {
         Some(own) => {
             let stat = Path::new("/proc").join(own).join("stat");
-            until("the thread sleeps", || {
+            wait_until("the thread sleeps", || {
                 let stat = std::fs::read_to_string(&stat).unwrap_or_default();
                 // The state follows the thread name, which is in parentheses and may contain parentheses itself.
                 stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('S'))
             });
         }
-        None => thread::sleep(MOMENT),
+        None => thread::sleep(SHORT_TIMEOUT),
     }
     thread
 }
 
 /// Timeout for waits that are expected to time out.
-pub(crate) const MOMENT: Duration = Duration::from_millis(5);
+pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_millis(5);

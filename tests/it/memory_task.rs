@@ -10,8 +10,8 @@ use std::time::Duration;
 use headwater::OnFull;
 use headwater::memory::{Lagged, RecvError};
 
-use crate::memory_support::{Scales, drain, new_topic, poll_once, queue, topic};
-use crate::support::{Woken, block_on, joined, until};
+use crate::memory_support::{DropTracker, drain, new_topic, poll_once, queue, topic};
+use crate::support::{CountingWaker, block_on, join_thread, wait_until};
 
 #[test]
 fn send_wakes_waiting_task() {
@@ -19,7 +19,7 @@ fn send_wakes_waiting_task() {
     let mut producer = topic.producer().expect("a producer");
     for name in [None, Some("g")] {
         let mut reader = name.map_or_else(|| topic.consumer(), |name| topic.group(name).join());
-        let woken = Arc::new(Woken::default());
+        let woken = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut cx = Context::from_waker(&waker);
         let mut receiving = pin!(reader.recv_async());
@@ -32,7 +32,7 @@ fn send_wakes_waiting_task() {
     let mut sum = 0;
     {
         let mut visiting = pin!(reader.poll_async(|value| sum += value));
-        let woken = Arc::new(Woken::default());
+        let woken = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&woken));
         assert_eq!(visiting.as_mut().poll(&mut Context::from_waker(&waker)), Poll::Pending);
         producer.send(8).expect("capacity");
@@ -48,7 +48,7 @@ fn send_wakes_waiting_task() {
 fn poll_recv_wakes_only_the_latest_waker() {
     let topic = topic::<u32>(4);
     let mut reader = topic.consumer();
-    let [old, new] = [(); 2].map(|()| Arc::new(Woken::default()));
+    let [old, new] = [(); 2].map(|()| Arc::new(CountingWaker::default()));
     let [old_waker, new_waker] = [&old, &new].map(|woken| Waker::from(Arc::clone(woken)));
     assert_eq!(reader.poll_recv(&mut Context::from_waker(&old_waker)), Poll::Pending);
     assert_eq!(reader.poll_recv(&mut Context::from_waker(&new_waker)), Poll::Pending);
@@ -84,7 +84,7 @@ fn blocked_async_send_is_woken_when_reader_reads_or_leaves() {
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     producer.send_slice(&[0, 1]).expect("capacity");
-    let woken = Arc::new(Woken::default());
+    let woken = Arc::new(CountingWaker::default());
     let waker = Waker::from(Arc::clone(&woken));
     let mut cx = Context::from_waker(&waker);
     {
@@ -123,23 +123,23 @@ fn async_wait_for_capacity_counts_as_blocked_time() {
 
 #[test]
 fn cancelled_send_sends_nothing_and_drops_its_value() {
-    let scales = Scales::default();
+    let scales = DropTracker::default();
     let topic = topic(2);
     let mut reader = topic.consumer();
     let mut producer = topic.producer().expect("a producer");
     for number in 0..2 {
-        block_on(producer.send_async(scales.load(number))).expect("capacity");
+        block_on(producer.send_async(scales.value(number))).expect("capacity");
     }
-    assert!(poll_once(producer.send_async(scales.load(2))).is_none());
+    assert!(poll_once(producer.send_async(scales.value(2))).is_none());
     // Cancelled before it was polled at all.
-    drop(producer.send_async(scales.load(3)));
+    drop(producer.send_async(scales.value(3)));
     assert!(poll_once(producer.reserve_async()).is_none());
     assert_eq!((scales.alive(), topic.metrics().sent), (2, 2));
     assert_eq!(drain(&mut reader).iter().map(|load| load.number).collect::<Vec<_>>(), [0, 1]);
     for number in 4..6 {
-        producer.try_send(scales.load(number)).expect("all slots are free");
+        producer.try_send(scales.value(number)).expect("all slots are free");
     }
-    assert!(producer.try_send(scales.load(6)).is_err());
+    assert!(producer.try_send(scales.value(6)).is_err());
     assert_eq!(drain(&mut reader).iter().map(|load| load.number).collect::<Vec<_>>(), [4, 5]);
 }
 
@@ -199,7 +199,7 @@ fn cancelled_receive_loses_no_value_or_wake_up() {
     let mut members: Vec<_> = (0..4).map(|_| topic.group("g").join()).collect();
     let mut producer = topic.producer().expect("a producer");
     for round in 0..20 {
-        let wakers: Vec<_> = members.iter().map(|_| Arc::new(Woken::default())).collect();
+        let wakers: Vec<_> = members.iter().map(|_| Arc::new(CountingWaker::default())).collect();
         {
             let mut waiting: Vec<_> = members.iter_mut().map(|member| Box::pin(member.recv_async())).collect();
             for (future, woken) in waiting.iter_mut().zip(&wakers) {
@@ -213,7 +213,7 @@ fn cancelled_receive_loses_no_value_or_wake_up() {
         assert_eq!(members[round as usize % 4].try_recv(), Ok(Some(round)));
     }
     // A cancelled wait leaves no waker behind.
-    let woken = Arc::new(Woken::default());
+    let woken = Arc::new(CountingWaker::default());
     let waker = Waker::from(Arc::clone(&woken));
     assert!(pin!(members[0].recv_async()).poll(&mut Context::from_waker(&waker)).is_pending());
     drop(waker);
@@ -246,7 +246,7 @@ fn cancelled_batch_send_leaves_unsent_suffix() {
     assert_eq!((poll_once(producer.send_slice_async(&mut rest)), rest), (None, &[8, 9][..]));
     {
         let mut sending = pin!(producer.send_slice_async(&mut rest));
-        let woken = Arc::new(Woken::default());
+        let woken = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&woken));
         assert!(sending.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
         assert_eq!(drain(&mut reader), [4, 5, 6, 7]);
@@ -334,10 +334,10 @@ fn repeatedly_cancelled_futures_lose_no_value() {
             })
         })
         .collect();
-    senders.into_iter().for_each(|sender| joined("a sender ends", sender));
-    until("all is taken", || queue.metrics().depth == 0);
+    senders.into_iter().for_each(|sender| join_thread("a sender ends", sender));
+    wait_until("all is taken", || queue.metrics().depth == 0);
     queue.close();
-    let mut taken: Vec<_> = takers.into_iter().flat_map(|taker| joined("a taker ends", taker)).collect();
+    let mut taken: Vec<_> = takers.into_iter().flat_map(|taker| join_thread("a taker ends", taker)).collect();
     taken.sort_unstable();
     assert_eq!(taken, Vec::from_iter(0..ALL));
 }
@@ -363,8 +363,8 @@ fn futures_can_be_sent_to_another_thread() {
             producer.send_slice_async(&mut &[4][..]).await.expect("capacity");
         });
     });
-    joined("it is sent", sending);
-    assert_eq!(joined("it is read", reading), [1, 2, 3, 4]);
+    join_thread("it is sent", sending);
+    assert_eq!(join_thread("it is read", reading), [1, 2, 3, 4]);
 }
 
 #[cfg(feature = "stream")]
@@ -375,7 +375,7 @@ fn consumer_stream_ends_when_topic_is_closed() {
 
     let topic = new_topic().capacity(2).on_full(OnFull::DropOldest).create().expect("a topic");
     let mut reader = topic.consumer();
-    let woken = Arc::new(Woken::default());
+    let woken = Arc::new(CountingWaker::default());
     let waker = Waker::from(Arc::clone(&woken));
     let mut cx = Context::from_waker(&waker);
     assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Pending);
@@ -400,7 +400,7 @@ fn consumer_stream_ends_when_topic_is_closed() {
         let next = std::future::poll_fn(|cx| Pin::new(&mut reader).poll_next(cx));
         assert_eq!(block_on(next), Some(Ok(value)));
     }
-    joined("all is sent", sending);
+    join_thread("all is sent", sending);
 }
 
 /// The stream skips dropped values, as the iterator does.
@@ -412,7 +412,7 @@ fn queue_stream_ends_when_closed_and_empty() {
 
     let queue = crate::memory_support::new_queue().capacity(2).on_full(OnFull::DropOldest).create().expect("a queue");
     let mut taker = queue.consumer();
-    let woken = Arc::new(Woken::default());
+    let woken = Arc::new(CountingWaker::default());
     let waker = Waker::from(Arc::clone(&woken));
     let mut cx = Context::from_waker(&waker);
     assert_eq!(Pin::new(&mut taker).poll_next(&mut cx), Poll::Pending);

@@ -9,10 +9,10 @@ use std::time::Duration;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::fs::{Fs, Simulated};
 use headwater::inspect::Directory;
-use headwater::{Broker, Error, OnDamage, Record};
+use headwater::{Broker, Error, OnCorruption, Record};
 
 use crate::support::{
-    DATA, builder_on, close, directory, machine, open_dir, open_on, quick, reader, small_topic, values,
+    DATA, builder_on, close, directory, open_dir, open_on, reader, simulated_fs, small_topic, unsynced_producer, values,
 };
 
 /// Creates a topic with one record of a named producer.
@@ -25,10 +25,11 @@ fn add_topic(dir: &Path, name: &str) {
 
 /// Returns the error with which both the broker and `verify` reject a directory.
 #[track_caller]
-fn refusal(dir: &Path) -> String {
+fn rejection_message(dir: &Path) -> String {
     let by_verify = Directory::open(dir).and_then(|directory| directory.check()).expect_err("verify accepts it");
-    for on_damage in [OnDamage::Refuse, OnDamage::Skip] {
-        let by_broker = Broker::builder().data_dir(dir).on_damage(on_damage).open().expect_err("the broker accepts it");
+    for on_damage in [OnCorruption::Refuse, OnCorruption::Skip] {
+        let by_broker =
+            Broker::builder().data_dir(dir).on_corruption(on_damage).open().expect_err("the broker accepts it");
         assert_eq!((by_broker.kind(), by_broker.to_string()), (by_verify.kind(), by_verify.to_string()));
     }
     by_verify.to_string()
@@ -52,13 +53,13 @@ fn missing_outdated_foreign_or_truncated_file_is_rejected_until_restored() {
             (Some(&current[..current.len() - 20]), "checksum"),
         ] {
             bytes.map_or_else(|| fs::remove_file(&path), |bytes| fs::write(&path, bytes)).expect("changed");
-            let refusal = refusal(dir);
+            let refusal = rejection_message(dir);
             assert!(refusal.contains(&format!("`{name}`")) && refusal.contains(words), "{name} {words}: {refusal}");
         }
         fs::write(&path, current).expect("restored");
     }
     fs::rename(dir.join("topics"), other.path().join("moved")).expect("moved");
-    assert!(refusal(dir).contains("`topics/` is missing"));
+    assert!(rejection_message(dir).contains("`topics/` is missing"));
     fs::rename(other.path().join("moved"), dir.join("topics")).expect("the failed open created nothing");
     assert_eq!(values(&open_dir(dir).topic("second").open().expect("it opens")), ["second"]);
 }
@@ -68,13 +69,13 @@ fn missing_meta_is_noticed_without_records_and_without_the_marker() {
     let dir = directory();
     small_topic(&open_dir(dir.path()), "empty");
     fs::remove_file(dir.path().join("meta")).expect("removed");
-    assert!(refusal(dir.path()).contains("is missing"));
+    assert!(rejection_message(dir.path()).contains("is missing"));
 
     // Earlier releases wrote no marker.
     let dir = directory();
     add_topic(dir.path(), "orders");
     ["meta", "initialized"].iter().for_each(|name| fs::remove_file(dir.path().join(name)).expect("removed"));
-    assert!(refusal(dir.path()).contains("is missing"));
+    assert!(rejection_message(dir.path()).contains("is missing"));
 
     let salvaged = Directory::salvage(dir.path()).expect("it needs no meta");
     let [partition] = &salvaged.partitions()[..] else { panic!("{:?}", salvaged.partitions()) };
@@ -89,10 +90,10 @@ fn meta_from_before_a_partition_was_added_is_rejected() {
     let topic = small_topic(&broker, "t");
     let outdated = fs::read(dir.path().join("meta")).expect("read");
     topic.alter(|config| config.partitions = 2).expect("altered");
-    quick(&topic).send(Record::new("v0").partition(1)).expect("sent");
+    unsynced_producer(&topic).send(Record::new("v0").partition(1)).expect("sent");
     close(broker);
     fs::write(dir.path().join("meta"), outdated).expect("written");
-    assert!(refusal(dir.path()).contains(&format!("does not list topics/{}-1", topic.id())));
+    assert!(rejection_message(dir.path()).contains(&format!("does not list topics/{}-1", topic.id())));
 }
 
 #[test]
@@ -100,8 +101,8 @@ fn verify_and_broker_agree_on_partition_corruption() {
     fn truncate(path: &Path, len: u64) {
         fs::OpenOptions::new().write(true).open(path).and_then(|file| file.set_len(len)).expect("truncated");
     }
-    type Harm = fn(&Path, &[PathBuf]);
-    let harms: [(&str, bool, Harm); 10] = [
+    type CorruptFn = fn(&Path, &[PathBuf]);
+    let harms: [(&str, bool, CorruptFn); 10] = [
         ("no control file", false, |dir, _| fs::remove_file(dir.join("control")).expect("removed")),
         ("empty control file", false, |dir, _| truncate(&dir.join("control"), 0)),
         ("no directory", true, |dir, _| fs::remove_dir_all(dir).expect("removed")),
@@ -118,7 +119,7 @@ fn verify_and_broker_agree_on_partition_corruption() {
         let broker = open_dir(dir.path());
         let topic = small_topic(&broker, "t");
         let partition = dir.path().join("topics").join(format!("{}-0", topic.id()));
-        let mut producer = quick(&topic);
+        let mut producer = unsynced_producer(&topic);
         (0..14).for_each(|_| _ = producer.send(Record::new(&[7; 10_000])).expect("sent"));
         topic.producer().expect("built").send(Record::new("synced")).expect("sent");
         drop((producer, topic));
@@ -136,13 +137,13 @@ fn verify_and_broker_agree_on_partition_corruption() {
             while consumer.poll(Duration::ZERO)?.is_some() {}
             Ok(())
         });
-        let found = (report.damaged > 0, read.as_ref().is_err_and(Error::is_damaged));
+        let found = (report.damaged > 0, read.as_ref().is_err_and(Error::is_corrupt));
         assert_eq!(found, (is_damage, is_damage), "{what}, closed: {is_closed}: {report:?}, {read:?}");
     }
 }
 
 /// Returns the file system states that a power cut or a kill would leave before each operation of `work`.
-fn interrupted(fs: &Simulated, work: impl FnOnce()) -> Vec<Simulated> {
+fn crash_images(fs: &Simulated, work: impl FnOnce()) -> Vec<Simulated> {
     let images = Arc::new(Mutex::new(Vec::new()));
     let theirs = Arc::clone(&images);
     fs.on_operation(move |fs, _| {
@@ -155,8 +156,8 @@ fn interrupted(fs: &Simulated, work: impl FnOnce()) -> Vec<Simulated> {
 
 #[test]
 fn directory_opens_after_crash_during_initialization() {
-    let fs = machine();
-    let images = interrupted(&fs, || {
+    let fs = simulated_fs();
+    let images = crash_images(&fs, || {
         let mut producer = small_topic(&open_on(&fs), "t").producer_builder().build_idempotent("p").expect("built");
         producer.send(1, Record::new("v0")).expect("sent");
     });
@@ -182,7 +183,7 @@ fn fresh_volume_is_accepted() {
 #[test]
 fn topics_are_deleted_on_a_disk_that_stays_full() {
     for can_create_files in [true, false] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         for name in ["a", "b", "kept"] {
             small_topic(&broker, name).producer().expect("built").send(Record::new("v0")).expect("sent");
@@ -193,7 +194,7 @@ fn topics_are_deleted_on_a_disk_that_stays_full() {
             fs.fail(Fault::forever(FaultKind::Enospc).only(OpKind::Create));
         }
         let broker = open_on(&fs);
-        for image in interrupted(&fs, || broker.delete_topic("a").expect("deleted")) {
+        for image in crash_images(&fs, || broker.delete_topic("a").expect("deleted")) {
             image.set_capacity(u64::MAX);
             match open_on(&image).topic("a").open() {
                 Ok(topic) => assert_eq!(values(&topic), ["v0"]),

@@ -10,10 +10,11 @@ use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::memory::{Consumer, RecvError};
 use headwater::time::Clock;
 use headwater::{
-    Alert, Broker, GroupLimit, GroupSnapshot, GroupState, Principal, Record, Snapshot, Start, Timestamp, Unready,
+    Alert, Broker, GroupSnapshot, GroupState, LagThreshold, MetricsSnapshot, NotReadyReason, Principal, Record, Start,
+    Timestamp,
 };
 
-use crate::support::{SMALL, builder_on, close, machine, open_on, partition_of, quick, small_topic};
+use crate::support::{SMALL, builder_on, close, open_on, partition_of, simulated_fs, small_topic, unsynced_producer};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -25,7 +26,7 @@ fn with_clock() -> (Clock, Broker) {
 
 fn send(broker: &Broker, count: usize) {
     let topic = small_topic(broker, "t");
-    quick(&topic).send_batch(&vec![Record::new("v"); count]).expect("sent");
+    unsynced_producer(&topic).send_batch(&vec![Record::new("v"); count]).expect("sent");
 }
 
 /// Reads and commits `count` records in a group, then leaves the group.
@@ -37,17 +38,17 @@ fn read(broker: &Broker, group: &str, count: usize) {
     }
 }
 
-fn look(broker: &Broker) -> Snapshot {
+fn metrics_snapshot(broker: &Broker) -> MetricsSnapshot {
     broker.snapshot().expect("a snapshot")
 }
 
 fn only_group(broker: &Broker) -> GroupSnapshot {
-    let groups = look(broker).groups;
+    let groups = metrics_snapshot(broker).groups;
     let [group] = &groups[..] else { panic!("one group is expected: {groups:?}") };
     group.clone()
 }
 
-fn told(alerts: &mut Consumer<Alert>) -> Vec<Alert> {
+fn drain_alerts(alerts: &mut Consumer<Alert>) -> Vec<Alert> {
     alerts.try_iter().map(|alert| alert.expect("none was missed")).collect()
 }
 
@@ -66,21 +67,21 @@ fn snapshot_reports_group_members_lag_and_unread_age() {
     let mut latest = broker.consumer("new", Start::Latest).topics(["t"]).build().expect("a consumer");
     assert!(latest.poll(Duration::ZERO).expect("a poll").is_none());
     send(&broker, 1);
-    let groups = look(&broker).groups;
+    let groups = metrics_snapshot(&broker).groups;
     assert_eq!((groups[1].group.as_str(), groups[1].lag()), ("new", 1));
     assert_eq!(groups[1].members[0].partitions, [partition_of("t", 0)]);
 }
 
 #[test]
 fn snapshot_opens_no_topic_and_lists_persisted_groups() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     send(&broker, 5);
     read(&broker, "g", 3);
     close(broker);
 
     let broker = open_on(&fs);
-    let snapshot = look(&broker);
+    let snapshot = metrics_snapshot(&broker);
     let topic = snapshot.topics.iter().find(|topic| topic.topic.as_str() == "t").expect("it is listed");
     assert!(topic.partitions.is_empty());
     let group = only_group(&broker);
@@ -98,7 +99,7 @@ fn snapshot_does_not_keep_group_name_in_use() {
     thread::scope(|scope| {
         scope.spawn(|| {
             while !is_over.load(Ordering::Relaxed) {
-                look(&broker);
+                metrics_snapshot(&broker);
             }
         });
         let refused = (0..300).find_map(|_| {
@@ -116,52 +117,53 @@ fn only_member_is_evicted_with_alert_by_housekeeping() {
     let (clock, broker) = with_clock();
     send(&broker, 1);
     let mut alerts = broker.alerts().expect("an alert receiver");
-    let silent = broker.consumer("g", Start::Earliest).topics(["t"]).poll_timeout(MINUTE).build().expect("a consumer");
+    let silent =
+        broker.consumer("g", Start::Earliest).topics(["t"]).max_poll_interval(MINUTE).build().expect("a consumer");
     let member = silent.member_id().expect("it has joined");
     clock.advance(MINUTE / 2);
     broker.housekeep().expect("housekeeping succeeds");
-    assert_eq!(told(&mut alerts), []);
+    assert_eq!(drain_alerts(&mut alerts), []);
     clock.advance(MINUTE);
     broker.housekeep().expect("housekeeping succeeds");
-    let alerts = told(&mut alerts);
+    let alerts = drain_alerts(&mut alerts);
     let [Alert::MemberEvicted { group, member: evicted, .. }] = &alerts[..] else { panic!("{alerts:?}") };
     assert_eq!((group.as_str(), evicted), ("g", &member));
-    assert_eq!(look(&broker).members_evicted, 1);
-    assert_eq!(look(&broker).groups, [], "the group has no members and no commits");
+    assert_eq!(metrics_snapshot(&broker).members_evicted, 1);
+    assert_eq!(metrics_snapshot(&broker).groups, [], "the group has no members and no commits");
 }
 
 #[test]
 fn partition_failure_raises_alert_and_clears_readiness() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let mut alerts = broker.alerts().expect("an alert receiver");
-    assert_eq!(broker.unready().expect("readiness"), []);
+    assert_eq!(broker.readiness_problems().expect("readiness"), []);
     let mut producer = topic.producer().expect("a producer");
     producer.send(Record::new("v")).expect("sent");
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
     for _ in 0..2 {
         assert_eq!(producer.send(Record::new("v")).expect_err("rejected").error.kind(), "fenced");
     }
-    let alerts = told(&mut alerts);
+    let alerts = drain_alerts(&mut alerts);
     let [Alert::PartitionFenced { partition, durable_end, .. }] = &alerts[..] else { panic!("{alerts:?}") };
     assert_eq!((partition, *durable_end), (&partition_of("t", 0), 1));
-    assert_eq!(broker.unready().expect("readiness"), [Unready::Fenced(partition_of("t", 0))]);
-    assert!(look(&broker).to_prometheus().contains("\nheadwater_ready 0\n"));
+    assert_eq!(broker.readiness_problems().expect("readiness"), [NotReadyReason::Fenced(partition_of("t", 0))]);
+    assert!(metrics_snapshot(&broker).to_prometheus().contains("\nheadwater_ready 0\n"));
 }
 
 #[test]
 fn lag_alerts_fire_once_when_behind_and_caught_up() {
     let (clock, broker) = with_clock();
     let mut alerts = broker.alerts().expect("an alert receiver");
-    broker.alert_beyond(GroupLimit::lag(2).age(MINUTE)).expect("set");
-    broker.group("patient").alert_beyond(GroupLimit::none()).expect("set");
+    broker.alert_on_lag(LagThreshold::lag(2).age(MINUTE)).expect("set");
+    broker.group("patient").alert_on_lag(LagThreshold::none()).expect("set");
     send(&broker, 1);
     read(&broker, "g", 1);
     read(&broker, "patient", 1);
     let mut round = || {
         broker.housekeep().expect("housekeeping succeeds");
-        told(&mut alerts)
+        drain_alerts(&mut alerts)
     };
     let behind =
         |lag, age| [Alert::GroupBehind { group: "g".into(), lag, oldest_unread_age: Some(Duration::from_secs(age)) }];
@@ -184,7 +186,7 @@ fn low_disk_budget_raises_alert() {
     let broker = builder_on(&Simulated::new(1)).disk_budget(16 * SMALL).open().expect("a broker");
     let mut alerts = broker.alerts().expect("an alert receiver");
     let topic = small_topic(&broker, "t");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     let value = vec![0; 10_000];
     let mut fill = || while producer.send(Record::new(&value)).is_ok() {};
     let is_short =
@@ -195,15 +197,15 @@ fn low_disk_budget_raises_alert() {
             fill();
             broker.housekeep().expect("housekeeping succeeds");
         }
-        let told = told(&mut alerts);
+        let told = drain_alerts(&mut alerts);
         assert!(is_short(&told), "{told:?}");
         assert!(
-            matches!(broker.unready().expect("readiness")[..], [Unready::DiskFull { wanted_bytes }] if wanted_bytes > 0)
+            matches!(broker.readiness_problems().expect("readiness")[..], [NotReadyReason::DiskFull { wanted_bytes }] if wanted_bytes > 0)
         );
 
         topic.delete_records_before(0, topic.offsets(0).expect("the partition exists").end).expect("deleted");
         broker.housekeep().expect("housekeeping succeeds");
-        assert_eq!(broker.unready().expect("readiness"), []);
+        assert_eq!(broker.readiness_problems().expect("readiness"), []);
     }
 }
 
@@ -222,7 +224,7 @@ fn prometheus_output_escapes_names_and_parses() {
     let ticks = broker.memory_topic::<u8>("ticks").create().expect("a topic");
     let _members = [ticks.group("a \"b\"\\\n").join(), ticks.consumer(), ticks.consumer()];
     ticks.producer().expect("a producer").send(1).expect("sent");
-    let page = look(&broker).to_prometheus();
+    let page = metrics_snapshot(&broker).to_prometheus();
     let line = r#"headwater_memory_group_lag{topic="ticks",group="a \"b\"\\\n"} 1"#;
     assert!(page.lines().any(|of_page| of_page == line), "{page}");
     let (families, problem) = prom_text_format_parser::parse_scrape(&page);
@@ -239,10 +241,10 @@ fn monitoring_is_denied_without_permission() {
     let plugin = broker.as_principal(Principal::user("plugin")).expect("a handle");
     let refusals = [
         plugin.snapshot().err(),
-        plugin.unready().err(),
+        plugin.readiness_problems().err(),
         plugin.alerts().err(),
-        plugin.alert_beyond(GroupLimit::none()).err(),
-        plugin.group("g").alert_beyond(GroupLimit::none()).err(),
+        plugin.alert_on_lag(LagThreshold::none()).err(),
+        plugin.group("g").alert_on_lag(LagThreshold::none()).err(),
     ];
     for refusal in refusals {
         assert_eq!(refusal.expect("rejected").kind(), "denied");

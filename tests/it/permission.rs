@@ -6,7 +6,7 @@ use std::time::Duration;
 use headwater::time::Clock;
 use headwater::{Acl, Broker, Error, Operation, Principal, Quota, QuotaEntity, Record, Resource, Start, Timestamp};
 
-use crate::support::{builder_on, close, machine, open_on};
+use crate::support::{builder_on, close, open_on, simulated_fs};
 
 fn user(name: &str) -> Principal {
     Principal::user(name)
@@ -46,7 +46,7 @@ fn everything_is_allowed_without_acls() {
 
 #[test]
 fn failed_first_acl_does_not_enable_enforcement() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let long = Resource::topic("x".repeat(2 << 20));
     broker.acls().add([Acl::allow(user("alice"), Operation::Read, long)]).expect_err("too large for a record");
@@ -114,7 +114,7 @@ fn pattern_subscription_follows_acl_changes() {
         .expect("unrestricted")
         .send(Record::new("s"))
         .expect("sent");
-    let mut reader = theirs.reader(Start::Earliest).topics_like("*").build().expect("allowed");
+    let mut reader = theirs.reader(Start::Earliest).topics_matching("*").build().expect("allowed");
     let read = |reader: &headwater::Consumer| {
         reader.positions().iter().map(|(place, _)| place.topic.to_string()).collect::<Vec<_>>()
     };
@@ -173,10 +173,10 @@ fn altering_config_and_partitions_need_separate_permissions() {
 
 #[test]
 fn acls_survive_restart_and_never_block_super_users() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     broker.topic("orders").create().expect("created");
-    let nobody = Acl::deny(Principal::everybody(), Operation::All, Resource::topic("*"));
+    let nobody = Acl::deny(Principal::wildcard(), Operation::All, Resource::topic("*"));
     broker.acls().add([nobody.clone()]).expect("added");
     close(broker);
 
@@ -244,7 +244,7 @@ fn quota_applies_to_pattern_subscriptions() {
     broker.quotas().set(slow, Quota { fetch_bytes: Some(100), ..Quota::default() }).expect("set");
     let theirs = broker.as_principal(user("alice")).expect("a principal handle");
     let mut reader =
-        theirs.reader(Start::Earliest).topics_like("o*").max_poll_records(1).build().expect("unrestricted");
+        theirs.reader(Start::Earliest).topics_matching("o*").max_poll_records(1).build().expect("unrestricted");
     assert!(reader.poll(Duration::ZERO).expect("no error").is_some());
     assert!(reader.poll(Duration::ZERO).expect("no error").is_none(), "the first record used ten seconds of quota");
 }

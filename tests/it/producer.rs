@@ -12,8 +12,8 @@ use headwater::time::Clock;
 use headwater::{Acks, Broker, Error, OwnedRecord, PartitionId, Partitioner, Record, Timestamp, TopicName};
 
 use crate::support::{
-    SMALL, builder_on, directory, drain, joined, machine, numbered, open_dir, open_on, patient, quick, reader, records,
-    small_topic, values,
+    SMALL, builder_on, directory, drain, join_thread, lingering_producer, numbered, open_dir, open_on, reader, records,
+    simulated_fs, small_topic, unsynced_producer, values,
 };
 
 #[test]
@@ -34,7 +34,7 @@ fn every_kind_of_record_round_trips() {
     let fs = headwater::fs::Simulated::memory();
     let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
     let topic = small_topic(&broker, "t");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     let owned = |key: Option<&str>, value: Option<&str>, timestamp| OwnedRecord {
         key: key.map(Into::into),
         value: value.map(Into::into),
@@ -82,7 +82,7 @@ fn every_kind_of_record_round_trips() {
     // stay distinct.
     let again: Vec<Record<'_>> = expected.iter().map(OwnedRecord::as_record).collect();
     let batched = small_topic(&broker, "u");
-    quick(&batched).send_batch(&again).expect("sent");
+    unsynced_producer(&batched).send_batch(&again).expect("sent");
     assert_eq!(records(&batched), expected);
     let mut consumer = reader(&batched);
     let batch = consumer.poll(Duration::ZERO).expect("a poll").expect("records");
@@ -100,7 +100,7 @@ fn mixed_send_methods_preserve_producer_order() {
         let dir = directory();
         let broker = open_dir(dir.path());
         let topic = small_topic(&broker, "t");
-        let mut producer = patient(&topic, acks);
+        let mut producer = lingering_producer(&topic, acks);
         let all = numbered(0..3_000);
         let mut next = 0;
         let mut round = 0;
@@ -154,7 +154,7 @@ fn concurrent_producer_clones_keep_order_without_loss_or_duplicates() {
         })
     });
     for thread in threads.collect::<Vec<_>>() {
-        joined("a producer ends", thread);
+        join_thread("a producer ends", thread);
     }
     let read = drain(&mut reader(&topic));
     assert_eq!(read.len(), THREADS * EACH);
@@ -174,7 +174,7 @@ fn concurrent_producer_clones_keep_order_without_loss_or_duplicates() {
 fn send_batch_returns_offsets_in_input_order() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(3).create().expect("a topic");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     assert_eq!(producer.send_batch(&[]).expect("an empty batch is valid"), []);
     let all = numbered(0..9);
     let batch: Vec<_> = (0..).zip(&all).map(|(at, value)| Record::new(value).partition([2, 0, 2][at % 3])).collect();
@@ -194,7 +194,7 @@ fn oversized_batch_is_split_into_fewest_batches() {
     let topic = broker.topic("t").max_message_bytes(1024).create().expect("a topic");
     let value = [b'x'; 400];
     let batch: Vec<_> = (0..10).map(|_| Record::new(&value)).collect();
-    let sent = quick(&topic).send_batch(&batch).expect("sent");
+    let sent = unsynced_producer(&topic).send_batch(&batch).expect("sent");
     assert_eq!(sent.iter().map(|at| at.offset).collect::<Vec<_>>(), (0..10).collect::<Vec<_>>());
     assert_eq!(topic.metrics()[0].batches_appended, 5, "two of 400 bytes fit 1024");
 }
@@ -203,7 +203,7 @@ fn oversized_batch_is_split_into_fewest_batches() {
 fn failed_batch_reports_which_records_were_appended() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(2).max_message_bytes(1024).create().expect("a topic");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     let (value, too_large) = ([b'x'; 400], [b'x'; 1000]);
     let mut batch: Vec<_> = (0..6).map(|_| Record::new(&value).partition(0)).collect();
     batch.push(Record::new(&too_large).partition(0));
@@ -236,7 +236,7 @@ fn failed_batch_reports_which_records_were_appended() {
 fn appended_part_of_failed_batch_honours_acks() {
     let (value, too_large) = ([b'x'; 400], [b'x'; 1000]);
     for wrong in [Record::new(&too_large).partition(1), Record::new("v").partition(9)] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).max_message_bytes(1024);
         let topic = topic.create().expect("a topic");
@@ -254,7 +254,7 @@ fn appended_part_of_failed_batch_honours_acks() {
 #[test]
 fn acks_level_determines_what_survives_kill_and_power_cut() {
     for (acks, survives_power_cut) in [(Acks::Appended, false), (Acks::Synced, true)] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = broker.topic("t").segment_bytes(SMALL).flush_interval(None).create().expect("a topic");
         // The first record makes the segment file durable.
@@ -273,10 +273,10 @@ fn acks_level_determines_what_survives_kill_and_power_cut() {
 
 #[test]
 fn flush_messages_bounds_loss_in_power_cut() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).flush_messages(3).create().expect("a topic");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     for (sent, value) in numbered(0..10).iter().enumerate() {
         producer.send(Record::new(value)).expect("sent");
         let left = values(&small_topic(&open_on(&fs.crash(0)), "t")).len();
@@ -288,7 +288,7 @@ fn flush_messages_bounds_loss_in_power_cut() {
 fn key_partitioning_matches_kafka_java_client() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(1000).segment_bytes(SMALL).create().expect("a topic");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     // Hashes of org.apache.kafka.common.utils.UtilsTest, and of the empty key.
     let cases: [(&[u8], i32); 7] = [
         (b"21", -973_932_308),
@@ -316,7 +316,7 @@ fn keyless_records_spread_over_partitions_per_batch() {
     let topic = broker.topic("t").partitions(4).create().expect("a topic");
     let partitions_with_records =
         |topic: &headwater::Topic| topic.metrics().iter().filter(|of| of.records_appended > 0).count();
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     for _ in 0..4 {
         producer.send(Record::new("v")).expect("sent");
     }
@@ -336,7 +336,7 @@ fn keyless_records_spread_over_partitions_per_batch() {
     // With full batches, each batch goes to one partition and the partitions take turns.
     let topic = broker.topic("w").partitions(4).create().expect("a topic");
     let mut producer =
-        topic.producer_builder().acks(Acks::Appended).linger(crate::support::FOR_EVER).batch_bytes(2048).build();
+        topic.producer_builder().acks(Acks::Appended).linger(crate::support::FOREVER).batch_bytes(2048).build();
     let producer = producer.as_mut().expect("a producer");
     for _ in 0..4_000 {
         drop(producer.send_nowait(Record::new(&[b'x'; 100])).expect("accepted"));
@@ -399,7 +399,7 @@ fn custom_partitioner_runs_once_and_its_errors_reject_record() {
 fn oversized_record_is_returned_with_size_and_limit() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").max_message_bytes(2048).create().expect("a topic");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     let too_large = [b'x'; 2048];
     let record = || Record::new(&too_large).key("k").header("h", "1");
     let refused = producer.send(record()).expect_err("too large");
@@ -423,7 +423,7 @@ fn oversized_record_is_returned_with_size_and_limit() {
 fn send_on_full_disk_returns_record_and_appends_nothing() {
     // The first append creates a file, sets its length, allocates blocks, and then allocates more.
     for (kind, passed) in [(OpKind::SetLen, 0), (OpKind::Allocate, 0), (OpKind::Allocate, 1)] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
         let mut producer = topic.producer().expect("a producer");

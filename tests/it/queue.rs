@@ -19,8 +19,8 @@ use headwater::{
 };
 
 use crate::support::{
-    DATA, FOR_EVER, PATIENCE, SMALL, Woken, block_on, builder_on, close, directory, joined, machine, numbered,
-    open_dir, open_on, partition_of, quick, records, small_topic, until, values,
+    CountingWaker, DATA, FOREVER, SMALL, TEST_TIMEOUT, block_on, builder_on, close, directory, join_thread, numbered,
+    open_dir, open_on, partition_of, records, simulated_fs, small_topic, unsynced_producer, values, wait_until,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -66,7 +66,7 @@ fn take_none(queue: &Queue) {
 /// Takes all ready jobs, and returns the offset and delivery count of each.
 fn take_all(queue: &Queue) -> Vec<(u64, u32)> {
     let jobs = queue.take_batch(usize::MAX, Duration::ZERO).expect("a take");
-    jobs.iter().map(|job| (job.offset(), job.deliveries())).collect()
+    jobs.iter().map(|job| (job.offset(), job.delivery_count())).collect()
 }
 
 fn value(job: &Delivery) -> String {
@@ -80,7 +80,10 @@ fn jobs_arrive_oldest_first_and_acked_jobs_stay_done() {
     let queue = with_jobs(&broker, 5);
     for expected in numbered(0..5) {
         let job = take(&queue);
-        assert_eq!((value(&job), job.deliveries(), job.topic().as_str(), job.partition()), (expected, 1, "orders", 0));
+        assert_eq!(
+            (value(&job), job.delivery_count(), job.topic().as_str(), job.partition()),
+            (expected, 1, "orders", 0)
+        );
         job.ack().expect("an ack");
     }
     take_none(&queue);
@@ -95,7 +98,7 @@ fn jobs_arrive_oldest_first_and_acked_jobs_stay_done() {
 
 #[test]
 fn out_of_order_acks_survive_restart_and_unacked_jobs_return() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let queue = with_jobs(&broker, 6);
     let jobs = queue.take_batch(6, Duration::ZERO).expect("a take");
@@ -114,7 +117,7 @@ fn out_of_order_acks_survive_restart_and_unacked_jobs_return() {
 
 #[test]
 fn timed_out_job_is_redelivered_and_late_ack_rejected() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let queue = with_jobs(&broker, 1);
     let mut slow = take(&queue);
@@ -128,7 +131,7 @@ fn timed_out_job_is_redelivered_and_late_ack_rejected() {
     // The delivery has expired, although no other worker has taken the job yet.
     assert_eq!(slow.extend(MINUTE).expect_err("expired").kind(), "delivery_expired");
     let again = take(&queue);
-    assert_eq!((again.offset(), again.deliveries(), queue.metrics().expired), (0, 2, 1));
+    assert_eq!((again.offset(), again.delivery_count(), queue.metrics().expired), (0, 2, 1));
     let late = slow.ack().expect_err("the job was redelivered");
     assert!(matches!(late, Error::DeliveryExpired { offset: 0, .. }), "{late}");
     assert!(late.to_string().contains("\"mailers\""), "{late}");
@@ -140,7 +143,7 @@ fn timed_out_job_is_redelivered_and_late_ack_rejected() {
 
 #[test]
 fn retried_job_is_delayed_without_blocking_others() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let queue = with_jobs(&broker, 3);
     take(&queue).retry_after(30 * SECOND).expect("retried");
@@ -150,7 +153,7 @@ fn retried_job_is_delayed_without_blocking_others() {
     assert_eq!(queue.metrics().delayed, 2);
     clock.advance(10 * SECOND);
     let job = take(&queue);
-    assert_eq!((job.offset(), job.deliveries()), (1, 2));
+    assert_eq!((job.offset(), job.delivery_count()), (1, 2));
     take_none(&queue);
     clock.advance(20 * SECOND);
     assert_eq!((take(&queue).offset(), job.offset()), (0, 1));
@@ -158,7 +161,7 @@ fn retried_job_is_delayed_without_blocking_others() {
 
 #[test]
 fn retry_delay_survives_restart_and_clock_jumps() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     take(&with_jobs(&broker, 1)).retry_after(MINUTE).expect("retried");
     let hour = 3_600_000;
@@ -171,14 +174,14 @@ fn retry_delay_survives_restart_and_clock_jumps() {
         assert_eq!(is_ready, !waits, "after {jump} ms");
         if waits {
             later.advance(MINUTE);
-            assert_eq!(take(&queue).deliveries(), 2, "after {jump} ms and a minute");
+            assert_eq!(take(&queue).delivery_count(), 2, "after {jump} ms and a minute");
         }
     }
 }
 
 #[test]
 fn dropped_job_is_redelivered_also_after_panic() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let queue = with_jobs(&broker, 1);
     drop(take(&queue));
@@ -192,7 +195,7 @@ fn dropped_job_is_redelivered_also_after_panic() {
     take_none(&queue);
     clock.advance(10 * SECOND);
     let job = take(&queue);
-    assert_eq!((value(&job), job.deliveries()), ("v0".into(), 3));
+    assert_eq!((value(&job), job.delivery_count()), ("v0".into(), 3));
     job.ack().expect("an ack");
 }
 
@@ -205,7 +208,7 @@ fn headers(letter: &OwnedRecord) -> BTreeMap<&str, &str> {
 
 #[test]
 fn exhausted_job_becomes_dead_letter_with_origin_headers() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let orders = small_topic(&broker, "orders");
     let record = Record::new(b"spoilt").key(b"k").header("trace", b"4bf9").timestamp(Timestamp(77));
@@ -233,14 +236,14 @@ fn exhausted_job_becomes_dead_letter_with_origin_headers() {
     ];
     assert_eq!(headers(letter), BTreeMap::from(expected));
     assert!(letter.timestamp > NOW, "a dead letter gets the current time, for retention: {:?}", letter.timestamp);
-    clock.advance(FOR_EVER);
+    clock.advance(FOREVER);
     take_none(&queue);
     assert_eq!(queue.metrics().dead_lettered, 1);
 }
 
 #[test]
 fn dead_letter_reason_names_how_delivery_ended() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     send(&small_topic(&broker, "orders"), &numbered(0..4));
     let queue = mailers(&broker).max_deliveries(1).build().expect("the queue opens");
@@ -263,13 +266,13 @@ fn dead_letter_reason_names_how_delivery_ended() {
 
 #[test]
 fn without_dead_letter_topic_retries_are_unlimited_and_reject_fails() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     send(&small_topic(&broker, "orders"), &numbered(0..1));
     let queue = broker.queue("q").topic("orders").backoff(Backoff::fixed(SECOND)).build().expect("the queue opens");
     for deliveries in 1..50 {
         let job = take(&queue);
-        assert_eq!(job.deliveries(), deliveries);
+        assert_eq!(job.delivery_count(), deliveries);
         if deliveries == 30 {
             let refusal = job.reject().expect_err("no dead-letter topic");
             assert!(refusal.is_invalid_input() && refusal.to_string().contains("dead_letter"), "{refusal}");
@@ -283,10 +286,10 @@ fn without_dead_letter_topic_retries_are_unlimited_and_reject_fails() {
 
 #[test]
 fn dead_letter_waits_for_disk_space_and_reports_error() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     send(&small_topic(&broker, "orders"), &numbered(0..2));
-    let queue = mailers(&broker).max_deliveries(1).ack_acks(Acks::Appended).build().expect("the queue opens");
+    let queue = mailers(&broker).max_deliveries(1).ack_durability(Acks::Appended).build().expect("the queue opens");
     let (first, second) = (take(&queue), take(&queue));
     fs.set_capacity(0);
     assert!(first.reject().expect_err("the disk is full").is_full());
@@ -307,7 +310,7 @@ fn dead_letter_waits_for_disk_space_and_reports_error() {
 
 #[test]
 fn redrive_resends_only_own_dead_letters_once() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let orders = broker.topic("orders").partitions(2).segment_bytes(64 << 10).create().expect("a topic");
     let mut producer = orders.producer().expect("a producer");
@@ -332,7 +335,7 @@ fn redrive_resends_only_own_dead_letters_once() {
     assert_eq!(queue.redrive(u64::MAX).expect("the rest goes back"), 4);
     assert_eq!(queue.redrive(u64::MAX).expect("none is left"), 0);
     let jobs = queue.take_batch(usize::MAX, Duration::ZERO).expect("a take");
-    let mut back: Vec<_> = jobs.iter().map(|job| (value(job), job.partition(), job.deliveries())).collect();
+    let mut back: Vec<_> = jobs.iter().map(|job| (value(job), job.partition(), job.delivery_count())).collect();
     back.sort();
     let expected: Vec<_> = (0..6_u32).map(|number| (format!("v{number}"), number % 2, 1)).collect();
     assert_eq!(back, expected);
@@ -351,7 +354,7 @@ fn redrive_resends_only_own_dead_letters_once() {
 
 #[test]
 fn max_in_flight_does_not_count_acked_jobs() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     send(&small_topic(&broker, "orders"), &numbered(0..100));
     let queue = mailers(&broker).max_in_flight(3).build().expect("the queue opens");
@@ -368,16 +371,16 @@ fn max_in_flight_does_not_count_acked_jobs() {
     // An ack frees capacity and wakes a waiting worker.
     let waiting = thread::spawn({
         let queue = queue.clone();
-        move || queue.take(PATIENCE).expect("a take").map(|job| job.offset())
+        move || queue.take(TEST_TIMEOUT).expect("a take").map(|job| job.offset())
     });
     stuck.ack().expect("an ack");
-    assert_eq!(joined("the waiter", waiting), Some(52));
+    assert_eq!(join_thread("the waiter", waiting), Some(52));
     drop(held);
 }
 
 #[test]
 fn handles_with_same_name_share_queue_and_settings() {
-    let broker = open_on(&machine());
+    let broker = open_on(&simulated_fs());
     let queue = with_jobs(&broker, 2);
     let second = mailers(&broker).build().expect("equal settings");
     let (one, other) = (take(&queue), take(&second));
@@ -397,7 +400,7 @@ fn handles_with_same_name_share_queue_and_settings() {
 
 #[test]
 fn invalid_queue_settings_are_rejected_with_limit() {
-    let broker = open_on(&machine());
+    let broker = open_on(&simulated_fs());
     small_topic(&broker, "orders");
     broker.topic("narrow").segment_bytes(64 << 10).max_message_bytes(1024).create().expect("a topic");
     let queue = || broker.queue("q").topic("orders");
@@ -405,8 +408,8 @@ fn invalid_queue_settings_are_rejected_with_limit() {
         (broker.queue("q"), "invalid_config", "at least 1"),
         (queue().max_deliveries(3), "invalid_config", "dead_letter"),
         (queue().dead_letter("d").max_deliveries(0), "invalid_config", "at least 1"),
-        (queue().dead_letter("orders"), "invalid_config", "does not take its jobs"),
-        (queue().dead_letter("narrow"), "invalid_config", "takes records of 1024 bytes"),
+        (queue().dead_letter("orders"), "invalid_config", "source topics"),
+        (queue().dead_letter("narrow"), "invalid_config", "max.message.bytes is 1024"),
         (queue().dead_letter("__own"), "invalid_name", "broker's own"),
         (queue().visibility_timeout(Duration::ZERO), "invalid_config", "1 ms"),
         (queue().max_in_flight(0), "invalid_config", "1 to 1000000"),
@@ -430,22 +433,22 @@ fn waiting_take_wakes_on_record_redelivery_and_close() {
         broker.queue("q").topic("orders").visibility_timeout(Duration::from_millis(20)).build().expect("a queue");
     let waiting = |queue: &Queue| {
         let queue = queue.clone();
-        thread::spawn(move || queue.take(PATIENCE).map(|job| job.map(|job| (job.offset(), job.deliveries()))))
+        thread::spawn(move || queue.take(TEST_TIMEOUT).map(|job| job.map(|job| (job.offset(), job.delivery_count()))))
     };
     let first = waiting(&queue);
     send(&orders, &numbered(0..1));
-    assert_eq!(joined("the first", first).expect("a take"), Some((0, 1)));
+    assert_eq!(join_thread("the first", first).expect("a take"), Some((0, 1)));
 
     // The job was dropped, so it backs off for a second. Its second delivery then exceeds the visibility timeout.
-    let second = queue.take(PATIENCE).expect("a take").expect("it is due by then");
-    assert_eq!(second.deliveries(), 2);
-    let third = queue.take(PATIENCE).expect("a take").expect("the visibility timeout expires");
-    assert_eq!(third.deliveries(), 3);
+    let second = queue.take(TEST_TIMEOUT).expect("a take").expect("it is due by then");
+    assert_eq!(second.delivery_count(), 2);
+    let third = queue.take(TEST_TIMEOUT).expect("a take").expect("the visibility timeout expires");
+    assert_eq!(third.delivery_count(), 3);
     third.ack().expect("in time");
 
     let last = waiting(&queue);
     close(broker);
-    let told = joined("the last", last).expect_err("the broker is closed");
+    let told = join_thread("the last", last).expect_err("the broker is closed");
     assert!(told.is_closed(), "{told}");
 }
 
@@ -454,20 +457,20 @@ fn shortening_visibility_timeout_wakes_waiting_worker() {
     let dir = directory();
     let broker = open_dir(dir.path());
     send(&small_topic(&broker, "orders"), &numbered(0..1));
-    let queue = broker.queue("q").topic("orders").visibility_timeout(FOR_EVER).build().expect("a queue");
+    let queue = broker.queue("q").topic("orders").visibility_timeout(FOREVER).build().expect("a queue");
     let mut held = take(&queue);
-    let woken = Arc::new(Woken::default());
+    let woken = Arc::new(CountingWaker::default());
     let waker = Waker::from(Arc::clone(&woken));
     let mut waiting = pin!(queue.take_async());
     assert!(waiting.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     held.extend(Duration::from_millis(1)).expect("it is held");
     assert!(woken.times() > 0, "the waiter still sleeps until the old deadline");
-    assert_eq!(block_on(waiting).expect("a take").deliveries(), 2);
+    assert_eq!(block_on(waiting).expect("a take").delivery_count(), 2);
 }
 
 #[test]
 fn deleted_dead_letter_topic_is_recreated() {
-    let broker = open_on(&machine());
+    let broker = open_on(&simulated_fs());
     let queue = with_jobs(&broker, 3);
     take(&queue).reject().expect("a dead letter");
     broker.delete_topic("dead").expect("deleted");
@@ -487,25 +490,25 @@ fn async_take_and_ack_wake_on_time() {
     let queue = broker.queue("q").topic("orders").build().expect("a queue");
     let sender = thread::spawn({
         let orders = orders.clone();
-        move || quick(&orders).send(Record::new(b"v0")).map(drop).map_err(Error::from)
+        move || unsynced_producer(&orders).send(Record::new(b"v0")).map(drop).map_err(Error::from)
     });
     block_on(async {
         let job = queue.take_async().await.expect("a take");
-        assert_eq!(job.deliveries(), 1);
+        assert_eq!(job.delivery_count(), 1);
         job.retry_after(Duration::from_millis(30)).expect("retried");
         let job = queue.take_async().await.expect("the delay expires");
-        assert_eq!(job.deliveries(), 2);
+        assert_eq!(job.delivery_count(), 2);
         queue.ack_all_async([job]).await.expect("an ack");
-        quick(&orders).send(Record::new(b"v1")).expect("sent");
+        unsynced_producer(&orders).send(Record::new(b"v1")).expect("sent");
         queue.take_async().await.expect("a take").ack_async().await.expect("an ack");
     });
-    joined("the sender", sender).expect("sent");
+    join_thread("the sender", sender).expect("sent");
     take_none(&queue);
 }
 
 #[test]
 fn queue_serves_partitions_and_topics_round_robin() {
-    let broker = open_on(&machine());
+    let broker = open_on(&simulated_fs());
     let orders = broker.topic("orders").partitions(2).create().expect("a topic");
     let returns = broker.topic("returns").create().expect("a topic");
     for number in 0..4 {
@@ -527,12 +530,12 @@ fn queue_serves_partitions_and_topics_round_robin() {
 
 #[test]
 fn job_is_fsynced_before_delivery() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let orders = broker.topic("orders").flush_interval(None).create().expect("a topic");
-    quick(&orders).send(Record::new(b"v0")).expect("it is in the page cache");
+    unsynced_producer(&orders).send(Record::new(b"v0")).expect("it is in the page cache");
     assert_eq!(orders.metrics()[0].durable_end, 0);
-    let queue = mailers(&broker).ack_acks(Acks::Appended).build().expect("the queue opens");
+    let queue = mailers(&broker).ack_durability(Acks::Appended).build().expect("the queue opens");
     let job = take(&queue);
     assert_eq!(orders.metrics()[0].durable_end, 1);
     job.ack().expect("an ack");
@@ -543,7 +546,7 @@ fn job_is_fsynced_before_delivery() {
 
 #[test]
 fn ack_all_acks_valid_jobs_and_reports_expired_one() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let queue = with_jobs(&broker, 4);
     let mut jobs = queue.take_batch(4, Duration::ZERO).expect("a take");
@@ -563,7 +566,7 @@ fn ack_all_acks_valid_jobs_and_reports_expired_one() {
 
 #[test]
 fn queue_resumes_at_offset_committed_by_consumer() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     send(&small_topic(&broker, "orders"), &numbered(0..4));
     let mut consumer =
@@ -576,7 +579,7 @@ fn queue_resumes_at_offset_committed_by_consumer() {
 
 #[test]
 fn reset_queue_redelivers_from_new_offset_once() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let queue = with_jobs(&broker, 5);
     let jobs = queue.take_batch(5, Duration::ZERO).expect("a take");
@@ -593,7 +596,7 @@ fn reset_queue_redelivers_from_new_offset_once() {
     let jobs = queue.take_batch(9, Duration::ZERO).expect("a take");
     let offsets: Vec<u64> = jobs.iter().map(Delivery::offset).collect();
     assert_eq!(offsets, [1, 2, 3, 4]);
-    assert!(jobs.iter().all(|job| job.deliveries() == 1), "delivery counts restart");
+    assert!(jobs.iter().all(|job| job.delivery_count() == 1), "delivery counts restart");
     queue.ack_all(jobs.into_iter().filter(|job| job.offset() != 3)).expect("acks");
     for fs in [fs.kill(), fs.crash(0), fs.crash(1)] {
         let broker = open_on(&fs);
@@ -607,7 +610,7 @@ fn reset_queue_redelivers_from_new_offset_once() {
 
 #[test]
 fn deleting_one_topic_leaves_jobs_of_other_topics() {
-    let broker = open_on(&machine());
+    let broker = open_on(&simulated_fs());
     let orders = small_topic(&broker, "orders");
     let returns = small_topic(&broker, "returns");
     send(&orders, &numbered(0..1));
@@ -617,13 +620,13 @@ fn deleting_one_topic_leaves_jobs_of_other_topics() {
     let job = take(&queue);
     assert_eq!(job.topic().as_str(), "returns");
     job.ack().expect("an ack");
-    let told = queue.take(PATIENCE).expect_err("the deletion is reported once no job is left");
+    let told = queue.take(TEST_TIMEOUT).expect_err("the deletion is reported once no job is left");
     assert!(matches!(told, Error::TopicDeleted { .. }), "{told}");
 }
 
 #[test]
 fn deleted_records_are_skipped_and_held_job_stays_readable() {
-    let broker = open_on(&machine());
+    let broker = open_on(&simulated_fs());
     let orders = small_topic(&broker, "orders");
     let large = vec![b'x'; 9_000];
     for _ in 0..40 {
@@ -646,12 +649,12 @@ fn deleted_records_are_skipped_and_held_job_stays_readable() {
 
 #[test]
 fn queue_protects_jobs_from_retention_before_first_ack() {
-    let broker = open_on(&machine());
+    let broker = open_on(&simulated_fs());
     let retention = Retention::forever().until_consumed();
     let orders = broker.topic("orders").segment_bytes(SMALL).retention(retention).create().expect("a topic");
     let queue = broker.queue("mailers").topic("orders").build().expect("the queue opens");
     for _ in 0..20 {
-        quick(&orders).send(Record::new(&[0; 10_000])).expect("sent");
+        unsynced_producer(&orders).send(Record::new(&[0; 10_000])).expect("sent");
     }
     let mut others = broker.consumer("others", Start::Earliest).topics(["orders"]).build().expect("a consumer");
     while let Some(batch) = others.poll(Duration::ZERO).expect("a poll") {
@@ -663,7 +666,7 @@ fn queue_protects_jobs_from_retention_before_first_ack() {
 
 #[test]
 fn deleting_group_restarts_queue_but_does_not_repeat_redrive() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let queue = with_jobs(&broker, 4);
     let mut jobs = queue.take_batch(4, Duration::ZERO).expect("a take");
@@ -681,14 +684,14 @@ fn deleting_group_restarts_queue_but_does_not_repeat_redrive() {
 
 #[test]
 fn delivery_counts_survive_restart() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let mut fs = fs;
     send(&small_topic(&open(&fs, &clock), "orders"), &numbered(0..1));
     for deliveries in 1..=5 {
         let broker = open(&fs, &clock);
         let queue = mailers(&broker).build().expect("the queue opens");
         let job = take(&queue);
-        assert_eq!(job.deliveries(), deliveries);
+        assert_eq!(job.delivery_count(), deliveries);
         fs = fs.kill();
     }
     let broker = open(&fs, &clock);
@@ -703,7 +706,7 @@ fn queue_changelog_is_rewritten_without_changing_state() {
     let broker = open_on(&fs);
     let orders = broker.topic("orders").create().expect("a topic");
     send(&orders, &numbered(0..JOBS));
-    let queue = mailers(&broker).ack_acks(Acks::Appended).build().expect("the queue opens");
+    let queue = mailers(&broker).ack_durability(Acks::Appended).build().expect("the queue opens");
     let mut open = Vec::new();
     while let Some(job) = queue.take(Duration::ZERO).expect("a take") {
         if job.offset() % 1000 == 7 { open.push(job) } else { job.ack().expect("an ack") }
@@ -712,7 +715,7 @@ fn queue_changelog_is_rewritten_without_changing_state() {
     let journal: u64 = fs
         .files()
         .iter()
-        .filter(|path| is_journal(path, &orders))
+        .filter(|path| is_internal_segment(path, &orders))
         .map(|path| fs.read_file(path).map_or(0, |bytes| bytes.iter().filter(|byte| **byte != 0).count() as u64))
         .sum();
     assert!(journal < 1_500_000, "{journal} bytes in the changelog and the offsets topic");
@@ -725,7 +728,7 @@ fn queue_changelog_is_rewritten_without_changing_state() {
 }
 
 /// Returns whether `path` is a segment of a topic other than `orders`.
-fn is_journal(path: &std::path::Path, orders: &Topic) -> bool {
+fn is_internal_segment(path: &std::path::Path, orders: &Topic) -> bool {
     let text = path.to_string_lossy();
     text.starts_with(DATA)
         && text.ends_with(".log")
@@ -740,8 +743,11 @@ fn randomly_failing_workers_ack_each_job_exactly_once() {
     let broker = open_dir(dir.path());
     let orders = broker.topic("orders").partitions(3).create().expect("a topic");
     send(&orders, &numbered(0..JOBS));
-    let queue =
-        broker.queue("q").topic("orders").backoff(Backoff::fixed(Duration::from_millis(1))).ack_acks(Acks::Appended);
+    let queue = broker
+        .queue("q")
+        .topic("orders")
+        .backoff(Backoff::fixed(Duration::from_millis(1)))
+        .ack_durability(Acks::Appended);
     let queue = queue.build().expect("a queue");
     let (busy, done) = (Mutex::new(BTreeSet::new()), Mutex::new(BTreeMap::<(u32, u64), u32>::new()));
     thread::scope(|scope| {
@@ -776,19 +782,19 @@ fn randomly_failing_workers_ack_each_job_exactly_once() {
 
 #[test]
 fn delivery_can_be_acked_after_queue_handle_is_dropped() {
-    let broker = open_on(&machine());
+    let broker = open_on(&simulated_fs());
     let queue = with_jobs(&broker, 1);
     let job = take(&queue);
     drop(queue);
     let answered = thread::spawn(move || job.ack());
-    joined("the worker", answered).expect("an ack");
+    join_thread("the worker", answered).expect("an ack");
     take_none(&mailers(&broker).build().expect("the queue opens"));
-    until("the name is free", || broker.consumer("mailers", Start::Earliest).topics(["orders"]).build().is_ok());
+    wait_until("the name is free", || broker.consumer("mailers", Start::Earliest).topics(["orders"]).build().is_ok());
 }
 
 #[test]
 fn metrics_report_job_states_and_oldest_age() {
-    let (fs, clock) = (machine(), Clock::manual(NOW));
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     let queue = with_jobs(&broker, 5);
     clock.advance(7 * SECOND);

@@ -7,11 +7,11 @@ use std::time::Duration;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
-use headwater::{Alert, Broker, CleanupPolicy, Ended, Error, Record, Timestamp, Topic};
+use headwater::{Alert, Broker, CleanupPolicy, Error, Record, ShutdownKind, Timestamp, Topic};
 
 use crate::support::{
-    DATA, SMALL, builder_on, close, files, machine, numbered, open_on, quick, reader, segments, small_topic, until,
-    values,
+    DATA, SMALL, builder_on, close, files, numbered, open_on, reader, segments, simulated_fs, small_topic,
+    unsynced_producer, values, wait_until,
 };
 
 /// Position of a byte inside the first record of a segment.
@@ -47,7 +47,7 @@ fn assert_first_record_is_corrupt(fs: &Simulated, end: u64) {
 
 #[test]
 fn bit_flip_in_synced_records_is_corruption_after_idle_second() {
-    let (fs, clock) = (machine(), Clock::manual(Timestamp(0)));
+    let (fs, clock) = (simulated_fs(), Clock::manual(Timestamp(0)));
     let topic = small_topic(&builder_on(&fs).clock(clock.clone()).open().expect("a broker"), "t");
     for round in 1..=2 {
         send_synced(&topic, numbered(0..10));
@@ -60,7 +60,7 @@ fn bit_flip_in_synced_records_is_corruption_after_idle_second() {
 
 #[test]
 fn synced_append_waits_for_only_one_fsync() {
-    let fs = machine();
+    let fs = simulated_fs();
     let topic = small_topic(&open_on(&fs), "t");
     send_synced(&topic, numbered(0..1));
     let before = fs.operations_of(OpKind::SyncData);
@@ -79,12 +79,12 @@ fn background_thread_syncs_control_file_of_idle_partition() {
         }
     });
     send_synced(&topic, numbered(0..1));
-    until("the control file is synced", || seen.try_recv().is_ok_and(|path| path.ends_with("control")));
+    wait_until("the control file is synced", || seen.try_recv().is_ok_and(|path| path.ends_with("control")));
 }
 
 #[test]
 fn bit_flip_in_last_synced_record_is_corruption_after_kill() {
-    let fs = machine();
+    let fs = simulated_fs();
     let topic = small_topic(&open_on(&fs), "t");
     send_synced(&topic, numbered(0..1));
     let after = fs.kill();
@@ -94,10 +94,10 @@ fn bit_flip_in_last_synced_record_is_corruption_after_kill() {
 
 #[test]
 fn bit_flip_in_unsynced_records_is_corruption_after_kill() {
-    let fs = machine();
+    let fs = simulated_fs();
     let topic = small_topic(&open_on(&fs), "t");
     for value in numbered(0..10) {
-        quick(&topic).send(Record::new(&value)).expect("sent");
+        unsynced_producer(&topic).send(Record::new(&value)).expect("sent");
     }
     let after = fs.kill();
     after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[FIRST_RECORD] ^= 1).expect("the file exists");
@@ -109,8 +109,8 @@ fn bit_flip_in_unsynced_records_is_corruption_after_kill() {
 
 /// Writes ten synced records, loses their recovery point in a power cut, and flips a bit in record `bad`. Returns the
 /// file system and the segment's path.
-fn corrupt_behind_the_recovery_point(bad: usize) -> (Simulated, PathBuf) {
-    let fs = machine();
+fn corrupt_after_recovery_point(bad: usize) -> (Simulated, PathBuf) {
+    let fs = simulated_fs();
     let topic = small_topic(&open_on(&fs), "t");
     send_synced(&topic, (0..10).map(|number| format!("record {number}")));
     let (after, segment) = (fs.crash(0), segments(&fs, &topic).remove(0));
@@ -125,7 +125,7 @@ fn corrupt_behind_the_recovery_point(bad: usize) -> (Simulated, PathBuf) {
 
 #[test]
 fn valid_batches_after_truncation_point_are_quarantined_with_alert() {
-    let (fs, segment) = corrupt_behind_the_recovery_point(2);
+    let (fs, segment) = corrupt_after_recovery_point(2);
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let report = topic.recovery().next().expect("a partition");
@@ -143,7 +143,7 @@ fn valid_batches_after_truncation_point_are_quarantined_with_alert() {
 #[test]
 fn truncated_batches_are_kept_in_place_without_space_to_copy() {
     for (bad, is_disk_full) in [(0, true), (2, true), (2, false)] {
-        let (fs, _) = corrupt_behind_the_recovery_point(bad);
+        let (fs, _) = corrupt_after_recovery_point(bad);
         // If the disk is not full, the copy would fit, but it would violate `min_free_bytes`.
         fs.set_capacity(if is_disk_full { 0 } else { 1 << 30 });
         let broker = builder_on(&fs).min_free_bytes(if is_disk_full { 0 } else { 1 << 30 }).open().expect("a broker");
@@ -165,7 +165,7 @@ fn truncated_batches_are_kept_in_place_without_space_to_copy() {
 
 #[test]
 fn partition_is_readable_when_full_disk_rejects_all_writes() {
-    let (fs, _) = corrupt_behind_the_recovery_point(9);
+    let (fs, _) = corrupt_after_recovery_point(9);
     let broker = open_on(&fs);
     for kind in [OpKind::WriteAt, OpKind::Zero, OpKind::Allocate] {
         fs.fail(Fault::forever(FaultKind::Enospc).only(kind));
@@ -179,24 +179,24 @@ fn partition_is_readable_when_full_disk_rejects_all_writes() {
 
 #[test]
 fn lost_page_with_same_boot_id_counts_as_power_cut() {
-    let fs = machine();
+    let fs = simulated_fs();
     let topic = small_topic(&open_on(&fs), "t");
     send_synced(&topic, numbered(0..5));
     for _ in 0..20 {
-        quick(&topic).send(Record::new(&[7; 5000])).expect("sent");
+        unsynced_producer(&topic).send(Record::new(&[7; 5000])).expect("sent");
     }
     let after = fs.kill();
     after.corrupt(&segments(&fs, &topic)[0], |bytes| bytes[8192..12_288].fill(0)).expect("the file exists");
     let topic = small_topic(&open_on(&after), "t");
     let report = topic.recovery().next().expect("a partition");
-    assert_eq!((report.ended, report.quarantined.len()), (Ended::MachineDied, 2), "{report:?}");
+    assert_eq!((report.ended, report.quarantined.len()), (ShutdownKind::MachineDied, 2), "{report:?}");
     send_synced(&topic, numbered(5..6));
     assert_eq!(values(&topic), numbered(0..6));
 }
 
 #[test]
 fn compaction_resumes_after_kill_without_new_append() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic =
         broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("a topic");
@@ -219,7 +219,7 @@ fn swap(fs: &Simulated, one: &Path, other: &Path) {
 
 #[test]
 fn partition_with_missing_records_fails_to_open() {
-    let (fs, clock) = (machine(), Clock::manual(Timestamp(0)));
+    let (fs, clock) = (simulated_fs(), Clock::manual(Timestamp(0)));
     let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
     let (topic, other) = (small_topic(&broker, "t"), small_topic(&broker, "other"));
     send_synced(&topic, numbered(0..3));
@@ -249,7 +249,7 @@ fn partition_with_missing_records_fails_to_open() {
             // The first attempt must not leave anything that makes the second succeed.
             for _ in 0..2 {
                 let opened = open_on(&fs).topic("t").open();
-                assert!(opened.as_ref().is_err_and(Error::is_damaged), "{ended}, {what}: {opened:?}");
+                assert!(opened.as_ref().is_err_and(Error::is_corrupt), "{ended}, {what}: {opened:?}");
             }
             assert!(fs.read_file(segment).ok() == before, "{ended}, {what}: the segment was changed");
         }
@@ -258,7 +258,7 @@ fn partition_with_missing_records_fails_to_open() {
 
 #[test]
 fn lost_control_file_is_rebuilt_with_alert() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     send_synced(&topic, numbered(0..3));
@@ -280,7 +280,7 @@ fn retry_stays_duplicate_after_losing_all_producer_snapshots() {
         let mut producer = topic.producer_builder().build_idempotent("loader").expect("a producer");
         producer.send(1, Record::new("once")).expect("sent").is_new()
     };
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     assert!(is_new(&topic));
@@ -304,7 +304,7 @@ fn recovery_and_quarantine_keep_segment_files_sparse() {
     let broker = Broker::open(dir.path()).expect("a broker");
     let topic = broker.topic("t").flush_interval(None).create().expect("a topic");
     for _ in 0..10 {
-        quick(&topic).send(Record::new(&[7; 5000])).expect("sent");
+        unsynced_producer(&topic).send(Record::new(&[7; 5000])).expect("sent");
     }
     let segment = dir.path().join("topics").join(format!("{}-0/{:020}.log", topic.id(), 0));
     drop((topic, broker));
@@ -312,7 +312,7 @@ fn recovery_and_quarantine_keep_segment_files_sparse() {
     let before = Disk.allocated(&segment).expect("the file exists");
     let topic = Broker::open(dir.path()).and_then(|broker| broker.topic("t").open()).expect("it opens");
     let report = topic.recovery().next().expect("a partition");
-    assert_eq!((report.ended, report.end_offset), (Ended::MachineDied, 1));
+    assert_eq!((report.ended, report.end_offset), (ShutdownKind::MachineDied, 1));
     // The file system may take a block for its own bookkeeping.
     assert!(Disk.allocated(&segment).expect("the file exists") <= before + 8192);
     assert!(Disk.allocated(&report.quarantined[0].path).expect("a copy") < 1 << 20);

@@ -11,17 +11,17 @@ use std::thread;
 use std::time::Duration;
 
 use headwater::fs::Simulated;
-use headwater::{Acks, Broker, Consumer, OnDamage, Record, Topic};
+use headwater::{Acks, Broker, Consumer, OnCorruption, Record, Topic};
 
 use crate::support::{
-    SMALL, builder_on, close, directory, joined, machine, numbered, open_dir, open_on, patient, quick, reader,
-    segments, small_topic, until, values,
+    SMALL, builder_on, close, directory, join_thread, lingering_producer, numbered, open_dir, open_on, reader,
+    segments, simulated_fs, small_topic, unsynced_producer, values, wait_until,
 };
 
 /// A waker that runs a closure the first time that it is woken.
-struct Acting(Mutex<Option<Box<dyn FnOnce() + Send>>>);
+struct CallbackWaker(Mutex<Option<Box<dyn FnOnce() + Send>>>);
 
-impl Wake for Acting {
+impl Wake for CallbackWaker {
     fn wake(self: Arc<Self>) {
         let act = self.0.lock().expect("not poisoned").take();
         if let Some(act) = act {
@@ -32,7 +32,7 @@ impl Wake for Acting {
 
 /// Registers a waker that runs `act` on a consumer with nothing to read. Then runs `work` while that poll is pending.
 fn while_waiting<R>(consumer: &mut Consumer, act: impl FnOnce() + Send + 'static, work: impl FnOnce() -> R) -> R {
-    let waker = Waker::from(Arc::new(Acting(Mutex::new(Some(Box::new(act))))));
+    let waker = Waker::from(Arc::new(CallbackWaker(Mutex::new(Some(Box::new(act))))));
     let mut poll = pin!(consumer.poll_async());
     assert!(poll.as_mut().poll(&mut Context::from_waker(&waker)).is_pending(), "there was something to read");
     work()
@@ -45,7 +45,7 @@ fn panicking_waker_does_not_fail_the_send() {
     let sending = thread::spawn(|| {
         let broker = Broker::in_memory().expect("a broker");
         let topic = broker.topic("t").create().expect("a topic");
-        let mut producer = quick(&topic);
+        let mut producer = unsynced_producer(&topic);
         let sent = while_waiting(
             &mut reader(&topic),
             || panic!("deliberate panic in a waker"),
@@ -54,7 +54,7 @@ fn panicking_waker_does_not_fail_the_send() {
         assert_eq!(sent.expect("sent").offset, 0);
         assert_eq!(values(&topic), numbered(0..1));
     });
-    joined("the send", sending);
+    join_thread("the send", sending);
 }
 
 #[test]
@@ -62,12 +62,12 @@ fn waker_can_send_to_the_partition_that_woke_it() {
     let sending = thread::spawn(|| {
         let broker = Broker::in_memory().expect("a broker");
         let topic = broker.topic("t").create().expect("a topic");
-        let (mut producer, mut replying) = (quick(&topic), quick(&topic));
+        let (mut producer, mut replying) = (unsynced_producer(&topic), unsynced_producer(&topic));
         let reply = move || assert_eq!(replying.send(Record::new("v1")).expect("sent").offset, 1);
         while_waiting(&mut reader(&topic), reply, || producer.send(Record::new("v0"))).expect("sent");
         assert_eq!(values(&topic), numbered(0..2));
     });
-    joined("the sends", sending);
+    join_thread("the sends", sending);
 }
 
 #[test]
@@ -91,26 +91,26 @@ fn waker_panic_in_linger_thread_does_not_block_later_records() {
                 theirs.store(true, Ordering::SeqCst);
                 panic!("deliberate panic in a waker");
             });
-            let waker = Waker::from(Arc::new(Acting(Mutex::new(Some(panicking)))));
+            let waker = Waker::from(Arc::new(CallbackWaker(Mutex::new(Some(panicking)))));
             let mut poll = pin!(consumer.poll_async());
             if poll.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
-                until("the linger thread wakes the reader", || was_woken.load(Ordering::SeqCst));
+                wait_until("the linger thread wakes the reader", || was_woken.load(Ordering::SeqCst));
             }
         }
         // No caller waits for these records, so the linger thread must send them.
         for appended in count + 1..count + 4 {
             drop(producer.send_nowait(Record::new("v")).expect("accepted"));
-            until("the linger passes", || topic.metrics()[0].records_appended == appended);
+            wait_until("the linger passes", || topic.metrics()[0].records_appended == appended);
         }
     });
-    joined("the sends", sending);
+    join_thread("the sends", sending);
 }
 
 #[test]
 fn dropping_producer_flushes_while_send_future_is_alive() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
-    let mut producer = patient(&topic, Acks::Appended);
+    let mut producer = lingering_producer(&topic, Acks::Appended);
     let ticket = producer.send_nowait(Record::new("v0")).expect("accepted");
     drop(producer);
     assert_eq!(values(&topic), numbered(0..1), "dropping the producer appended nothing");
@@ -122,8 +122,8 @@ fn dropping_producer_flushes_while_send_future_is_alive() {
 #[test]
 fn record_acked_after_skipped_corruption_survives_power_cut() {
     for closes in [false, true] {
-        let open = |fs: &Simulated| builder_on(fs).on_damage(OnDamage::Skip).open().expect("the broker opens");
-        let fs = machine();
+        let open = |fs: &Simulated| builder_on(fs).on_corruption(OnCorruption::Skip).open().expect("the broker opens");
+        let fs = simulated_fs();
         let broker = open(&fs);
         let topic = small_topic(&broker, "t");
         let mut producer = topic.producer().expect("a producer");
@@ -161,7 +161,7 @@ fn record_acked_after_skipped_corruption_survives_power_cut() {
 fn new_nested_or_relative_data_directory_survives_power_cut() {
     for dir in ["/a/b/c", "c", "a/b"] {
         let open = |fs: &Simulated| builder_on(fs).data_dir(dir).open().expect("the broker opens");
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open(&fs);
         let topic = broker.topic("t").create().expect("a topic");
         topic.producer().expect("a producer").send(Record::new("v0")).expect("acked as synced");
@@ -259,13 +259,13 @@ fn topic_with_missing_files_is_corrupt_not_new() {
         let broker = open_dir(data.path());
         let refusal = broker.topic("t").open().map(|topic| topic.recovery().cloned().collect::<Vec<_>>());
         let refusal = refusal.expect_err("the loss of acked records is reported");
-        assert!(refusal.is_damaged(), "without {what}: {refusal}");
+        assert!(refusal.is_corrupt(), "without {what}: {refusal}");
     }
 }
 
 #[test]
 fn large_hole_after_process_kill_is_not_a_torn_tail() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let mut producer = topic.producer().expect("a producer");
@@ -282,9 +282,9 @@ fn large_hole_after_process_kill_is_not_a_torn_tail() {
         assert_eq!(topic.offsets(0).expect("partition 0"), 0..40, "acked records were cut");
         let mut consumer = crate::support::reader(&topic);
         let refusal = (0..2).find_map(|_| consumer.poll(Duration::ZERO).err()).expect("the corruption is reported");
-        assert!(refusal.is_damaged(), "{refusal}");
+        assert!(refusal.is_corrupt(), "{refusal}");
     }
-    let broker = builder_on(&after).on_damage(OnDamage::Skip).open().expect("the broker opens");
+    let broker = builder_on(&after).on_corruption(OnCorruption::Skip).open().expect("the broker opens");
     let topic = broker.topic("t").open().expect("the corruption is skipped");
     let left = values(&topic);
     assert_eq!(left.last(), Some(&value(39)), "the records after the hole are intact");

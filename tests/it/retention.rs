@@ -7,12 +7,12 @@ use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::time::Clock;
 use headwater::{
-    Broker, BrokerBuilder, CleanupPolicy, Error, OnDamage, Record, Retention, Start, Timestamp, Topic, TopicBuilder,
+    Broker, BrokerBuilder, CleanupPolicy, Error, OnCorruption, Record, Retention, Start, Timestamp, Topic, TopicBuilder,
 };
 
 use crate::support::{
-    DATA, Gate, PATIENCE, SMALL, builder_on, close, directory, drain, joined, machine, open_dir, open_on, partition_of,
-    quick, reader, segments, until, values,
+    DATA, Gate, SMALL, TEST_TIMEOUT, builder_on, close, directory, drain, join_thread, open_dir, open_on, partition_of,
+    reader, segments, simulated_fs, unsynced_producer, values, wait_until,
 };
 
 /// Number of records of [`LARGE`] bytes that fill a segment.
@@ -52,7 +52,7 @@ fn size_retention_keeps_limit_plus_less_than_one_segment() {
     // A frame has 16 bytes, a batch header 61, and this record 11 besides its value.
     const STORED: u64 = LARGE as u64 + 88;
     for (limit, start) in [(9 * STORED + 1, 0), (9 * STORED, 4), (5 * STORED + 1, 4), (STORED + 1, 8), (STORED, 12)] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         fill(&small(&broker, "t").retention(Retention::bytes(limit)).create().expect("created"), 3);
         for broker in [open_on(&fs.crash(0)), broker] {
@@ -100,7 +100,7 @@ fn record_retention_ignores_offsets_removed_by_compaction() {
 
 #[test]
 fn age_retention_uses_max_timestamp_and_rolls_active_segment() {
-    let (clock, builder) = clocked(&machine());
+    let (clock, builder) = clocked(&simulated_fs());
     let broker = builder.open().expect("a broker");
     let topic = small(&broker, "t").retention(Retention::forever().age(HOUR)).create().expect("created");
     fill(&topic, 2);
@@ -108,7 +108,7 @@ fn age_retention_uses_max_timestamp_and_rolls_active_segment() {
     broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(range(&topic).start, 0, "an hour old is not older than an hour");
     // One recent record keeps its whole segment.
-    quick(&topic).send(Record::new("young")).expect("sent");
+    unsynced_producer(&topic).send(Record::new("young")).expect("sent");
     clock.advance(Duration::from_millis(1));
     broker.housekeep().expect("housekeeping succeeds");
     assert_eq!(range(&topic).start, 2 * PER_SEGMENT);
@@ -121,12 +121,12 @@ fn age_retention_uses_max_timestamp_and_rolls_active_segment() {
     // An empty segment is not rolled.
     clock.advance(HOUR * 1000);
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_rolled, 0);
-    assert_eq!(quick(&topic).send(Record::new("next")).expect("sent").offset, all);
+    assert_eq!(unsynced_producer(&topic).send(Record::new("next")).expect("sent").offset, all);
 }
 
 #[test]
 fn backward_clock_jump_deletes_nothing_and_shows_in_metrics() {
-    let (clock, builder) = clocked(&machine());
+    let (clock, builder) = clocked(&simulated_fs());
     let broker = builder.open().expect("a broker");
     let topic = small(&broker, "t").retention(Retention::forever().age(HOUR)).create().expect("created");
     fill(&topic, 1);
@@ -151,12 +151,12 @@ fn backward_clock_jump_deletes_nothing_and_shows_in_metrics() {
 #[test]
 fn segment_rolls_when_first_record_reaches_segment_age() {
     for appends in [true, false] {
-        let fs = machine();
+        let fs = simulated_fs();
         let (clock, builder) = clocked(&fs);
         let broker = builder.clone().open().expect("a broker");
         let topic =
             small(&broker, "t").segment_age(HOUR).retention(Retention::bytes(1 << 40)).create().expect("created");
-        let mut producer = quick(&topic);
+        let mut producer = unsynced_producer(&topic);
         producer.send(Record::new("first")).expect("sent");
         clock.advance(HOUR - Duration::from_millis(1));
         producer.send(Record::new("second")).expect("sent");
@@ -169,12 +169,14 @@ fn segment_rolls_when_first_record_reaches_segment_age() {
         clock.advance(Duration::from_millis(1));
         match appends {
             // The segment rolls because of its age. A timestamp far in the future does not cause a roll by itself.
-            true => drop(quick(&topic).send(Record::new("third").timestamp(Timestamp(i64::MAX))).expect("sent")),
+            true => {
+                drop(unsynced_producer(&topic).send(Record::new("third").timestamp(Timestamp(i64::MAX))).expect("sent"))
+            }
             false => assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_rolled, 1),
         }
         assert_eq!(segments(&fs, &topic).len(), 2);
         for _ in 0..3 {
-            quick(&topic).send(Record::new("more").timestamp(Timestamp(i64::MAX))).expect("sent");
+            unsynced_producer(&topic).send(Record::new("more").timestamp(Timestamp(i64::MAX))).expect("sent");
         }
         assert_eq!(segments(&fs, &topic).len(), 2, "a future timestamp rolled a segment");
     }
@@ -241,10 +243,10 @@ fn compact_policy_disables_retention() {
 
 #[test]
 fn retention_keeps_unsynced_segments() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small(&broker, "t").flush_interval(None).retention(Retention::bytes(0)).create().expect("created");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     for _ in 0..3 * PER_SEGMENT {
         producer.send(Record::new(&[b'x'; LARGE])).expect("sent");
     }
@@ -260,7 +262,7 @@ fn retention_keeps_unsynced_segments() {
 
 #[test]
 fn retention_deletes_nothing_if_log_start_cannot_be_persisted() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small(&broker, "t").retention(Retention::bytes(0)).create().expect("created");
     fill(&topic, 3);
@@ -288,9 +290,9 @@ fn retention_deletes_nothing_if_log_start_cannot_be_persisted() {
 
 #[test]
 fn unreadable_segment_expires_with_its_successor() {
-    let fs = machine();
+    let fs = simulated_fs();
     let (clock, builder) = clocked(&fs);
-    let builder = builder.on_damage(OnDamage::Skip);
+    let builder = builder.on_corruption(OnCorruption::Skip);
     let broker = builder.clone().open().expect("a broker");
     let topic = small(&broker, "t").retention(Retention::forever().age(HOUR)).create().expect("created");
     fill(&topic, 3);
@@ -308,7 +310,7 @@ fn unreadable_segment_expires_with_its_successor() {
 
 #[test]
 fn delete_records_before_works_at_any_offset_and_is_durable() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small(&broker, "t").create().expect("created");
     let mut producer = topic.producer_builder().batch_bytes(1 << 20).build().expect("a producer");
@@ -327,7 +329,7 @@ fn delete_records_before_works_at_any_offset_and_is_durable() {
             let broker = open_on(&fs);
             let topic = broker.topic("t").open().expect("opens");
             assert_eq!((range(&topic), left(&topic)), (from..40, expected(from)), "{from} after {what}");
-            assert_eq!(quick(&topic).send(Record::new("40")).expect("sent").offset, 40);
+            assert_eq!(unsynced_producer(&topic).send(Record::new("40")).expect("sent").offset, 40);
         }
         assert_eq!((range(&topic), left(&topic)), (from..40, expected(from)));
     }
@@ -348,18 +350,18 @@ fn delete_records_before_works_at_any_offset_and_is_durable() {
 #[test]
 fn corruption_before_log_start_is_harmless() {
     // The log starts at the end of its only segment, and the deleted records in that file are corrupt.
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small(&broker, "t").create().expect("created");
     fill(&topic, 0);
-    quick(&topic).send(Record::new("v1")).expect("sent");
+    unsynced_producer(&topic).send(Record::new("v1")).expect("sent");
     let path = segments(&fs, &topic).remove(0);
     topic.delete_records_before(0, 2).expect("deleted");
     for fs in [fs.crash(0), fs.kill()] {
         fs.corrupt(&path, |bytes| bytes[4096..8192].fill(0xAB)).expect("the file exists");
         let topic = open_on(&fs).topic("t").open().expect("opens");
         assert_eq!(range(&topic), 2..2);
-        assert_eq!(quick(&topic).send(Record::new("v2")).expect("sent").offset, 2);
+        assert_eq!(unsynced_producer(&topic).send(Record::new("v2")).expect("sent").offset, 2);
         assert_eq!(values(&topic), ["v2"]);
     }
 }
@@ -401,7 +403,7 @@ fn reads_racing_with_retention_never_report_corruption() {
             let mut consumer = topic.consumer(Start::Earliest).max_poll_records(1).build().expect("a consumer");
             let (mut read, mut gone) = (0, 0);
             loop {
-                match consumer.poll(PATIENCE) {
+                match consumer.poll(TEST_TIMEOUT) {
                     Ok(Some(batch)) => {
                         let record = batch.iter().next().expect("a record");
                         if record.value() == b"end" {
@@ -428,14 +430,14 @@ fn reads_racing_with_retention_never_report_corruption() {
         broker.housekeep().expect("housekeeping succeeds");
     }
     producer.send(Record::new("end")).expect("sent");
-    joined("the reader ends", reading);
+    join_thread("the reader ends", reading);
 }
 
 // ── Disk budget ──
 
 #[test]
 fn budget_deletes_by_priority_and_age_and_spares_forever_topics() {
-    let fs = machine();
+    let fs = simulated_fs();
     let (clock, builder) = clocked(&fs);
     let broker = builder.disk_budget(24 * SMALL).open().expect("a broker");
     let much = Retention::bytes(1 << 40);
@@ -485,7 +487,7 @@ fn budget_deletes_by_priority_and_age_and_spares_forever_topics() {
 
 #[test]
 fn budget_counts_unopened_topics() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let closed = small(&broker, "closed").retention(Retention::bytes(1 << 40)).create().expect("created");
     fill(&closed, 4);
@@ -493,7 +495,7 @@ fn budget_counts_unopened_topics() {
     close(broker);
     let broker = builder_on(&fs).disk_budget(6 * SMALL).open().expect("a broker");
     let topic = small(&broker, "t").create().expect("created");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     let refused = (0..3 * PER_SEGMENT).find_map(|_| producer.send(Record::new(&[b'x'; LARGE])).err());
     assert!(refused.expect("the budget is spent").error.is_full());
     broker.housekeep().expect("housekeeping succeeds");
@@ -516,7 +518,7 @@ fn spend_budget(broker: &Broker, topic: &Topic) -> u64 {
 fn the_budget_never_deletes_unconsumed_records() {
     for retention in [Retention::forever(), Retention::bytes(1 << 40).age(HOUR)] {
         for reader in ["none", "group", "queue"] {
-            let fs = machine();
+            let fs = simulated_fs();
             let open = |fs: &Simulated| builder_on(fs).disk_budget(3 << 20).open().expect("a broker");
             let broker = open(&fs);
             let topic = small(&broker, "t").retention(retention.until_consumed()).create().expect("created");
@@ -536,7 +538,7 @@ fn the_budget_never_deletes_unconsumed_records() {
 
 #[test]
 fn consumed_records_are_freed_after_restart_without_members() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     fill(&small(&broker, "t").retention(Retention::forever().until_consumed()).create().expect("created"), 3);
     read(&broker, "g", 2 * PER_SEGMENT as usize + 1);
@@ -572,7 +574,7 @@ fn budget_deletes_preallocated_segments_before_records() {
         let spares = files.filter(|file| file.file_name().to_string_lossy().starts_with("spare-"));
         spares.filter(|file| file.metadata().is_ok_and(|file| file.len() == SMALL)).count()
     };
-    until("two spares are ready", || spares() == 2);
+    wait_until("two spares are ready", || spares() == 2);
     close(broker);
     let broker = Broker::builder().data_dir(dir.path()).disk_budget(8 * SMALL).open().expect("a broker");
     assert_eq!((broker.housekeep().expect("housekeeping succeeds").segments_deleted, spares()), (0, 0));
@@ -580,7 +582,7 @@ fn budget_deletes_preallocated_segments_before_records() {
 
 #[test]
 fn active_segment_before_log_start_is_deleted_once_sealed() {
-    let fs = machine();
+    let fs = simulated_fs();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("a broker");
     let topic = small(&broker, "t").retention(Retention::forever().age(HOUR)).create().expect("created");
@@ -596,7 +598,7 @@ fn active_segment_before_log_start_is_deleted_once_sealed() {
 
 #[test]
 fn full_disk_prevents_roll_but_not_deletion() {
-    let fs = machine();
+    let fs = simulated_fs();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("a broker");
     let topic = small(&broker, "t").retention(Retention::forever().age(HOUR)).create().expect("created");
@@ -626,7 +628,7 @@ fn housekeeping_thread_runs_unprompted_and_keeps_no_broker_alive() {
     let topic = small(&broker, "t").create().expect("created");
     topic.alter(|config| config.retention = Retention::bytes(1)).expect("altered");
     fill(&topic, 5);
-    until("all sealed segments are deleted", || topic.metrics()[0].segments == 1);
+    wait_until("all sealed segments are deleted", || topic.metrics()[0].segments == 1);
     // Each open must get the directory lock at once, so the thread must hold no reference to the dropped broker.
     let mut held = (broker, topic);
     for _ in 0..200 {
@@ -661,20 +663,20 @@ fn child_process_checks_housekeeping_thread_lifetime() {
     fill(&topic, 1);
     assert!(!has_thread(), "a thread with nothing to do");
     topic.alter(|config| config.retention = Retention::bytes(1)).expect("altered");
-    until("the thread starts", has_thread);
-    until("the thread deletes a segment", || topic.metrics()[0].segments == 1);
+    wait_until("the thread starts", has_thread);
+    wait_until("the thread deletes a segment", || topic.metrics()[0].segments == 1);
     topic.alter(|config| config.retention = Retention::forever()).expect("altered");
-    until("the thread is gone", || !has_thread());
+    wait_until("the thread is gone", || !has_thread());
     topic.alter(|config| config.retention = Retention::bytes(1)).expect("altered");
-    until("the thread starts again", has_thread);
+    wait_until("the thread starts again", has_thread);
     close(broker);
-    until("the thread is gone with the broker", || !has_thread());
+    wait_until("the thread is gone with the broker", || !has_thread());
 }
 
 #[test]
 fn housekeeping_is_not_blocked_by_stuck_fsync() {
     // A housekeeping pass must finish while a producer's fsync is blocked.
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small(&broker, "t").retention(Retention::bytes(1 << 40)).create().expect("created");
     fill(&topic, 1);
@@ -684,8 +686,8 @@ fn housekeeping_is_not_blocked_by_stuck_fsync() {
         let mut producer = topic.producer().expect("a producer");
         std::thread::spawn(move || drop(producer.send(Record::new("slow"))))
     };
-    gate.until_somebody_waits();
+    gate.wait_until_blocked();
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_deleted, 0);
     gate.open();
-    joined("the sender ends", sending);
+    join_thread("the sender ends", sending);
 }

@@ -6,11 +6,11 @@ use headwater::fs::Simulated;
 use headwater::time::Clock;
 use headwater::{Broker, CleanupPolicy, Error, Record, Retention, Start, Timestamp, Topic};
 
-use crate::support::{SMALL, builder_on, close, directory, files, machine, segments, until, values};
+use crate::support::{SMALL, builder_on, close, directory, files, segments, simulated_fs, values, wait_until};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(86_400);
-const MOMENT: Duration = Duration::from_millis(1);
+const MILLISECOND: Duration = Duration::from_millis(1);
 const START: Timestamp = Timestamp(1_700_000_000_000);
 /// No timestamp, a nonsensical one, and microseconds in place of milliseconds.
 const UNUSABLE: [i64; 3] = [-1, i64::MIN, START.0 * 1000];
@@ -36,7 +36,7 @@ fn left(broker: &Broker) -> usize {
 #[test]
 fn records_without_usable_timestamp_age_from_append_across_restarts() {
     for (timestamp, restarts) in UNUSABLE.into_iter().flat_map(|timestamp| [(timestamp, false), (timestamp, true)]) {
-        let (fs, clock) = (machine(), Clock::manual(START));
+        let (fs, clock) = (simulated_fs(), Clock::manual(START));
         let pass = |broker: Broker, time| {
             if !restarts {
                 clock.advance(time);
@@ -54,7 +54,7 @@ fn records_without_usable_timestamp_age_from_append_across_restarts() {
         assert_eq!(segments(&fs, &kept_for_a_day(&broker)).len(), 1, "{timestamp} rolled the segment");
         let broker = pass(broker, DAY);
         assert_eq!(left(&broker), 2, "{timestamp}, restarts: {restarts}");
-        let broker = pass(broker, MOMENT);
+        let broker = pass(broker, MILLISECOND);
         assert_eq!(left(&broker), 0, "{timestamp}, restarts: {restarts}");
     }
 }
@@ -62,11 +62,11 @@ fn records_without_usable_timestamp_age_from_append_across_restarts() {
 #[test]
 fn record_without_timestamp_outlives_old_record_in_its_batch() {
     let clock = Clock::manual(START);
-    let broker = open(&machine(), &clock);
+    let broker = open(&simulated_fs(), &clock);
     let records = [1, -1].map(|timestamp| Record::new("v").timestamp(Timestamp(timestamp)));
     kept_for_a_day(&broker).producer().expect("a producer").send_batch(&records).expect("sent");
     assert_eq!(left(&broker), 2);
-    clock.advance(DAY + MOMENT);
+    clock.advance(DAY + MILLISECOND);
     assert_eq!(left(&broker), 0);
     // Imported records still age by their own timestamps.
     send_at(&kept_for_a_day(&broker), 1);
@@ -76,7 +76,7 @@ fn record_without_timestamp_outlives_old_record_in_its_batch() {
 #[test]
 fn append_time_lost_in_crash_is_replaced_once_at_restart() {
     for timestamp in UNUSABLE {
-        let (fs, clock) = (machine(), Clock::manual(START));
+        let (fs, clock) = (simulated_fs(), Clock::manual(START));
         let broker = open(&fs, &clock);
         send_at(&kept_for_a_day(&broker), timestamp);
         let fs = fs.crash(0);
@@ -84,7 +84,7 @@ fn append_time_lost_in_crash_is_replaced_once_at_restart() {
         let broker = open(&fs, &clock);
         clock.advance(DAY);
         assert_eq!(left(&broker), 1, "{timestamp}");
-        clock.advance(MOMENT);
+        clock.advance(MILLISECOND);
         assert_eq!(left(&open(&fs.crash(0), &clock)), 0, "{timestamp}");
     }
 }
@@ -92,11 +92,11 @@ fn append_time_lost_in_crash_is_replaced_once_at_restart() {
 /// Format rule F-14. The checksum is from Python's `zlib.crc32`.
 #[test]
 fn append_times_file_matches_format_and_corruption_deletes_nothing() {
-    let (fs, clock) = (machine(), Clock::manual(START));
+    let (fs, clock) = (simulated_fs(), Clock::manual(START));
     let broker = open(&fs, &clock);
     let topic = kept_for_a_day(&broker);
     send_at(&topic, -1);
-    clock.advance(MOMENT);
+    clock.advance(MILLISECOND);
     send_at(&topic, -1);
     close(broker);
     let path = files(&fs, &topic, "append-times").remove(0);
@@ -109,11 +109,11 @@ fn append_times_file_matches_format_and_corruption_deletes_nothing() {
 #[test]
 fn allowed_future_timestamp_determines_age() {
     let clock = Clock::manual(START);
-    let broker = open(&machine(), &clock);
+    let broker = open(&simulated_fs(), &clock);
     let topic = kept_for_a_day(&broker);
     topic.alter(|config| config.timestamp_after_max = Some(10 * DAY)).expect("altered");
     send_at(&topic, START.0 + 5 * 86_400_000);
-    for (time, records) in [(2 * DAY, 1), (4 * DAY, 1), (MOMENT, 0)] {
+    for (time, records) in [(2 * DAY, 1), (4 * DAY, 1), (MILLISECOND, 0)] {
         clock.advance(time);
         assert_eq!(left(&broker), records);
     }
@@ -121,23 +121,23 @@ fn allowed_future_timestamp_determines_age() {
 
 #[test]
 fn segments_without_timestamps_roll_by_first_append_time() {
-    let (fs, clock) = (machine(), Clock::manual(START));
+    let (fs, clock) = (simulated_fs(), Clock::manual(START));
     let broker = open(&fs, &clock);
     send_at(&broker.topic("t").segment_bytes(SMALL).segment_age(HOUR).create().expect("created"), -1);
     close(broker);
-    clock.advance(HOUR - MOMENT);
+    clock.advance(HOUR - MILLISECOND);
     let topic = open(&fs, &clock).topic("t").open().expect("opened");
     for count in [1, 2] {
         send_at(&topic, -1);
         assert_eq!(segments(&fs, &topic).len(), count);
-        clock.advance(MOMENT);
+        clock.advance(MILLISECOND);
     }
 }
 
 #[test]
 fn budget_orders_segments_without_timestamps_by_append_time() {
     let clock = Clock::manual(START);
-    let broker = builder_on(&machine()).clock(clock.clone()).disk_budget(7 * SMALL).open().expect("a broker");
+    let broker = builder_on(&simulated_fs()).clock(clock.clone()).disk_budget(7 * SMALL).open().expect("a broker");
     let [old, new] = [("old", START), ("new", Timestamp(-1))].map(|(name, timestamp)| {
         let topic =
             broker.topic(name).segment_bytes(SMALL).retention(Retention::bytes(1 << 40)).create().expect("created");
@@ -155,9 +155,9 @@ fn budget_orders_segments_without_timestamps_by_append_time() {
 /// The limits are inclusive and -1 is exempt, as in Kafka's `LogValidator`.
 #[test]
 fn every_producer_enforces_the_timestamp_limits() {
-    let broker = open(&machine(), &Clock::manual(START));
-    let topic = broker.topic("t").segment_bytes(SMALL).timestamp_after_max(MOMENT).create().expect("created");
-    topic.alter(|config| config.timestamp_difference_max = Some(2 * MOMENT)).expect("altered");
+    let broker = open(&simulated_fs(), &Clock::manual(START));
+    let topic = broker.topic("t").segment_bytes(SMALL).timestamp_after_max(MILLISECOND).create().expect("created");
+    topic.alter(|config| config.timestamp_difference_max = Some(2 * MILLISECOND)).expect("altered");
     let mut producer = topic.producer().expect("a producer");
     let mut idempotent = topic.producer_builder().build_idempotent("loader").expect("a producer");
     let cases = [(START.0 - 2, true), (START.0 + 1, true), (-1, true), (START.0 - 3, false), (START.0 + 2, false)];
@@ -182,15 +182,15 @@ fn every_producer_enforces_the_timestamp_limits() {
 #[test]
 fn active_segment_rolls_at_max_compaction_lag() {
     let clock = Clock::manual(START);
-    let broker = open(&machine(), &clock);
+    let broker = open(&simulated_fs(), &clock);
     for (name, policy) in [("compacted", CleanupPolicy::Compact), ("other", CleanupPolicy::Delete)] {
         let topic = broker.topic(name).segment_bytes(SMALL).cleanup_policy(policy).retention(Retention::bytes(1 << 40));
         let mut producer = topic.max_compaction_lag(HOUR).create().expect("created").producer().expect("a producer");
         producer.send_batch(&[Record::new("private").key("ann"), Record::new("public").key("ann")]).expect("sent");
     }
-    clock.advance(HOUR - MOMENT);
+    clock.advance(HOUR - MILLISECOND);
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_rolled, 0);
-    clock.advance(MOMENT);
+    clock.advance(MILLISECOND);
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_rolled, 1);
     assert_eq!(values(&broker.topic("compacted").open().expect("opened")), ["public"]);
 }
@@ -205,14 +205,14 @@ fn short_compaction_lag_is_met_before_housekeeping_interval() {
         broker.topic("t").segment_bytes(SMALL).cleanup_policy(CleanupPolicy::Compact).create().expect("created");
     let records = [Record::new("private").key("ann"), Record::new("public").key("ann")];
     topic.producer().expect("a producer").send_batch(&records).expect("sent");
-    topic.alter(|config| config.max_compaction_lag = Some(MOMENT)).expect("altered");
+    topic.alter(|config| config.max_compaction_lag = Some(MILLISECOND)).expect("altered");
     clock.advance(HOUR);
-    until("the old value is compacted", || values(&topic) == ["public"]);
+    wait_until("the old value is compacted", || values(&topic) == ["public"]);
 }
 
 #[test]
 fn housekeeping_after_restart_covers_unopened_topics_and_offsets() {
-    let (fs, clock) = (machine(), Clock::manual(START));
+    let (fs, clock) = (simulated_fs(), Clock::manual(START));
     let broker = open(&fs, &clock);
     send_at(&kept_for_a_day(&broker), START.0);
     let keyed =
@@ -242,13 +242,13 @@ fn after_a_restart_retention_resumes_without_any_call() {
     close(broker);
     assert!(segment.exists());
     clock.advance(2 * DAY);
-    let _broker = builder.housekeeping_interval(MOMENT).open().expect("a broker");
-    until("the expired segment is deleted", || !segment.exists());
+    let _broker = builder.housekeeping_interval(MILLISECOND).open().expect("a broker");
+    wait_until("the expired segment is deleted", || !segment.exists());
 }
 
 #[test]
 fn append_times_of_compacted_topic_stay_bounded() {
-    let (fs, clock) = (machine(), Clock::manual(START));
+    let (fs, clock) = (simulated_fs(), Clock::manual(START));
     let broker = open(&fs, &clock);
     let topic = broker.topic("keyed").segment_bytes(SMALL).segment_age(HOUR).cleanup_policy(CleanupPolicy::Compact);
     let topic = topic.create().expect("created");
@@ -265,7 +265,7 @@ fn append_times_of_compacted_topic_stay_bounded() {
 
 #[test]
 fn housekeeping_leaves_file_descriptors_for_the_application() {
-    let (fs, clock) = (machine(), Clock::manual(START));
+    let (fs, clock) = (simulated_fs(), Clock::manual(START));
     let broker = open(&fs, &clock);
     for number in 0..40 {
         let topic = broker.topic(&format!("t{number}")).segment_bytes(SMALL).retention(Retention::forever().age(DAY));

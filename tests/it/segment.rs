@@ -10,8 +10,8 @@ use headwater::time::Clock;
 use headwater::{Record, Retention, Start, Timestamp, Topic};
 
 use crate::support::{
-    DATA, SMALL, builder_on, close, directory, drain, files, machine, open_dir, open_on, quick, reader, segments,
-    small_topic, values,
+    DATA, SMALL, builder_on, close, directory, drain, files, open_dir, open_on, reader, segments, simulated_fs,
+    small_topic, unsynced_producer, values,
 };
 
 fn value(number: u64) -> String {
@@ -49,7 +49,7 @@ fn every_offset_is_found(topic: &Topic, count: u64, indexes: &str) {
 
 #[test]
 fn segments_are_contiguous_sized_and_named_by_base_offset() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     fill(&topic, 0..1_000);
@@ -69,7 +69,7 @@ fn segments_are_contiguous_sized_and_named_by_base_offset() {
 
 #[test]
 fn records_are_found_with_missing_or_corrupt_indexes() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     fill(&topic, 0..1_000);
@@ -133,7 +133,7 @@ fn forge(fs: &Simulated, index: &PathBuf, segment: &PathBuf) {
 
 #[test]
 fn indexed_lookup_reads_nothing_before_the_record() {
-    let (fs, place) = (machine(), 900);
+    let (fs, place) = (simulated_fs(), 900);
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     fill(&topic, 0..1_000);
@@ -162,7 +162,7 @@ fn open_cost_does_not_depend_on_log_length() {
     let count = |fs: &Simulated| {
         [OpKind::Open, OpKind::OpenRead, OpKind::ReadAt, OpKind::Map].map(|kind| fs.operations_of(kind))
     };
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let mut by_length = Vec::new();
@@ -177,7 +177,7 @@ fn open_cost_does_not_depend_on_log_length() {
                 let closed = fs.kill();
                 let broker = open_on(&closed);
                 let topic = small_topic(&broker, "t");
-                quick(&topic).send(Record::new("last")).expect("sent");
+                unsynced_producer(&topic).send(Record::new("last")).expect("sent");
                 close(broker);
                 closed.kill()
             }),
@@ -229,8 +229,8 @@ fn preallocated_segments_do_not_accumulate_across_sessions() {
 fn records_at_segment_boundaries_are_found() {
     for without_cache in [false, true] {
         let fs = match without_cache {
-            true => machine().without_unified_cache(),
-            false => machine(),
+            true => simulated_fs().without_unified_cache(),
+            false => simulated_fs(),
         };
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
@@ -259,7 +259,7 @@ fn records_at_segment_boundaries_are_found() {
 #[test]
 fn small_segments_accept_every_allowed_batch() {
     for segment_bytes in [SMALL, 100_001, 1 << 20] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = broker.topic("t").create().expect("created");
         topic.alter(|config| config.segment_bytes = segment_bytes).expect("altered");
@@ -280,7 +280,7 @@ fn small_segments_accept_every_allowed_batch() {
 
 #[test]
 fn large_batch_replaces_too_small_empty_segment_crash_safely() {
-    let (fs, clock) = (machine(), Clock::manual(Timestamp(0)));
+    let (fs, clock) = (simulated_fs(), Clock::manual(Timestamp(0)));
     let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
     let topic = broker.topic("t").segment_bytes(SMALL).segment_age(Duration::from_secs(1));
     let topic = topic.retention(Retention::bytes(1 << 40)).create().expect("created");
@@ -295,7 +295,7 @@ fn large_batch_replaces_too_small_empty_segment_crash_safely() {
     fs.on_operation(|fs, _| {
         for after in (0..6).map(|seed| fs.crash(seed)).chain([fs.kill()]) {
             let topic = open_on(&after).topic("t").open().expect("opens");
-            quick(&topic).send(Record::new("next")).expect("sent");
+            unsynced_producer(&topic).send(Record::new("next")).expect("sent");
             assert_eq!(values(&topic)[0], "first");
         }
     });

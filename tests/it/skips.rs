@@ -8,19 +8,19 @@ use headwater::fs::Simulated;
 use headwater::time::Clock;
 use headwater::{Alert, Broker, Consumer, Error, ForEachKeyError, Record, Start, Timestamp, Topic, memory};
 
-use crate::support::{builder_on, close, drain, machine};
+use crate::support::{builder_on, close, drain, simulated_fs};
 
 const WEEK: Duration = Duration::from_secs(7 * 86_400);
 
-struct World {
+struct Fixture {
     fs: Simulated,
     clock: Clock,
     broker: Broker,
 }
 
-impl World {
+impl Fixture {
     fn new(partitions: u32) -> Self {
-        let (fs, clock) = (machine(), Clock::manual(Timestamp(1_000_000)));
+        let (fs, clock) = (simulated_fs(), Clock::manual(Timestamp(1_000_000)));
         let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
         broker.topic("t").partitions(partitions).create().expect("a topic");
         Self { fs, clock, broker }
@@ -70,7 +70,7 @@ fn skips(alerts: &mut memory::Consumer<Alert>) -> Vec<(Range<u64>, u64)> {
 
 #[test]
 fn deleted_committed_offset_fails_poll_and_keyed_run() {
-    let world = World::new(1);
+    let world = Fixture::new(1);
     world.send(0, 5);
     commit_one(&mut world.join(Start::Earliest));
     world.topic().delete_records_before(0, 3).expect("deleted");
@@ -84,7 +84,7 @@ fn deleted_committed_offset_fails_poll_and_keyed_run() {
 
 #[test]
 fn group_resumes_at_expired_offset_and_reports_deleted_records() {
-    let world = World::new(1);
+    let world = Fixture::new(1);
     world.send(0, 3);
     commit_one(&mut world.join(Start::Earliest));
     world.expire_offsets();
@@ -103,7 +103,7 @@ fn group_resumes_at_expired_offset_and_reports_deleted_records() {
 
 #[test]
 fn latest_is_not_applied_again_to_partitions_without_a_commit() {
-    let world = World::new(2);
+    let world = Fixture::new(2);
     world.send(1, 1);
     assert_eq!(world.read(Start::Latest), []);
     world.send(1, 1);
@@ -124,8 +124,8 @@ fn latest_is_not_applied_again_to_partitions_without_a_commit() {
 
 #[test]
 fn queue_counts_and_reports_deleted_jobs() {
-    let world = World::new(1);
-    let open = |world: &World| world.broker.queue("g").topic("t").build().expect("a queue");
+    let world = Fixture::new(1);
+    let open = |world: &Fixture| world.broker.queue("g").topic("t").build().expect("a queue");
     let mut alerts = world.broker.alerts().expect("open");
     world.send(0, 2);
     world.topic().delete_records_before(0, 2).expect("deleted");

@@ -7,7 +7,7 @@ use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::time::Clock;
 use headwater::{Broker, Consumer, Error, Event, Record, Start, Timestamp, Topic, TopicConfig};
 
-use crate::support::{FOR_EVER, PATIENCE, block_on, builder_on, close, drain, machine, open_on, partition_of};
+use crate::support::{FOREVER, TEST_TIMEOUT, block_on, builder_on, close, drain, open_on, partition_of, simulated_fs};
 
 fn topic(broker: &Broker, name: &str, records: usize) -> Topic {
     let topic = broker.topic(name).create().expect("a topic");
@@ -33,8 +33,8 @@ fn pattern_reads_existing_and_new_topics() {
     let broker = Broker::in_memory().expect("a broker");
     topic(&broker, "orders.eu", 2);
     topic(&broker, "invoices", 2);
-    let mut alone = broker.reader(Start::Earliest).topics_like("orders.*").build().expect("a consumer");
-    let group = || broker.consumer("g", Start::Earliest).topics_like("orders.*").topics_like("more-?");
+    let mut alone = broker.reader(Start::Earliest).topics_matching("orders.*").build().expect("a consumer");
+    let group = || broker.consumer("g", Start::Earliest).topics_matching("orders.*").topics_matching("more-?");
     let mut member = group().build().expect("a consumer");
     for consumer in [&mut alone, &mut member] {
         assert_eq!((drain(consumer).len(), read(consumer)), (2, vec!["orders.eu-0".to_string()]));
@@ -52,12 +52,12 @@ fn pattern_reads_existing_and_new_topics() {
 #[test]
 fn waiting_poll_discovers_new_topic() {
     let broker = Broker::in_memory().expect("a broker");
-    let mut reader = broker.reader(Start::Earliest).topics_like("late*").build().expect("a consumer");
+    let mut reader = broker.reader(Start::Earliest).topics_matching("late*").build().expect("a consumer");
     let other = broker.clone();
     let sender = std::thread::spawn(move || topic(&other, "late", 1));
-    assert_eq!(reader.poll(PATIENCE).expect("a poll").expect("a record").len(), 1);
+    assert_eq!(reader.poll(TEST_TIMEOUT).expect("a poll").expect("a record").len(), 1);
     sender.join().expect("it ends");
-    let mut reader = broker.reader(Start::Earliest).topics_like("later*").build().expect("a consumer");
+    let mut reader = broker.reader(Start::Earliest).topics_matching("later*").build().expect("a consumer");
     let other = broker.clone();
     let sender = std::thread::spawn(move || topic(&other, "later", 2));
     assert!(!block_on(reader.poll_async()).expect("a poll").is_empty());
@@ -80,8 +80,8 @@ fn added_partitions_are_read_with_and_without_group() {
 fn latest_start_reads_new_topics_and_partitions_from_beginning() {
     let broker = Broker::in_memory().expect("a broker");
     let old = topic(&broker, "orders.eu", 2);
-    let mut alone = broker.reader(Start::Latest).topics_like("orders.*").build().expect("a consumer");
-    let mut member = broker.consumer("g", Start::Latest).topics_like("orders.*").build().expect("a consumer");
+    let mut alone = broker.reader(Start::Latest).topics_matching("orders.*").build().expect("a consumer");
+    let mut member = broker.consumer("g", Start::Latest).topics_matching("orders.*").build().expect("a consumer");
     topic(&broker, "orders.us", 3);
     old.alter(|config| config.partitions = 2).expect("altered");
     for partition in 0..2 {
@@ -107,13 +107,13 @@ fn deleted_topic_is_reported_and_others_are_still_read() {
     send(&other, 1);
     assert_eq!(drain(&mut member).len(), 1);
     broker.delete_topic("b").expect("deleted");
-    let refusal = member.poll(FOR_EVER).expect_err("nothing is left");
+    let refusal = member.poll(FOREVER).expect_err("nothing is left");
     assert!(matches!(&refusal, Error::TopicDeleted { topic } if topic.contains('b')), "{refusal}");
 }
 
 #[test]
 fn pattern_skips_unavailable_topic_until_it_opens() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     topic(&broker, "orders.eu", 2);
     topic(&broker, "orders.us", 3);
@@ -122,12 +122,12 @@ fn pattern_skips_unavailable_topic_until_it_opens() {
     let broker = builder_on(&fs).clock(clock.clone()).open().expect("opens");
     broker.topic("orders.us").open().expect("opens");
     fs.fail(Fault::forever(FaultKind::Emfile).only(OpKind::List));
-    let mut reader = broker.reader(Start::Earliest).topics_like("orders.*").build().expect("a consumer");
+    let mut reader = broker.reader(Start::Earliest).topics_matching("orders.*").build().expect("a consumer");
     assert_eq!((drain(&mut reader).len(), read(&reader)), (3, vec!["orders.us-0".to_string()]));
-    let unopened: Vec<_> = reader.unopened().map(|(topic, error)| (topic.as_str(), error.kind())).collect();
+    let unopened: Vec<_> = reader.unavailable_topics().map(|(topic, error)| (topic.as_str(), error.kind())).collect();
     assert_eq!(unopened, [("orders.eu", "io")]);
 
-    let mut listener = broker.reader(Start::Earliest).topics_like("orders.*").build().expect("a consumer");
+    let mut listener = broker.reader(Start::Earliest).topics_matching("orders.*").build().expect("a consumer");
     let mut told = || {
         let mut told = Vec::new();
         while let Some(event) = listener.poll_event(Duration::ZERO).expect("a poll") {
@@ -141,7 +141,7 @@ fn pattern_skips_unavailable_topic_until_it_opens() {
     clock.advance(Duration::from_secs(60));
     assert!(told().is_empty(), "the event is reported only once");
     fs.heal();
-    assert_eq!((drain(&mut reader).len(), read(&reader).len(), reader.unopened().count()), (2, 2, 0));
+    assert_eq!((drain(&mut reader).len(), read(&reader).len(), reader.unavailable_topics().count()), (2, 2, 0));
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn missing_topic_is_rejected_unless_auto_creation_is_enabled() {
 
     let mut config = TopicConfig::default();
     config.partitions = 3;
-    let broker = builder_on(&machine()).create_topics_on_demand(config).max_topics(2).open().expect("a broker");
+    let broker = builder_on(&simulated_fs()).create_topics_on_demand(config).max_topics(2).open().expect("a broker");
     let consumer = broker.consumer("g", Start::Earliest).topics(["t"]).build().expect("a consumer");
     assert_eq!(consumer.positions().len(), 3);
     topic(&broker, "u", 0);
@@ -183,7 +183,7 @@ fn paused_partition_is_skipped_until_resumed() {
 #[test]
 fn seek_by_time_moves_position_and_unread_age() {
     let clock = Clock::manual(Timestamp(10_000));
-    let broker = builder_on(&machine()).clock(clock.clone()).open().expect("a broker");
+    let broker = builder_on(&simulated_fs()).clock(clock.clone()).open().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
     for time in [1_000, 2_000, 2_500, 9_000] {

@@ -17,9 +17,9 @@ use headwater::{
 };
 
 /// Timeout for events that must happen. It is long enough for a heavily loaded machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A duration that never elapses during a test.
-pub(crate) const FOR_EVER: Duration = Duration::from_secs(100_000);
+pub(crate) const FOREVER: Duration = Duration::from_secs(100_000);
 /// The minimum segment size, in bytes.
 pub(crate) const SMALL: u64 = 64 << 10;
 /// Data directory on the simulated file system.
@@ -36,7 +36,7 @@ pub(crate) fn open_on(fs: &Simulated) -> Broker {
 }
 
 /// Returns a simulated file system without background write-back, so that `crash(0)` loses all unsynced data.
-pub(crate) fn machine() -> Simulated {
+pub(crate) fn simulated_fs() -> Simulated {
     Simulated::new(1).without_write_back()
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn open_dir(path: &Path) -> Broker {
 
 /// Closes a broker cleanly.
 pub(crate) fn close(broker: Broker) {
-    broker.close(PATIENCE).expect("the broker closes");
+    broker.close(TEST_TIMEOUT).expect("the broker closes");
 }
 
 /// Opens or creates a topic with the minimum segment size.
@@ -61,13 +61,13 @@ pub(crate) fn small_topic(broker: &Broker, name: &str) -> Topic {
 }
 
 /// Returns a producer that does not linger, and whose records are acked as soon as they are in the page cache.
-pub(crate) fn quick(topic: &Topic) -> Producer {
+pub(crate) fn unsynced_producer(topic: &Topic) -> Producer {
     topic.producer_builder().acks(Acks::Appended).linger(Duration::ZERO).build().expect("a producer")
 }
 
 /// Returns a producer that buffers records until the batch is full, or the caller waits or flushes.
-pub(crate) fn patient(topic: &Topic, acks: Acks) -> Producer {
-    topic.producer_builder().acks(acks).linger(FOR_EVER).build().expect("a producer")
+pub(crate) fn lingering_producer(topic: &Topic, acks: Acks) -> Producer {
+    topic.producer_builder().acks(acks).linger(FOREVER).build().expect("a producer")
 }
 
 pub(crate) fn partition_of(topic: &str, partition: u32) -> TopicPartition {
@@ -81,17 +81,17 @@ pub(crate) fn reader(topic: &Topic) -> Consumer {
 
 /// Partition, offset and value of a record that was read.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Read {
+pub(crate) struct ReadRecord {
     pub(crate) partition: u32,
     pub(crate) offset: u64,
     pub(crate) value: String,
 }
 
 /// Returns the records that the consumer can read without waiting.
-pub(crate) fn drain(consumer: &mut Consumer) -> Vec<Read> {
+pub(crate) fn drain(consumer: &mut Consumer) -> Vec<ReadRecord> {
     let mut read = Vec::new();
     while let Some(batch) = consumer.poll(Duration::ZERO).expect("a poll") {
-        read.extend(batch.iter().map(|record| Read {
+        read.extend(batch.iter().map(|record| ReadRecord {
             partition: record.partition(),
             offset: record.offset(),
             value: String::from_utf8_lossy(record.value()).into_owned(),
@@ -124,10 +124,10 @@ pub(crate) fn numbered(numbers: std::ops::Range<usize>) -> Vec<String> {
 
 /// Waits until `is_so` returns true. Panics with `what` after `TEST_TIMEOUT`.
 #[track_caller]
-pub(crate) fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     let since = Instant::now();
     while !is_so() {
-        assert!(since.elapsed() < PATIENCE, "timed out waiting for: {what}");
+        assert!(since.elapsed() < TEST_TIMEOUT, "timed out waiting for: {what}");
         // Sleeps after the first 100 ms, to leave the cores to the work that is being waited for.
         match since.elapsed() < Duration::from_millis(100) {
             true => thread::yield_now(),
@@ -138,8 +138,8 @@ pub(crate) fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 
 /// Joins a thread and propagates its panic. Panics with `what` if the thread does not finish within `TEST_TIMEOUT`.
 #[track_caller]
-pub(crate) fn joined<T>(what: &str, thread: JoinHandle<T>) -> T {
-    until(what, || thread.is_finished());
+pub(crate) fn join_thread<T>(what: &str, thread: JoinHandle<T>) -> T {
+    wait_until(what, || thread.is_finished());
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
@@ -154,37 +154,37 @@ pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     }
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut future = pin!(future);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return output;
         }
         assert!(Instant::now() < deadline, "a future was not woken");
-        thread::park_timeout(PATIENCE);
+        thread::park_timeout(TEST_TIMEOUT);
     }
 }
 
 /// A waker that counts how often it is woken.
 #[derive(Default)]
-pub(crate) struct Woken(AtomicUsize);
+pub(crate) struct CountingWaker(AtomicUsize);
 
-impl Woken {
+impl CountingWaker {
     pub(crate) fn times(&self) -> usize {
         self.0.load(Ordering::SeqCst)
     }
 }
 
-impl Wake for Woken {
+impl Wake for CountingWaker {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::SeqCst);
     }
 }
 
 /// Blocks one kind of operation on a simulated file system until the gate is opened or dropped.
-pub(crate) struct Gate(Arc<(Mutex<Held>, Condvar)>);
+pub(crate) struct Gate(Arc<(Mutex<GateState>, Condvar)>);
 
 #[derive(Default)]
-struct Held {
+struct GateState {
     is_open: bool,
     waiting: usize,
 }
@@ -192,7 +192,7 @@ struct Held {
 impl Gate {
     /// Blocks all further operations of `kind` on paths for which `is_meant` returns true.
     pub(crate) fn hold(fs: &Simulated, kind: OpKind, is_meant: impl Fn(&Path) -> bool + Send + Sync + 'static) -> Self {
-        let held: Arc<(Mutex<Held>, Condvar)> = Arc::default();
+        let held: Arc<(Mutex<GateState>, Condvar)> = Arc::default();
         let theirs = Arc::clone(&held);
         fs.on_operation(move |_, operation: Operation<'_>| {
             if operation.kind != kind || !is_meant(operation.path) {
@@ -210,8 +210,8 @@ impl Gate {
     }
 
     /// Waits until at least one operation is blocked at the gate.
-    pub(crate) fn until_somebody_waits(&self) {
-        until("an operation blocks at the gate", || self.0.0.lock().expect("not poisoned").waiting > 0);
+    pub(crate) fn wait_until_blocked(&self) {
+        wait_until("an operation blocks at the gate", || self.0.0.lock().expect("not poisoned").waiting > 0);
     }
 
     /// Releases the blocked operations, and lets all later ones pass.

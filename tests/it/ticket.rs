@@ -13,11 +13,11 @@ use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::{Acks, Broker, Record, Timestamp};
 
 use crate::support::{
-    FOR_EVER, Gate, PATIENCE, Woken, block_on, builder_on, joined, machine, numbered, open_on, patient, quick,
-    small_topic, until, values,
+    CountingWaker, FOREVER, Gate, TEST_TIMEOUT, block_on, builder_on, join_thread, lingering_producer, numbered,
+    open_on, simulated_fs, small_topic, unsynced_producer, values, wait_until,
 };
 
-fn poll_once<F: Future + Unpin>(future: &mut F, woken: &Arc<Woken>) -> Poll<F::Output> {
+fn poll_once<F: Future + Unpin>(future: &mut F, woken: &Arc<CountingWaker>) -> Poll<F::Output> {
     Pin::new(future).poll(&mut Context::from_waker(&Waker::from(Arc::clone(woken))))
 }
 
@@ -25,15 +25,15 @@ fn poll_once<F: Future + Unpin>(future: &mut F, woken: &Arc<Woken>) -> Poll<F::O
 fn lingering_record_is_sent_when_linger_expires() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
-    let mut held = patient(&topic, Acks::Appended);
+    let mut held = lingering_producer(&topic, Acks::Appended);
     let ticket = held.send_nowait(Record::new("held")).expect("accepted");
     let mut producer = topic.producer_builder().linger(Duration::from_millis(2)).build().expect("a producer");
     drop(producer.send_nowait(Record::new("v0")).expect("accepted"));
     drop(producer.send_nowait(Record::new("v1")).expect("accepted"));
-    until("the linger passes", || topic.metrics()[0].records_appended == 2);
+    wait_until("the linger passes", || topic.metrics()[0].records_appended == 2);
     assert_eq!(values(&topic), numbered(0..2), "the other one is still held");
     // The producer's acks level requires an fsync, even though no caller waits for it.
-    until("it is synced", || topic.metrics()[0].durable_end == 2);
+    wait_until("it is synced", || topic.metrics()[0].durable_end == 2);
     assert_eq!(ticket.wait().expect("appended"), 2);
 }
 
@@ -41,7 +41,7 @@ fn lingering_record_is_sent_when_linger_expires() {
 fn lingering_records_form_one_batch_until_it_is_full() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
-    let builder = topic.producer_builder().acks(Acks::Appended).linger(FOR_EVER).batch_bytes(1024);
+    let builder = topic.producer_builder().acks(Acks::Appended).linger(FOREVER).batch_bytes(1024);
     let mut producer = builder.build().expect("a producer");
     let tickets: Vec<_> = (0..20).map(|_| producer.send_nowait(Record::new(&[b'x'; 100])).expect("accepted")).collect();
     let metrics = topic.metrics()[0];
@@ -57,7 +57,7 @@ fn lingering_records_form_one_batch_until_it_is_full() {
 fn zero_linger_sends_each_record_immediately() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     for sent in 1..=3 {
         drop(producer.send_nowait(Record::new("v")).expect("accepted"));
         assert_eq!(topic.metrics()[0].records_appended, sent);
@@ -69,20 +69,20 @@ fn waiting_or_flushing_sends_lingering_batch_immediately() {
     for way in ["wait", "wait_timeout", "await", "flush", "flush_async", "send", "send_batch", "close"] {
         let broker = Broker::in_memory().expect("a broker");
         let topic = small_topic(&broker, "t");
-        let mut producer = patient(&topic, Acks::Synced);
+        let mut producer = lingering_producer(&topic, Acks::Synced);
         let ticket = producer.send_nowait(Record::new("v0")).expect("accepted");
         assert_eq!(topic.metrics()[0].records_appended, 0, "{way}: it was not held back");
         let mut ticket = Some(ticket);
         let mut take = || ticket.take().expect("there is one");
         match way {
             "wait" => assert_eq!(take().wait().expect("synced"), 0),
-            "wait_timeout" => assert_eq!(take().wait_timeout(PATIENCE).expect("in time").expect("synced"), 0),
+            "wait_timeout" => assert_eq!(take().wait_timeout(TEST_TIMEOUT).expect("in time").expect("synced"), 0),
             "await" => assert_eq!(block_on(take()).expect("synced"), 0),
             "flush" => producer.flush().expect("flushed"),
             "flush_async" => block_on(producer.flush_async()).expect("flushed"),
             "send" => assert_eq!(producer.send(Record::new("v1")).expect("sent").offset, 1),
             "send_batch" => assert_eq!(producer.send_batch(&[Record::new("v1")]).expect("sent")[0].offset, 1),
-            _ => producer.close(PATIENCE).expect("closed"),
+            _ => producer.close(TEST_TIMEOUT).expect("closed"),
         }
         let metrics = topic.metrics()[0];
         assert!(metrics.records_appended >= 1, "{way}: still held back");
@@ -98,7 +98,7 @@ fn waiting_or_flushing_sends_lingering_batch_immediately() {
 fn dropping_send_future_does_not_cancel_the_send() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");
-    let mut producer = patient(&topic, Acks::Appended);
+    let mut producer = lingering_producer(&topic, Acks::Appended);
     for value in numbered(0..3) {
         drop(producer.send_nowait(Record::new(&value)).expect("accepted"));
     }
@@ -113,20 +113,20 @@ fn wait_timeout_returns_the_future_on_timeout() {
     let topic = small_topic(&broker, "t");
     let gate = Gate::hold(&fs, OpKind::Rename, |path| path.to_string_lossy().contains("spare"));
     let sender = {
-        let mut producer = quick(&topic);
+        let mut producer = unsynced_producer(&topic);
         thread::spawn(move || producer.send(Record::new("v0")).expect("sent").offset)
     };
-    gate.until_somebody_waits(); // the sender now holds the append lock
-    let mut producer = patient(&topic, Acks::Appended);
+    gate.wait_until_blocked(); // the sender now holds the append lock
+    let mut producer = lingering_producer(&topic, Acks::Appended);
     let ticket = producer.send_nowait(Record::new("v1")).expect("accepted");
     let ticket = ticket.wait_timeout(Duration::ZERO).expect_err("another thread holds the append lock");
     let ticket = ticket.wait_timeout(Duration::from_millis(1)).expect_err("still blocked");
     let late = producer.flush_timeout(Duration::from_millis(1)).expect_err("still blocked");
     assert!(late.kind() == "timeout" && late.is_retriable(), "{late}");
     gate.open();
-    assert_eq!(joined("the send ends", sender), 0);
-    assert_eq!(ticket.wait_timeout(PATIENCE).expect("in time").expect("appended"), 1);
-    producer.flush_timeout(PATIENCE).expect("flushed");
+    assert_eq!(join_thread("the send ends", sender), 0);
+    assert_eq!(ticket.wait_timeout(TEST_TIMEOUT).expect("in time").expect("appended"), 1);
+    producer.flush_timeout(TEST_TIMEOUT).expect("flushed");
 }
 
 #[test]
@@ -134,9 +134,9 @@ fn fsync_wakes_the_latest_waker_of_every_send_future() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    quick(&topic).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
     let gate = Gate::hold(&fs, OpKind::SyncData, |path| path.to_string_lossy().ends_with(".log"));
-    let mut producer = patient(&topic, Acks::Synced);
+    let mut producer = lingering_producer(&topic, Acks::Synced);
     let mut one = producer.send_nowait(Record::new("v1")).expect("accepted");
     let mut two = producer.send_nowait(Record::new("v2")).expect("accepted");
     let mut cancelled = producer.send_nowait(Record::new("v3")).expect("accepted");
@@ -146,7 +146,7 @@ fn fsync_wakes_the_latest_waker_of_every_send_future() {
     assert!(poll_once(&mut cancelled, &gone).is_pending());
     assert!(poll_once(&mut one, &moved).is_pending(), "the future moves to another task");
     drop(cancelled);
-    gate.until_somebody_waits();
+    gate.wait_until_blocked();
     let threads: Vec<_> = (4..7)
         .map(|number| {
             let mut producer = producer.clone();
@@ -158,11 +158,11 @@ fn fsync_wakes_the_latest_waker_of_every_send_future() {
         .collect();
     assert!(poll_once(&mut two, &second).is_pending(), "nothing is synced yet");
     gate.open();
-    until("the tasks are woken", || moved.times() > 0 && second.times() > 0);
+    wait_until("the tasks are woken", || moved.times() > 0 && second.times() > 0);
     assert_eq!(poll_once(&mut one, &moved).map(|offset| offset.expect("synced")), Poll::Ready(1));
     assert_eq!(poll_once(&mut two, &second).map(|offset| offset.expect("synced")), Poll::Ready(2));
     for thread in threads {
-        assert!(joined("it is woken", thread) > 3);
+        assert!(join_thread("it is woken", thread) > 3);
     }
     assert_eq!((first.times(), gone.times()), (0, 0), "a waker that was replaced or dropped was called");
     assert_eq!(values(&topic)[..4], numbered(0..4), "cancelling removed the record");
@@ -173,9 +173,9 @@ fn cancelled_flush_does_not_cancel_the_send() {
     let fs = Simulated::memory();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
-    quick(&topic).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
     let gate = Gate::hold(&fs, OpKind::SyncData, |path| path.to_string_lossy().ends_with(".log"));
-    let mut producer = patient(&topic, Acks::Synced);
+    let mut producer = lingering_producer(&topic, Acks::Synced);
     let ticket = producer.send_nowait(Record::new("v1")).expect("accepted");
     let woken = Arc::default();
     {
@@ -190,11 +190,11 @@ fn cancelled_flush_does_not_cancel_the_send() {
 
 #[test]
 fn failed_batch_returns_each_record_through_its_future() {
-    let fs = machine();
+    let fs = simulated_fs();
     let clock = headwater::time::Clock::manual(Timestamp(77));
     let broker = builder_on(&fs).clock(clock).open().expect("a broker");
     let topic = small_topic(&broker, "t");
-    let mut producer = patient(&topic, Acks::Synced);
+    let mut producer = lingering_producer(&topic, Acks::Synced);
     let first = Record::new("v0").key("k0").header("h", "1").header("h", "");
     let tickets = [first.clone(), Record::tombstone("k1").timestamp(Timestamp(5)), Record::new("v2")]
         .map(|record| producer.send_nowait(record).expect("accepted"));
@@ -223,17 +223,17 @@ fn failed_batch_returns_each_record_through_its_future() {
 #[test]
 fn unobserved_send_error_is_reported_by_flush_or_close() {
     for way in ["flush", "flush_async", "close"] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
-        let mut producer = quick(&topic);
+        let mut producer = unsynced_producer(&topic);
         fs.fail(Fault::once(FaultKind::Enospc).only(OpKind::SetLen));
         drop(producer.send_nowait(Record::new("lost")).expect("accepted; only the future reports the error"));
         producer.send_nowait(Record::new("v0")).expect("accepted").wait().expect("space is free again");
         let told = match way {
             "flush" => producer.flush(),
             "flush_async" => block_on(producer.flush_async()),
-            _ => producer.close(PATIENCE),
+            _ => producer.close(TEST_TIMEOUT),
         };
         assert!(told.expect_err("one record was rejected").is_full(), "{way}");
         assert_eq!(values(&topic), ["v0"]);
@@ -243,17 +243,17 @@ fn unobserved_send_error_is_reported_by_flush_or_close() {
 #[test]
 fn send_errors_convert_to_crate_error() {
     fn send(topic: &headwater::Topic) -> headwater::Result<u64> {
-        let mut producer = quick(topic);
+        let mut producer = unsynced_producer(topic);
         producer.send(Record::new("v0"))?;
         producer.send_batch(&[Record::new("v1")])?;
         Ok(producer.send_nowait(Record::new("v2"))?.wait()?)
     }
-    let fs = machine();
+    let fs = simulated_fs();
     let topic = small_topic(&open_on(&fs), "t");
     assert_eq!(send(&topic).expect("sent"), 2);
     fs.cut_power();
     fs.fail(Fault::forever(FaultKind::Eio));
     let mut producer = topic.producer().expect("a producer");
-    assert!(headwater::Error::from(producer.send(Record::new("v3")).expect_err("no power")).is_fenced());
-    assert!(send(&topic).expect_err("the partition failed").is_fenced());
+    assert!(headwater::Error::from(producer.send(Record::new("v3")).expect_err("no power")).is_partition_failed());
+    assert!(send(&topic).expect_err("the partition failed").is_partition_failed());
 }

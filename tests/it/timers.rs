@@ -5,17 +5,17 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 
-use headwater::inspect::{Directory, Seen};
+use headwater::inspect::{Directory, Item};
 use headwater::time::Clock;
-use headwater::{Acks, Alert, Broker, GroupLimit, Record, Start, Timestamp, TopicConfig};
+use headwater::{Acks, Alert, Broker, LagThreshold, Record, Start, Timestamp, TopicConfig};
 
-use crate::support::{PATIENCE, close, directory, partition_of, until};
+use crate::support::{TEST_TIMEOUT, close, directory, partition_of, wait_until};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const SOON: Duration = Duration::from_millis(50);
 
 /// A broker on a real directory, with threads, whose clock moves only when the test moves it.
-struct Idle {
+struct IdleBroker {
     broker: Broker,
     clock: Clock,
     dir: tempfile::TempDir,
@@ -26,7 +26,7 @@ fn open(dir: &Path, clock: &Clock) -> Broker {
     builder.housekeeping_interval(Duration::from_millis(5)).offsets_retention(24 * HOUR).open().expect("it opens")
 }
 
-impl Idle {
+impl IdleBroker {
     /// Returns two brokers whose topic `t` has these settings and has been filled. The second has been restarted since.
     fn both(settings: &[(&str, &str)], fill: impl Fn(&Broker)) -> [Self; 2] {
         let mut config = TopicConfig::default();
@@ -49,7 +49,7 @@ impl Idle {
     fn stored(&self, topic: &str) -> Option<Vec<Option<Vec<u8>>>> {
         let mut values = Vec::new();
         let report = Directory::open(self.dir.path()).ok()?.read(&partition_of(topic, 0), |seen| {
-            if let Seen::Record(record) = seen {
+            if let Item::Record(record) = seen {
                 values.push(record.to_owned_record().value);
             }
             ControlFlow::Continue(())
@@ -60,7 +60,7 @@ impl Idle {
     #[track_caller]
     fn until_stored(&self, expected: &[Option<&str>]) {
         let expected: Vec<_> = expected.iter().map(|value| value.map(|value| value.as_bytes().to_vec())).collect();
-        until(&format!("{expected:?} in the files"), || self.stored("t").as_ref() == Some(&expected));
+        wait_until(&format!("{expected:?} in the files"), || self.stored("t").as_ref() == Some(&expected));
     }
 }
 
@@ -74,7 +74,7 @@ fn overwrite(broker: &Broker) {
 
 #[test]
 fn retention_ms_deletes_the_active_segment() {
-    for idle in Idle::both(&[("retention.ms", "3600000")], overwrite) {
+    for idle in IdleBroker::both(&[("retention.ms", "3600000")], overwrite) {
         idle.until_stored(&[Some("old"), Some("new")]);
         idle.clock.advance(2 * HOUR);
         idle.until_stored(&[]);
@@ -84,9 +84,9 @@ fn retention_ms_deletes_the_active_segment() {
 #[test]
 fn segment_ms_and_min_compaction_lag_ms_release_records_to_compaction() {
     let settings = [("cleanup.policy", "compact"), ("segment.ms", "3600000"), ("min.compaction.lag.ms", "10800000")];
-    for idle in Idle::both(&settings, overwrite) {
+    for idle in IdleBroker::both(&settings, overwrite) {
         idle.clock.advance(2 * HOUR);
-        until("a second segment", || {
+        wait_until("a second segment", || {
             let read = |files: Directory| files.read(&partition_of("t", 0), |_| ControlFlow::Continue(()));
             Directory::open(idle.dir.path()).and_then(read).is_ok_and(|report| report.segments == 2)
         });
@@ -100,7 +100,7 @@ fn segment_ms_and_min_compaction_lag_ms_release_records_to_compaction() {
 fn max_compaction_lag_ms_and_delete_retention_ms_erase_a_key() {
     let settings = [("cleanup.policy", "compact"), ("max.compaction.lag.ms", "3600000")];
     let delete = |broker: &Broker| send(broker, &[Record::new("private").key("ann"), Record::tombstone("ann")]);
-    for idle in Idle::both(&settings, delete) {
+    for idle in IdleBroker::both(&settings, delete) {
         idle.clock.advance(2 * HOUR);
         idle.until_stored(&[None]);
         idle.clock.advance(25 * HOUR);
@@ -111,9 +111,9 @@ fn max_compaction_lag_ms_and_delete_retention_ms_erase_a_key() {
 #[test]
 fn offsets_retention_expires_an_unused_group() {
     let commit = |broker: &Broker| drop(broker.group("billing").reset(Start::Earliest, ["t"]).expect("committed"));
-    for idle in Idle::both(&[], commit) {
+    for idle in IdleBroker::both(&[], commit) {
         // Time in which the broker was not watching may not count, so the clock keeps moving.
-        until("a tombstone for the group", || {
+        wait_until("a tombstone for the group", || {
             idle.clock.advance(HOUR);
             idle.stored("__consumer_offsets").is_some_and(|values| values.last() == Some(&None))
         });
@@ -123,7 +123,7 @@ fn offsets_retention_expires_an_unused_group() {
 
 #[test]
 fn flush_ms_syncs_record_without_waiter() {
-    for idle in Idle::both(&[("flush.ms", "50")], |_| {}) {
+    for idle in IdleBroker::both(&[("flush.ms", "50")], |_| {}) {
         let topic = idle.broker.topic("t").open().expect("the topic");
         topic
             .producer_builder()
@@ -132,7 +132,7 @@ fn flush_ms_syncs_record_without_waiter() {
             .expect("a producer")
             .send(Record::new("v"))
             .expect("sent");
-        until("the fsync", || topic.metrics()[0].durable_end == 1);
+        wait_until("the fsync", || topic.metrics()[0].durable_end == 1);
     }
 }
 
@@ -142,11 +142,11 @@ fn age_threshold_raises_alert_for_group_without_members() {
         broker.group("billing").reset(Start::Earliest, ["t"]).expect("committed");
         overwrite(broker);
     };
-    for idle in Idle::both(&[], fall_behind) {
+    for idle in IdleBroker::both(&[], fall_behind) {
         let mut alerts = idle.broker.alerts().expect("a listener");
-        idle.broker.alert_beyond(GroupLimit::none().age(HOUR)).expect("a limit");
+        idle.broker.alert_on_lag(LagThreshold::none().age(HOUR)).expect("a limit");
         idle.clock.advance(2 * HOUR);
-        until("the alert", || matches!(alerts.try_recv(), Ok(Some(Alert::GroupBehind { lag: 2, .. }))));
+        wait_until("the alert", || matches!(alerts.try_recv(), Ok(Some(Alert::GroupBehind { lag: 2, .. }))));
     }
 }
 
@@ -156,8 +156,8 @@ fn max_poll_interval_evicts_the_only_member() {
     broker.topic("t").create().expect("a topic");
     let mut alerts = broker.alerts().expect("a listener");
     let _stalled =
-        broker.consumer("billing", Start::Earliest).topics(["t"]).poll_timeout(SOON).build().expect("a member");
-    until("the eviction", || matches!(alerts.try_recv(), Ok(Some(Alert::MemberEvicted { .. }))));
+        broker.consumer("billing", Start::Earliest).topics(["t"]).max_poll_interval(SOON).build().expect("a member");
+    wait_until("the eviction", || matches!(alerts.try_recv(), Ok(Some(Alert::MemberEvicted { .. }))));
 }
 
 #[test]
@@ -167,6 +167,6 @@ fn job_becomes_dead_letter_when_last_delivery_times_out() {
     send(&broker, &[Record::new("job")]);
     let queue = broker.queue("workers").topic("t").dead_letter("dead").max_deliveries(1).visibility_timeout(SOON);
     let queue = queue.build().expect("a queue");
-    let _stalled = queue.take(PATIENCE).expect("no error").expect("the job");
-    until("the dead letter", || dead.metrics()[0].log_end == 1);
+    let _stalled = queue.take(TEST_TIMEOUT).expect("no error").expect("the job");
+    wait_until("the dead letter", || dead.metrics()[0].log_end == 1);
 }

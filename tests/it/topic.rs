@@ -13,8 +13,9 @@ use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::{Acks, Broker, CleanupPolicy, Error, Record, Retention, Start, TopicConfig};
 
 use crate::support::{
-    DATA, FOR_EVER, PATIENCE, SMALL, Woken, block_on, builder_on, close, directory, drain, joined, machine, open_dir,
-    open_on, patient, quick, reader, segments, small_topic, until, values,
+    CountingWaker, DATA, FOREVER, SMALL, TEST_TIMEOUT, block_on, builder_on, close, directory, drain, join_thread,
+    lingering_producer, open_dir, open_on, reader, segments, simulated_fs, small_topic, unsynced_producer, values,
+    wait_until,
 };
 
 fn names(broker: &Broker) -> Vec<String> {
@@ -36,7 +37,7 @@ fn create_open_and_open_or_create_respect_existing_topic() {
     assert_ne!(broker.topic("u").open_or_create().expect("opened or created").id(), made.id());
     assert_eq!(names(&broker), ["t", "u"]);
     // All handles refer to one topic.
-    quick(&made).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&made).send(Record::new("v0")).expect("sent");
     assert_eq!(values(&opened), ["v0"]);
     assert_eq!(either.name().as_str(), "t");
 }
@@ -127,7 +128,7 @@ fn topic_list_is_sorted_and_includes_internal_topics() {
 fn each_partition_has_own_offsets_and_metrics() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").partitions(3).create().expect("created");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     for (partition, count) in [(0, 1), (2, 3)] {
         for _ in 0..count {
             producer.send(Record::new("v").partition(partition)).expect("sent");
@@ -147,13 +148,13 @@ fn each_partition_has_own_offsets_and_metrics() {
 
 #[test]
 fn created_topic_survives_power_cut() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).create().expect("created");
     let after = open_on(&fs.crash(0));
     let found = after.topic("t").open().expect("still there");
     assert_eq!((found.id(), found.config()), (topic.id(), topic.config()));
-    quick(&found).send(Record::new("v0").partition(1)).expect("sent");
+    unsynced_producer(&found).send(Record::new("v0").partition(1)).expect("sent");
     assert_eq!(values(&found), ["v0"]);
 }
 
@@ -161,7 +162,7 @@ fn created_topic_survives_power_cut() {
 fn failed_create_leaves_no_topic_and_can_be_retried() {
     for kind in [OpKind::CreateDir, OpKind::Create, OpKind::SyncDir, OpKind::Rename, OpKind::WriteAt] {
         for fault in [FaultKind::Eio, FaultKind::Enospc] {
-            let fs = machine();
+            let fs = simulated_fs();
             let broker = open_on(&fs);
             fs.fail(Fault::forever(fault).only(kind));
             let refusal = broker.topic("t").create().expect_err("injected I/O error");
@@ -170,7 +171,7 @@ fn failed_create_leaves_no_topic_and_can_be_retried() {
             assert_eq!(names(&broker), [""; 0], "{kind:?} {fault:?}");
             fs.heal();
             let topic = small_topic(&broker, "t");
-            quick(&topic).send(Record::new("v0")).expect("sent");
+            unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
             drop(topic);
             close(broker);
             assert_eq!(values(&small_topic(&open_on(&fs), "t")), ["v0"], "{kind:?} {fault:?}");
@@ -181,7 +182,7 @@ fn failed_create_leaves_no_topic_and_can_be_retried() {
 #[test]
 fn create_on_full_disk_returns_storage_full() {
     for kind in [OpKind::CreateDir, OpKind::Create, OpKind::Allocate, OpKind::SetLen, OpKind::WriteAt] {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         fs.fail(Fault::once(FaultKind::Enospc).only(kind));
         let refusal = broker.topic("t").create().expect_err("the disk is full");
@@ -193,7 +194,7 @@ fn create_on_full_disk_returns_storage_full() {
 
 #[test]
 fn alter_applies_to_open_handles_and_is_durable() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).max_message_bytes(16_000).create().expect("created");
     let mut producer = topic.producer().expect("a producer");
@@ -229,12 +230,12 @@ fn alter_applies_to_open_handles_and_is_durable() {
 fn batch_buffered_before_limits_were_lowered_is_accepted() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").segment_bytes(1 << 20).create().expect("created");
-    let mut producer = topic.producer_builder().batch_bytes(200_000).acks(Acks::Appended).linger(FOR_EVER).build();
+    let mut producer = topic.producer_builder().batch_bytes(200_000).acks(Acks::Appended).linger(FOREVER).build();
     let mut producer = producer.as_mut().expect("a producer").clone();
     let held: Vec<_> = (0..20).map(|_| producer.send_nowait(Record::new(&[b'x'; 5_000])).expect("accepted")).collect();
     topic.alter(|config| (config.segment_bytes, config.max_message_bytes) = (SMALL, 16_000)).expect("altered");
     // Fills the existing segment, so that a new segment has to be created for the buffered batch.
-    let mut filler = quick(&topic);
+    let mut filler = unsynced_producer(&topic);
     for _ in 0..70 {
         filler.send(Record::new(&[b'y'; 14_000])).expect("sent");
     }
@@ -277,7 +278,7 @@ fn invalid_alter_is_rejected_and_changes_nothing() {
 fn io_error_in_alter_leaves_topic_unchanged() {
     for kind in [OpKind::Create, OpKind::WriteAt, OpKind::SyncData, OpKind::Rename, OpKind::SyncDir, OpKind::CreateDir]
     {
-        let fs = machine();
+        let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");
         let before = topic.config();
@@ -291,7 +292,7 @@ fn io_error_in_alter_leaves_topic_unchanged() {
         fs.heal();
         topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
         topic.alter(change).expect("altered");
-        quick(&topic).send(Record::new("v1").partition(1)).expect("sent");
+        unsynced_producer(&topic).send(Record::new("v1").partition(1)).expect("sent");
         drop(topic);
         close(broker);
         let topic = open_on(&fs).topic("t").open().expect("opens");
@@ -305,7 +306,7 @@ fn failed_create_leaves_no_files() {
     {
         // Fails each operation of this kind in turn, until the creation succeeds.
         for at in 0.. {
-            let fs = machine();
+            let fs = simulated_fs();
             let broker = open_on(&fs);
             let make = || broker.topic("t").segment_bytes(SMALL).partitions(2).create();
             fs.fail(Fault::once(FaultKind::Eio).only(kind).after(fs.operations_of(kind) + at));
@@ -317,7 +318,7 @@ fn failed_create_leaves_no_files() {
             let left: Vec<_> = fs.files().into_iter().filter(|path| path.starts_with(&topics)).collect();
             assert!(left.is_empty(), "{kind:?} {at}: {left:?}");
             let topic = make().expect("made");
-            quick(&topic).send(Record::new("v0")).expect("sent");
+            unsynced_producer(&topic).send(Record::new("v0")).expect("sent");
             drop(topic);
             close(broker);
             assert_eq!(values(&open_on(&fs).topic("t").open().expect("opens")), ["v0"], "{kind:?} {at}");
@@ -327,10 +328,10 @@ fn failed_create_leaves_no_files() {
 
 #[test]
 fn existing_producer_uses_added_partitions() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).create().expect("created");
-    let mut producer = quick(&topic);
+    let mut producer = unsynced_producer(&topic);
     let mut consumer = reader(&topic);
     producer.send(Record::new("v0")).expect("sent");
     for partitions in [2, 5] {
@@ -369,7 +370,7 @@ fn concurrent_alters_lose_no_update() {
         })
     };
     for adding in [add(50), add(50)] {
-        joined("both have altered", adding);
+        join_thread("both have altered", adding);
     }
     assert_eq!(topic.config().retention.records, Some(100));
     // If another `alter` completes while the closure runs, the closure runs again on the new configuration.
@@ -390,18 +391,18 @@ fn concurrent_alters_lose_no_update() {
 
 #[test]
 fn delete_removes_files_and_fails_all_open_handles() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = broker.topic("t").segment_bytes(SMALL).partitions(2).create().expect("created");
     let kept = small_topic(&broker, "kept");
-    quick(&kept).send(Record::new("v0")).expect("sent");
+    unsynced_producer(&kept).send(Record::new("v0")).expect("sent");
     let mut producer = topic.producer().expect("a producer");
     for _ in 0..10 {
         producer.send(Record::new(&[b'x'; 14_000])).expect("sent");
     }
     let mut consumer = topic.consumer(Start::Earliest).max_poll_records(1).build().expect("a consumer");
     let lent = consumer.poll(Duration::ZERO).expect("a poll").expect("a record");
-    let mut holding = patient(&topic, Acks::Synced);
+    let mut holding = lingering_producer(&topic, Acks::Synced);
     let ticket = holding.send_nowait(Record::new("held").partition(0)).expect("accepted");
 
     broker.delete_topic("t").expect("deleted");
@@ -418,7 +419,7 @@ fn delete_removes_files_and_fails_all_open_handles() {
     assert_eq!(record.value.as_deref(), Some(&b"held"[..]));
     assert_eq!(lent.iter().next().expect("a record").value(), &[b'x'; 14_000][..], "the borrowed record changed");
     drop(lent);
-    assert!(is_told(&consumer.poll(PATIENCE).expect_err("deleted")));
+    assert!(is_told(&consumer.poll(TEST_TIMEOUT).expect_err("deleted")));
     for refusal in [
         topic.producer().err(),
         topic.consumer(Start::Earliest).build().err(),
@@ -437,7 +438,7 @@ fn delete_removes_files_and_fails_all_open_handles() {
     // A new topic with the same name is unrelated to the old handles.
     let anew = small_topic(&broker, "t");
     assert_ne!(anew.id(), topic.id());
-    assert_eq!(quick(&anew).send(Record::new("new")).expect("sent").offset, 0);
+    assert_eq!(unsynced_producer(&anew).send(Record::new("new")).expect("sent").offset, 0);
     assert!(is_told(&producer.send(Record::new("late")).expect_err("deleted").error));
     drop((producer, consumer, holding, topic));
     assert_eq!((values(&anew), values(&kept)), (vec!["new".to_owned()], vec!["v0".to_owned()]));
@@ -458,19 +459,19 @@ fn delete_wakes_waiting_polls_with_error() {
     let topic = small_topic(&broker, "t");
     let polls = [Start::Earliest, Start::Latest].map(|start| {
         let mut consumer = topic.consumer(start).build().expect("a consumer");
-        thread::spawn(move || consumer.poll(FOR_EVER).map(|batch| batch.is_some()))
+        thread::spawn(move || consumer.poll(FOREVER).map(|batch| batch.is_some()))
     });
     let mut consumer = reader(&topic);
     let mut polling = pin!(consumer.poll_async());
-    let woken = Arc::new(Woken::default());
+    let woken = Arc::new(CountingWaker::default());
     let waker = Waker::from(Arc::clone(&woken));
     assert!(polling.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     broker.delete_topic("t").expect("deleted");
     for poll in polls {
-        let told = joined("the poll ends", poll).expect_err("deleted");
+        let told = join_thread("the poll ends", poll).expect_err("deleted");
         assert!(matches!(told, Error::TopicDeleted { .. }), "{told}");
     }
-    until("the task is woken", || woken.times() > 0);
+    wait_until("the task is woken", || woken.times() > 0);
     let Poll::Ready(told) = polling.as_mut().poll(&mut Context::from_waker(&waker)) else {
         panic!("the poll is still pending")
     };
@@ -498,10 +499,10 @@ fn sends_racing_with_delete_end_with_topic_deleted() {
                 })
             })
             .collect();
-        until("something was sent", || topic.metrics()[0].records_appended > 20);
+        wait_until("something was sent", || topic.metrics()[0].records_appended > 20);
         broker.delete_topic("t").expect("deleted");
         for sender in senders {
-            let told = joined("the sender ends", sender);
+            let told = join_thread("the sender ends", sender);
             assert!(matches!(*told, Error::TopicDeleted { .. }), "{told}");
         }
         assert_eq!(
@@ -516,7 +517,7 @@ fn sends_racing_with_delete_end_with_topic_deleted() {
 fn failed_delete_leaves_topic_intact_or_deleted() {
     for kind in [OpKind::Create, OpKind::WriteAt, OpKind::SyncData, OpKind::Rename, OpKind::SyncDir] {
         for times in [Fault::once, Fault::forever] {
-            let fs = machine();
+            let fs = simulated_fs();
             let broker = open_on(&fs);
             let topic = small_topic(&broker, "t");
             topic.producer().expect("a producer").send(Record::new("v0")).expect("sent");
@@ -544,7 +545,7 @@ fn failed_delete_leaves_topic_intact_or_deleted() {
 
 #[test]
 fn files_left_by_delete_are_removed_at_next_open() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let topic = small_topic(&broker, "t");
     let (id, topics) = (topic.id().to_string(), format!("{DATA}/topics/"));
@@ -570,7 +571,7 @@ fn files_left_by_delete_are_removed_at_next_open() {
 
 #[test]
 fn max_topics_is_enforced_and_excludes_internal_topics() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = builder_on(&fs).max_topics(2).open().expect("a broker");
     for name in ["a", "b"] {
         broker.topic(name).open_or_create().expect("allowed");
@@ -591,7 +592,7 @@ fn max_topics_is_enforced_and_excludes_internal_topics() {
 
 #[test]
 fn topics_are_auto_created_only_when_enabled() {
-    let fs = machine();
+    let fs = simulated_fs();
     let consumer = |broker: &Broker, name: &str| {
         broker.consumer("g", Start::Earliest).topics([name]).build().map(|consumer| consumer.positions().len())
     };

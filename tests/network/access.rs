@@ -45,11 +45,14 @@ fn client_over_quota_gets_throttle_time_and_is_delayed() {
         u32::from_be_bytes(*last)
     };
     throttled_ms();
-    let told = throttled_ms();
-    assert!((1..=1000).contains(&told), "the throttle time after two requests in one second is {told} ms");
+    let throttle_ms = throttled_ms();
+    assert!(
+        (1..=1000).contains(&throttle_ms),
+        "the throttle time after two requests in one second is {throttle_ms} ms"
+    );
     throttled_ms();
     assert!(
-        since.elapsed() >= Duration::from_millis(told.into()),
+        since.elapsed() >= Duration::from_millis(throttle_ms.into()),
         "the next response came after only {:?}",
         since.elapsed()
     );

@@ -16,17 +16,17 @@ use crate::client::{METADATA, metadata_v4};
 use crate::cluster::ask;
 use crate::daemon::Daemon;
 use crate::random::Random;
-use crate::support::{directory, joined, until};
-use crate::transactions::{Loader, Reader, coordinator, leader};
+use crate::support::{directory, join_thread, wait_until};
+use crate::transactions::{Reader, TransactionalProducer, coordinator, leader};
 
 const TOPICS: [&str; 4] = ["a", "b", "c", "d"];
-const LOADERS: u32 = 3;
+const PRODUCERS: u32 = 3;
 /// The transaction timeout, after which the coordinator aborts an open transaction.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The outcome of a transaction, as its producer knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
+enum Outcome {
     Committed,
     /// Aborted, or abandoned without EndTxn.
     Dropped,
@@ -38,7 +38,7 @@ enum Fate {
 struct Transaction {
     /// The topic and the value of each record, in send order.
     numbers: Vec<(&'static str, u32)>,
-    fate: Fate,
+    outcome: Outcome,
 }
 
 fn setting(name: &str) -> Option<u64> {
@@ -88,7 +88,7 @@ fn start(dir: &Path) -> (Vec<Process>, Vec<SocketAddr>) {
 
 /// Runs transactions until `is_over` is set. Each value encodes its producer, its transaction and its position in it.
 fn load(nodes: &[SocketAddr], by: u32, mut random: Random, is_over: &AtomicBool) -> Vec<Transaction> {
-    let mut loader = Loader::new(nodes, &format!("loader-{by}"), TIMEOUT);
+    let mut loader = TransactionalProducer::new(nodes, &format!("loader-{by}"), TIMEOUT);
     let mut transactions = Vec::new();
     // Relaxed: the flag only requests a stop and publishes no data.
     while !is_over.load(Ordering::Relaxed) {
@@ -96,18 +96,18 @@ fn load(nodes: &[SocketAddr], by: u32, mut random: Random, is_over: &AtomicBool)
         let count = 2 + random.below(4) as u32;
         let numbers: Vec<_> = (first..first + count).map(|number| (random.pick(&TOPICS), number)).collect();
         let fate = run(&mut loader, &numbers, &mut random);
-        transactions.push(Transaction { numbers, fate });
+        transactions.push(Transaction { numbers, outcome: fate });
     }
     transactions
 }
 
-fn run(loader: &mut Loader, numbers: &[(&'static str, u32)], random: &mut Random) -> Fate {
+fn run(loader: &mut TransactionalProducer, numbers: &[(&'static str, u32)], random: &mut Random) -> Outcome {
     let topics: BTreeSet<_> = numbers.iter().map(|(topic, _)| *topic).collect();
     let is_open = topics.iter().all(|topic| loader.add(topic) == 0);
     if !is_open || !numbers.iter().all(|(topic, number)| loader.send(topic, *number) == 0) {
         // The transaction has timed out.
-        loader.begin();
-        return Fate::Dropped;
+        loader.init_producer_id();
+        return Outcome::Dropped;
     }
     match random.below(8) {
         // The producer restarts with a new epoch while a record is in flight. The record may arrive before or after the
@@ -120,21 +120,21 @@ fn run(loader: &mut Loader, numbers: &[(&'static str, u32)], random: &mut Random
                 thread::sleep(held_up);
                 late.send(topic, number)
             });
-            loader.begin();
-            joined("the delayed send to finish", sending);
-            Fate::Dropped
+            loader.init_producer_id();
+            join_thread("the delayed send to finish", sending);
+            Outcome::Dropped
         }
         // Abandon the transaction, so that the coordinator must abort it after the timeout.
         2 => {
             let (nodes, name) = (loader.nodes.clone(), format!("heir-{}", numbers[0].1));
-            *loader = Loader::new(&nodes, &name, TIMEOUT);
-            Fate::Dropped
+            *loader = TransactionalProducer::new(&nodes, &name, TIMEOUT);
+            Outcome::Dropped
         }
-        3 | 4 if loader.end(false) == 0 => Fate::Dropped,
-        _ if loader.end(true) == 0 => Fate::Committed,
+        3 | 4 if loader.end(false) == 0 => Outcome::Dropped,
+        _ if loader.end(true) == 0 => Outcome::Committed,
         _ => {
-            loader.begin();
-            Fate::Unknown
+            loader.init_producer_id();
+            Outcome::Unknown
         }
     }
 }
@@ -148,14 +148,14 @@ fn transactions_stay_atomic_while_nodes_are_killed() {
     let dir = memory();
     let (mut processes, nodes) = start(dir.path());
     for topic in TOPICS {
-        until("the topic to be created", || {
+        wait_until("the topic to be created", || {
             let made = ask(nodes[0], METADATA, 4, &metadata_v4(&[topic], true));
-            made.is_ok() && crate::cluster::Known::ask_of(nodes[0], topic).is_ok_and(|known| known.leader.is_some())
+            made.is_ok() && crate::cluster::Metadata::ask_of(nodes[0], topic).is_ok_and(|known| known.leader.is_some())
         });
     }
 
     let (is_over, is_read) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    let loaders: Vec<_> = (1..=LOADERS)
+    let loaders: Vec<_> = (1..=PRODUCERS)
         .map(|by| {
             let (nodes, random, is_over) = (nodes.clone(), Random::new(random.next()), Arc::clone(&is_over));
             thread::spawn(move || load(&nodes, by, random, &is_over))
@@ -168,7 +168,7 @@ fn transactions_stay_atomic_while_nodes_are_killed() {
             while !is_read.load(Ordering::Relaxed) {
                 reader.read();
             }
-            until("all transactions to end", || reader.read());
+            wait_until("all transactions to end", || reader.read());
             reader.numbers
         })
     });
@@ -176,13 +176,13 @@ fn transactions_stay_atomic_while_nodes_are_killed() {
     let (since, mut kills) = (Instant::now(), 0);
     while since.elapsed() < lasts {
         thread::sleep(Duration::from_millis(1000 + random.below(3000)));
-        let most_wanted = match random.below(3) {
+        let target = match random.below(3) {
             0 => coordinator(&nodes),
             1 => leader(&nodes, random.pick(&TOPICS)),
             _ => random.pick(&nodes),
         };
         let process =
-            &mut processes[nodes.iter().position(|node| *node == most_wanted).expect("the target is one of the nodes")];
+            &mut processes[nodes.iter().position(|node| *node == target).expect("the target is one of the nodes")];
         // Dropping the daemon sends SIGKILL.
         drop(process.daemon.take());
         kills += 1;
@@ -190,21 +190,22 @@ fn transactions_stay_atomic_while_nodes_are_killed() {
         process.start();
     }
     is_over.store(true, Ordering::Relaxed);
-    let transactions: Vec<_> = loaders.into_iter().flat_map(|loader| joined("a producer to finish", loader)).collect();
+    let transactions: Vec<_> =
+        loaders.into_iter().flat_map(|loader| join_thread("a producer to finish", loader)).collect();
     is_read.store(true, Ordering::Relaxed);
-    let seen = readers.map(|reader| joined("a reader to finish", reader));
+    let seen = readers.map(|reader| join_thread("a reader to finish", reader));
 
-    let of = |fate| transactions.iter().filter(|transaction| transaction.fate == fate).count();
+    let of = |fate| transactions.iter().filter(|transaction| transaction.outcome == fate).count();
     println!(
         "{kills} nodes killed; {} transactions committed, {} dropped, {} unknown",
-        of(Fate::Committed),
-        of(Fate::Dropped),
-        of(Fate::Unknown),
+        of(Outcome::Committed),
+        of(Outcome::Dropped),
+        of(Outcome::Unknown),
     );
     let mut places = BTreeMap::new();
     for (topic, numbers) in TOPICS.into_iter().zip(&seen) {
         let mut again = Reader::new(&nodes, topic);
-        until("the second read to finish", || again.read());
+        wait_until("the second read to finish", || again.read());
         assert_eq!(again.numbers, *numbers, "a later reader of {topic} got different records");
         let mut last = BTreeMap::new();
         for number in numbers {
@@ -213,15 +214,15 @@ fn transactions_stay_atomic_while_nodes_are_killed() {
             places.insert(*number, topic);
         }
     }
-    for Transaction { numbers, fate } in &transactions {
+    for Transaction { numbers, outcome: fate } in &transactions {
         let there: Vec<_> = numbers.iter().filter(|(topic, number)| places.remove(number) == Some(*topic)).collect();
         let is_right = match fate {
-            Fate::Committed => there.len() == numbers.len(),
-            Fate::Dropped => there.is_empty(),
-            Fate::Unknown => there.is_empty() || there.len() == numbers.len(),
+            Outcome::Committed => there.len() == numbers.len(),
+            Outcome::Dropped => there.is_empty(),
+            Outcome::Unknown => there.is_empty() || there.len() == numbers.len(),
         };
         assert!(is_right, "the transaction {numbers:x?} is {fate:?}, but the readers got {there:x?}");
     }
     assert!(places.is_empty(), "the readers got uncommitted records {places:x?}");
-    assert!(of(Fate::Committed) > 0 && of(Fate::Dropped) > 0 && kills > 0);
+    assert!(of(Outcome::Committed) > 0 && of(Outcome::Dropped) > 0 && kills > 0);
 }

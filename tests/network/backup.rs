@@ -7,14 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use headwater::fs::Simulated;
-use headwater::{Broker, Cluster, Record};
+use headwater::{Broker, ClusterConfig, Record};
 
 use crate::cli::run;
 use crate::daemon::Daemon;
 use crate::support::{
-    PATIENCE, builder_on, close, directory, joined, open_dir, open_on, partition_of, small_topic, until,
+    TEST_TIMEOUT, builder_on, close, directory, join_thread, open_dir, open_on, partition_of, small_topic, wait_until,
 };
-use crate::transactions::{Loader, Reader};
+use crate::transactions::{Reader, TransactionalProducer};
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("a plain path")
@@ -92,7 +92,7 @@ fn commands_apply_corruption_policy_and_report_skips() {
     }
     let mut daemon = Daemon::start(&["serve", "--dir", data, "--listen", "127.0.0.1:0", "--on-damage", "skip"]);
     assert_eq!(run(&["consume", "t", "--broker", &daemon.address().to_string()]).1, "first\nthird\n");
-    let alert = joined("an alert", std::thread::spawn(move || daemon.told("alert ")));
+    let alert = join_thread("an alert", std::thread::spawn(move || daemon.wait_for_line("alert ")));
     assert!(alert.contains("offsets 1..2 of t-0"), "{alert}");
 }
 
@@ -127,9 +127,9 @@ fn verify_exit_code_matches_opening_the_directory() {
 fn committed_numbers(broker: &Broker, topic: &str) -> Vec<u32> {
     let port = broker.listen("127.0.0.1:0").expect("a port");
     // A new instance of the producer aborts the transaction that the copy has open.
-    Loader::new(&[port.addr()], "loader", PATIENCE);
+    TransactionalProducer::new(&[port.addr()], "loader", TEST_TIMEOUT);
     let mut reader = Reader::new(&[port.addr()], topic);
-    until("all records to be read", || reader.read());
+    wait_until("all records to be read", || reader.read());
     reader.numbers
 }
 
@@ -140,7 +140,7 @@ fn transaction_is_atomic_in_a_backup() {
     // Topics are copied in name order, so one of these is copied before the transaction log and one after it.
     let topics = ["A", "b"].map(|name| small_topic(&broker, name).name().to_string());
     let port = broker.listen("127.0.0.1:0").expect("a port");
-    let loader = Mutex::new(Loader::new(&[port.addr()], "loader", PATIENCE));
+    let loader = Mutex::new(TransactionalProducer::new(&[port.addr()], "loader", TEST_TIMEOUT));
     // Each transaction takes three steps and writes its number to both topics. Those with odd numbers are aborted.
     let steps = Arc::new(AtomicU32::new(0));
     let (taken, names) = (Arc::clone(&steps), topics.clone());
@@ -179,7 +179,7 @@ fn cluster_node_rejects_backup_and_agrees_with_verify() {
     let dir = directory();
     let (data, copy) = (dir.path().join("data"), dir.path().join("copy"));
     let open = || {
-        let cluster = Cluster::new("a", "127.0.0.1:0").insecure();
+        let cluster = ClusterConfig::new("a", "127.0.0.1:0").insecure();
         Broker::builder().data_dir(&data).min_free_bytes(0).cluster(cluster).open()
     };
     let node = open().expect("a node");

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use headwater::{Broker, Principal, Record};
 
-use crate::support::{directory, until};
+use crate::support::{directory, wait_until};
 
 pub(crate) fn program(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_headwater"));
@@ -17,10 +17,10 @@ pub(crate) fn program(arguments: &[&str]) -> Command {
 
 /// Runs a command to completion and returns its exit code, stdout and stderr.
 pub(crate) fn run(arguments: &[&str]) -> (i32, String, String) {
-    ended(&program(arguments).output().expect("run headwater"))
+    decode_output(&program(arguments).output().expect("run headwater"))
 }
 
-pub(crate) fn ended(output: &Output) -> (i32, String, String) {
+pub(crate) fn decode_output(output: &Output) -> (i32, String, String) {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("the output is UTF-8");
     (output.status.code().expect("the process was not killed by a signal"), text(&output.stdout), text(&output.stderr))
 }
@@ -307,7 +307,7 @@ fn full_disk_error_names_the_file() {
     assert!(code == 1 && told.contains("/dev/full: No space left"), "{code}: {told}");
     let mut consume = program(&[&["consume", "orders"], &target[..]].concat());
     let full = std::fs::File::create("/dev/full").unwrap();
-    let (code, _, told) = ended(&consume.stdout(full).output().unwrap());
+    let (code, _, told) = decode_output(&consume.stdout(full).output().unwrap());
     assert!(code == 1 && told.contains("No space left"), "{code}: {told}");
 }
 
@@ -331,7 +331,7 @@ fn ctrl_c_stops_group_follow_and_commits_printed_records() {
     let mut lines = BufReader::new(consume.stdout.take().unwrap()).lines();
     assert_eq!(lines.next().unwrap().unwrap(), "paid");
     interrupt(&consume);
-    assert_eq!(ended(&consume.wait_with_output().unwrap()), (0, String::new(), String::new()));
+    assert_eq!(decode_output(&consume.wait_with_output().unwrap()), (0, String::new(), String::new()));
     assert_eq!(broker.group("billing").offsets().unwrap()[0].offset, 1);
     assert_eq!(broker.group("billing").describe().unwrap().members, []);
 }
@@ -362,7 +362,7 @@ fn ctrl_c_stops_import_and_reports_imported_count() {
     interrupt(&import);
     while input.write_all(lines.as_bytes()).is_ok() {}
     drop(input);
-    let (code, _, told) = ended(&import.wait_with_output().unwrap());
+    let (code, _, told) = decode_output(&import.wait_with_output().unwrap());
     let end = broker.topic("numbers").open().unwrap().offsets(0).unwrap().end;
     assert!(
         code == 130 && told.contains(&format!("; {end} records before that were imported")),
@@ -466,7 +466,7 @@ fn closed_stdout_pipe_exits_with_success() {
     let mut line = String::new();
     BufReader::new(consume.stdout.take().unwrap()).read_line(&mut line).unwrap();
     assert_eq!(line.len(), 101);
-    assert_eq!(ended(&consume.wait_with_output().unwrap()), (0, String::new(), String::new()));
+    assert_eq!(decode_output(&consume.wait_with_output().unwrap()), (0, String::new(), String::new()));
 }
 
 #[test]
@@ -486,7 +486,7 @@ fn produce_sends_stdin_lines_as_they_arrive() {
     assert_eq!((record.key(), record.value()), (Some(&b"k"[..]), &b"one"[..]));
     input.write_all(b"k:two").unwrap();
     drop(input);
-    let (code, lines, _) = ended(&produce.wait_with_output().unwrap());
+    let (code, lines, _) = decode_output(&produce.wait_with_output().unwrap());
     let place = |offset| format!("{{\"topic\":\"orders\",\"partition\":0,\"offset\":{offset}}}\n");
     assert_eq!((code, lines), (0, place(0) + &place(1)));
 
@@ -494,7 +494,7 @@ fn produce_sends_stdin_lines_as_they_arrive() {
     let mut produce = program(&["produce", "orders", "--separator", ":", "--broker", &port.addr().to_string()]);
     let mut produce = produce.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     produce.stdin.take().unwrap().write_all(b"k:three\nk:four\nnone\nk:five\n").unwrap();
-    let (code, _, told) = ended(&produce.wait_with_output().unwrap());
+    let (code, _, told) = decode_output(&produce.wait_with_output().unwrap());
     assert!(code == 2 && told.contains("line 3, and 2 records before it were sent"), "{code}: {told}");
     assert_eq!(orders.offsets(0).unwrap(), 0..4);
 }
@@ -506,7 +506,7 @@ fn perf_reports_and_plots_without_leaving_other_files() {
         [("produce", "a.png", &b"\x89PNG\r\n"[..]), ("consume", "b.svg", b"<svg "), ("ring", "c.png", b"\x89PNG\r\n")]
     {
         let mut perf = program(&["perf", what, "--records", "1000", "--plot", picture, "--json"]);
-        let (code, line, told) = ended(&perf.current_dir(dir.path()).output().unwrap());
+        let (code, line, told) = decode_output(&perf.current_dir(dir.path()).output().unwrap());
         assert_eq!((code, &*told), (0, ""), "perf {what}");
         let report: serde_json::Value = serde_json::from_str(&line).expect("an object");
         assert_eq!(report["records"], 1000);
@@ -524,9 +524,9 @@ fn interrupted_perf_prints_partial_report_and_exits_130() {
     let dir = directory();
     let mut perf = program(&["perf", "produce", "--records", "1000000000", "--acks", "appended", "--json"]);
     let perf = perf.current_dir(dir.path()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    until("perf has created its directory", || std::fs::read_dir(dir.path()).unwrap().count() > 0);
+    wait_until("perf has created its directory", || std::fs::read_dir(dir.path()).unwrap().count() > 0);
     interrupt(&perf);
-    let (code, line, told) = ended(&perf.wait_with_output().unwrap());
+    let (code, line, told) = decode_output(&perf.wait_with_output().unwrap());
     assert!(code == 130 && line.contains("\"records\":") && told.contains("stopped"), "{code}: {told}");
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use headwater::fs::Simulated;
 use headwater::{Broker, TopicConfig};
 
-use crate::support::{PATIENCE, builder_on};
+use crate::support::{TEST_TIMEOUT, builder_on};
 
 pub(crate) const PRODUCE: i16 = 0;
 pub(crate) const FETCH: i16 = 1;
@@ -20,9 +20,9 @@ pub(crate) struct Client<S = TcpStream>(pub(crate) S);
 
 impl Client {
     pub(crate) fn connect(address: SocketAddr) -> Self {
-        let stream = TcpStream::connect_timeout(&address, PATIENCE).expect("connected");
-        stream.set_read_timeout(Some(PATIENCE)).expect("the timeout is not zero");
-        stream.set_write_timeout(Some(PATIENCE)).expect("the timeout is not zero");
+        let stream = TcpStream::connect_timeout(&address, TEST_TIMEOUT).expect("connected");
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).expect("the timeout is not zero");
+        stream.set_write_timeout(Some(TEST_TIMEOUT)).expect("the timeout is not zero");
         Self(stream)
     }
 }

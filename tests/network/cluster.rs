@@ -9,11 +9,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use headwater::{Broker, Cluster, Port};
+use headwater::{Broker, ClusterConfig, Listener};
 
 use crate::client::{FETCH, METADATA, PRODUCE, fetch_v4, frame, metadata_v4, produce_v3};
 use crate::ports::addresses;
-use crate::support::{PATIENCE, joined, until};
+use crate::support::{TEST_TIMEOUT, join_thread, wait_until};
 
 pub(crate) const FIND_COORDINATOR: i16 = 10;
 const HEARTBEAT: i16 = 12;
@@ -24,31 +24,31 @@ const NOT_COORDINATOR: i16 = 16;
 const UNKNOWN_MEMBER_ID: i16 = 25;
 
 /// Opens three nodes with a Kafka listener each, creates `orders`, and waits until every node knows all listeners.
-pub(crate) fn open() -> Vec<(Port, Broker)> {
+pub(crate) fn open() -> Vec<(Listener, Broker)> {
     let seeds = addresses(3);
     let open = |(name, address): (&str, &String)| {
-        let cluster = Cluster::new(name, address).seeds(&seeds).bootstrap_expect(3).insecure();
+        let cluster = ClusterConfig::new(name, address).seeds(&seeds).bootstrap_expect(3).insecure();
         let broker = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
         (broker.listen("127.0.0.1:0").expect("a port"), broker)
     };
     let nodes: Vec<_> = ["a", "b", "c"].into_iter().zip(&seeds).map(open).collect();
     nodes[0].1.topic("orders").create().expect("created");
-    until("every node to know all nodes and the leader", || {
+    wait_until("every node to know all nodes and the leader", || {
         nodes.iter().all(|(port, _)| {
-            Known::ask(port.addr()).is_ok_and(|known| known.nodes.len() == 3 && known.leader.is_some())
+            Metadata::ask(port.addr()).is_ok_and(|known| known.nodes.len() == 3 && known.leader.is_some())
         })
     });
     nodes
 }
 
 /// A node's Metadata response: the brokers, the cluster ID, and the leader of partition 0 of one topic.
-pub(crate) struct Known {
+pub(crate) struct Metadata {
     nodes: Vec<SocketAddr>,
     cluster: String,
     pub(crate) leader: Option<SocketAddr>,
 }
 
-impl Known {
+impl Metadata {
     fn ask(address: SocketAddr) -> io::Result<Self> {
         Self::ask_of(address, "orders")
     }
@@ -78,9 +78,9 @@ impl Known {
 }
 
 /// A cursor over the bytes of a response.
-pub(crate) struct Answer(io::Cursor<Vec<u8>>);
+pub(crate) struct Response(io::Cursor<Vec<u8>>);
 
-impl Answer {
+impl Response {
     pub(crate) fn number<const BYTES: usize>(&mut self) -> i64 {
         let mut bytes = [0; BYTES];
         self.0.read_exact(&mut bytes).expect("the response is not truncated");
@@ -102,15 +102,15 @@ impl Answer {
 }
 
 /// Sends one request on a new connection and returns the response.
-pub(crate) fn ask(address: SocketAddr, key: i16, version: i16, body: &[u8]) -> io::Result<Answer> {
-    let mut stream = TcpStream::connect_timeout(&address, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+pub(crate) fn ask(address: SocketAddr, key: i16, version: i16, body: &[u8]) -> io::Result<Response> {
+    let mut stream = TcpStream::connect_timeout(&address, TEST_TIMEOUT)?;
+    stream.set_read_timeout(Some(TEST_TIMEOUT))?;
     stream.write_all(&frame(key, version, 1, body))?;
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
     let mut answer = vec![0; u32::from_be_bytes(length) as usize];
     stream.read_exact(&mut answer)?;
-    let mut answer = Answer(io::Cursor::new(answer));
+    let mut answer = Response(io::Cursor::new(answer));
     assert_eq!(answer.number::<4>(), 1, "wrong correlation ID");
     Ok(answer)
 }
@@ -122,16 +122,16 @@ struct Client {
 }
 
 impl Client {
-    fn of(nodes: &[(Port, Broker)]) -> Self {
+    fn of(nodes: &[(Listener, Broker)]) -> Self {
         Self { nodes: nodes.iter().map(|(port, _)| port.addr()).collect(), leader: None }
     }
 
     /// Calls `act` with the leader's address until it succeeds, and refreshes the leader after each failure.
     fn at_leader<T>(&mut self, mut act: impl FnMut(SocketAddr) -> io::Result<Result<T, i64>>) -> T {
         let mut done = None;
-        until("the request to succeed at the leader", || {
-            let told = || self.nodes.iter().find_map(|node| Known::ask(*node).ok()?.leader);
-            self.leader = self.leader.or_else(told);
+        wait_until("the request to succeed at the leader", || {
+            let find_leader = || self.nodes.iter().find_map(|node| Metadata::ask(*node).ok()?.leader);
+            self.leader = self.leader.or_else(find_leader);
             done = self.leader.and_then(|leader| act(leader).ok()?.ok());
             if done.is_none() {
                 self.leader = None;
@@ -223,17 +223,17 @@ fn idempotent_producer_and_consumer_survive_leader_failover() {
         let offset = producer.at_leader(|leader| produce(leader, &records));
         assert_eq!(offset, i64::from(number), "the record has the wrong offset");
     }
-    assert_eq!(joined("the consumer to read all records", consumer), (0..RECORDS).collect::<Vec<_>>());
-    joined("the first leader to stop", ending.expect("the shutdown was started"));
+    assert_eq!(join_thread("the consumer to read all records", consumer), (0..RECORDS).collect::<Vec<_>>());
+    join_thread("the first leader to stop", ending.expect("the shutdown was started"));
 }
 
 #[test]
 fn nodes_agree_on_leader_and_coordinator_and_others_reject() {
     let nodes = open();
-    let known: Vec<_> = nodes.iter().map(|(port, _)| Known::ask(port.addr()).expect("a response")).collect();
+    let known: Vec<_> = nodes.iter().map(|(port, _)| Metadata::ask(port.addr()).expect("a response")).collect();
     assert!(known.iter().all(|other| (&other.cluster, &other.nodes) == (&known[0].cluster, &known[0].nodes)));
     let producers = || nodes.iter().map(|(port, _)| produce(port.addr(), &batch(-1, 0)).expect("a response"));
-    until("exactly one leader", || {
+    wait_until("exactly one leader", || {
         let refused = producers().filter(|produced| *produced == Err(NOT_LEADER_OR_FOLLOWER.into()));
         refused.count() == 2
     });
@@ -247,9 +247,9 @@ fn nodes_agree_on_leader_and_coordinator_and_others_reject() {
             (error == 0).then(|| format!("{host}:{port}"))
         })
     };
-    until("all nodes to agree on the coordinator", || {
+    wait_until("all nodes to agree on the coordinator", || {
         let named: Vec<_> = coordinators().collect();
-        let heard = |(port, _): &(Port, Broker)| {
+        let heard = |(port, _): &(Listener, Broker)| {
             let heartbeat = [&name[..], &[0; 4], b"\0\x01m"].concat();
             let code = ask(port.addr(), HEARTBEAT, 0, &heartbeat).expect("a response").number::<2>();
             let is_it = named[0] == Some(port.addr().to_string());
@@ -265,6 +265,6 @@ fn leader_without_quorum_rejects_fetches() {
     let mut nodes = open();
     let leader = Client::of(&nodes).at_leader(|leader| Ok(fetch(leader, 0)?.map(|_| leader)));
     nodes.retain(|(port, _)| port.addr() == leader);
-    until("the fetch to fail", || fetch(leader, 0).expect("a response").is_err());
-    until("the metadata to have no leader", || Known::ask(leader).expect("a response").leader.is_none());
+    wait_until("the fetch to fail", || fetch(leader, 0).expect("a response").is_err());
+    wait_until("the metadata to have no leader", || Metadata::ask(leader).expect("a response").leader.is_none());
 }

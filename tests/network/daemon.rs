@@ -8,17 +8,17 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
-use headwater::{Broker, Ended};
+use headwater::{Broker, ShutdownKind};
 
 #[cfg(unix)]
 use crate::cli::{program, run};
 use crate::client::{Client, METADATA, metadata_v4};
-use crate::support::{directory, joined, until};
+use crate::support::{directory, join_thread, wait_until};
 
 /// A child process that is killed on drop.
-struct Ending(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Ending {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -26,7 +26,7 @@ impl Drop for Ending {
 }
 
 /// A running `headwater serve` process and the lines of its stdout.
-pub(crate) struct Daemon(Ending, Lines<BufReader<ChildStdout>>);
+pub(crate) struct Daemon(KillOnDrop, Lines<BufReader<ChildStdout>>);
 
 impl Daemon {
     pub(crate) fn start(arguments: &[&str]) -> Self {
@@ -34,19 +34,19 @@ impl Daemon {
         let command = command.args(arguments).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("start headwater");
         let lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
-        Self(Ending(child), lines)
+        Self(KillOnDrop(child), lines)
     }
 
     /// Waits for the next `listening` line and returns its address.
     pub(crate) fn address(&mut self) -> SocketAddr {
-        self.told("listening ").parse().expect("an address")
+        self.wait_for_line("listening ").parse().expect("an address")
     }
 
     /// Waits for the next stdout line that starts with `prefix`, and returns the rest of that line.
-    pub(crate) fn told(&mut self, words: &str) -> String {
+    pub(crate) fn wait_for_line(&mut self, prefix: &str) -> String {
         let mut lines = self.1.by_ref().map(|line| line.expect("a line"));
-        let told = lines.find_map(|line| line.strip_prefix(words).map(str::to_owned));
-        told.unwrap_or_else(|| panic!("the daemon printed no line that starts with {words:?}"))
+        let told = lines.find_map(|line| line.strip_prefix(prefix).map(str::to_owned));
+        told.unwrap_or_else(|| panic!("the daemon printed no line that starts with {prefix:?}"))
     }
 
     fn stop(mut self) {
@@ -69,7 +69,7 @@ fn sigterm_shuts_daemon_down_cleanly() {
 
     let orders = Broker::open(path).unwrap().topic("orders").open().unwrap();
     let ended: Vec<_> = orders.recovery().map(|report| report.ended).collect();
-    assert_eq!(ended, [Ended::Closed; 2]);
+    assert_eq!(ended, [ShutdownKind::Closed; 2]);
 }
 
 #[test]
@@ -102,13 +102,13 @@ fn exhausted_disk_budget_rejects_writes_and_prints_alert() {
     let (code, _, told) = run(&["import", file.to_str().unwrap(), "--topic", "orders", "--broker", &address]);
     std::fs::remove_file(file).unwrap();
     assert!(code == 1 && told.contains("disk budget of 1048576 bytes"), "{code}: {told}");
-    let alert = joined("an alert comes", thread::spawn(move || daemon.told("alert ")));
+    let alert = join_thread("an alert comes", thread::spawn(move || daemon.wait_for_line("alert ")));
     assert!(alert.contains("disk budget's 1048576 bytes"), "{alert}");
 }
 
 /// A cluster of three daemons on this machine.
 #[cfg(unix)]
-struct Three {
+struct ThreeNodes {
     dir: tempfile::TempDir,
     /// The `--cluster` address of each node.
     peers: [String; 3],
@@ -117,7 +117,7 @@ struct Three {
 }
 
 #[cfg(unix)]
-impl Three {
+impl ThreeNodes {
     const NAMES: [&str; 3] = ["a", "b", "c"];
 
     fn start() -> Self {
@@ -125,9 +125,9 @@ impl Three {
         let peers = listeners.map(|listener| listener.local_addr().expect("the listener is bound").to_string());
         let mut three = Self { dir: directory(), peers, daemons: Vec::new() };
         three.daemons = (0..3).map(|at| three.serve(at, &[])).collect();
-        until("all are up", || three.states(0) == ["up"; 3]);
+        wait_until("all are up", || three.states(0) == ["up"; 3]);
         // A node's ID can be listed before its name has been replicated.
-        until("all have names", || three.nodes(0).iter().all(|node| node["name"].is_string()));
+        wait_until("all have names", || three.nodes(0).iter().all(|node| node["name"].is_string()));
         three
     }
 
@@ -142,13 +142,13 @@ impl Three {
     }
 
     /// Runs a command against node `at`, and returns its exit code, stdout and stderr.
-    fn ask(&self, at: usize, words: &str) -> (i32, String, String) {
+    fn run_at(&self, at: usize, words: &str) -> (i32, String, String) {
         let words = format!("{words} --broker {}", self.daemons[at].0);
         run(&words.split(' ').collect::<Vec<_>>())
     }
 
     fn nodes(&self, at: usize) -> Vec<serde_json::Value> {
-        let (_, lines, _) = self.ask(at, "cluster status --json");
+        let (_, lines, _) = self.run_at(at, "cluster status --json");
         lines.lines().map(|line| serde_json::from_str(line).expect("an object")).collect()
     }
 
@@ -164,37 +164,37 @@ impl Three {
 #[test]
 #[cfg(unix)]
 fn cluster_leave_removes_live_node_and_rejects_down_node() {
-    let mut three = Three::start();
-    assert!(three.nodes(0).iter().map(|node| node["name"].as_str()).eq(Three::NAMES.map(Some)));
-    let (code, _, told) = three.ask(0, "cluster leave --node d");
+    let mut three = ThreeNodes::start();
+    assert!(three.nodes(0).iter().map(|node| node["name"].as_str()).eq(ThreeNodes::NAMES.map(Some)));
+    let (code, _, told) = three.run_at(0, "cluster leave --node d");
     assert!(code == 3 && told.contains("\"d\""), "{code}: {told}");
 
     // The request goes to the leaving node, so the client must learn of the removal from another node.
-    let (code, said, told) = three.ask(2, "cluster leave --node c");
+    let (code, said, told) = three.run_at(2, "cluster leave --node c");
     assert!(code == 0 && said.starts_with("c has left"), "{code}: {told}");
     assert_eq!(three.states(0), ["up"; 2]);
 
     three.daemons.truncate(1);
-    until("b is down", || three.states(0) == ["up", "down"]);
-    let (code, _, told) = three.ask(0, "cluster leave --node b");
+    wait_until("b is down", || three.states(0) == ["up", "down"]);
+    let (code, _, told) = three.run_at(0, "cluster leave --node b");
     assert!(code == 6 && told.contains("cluster remove b"), "{code}: {told}");
 }
 
 #[test]
 #[cfg(unix)]
 fn cluster_remove_and_recover_alone_handle_lost_nodes() {
-    let mut three = Three::start();
+    let mut three = ThreeNodes::start();
     three.daemons.truncate(2);
-    assert_eq!(three.ask(0, "cluster remove c --json").1, "{\"node\":3,\"name\":\"c\",\"done\":\"removed\"}\n");
+    assert_eq!(three.run_at(0, "cluster remove c --json").1, "{\"node\":3,\"name\":\"c\",\"done\":\"removed\"}\n");
     assert_eq!(three.states(1), ["up"; 2]);
-    assert_eq!(three.ask(0, "topics create orders").0, 0);
-    until("the second node lists the topic", || three.ask(1, "topics --json").1.contains("orders"));
+    assert_eq!(three.run_at(0, "topics create orders").0, 0);
+    wait_until("the second node lists the topic", || three.run_at(1, "topics --json").1.contains("orders"));
 
     let lost = three.nodes(0)[0]["cluster"].as_str().expect("an id").to_owned();
     three.daemons.clear();
     let left = three.serve(1, &["--recover-alone", &lost]);
     three.daemons.push(left);
-    until("the recovered node accepts writes", || three.ask(0, "produce orders paid").0 == 0);
+    wait_until("the recovered node accepts writes", || three.run_at(0, "produce orders paid").0 == 0);
     assert!(three.nodes(0).iter().map(|node| node["name"].as_str()).eq([Some("b")]));
     assert_ne!(three.nodes(0)[0]["cluster"], *lost);
 }
@@ -203,8 +203,8 @@ fn cluster_remove_and_recover_alone_handle_lost_nodes() {
 #[test]
 #[cfg(unix)]
 fn produce_and_consume_survive_restart_of_each_node() {
-    let mut three = Three::start();
-    assert_eq!(three.ask(1, "topics create orders --partitions 6").0, 0);
+    let mut three = ThreeNodes::start();
+    assert_eq!(three.run_at(1, "topics create orders --partitions 6").0, 0);
     let all = three.daemons.iter().map(|(address, _)| address.as_str()).collect::<Vec<_>>().join(",");
     let start = |words: &str| {
         let words = format!("{words} --broker {all}");
@@ -215,7 +215,7 @@ fn produce_and_consume_survive_restart_of_each_node() {
     let consuming = ["consume orders --follow", "consume orders --follow --group billing"].map(start);
     let mut readers = consuming.map(|mut child| {
         let lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
-        (Ending(child), lines.map(|line| line.expect("a line")))
+        (KillOnDrop(child), lines.map(|line| line.expect("a line")))
     });
     let mut input = producing.stdin.take().expect("stdin is piped");
     let mut send = |numbers: std::ops::Range<u32>| {
@@ -238,13 +238,13 @@ fn produce_and_consume_survive_restart_of_each_node() {
         while !missing.is_empty() {
             missing.remove(&group.next().expect("the group consumer is still running"));
         }
-        until("the stopped node is out of sync", || {
+        wait_until("the stopped node is out of sync", || {
             three.in_sync(0).into_iter().eq((0..3).map(|node| if node == at { 0 } else { 6 }))
         });
         let again = three.serve(at, &[]);
         three.daemons.insert(at, again);
-        until("all are up", || three.states(at) == ["up"; 3]);
-        until("the restarted node is in sync", || three.in_sync(at) == [6; 3]);
+        wait_until("all are up", || three.states(at) == ["up"; 3]);
+        wait_until("the restarted node is in sync", || three.in_sync(at) == [6; 3]);
     }
     drop(input);
     assert!(producing.wait().expect("wait for the producer").success());

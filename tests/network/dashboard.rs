@@ -6,19 +6,19 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use headwater::{
-    Acl, Broker, Cluster, Operation, Principal, Quota, QuotaEntity, Record, Resource, Start, Timestamp, TopicName,
+    Acl, Broker, ClusterConfig, Operation, Principal, Quota, QuotaEntity, Record, Resource, Start, Timestamp, TopicName,
 };
 use serde_json::{Value, json};
 
 use crate::client::{API_VERSIONS, Client, frame_of};
 use crate::observe::ask;
-use crate::support::until;
+use crate::support::wait_until;
 
 /// A name that would run a script if the browser treated it as HTML.
 const HOSTILE: &str = "<script>alert(1)</script>\"'&";
 
 /// Starts a broker and its web UI. The topic `orders` has two partitions, with 100 records in the first.
-fn shown() -> (Broker, headwater::MetricsPort) {
+fn broker_with_ui() -> (Broker, headwater::MetricsListener) {
     let broker = Broker::in_memory().expect("a broker");
     let orders = broker.topic("orders").partitions(2).create().expect("a topic");
     let values: Vec<String> = (0..100).map(|number| format!("{{\"n\":{number}}}")).collect();
@@ -37,15 +37,15 @@ fn get(address: SocketAddr, path: &str) -> String {
 }
 
 /// Requests `/api/{path}` and returns the status code and the body.
-fn said(address: SocketAddr, path: &str) -> (u16, Value) {
+fn api_response(address: SocketAddr, path: &str) -> (u16, Value) {
     let answer = get(address, &format!("/api/{path}"));
     let (head, body) = answer.split_once("\r\n\r\n").expect("an answer");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
     (status, serde_json::from_str(body).unwrap_or_else(|_| body.into()))
 }
 
-fn answer(address: SocketAddr, path: &str) -> Value {
-    let (status, answer) = said(address, path);
+fn api_ok(address: SocketAddr, path: &str) -> Value {
+    let (status, answer) = api_response(address, path);
     assert_eq!(status, 200, "{path}: {answer}");
     answer
 }
@@ -58,7 +58,7 @@ fn offsets(records: &Value) -> (u64, u64, usize) {
 
 #[test]
 fn page_and_assets_are_served_with_security_headers() {
-    let (_broker, port) = shown();
+    let (_broker, port) = broker_with_ui();
     let page = get(port.addr(), "/");
     assert!(page.starts_with("HTTP/1.1 200 OK\r\nContent-Type: text/html"), "{page}");
     for header in ["default-src 'none'; script-src 'self'", "no-store", "nosniff", "X-Frame-Options: DENY"] {
@@ -81,28 +81,28 @@ fn page_and_assets_are_served_with_security_headers() {
 
 #[test]
 fn api_reports_overview_topics_and_groups_with_paging() {
-    let (broker, port) = shown();
+    let (broker, port) = broker_with_ui();
     for name in ["a", "b", "c"] {
         broker.topic(name).create().expect("a topic");
     }
-    let billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).instance("till-1");
+    let billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).group_instance_id("till-1");
     let mut billing = billing.max_poll_records(30).build().unwrap();
     billing.poll(Duration::ZERO).unwrap().expect("records").commit().unwrap();
 
-    let all = answer(port.addr(), "overview");
+    let all = api_ok(port.addr(), "overview");
     assert_eq!((&all["topics"], &all["size"]["records"], &all["lag"]), (&json!(4), &json!(100), &json!(70)));
-    let topics = answer(port.addr(), "topics?sort=records&limit=2");
+    let topics = api_ok(port.addr(), "topics?sort=records&limit=2");
     assert_eq!((&topics["matching"], topics["topics"].as_array().unwrap().len()), (&json!(4), 2));
     assert_eq!(topics["topics"][0]["name"], "orders");
-    assert_eq!(answer(port.addr(), "topics?filter=ORD")["matching"], 1);
-    assert_eq!(answer(port.addr(), "topics?skip=3")["topics"].as_array().unwrap().len(), 1);
-    let topic = answer(port.addr(), "topic?name=orders");
+    assert_eq!(api_ok(port.addr(), "topics?filter=ORD")["matching"], 1);
+    assert_eq!(api_ok(port.addr(), "topics?skip=3")["topics"].as_array().unwrap().len(), 1);
+    let topic = api_ok(port.addr(), "topic?name=orders");
     assert_eq!((&topic["partitions"][0]["end"], &topic["groups"][0]["lag"]), (&json!(100), &json!(70)));
     assert_eq!(topic["settings"]["cleanup.policy"], "delete");
 
-    let group = &answer(port.addr(), "groups?filter=BILL")["groups"][0];
+    let group = &api_ok(port.addr(), "groups?filter=BILL")["groups"][0];
     assert_eq!((&group["name"], &group["lag"]), (&json!("billing"), &json!(70)));
-    let group = answer(port.addr(), "group?name=billing");
+    let group = api_ok(port.addr(), "group?name=billing");
     assert_eq!((&group["partitions"][0]["offset"], &group["member_count"]), (&json!(30), &json!(1)));
     assert_eq!(group["partitions"][0]["member"], group["members"][0]["id"]);
     assert_eq!(group["members"][0]["instance"], "till-1");
@@ -112,7 +112,7 @@ fn api_reports_overview_topics_and_groups_with_paging() {
 fn overview_reports_client_ids_and_cluster_nodes() {
     let seed =
         TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("the listener is bound").to_string();
-    let cluster = Cluster::new("a", &seed).seeds([&seed]).bootstrap_expect(1).insecure();
+    let cluster = ClusterConfig::new("a", &seed).seeds([&seed]).bootstrap_expect(1).insecure();
     let broker = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
     broker.topic("orders").create().expect("a topic");
     let (page, port) = (broker.dashboard("127.0.0.1:0").expect("one"), broker.listen("127.0.0.1:0").expect("a port"));
@@ -120,18 +120,18 @@ fn overview_reports_client_ids_and_cluster_nodes() {
     client.0.write_all(&frame_of(HOSTILE, API_VERSIONS, 0, 1, &[])).expect("send the request");
     client.receive();
 
-    let all = answer(page.addr(), "overview");
+    let all = api_ok(page.addr(), "overview");
     assert_eq!((&all["clients"][0]["client_id"], &all["client_count"]), (&json!(HOSTILE), &json!(1)));
     assert_eq!(all["clients"][0]["principal"], "User:ANONYMOUS");
     // Each shard elects its leader separately.
-    until("the node leads all shards", || {
-        let cluster = answer(page.addr(), "overview")["cluster"].take();
+    wait_until("the node leads all shards", || {
+        let cluster = api_ok(page.addr(), "overview")["cluster"].take();
         let leads = |shard: &Value| shard["leader"].is_u64() && shard["leader"] == cluster["node"];
         cluster["members"][0]["name"] == "a" && cluster["shards"].as_array().expect("shards").iter().all(leads)
     });
-    assert_eq!(answer(page.addr(), "topic?name=orders")["partitions"][0]["leader"], "a");
+    assert_eq!(api_ok(page.addr(), "topic?name=orders")["partitions"][0]["leader"], "a");
     drop(client);
-    until("the client is no longer listed", || answer(page.addr(), "overview")["client_count"] == 0);
+    wait_until("the client is no longer listed", || api_ok(page.addr(), "overview")["client_count"] == 0);
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn responses_stay_small_with_many_topics_and_groups() {
         let length = get(page.addr(), &format!("/api/{question}")).len();
         assert!(length < 64 << 10, "{question}: {length} bytes");
     }
-    assert_eq!(answer(page.addr(), "groups?filter=-99&sort=name")["matching"], 11);
+    assert_eq!(api_ok(page.addr(), "groups?filter=-99&sort=name")["matching"], 11);
 }
 
 #[test]
@@ -160,13 +160,13 @@ fn topic_list_opens_topics_after_restart() {
     crate::support::close(broker);
     let broker = Broker::open(dir.path()).expect("a broker");
     let port = broker.dashboard("127.0.0.1:0").expect("a port");
-    assert_eq!(answer(port.addr(), "topics")["topics"][0]["size"]["records"], 1);
+    assert_eq!(api_ok(port.addr(), "topics")["topics"][0]["size"]["records"], 1);
 }
 
 #[test]
 fn records_can_be_paged_by_offset_and_time() {
-    let (_broker, port) = shown();
-    let browse = |question: &str| offsets(&answer(port.addr(), &format!("records?topic=orders&limit=10{question}")));
+    let (_broker, port) = broker_with_ui();
+    let browse = |question: &str| offsets(&api_ok(port.addr(), &format!("records?topic=orders&limit=10{question}")));
     assert_eq!(browse(""), (90, 99, 10), "the newest");
     assert_eq!(browse("&before=90"), (80, 89, 10));
     assert_eq!(browse("&before=3"), (0, 2, 3));
@@ -175,21 +175,21 @@ fn records_can_be_paged_by_offset_and_time() {
     assert_eq!(browse("&from=1000"), (0, 0, 0), "past the log end offset");
     assert_eq!(browse("&partition=1"), (0, 0, 0));
 
-    let records = answer(port.addr(), "records?topic=orders&from=7&limit=2");
+    let records = api_ok(port.addr(), "records?topic=orders&from=7&limit=2");
     assert_eq!((&records["from"], &records["to"], &records["end"]), (&json!(7), &json!(9), &json!(100)));
     assert_eq!(records["records"][0]["value"], json!({ "len": 7, "base64": "eyJuIjo3fQ==" }));
 }
 
 #[test]
 fn large_record_is_truncated_in_list_but_downloadable() {
-    let (broker, port) = shown();
+    let (broker, port) = broker_with_ui();
     let large = vec![b'x'; 300_000];
     let record = Record::new(&large).key(HOSTILE).header(HOSTILE, HOSTILE).partition(1);
     broker.topic("orders").open().unwrap().producer().unwrap().send(record).unwrap();
     let text = |part: &Value| part["base64"].as_str().expect("text").len();
-    let listed = &answer(port.addr(), "records?topic=orders&partition=1")["records"][0];
+    let listed = &api_ok(port.addr(), "records?topic=orders&partition=1")["records"][0];
     assert_eq!((&listed["value"]["len"], text(&listed["value"])), (&json!(300_000), 1368));
-    let whole = answer(port.addr(), "record?topic=orders&partition=1&offset=0");
+    let whole = api_ok(port.addr(), "record?topic=orders&partition=1&offset=0");
     assert_eq!(text(&whole["value"]), 400_000);
     assert_eq!(whole["headers"][0]["name"]["len"], HOSTILE.len());
     let file = get(port.addr(), "/api/value?topic=orders&partition=1&offset=0");
@@ -207,7 +207,7 @@ fn paging_backwards_respects_the_read_limit() {
         producer.send(Record::new(&value)).expect("sent");
     }
     let port = broker.dashboard("127.0.0.1:0").expect("a port");
-    let (first, last, count) = offsets(&answer(port.addr(), "records?topic=t&limit=50"));
+    let (first, last, count) = offsets(&api_ok(port.addr(), "records?topic=t&limit=50"));
     assert!(last == 59 && count > 1 && first + count as u64 == 60, "{count} records from {first} to {last}");
     let read: u64 = topic.metrics().iter().map(|partition| partition.bytes_read).sum();
     assert!(read < 17 << 20, "{read} bytes were read");
@@ -228,18 +228,18 @@ fn paging_backwards_crosses_compaction_gaps() {
     }
     broker.housekeep().expect("run housekeeping");
     let port = broker.dashboard("127.0.0.1:0").expect("a port");
-    until("the topic is compacted", || {
+    wait_until("the topic is compacted", || {
         broker.housekeep().expect("run housekeeping");
-        let first = answer(port.addr(), "records?topic=t&from=50&limit=1");
+        let first = api_ok(port.addr(), "records?topic=t&from=50&limit=1");
         first["records"][0]["offset"].as_u64().is_some_and(|offset| offset > 1000)
     });
-    let found = offsets(&answer(port.addr(), "records?topic=t&before=2000&limit=5"));
+    let found = offsets(&api_ok(port.addr(), "records?topic=t&before=2000&limit=5"));
     assert_eq!(found, (45, 49, 5), "the last ones before the gap");
 }
 
 #[test]
 fn invalid_requests_get_status_and_explanation() {
-    let (_broker, port) = shown();
+    let (_broker, port) = broker_with_ui();
     for (question, status, words) in [
         ("topics?limit=many", 400, "a whole number"),
         ("topics?limit=0", 400, "1 to 200"),
@@ -260,21 +260,21 @@ fn invalid_requests_get_status_and_explanation() {
         ("records?topic=__acls", 400, "__acls"),
         ("record?topic=orders", 400, "offset"),
         ("record?topic=orders&offset=100", 404, "100"),
-        ("value?topic=orders&offset=18446744073709551615", 404, "not in the log"),
+        ("value?topic=orders&offset=18446744073709551615", 404, "out of range"),
         ("nothing", 404, "no such page"),
     ] {
-        let (its, refusal) = said(port.addr(), question);
+        let (its, refusal) = api_response(port.addr(), question);
         let refusal = refusal["error"].as_str().or(refusal.as_str()).expect("an error message").to_owned();
         assert_eq!(its, status, "{question}: {refusal}");
         assert!(refusal.contains(words), "{question}: {refusal}");
     }
     assert!(ask(port.addr(), b"DELETE /api/topic?name=orders HTTP/1.1\r\nHost: localhost\r\n\r\n").contains(" 405 "));
-    answer(port.addr(), "topic?name=orders");
+    api_ok(port.addr(), "topic?name=orders");
 }
 
 #[test]
 fn cross_site_and_rebound_requests_are_rejected() {
-    let (broker, port) = shown();
+    let (broker, port) = broker_with_ui();
     let status = |head: &str| {
         let answer = ask(port.addr(), format!("GET /api/records?topic=orders HTTP/1.1\r\n{head}\r\n\r\n").as_bytes());
         answer[9..12].to_owned()
@@ -289,19 +289,19 @@ fn cross_site_and_rebound_requests_are_rejected() {
 
 #[test]
 fn api_enforces_acls_and_quotas() {
-    let (broker, port) = shown();
+    let (broker, port) = broker_with_ui();
     let anonymous = Principal::anonymous();
     broker.acls().add([Acl::allow(anonymous.clone(), Operation::Describe, Resource::topic("orders"))]).unwrap();
-    assert_eq!(said(port.addr(), "overview").0, 403);
+    assert_eq!(api_response(port.addr(), "overview").0, 403);
     broker.acls().add([Acl::allow(anonymous.clone(), Operation::Describe, Resource::CLUSTER)]).unwrap();
-    answer(port.addr(), "topic?name=orders");
-    let (status, refusal) = said(port.addr(), "records?topic=orders");
+    api_ok(port.addr(), "topic?name=orders");
+    let (status, refusal) = api_response(port.addr(), "records?topic=orders");
     assert_eq!((status, &refusal["kind"]), (403, &json!("denied")), "{refusal}");
     broker.acls().add([Acl::allow(anonymous, Operation::Read, Resource::topic("orders"))]).unwrap();
-    answer(port.addr(), "records?topic=orders");
+    api_ok(port.addr(), "records?topic=orders");
     let none = Quota { fetch_bytes: Some(0), ..Quota::default() };
     broker.quotas().set(QuotaEntity::Topic(Some(TopicName::new("orders").unwrap())), none).unwrap();
-    assert_eq!(said(port.addr(), "records?topic=orders").0, 429);
+    assert_eq!(api_response(port.addr(), "records?topic=orders").0, 429);
 }
 
 #[test]
@@ -310,7 +310,7 @@ fn dropping_broker_closes_ui_and_releases_directory() {
     let broker = Broker::open(dir.path()).expect("a broker");
     let port = broker.dashboard("127.0.0.1:0").expect("a port");
     let idle = Client::connect(port.addr());
-    answer(port.addr(), "overview");
+    api_ok(port.addr(), "overview");
     drop(broker);
     assert_eq!(idle.until_closed(), b"");
     Broker::open(dir.path()).expect("the directory lock was released");

@@ -8,11 +8,11 @@ use headwater::fault::{Api, ErrorCode, Fault};
 use headwater::fs::Simulated;
 use headwater::fs::simulated::{self, FaultKind, OpKind};
 use headwater::time::Clock;
-use headwater::{Broker, Cluster, Error, Port, Timestamp};
+use headwater::{Broker, ClusterConfig, Error, Listener, Timestamp};
 
 use crate::client::{Client, METADATA, RECORD, batch};
 use crate::ports::addresses;
-use crate::support::{PATIENCE, builder_on, until};
+use crate::support::{TEST_TIMEOUT, builder_on, wait_until};
 
 const PRODUCE: i16 = 0;
 const FETCH: i16 = 1;
@@ -50,7 +50,7 @@ fn code_of(answer: &[u8], topic: &str) -> ErrorCode {
     ErrorCode(i16::from_be_bytes(code.try_into().expect("two bytes")))
 }
 
-fn with_topics(names: &[&str]) -> (Broker, Port) {
+fn with_topics(names: &[&str]) -> (Broker, Listener) {
     let broker = Broker::in_memory().expect("a broker");
     names.iter().for_each(|name| drop(broker.topic(name).create().expect("a new topic")));
     let port = broker.listen("127.0.0.1:0").expect("a port");
@@ -69,8 +69,8 @@ fn ask(client: &mut Client, key: i16, version: i16, body: &[u8]) -> Vec<u8> {
 #[test]
 fn injected_error_affects_only_its_topic() {
     let (broker, port) = with_topics(&["invoices", "orders"]);
-    port.script(Fault::error(Api::Produce, ErrorCode::NOT_ENOUGH_REPLICAS).topic("orders").times(2)).unwrap();
-    port.script(Fault::error(Api::Produce, ErrorCode::REQUEST_TIMED_OUT).client("somebody else")).unwrap();
+    port.inject_fault(Fault::error(Api::Produce, ErrorCode::NOT_ENOUGH_REPLICAS).topic("orders").times(2)).unwrap();
+    port.inject_fault(Fault::error(Api::Produce, ErrorCode::REQUEST_TIMED_OUT).client("somebody else")).unwrap();
     let mut client = Client::connect(port.addr());
     let answer = ask(&mut client, PRODUCE, 3, &produce(&["invoices", "orders"]));
     assert_eq!(code_of(&answer, "invoices"), ErrorCode::NONE);
@@ -89,8 +89,8 @@ fn injected_error_affects_only_its_topic() {
 #[test]
 fn disconnect_stores_nothing_and_dropped_response_stores_record() {
     let (broker, port) = with_topics(&["orders"]);
-    port.script(Fault::disconnect(Api::Produce)).unwrap();
-    port.script(Fault::lose_answer(Api::Produce)).unwrap();
+    port.inject_fault(Fault::disconnect(Api::Produce)).unwrap();
+    port.inject_fault(Fault::drop_response(Api::Produce)).unwrap();
     for stored in [0, 1] {
         let mut client = Client::connect(port.addr());
         client.send(PRODUCE, 3, 0, &produce(&["orders"]));
@@ -106,7 +106,7 @@ fn disconnect_stores_nothing_and_dropped_response_stores_record() {
 #[test]
 fn leader_change_fails_requests_until_metadata_refresh() {
     let (broker, port) = with_topics(&["orders"]);
-    port.script(Fault::leader_change("orders", 0)).unwrap();
+    port.inject_fault(Fault::leader_change("orders", 0)).unwrap();
     let mut client = Client::connect(port.addr());
     // Clients start with a Metadata request, which must not use up the fault.
     ask(&mut client, METADATA, 7, &crate::client::metadata_v4(&["orders"], false));
@@ -114,7 +114,7 @@ fn leader_change_fails_requests_until_metadata_refresh() {
         let answer = ask(&mut client, PRODUCE, 3, &produce(&["orders"]));
         assert_eq!(code_of(&answer, "orders"), ErrorCode::NOT_LEADER_OR_FOLLOWER);
     }
-    port.wait_for_faults(PATIENCE).unwrap();
+    port.wait_for_faults(TEST_TIMEOUT).unwrap();
     assert_eq!((records(&broker, "orders"), port.faults()[0].struck), (0, 2));
 
     let answer = ask(&mut client, METADATA, 7, &crate::client::metadata_v4(&["orders"], false));
@@ -128,8 +128,8 @@ fn leader_change_fails_requests_until_metadata_refresh() {
 #[test]
 fn drop_response_fires_only_after_successful_request() {
     let (broker, port) = with_topics(&["orders"]);
-    port.script(Fault::lose_answer(Api::Produce)).unwrap();
-    port.script(Fault::leader_change("orders", 0)).unwrap();
+    port.inject_fault(Fault::drop_response(Api::Produce)).unwrap();
+    port.inject_fault(Fault::leader_change("orders", 0)).unwrap();
     let mut client = Client::connect(port.addr());
     let answer = ask(&mut client, PRODUCE, 3, &produce(&["orders"]));
     assert_eq!(code_of(&answer, "orders"), ErrorCode::NOT_LEADER_OR_FOLLOWER);
@@ -144,7 +144,7 @@ fn drop_response_fires_only_after_successful_request() {
 #[test]
 fn fault_that_can_never_fire_is_rejected() {
     let (_broker, port) = with_topics(&["orders"]);
-    let refused = |fault| port.script(fault).unwrap_err().kind();
+    let refused = |fault| port.inject_fault(fault).unwrap_err().kind();
     assert_eq!(refused(Fault::disconnect(Api::Heartbeat).topic("orders")), "invalid_config");
     assert_eq!(refused(Fault::error(Api::Produce, ErrorCode::NONE)), "invalid_config");
     assert_eq!(refused(Fault::leader_change("orders", 0).times(3)), "invalid_config");
@@ -156,7 +156,7 @@ fn fault_that_can_never_fire_is_rejected() {
 #[test]
 fn cleared_faults_do_not_fire() {
     let (_broker, port) = with_topics(&["orders"]);
-    port.script(Fault::disconnect(Api::Metadata).always()).unwrap();
+    port.inject_fault(Fault::disconnect(Api::Metadata).always()).unwrap();
     let timeout = port.wait_for_faults(Duration::from_millis(1)).unwrap_err();
     assert!(matches!(timeout, Error::Timeout { .. }), "{timeout}");
     let ask_for_all = |client: &mut Client| client.send(METADATA, 1, 0, &(-1_i32).to_be_bytes());
@@ -165,7 +165,7 @@ fn cleared_faults_do_not_fire() {
         ask_for_all(&mut client);
         assert!(client.until_closed().is_empty());
     }
-    port.wait_for_faults(PATIENCE).unwrap();
+    port.wait_for_faults(TEST_TIMEOUT).unwrap();
     port.clear_faults();
     let mut client = Client::connect(port.addr());
     ask_for_all(&mut client);
@@ -173,7 +173,7 @@ fn cleared_faults_do_not_fire() {
     assert_eq!(port.faults(), []);
 }
 
-fn with_clock() -> (Clock, Broker, Port) {
+fn with_clock() -> (Clock, Broker, Listener) {
     let clock = Clock::manual(Timestamp(1_000_000));
     let broker = Broker::builder().in_memory().clock(clock.clone()).open().expect("a broker");
     broker.topic("orders").create().expect("a new topic");
@@ -185,10 +185,10 @@ fn with_clock() -> (Clock, Broker, Port) {
 fn delayed_response_arrives_when_clock_advances() {
     let (clock, _broker, port) = with_clock();
     let late = Duration::from_secs(3_600);
-    port.script(Fault::delay(Api::Metadata, late)).unwrap();
+    port.inject_fault(Fault::delay(Api::Metadata, late)).unwrap();
     let mut client = Client::connect(port.addr());
     client.send(METADATA, 1, 5, &(-1_i32).to_be_bytes());
-    port.wait_for_faults(PATIENCE).unwrap();
+    port.wait_for_faults(TEST_TIMEOUT).unwrap();
     clock.advance(late);
     assert_eq!(client.receive().0, 5);
 }
@@ -241,13 +241,13 @@ fn long_poll_ends_when_clock_advances() {
 #[test]
 fn produce_on_failed_disk_gets_retriable_error() {
     let (disk, seeds) = (Simulated::memory(), addresses(1));
-    let cluster = Cluster::new("a", &seeds[0]).seeds(&seeds).bootstrap_expect(1).insecure();
+    let cluster = ClusterConfig::new("a", &seeds[0]).seeds(&seeds).bootstrap_expect(1).insecure();
     let broker = builder_on(&disk).cluster(cluster).open().expect("a node");
     broker.topic("orders").create().expect("a topic");
     let port = broker.listen("127.0.0.1:0").expect("a port");
     let mut client = Client::connect(port.addr());
     let mut send = || code_of(&ask(&mut client, PRODUCE, 3, &produce(&["orders"])), "orders");
-    until("a leader", || send() == ErrorCode::NONE);
+    wait_until("a leader", || send() == ErrorCode::NONE);
     disk.fail(simulated::Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
     let code = send();
     let retriable = [ErrorCode::KAFKA_STORAGE_ERROR, ErrorCode::NOT_LEADER_OR_FOLLOWER, ErrorCode::REQUEST_TIMED_OUT];

@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 use std::thread;
 
-use crate::cluster::{Answer, ask};
-use crate::support::until;
+use crate::cluster::{Response, ask};
+use crate::support::wait_until;
 
 pub(crate) const NOT_COORDINATOR: i64 = 16;
 pub(crate) const UNKNOWN_MEMBER_ID: i64 = 25;
@@ -44,7 +44,7 @@ fn compact(text: &str) -> Vec<u8> {
 }
 
 /// Sends a request, and skips the throttle time of the response.
-fn request(at: SocketAddr, key: i16, version: i16, body: &[Vec<u8>]) -> Answer {
+fn request(at: SocketAddr, key: i16, version: i16, body: &[Vec<u8>]) -> Response {
     let mut answer = ask(at, key, version, &body.concat()).expect("the broker responds");
     answer.number::<4>();
     answer
@@ -88,7 +88,7 @@ impl Classic {
         assert_eq!((first.join(at), first.sync(at, &[])), (0, 0));
         thread::scope(|scope| {
             scope.spawn(|| assert_eq!(second.join(at), 0));
-            until("the rebalance", || first.heartbeat(at) == REBALANCE_IN_PROGRESS);
+            wait_until("the rebalance", || first.heartbeat(at) == REBALANCE_IN_PROGRESS);
             assert_eq!(first.join(at), 0);
         });
         let ids = [first.id.clone(), second.id.clone()];
@@ -143,7 +143,7 @@ impl Classic {
 
 /// A member of the consumer protocol (KIP-848).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Modern {
+pub(crate) struct ConsumerProtocolMember {
     id: &'static str,
     pub(crate) epoch: i32,
     topic: Vec<u8>,
@@ -151,7 +151,7 @@ pub(crate) struct Modern {
     pub(crate) assigned: Vec<i32>,
 }
 
-impl Modern {
+impl ConsumerProtocolMember {
     pub(crate) fn new(id: &'static str) -> Self {
         Self { id, epoch: 0, topic: Vec::new(), assigned: Vec::new() }
     }

@@ -11,12 +11,13 @@ use std::time::Duration;
 use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::time::Clock;
-use headwater::{Broker, Cluster, Consumer, Error, Port, Start, Timestamp};
+use headwater::{Broker, ClusterConfig, Consumer, Error, Listener, Start, Timestamp};
 
 use crate::group_clients::{
-    Classic, FENCED_INSTANCE_ID, Modern, NOT_COORDINATOR, REBALANCE_IN_PROGRESS, UNKNOWN_MEMBER_ID, describe,
+    Classic, ConsumerProtocolMember, FENCED_INSTANCE_ID, NOT_COORDINATOR, REBALANCE_IN_PROGRESS, UNKNOWN_MEMBER_ID,
+    describe,
 };
-use crate::support::{builder_on, close, machine, until};
+use crate::support::{builder_on, close, simulated_fs, wait_until};
 use crate::transactions::coordinator;
 
 /// Two protocols for which the broker computes the assignment, and one for which the group leader does.
@@ -27,12 +28,12 @@ struct Node {
     fs: Simulated,
     clock: Clock,
     broker: Broker,
-    port: Option<Port>,
+    port: Option<Listener>,
 }
 
 impl Node {
     fn start() -> Self {
-        Self::open(machine()).listen()
+        Self::open(simulated_fs()).listen()
     }
 
     fn open(fs: Simulated) -> Self {
@@ -152,7 +153,8 @@ fn static_member_replacement_skips_rebalance_and_fences_old() {
 
 #[test]
 fn consumer_protocol_continues_a_revocation_across_power_cuts() {
-    let (node, mut first, mut second) = (Node::start(), Modern::new("a"), Modern::new("b"));
+    let (node, mut first, mut second) =
+        (Node::start(), ConsumerProtocolMember::new("a"), ConsumerProtocolMember::new("b"));
     assert_eq!((first.heartbeat(node.addr()), first.assigned.len()), (0, 4));
     let (node, before) = (node.power_cut().listen(), first.clone());
     assert_eq!((first.heartbeat(node.addr()), first.commit(node.addr())), (0, 0));
@@ -201,10 +203,10 @@ fn in_process_consumer_waits_for_restored_members_without_listener() {
 
 #[test]
 fn stale_in_process_member_does_not_delay_the_group() {
-    let (node, mut client) = (Node::start(), Modern::new("a"));
+    let (node, mut client) = (Node::start(), ConsumerProtocolMember::new("a"));
     let mut consumer = node.consumer().unwrap();
     assert_eq!(owned(&mut consumer), 4);
-    until("two partitions per member", || {
+    wait_until("two partitions per member", || {
         assert_eq!(client.heartbeat(node.addr()), 0);
         (owned(&mut consumer), client.assigned.len()) == (2, 2)
     });
@@ -244,7 +246,7 @@ fn offline_tool_takes_over_partitions_of_stored_members() {
 #[test]
 fn heartbeats_write_nothing() {
     let node = Node::start();
-    let (at, mut modern) = (node.addr(), Modern::new("a"));
+    let (at, mut modern) = (node.addr(), ConsumerProtocolMember::new("a"));
     let stored =
         || node.broker.snapshot().unwrap().topics.iter().map(|topic| topic.partitions[0].metrics.log_end).sum::<u64>();
     let [classic, other] = node.pair("range");
@@ -261,7 +263,8 @@ fn heartbeats_write_nothing() {
 
 #[test]
 fn storage_failure_is_retriable_and_plain_heartbeats_succeed() {
-    let (node, mut first, mut second) = (Node::start(), Modern::new("a"), Modern::new("b"));
+    let (node, mut first, mut second) =
+        (Node::start(), ConsumerProtocolMember::new("a"), ConsumerProtocolMember::new("b"));
     let at = node.addr();
     node.fs.set_capacity(0);
     assert_eq!((first.heartbeat(at), Classic::new("range").join(at)), (NOT_COORDINATOR, NOT_COORDINATOR));
@@ -273,14 +276,14 @@ fn storage_failure_is_retriable_and_plain_heartbeats_succeed() {
     assert_eq!(second.heartbeat(at), NOT_COORDINATOR);
 }
 
-fn addresses(nodes: &[(Port, Broker)]) -> Vec<SocketAddr> {
+fn addresses(nodes: &[(Listener, Broker)]) -> Vec<SocketAddr> {
     nodes.iter().map(|(port, _)| port.addr()).collect()
 }
 
 /// Sends a request to the coordinator, and retries after error codes 14 to 16, as clients do.
-fn retry(nodes: &[(Port, Broker)], mut request: impl FnMut(SocketAddr) -> i64) -> i64 {
+fn retry(nodes: &[(Listener, Broker)], mut request: impl FnMut(SocketAddr) -> i64) -> i64 {
     let (addresses, mut code) = (addresses(nodes), 0);
-    until("a response from the coordinator", || {
+    wait_until("a response from the coordinator", || {
         let at = coordinator(&addresses);
         code = if addresses.contains(&at) { request(at) } else { NOT_COORDINATOR };
         !(14..=16).contains(&code)
@@ -305,7 +308,7 @@ fn members_continue_at_the_next_coordinator() {
 
 #[test]
 fn forced_new_cluster_evicts_stored_members() {
-    let (disk, cluster) = (Simulated::memory(), Cluster::new("a", "127.0.0.1:0").shards(1).insecure());
+    let (disk, cluster) = (Simulated::memory(), ClusterConfig::new("a", "127.0.0.1:0").shards(1).insecure());
     let open = |cluster| {
         let node = builder_on(&disk).cluster(cluster).open().unwrap();
         node.topic("orders").open_or_create().unwrap();
@@ -316,7 +319,7 @@ fn forced_new_cluster_evicts_stored_members() {
     let (_, node) = nodes.remove(0);
     let lost = node.cluster().unwrap().status().cluster.unwrap();
     close(node);
-    let nodes = open(cluster.recover_alone(lost));
+    let nodes = open(cluster.force_new_cluster(lost));
     assert_eq!(retry(&nodes, |at| member.heartbeat(at)), UNKNOWN_MEMBER_ID);
 }
 
@@ -324,7 +327,7 @@ fn forced_new_cluster_evicts_stored_members() {
 fn joins_extend_initial_rebalance_delay_up_to_timeout() {
     // The seconds at which members join, and at which the rebalance completes. The rebalance timeout is 8 s.
     for (joins, completes) in [(&[0][..], 3), (&[0, 2][..], 6), (&[0, 2, 5, 7][..], 8)] {
-        let node = Node::open(machine());
+        let node = Node::open(simulated_fs());
         let port = node.broker.port().group_initial_rebalance_delay(Duration::from_secs(3)).listen("127.0.0.1:0");
         let port = port.unwrap();
         let at = port.addr();
@@ -336,7 +339,7 @@ fn joins_extend_initial_rebalance_delay_up_to_timeout() {
         for second in 0..completes {
             if joins.contains(&second) {
                 members.push(thread::spawn(join));
-                until("the member to join", || describe(at).1 == members.len() as i64);
+                wait_until("the member to join", || describe(at).1 == members.len() as i64);
             }
             assert_eq!(describe(at).0, "PreparingRebalance", "{joins:?} at {second} s");
             node.advance(1);

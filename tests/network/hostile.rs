@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use headwater::fs::Simulated;
 use headwater::fs::simulated::OpKind;
-use headwater::{Broker, Port};
+use headwater::{Broker, Listener};
 
 use crate::client::{
     API_VERSIONS, Client, FETCH, METADATA, PRODUCE, fetch_v4, frame, metadata_v4, on_demand, produce_v3,
 };
-use crate::support::{FOR_EVER, Gate, PATIENCE, joined, until};
+use crate::support::{FOREVER, Gate, TEST_TIMEOUT, join_thread, wait_until};
 
 /// Opens a broker and a listener, and connects a well-behaved client.
-fn open() -> (Broker, Port, Client) {
+fn open() -> (Broker, Listener, Client) {
     let broker = Broker::in_memory().expect("a broker");
     let port = broker.listen("127.0.0.1:0").expect("a port");
     let friend = Client::connect(port.addr());
@@ -65,7 +65,7 @@ fn unknown_api_versions_version_gets_a_v0_response() {
 #[test]
 fn slow_and_idle_clients_are_disconnected() {
     let broker = Broker::in_memory().unwrap();
-    let (soon, late) = (Duration::from_millis(50), PATIENCE);
+    let (soon, late) = (Duration::from_millis(50), TEST_TIMEOUT);
     let port = broker.port().frame_timeout(soon).idle_timeout(late).listen("127.0.0.1:0").unwrap();
     let silent = Client::connect(port.addr());
     let mut half = Client::connect(port.addr());
@@ -88,7 +88,7 @@ fn client_that_never_reads_is_throttled_then_disconnected() {
     let ask = frame(METADATA, 4, 1, &metadata_v4(&["wide"], false));
     // Write until the socket buffers fill, because the broker has stopped reading too, and then until it closes the
     // connection.
-    let (mut sent, hung) = (0, Instant::now() + PATIENCE);
+    let (mut sent, hung) = (0, Instant::now() + TEST_TIMEOUT);
     let refusal = loop {
         match deaf.0.write_all(&ask) {
             Ok(()) => sent += 1,
@@ -112,7 +112,7 @@ fn connections_over_the_limit_are_closed() {
     for is_in_all in [true, false] {
         let port = broker.port();
         let port = if is_in_all { port.max_connections(2) } else { port.max_connections_per_address(2) };
-        let port = port.frame_timeout(FOR_EVER).listen("127.0.0.1:0").unwrap();
+        let port = port.frame_timeout(FOREVER).listen("127.0.0.1:0").unwrap();
         let mut inside = [(); 2].map(|()| Client::connect(port.addr()));
         inside.iter_mut().for_each(Client::check_served);
         for _ in 0..10 {
@@ -158,14 +158,14 @@ fn large_requests_wait_for_memory_shared_by_all_listeners() {
         other.0.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
         let heard = other.0.peek(&mut [0]).expect_err("both requests got memory, or the connection was closed");
         assert!(matches!(heard.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "{heard}");
-        other.0.set_read_timeout(Some(PATIENCE)).unwrap();
+        other.0.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     }
     first.0.write_all(rest).unwrap();
     assert_eq!(first.receive().0, 1);
     drop(first);
     for (mut other, sending) in others {
         assert_eq!(other.receive().0, 1);
-        joined("the request to be sent", sending).unwrap();
+        join_thread("the request to be sent", sending).unwrap();
         // The connection keeps its buffer, and so its share of the memory, for a while.
         drop(other);
     }
@@ -203,24 +203,24 @@ fn disconnect_during_fetch_wait_frees_the_connection() {
     broker.topic("orders").create().unwrap();
     let port = broker.listen("127.0.0.1:0").unwrap();
     let mut client = Client::connect(port.addr());
-    client.send(FETCH, 4, 9, &fetch_v4("orders", 0, FOR_EVER.min(Duration::from_secs(300))));
-    until("the request to arrive", || port.metrics().requests == 1);
+    client.send(FETCH, 4, 9, &fetch_v4("orders", 0, FOREVER.min(Duration::from_secs(300))));
+    wait_until("the request to arrive", || port.metrics().requests == 1);
     drop(client);
-    until("the connection to be released", || port.metrics().connections == 0);
+    wait_until("the connection to be released", || port.metrics().connections == 0);
 }
 
 #[test]
 fn requests_blocked_on_disk_do_not_block_others() {
     let machine = Simulated::memory();
     let broker = on_demand(&machine);
-    let port = broker.port().frame_timeout(FOR_EVER).listen("127.0.0.1:0").unwrap();
+    let port = broker.port().frame_timeout(FOREVER).listen("127.0.0.1:0").unwrap();
     let mut friend = Client::connect(port.addr());
     friend.check_served();
     let gate = Gate::hold(&machine, OpKind::CreateDir, |_| true);
     // Send more requests than there are threads for blocking work.
     let mut waiting: Vec<_> = (0..300).map(|_| Client::connect(port.addr())).collect();
     waiting.iter_mut().for_each(|client| client.send(METADATA, 4, 1, &metadata_v4(&["orders"], true)));
-    until("all requests to arrive", || port.metrics().requests == 301);
+    wait_until("all requests to arrive", || port.metrics().requests == 301);
     friend.check_served();
     gate.open();
     waiting.iter_mut().for_each(|client| assert_eq!(client.receive().0, 1));

@@ -6,33 +6,34 @@ use std::time::Duration;
 
 use headwater::time::Clock;
 use headwater::{
-    Broker, CleanupPolicy, Consumer, ConsumerBuilder, IsolationLevel, OnDamage, Port, Queue, Record, Retention, Start,
-    Timestamp, Topic, TopicConfig,
+    Broker, CleanupPolicy, Consumer, ConsumerBuilder, IsolationLevel, Listener, OnCorruption, Queue, Record, Retention,
+    Start, Timestamp, Topic, TopicConfig,
 };
 
 use crate::cluster;
 use crate::support::{
-    DATA, PATIENCE, SMALL, builder_on, close, directory, joined, machine, open_dir, open_on, partition_of, until,
+    DATA, SMALL, TEST_TIMEOUT, builder_on, close, directory, join_thread, open_dir, open_on, partition_of,
+    simulated_fs, wait_until,
 };
-use crate::transactions::{Loader, Reader};
+use crate::transactions::{Reader, TransactionalProducer};
 
 const OFFSET_COMMIT: i16 = 8;
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Creates the topic `t`, opens a listener, and starts a transactional producer.
-fn set_up(broker: &Broker, timeout: Duration) -> (Topic, Port, Loader) {
+fn set_up(broker: &Broker, timeout: Duration) -> (Topic, Listener, TransactionalProducer) {
     let topic = broker.topic("t").segment_bytes(SMALL).open_or_create().expect("a topic");
     let port = broker.listen("127.0.0.1:0").expect("a port");
-    let loader = Loader::new(&[port.addr()], "loader", timeout);
+    let loader = TransactionalProducer::new(&[port.addr()], "loader", timeout);
     (topic, port, loader)
 }
 
-fn write(loader: &mut Loader, numbers: &[u32]) {
+fn write(loader: &mut TransactionalProducer, numbers: &[u32]) {
     assert_eq!(loader.add("t"), 0);
     numbers.iter().for_each(|number| assert_eq!(loader.send("t", *number), 0));
 }
 
-fn transact(loader: &mut Loader, numbers: &[u32], is_committed: bool) {
+fn transact(loader: &mut TransactionalProducer, numbers: &[u32], is_committed: bool) {
     write(loader, numbers);
     assert_eq!(loader.end(is_committed), 0);
 }
@@ -67,10 +68,10 @@ fn take_all(queue: &Queue) -> Vec<u32> {
 
 #[test]
 fn read_committed_skips_aborted_and_stops_at_stable_offset() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let (topic, port, mut first) = set_up(&broker, MINUTE);
-    let mut second = Loader::new(&[port.addr()], "second", MINUTE);
+    let mut second = TransactionalProducer::new(&[port.addr()], "second", MINUTE);
     write(&mut first, &[0]);
     write(&mut second, &[1]);
     write(&mut first, &[2]);
@@ -100,7 +101,7 @@ fn read_committed_skips_aborted_and_stops_at_stable_offset() {
 
 #[test]
 fn corrupt_abort_marker_never_exposes_aborted_records() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let (topic, port, mut loader) = set_up(&broker, MINUTE);
     transact(&mut loader, &[0], false);
@@ -117,20 +118,20 @@ fn corrupt_abort_marker_never_exposes_aborted_records() {
     .expect("the segment");
 
     let read = |policy| {
-        let broker = builder_on(&fs).on_damage(policy).open().expect("a broker");
+        let broker = builder_on(&fs).on_corruption(policy).open().expect("a broker");
         let mut reader = committed(broker.reader(Start::Earliest).topics(["t"]));
         let batch = reader.poll(Duration::ZERO).map_err(|error| error.kind())?.expect("a batch");
         let skipped: u64 = batch.skipped().iter().map(|damage| damage.to - damage.from).sum();
         Ok((batch.iter().map(|record| number(record.value())).collect::<Vec<_>>(), skipped))
     };
-    assert_eq!(read(OnDamage::Refuse), Err("damaged"));
-    assert_eq!(read(OnDamage::Skip), Ok((vec![2], 2)));
+    assert_eq!(read(OnCorruption::Refuse), Err("damaged"));
+    assert_eq!(read(OnCorruption::Skip), Ok((vec![2], 2)));
 }
 
 #[test]
 fn waiting_reader_continues_after_transaction_is_compacted_away() {
     let clock = Clock::manual(Timestamp(1_000_000));
-    let broker = builder_on(&machine()).clock(clock.clone()).open().expect("a broker");
+    let broker = builder_on(&simulated_fs()).clock(clock.clone()).open().expect("a broker");
     let (topic, _port, mut loader) = set_up(&broker, MINUTE);
     write(&mut loader, &[0]);
     let mut reader = committed(topic.consumer(Start::Earliest));
@@ -152,7 +153,7 @@ fn waiting_reader_continues_after_transaction_is_compacted_away() {
 
 #[test]
 fn open_transaction_without_coordinator_is_an_error() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let (_topic, _port, mut loader) = set_up(&broker, MINUTE);
     transact(&mut loader, &[0], false);
@@ -178,9 +179,10 @@ fn queue_delivers_only_committed_records_and_wakes_on_commit() {
     assert_eq!((queue.metrics().ready, queue.metrics().oldest_age), (0, None));
 
     let theirs = queue.clone();
-    let worker = thread::spawn(move || number(theirs.take(PATIENCE).expect("a take").expect("a job").record().value()));
+    let worker =
+        thread::spawn(move || number(theirs.take(TEST_TIMEOUT).expect("a take").expect("a job").record().value()));
     assert_eq!(loader.end(true), 0);
-    assert_eq!(joined("the worker", worker), 5);
+    assert_eq!(join_thread("the worker", worker), 5);
 }
 
 #[test]
@@ -191,7 +193,7 @@ fn timer_aborts_transaction_with_only_in_process_reader() {
     write(&mut loader, &[0]);
     send_plain(&topic, 1);
     drop((port, broker));
-    assert_eq!(poll(&mut reader, PATIENCE), [1]);
+    assert_eq!(poll(&mut reader, TEST_TIMEOUT), [1]);
 }
 
 #[test]
@@ -220,7 +222,7 @@ fn timer_aborts_transaction_after_restart_and_drops_offsets() {
 fn timer_expires_a_transactional_id_after_seven_days() {
     const INVALID_PRODUCER_ID_MAPPING: i64 = 49;
     let clock = Clock::manual(Timestamp(1_000_000));
-    let broker = builder_on(&machine()).clock(clock.clone()).open().expect("a broker");
+    let broker = builder_on(&simulated_fs()).clock(clock.clone()).open().expect("a broker");
     let (_topic, _port, mut loader) = set_up(&broker, MINUTE);
     clock.advance(7 * 1440 * MINUTE - MINUTE);
     transact(&mut loader, &[0], true);
@@ -230,10 +232,10 @@ fn timer_expires_a_transactional_id_after_seven_days() {
 
 #[test]
 fn transactional_offset_commit_syncs_the_records_before_it() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
     let (topic, _port, loader) = set_up(&broker, MINUTE);
-    crate::support::quick(&topic).send(Record::new("not synced")).expect("sent");
+    crate::support::unsynced_producer(&topic).send(Record::new("not synced")).expect("sent");
     assert_eq!((loader.commit_offset("g", "t", 1), loader.end(true)), (0, 0));
     let offsets = open_on(&fs.crash(0)).group("g").offsets().expect("offsets");
     assert_eq!((offsets[0].offset, offsets[0].log.clone()), (1, 0..1));
@@ -241,7 +243,7 @@ fn transactional_offset_commit_syncs_the_records_before_it() {
 
 #[test]
 fn aborted_records_neither_add_lag_nor_block_retention() {
-    let (fs, clock) = (machine(), Clock::manual(Timestamp(1_000_000)));
+    let (fs, clock) = (simulated_fs(), Clock::manual(Timestamp(1_000_000)));
     let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
     let (topic, port, mut loader) = set_up(&broker, MINUTE);
     topic
@@ -284,7 +286,7 @@ fn read_committed_works_on_all_nodes_and_cluster_clients() {
     let nodes = cluster::open();
     let ports: Vec<SocketAddr> = nodes.iter().map(|(port, _)| port.addr()).collect();
     let topic = nodes[0].1.topic("t").create().expect("a topic");
-    let mut loader = Loader::new(&ports, "loader", MINUTE);
+    let mut loader = TransactionalProducer::new(&ports, "loader", MINUTE);
     transact(&mut loader, &[0], false);
     transact(&mut loader, &[2], true);
     write(&mut loader, &[4]);
@@ -293,14 +295,14 @@ fn read_committed_works_on_all_nodes_and_cluster_clients() {
     let address = nodes[0].1.cluster().expect("a node").status().members[0].address.clone();
     let remote = Broker::connect([address]).insecure().open().expect("connected");
     let read = |broker: &Broker| {
-        until("the topic", || broker.topic("t").open().is_ok());
+        wait_until("the topic", || broker.topic("t").open().is_ok());
         let mut reader = committed(broker.reader(Start::Earliest).topics(["t"]));
-        assert_eq!((poll(&mut reader, PATIENCE), poll(&mut reader, Duration::from_millis(20))), (vec![2], vec![]));
-        thread::spawn(move || poll(&mut reader, PATIENCE))
+        assert_eq!((poll(&mut reader, TEST_TIMEOUT), poll(&mut reader, Duration::from_millis(20))), (vec![2], vec![]));
+        thread::spawn(move || poll(&mut reader, TEST_TIMEOUT))
     };
     let waiting: Vec<_> = nodes.iter().map(|(_, node)| node).chain([&remote]).map(read).collect();
     assert_eq!(loader.end(false), 0);
-    waiting.into_iter().for_each(|reader| assert_eq!(joined("the reader", reader), [5]));
+    waiting.into_iter().for_each(|reader| assert_eq!(join_thread("the reader", reader), [5]));
 }
 
 #[cfg(feature = "cli")]

@@ -3,13 +3,13 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use headwater::{Broker, Port, Quota, QuotaEntity, Sasl};
+use headwater::{Broker, Listener, Quota, QuotaEntity, Sasl};
 
 use crate::client::{API_VERSIONS, Client, METADATA, SASL_HANDSHAKE, frame, metadata_v4};
-use crate::support::PATIENCE;
+use crate::support::TEST_TIMEOUT;
 
 /// Opens a broker with the user alice, and a listener that requires SASL.
-fn open(frame_timeout: Duration) -> (Broker, Port) {
+fn open(frame_timeout: Duration) -> (Broker, Listener) {
     let broker = Broker::in_memory().expect("a broker");
     broker.users().add("alice", "open sesame").expect("add the user");
     let port = broker.port().sasl(Sasl::scram().and_plain()).allow_insecure().frame_timeout(frame_timeout);
@@ -24,7 +24,7 @@ fn is_served(client: &mut Client) -> bool {
 
 #[test]
 fn unauthenticated_client_can_only_negotiate_login() {
-    let (_broker, port) = open(PATIENCE);
+    let (_broker, port) = open(TEST_TIMEOUT);
     let mut stranger = Client::connect(port.addr());
     stranger.check_served();
     stranger.send(SASL_HANDSHAKE, 1, 6, b"\0\x06GSSAPI");
@@ -44,7 +44,7 @@ fn unauthenticated_client_can_only_negotiate_login() {
 
 #[test]
 fn correct_password_authenticates_and_wrong_one_disconnects() {
-    let (broker, port) = open(PATIENCE);
+    let (broker, port) = open(TEST_TIMEOUT);
     let mut alice = Client::connect(port.addr());
     assert_eq!(alice.log_in("alice", "open sesame"), 0);
     assert!(is_served(&mut alice));
@@ -63,7 +63,7 @@ fn correct_password_authenticates_and_wrong_one_disconnects() {
 /// All unauthenticated clients would share one quota, so any of them could exhaust it.
 #[test]
 fn requests_before_login_use_no_quota() {
-    let (broker, port) = open(PATIENCE);
+    let (broker, port) = open(TEST_TIMEOUT);
     broker.quotas().set(QuotaEntity::Principal(None), Quota { requests: Some(1), ..Quota::default() }).unwrap();
     let mut stranger = Client::connect(port.addr());
     for id in 0..3 {
@@ -75,7 +75,7 @@ fn requests_before_login_use_no_quota() {
 
 #[test]
 fn large_requests_require_authentication() {
-    let (_broker, port) = open(PATIENCE);
+    let (_broker, port) = open(TEST_TIMEOUT);
     let long = frame(API_VERSIONS, 0, 9, &[0; 64 << 10]);
     let mut stranger = Client::connect(port.addr());
     stranger.0.write_all(&long[..4]).unwrap();
@@ -92,7 +92,7 @@ fn large_requests_require_authentication() {
 fn client_that_never_authenticates_is_disconnected() {
     let (_broker, port) = open(Duration::from_millis(200));
     let mut stranger = Client::connect(port.addr());
-    let hung = Instant::now() + PATIENCE;
+    let hung = Instant::now() + TEST_TIMEOUT;
     while stranger.0.write_all(&frame(API_VERSIONS, 0, 1, &[])).is_ok() {
         assert!(Instant::now() < hung, "still open");
         // Ignore the result, because the connection may close at any time.
@@ -122,7 +122,7 @@ fn client_reauthenticates_after_session_expires() {
         let asked = other.0.write_all(&request);
         asked.is_ok() && std::io::Read::read(&mut other.0, &mut [0; 4096]).is_ok_and(|read| read > 0)
     };
-    let hung = Instant::now() + PATIENCE;
+    let hung = Instant::now() + TEST_TIMEOUT;
     while is_served() {
         assert!(Instant::now() < hung, "the session did not expire");
     }

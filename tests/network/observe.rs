@@ -9,7 +9,7 @@ use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::{Broker, Record};
 
 use crate::client::{Client, METADATA, frame};
-use crate::support::{machine, open_on, small_topic};
+use crate::support::{open_on, simulated_fs, small_topic};
 
 /// Sends `bytes` and returns everything received until the connection closes.
 pub(crate) fn ask(address: SocketAddr, bytes: &[u8]) -> String {
@@ -31,8 +31,10 @@ fn metrics_endpoint_reports_topics_and_kafka_listener() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("orders").create().expect("a topic");
     topic.producer().expect("a producer").send_batch(&vec![Record::new("v"); 3]).expect("sent");
-    let (port, monitoring) =
-        (broker.listen("127.0.0.1:0").expect("a port"), broker.observe("127.0.0.1:0").expect("a metrics listener"));
+    let (port, monitoring) = (
+        broker.listen("127.0.0.1:0").expect("a port"),
+        broker.serve_metrics("127.0.0.1:0").expect("a metrics listener"),
+    );
     Client::connect(port.addr()).check_served();
 
     let answer = get(monitoring.addr(), "/metrics?name=x");
@@ -46,9 +48,9 @@ fn metrics_endpoint_reports_topics_and_kafka_listener() {
 
 #[test]
 fn failed_partition_affects_readiness_but_not_liveness() {
-    let fs = machine();
+    let fs = simulated_fs();
     let broker = open_on(&fs);
-    let port = broker.observe("127.0.0.1:0").expect("a port");
+    let port = broker.serve_metrics("127.0.0.1:0").expect("a port");
     assert!(get(port.addr(), "/ready").ends_with("\r\n\r\nready\n"));
     let topic = small_topic(&broker, "t");
     let mut producer = topic.producer().expect("a producer");
@@ -56,15 +58,15 @@ fn failed_partition_affects_readiness_but_not_liveness() {
     fs.fail(Fault::once(FaultKind::Eio).only(OpKind::SyncData));
     producer.send(Record::new("v")).expect_err("the fsync fails");
     let answer = get(port.addr(), "/ready");
-    assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("\nt-0 takes nothing more"), "{answer}");
+    assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("\nt-0 rejects writes"), "{answer}");
     assert!(get(port.addr(), "/health").starts_with("HTTP/1.1 200 "));
 }
 
 #[test]
 fn bad_http_requests_are_rejected_without_blocking_others() {
     let broker = Broker::in_memory().expect("a broker");
-    let port = broker.observe("127.0.0.1:0").expect("a port");
-    let hasty = broker.port().frame_timeout(Duration::from_millis(1)).observe("127.0.0.1:0").expect("a port");
+    let port = broker.serve_metrics("127.0.0.1:0").expect("a port");
+    let hasty = broker.port().frame_timeout(Duration::from_millis(1)).serve_metrics("127.0.0.1:0").expect("a port");
     assert!(get(port.addr(), "/../etc/passwd").starts_with("HTTP/1.1 404 "));
     assert!(ask(port.addr(), b"POST /metrics HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 405 "));
     assert!(ask(port.addr(), &frame(METADATA, 1, 5, &[0; 4])).starts_with("HTTP/1.1 400 "));
@@ -81,10 +83,10 @@ fn bad_http_requests_are_rejected_without_blocking_others() {
 #[test]
 fn loopback_metrics_listener_rejects_unknown_host_header() {
     let broker = Broker::in_memory().expect("a broker");
-    let port = broker.observe("127.0.0.1:0").expect("a port");
+    let port = broker.serve_metrics("127.0.0.1:0").expect("a port");
     let local = port.addr();
-    let named = broker.port().advertised("metrics.example", 80).observe("127.0.0.1:0").expect("a port");
-    let open = broker.port().allow_insecure().observe("0.0.0.0:0").expect("a port");
+    let named = broker.port().advertised("metrics.example", 80).serve_metrics("127.0.0.1:0").expect("a port");
+    let open = broker.port().allow_insecure().serve_metrics("0.0.0.0:0").expect("a port");
     let open_here = SocketAddr::from(([127, 0, 0, 1], open.addr().port()));
     for path in ["/metrics", "/health", "/ready", "/"] {
         assert!(get_from("evil.example:9644", local, path).starts_with("HTTP/1.1 421 "), "{path}");

@@ -9,7 +9,7 @@ use headwater::fs::simulated::OpKind;
 use headwater::{Broker, Error};
 
 use crate::client::{API_VERSIONS, Client, FETCH, METADATA, fetch_v4, frame, metadata_v4, on_demand};
-use crate::support::{Gate, PATIENCE, until};
+use crate::support::{Gate, TEST_TIMEOUT, wait_until};
 
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
@@ -76,9 +76,9 @@ fn listener_close_finishes_requests_and_frees_address() {
     busy.check_served();
     let gate = Gate::hold(&machine, OpKind::CreateDir, |_| true);
     busy.send(METADATA, 4, 9, &metadata_v4(&["orders"], true));
-    gate.until_somebody_waits();
+    gate.wait_until_blocked();
 
-    let closing = std::thread::spawn(move || port.close(PATIENCE));
+    let closing = std::thread::spawn(move || port.close(TEST_TIMEOUT));
     assert!(idle.until_closed().is_empty());
     gate.open();
     assert_eq!(busy.receive().0, 9);
@@ -94,8 +94,8 @@ fn waiting_fetch_gets_response_before_listener_closes() {
     let port = broker.listen("127.0.0.1:0").unwrap();
     let mut client = Client::connect(port.addr());
     client.send(FETCH, 4, 9, &fetch_v4("orders", 0, Duration::from_millis(300)));
-    until("the request to arrive", || port.metrics().requests == 1);
-    port.close(PATIENCE).unwrap();
+    wait_until("the request to arrive", || port.metrics().requests == 1);
+    port.close(TEST_TIMEOUT).unwrap();
     assert_eq!(client.receive().0, 9);
 }
 
@@ -103,11 +103,11 @@ fn waiting_fetch_gets_response_before_listener_closes() {
 fn listener_close_times_out_on_blocked_request() {
     let machine = Simulated::memory();
     let broker = on_demand(&machine);
-    let port = broker.port().frame_timeout(PATIENCE).listen("127.0.0.1:0").unwrap();
+    let port = broker.port().frame_timeout(TEST_TIMEOUT).listen("127.0.0.1:0").unwrap();
     let mut client = Client::connect(port.addr());
     let gate = Gate::hold(&machine, OpKind::CreateDir, |_| true);
     client.send(METADATA, 4, 9, &metadata_v4(&["orders"], true));
-    gate.until_somebody_waits();
+    gate.wait_until_blocked();
     let refusal = port.close(Duration::from_millis(1)).unwrap_err();
     assert!(matches!(refusal, Error::Timeout { .. }), "{refusal}");
     gate.open();
@@ -133,7 +133,7 @@ fn broker_close_closes_listeners_and_frees_addresses() {
         let mut client = Client::connect(port.addr());
         client.check_served();
         let (clone, next) = (broker.clone(), Broker::in_memory().unwrap());
-        broker.close(PATIENCE).unwrap();
+        broker.close(TEST_TIMEOUT).unwrap();
         port = next.listen(port.addr()).unwrap();
         broker = next;
         assert!(client.until_closed().is_empty());
@@ -149,7 +149,7 @@ fn broker_drop_does_not_wait_for_requests() {
     let mut client = Client::connect(port.addr());
     let gate = Gate::hold(&machine, OpKind::CreateDir, |_| true);
     client.send(METADATA, 4, 9, &metadata_v4(&["orders"], true));
-    gate.until_somebody_waits();
+    gate.wait_until_blocked();
     drop(broker);
     gate.open();
     client.until_closed();
@@ -177,8 +177,8 @@ fn broker_drop_unlocks_directory_despite_waiting_fetches() {
         let broker = Broker::open(dir.path()).expect("the previous broker has released the directory");
         let port = broker.listen("127.0.0.1:0").unwrap();
         let mut clients = [(); 8].map(|()| Client::connect(port.addr()));
-        clients.iter_mut().for_each(|client| client.send(FETCH, 4, 9, &fetch_v4("orders", 0, PATIENCE)));
-        until("the requests to arrive", || port.metrics().requests == 8);
+        clients.iter_mut().for_each(|client| client.send(FETCH, 4, 9, &fetch_v4("orders", 0, TEST_TIMEOUT)));
+        wait_until("the requests to arrive", || port.metrics().requests == 8);
         drop(broker);
     }
 }

@@ -81,7 +81,7 @@ fn secured_broker_is_set_up_and_used_through_cli() {
     let (code, _, told) = ask(&format!("acls list {BILLING}"));
     assert!(code == 7, "{code}: {told}");
 
-    for (words, expected, way_out) in [
+    for (words, expected, hint) in [
         ("", 6, "--tls"),
         ("--tls-ca ours.pem", 7, "--user"),
         ("--tls-ca theirs.pem --user admin --password-file admin.pw", 6, "--tls-ca"),
@@ -91,7 +91,7 @@ fn secured_broker_is_set_up_and_used_through_cli() {
         ("--user admin --password-file admin.pw --mechanism plain", 2, "--tls"),
     ] {
         let (code, _, told) = ask(&format!("topics list {words}"));
-        assert!(code == expected && told.contains(way_out), "{words:?} exited with {code}: {told}");
+        assert!(code == expected && told.contains(hint), "{words:?} exited with {code}: {told}");
     }
 }
 
@@ -129,7 +129,7 @@ fn wildcard_listener_prints_usable_url_and_protects_passwords() {
     arguments.extend(["--deny-by-default", "--super-user", "ANONYMOUS", "--ui", "0.0.0.0:0"]);
     let mut daemon = Daemon::start(&arguments);
     let address = daemon.address().to_string();
-    let page = daemon.told("page http://localhost:");
+    let page = daemon.wait_for_line("page http://localhost:");
     let port: u16 = page.trim_end_matches('/').parse().expect("a port");
     let request = format!("GET / HTTP/1.1\r\nHost: localhost:{port}\r\n\r\n");
     let answer = ask(([127, 0, 0, 1], port).into(), request.as_bytes());
@@ -149,7 +149,7 @@ fn dashboard_requires_login_if_a_listener_uses_sasl() {
     for (listener, status) in [("SASL_PLAINTEXT://127.0.0.1:0", "401"), ("PLAINTEXT://127.0.0.1:0", "200")] {
         let mut daemon =
             Daemon::start(&["serve", "--dir", &dir, "--listen", listener, "--ui", "127.0.0.1:0", "--allow-insecure"]);
-        let page = daemon.told("page http://");
+        let page = daemon.wait_for_line("page http://");
         let page = page.trim_end_matches('/');
         let answer =
             ask(page.parse().expect("an address"), format!("GET / HTTP/1.1\r\nHost: {page}\r\n\r\n").as_bytes());

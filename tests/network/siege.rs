@@ -19,7 +19,7 @@ use crate::client::{
     API_VERSIONS, Client, FETCH, METADATA, PRODUCE, RECORD, SASL_HANDSHAKE, batch, crc, fetch_v4, frame, metadata_v4,
     produce_v3,
 };
-use crate::support::until;
+use crate::support::wait_until;
 
 /// Data limit of the server process in KiB, excluding mapped files. The hostile clients request ten times as much at
 /// once.
@@ -42,7 +42,7 @@ fn server_process() {
     broker.users().add("alice", "open sesame").unwrap();
     let open = |sasl: Option<Sasl>| {
         let port = broker.port().allow_insecure().max_connections_per_address(500);
-        sasl.into_iter().fold(port, headwater::PortBuilder::sasl).listen("127.0.0.1:0").unwrap()
+        sasl.into_iter().fold(port, headwater::ListenerBuilder::sasl).listen("127.0.0.1:0").unwrap()
     };
     let ports = [open(None), open(Some(Sasl::scram().and_plain()))];
     println!("\nlistening {} {}", ports[0].addr(), ports[1].addr());
@@ -51,17 +51,17 @@ fn server_process() {
     assert_eq!(ports[0].metrics().panics + ports[1].metrics().panics, 0);
 }
 
-struct Besieged {
+struct ServerProcess {
     process: Child,
     /// The server's stdout. It must stay open, or the server would fail when it prints its test result.
-    _says: BufReader<ChildStdout>,
+    _stdout: BufReader<ChildStdout>,
     /// Address of the listener without authentication.
     open: SocketAddr,
     /// Address of the listener that requires SASL.
     closed: SocketAddr,
 }
 
-impl Besieged {
+impl ServerProcess {
     fn start() -> Self {
         let mut command = Command::new("sh");
         command
@@ -75,7 +75,7 @@ impl Besieged {
             Some((open.parse().ok()?, closed.parse().ok()?))
         });
         let (open, closed) = addresses.expect("the server prints its addresses");
-        Self { process, _says: says, open, closed }
+        Self { process, _stdout: says, open, closed }
     }
 
     /// Stops the server and asserts that it exits successfully.
@@ -85,7 +85,7 @@ impl Besieged {
     }
 }
 
-impl Drop for Besieged {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -123,9 +123,9 @@ impl Victim {
 
     /// Waits until the client has completed more than ten further rounds. Panics if it has lost its connection.
     #[track_caller]
-    fn goes_on(&self, during: &str) {
+    fn assert_progress(&self, during: &str) {
         let before = self.rounds.load(Ordering::Relaxed);
-        until(during, || self.thread.is_finished() || self.rounds.load(Ordering::Relaxed) > before + 10);
+        wait_until(during, || self.thread.is_finished() || self.rounds.load(Ordering::Relaxed) > before + 10);
         assert!(!self.thread.is_finished(), "the well-behaved client lost its connection during: {during}");
     }
 }
@@ -139,7 +139,7 @@ fn code_of(answer: &[u8], topic: &str) -> i16 {
 }
 
 /// Sends `bytes` on each of `size` new connections and returns them. The server may close some of them meanwhile.
-fn crowd(address: SocketAddr, size: usize, bytes: &[u8]) -> Vec<TcpStream> {
+fn flood(address: SocketAddr, size: usize, bytes: &[u8]) -> Vec<TcpStream> {
     let join = |_| {
         let mut stranger = Client::connect(address).0;
         stranger.set_write_timeout(Some(Duration::from_millis(50))).expect("the timeout is not zero");
@@ -152,27 +152,27 @@ fn crowd(address: SocketAddr, size: usize, bytes: &[u8]) -> Vec<TcpStream> {
 #[test]
 #[cfg(target_os = "linux")]
 fn hostile_input_neither_exhausts_memory_nor_starves_clients() {
-    let besieged = Besieged::start();
+    let besieged = ServerProcess::start();
     let victim = Victim::start(besieged.open);
     let (open, closed) = (besieged.open, besieged.closed);
-    victim.goes_on("no hostile input");
+    victim.assert_progress("no hostile input");
 
     let strange_lengths = [i32::MIN, -1, 0, i32::MAX, i32::from_be_bytes(*b"GET "), 0x1603_0100];
     let strangers =
-        strange_lengths.map(i32::to_be_bytes).map(|bytes| [crowd(open, 20, &bytes), crowd(closed, 20, &bytes)]);
-    victim.goes_on("invalid frame lengths");
+        strange_lengths.map(i32::to_be_bytes).map(|bytes| [flood(open, 20, &bytes), flood(closed, 20, &bytes)]);
+    victim.assert_progress("invalid frame lengths");
     drop(strangers);
 
     // Together they announce 6 GB, and send 100 MB.
     let long = [&(60_i32 << 20).to_be_bytes()[..], &vec![0; 1 << 20]].concat();
-    let strangers = crowd(open, 100, &long);
-    victim.goes_on("incomplete large requests");
+    let strangers = flood(open, 100, &long);
+    victim.assert_progress("incomplete large requests");
     drop(strangers);
 
     for (key, version) in [(PRODUCE, 3), (FETCH, 4), (METADATA, 4), (METADATA, 13), (19, 7), (11, 9), (8, 8), (36, 2)] {
         let lies = [&[0x7f; 64][..], &[0xff; 64], &[0xfe; 2000], &[0; 2000]].map(|body| frame(key, version, 1, body));
-        let strangers = lies.map(|lie| [crowd(open, 5, &lie), crowd(closed, 5, &lie)]);
-        victim.goes_on("false counts, lengths and strings");
+        let strangers = lies.map(|lie| [flood(open, 5, &lie), flood(closed, 5, &lie)]);
+        victim.assert_progress("false counts, lengths and strings");
         drop(strangers);
     }
 
@@ -180,8 +180,8 @@ fn hostile_input_neither_exhausts_memory_nor_starves_clients() {
     let mut bomb = GzEncoder::new(Vec::new(), Compression::fast());
     (0..CLIENTS_MEMORY >> 20).for_each(|_| bomb.write_all(&[0; 1 << 20]).unwrap());
     let bomb = batch(&bomb.finish().unwrap(), 1);
-    let strangers = crowd(open, 100, &frame(PRODUCE, 3, 1, &produce_v3("strangers", 1, &bomb)));
-    victim.goes_on("compression bombs");
+    let strangers = flood(open, 100, &frame(PRODUCE, 3, 1, &produce_v3("strangers", 1, &bomb)));
+    victim.assert_progress("compression bombs");
     drop(strangers);
 
     let good = batch(RECORD, 0);
@@ -200,27 +200,27 @@ fn hostile_input_neither_exhausts_memory_nor_starves_clients() {
         lying[17..21].copy_from_slice(&crc.to_be_bytes());
         code(&lying);
     }
-    victim.goes_on("corrupt batches");
+    victim.assert_progress("corrupt batches");
 
     let half = &frame(METADATA, 4, 1, &metadata_v4(&["victims"], false))[..9];
-    let mut strangers = crowd(open, 200, half);
-    strangers.extend(crowd(closed, 200, half));
-    victim.goes_on("requests that stop halfway");
+    let mut strangers = flood(open, 200, half);
+    strangers.extend(flood(closed, 200, half));
+    victim.assert_progress("requests that stop halfway");
     // Exceed the connection limit per address.
-    strangers.extend(crowd(open, 600, b""));
-    victim.goes_on("too many connections");
+    strangers.extend(flood(open, 600, b""));
+    victim.assert_progress("too many connections");
     drop(strangers);
 
-    until("a free connection slot", || Client::connect(open).0.write_all(half).is_ok());
+    wait_until("a free connection slot", || Client::connect(open).0.write_all(half).is_ok());
     let many = frame(API_VERSIONS, 0, 1, &[]).repeat(20_000);
-    let strangers = crowd(open, 50, &many);
-    victim.goes_on("unread responses");
+    let strangers = flood(open, 50, &many);
+    victim.assert_progress("unread responses");
     drop(strangers);
 
     let names = ["../../etc/passwd", "..", "a/b", "\u{1b}[2J", "a\nb", "__users", &"x".repeat(30_000)];
     let asked = frame(METADATA, 4, 1, &metadata_v4(&names, true));
-    let strangers = crowd(open, 20, &asked);
-    victim.goes_on("invalid topic names");
+    let strangers = flood(open, 20, &asked);
+    victim.assert_progress("invalid topic names");
     drop(strangers);
 
     let mut replica = fetch_v4("victims", 0, Duration::ZERO);
@@ -232,12 +232,12 @@ fn hostile_input_neither_exhausts_memory_nor_starves_clients() {
     // Each guess costs the server thousands of hash iterations.
     let handshake = frame(SASL_HANDSHAKE, 1, 1, b"\0\x05PLAIN");
     let guess = frame(36, 0, 2, b"\0\0\0\x0e\0alice\0hunter2");
-    let strangers = crowd(closed, 300, &[handshake, guess].concat());
-    victim.goes_on("password guessing");
+    let strangers = flood(closed, 300, &[handshake, guess].concat());
+    victim.assert_progress("password guessing");
     drop(strangers);
 
     victim.is_done.store(true, Ordering::Relaxed);
-    until("the well-behaved client to finish", || victim.thread.is_finished());
+    wait_until("the well-behaved client to finish", || victim.thread.is_finished());
     victim.thread.join().expect("every request got a response");
     // The connection is no longer needed.
     let _ = stranger.0.shutdown(Shutdown::Both);

@@ -12,7 +12,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use crate::client::{Client, METADATA, metadata_v4};
-use crate::support::{PATIENCE, directory};
+use crate::support::{TEST_TIMEOUT, directory};
 
 /// A certificate authority for tests.
 pub(crate) struct Authority {
@@ -122,7 +122,7 @@ fn non_tls_clients_are_disconnected_without_blocking_others() {
         // The broker may close the connection before all bytes are written.
         let _ = stranger.0.write_all(bytes);
         stranger.until_closed();
-        crate::support::until("the rejection to be counted", || port.metrics().denied >= count);
+        crate::support::wait_until("the rejection to be counted", || port.metrics().denied >= count);
         friend.check_served();
     }
     assert_eq!(port.metrics().requests, 5);
@@ -169,7 +169,7 @@ fn reloaded_certificate_applies_to_new_connections() {
     assert!(is_served(connect(port.addr(), &new, None)));
     assert!(!is_served(connect(port.addr(), &old, None)));
     early.check_served();
-    port.close(PATIENCE).unwrap();
+    port.close(TEST_TIMEOUT).unwrap();
 }
 
 #[test]

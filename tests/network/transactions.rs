@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::client::{FETCH, PRODUCE, crc, fetch_v4, produce_v3};
-use crate::cluster::{Answer, FIND_COORDINATOR, INIT_PRODUCER_ID, Known, ask, batch, open};
-use crate::support::until;
+use crate::cluster::{FIND_COORDINATOR, INIT_PRODUCER_ID, Metadata, Response, ask, batch, open};
+use crate::support::wait_until;
 
 const ADD_PARTITIONS_TO_TXN: i16 = 24;
 const ADD_OFFSETS_TO_TXN: i16 = 25;
@@ -15,7 +15,7 @@ const TXN_OFFSET_COMMIT: i16 = 28;
 const INVALID_TXN_STATE: i64 = 48;
 /// Retriable error codes: the node is not the leader or the coordinator at the moment, or the producer's previous
 /// transaction is still being completed.
-const TRY_AGAIN: [i64; 8] = [3, 5, 6, 7, 14, 15, 16, 51];
+const RETRIABLE_CODES: [i64; 8] = [3, 5, 6, 7, 14, 15, 16, 51];
 
 /// Byte positions of fields in a record batch.
 const ATTRIBUTES_AT: usize = 21;
@@ -27,15 +27,15 @@ fn text(text: &str) -> Vec<u8> {
     [&(text.len() as u16).to_be_bytes()[..], text.as_bytes()].concat()
 }
 
-fn skip_place(answer: &mut Answer) {
+fn skip_to_partition(answer: &mut Response) {
     let (_topics, _name, _partitions, _index) =
         (answer.number::<4>(), answer.text(), answer.number::<4>(), answer.number::<4>());
 }
 
 /// Calls `attempt` until it returns a value, and backs off between calls as a client does.
-fn told<T>(what: &str, mut tell: impl FnMut() -> Option<T>) -> T {
+fn retry_until_some<T>(what: &str, mut tell: impl FnMut() -> Option<T>) -> T {
     let mut told = None;
-    until(what, || {
+    wait_until(what, || {
         told = tell();
         if told.is_none() {
             std::thread::sleep(Duration::from_millis(10));
@@ -47,7 +47,7 @@ fn told<T>(what: &str, mut tell: impl FnMut() -> Option<T>) -> T {
 
 /// Waits until partition 0 of `topic` has a leader, and returns its address.
 pub(crate) fn leader(nodes: &[SocketAddr], topic: &str) -> SocketAddr {
-    told("a partition leader", || nodes.iter().find_map(|node| Known::ask_of(*node, topic).ok()?.leader))
+    retry_until_some("a partition leader", || nodes.iter().find_map(|node| Metadata::ask_of(*node, topic).ok()?.leader))
 }
 
 /// Waits until there is a transaction coordinator, and returns its address.
@@ -57,12 +57,12 @@ pub(crate) fn coordinator(nodes: &[SocketAddr]) -> SocketAddr {
         let (error, _id, host, port) = (found.number::<2>(), found.number::<4>(), found.text(), found.number::<4>());
         if error == 0 { format!("{host}:{port}").parse().ok() } else { None }
     };
-    told("a transaction coordinator", || nodes.iter().find_map(ask_one))
+    retry_until_some("a transaction coordinator", || nodes.iter().find_map(ask_one))
 }
 
 /// A transactional producer. Like a client library, it retries after retriable errors.
 #[derive(Clone)]
-pub(crate) struct Loader {
+pub(crate) struct TransactionalProducer {
     pub(crate) nodes: Vec<SocketAddr>,
     name: String,
     timeout: Duration,
@@ -72,29 +72,29 @@ pub(crate) struct Loader {
     sent: BTreeMap<String, u32>,
 }
 
-impl Loader {
+impl TransactionalProducer {
     /// Creates a producer and initializes its producer ID.
     pub(crate) fn new(nodes: &[SocketAddr], name: &str, timeout: Duration) -> Self {
         let (nodes, sent) = (nodes.to_vec(), BTreeMap::new());
         let mut this = Self { nodes, name: name.into(), timeout, id: 0, epoch: 0, sent };
-        this.begin();
+        this.init_producer_id();
         this
     }
 
     /// Sends a request to the coordinator until the error code is not retriable. Returns the code and the rest of the
     /// response.
-    fn ask(&self, key: i16, body: &[u8], skip: impl Fn(&mut Answer)) -> (i64, Answer) {
-        told("a final response from the coordinator", || {
+    fn ask(&self, key: i16, body: &[u8], skip: impl Fn(&mut Response)) -> (i64, Response) {
+        retry_until_some("a final response from the coordinator", || {
             let mut answer = ask(coordinator(&self.nodes), key, 0, body).ok()?;
             answer.number::<4>(); // throttle time
             skip(&mut answer);
             let code = answer.number::<2>();
-            (!TRY_AGAIN.contains(&code)).then_some((code, answer))
+            (!RETRIABLE_CODES.contains(&code)).then_some((code, answer))
         })
     }
 
     /// Sends InitProducerId, which starts a new epoch and aborts any open transaction.
-    pub(crate) fn begin(&mut self) {
+    pub(crate) fn init_producer_id(&mut self) {
         let body = [text(&self.name), (self.timeout.as_millis() as u32).to_be_bytes().into()].concat();
         let (code, mut begun) = self.ask(INIT_PRODUCER_ID, &body, |_| {});
         assert_eq!(code, 0, "InitProducerId failed");
@@ -109,7 +109,7 @@ impl Loader {
     /// Adds partition 0 of `topic` to the transaction. Returns the error code.
     pub(crate) fn add(&self, topic: &str) -> i64 {
         let place = [&1_u32.to_be_bytes()[..], &text(topic), &1_u32.to_be_bytes(), &[0; 4]].concat();
-        self.ask(ADD_PARTITIONS_TO_TXN, &[self.named(), place].concat(), skip_place).0
+        self.ask(ADD_PARTITIONS_TO_TXN, &[self.named(), place].concat(), skip_to_partition).0
     }
 
     /// Sends `number` to the partition's leader, and retries with the same sequence number. Returns the final error
@@ -123,10 +123,10 @@ impl Loader {
         let checksum = crc(&batch[ATTRIBUTES_AT..]);
         batch[ATTRIBUTES_AT - 4..ATTRIBUTES_AT].copy_from_slice(&checksum.to_be_bytes());
         let body = [text(&self.name), produce_v3(topic, -1, &batch).split_off(2)].concat();
-        let code = told("a final response from the leader", || {
+        let code = retry_until_some("a final response from the leader", || {
             let mut answer = ask(leader(&self.nodes, topic), PRODUCE, 3, &body).ok()?;
-            skip_place(&mut answer);
-            Some(answer.number::<2>()).filter(|code| !TRY_AGAIN.contains(code))
+            skip_to_partition(&mut answer);
+            Some(answer.number::<2>()).filter(|code| !RETRIABLE_CODES.contains(code))
         });
         *sent += u32::from(code == 0);
         code
@@ -138,7 +138,7 @@ impl Loader {
         let producer = [&self.id.to_be_bytes()[..], &self.epoch.to_be_bytes()].concat();
         let place = [&1_u32.to_be_bytes()[..], &text(topic), &1_u32.to_be_bytes(), &[0; 4]].concat();
         let body = [text(&self.name), text(group), producer, place, offset.to_be_bytes().into(), text("")].concat();
-        self.ask(TXN_OFFSET_COMMIT, &body, skip_place).0
+        self.ask(TXN_OFFSET_COMMIT, &body, skip_to_partition).0
     }
 
     /// Commits or aborts the transaction. Returns the error code.
@@ -166,10 +166,10 @@ impl Reader {
         body[16] = 1; // isolation level: read_committed
         let Ok(mut answer) = ask(leader(&self.nodes, &self.topic), FETCH, 4, &body) else { return false };
         answer.number::<4>(); // throttle time
-        skip_place(&mut answer);
+        skip_to_partition(&mut answer);
         let (error, end, _stable) = (answer.number::<2>(), answer.number::<8>(), answer.number::<8>());
         if error != 0 {
-            assert!(TRY_AGAIN.contains(&error), "{error}");
+            assert!(RETRIABLE_CODES.contains(&error), "{error}");
             return false;
         }
         let count = answer.number::<4>().max(0);
@@ -202,7 +202,7 @@ fn transaction_is_atomic_when_leader_is_not_coordinator() {
     let nodes = open();
     let ports: Vec<_> = nodes.iter().map(|(port, _)| port.addr()).collect();
     let mut topic = None;
-    until("a topic whose leader is not the coordinator", || {
+    wait_until("a topic whose leader is not the coordinator", || {
         topic = ["a", "b", "c", "d", "e", "f", "g", "h"].into_iter().find(|topic| {
             nodes[0].1.topic(topic).open_or_create().expect("created");
             leader(&ports, topic) != coordinator(&ports)
@@ -210,7 +210,7 @@ fn transaction_is_atomic_when_leader_is_not_coordinator() {
         topic.is_some()
     });
     let topic = topic.expect("the wait above found a topic");
-    let mut loader = Loader::new(&ports, "billing", Duration::from_secs(60));
+    let mut loader = TransactionalProducer::new(&ports, "billing", Duration::from_secs(60));
     let mut reader = Reader::new(&ports, topic);
     for (number, is_committed) in [(1, true), (3, false), (5, true)] {
         assert_eq!((loader.add(topic), loader.send(topic, number), loader.send(topic, number + 1)), (0, 0, 0));
@@ -218,6 +218,6 @@ fn transaction_is_atomic_when_leader_is_not_coordinator() {
         assert_eq!(loader.end(is_committed), 0);
         assert_eq!(loader.send(topic, 9), INVALID_TXN_STATE, "the transaction has ended");
     }
-    until("all records to be read", || reader.read());
+    wait_until("all records to be read", || reader.read());
     assert_eq!(reader.numbers, [1, 2, 5, 6]);
 }

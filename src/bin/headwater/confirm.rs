@@ -7,13 +7,13 @@ use clap::Args;
 use crate::exit::{Exit, Failure};
 
 #[derive(Args)]
-pub(crate) struct Consent {
+pub(crate) struct Confirmation {
     /// Skip the confirmation prompt, which appears only on a terminal
     #[arg(long, short)]
     yes: bool,
 }
 
-impl Consent {
+impl Confirmation {
     /// Prompts for confirmation, unless `--yes` was given or stdin or stderr is not a terminal.
     ///
     /// # Errors

@@ -33,35 +33,35 @@ pub(crate) enum Exit {
     Failed = 1,
     Usage = 2,
     NotFound = 3,
-    InTheWay = 4,
-    Damaged = 5,
+    Conflict = 4,
+    Corrupt = 5,
     Unreachable = 6,
     Denied = 7,
     /// The code that shells report for a process killed by SIGINT (128 + 2).
-    Stopped = 130,
+    Interrupted = 130,
 }
 
 /// The reason why a command ended early.
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// The reader of stdout closed the pipe. The process exits with code 0.
-    NobodyReads,
-    Because {
+    BrokenPipe,
+    Error {
         exit: Exit,
         /// A stable identifier for scripts, in the style of [`Error::kind`].
         kind: &'static str,
-        words: String,
+        message: String,
     },
 }
 
 impl Failure {
     pub(crate) fn new(exit: Exit, kind: &'static str, words: impl Into<String>) -> Self {
-        Self::Because { exit, kind, words: words.into() }
+        Self::Error { exit, kind, message: words.into() }
     }
 
     /// Returns an error for invalid arguments (exit code 2).
-    pub(crate) fn usage(words: impl Into<String>) -> Self {
-        Self::new(Exit::Usage, "usage", words)
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        Self::new(Exit::Usage, "usage", message)
     }
 
     /// Returns an I/O error that names the file. A missing file gets exit code 3.
@@ -71,45 +71,47 @@ impl Failure {
     }
 
     /// Returns the error for a command that a signal interrupted (exit code 130).
-    pub(crate) fn stopped() -> Self {
-        Self::new(Exit::Stopped, "stopped", "stopped by a signal before the command finished")
+    pub(crate) fn interrupted() -> Self {
+        Self::new(Exit::Interrupted, "stopped", "stopped by a signal before the command finished")
     }
 
     /// Appends `more` to the error message, after a semicolon.
-    pub(crate) fn and(self, more: impl Display) -> Self {
+    pub(crate) fn with_detail(self, more: impl Display) -> Self {
         match self {
-            Self::Because { exit, kind, words } => Self::Because { exit, kind, words: format!("{words}; {more}") },
-            Self::NobodyReads => self,
+            Self::Error { exit, kind, message: words } => {
+                Self::Error { exit, kind, message: format!("{words}; {more}") }
+            }
+            Self::BrokenPipe => self,
         }
     }
 
     /// Prints the error to stderr and returns the exit code.
-    pub(crate) fn tell(&self, is_json: bool) -> ExitCode {
-        let Self::Because { exit, kind, words } = self else { return ExitCode::SUCCESS };
+    pub(crate) fn report(&self, is_json: bool) -> ExitCode {
+        let Self::Error { exit, kind, message: words } = self else { return ExitCode::SUCCESS };
         if is_json {
-            let told = serde_json::to_string(&Told { error: kind, message: words });
-            note(told.expect("a struct of strings always serializes to JSON"));
+            let told = serde_json::to_string(&ErrorJson { error: kind, message: words });
+            print_stderr(told.expect("a struct of strings always serializes to JSON"));
         } else {
-            let lines: Vec<String> = words.lines().map(harmless).collect();
-            note(format_args!("{} {}", style("headwater:").red().bold().for_stderr(), lines.join("\n")));
+            let lines: Vec<String> = words.lines().map(escape_control_chars).collect();
+            print_stderr(format_args!("{} {}", style("headwater:").red().bold().for_stderr(), lines.join("\n")));
         }
         ExitCode::from(*exit as u8)
     }
 }
 
 /// Escapes control characters, so that a name chosen by a client cannot inject terminal escape sequences.
-pub(crate) fn harmless(text: &str) -> String {
+pub(crate) fn escape_control_chars(text: &str) -> String {
     let show = |letter: char| if letter.is_control() { letter.escape_default().to_string() } else { letter.into() };
     text.chars().map(show).collect()
 }
 
 /// Prints a line to stderr. Unlike `eprintln!`, this does not panic if stderr is closed.
-pub(crate) fn note(words: impl Display) {
+pub(crate) fn print_stderr(words: impl Display) {
     let _ = writeln!(stderr(), "{words}");
 }
 
 #[derive(Serialize)]
-struct Told<'a> {
+struct ErrorJson<'a> {
     error: &'a str,
     message: &'a str,
 }
@@ -118,7 +120,7 @@ struct Told<'a> {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::BrokenPipe => Self::NobodyReads,
+            io::ErrorKind::BrokenPipe => Self::BrokenPipe,
             _ => Self::new(Exit::Failed, "io", format!("cannot write the output: {error}")),
         }
     }
@@ -178,7 +180,7 @@ impl From<ClientError> for Failure {
                  or start `headwater serve` with --deny-by-default",
             ),
             ClientError::Refused { code, .. } => (kind_of(*code), ""),
-            ClientError::Mismatch { mismatch, .. } => way_out(mismatch),
+            ClientError::Mismatch { mismatch, .. } => mismatch_hint(mismatch),
             _ => ("unreachable", ""),
         };
         Self::new(exit_of(kind), kind, format!("{error}{way_out}"))
@@ -186,7 +188,7 @@ impl From<ClientError> for Failure {
 }
 
 /// Returns the error kind and a hint for TLS or SASL options that do not match the broker's listener.
-fn way_out(mismatch: &Mismatch) -> (&'static str, &'static str) {
+fn mismatch_hint(mismatch: &Mismatch) -> (&'static str, &'static str) {
     match mismatch {
         Mismatch::WantsTls => (
             "unreachable",
@@ -232,9 +234,9 @@ fn exit_of(kind: &str) -> Exit {
         "unknown_topic" | "unknown_partition" | "unknown_group" | "unknown_node" | "not_a_data_directory" => {
             Exit::NotFound
         }
-        "locked" | "topic_exists" | "group_not_empty" | "group_in_use" => Exit::InTheWay,
+        "locked" | "topic_exists" | "group_not_empty" | "group_in_use" => Exit::Conflict,
         "invalid_name" | "invalid_config" => Exit::Usage,
-        "damaged" => Exit::Damaged,
+        "damaged" => Exit::Corrupt,
         "unreachable" => Exit::Unreachable,
         "denied" => Exit::Denied,
         _ => Exit::Failed,

@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
-use crate::backend::target::At;
+use crate::backend::target::WithTarget;
 use crate::commands::acls;
 use crate::commands::backup;
 use crate::commands::cluster;
@@ -34,7 +34,7 @@ use crate::commands::serve;
 use crate::commands::topics;
 use crate::commands::users;
 use crate::exit::{EXIT_CODES, Failure};
-use crate::output::{EVERYWHERE, Output};
+use crate::output::{COMMON_HEADING, Output};
 
 /// Run a Kafka-compatible broker, and manage its topics, consumer groups and data files
 ///
@@ -44,7 +44,7 @@ use crate::output::{EVERYWHERE, Output};
 #[command(name = "headwater", version, after_long_help = EXIT_CODES)]
 struct Cli {
     /// Print results and errors as JSON, one object per line
-    #[arg(long, global = true, help_heading = EVERYWHERE)]
+    #[arg(long, global = true, help_heading = COMMON_HEADING)]
     json: bool,
     #[command(subcommand)]
     command: Command,
@@ -57,7 +57,7 @@ enum Command {
     /// Prints `listening ADDR` once clients can connect. Under systemd, use `Type=notify`.
     Serve(serve::Serve),
     /// Show the status of a cluster, or remove a node from it
-    Cluster(cluster::Cluster),
+    Cluster(cluster::ClusterCommand),
     /// List, describe, create, alter and delete topics
     Topics(topics::Topics),
     /// Send one record, or one record per line of standard input
@@ -65,13 +65,13 @@ enum Command {
     /// Print the records of a topic
     Consume(consume::Consume),
     /// List, describe, reset and delete consumer groups
-    Groups(At<groups::Command>),
+    Groups(WithTarget<groups::Command>),
     /// List, add and remove access control lists (ACLs)
-    Acls(At<acls::Command>),
+    Acls(WithTarget<acls::Command>),
     /// List, add and remove the users that can authenticate with SASL
-    Users(At<users::Command>),
+    Users(WithTarget<users::Command>),
     /// List, set and remove quotas on byte and request rates
-    Quotas(At<quotas::Command>),
+    Quotas(WithTarget<quotas::Command>),
     /// Import a CSV or JSON Lines file into a topic
     Import(import::Import),
     /// Export the records of a topic to a file
@@ -79,7 +79,7 @@ enum Command {
     /// Print the records in a data directory without a broker, reporting and skipping corrupt ranges
     Dump(dump_verify::Dump),
     /// Check a data directory for corruption without a broker
-    Verify(dump_verify::Files),
+    Verify(dump_verify::InspectOptions),
     /// Write a consistent copy of a data directory, even while a broker is using it
     Backup(backup::Backup),
     /// Measure the throughput and latency of this machine or of a broker
@@ -94,17 +94,17 @@ fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() && args_os().any(|argument| argument == "--json") => {
-            return Failure::from(error).tell(true);
+            return Failure::from(error).report(true);
         }
         Err(error) => error.exit(),
     };
     let mut output = Output::new(cli.json);
-    let ended = run(&cli.command, &mut output);
+    let result = run(&cli.command, &mut output);
     // Flush first, so that partial results appear before the error message.
     let written = output.flush().map_err(Failure::from);
-    match ended.and(written) {
+    match result.and(written) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.tell(cli.json),
+        Err(failure) => failure.report(cli.json),
     }
 }
 

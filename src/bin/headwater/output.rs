@@ -6,10 +6,10 @@ use std::io::{self, BufWriter, Stdout, Write};
 use console::style;
 use serde::Serialize;
 
-use crate::exit::{Failure, harmless};
+use crate::exit::{Failure, escape_control_chars};
 
 /// The help heading for options that commands share, which separates them from a command's own options.
-pub(crate) const EVERYWHERE: &str = "Common options";
+pub(crate) const COMMON_HEADING: &str = "Common options";
 
 /// Buffered stdout, in text or JSON mode.
 pub(crate) struct Output {
@@ -39,13 +39,13 @@ impl Output {
         if self.is_json {
             return rows.iter().try_for_each(|row| self.json(row));
         }
-        let shown = |row: &R| row.cells().iter().map(|cell| harmless(cell)).collect();
+        let shown = |row: &R| row.cells().iter().map(|cell| escape_control_chars(cell)).collect();
         let cells: Vec<Vec<String>> = rows.iter().map(shown).collect();
         let columns: Vec<Column> = (0..R::HEAD.len()).map(|at| Column::new(R::HEAD[at], &cells, at)).collect();
-        let head = columns.iter().zip(R::HEAD).map(|(column, name)| column.fit(name)).collect::<Vec<_>>().join("  ");
+        let head = columns.iter().zip(R::HEAD).map(|(column, name)| column.pad(name)).collect::<Vec<_>>().join("  ");
         writeln!(self.out, "{}", style(head.trim_end()).bold())?;
         for row in &cells {
-            let line = columns.iter().zip(row).map(|(column, cell)| column.fit(cell)).collect::<Vec<_>>().join("  ");
+            let line = columns.iter().zip(row).map(|(column, cell)| column.pad(cell)).collect::<Vec<_>>().join("  ");
             writeln!(self.out, "{}", line.trim_end())?;
         }
         Ok(())
@@ -67,7 +67,7 @@ impl Output {
     }
 
     /// Writes one line: `object` in JSON mode, and the given text otherwise.
-    pub(crate) fn say(&mut self, object: &impl Serialize, words: impl Display) -> Result<(), Failure> {
+    pub(crate) fn print(&mut self, object: &impl Serialize, words: impl Display) -> Result<(), Failure> {
         if self.is_json { self.json(object) } else { Ok(writeln!(self.out, "{words}")?) }
     }
 
@@ -90,7 +90,7 @@ impl Write for Output {
 /// The width and alignment of a table column.
 struct Column {
     width: usize,
-    is_of_numbers: bool,
+    is_numeric: bool,
 }
 
 impl Column {
@@ -100,11 +100,11 @@ impl Column {
         let is_number = |cell: &String| cell.bytes().all(|byte| byte.is_ascii_digit());
         // A dash marks a missing value and does not affect the alignment.
         let mut known = cells().filter(|cell| *cell != "-").peekable();
-        Self { width, is_of_numbers: known.peek().is_some() && known.all(is_number) }
+        Self { width, is_numeric: known.peek().is_some() && known.all(is_number) }
     }
 
-    fn fit(&self, cell: &str) -> String {
+    fn pad(&self, cell: &str) -> String {
         let width = self.width;
-        if self.is_of_numbers { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
+        if self.is_numeric { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
     }
 }

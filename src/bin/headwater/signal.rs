@@ -6,31 +6,31 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread::{Builder, sleep};
 use std::time::Duration;
 
-use crate::exit::{Exit, Failure, note};
+use crate::exit::{Exit, Failure, print_stderr};
 
 /// The time that [`StopSignal::install_with_deadline`] allows for a graceful stop.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// Set by the first signal. Retry loops that have no access to the [`StopSignal`] check it.
-static TOLD: OnceLock<()> = OnceLock::new();
+static STOP_REQUESTED: OnceLock<()> = OnceLock::new();
 
 /// Returns whether a termination signal has arrived.
-pub(crate) fn is_told() -> bool {
-    TOLD.get().is_some()
+pub(crate) fn is_stop_requested() -> bool {
+    STOP_REQUESTED.get().is_some()
 }
 
 /// The receiver of termination signals. It is dropped once a signal has been seen, so the next signal exits the
 /// process.
-pub(crate) struct Stop(Option<Receiver<()>>);
+pub(crate) struct StopSignal(Option<Receiver<()>>);
 
-impl Stop {
+impl StopSignal {
     /// Installs the signal handler, and exits the process if the command is still running [`GRACE`] after a signal.
     /// Commands that can block on a broker use this.
-    pub(crate) fn listen_briefly() -> Result<Self, Failure> {
-        Self::listen_and(|| {
+    pub(crate) fn install_with_deadline() -> Result<Self, Failure> {
+        Self::install_with(|| {
             let end = || {
                 sleep(GRACE);
-                note("stopped by a signal while waiting; requests in flight may or may not have completed");
+                print_stderr("stopped by a signal while waiting; requests in flight may or may not have completed");
                 exit(130)
             };
             // If the thread cannot be spawned, a second signal still exits the process.
@@ -39,24 +39,24 @@ impl Stop {
     }
 
     /// Installs the signal handler, with no time limit for the graceful stop.
-    pub(crate) fn listen() -> Result<Self, Failure> {
-        Self::listen_and(|| {})
+    pub(crate) fn install() -> Result<Self, Failure> {
+        Self::install_with(|| {})
     }
 
-    fn listen_and(then: impl Fn() + Send + 'static) -> Result<Self, Failure> {
-        let (tell, told) = sync_channel(1);
+    fn install_with(then: impl Fn() + Send + 'static) -> Result<Self, Failure> {
+        let (sender, receiver) = sync_channel(1);
         let handler = move || {
-            TOLD.get_or_init(|| ());
-            if tell.try_send(()).is_err() {
+            STOP_REQUESTED.get_or_init(|| ());
+            if sender.try_send(()).is_err() {
                 exit(130);
             }
             then();
         };
         ctrlc::set_handler(handler).map_err(|error| Failure::new(Exit::Failed, "io", error.to_string()))?;
-        Ok(Self(Some(told)))
+        Ok(Self(Some(receiver)))
     }
 
-    pub(crate) fn is_told(&mut self) -> bool {
+    pub(crate) fn is_requested(&mut self) -> bool {
         if self.0.as_ref().is_some_and(|told| told.try_recv().is_ok()) {
             self.0 = None;
         }

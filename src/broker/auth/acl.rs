@@ -58,8 +58,15 @@ impl Acl {
     }
 
     /// Restricts this ACL to clients that connect from `host`.
-    pub fn only_from(self, host: IpAddr) -> Self {
+    #[doc(alias = "only_from")]
+    pub fn from_host(self, host: IpAddr) -> Self {
         Self { host: Some(host.to_canonical()), ..self }
+    }
+
+    /// The former name of [`from_host`](Self::from_host).
+    #[doc(hidden)]
+    pub fn only_from(self, host: IpAddr) -> Self {
+        self.from_host(host)
     }
 
     /// Validates that the ACL's pattern can match a resource.
@@ -74,14 +81,14 @@ impl Acl {
         if name.is_empty() {
             return refuse("it must not be empty; use * to match all resources");
         }
-        if *kind == ResourceKind::Cluster && !self.resource.fits(&Resource::CLUSTER) {
+        if *kind == ResourceKind::Cluster && !self.resource.matches(&Resource::CLUSTER) {
             return refuse("the cluster resource must be named kafka-cluster");
         }
         Ok(())
     }
 
     /// Returns whether the ACL applies to `principal` connecting from `host`.
-    pub(crate) fn is_about(&self, principal: &Principal, host: IpAddr) -> bool {
+    pub(crate) fn applies_to(&self, principal: &Principal, host: IpAddr) -> bool {
         (self.principal == *principal || self.principal.as_str() == "User:*")
             && self.host.is_none_or(|only| only == host)
     }

@@ -6,15 +6,15 @@ use std::ops::Bound;
 
 use crate::broker::auth::acl::{Acl, Permission};
 use crate::broker::auth::principal::Principal;
-use crate::broker::auth::resource::{NameMatch, Operation, Resource, ResourceKind, ResourcePattern};
+use crate::broker::auth::resource::{Operation, PatternType, Resource, ResourceKind, ResourcePattern};
 
 /// A set of ACLs, indexed by resource type, pattern type and name, that evaluates access requests.
 #[derive(Debug, Default)]
-pub(crate) struct Rules {
-    by_name: BTreeMap<(ResourceKind, NameMatch), BTreeMap<String, BTreeSet<Acl>>>,
+pub(crate) struct AclIndex {
+    by_name: BTreeMap<(ResourceKind, PatternType), BTreeMap<String, BTreeSet<Acl>>>,
 }
 
-impl Rules {
+impl AclIndex {
     /// Adds an ACL. A duplicate is ignored.
     pub(crate) fn insert(&mut self, acl: Acl) {
         let ResourcePattern { kind, matches, name } = &acl.resource;
@@ -56,7 +56,7 @@ impl Rules {
         resource: &Resource<'_>,
     ) -> bool {
         let mut is_allowed = false;
-        for acl in self.about(resource).filter(|acl| acl.is_about(principal, host) && acl.covers(operation)) {
+        for acl in self.matching(resource).filter(|acl| acl.applies_to(principal, host) && acl.covers(operation)) {
             match acl.permission {
                 Permission::Deny => return false,
                 Permission::Allow => is_allowed = true,
@@ -73,24 +73,26 @@ impl Rules {
         operation: Operation,
         kind: ResourceKind,
     ) -> bool {
-        let is_meant = |acl: &&Acl| acl.resource.kind == kind && acl.is_about(principal, host) && acl.covers(operation);
+        let is_meant =
+            |acl: &&Acl| acl.resource.kind == kind && acl.applies_to(principal, host) && acl.covers(operation);
         let (denied, allowed): (Vec<&Acl>, Vec<&Acl>) =
             self.iter().filter(is_meant).partition(|acl| acl.permission == Permission::Deny);
         allowed.iter().any(|allowed| !denied.iter().any(|denied| denied.resource.includes(&allowed.resource)))
     }
 
-    fn about<'a>(&'a self, resource: &'a Resource<'_>) -> impl Iterator<Item = &'a Acl> {
+    fn matching<'a>(&'a self, resource: &'a Resource<'_>) -> impl Iterator<Item = &'a Acl> {
         let named = |matches| self.by_name.get(&(resource.kind(), matches));
-        let literal = named(NameMatch::Literal).into_iter();
+        let literal = named(PatternType::Literal).into_iter();
         let literal =
             literal.flat_map(|of_kind| [resource.name(), ResourcePattern::EVERY].map(|name| of_kind.get(name)));
-        let prefixed = named(NameMatch::Prefixed).into_iter().flat_map(|of_kind| beginnings(of_kind, resource.name()));
+        let prefixed =
+            named(PatternType::Prefixed).into_iter().flat_map(|of_kind| prefix_matches(of_kind, resource.name()));
         literal.flatten().chain(prefixed).flatten()
     }
 }
 
 /// Iterates over the values whose keys are prefixes of `name`, longest prefix first.
-fn beginnings<'a, T>(table: &'a BTreeMap<String, T>, name: &'a str) -> impl Iterator<Item = &'a T> {
+fn prefix_matches<'a, T>(table: &'a BTreeMap<String, T>, name: &'a str) -> impl Iterator<Item = &'a T> {
     // Invariant: every matching key that has not been returned yet is a prefix of `left`.
     let mut left = Some(name);
     std::iter::from_fn(move || {

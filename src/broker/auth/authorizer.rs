@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::broker::auth::acl_index::Rules;
+use crate::broker::auth::acl_index::AclIndex;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::ResourceKind;
 use crate::broker::auth::resource::{Operation, Resource};
@@ -73,30 +73,30 @@ pub trait Authorizer: Send + Sync + fmt::Debug + 'static {
 
 /// A broker's authorization state: super users, the optional custom authorizer, and the ACLs.
 #[derive(Debug)]
-pub(crate) struct Guard {
+pub(crate) struct AccessControl {
     super_users: BTreeSet<Principal>,
     authorizer: Option<Arc<dyn Authorizer>>,
     /// The ACLs. No other lock is taken and no I/O runs while this lock is held.
-    rules: RwLock<Rules>,
+    rules: RwLock<AclIndex>,
     /// A change counter, with the flags [`ON`] and [`STALE`] in its two lowest bits. Written only under the `rules`
     /// write lock.
     version: AtomicU64,
     /// Notified when the [`STALE`] flag is updated.
-    is_sure: Notify,
+    staleness_changed: Notify,
 }
 
 /// Flag: ACLs are enforced. Without it, every operation is allowed.
 const ON: u64 = 1;
 /// Flag: this node may have missed ACL changes in the cluster, so only super users are allowed.
-const DOUBT: u64 = 2;
+const STALE: u64 = 2;
 const CHANGE: u64 = 4;
 
-impl Guard {
+impl AccessControl {
     /// Creates the authorization state, with no ACLs.
-    pub(crate) fn new(spec: GuardSpec) -> Self {
-        let GuardSpec { super_users, authorizer, strictness } = spec;
+    pub(crate) fn new(spec: AccessControlConfig) -> Self {
+        let AccessControlConfig { super_users, authorizer, strictness } = spec;
         let version = AtomicU64::new(if strictness == Strictness::FromTheStart { ON } else { 0 });
-        Self { super_users, authorizer, rules: RwLock::default(), version, is_sure: Notify::new() }
+        Self { super_users, authorizer, rules: RwLock::default(), version, staleness_changed: Notify::new() }
     }
 
     /// Returns whether `action` is allowed.
@@ -139,7 +139,7 @@ impl Guard {
     /// Returns whether a principal that has `Alter` on the cluster may also change access settings. While authorization
     /// is off, every principal has `Alter`, so only super users may. Otherwise the first client could lock out or
     /// impersonate the others.
-    pub(crate) fn may_govern(&self, principal: &Principal) -> bool {
+    pub(crate) fn may_change_access(&self, principal: &Principal) -> bool {
         self.is_on() || self.is_super(principal)
     }
 
@@ -149,7 +149,7 @@ impl Guard {
     /// authorization is off, only super users may change any credentials, unless there are none: then no account has
     /// extra privileges to protect.
     pub(crate) fn may_alter_user(&self, principal: &Principal, user: &Principal) -> bool {
-        let may_any = self.super_users.is_empty() || self.may_govern(principal);
+        let may_any = self.super_users.is_empty() || self.may_change_access(principal);
         may_any && (!self.is_super(user) || self.is_super(principal))
     }
 
@@ -167,34 +167,34 @@ impl Guard {
     fn state(&self) -> (bool, bool) {
         // Relaxed: if a change happens before this call, coherence guarantees that the load sees it.
         let version = self.version.load(Ordering::Relaxed);
-        (version & ON != 0, version & DOUBT != 0)
+        (version & ON != 0, version & STALE != 0)
     }
 
     /// Returns whether requests are denied because the ACLs may be stale. Always `false` with a custom authorizer.
-    pub(crate) fn doubts(&self) -> bool {
-        self.authorizer.is_none() && self.is_in_doubt()
+    pub(crate) fn has_stale_acls(&self) -> bool {
+        self.authorizer.is_none() && self.is_stale()
     }
 
     /// Returns whether this node may have missed changes to the cluster's ACLs or users.
-    pub(crate) fn is_in_doubt(&self) -> bool {
+    pub(crate) fn is_stale(&self) -> bool {
         self.state().1
     }
 
     /// Sets or clears the `STALE` flag, makes open handles reauthorize, and wakes the waiters.
-    pub(crate) fn set_doubt(&self, is_in_doubt: bool) {
+    pub(crate) fn set_stale(&self, is_in_doubt: bool) {
         {
             let _order = self.rules.write();
             // Relaxed, twice: the write lock serializes all updates of `version`.
             let version = self.version.load(Ordering::Relaxed);
-            let kept = version & !DOUBT | if is_in_doubt { DOUBT } else { 0 };
+            let kept = version & !STALE | if is_in_doubt { STALE } else { 0 };
             self.version.store(kept.wrapping_add(CHANGE), Ordering::Relaxed);
         }
-        self.is_sure.notify_all();
+        self.staleness_changed.notify_all();
     }
 
     /// Blocks until the ACLs are known to be current. Returns `false` if the deadline passes first.
-    pub(crate) fn wait_sure(&self, deadline: Deadline) -> bool {
-        self.is_sure.wait(deadline, || (!self.doubts()).then_some(())).is_some()
+    pub(crate) fn wait_until_current(&self, deadline: Deadline) -> bool {
+        self.staleness_changed.wait(deadline, || (!self.has_stale_acls()).then_some(())).is_some()
     }
 
     /// Returns a number that changes whenever an authorization result may have changed.
@@ -207,7 +207,7 @@ impl Guard {
     }
 
     /// Changes the ACLs atomically and turns enforcement on. Open handles reauthorize on their next call.
-    pub(crate) fn change(&self, change: impl FnOnce(&mut Rules)) {
+    pub(crate) fn change(&self, change: impl FnOnce(&mut AclIndex)) {
         let mut rules = self.rules.write();
         change(&mut rules);
         // Relaxed: the write lock serializes all updates, and readers of the ACLs synchronize through that lock.
@@ -216,14 +216,14 @@ impl Guard {
     }
 
     /// Calls `look` with the ACLs, under the read lock.
-    pub(crate) fn with_rules<R>(&self, look: impl FnOnce(&Rules) -> R) -> R {
+    pub(crate) fn with_rules<R>(&self, look: impl FnOnce(&AclIndex) -> R) -> R {
         look(&self.rules.read())
     }
 }
 
 /// Authorization settings that are fixed when the broker opens.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct GuardSpec {
+pub(crate) struct AccessControlConfig {
     /// Principals that bypass authorization.
     pub(crate) super_users: BTreeSet<Principal>,
     /// Custom authorizer that replaces the ACLs.
@@ -245,9 +245,9 @@ mod tests {
     use super::*;
 
     #[derive(Debug)]
-    struct Nobody;
+    struct DenyAll;
 
-    impl Authorizer for Nobody {
+    impl Authorizer for DenyAll {
         fn allows(&self, _: &Action<'_>) -> bool {
             false
         }
@@ -256,8 +256,9 @@ mod tests {
     #[test]
     fn allows_any_with_custom_authorizer_admits_only_super_users() {
         let (root, other) = (Principal::user("root"), Principal::user("other"));
-        let (super_users, authorizer) = (BTreeSet::from([root.clone()]), Some(Arc::new(Nobody) as _));
-        let guard = Guard::new(GuardSpec { super_users, authorizer, ..GuardSpec::default() });
+        let (super_users, authorizer) = (BTreeSet::from([root.clone()]), Some(Arc::new(DenyAll) as _));
+        let guard =
+            AccessControl::new(AccessControlConfig { super_users, authorizer, ..AccessControlConfig::default() });
         let may = |who| guard.allows_any(who, [127, 0, 0, 1].into(), Operation::Write, ResourceKind::Topic);
         assert_eq!((may(&root), may(&other)), (true, false));
     }

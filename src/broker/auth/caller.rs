@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use crate::broker::auth::authorizer::{Action, Guard};
+use crate::broker::auth::authorizer::{AccessControl, Action};
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::ResourceKind;
 use crate::broker::auth::resource::{Operation, Resource};
@@ -13,24 +13,24 @@ use crate::platform::sync::{AtomicU64, Ordering};
 
 /// The identity behind an operation: a principal, or `None` for the application itself, which has full access.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Caller(Option<Arc<Somebody>>);
+pub(crate) struct Caller(Option<Arc<AuthenticatedCaller>>);
 
 #[derive(Debug)]
-struct Somebody {
+struct AuthenticatedCaller {
     principal: Principal,
     host: IpAddr,
-    guard: Arc<Guard>,
+    guard: Arc<AccessControl>,
 }
 
 impl Caller {
     /// Creates an in-process caller, whose address is 127.0.0.1.
-    pub(crate) fn here(principal: Principal, guard: Arc<Guard>) -> Self {
+    pub(crate) fn in_process(principal: Principal, guard: Arc<AccessControl>) -> Self {
         Self::at(principal, Ipv4Addr::LOCALHOST.into(), guard)
     }
 
     /// Creates a caller that connects from `host`.
-    pub(crate) fn at(principal: Principal, host: IpAddr, guard: Arc<Guard>) -> Self {
-        Self(Some(Arc::new(Somebody { principal, host: host.to_canonical(), guard })))
+    pub(crate) fn at(principal: Principal, host: IpAddr, guard: Arc<AccessControl>) -> Self {
+        Self(Some(Arc::new(AuthenticatedCaller { principal, host: host.to_canonical(), guard })))
     }
 
     /// Returns the caller's principal, or `None` for the application itself.
@@ -45,7 +45,9 @@ impl Caller {
 
     /// Returns whether the caller may perform `operation` on at least one resource of `kind`.
     pub(crate) fn may_with_any(&self, operation: Operation, kind: ResourceKind) -> bool {
-        let may = |Somebody { principal, host, guard }: &Somebody| guard.allows_any(principal, *host, operation, kind);
+        let may = |AuthenticatedCaller { principal, host, guard }: &AuthenticatedCaller| {
+            guard.allows_any(principal, *host, operation, kind)
+        };
         self.0.as_deref().is_none_or(may)
     }
 
@@ -81,18 +83,21 @@ impl Caller {
     ///
     /// # Errors
     /// [`Error::Denied`].
-    pub(crate) fn permit<'a>(&self, wants: impl IntoIterator<Item = (Operation, Resource<'a>)>) -> Result<Permit> {
-        let Some(somebody) = &self.0 else { return Ok(Permit(None)) };
+    pub(crate) fn permit<'a>(
+        &self,
+        wants: impl IntoIterator<Item = (Operation, Resource<'a>)>,
+    ) -> Result<CachedAuthorization> {
+        let Some(somebody) = &self.0 else { return Ok(CachedAuthorization(None)) };
         let wants = wants.into_iter().map(|(operation, resource)| (operation, resource.into_owned())).collect();
         // Read the version before authorizing, so that a concurrent ACL change triggers a recheck.
         let seen = AtomicU64::new(somebody.guard.version());
-        let given = Given { to: Arc::clone(somebody), wants, seen };
-        given.ask()?;
-        Ok(Permit(Some(Arc::new(given))))
+        let given = Grant { to: Arc::clone(somebody), wants, seen };
+        given.authorize()?;
+        Ok(CachedAuthorization(Some(Arc::new(given))))
     }
 }
 
-impl Somebody {
+impl AuthenticatedCaller {
     fn may(&self, operation: Operation, resource: &Resource<'_>) -> bool {
         let Self { principal, host, guard } = self;
         guard.allows(&Action { principal, host: *host, operation, resource })
@@ -102,7 +107,7 @@ impl Somebody {
         if self.may(operation, resource) {
             return Ok(());
         }
-        if self.guard.doubts() {
+        if self.guard.has_stale_acls() {
             return Err(Error::OutOfTouch);
         }
         Err(self.denied(operation, resource))
@@ -120,17 +125,17 @@ impl Somebody {
 /// The authorization that a handle got when it was created. It is rechecked only after the ACLs or the authorizer's
 /// version change. For the application itself it is empty, and no check runs.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Permit(Option<Arc<Given>>);
+pub(crate) struct CachedAuthorization(Option<Arc<Grant>>);
 
 #[derive(Debug)]
-struct Given {
-    to: Arc<Somebody>,
+struct Grant {
+    to: Arc<AuthenticatedCaller>,
     wants: Vec<(Operation, Resource<'static>)>,
     /// The access control version at the last successful check.
     seen: AtomicU64,
 }
 
-impl Permit {
+impl CachedAuthorization {
     /// Checks that the handle's operations are still allowed.
     ///
     /// # Errors
@@ -141,18 +146,18 @@ impl Permit {
     }
 }
 
-impl Given {
+impl Grant {
     fn check(&self) -> Result<()> {
         let version = self.to.guard.version();
         // Relaxed, twice: `seen` only records which version was checked. The ACLs have their own lock.
         if self.seen.load(Ordering::Relaxed) != version {
-            self.ask()?;
+            self.authorize()?;
             self.seen.store(version, Ordering::Relaxed);
         }
         Ok(())
     }
 
-    fn ask(&self) -> Result<()> {
+    fn authorize(&self) -> Result<()> {
         self.wants.iter().try_for_each(|(operation, resource)| self.to.check(*operation, resource))
     }
 }

@@ -19,4 +19,4 @@ pub(crate) mod quota;
 pub use acl::{Acl, Permission};
 pub use authorizer::{Action, Authorizer};
 pub use principal::Principal;
-pub use resource::{NameMatch, Operation, Resource, ResourceKind, ResourcePattern};
+pub use resource::{Operation, PatternType, Resource, ResourceKind, ResourcePattern};

@@ -15,7 +15,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
-use crate::platform::time::{Clock, Deadline, Watcher};
+use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::ring::Notify;
 
 /// Per-second rate limits. `None` means unlimited, and a limit of 0 rejects everything.
@@ -78,13 +78,13 @@ impl fmt::Display for QuotaEntity {
 
 /// The quantity that a quota limits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) enum Measure {
+pub(crate) enum QuotaType {
     Produce,
     Fetch,
     Requests,
 }
 
-impl Measure {
+impl QuotaType {
     fn of(self, quota: &Quota) -> Option<u64> {
         match self {
             Self::Produce => quota.produce_bytes,
@@ -104,20 +104,20 @@ impl Measure {
 
 /// A broker's quotas and the current usage of each.
 #[derive(Debug)]
-pub(crate) struct Limiter {
+pub(crate) struct QuotaManager {
     clock: Clock,
     /// Number of quota changes so far. It is 0 if no quota was ever set.
     version: AtomicU64,
     /// Quotas and rate limiters. No other lock is taken and no I/O runs while this lock is held.
     state: Mutex<State>,
     /// Notified when throttled callers should check again whether they can continue.
-    news: Notify,
+    wakeup: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     quotas: BTreeMap<QuotaEntity, Quota>,
-    buckets: HashMap<(Measure, QuotaEntity), Arc<Bucket>>,
+    buckets: HashMap<(QuotaType, QuotaEntity), Arc<RateLimiter>>,
     /// Number of rate limiters at which the unused ones are removed.
     buckets_max: usize,
 }
@@ -125,9 +125,9 @@ struct State {
 /// Number of rate limiters that can be added, beyond twice the live ones, before the next cleanup.
 const BUCKETS_SPARE: usize = 1024;
 
-impl Limiter {
+impl QuotaManager {
     pub(crate) fn new(clock: Clock) -> Self {
-        Self { clock, version: AtomicU64::new(0), state: Mutex::default(), news: Notify::new() }
+        Self { clock, version: AtomicU64::new(0), state: Mutex::default(), wakeup: Notify::new() }
     }
 
     /// Returns whether a quota has ever been set.
@@ -142,8 +142,8 @@ impl Limiter {
 
     /// Returns the notifier that wakes throttled callers when quotas change, a manual clock advances or the broker
     /// closes.
-    pub(crate) fn news(&self) -> &Notify {
-        &self.news
+    pub(crate) fn wakeup(&self) -> &Notify {
+        &self.wakeup
     }
 
     /// Changes the quotas atomically, resets all usage and wakes throttled callers.
@@ -155,7 +155,7 @@ impl Limiter {
             // Relaxed: readers of the quotas synchronize through the lock, which is held here.
             self.version.fetch_add(1, Ordering::Relaxed);
         }
-        self.news.notify_all();
+        self.wakeup.notify_all();
     }
 
     /// Calls `look` with the quotas, under the lock.
@@ -169,9 +169,9 @@ impl Limiter {
     }
 }
 
-impl Watcher for Limiter {
-    fn moved(&self) {
-        self.news.notify_all();
+impl ClockObserver for QuotaManager {
+    fn on_advance(&self) {
+        self.wakeup.notify_all();
     }
 }
 
@@ -179,11 +179,11 @@ impl State {
     /// Returns the rate limiters that apply: one for the client's most specific quota, and one for the topic's quota.
     fn buckets(
         &mut self,
-        measure: Measure,
-        payer: Option<&Payer>,
+        measure: QuotaType,
+        payer: Option<&QuotaKey>,
         topic: Option<&TopicName>,
         now: Duration,
-    ) -> Vec<Arc<Bucket>> {
+    ) -> Vec<Arc<RateLimiter>> {
         let who = payer.and_then(|payer| self.first(measure, payer.candidates()));
         let topic = topic.and_then(|topic| {
             let own = QuotaEntity::Topic(Some(topic.clone()));
@@ -196,31 +196,32 @@ impl State {
     /// candidate is a pair of the entity to look up and the entity to charge.
     fn first(
         &self,
-        measure: Measure,
+        measure: QuotaType,
         candidates: impl IntoIterator<Item = (QuotaEntity, QuotaEntity)>,
     ) -> Option<(QuotaEntity, u64)> {
         candidates.into_iter().find_map(|(quota, pays)| Some((pays, measure.of(self.quotas.get(&quota)?)?)))
     }
 
-    fn bucket(&mut self, measure: Measure, pays: QuotaEntity, per_second: u64, now: Duration) -> Arc<Bucket> {
+    fn bucket(&mut self, measure: QuotaType, pays: QuotaEntity, per_second: u64, now: Duration) -> Arc<RateLimiter> {
         if self.buckets.len() >= self.buckets_max {
             // Keep limiters that are still throttling, so that a client cannot reset its usage by reconnecting.
             self.buckets.retain(|_, bucket| Arc::strong_count(bucket) > 1 || !bucket.left(now).is_zero());
             self.buckets_max = 2 * self.buckets.len() + BUCKETS_SPARE;
         }
-        let new = || Arc::new(Bucket { pays: pays.clone(), measure, per_second, good_at: AtomicU64::new(0) });
+        let new =
+            || Arc::new(RateLimiter { pays: pays.clone(), measure, per_second, throttled_until: AtomicU64::new(0) });
         Arc::clone(self.buckets.entry((measure, pays.clone())).or_insert_with(new))
     }
 }
 
 /// The principal and client ID to which usage is charged.
 #[derive(Clone, Debug)]
-pub(crate) struct Payer {
+pub(crate) struct QuotaKey {
     pub(crate) principal: Principal,
     pub(crate) client: Arc<str>,
 }
 
-impl Payer {
+impl QuotaKey {
     /// Returns the quota entities that can apply to this client, in Kafka's order of precedence. Each is paired with
     /// the entity to charge if it applies.
     fn candidates(&self) -> [(QuotaEntity, QuotaEntity); 8] {
@@ -243,22 +244,22 @@ impl Payer {
 
 /// One entity's usage of one quota type.
 #[derive(Debug)]
-struct Bucket {
+struct RateLimiter {
     pays: QuotaEntity,
-    measure: Measure,
+    measure: QuotaType,
     per_second: u64,
     /// Time at which throttling ends, in nanoseconds on the quota manager's clock.
-    good_at: AtomicU64,
+    throttled_until: AtomicU64,
 }
 
 /// Burst allowance: an idle caller can use this much time's worth of quota at once.
 const BURST: Duration = Duration::from_secs(1);
 
-impl Bucket {
+impl RateLimiter {
     /// Returns the remaining throttle time.
     fn left(&self, now: Duration) -> Duration {
         // Relaxed: the value publishes no other data.
-        Duration::from_nanos(self.good_at.load(Ordering::Relaxed)).saturating_sub(now)
+        Duration::from_nanos(self.throttled_until.load(Ordering::Relaxed)).saturating_sub(now)
     }
 
     fn charge(&self, amount: u64, now: Duration) {
@@ -267,7 +268,7 @@ impl Bucket {
         let idle_since = u64::try_from(now.saturating_sub(BURST).as_nanos()).unwrap_or(u64::MAX);
         let charged = |good_at: u64| Some(good_at.max(idle_since).saturating_add(cost));
         // Relaxed, twice: the value publishes no other data.
-        let _ = self.good_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charged);
+        let _ = self.throttled_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charged);
     }
 }
 
@@ -275,21 +276,21 @@ impl Bucket {
 /// one atomic load.
 #[derive(Clone, Debug)]
 pub(crate) struct Meter {
-    limiter: Arc<Limiter>,
-    measure: Measure,
+    limiter: Arc<QuotaManager>,
+    measure: QuotaType,
     /// The client to charge, or `None` for the application itself.
-    payer: Option<Payer>,
+    payer: Option<QuotaKey>,
     topic: Option<TopicName>,
     /// The quota manager's version when `buckets` was looked up.
     seen: u64,
-    buckets: Vec<Arc<Bucket>>,
+    buckets: Vec<Arc<RateLimiter>>,
 }
 
 impl Meter {
     pub(crate) fn new(
-        limiter: &Arc<Limiter>,
-        measure: Measure,
-        payer: Option<Payer>,
+        limiter: &Arc<QuotaManager>,
+        measure: QuotaType,
+        payer: Option<QuotaKey>,
         topic: Option<TopicName>,
     ) -> Self {
         Self { limiter: Arc::clone(limiter), measure, payer, topic, seen: 0, buckets: Vec::new() }
@@ -300,7 +301,7 @@ impl Meter {
     ///
     /// # Errors
     /// [`Error::NoQuota`] if a quota that applies is zero.
-    pub(crate) fn left(&mut self) -> Result<Duration> {
+    pub(crate) fn throttle_time(&mut self) -> Result<Duration> {
         let version = self.limiter.version();
         if self.seen != version {
             let now = self.limiter.now();
@@ -315,7 +316,7 @@ impl Meter {
     }
 
     /// Returns the longest remaining throttle time and its rate limiter.
-    fn slowest(&self) -> Option<(Duration, &Bucket)> {
+    fn slowest(&self) -> Option<(Duration, &RateLimiter)> {
         if self.buckets.is_empty() {
             return None;
         }
@@ -325,7 +326,7 @@ impl Meter {
 
     /// Returns the remaining throttle time of the cached rate limiters, or zero if the quotas have changed since the
     /// lookup.
-    pub(crate) fn left_as_seen(&self) -> Duration {
+    pub(crate) fn cached_throttle_time(&self) -> Duration {
         let is_current = self.seen == self.limiter.version();
         self.slowest().filter(|_| is_current).map_or(Duration::ZERO, |(left, _)| left)
     }
@@ -353,7 +354,7 @@ impl Meter {
             return Ok(());
         }
         loop {
-            let left = self.left()?;
+            let left = self.throttle_time()?;
             if left.is_zero() {
                 self.charge(amount());
                 return Ok(());
@@ -362,8 +363,8 @@ impl Meter {
                 return Err(self.throttled());
             }
             check_open()?;
-            let is_over = || self.left_as_seen().is_zero() || check_open().is_err();
-            self.limiter.news.wait(Deadline::after(left), || is_over().then_some(()));
+            let is_over = || self.cached_throttle_time().is_zero() || check_open().is_err();
+            self.limiter.wakeup.wait(Deadline::after(left), || is_over().then_some(()));
         }
     }
 
@@ -374,7 +375,7 @@ impl Meter {
     }
 
     /// Returns the quota manager, whose notifier a throttled caller waits on.
-    pub(crate) fn limiter(&self) -> &Arc<Limiter> {
+    pub(crate) fn limiter(&self) -> &Arc<QuotaManager> {
         &self.limiter
     }
 }
@@ -384,9 +385,9 @@ mod tests {
     use super::*;
     use crate::common::types::Timestamp;
 
-    fn limiter(quotas: &[(QuotaEntity, u64)]) -> (Clock, Arc<Limiter>) {
+    fn limiter(quotas: &[(QuotaEntity, u64)]) -> (Clock, Arc<QuotaManager>) {
         let clock = Clock::manual(Timestamp(0));
-        let limiter = Arc::new(Limiter::new(clock.clone()));
+        let limiter = Arc::new(QuotaManager::new(clock.clone()));
         let quota = |bytes: u64| Quota { produce_bytes: Some(bytes), ..Quota::default() };
         limiter.change(|all| all.extend(quotas.iter().map(|(entity, bytes)| (entity.clone(), quota(*bytes)))));
         (clock, limiter)
@@ -396,26 +397,30 @@ mod tests {
         Some(Principal::user("alice"))
     }
 
-    fn meter(limiter: &Arc<Limiter>, who: &str, client: &str, topic: &str) -> Meter {
-        let payer = Payer { principal: Principal::user(who), client: client.into() };
-        Meter::new(limiter, Measure::Produce, Some(payer), Some(TopicName::new(topic).expect("a good name")))
+    fn meter(limiter: &Arc<QuotaManager>, who: &str, client: &str, topic: &str) -> Meter {
+        let payer = QuotaKey { principal: Principal::user(who), client: client.into() };
+        Meter::new(limiter, QuotaType::Produce, Some(payer), Some(TopicName::new(topic).expect("a good name")))
     }
 
     #[test]
     fn idle_caller_bursts_one_second_then_is_throttled() {
         let (clock, limiter) = limiter(&[(QuotaEntity::Principal(None), 100)]);
         let mut meter = meter(&limiter, "alice", "", "t");
-        assert_eq!(meter.left().expect("the quota is not zero"), Duration::ZERO);
+        assert_eq!(meter.throttle_time().expect("the quota is not zero"), Duration::ZERO);
         meter.charge(100);
-        assert_eq!(meter.left().expect("the quota is not zero"), Duration::ZERO, "one second's quota is not throttled");
+        assert_eq!(
+            meter.throttle_time().expect("the quota is not zero"),
+            Duration::ZERO,
+            "one second's quota is not throttled"
+        );
         meter.charge(250);
-        assert_eq!(meter.left().expect("the quota is not zero"), Duration::from_millis(2500));
+        assert_eq!(meter.throttle_time().expect("the quota is not zero"), Duration::from_millis(2500));
         clock.advance(Duration::from_secs(2));
-        assert_eq!(meter.left().expect("the quota is not zero"), Duration::from_millis(500));
+        assert_eq!(meter.throttle_time().expect("the quota is not zero"), Duration::from_millis(500));
         clock.advance(Duration::from_secs(3600));
         meter.charge(200);
         assert_eq!(
-            meter.left().expect("the quota is not zero"),
+            meter.throttle_time().expect("the quota is not zero"),
             Duration::from_secs(1),
             "the burst is capped at one second"
         );
@@ -440,13 +445,13 @@ mod tests {
             let quotas: Vec<_> = order[..known].iter().cloned().zip((1..).map(|rank| 1000 * rank)).collect();
             let (_, limiter) = limiter(&quotas);
             let mut meter = meter(&limiter, "alice", "app", "t");
-            meter.left().expect("the quota is not zero");
+            meter.throttle_time().expect("the quota is not zero");
             let per_second: Vec<u64> = meter.buckets.iter().map(|bucket| bucket.per_second).collect();
             assert_eq!(per_second, [1000 * known as u64], "with {}", order[known - 1]);
         }
         let (_, limiter) = limiter(&[(Principal(alice()), 5), (Topic(None), 7)]);
         let mut meter = meter(&limiter, "alice", "app", "t");
-        meter.left().expect("the quota is not zero");
+        meter.throttle_time().expect("the quota is not zero");
         assert_eq!(meter.buckets.len(), 2);
     }
 
@@ -455,14 +460,17 @@ mod tests {
         let (_, limiter) = limiter(&[(QuotaEntity::Principal(None), 100)]);
         let [mut alice, mut again, mut bob] =
             [("alice", "a"), ("alice", "b"), ("bob", "a")].map(|(who, client)| meter(&limiter, who, client, "t"));
-        alice.left().expect("the quota is not zero");
+        alice.throttle_time().expect("the quota is not zero");
         alice.charge(1000);
-        assert!(!again.left().expect("the quota is not zero").is_zero(), "a principal's clients share its quota");
-        assert!(bob.left().expect("the quota is not zero").is_zero());
+        assert!(
+            !again.throttle_time().expect("the quota is not zero").is_zero(),
+            "a principal's clients share its quota"
+        );
+        assert!(bob.throttle_time().expect("the quota is not zero").is_zero());
         // A throttled client that reconnects is still throttled.
         drop(alice);
         limiter.state.lock().buckets_max = 0;
-        assert!(!meter(&limiter, "alice", "c", "t").left().expect("the quota is not zero").is_zero());
+        assert!(!meter(&limiter, "alice", "c", "t").throttle_time().expect("the quota is not zero").is_zero());
     }
 
     #[test]

@@ -60,8 +60,8 @@ numbered! {
 
 numbered! {
     /// How a [`ResourcePattern`] matches resource names.
-    #[doc(alias = "PatternType")]
-    NameMatch, "pattern type":
+    #[doc(alias = "NameMatch")]
+    PatternType, "pattern type":
     /// Matches the exact name, or every name if the pattern is `*`.
     Literal = 3,
     /// Matches every name that starts with the pattern.
@@ -125,7 +125,7 @@ impl<'a> Resource<'a> {
 
     /// Returns a pattern that matches every resource of this type whose name starts with this resource's name.
     pub fn prefixed(self) -> ResourcePattern {
-        ResourcePattern { matches: NameMatch::Prefixed, ..self.into() }
+        ResourcePattern { matches: PatternType::Prefixed, ..self.into() }
     }
 
     /// Converts the resource into one that owns its name.
@@ -161,7 +161,7 @@ pub struct ResourcePattern {
     /// The resource name, or the name prefix.
     pub name: String,
     /// Whether `name` is a literal name or a prefix.
-    pub matches: NameMatch,
+    pub matches: PatternType,
 }
 
 impl ResourcePattern {
@@ -169,20 +169,27 @@ impl ResourcePattern {
     pub(crate) const EVERY: &str = "*";
 
     /// Returns whether this pattern matches `resource`.
-    pub fn fits(&self, resource: &Resource<'_>) -> bool {
+    #[doc(alias = "fits")]
+    pub fn matches(&self, resource: &Resource<'_>) -> bool {
         self.kind == resource.kind
             && match self.matches {
-                NameMatch::Literal => self.name == resource.name || self.name == Self::EVERY,
-                NameMatch::Prefixed => resource.name.starts_with(&self.name),
+                PatternType::Literal => self.name == resource.name || self.name == Self::EVERY,
+                PatternType::Prefixed => resource.name.starts_with(&self.name),
             }
+    }
+
+    /// The former name of [`matches`](Self::matches).
+    #[doc(hidden)]
+    pub fn fits(&self, resource: &Resource<'_>) -> bool {
+        self.matches(resource)
     }
 
     /// Returns whether this pattern matches every resource that `other` matches. Both must have the same resource type.
     pub(crate) fn includes(&self, other: &Self) -> bool {
-        let is_every = |pattern: &Self| pattern.matches == NameMatch::Literal && pattern.name == Self::EVERY;
+        let is_every = |pattern: &Self| pattern.matches == PatternType::Literal && pattern.name == Self::EVERY;
         match self.matches {
-            NameMatch::Literal => is_every(self) || other == self,
-            NameMatch::Prefixed => !is_every(other) && other.name.starts_with(&self.name),
+            PatternType::Literal => is_every(self) || other == self,
+            PatternType::Prefixed => !is_every(other) && other.name.starts_with(&self.name),
         }
     }
 }
@@ -190,7 +197,7 @@ impl ResourcePattern {
 impl From<Resource<'_>> for ResourcePattern {
     /// Creates a literal pattern, which matches this one resource, or all of its type if the name is `*`.
     fn from(resource: Resource<'_>) -> Self {
-        Self { kind: resource.kind, name: resource.name.into_owned(), matches: NameMatch::Literal }
+        Self { kind: resource.kind, name: resource.name.into_owned(), matches: PatternType::Literal }
     }
 }
 
@@ -198,10 +205,10 @@ impl fmt::Display for ResourcePattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = self.kind.in_words();
         match self.matches {
-            NameMatch::Literal if self.kind == ResourceKind::Cluster => f.write_str("the cluster"),
-            NameMatch::Literal if self.name == Self::EVERY => write!(f, "every {kind}"),
-            NameMatch::Literal => write!(f, "{kind} {:?}", self.name),
-            NameMatch::Prefixed => write!(f, "every {kind} whose name begins with {:?}", self.name),
+            PatternType::Literal if self.kind == ResourceKind::Cluster => f.write_str("the cluster"),
+            PatternType::Literal if self.name == Self::EVERY => write!(f, "every {kind}"),
+            PatternType::Literal => write!(f, "{kind} {:?}", self.name),
+            PatternType::Prefixed => write!(f, "every {kind} whose name begins with {:?}", self.name),
         }
     }
 }

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use proptest::prelude::*;
 
 use crate::broker::auth::acl::{Acl, Permission};
-use crate::broker::auth::acl_index::Rules;
+use crate::broker::auth::acl_index::AclIndex;
 use crate::broker::auth::principal::Principal;
-use crate::broker::auth::resource::{NameMatch, Operation, Resource, ResourceKind, ResourcePattern};
+use crate::broker::auth::resource::{Operation, PatternType, Resource, ResourceKind, ResourcePattern};
 
 /// Names that are prefixes of each other, some near misses, and the wildcard.
 const NAMES: [&str; 11] = ["a", "ab", "abc", "abcd", "abd", "b", "ä", "äb", "á", "aä", "*"];
@@ -37,7 +37,7 @@ const IMPLIED: [(Operation, Operation); 5] = [
 
 fn is_about(acl: &Acl, principal: &str, host: IpAddr, resource: &Resource<'_>) -> bool {
     let names = match acl.resource.matches {
-        NameMatch::Prefixed => resource.name().starts_with(&acl.resource.name),
+        PatternType::Prefixed => resource.name().starts_with(&acl.resource.name),
         _ => acl.resource.name == "*" || acl.resource.name == resource.name(),
     };
     let principals = acl.principal.name() == "*" || acl.principal.name() == principal;
@@ -56,7 +56,7 @@ fn expected(acls: &[Acl], principal: &str, host: IpAddr, operation: Operation, r
 fn acls() -> impl Strategy<Value = Vec<Acl>> {
     let pattern = (proptest::sample::select(&KINDS), proptest::sample::select(&NAMES), any::<bool>());
     let pattern = pattern.prop_map(|(kind, name, is_prefixed)| {
-        let matches = if is_prefixed { NameMatch::Prefixed } else { NameMatch::Literal };
+        let matches = if is_prefixed { PatternType::Prefixed } else { PatternType::Literal };
         ResourcePattern { kind, name: name.into(), matches }
     });
     let who = (proptest::sample::select(&PRINCIPALS), proptest::option::of(proptest::sample::select(&HOSTS)));
@@ -75,7 +75,7 @@ fn acls() -> impl Strategy<Value = Vec<Acl>> {
 proptest! {
     #[test]
     fn index_agrees_with_linear_scan_of_acls(acls in acls(), gone in proptest::collection::vec(any::<bool>(), 12)) {
-        let mut rules = Rules::default();
+        let mut rules = AclIndex::default();
         acls.iter().cloned().for_each(|acl| rules.insert(acl));
         let mut left = acls;
         for (acl, _) in left.clone().into_iter().zip(&gone).filter(|(_, is_gone)| **is_gone) {
@@ -96,7 +96,7 @@ proptest! {
 
     #[test]
     fn allow_any_holds_iff_some_resource_is_allowed(acls in acls()) {
-        let mut rules = Rules::default();
+        let mut rules = AclIndex::default();
         acls.iter().cloned().for_each(|acl| rules.insert(acl));
         let (alice, host) = (Principal::user("alice"), IpAddr::from(HOSTS[0]));
         // Add names that no ACL lists, to cover resources that a prefix allows and no literal ACL denies.

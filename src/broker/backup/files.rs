@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::common::config::OnDamage;
+use crate::common::config::OnCorruption;
 use crate::common::error::{Error, Result};
 use crate::platform::fs::{File, Fs};
 
@@ -13,7 +13,7 @@ use crate::platform::fs::{File, Fs};
 pub(super) struct Files<'a> {
     pub(super) from: &'a dyn Fs,
     pub(super) to: &'a dyn Fs,
-    pub(super) on_damage: OnDamage,
+    pub(super) on_damage: OnCorruption,
     pub(super) min_free: u64,
 }
 

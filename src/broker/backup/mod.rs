@@ -24,11 +24,11 @@ use std::time::Duration;
 use crate::broker::backup::files::{Files, read_optional};
 use crate::broker::backup::partition::PartitionCopy;
 use crate::broker::partition::producer_state::ids::{NEXT_ID_MARKER, PRODUCERS};
-use crate::broker::topic::context::is_members;
+use crate::broker::topic::context::is_node_dir;
 use crate::broker::topic::data_dir::{self, BACKUP_UNFINISHED, LOCK, TOPICS};
-use crate::broker::topic::metadata::{INITIALIZED, META, Meta};
-use crate::common::config::OnDamage;
-use crate::common::error::{Damage, Error, Result};
+use crate::broker::topic::metadata::{INITIALIZED, META, MetadataStore};
+use crate::common::config::OnCorruption;
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::TopicPartition;
 use crate::platform::fs::Fs;
 use crate::platform::time::Deadline;
@@ -51,14 +51,14 @@ pub struct BackupReport {
     pub bytes: u64,
     /// Corrupt ranges that were left out under [`OnCorruption::Skip`] or [`OnCorruption::Quarantine`]. A broker that
     /// opens the copy reports the same offsets as corrupt.
-    pub skipped: Vec<Damage>,
+    pub skipped: Vec<Corruption>,
 }
 
 /// The settings of one backup.
 pub(crate) struct Backup<'a> {
     pub(crate) from: &'a Arc<dyn Fs>,
     pub(crate) to: &'a Arc<dyn Fs>,
-    pub(crate) on_damage: OnDamage,
+    pub(crate) on_damage: OnCorruption,
     /// Bytes that must stay free on the target's file system.
     pub(crate) min_free: u64,
 }
@@ -74,7 +74,7 @@ impl Backup<'_> {
     /// Copies the data directory `source` to `target`.
     pub(crate) fn run(&self, source: &Path, target: &Path) -> Result<BackupReport> {
         data_dir::check_used(&**self.from, source)?;
-        if is_members(&**self.from, source)? {
+        if is_node_dir(&**self.from, source)? {
             return Err(unsupported_in_cluster());
         }
         let meta = data_dir::check(self.from, source)?;
@@ -142,7 +142,7 @@ struct DirectoryCopy<'a> {
     source: &'a Path,
     target: &'a Path,
     /// The source's topic list when it was last read.
-    meta: Meta,
+    meta: MetadataStore,
     /// The partition copies, sorted by topic name and partition number.
     partitions: Vec<PartitionCopy<'a>>,
 }
@@ -240,7 +240,10 @@ impl<'a> DirectoryCopy<'a> {
             if !deleted.contains(&topic)
                 && let Err(error) = step(copy)
             {
-                if Meta::open(Arc::clone(self.from), self.source.into())?.partition_counts().contains_key(&topic) {
+                if MetadataStore::open(Arc::clone(self.from), self.source.into())?
+                    .partition_counts()
+                    .contains_key(&topic)
+                {
                     return Err(error);
                 }
                 deleted.insert(topic);
@@ -256,7 +259,7 @@ impl<'a> DirectoryCopy<'a> {
 
     /// Reads the topic list again, and discards the copies of deleted topics.
     fn reload_meta(&mut self) -> Result<()> {
-        self.meta = Meta::open(Arc::clone(self.from), self.source.into())?;
+        self.meta = MetadataStore::open(Arc::clone(self.from), self.source.into())?;
         let listed = self.meta.partition_counts();
         self.discard(|owner| !listed.contains_key(&owner.topic))
     }
@@ -292,7 +295,7 @@ impl<'a> DirectoryCopy<'a> {
             }
         }
         // A topic that was deleted after the cut may have lost files and its producers' names.
-        let listed = Meta::open(Arc::clone(self.from), source.into())?.partition_counts();
+        let listed = MetadataStore::open(Arc::clone(self.from), source.into())?.partition_counts();
         self.discard(|owner| !listed.contains_key(&owner.topic))?;
 
         let mut report = BackupReport::default();

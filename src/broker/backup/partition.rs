@@ -11,20 +11,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::backup::files::{Files, read_optional};
-use crate::broker::backup::segment::{Seen, SegmentCopy};
+use crate::broker::backup::segment::{BatchKinds, SegmentCopy};
 use crate::broker::partition::producer_state::snapshot;
 use crate::broker::topic::data_dir::{self, TOPICS};
-use crate::common::config::OnDamage;
-use crate::common::error::{Damage, Error, Result};
+use crate::common::config::OnCorruption;
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::fs::File;
 use crate::platform::time::Deadline;
-use crate::storage::control_file::{Checkpoint, Control, Left, Owner, RecoveryPoint};
+use crate::storage::control_file::{Control, ControlFile, Owner, RecoveryPoint, ShutdownState};
 use crate::storage::file_name::{CONTROL, FileName, partition_dir};
 use crate::storage::recovery::OFFSETS_MAX;
-use crate::storage::scanner::Window;
+use crate::storage::scanner::FrameScanner;
 use crate::storage::segment::FIRST_FRAME;
-use crate::storage::segment::header::{Header, NoHeader, VERSION_SUPPORTED};
+use crate::storage::segment::header::{Header, HeaderError, VERSION_SUPPORTED};
 
 /// The optional file by which retention ages records without a usable timestamp. It may be ahead of the log.
 const APPEND_TIMES: &str = "append-times";
@@ -46,8 +46,8 @@ pub(super) struct PartitionCopy<'a> {
     /// Producer snapshots by offset (F-20).
     snapshots: BTreeMap<Offset, Vec<u8>>,
     /// Offsets whose segments are missing or unreadable.
-    gaps: Vec<Damage>,
-    seen: Seen,
+    gaps: Vec<Corruption>,
+    seen: BatchKinds,
     /// Whether the initial copy contained transactional batches.
     had_transactions: bool,
     overtaken: u64,
@@ -313,13 +313,13 @@ impl<'a> PartitionCopy<'a> {
         let point = control.map(|control| control.recovery_point);
         let header = copy.header;
         while let Some(reason) = copy.extend(self.files, (file, path), &mut self.seen)? {
-            let (position, mut window) = (copy.position, Window::new(file, &header));
+            let (position, mut window) = (copy.position, FrameScanner::new(file, &header));
             let is_synced = header.compacted.is_some()
                 || point.map_or(next.is_some(), |point| (base, position) < (point.segment, point.position));
             if !is_synced && window.is_unwritten(position).map_err(failed)? {
                 return Ok(());
             }
-            let behind = window.next_whole(position, copy.end).map_err(failed)?;
+            let behind = window.next_valid_batch(position, copy.end).map_err(failed)?;
             // A running broker may have just written this frame and the following ones. In that case the frame was the
             // end of the log, not corruption.
             if copy.extend(self.files, (file, path), &mut self.seen)?.is_none() || copy.position > position {
@@ -339,7 +339,7 @@ impl<'a> PartitionCopy<'a> {
             };
             let from = copy.end.max(self.start);
             if to > from {
-                let damage = Damage { partition: self.name.clone(), path: path.into(), position, from, to, reason };
+                let damage = Corruption { partition: self.name.clone(), path: path.into(), position, from, to, reason };
                 copy.skipped.push(skip(self.files, damage)?);
             }
             copy.end = to;
@@ -356,7 +356,7 @@ impl<'a> PartitionCopy<'a> {
     fn skip_to(&mut self, to: Offset, path: &Path, reason: &'static str) -> Result<()> {
         if to > self.end {
             let damage =
-                Damage { partition: self.name.clone(), path: path.into(), position: 0, from: self.end, to, reason };
+                Corruption { partition: self.name.clone(), path: path.into(), position: 0, from: self.end, to, reason };
             self.gaps.push(skip(self.files, damage)?);
             self.end = to;
         }
@@ -402,8 +402,8 @@ impl<'a> PartitionCopy<'a> {
         let Some(file) = self.files.open_source(path)? else { return Ok(None) };
         match Header::read(&*file, base, self.owner).map_err(|e| Error::io("read", path, e))? {
             Ok(header) => Ok(Some((file, Ok(header)))),
-            Err(NoHeader::Damaged(reason)) => Ok(Some((file, Err(reason)))),
-            Err(NoHeader::Version(found)) => {
+            Err(HeaderError::Damaged(reason)) => Ok(Some((file, Err(reason)))),
+            Err(HeaderError::Version(found)) => {
                 Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION_SUPPORTED })
             }
         }
@@ -416,7 +416,7 @@ impl<'a> PartitionCopy<'a> {
 
     /// Completes the copy as a cleanly closed log and fsyncs it. Adds its size to `bytes` and its corrupt ranges to
     /// `skipped`.
-    pub(super) fn finish(mut self, bytes: &mut u64, skipped: &mut Vec<Damage>) -> Result<()> {
+    pub(super) fn finish(mut self, bytes: &mut u64, skipped: &mut Vec<Corruption>) -> Result<()> {
         let files = self.files;
         let mut recovery_point = RecoveryPoint { offset: self.end, segment: self.end, position: FIRST_FRAME };
         let last = self.segments.keys().next_back().copied();
@@ -444,9 +444,9 @@ impl<'a> PartitionCopy<'a> {
             files.write(&self.target.join(APPEND_TIMES), &times)?;
         }
         let path = self.target.join(CONTROL);
-        let (mut checkpoint, _) = Checkpoint::open(files.to, &self.target, self.owner)?;
+        let (mut checkpoint, _) = ControlFile::open(files.to, &self.target, self.owner)?;
         let boot_id = files.to.boot_id().map_err(|e| Error::io("read the boot id for", &path, e))?;
-        let control = Control { log_start: self.start, recovery_point, boot_id, left: Left::Clean };
+        let control = Control { log_start: self.start, recovery_point, boot_id, left: ShutdownState::Clean };
         checkpoint.write(&control).and_then(|()| checkpoint.sync()).map_err(|e| Error::io("write", &path, e))?;
         files.sync_dir(&self.target)
     }
@@ -461,6 +461,6 @@ impl<'a> PartitionCopy<'a> {
 type Opened = (Arc<dyn File>, Result<Header, &'static str>);
 
 /// Returns the corrupt range if the policy allows skipping it, and an error otherwise.
-fn skip(files: Files<'_>, damage: Damage) -> Result<Damage> {
-    if files.on_damage == OnDamage::Refuse { Err(Error::Damaged(Arc::new(damage))) } else { Ok(damage) }
+fn skip(files: Files<'_>, damage: Corruption) -> Result<Corruption> {
+    if files.on_damage == OnCorruption::Refuse { Err(Error::Damaged(Arc::new(damage))) } else { Ok(damage) }
 }

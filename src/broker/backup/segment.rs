@@ -7,11 +7,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::broker::backup::files::Files;
-use crate::common::error::{Damage, Error, Result};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::platform::fs::{File, is_zeros};
 use crate::storage::frame::{Frame, HEAD_LEN};
-use crate::storage::scanner::Window;
+use crate::storage::scanner::FrameScanner;
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::Header;
 
@@ -33,12 +33,12 @@ pub(super) struct SegmentCopy {
     /// The source will not grow, and all of it was copied.
     pub(super) is_sealed: bool,
     /// Corrupt ranges that were left out.
-    pub(super) skipped: Vec<Damage>,
+    pub(super) skipped: Vec<Corruption>,
 }
 
 /// The kinds of batches that have been copied.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Seen {
+pub(super) struct BatchKinds {
     pub(super) producer_ids: bool,
     pub(super) transactions: bool,
 }
@@ -56,11 +56,11 @@ impl SegmentCopy {
         &mut self,
         files: Files<'_>,
         (source, path): (&dyn File, &Path),
-        seen: &mut Seen,
+        seen: &mut BatchKinds,
     ) -> Result<Option<&'static str>> {
         let start = self.position;
-        let mut walk = || match self.walk(source, start + FIRST_READ, seen)? {
-            Some(_) if !is_blank(source, self.position)? => self.walk(source, self.header.bytes, seen),
+        let mut walk = || match self.scan(source, start + FIRST_READ, seen)? {
+            Some(_) if !is_blank(source, self.position)? => self.scan(source, self.header.bytes, seen),
             stop => Ok(stop),
         };
         let invalid = walk().map_err(|e| Error::io("read", path, e))?;
@@ -79,9 +79,9 @@ impl SegmentCopy {
     }
 
     /// Advances over the valid frames that end before byte `limit`.
-    fn walk(&mut self, source: &dyn File, limit: u64, seen: &mut Seen) -> io::Result<Option<&'static str>> {
+    fn scan(&mut self, source: &dyn File, limit: u64, seen: &mut BatchKinds) -> io::Result<Option<&'static str>> {
         let visible = Header { bytes: limit.min(self.header.bytes), ..self.header };
-        let mut window = Window::new(source, &visible);
+        let mut window = FrameScanner::new(source, &visible);
         while self.position + HEAD_LEN <= self.header.bytes {
             if self.position + HEAD_LEN > visible.bytes {
                 return Ok(Some("no frame begins here"));

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::membership_record::{Owner, Ownership};
-use crate::broker::group::offsets::{Commit, Note, Offsets};
-use crate::broker::group::state_machine::{Coordinator, Evicted, GroupDescription, Heartbeat};
+use crate::broker::group::offsets::{Commit, OffsetAndMetadata, Offsets};
+use crate::broker::group::state_machine::{Evicted, GroupDescription, GroupStateMachine, Heartbeat};
 use crate::broker::group::store::MembershipStore;
 use crate::broker::group::topic_metadata::{TopicIdPartition, TopicShape, Topics};
-use crate::broker::partition::atomic_batch::{Parcel, check_parcels};
+use crate::broker::partition::atomic_batch::{PartitionBatch, check_partition_batches};
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
@@ -28,23 +28,23 @@ use crate::platform::worker::Worker;
 use crate::ring::Notify;
 
 /// A read-only snapshot of an active group.
-pub(crate) struct Look {
+pub(crate) struct GroupView {
     pub(crate) group: GroupDescription,
     /// The offsets at which the group started in partitions that had no committed offset.
     pub(crate) begun: BTreeMap<TopicIdPartition, Offset>,
 }
 
 /// The thread that checks the timeouts of groups whose members wait asynchronously.
-pub(crate) type Timer = Worker<Weak<LiveGroup>>;
+pub(crate) type Timer = Worker<Weak<ActiveGroup>>;
 
 /// Creates the timer. Its thread starts on first use.
 pub(crate) fn timer() -> Timer {
-    Worker::new("headwater-group", |group: Weak<LiveGroup>| group.upgrade().iter().for_each(|group| group.look_after()))
+    Worker::new("headwater-group", |group: Weak<ActiveGroup>| group.upgrade().iter().for_each(|group| group.on_timer()))
 }
 
 /// A consumer group that is in memory because it has members.
 #[derive(Debug)]
-pub(crate) struct LiveGroup {
+pub(crate) struct ActiveGroup {
     name: String,
     offsets: Arc<Offsets>,
     store: Arc<MembershipStore>,
@@ -52,7 +52,7 @@ pub(crate) struct LiveGroup {
     timer: Arc<Timer>,
     /// Increases with every change that may affect a member. Written only under the `state` lock.
     version: AtomicU64,
-    news: Notify,
+    changed: Notify,
     /// Guards the group, and orders commits with ownership changes: a commit is appended under this lock, so it cannot
     /// land after its partition has moved to another member. Lock order: this lock, the offsets table, then the offsets
     /// topic's append lock.
@@ -61,7 +61,7 @@ pub(crate) struct LiveGroup {
 
 #[derive(Debug)]
 struct State {
-    coordinator: Coordinator,
+    coordinator: GroupStateMachine,
     /// Members that are waiting for records, each with its number of waits. They count as alive without polling.
     waiting: BTreeMap<MemberId, usize>,
     /// Start offsets of partitions that have no committed offset. The next owner starts at the same offset, so that it
@@ -79,7 +79,7 @@ struct State {
     saved: Option<u64>,
 }
 
-impl LiveGroup {
+impl ActiveGroup {
     /// Creates a group without members. `generation` is the highest that an earlier coordinator may have reached.
     pub(crate) fn new(
         name: &str,
@@ -89,7 +89,7 @@ impl LiveGroup {
         registry: Arc<Registry>,
         timer: Arc<Timer>,
     ) -> Self {
-        let mut coordinator = Coordinator::new(name);
+        let mut coordinator = GroupStateMachine::new(name);
         coordinator.begin_at(generation);
         let state = State {
             coordinator,
@@ -109,7 +109,7 @@ impl LiveGroup {
             registry,
             timer,
             version: AtomicU64::new(0),
-            news: Notify::new(),
+            changed: Notify::new(),
             state: Mutex::new(state),
         }
     }
@@ -118,7 +118,7 @@ impl LiveGroup {
     ///
     /// # Errors
     /// [`Error::InconsistentGroup`].
-    pub(crate) fn join(self: &Arc<Self>, spec: JoinSpec) -> Result<Arc<Membership>> {
+    pub(crate) fn join(self: &Arc<Self>, spec: JoinSpec) -> Result<Arc<LocalMember>> {
         self.join_by(|coordinator, now, topics| coordinator.join(now, spec, topics))
     }
 
@@ -126,21 +126,21 @@ impl LiveGroup {
     ///
     /// # Errors
     /// The errors of [`GroupStateMachine::rejoin`].
-    pub(crate) fn rejoin(self: &Arc<Self>, spec: JoinSpec) -> Result<Arc<Membership>> {
+    pub(crate) fn rejoin(self: &Arc<Self>, spec: JoinSpec) -> Result<Arc<LocalMember>> {
         self.join_by(|coordinator, now, topics| coordinator.rejoin(now, spec, topics))
     }
 
     fn join_by(
         self: &Arc<Self>,
-        join: impl FnOnce(&mut Coordinator, Duration, &Topics) -> Result<MemberId>,
-    ) -> Result<Arc<Membership>> {
+        join: impl FnOnce(&mut GroupStateMachine, Duration, &Topics) -> Result<MemberId>,
+    ) -> Result<Arc<LocalMember>> {
         let id = self.with(|state, now| {
             // Evict timed-out members first, so that they cannot make the join fail.
             state.tick(now);
-            self.topics(state, now);
+            self.refresh_topics(state, now);
             join(&mut state.coordinator, now, &state.topics)
         })?;
-        Ok(Arc::new(Membership { group: Arc::clone(self), id }))
+        Ok(Arc::new(LocalMember { group: Arc::clone(self), id }))
     }
 
     /// Restores the stored members for which `lease` returns a duration. Returns the session ID, if any, and the handle
@@ -149,14 +149,14 @@ impl LiveGroup {
         self: &Arc<Self>,
         stored: Ownership,
         mut lease: impl FnMut(MemberId, &Owner) -> Option<Duration>,
-    ) -> Vec<(Option<u64>, Arc<Membership>)> {
+    ) -> Vec<(Option<u64>, Arc<LocalMember>)> {
         let (mut members, mut handles) = (Vec::new(), Vec::new());
         self.with(|state, now| {
             for (id, owner) in stored.members {
                 let Some(lease) = lease(id, &owner) else { continue };
                 state.seats.extend(owner.seat.map(|seat| (id, seat)));
                 if !owner.member.is_away {
-                    handles.push((owner.seat, Arc::new(Membership { group: Arc::clone(self), id })));
+                    handles.push((owner.seat, Arc::new(LocalMember { group: Arc::clone(self), id })));
                 }
                 members.push((id, owner.member, lease));
             }
@@ -164,7 +164,7 @@ impl LiveGroup {
             if !state.seats.is_empty() {
                 state.begun.extend(self.offsets.starts_of(&self.name));
             }
-            self.topics(state, now);
+            self.refresh_topics(state, now);
             state.coordinator.restore(now, stored.generation, members, &state.topics);
         });
         handles
@@ -223,7 +223,7 @@ impl LiveGroup {
     /// because Kafka clients choose their own without reporting it.
     pub(crate) fn begun(&self) -> BTreeMap<TopicIdPartition, Offset> {
         self.with(|state, now| {
-            self.topics(state, now);
+            self.refresh_topics(state, now);
             let members = state.coordinator.describe().members;
             let topics: BTreeSet<TopicId> = members.into_iter().flat_map(|member| member.topics).collect();
             let theirs = state.topics.iter().filter(|(topic, _)| topics.contains(topic));
@@ -234,10 +234,10 @@ impl LiveGroup {
     }
 
     /// Returns a snapshot of the group, without evicting or waking any member.
-    pub(crate) fn look(&self) -> Look {
+    pub(crate) fn view(&self) -> GroupView {
         let mut state = self.state.lock();
         state.touch_waiting(self.now());
-        Look { group: state.coordinator.describe(), begun: state.begun.clone() }
+        GroupView { group: state.coordinator.describe(), begun: state.begun.clone() }
     }
 
     /// Runs `act` if the group has no members, and blocks joins until it returns.
@@ -288,18 +288,18 @@ impl LiveGroup {
             (result, is_news, std::mem::take(&mut state.evicted))
         };
         if is_news {
-            self.news.notify_all();
+            self.changed.notify_all();
         }
         let has_evicted = !evicted.is_empty();
         for Evicted { member, reason } in evicted {
             let (group, member) = (self.name.clone(), member.to_string());
-            self.registry.home().alerts.tell(Alert::MemberEvicted { group, member, reason });
+            self.registry.home().alerts.raise(Alert::MemberEvicted { group, member, reason });
         }
         (result, has_evicted)
     }
 
     /// Refreshes the group's topic metadata if any topic has changed.
-    fn topics(&self, state: &mut State, now: Duration) {
+    fn refresh_topics(&self, state: &mut State, now: Duration) {
         let version = self.registry.version();
         if state.topics_version == Some(version) {
             return;
@@ -317,12 +317,12 @@ impl LiveGroup {
     }
 
     /// Evicts timed-out members, without needing a poll.
-    pub(crate) fn evict_late(&self) {
+    pub(crate) fn evict_expired(&self) {
         self.with(|_, _| ());
     }
 
     /// Handles the timer: evicts timed-out members and schedules the next check.
-    fn look_after(self: &Arc<Self>) {
+    fn on_timer(self: &Arc<Self>) {
         self.with(|state, _| state.timer_due = None);
         self.set_timer();
     }
@@ -370,12 +370,12 @@ const TICK: Duration = Duration::from_millis(1);
 
 /// A member's handle to a group that this broker coordinates. Dropping it leaves the group.
 #[derive(Debug)]
-pub(crate) struct Membership {
-    group: Arc<LiveGroup>,
+pub(crate) struct LocalMember {
+    group: Arc<ActiveGroup>,
     id: MemberId,
 }
 
-impl Membership {
+impl LocalMember {
     /// Returns the group's name.
     pub(crate) fn group(&self) -> &str {
         &self.group.name
@@ -387,8 +387,8 @@ impl Membership {
     }
 
     /// Returns the notifier that fires when the group changes.
-    pub(crate) fn news(&self) -> &Notify {
-        &self.group.news
+    pub(crate) fn changed(&self) -> &Notify {
+        &self.group.changed
     }
 
     /// Returns a counter that increases whenever the group changes.
@@ -403,7 +403,7 @@ impl Membership {
     /// [`Error::Evicted`].
     pub(crate) fn sync(&self) -> Result<Heartbeat> {
         self.group.with(|state, now| {
-            self.group.topics(state, now);
+            self.group.refresh_topics(state, now);
             state.coordinator.poll(now, self.id)
         })
     }
@@ -427,7 +427,7 @@ impl Membership {
     }
 
     /// Returns the member's group.
-    pub(crate) fn live_group(&self) -> &Arc<LiveGroup> {
+    pub(crate) fn live_group(&self) -> &Arc<ActiveGroup> {
         &self.group
     }
 
@@ -437,7 +437,7 @@ impl Membership {
     /// [`Error::Evicted`].
     pub(crate) fn subscribe(&self, topics: BTreeSet<TopicId>) -> Result<()> {
         self.group.with(|state, now| {
-            self.group.topics(state, now);
+            self.group.refresh_topics(state, now);
             state.coordinator.subscribe(now, self.id, topics)
         })
     }
@@ -446,10 +446,10 @@ impl Membership {
     ///
     /// # Errors
     /// [`Error::Evicted`].
-    pub(crate) fn wish(&self, topics: BTreeSet<TopicId>, assignor: Assignor) -> Result<()> {
+    pub(crate) fn subscribe_with_assignor(&self, topics: BTreeSet<TopicId>, assignor: Assignor) -> Result<()> {
         self.group.with(|state, now| {
-            self.group.topics(state, now);
-            state.coordinator.wish(now, self.id, topics, assignor)
+            self.group.refresh_topics(state, now);
+            state.coordinator.subscribe_with_assignor(now, self.id, topics, assignor)
         })
     }
 
@@ -507,13 +507,13 @@ impl Membership {
     ///
     /// # Errors
     /// Any failure evicts the member and returns [`Error::Evicted`] (ATOMIC-4). Nothing is committed or appended.
-    pub(crate) fn commit_with(&self, commits: &[Commit], parcels: &[Parcel]) -> Result<Offset> {
-        let checked = check_parcels(parcels);
+    pub(crate) fn commit_with(&self, commits: &[Commit], parcels: &[PartitionBatch]) -> Result<Offset> {
+        let checked = check_partition_batches(parcels);
         self.group.with(|state, now| {
             let may_commit = |commit: &Commit| state.coordinator.may_commit(self.id, (commit.topic, commit.partition));
             let allowed = checked.and_then(|()| commits.iter().try_for_each(may_commit));
             let noted = allowed.and_then(|()| self.group.offsets.commit_with(&self.group.name, commits, parcels));
-            noted.map_err(|_| state.coordinator.refuse(now, self.id))
+            noted.map_err(|_| state.coordinator.evict_after_rejected_batch(now, self.id))
         })
     }
 
@@ -522,15 +522,15 @@ impl Membership {
     ///
     /// # Errors
     /// The errors of [`commit`](Self::commit).
-    pub(crate) fn note(&self, notes: &[Note<'_>]) -> Result<(Offset, Vec<bool>)> {
+    pub(crate) fn commit_for_kafka_client(&self, notes: &[OffsetAndMetadata<'_>]) -> Result<(Offset, Vec<bool>)> {
         self.group.with(|state, _| {
-            let is_free = |note: &Note<'_>| {
-                state.coordinator.is_free_for_guests(self.id, (note.commit.topic, note.commit.partition))
+            let is_free = |note: &OffsetAndMetadata<'_>| {
+                state.coordinator.kafka_client_may_commit(self.id, (note.commit.topic, note.commit.partition))
             };
             let free: Vec<bool> = notes.iter().map(is_free).collect::<Result<_>>()?;
-            let allowed: Vec<Note<'_>> =
+            let allowed: Vec<OffsetAndMetadata<'_>> =
                 notes.iter().zip(&free).filter(|(_, is_free)| **is_free).map(|(note, _)| *note).collect();
-            Ok((self.group.offsets.note(&self.group.name, &allowed)?, free))
+            Ok((self.group.offsets.commit_with_metadata(&self.group.name, &allowed)?, free))
         })
     }
 
@@ -551,13 +551,13 @@ impl Membership {
 
     /// Evicts the group's timed-out members, without needing a poll.
     pub(crate) fn tick(&self) {
-        self.group.evict_late();
+        self.group.evict_expired();
     }
 
     /// Returns whether this member lacks part of its target assignment while a native consumer still has partitions to
     /// release.
-    pub(crate) fn waits_for_hosts(&self) -> bool {
-        self.group.with(|state, _| state.coordinator.waits_for_hosts(self.id))
+    pub(crate) fn waits_for_native_members(&self) -> bool {
+        self.group.with(|state, _| state.coordinator.waits_for_native_members(self.id))
     }
 
     /// Returns the committed offsets, whose changelog callers use to wait for durability.
@@ -567,9 +567,9 @@ impl Membership {
 
     /// Marks the member as waiting for records until the guard is dropped. A waiting member does not hit its poll
     /// timeout.
-    pub(crate) fn wait(self: &Arc<Self>) -> Waits {
+    pub(crate) fn wait(self: &Arc<Self>) -> WaitGuard {
         *self.group.state.lock().waiting.entry(self.id).or_default() += 1;
-        Waits { member: Arc::clone(self) }
+        WaitGuard { member: Arc::clone(self) }
     }
 
     /// Returns the time at which the group's timeouts must next be checked.
@@ -601,7 +601,7 @@ impl State {
     }
 }
 
-impl Drop for Membership {
+impl Drop for LocalMember {
     fn drop(&mut self) {
         self.leave();
     }
@@ -609,11 +609,11 @@ impl Drop for Membership {
 
 /// Guard that keeps a local member alive while it waits for records.
 #[derive(Debug)]
-pub(crate) struct Waits {
-    member: Arc<Membership>,
+pub(crate) struct WaitGuard {
+    member: Arc<LocalMember>,
 }
 
-impl Drop for Waits {
+impl Drop for WaitGuard {
     fn drop(&mut self) {
         let group = &self.member.group;
         let now = group.now();

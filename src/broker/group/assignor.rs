@@ -14,7 +14,7 @@ use crate::common::types::TopicId;
 
 /// One member's input to an assignor.
 #[derive(Debug)]
-pub(crate) struct Claim<'a> {
+pub(crate) struct MemberSubscription<'a> {
     pub(crate) id: MemberId,
     /// The static member name (`group.instance.id`).
     pub(crate) instance: Option<&'a str>,
@@ -24,12 +24,16 @@ pub(crate) struct Claim<'a> {
     pub(crate) held: Vec<TopicIdPartition>,
     /// Partitions in the member's previous target that it does not own yet. Balancing moves these before any owned
     /// partition. Across all members, no partition appears twice in `held` and `pending`.
-    pub(crate) meant: Vec<TopicIdPartition>,
+    pub(crate) pending: Vec<TopicIdPartition>,
 }
 
 /// Assigns every partition of every subscribed topic. Returns one sorted assignment per member, in the order of
 /// `claims`.
-pub(crate) fn assign(assignor: Assignor, claims: &[Claim<'_>], topics: &Topics) -> Vec<Vec<TopicIdPartition>> {
+pub(crate) fn assign(
+    assignor: Assignor,
+    claims: &[MemberSubscription<'_>],
+    topics: &Topics,
+) -> Vec<Vec<TopicIdPartition>> {
     let table = Table::new(claims, topics);
     let mut shares = match assignor {
         Assignor::Range => range(&table),
@@ -42,7 +46,7 @@ pub(crate) fn assign(assignor: Assignor, claims: &[Claim<'_>], topics: &Topics) 
 
 /// The subscriptions in indexed form: for each topic, the members that subscribe to it.
 struct Table<'a> {
-    claims: &'a [Claim<'a>],
+    claims: &'a [MemberSubscription<'a>],
     /// Indexes into `claims`, in Kafka's order: static members by name, then the others by ID.
     order: Vec<usize>,
     /// The subscribed topics, sorted by name.
@@ -58,7 +62,7 @@ struct Row {
 }
 
 impl<'a> Table<'a> {
-    fn new(claims: &'a [Claim<'a>], topics: &Topics) -> Self {
+    fn new(claims: &'a [MemberSubscription<'a>], topics: &Topics) -> Self {
         let mut order: Vec<usize> = (0..claims.len()).collect();
         order.sort_by_key(|&at| (claims[at].instance.is_none(), claims[at].instance, claims[at].id));
         let mut readers: BTreeMap<TopicId, Vec<usize>> = BTreeMap::new();
@@ -120,7 +124,7 @@ fn sticky(table: &Table<'_>) -> Vec<Vec<TopicIdPartition>> {
     let mut pools = pools(table, &mut loads);
     // Assign the pools with the fewest subscribers first, so that later pools can correct the imbalance.
     pools.sort_by_key(|pool| pool.readers.len());
-    pools.iter_mut().for_each(|pool| pool.hand_out(&mut loads));
+    pools.iter_mut().for_each(|pool| pool.assign_free(&mut loads));
     // The loop ends because every move improves the balance. A single pool needs only one round. `any` would
     // short-circuit, but every pool must be balanced in each round.
     while pools.iter_mut().filter_map(|pool| pool.even_out(&mut loads).then_some(())).count() > 0 {}
@@ -169,7 +173,7 @@ fn pools(table: &Table<'_>, loads: &mut [usize]) -> Vec<Pool> {
     let places: Vec<Vec<Option<usize>>> = pools.iter().map(|pool| pool.places(table.claims.len())).collect();
     for is_held in [true, false] {
         for (reader, claim) in table.claims.iter().enumerate() {
-            for partition in if is_held { &claim.held } else { &claim.meant } {
+            for partition in if is_held { &claim.held } else { &claim.pending } {
                 let Some((pool, taken)) = rows.get_mut(&partition.0) else { continue };
                 let (Some(place), Some(taken)) = (places[*pool][reader], taken.get_mut(partition.1 as usize)) else {
                     continue; // the member unsubscribed, or the partition no longer exists
@@ -212,7 +216,7 @@ impl Pool {
     }
 
     /// Assigns each unassigned partition to the least loaded member.
-    fn hand_out(&mut self, loads: &mut [usize]) {
+    fn assign_free(&mut self, loads: &mut [usize]) {
         let mut least: BinaryHeap<_> =
             self.readers.iter().enumerate().map(|(place, &reader)| Reverse((loads[reader], place))).collect();
         for partition in self.free.drain(..) {
@@ -307,12 +311,12 @@ mod tests {
     }
 
     fn share_out(assignor: Assignor, members: &[Sketch], topics: &Topics) -> Vec<Vec<TopicIdPartition>> {
-        let claims = members.iter().map(|sketch| Claim {
+        let claims = members.iter().map(|sketch| MemberSubscription {
             id: MemberId(sketch.id),
             instance: sketch.instance,
             topics: &sketch.topics,
             held: sketch.held.clone(),
-            meant: sketch.meant.clone(),
+            pending: sketch.meant.clone(),
         });
         assign(assignor, &claims.collect::<Vec<_>>(), topics)
     }

@@ -2,40 +2,40 @@
 
 use std::sync::Arc;
 
-use crate::broker::group::Groups;
-use crate::broker::group::offsets::{Commit, Note, Offsets};
-use crate::broker::group::remote::client::Away;
+use crate::broker::group::GroupCoordinator;
+use crate::broker::group::offsets::{Commit, OffsetAndMetadata, Offsets};
+use crate::broker::group::remote::client::RemoteMember;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::error::Result;
 use crate::common::types::Offset;
 
 /// Exclusive use of a group. No consumer can join the group until this is dropped.
 #[derive(Debug)]
-pub(crate) enum Sole {
+pub(crate) enum ExclusiveGroup {
     /// The broker is standalone and coordinates the group itself.
-    Here(Reserved),
+    Local(GroupReservation),
     /// A cluster node coordinates the group.
-    Away(Away),
+    Remote(RemoteMember),
 }
 
 /// A partition with its committed offset and the commit's metadata.
-pub(crate) type Mark = (TopicIdPartition, Offset, String);
+pub(crate) type CommittedPosition = (TopicIdPartition, Offset, String);
 
-impl Sole {
+impl ExclusiveGroup {
     /// Returns the group's name.
     pub(crate) fn group(&self) -> &str {
         match self {
-            Self::Here(reserved) => &reserved.group,
-            Self::Away(away) => away.group(),
+            Self::Local(reserved) => &reserved.group,
+            Self::Remote(away) => away.group(),
         }
     }
 
     /// Returns all committed offsets of the group. In a cluster they come from a local cache, which was filled when the
     /// group was reserved.
-    pub(crate) fn committed(&self) -> Vec<Mark> {
+    pub(crate) fn committed(&self) -> Vec<CommittedPosition> {
         match self {
-            Self::Here(reserved) => reserved.committed(),
-            Self::Away(away) => {
+            Self::Local(reserved) => reserved.committed(),
+            Self::Remote(away) => {
                 let granted = away.all_committed().into_iter();
                 granted.filter_map(|granted| Some((granted.place, granted.committed?, granted.metadata))).collect()
             }
@@ -46,10 +46,10 @@ impl Sole {
     ///
     /// # Errors
     /// An append error. No offset is committed in that case.
-    pub(crate) fn note(&self, commits: &[Commit], metadata: &'static str) -> Result<()> {
+    pub(crate) fn commit(&self, commits: &[Commit], metadata: &'static str) -> Result<()> {
         match self {
-            Self::Here(reserved) => reserved.note(commits, metadata).map(drop),
-            Self::Away(away) => away.commit(commits, metadata).map(drop),
+            Self::Local(reserved) => reserved.commit(commits, metadata).map(drop),
+            Self::Remote(away) => away.commit(commits, metadata).map(drop),
         }
     }
 
@@ -57,25 +57,25 @@ impl Sole {
     ///
     /// # Errors
     /// An append, fsync or replication error.
-    pub(crate) fn note_durably(&self, commits: &[Commit], metadata: &'static str) -> Result<()> {
+    pub(crate) fn commit_durably(&self, commits: &[Commit], metadata: &'static str) -> Result<()> {
         match self {
-            Self::Here(reserved) => reserved.offsets.journal().sync_to(reserved.note(commits, metadata)?),
-            Self::Away(away) => away.commit(commits, metadata)?.wait(),
+            Self::Local(reserved) => reserved.offsets.journal().sync_to(reserved.commit(commits, metadata)?),
+            Self::Remote(away) => away.commit(commits, metadata)?.wait(),
         }
     }
 }
 
 /// The coordinator's reservation of a group for exclusive use. Dropping it frees the group.
 #[derive(Debug)]
-pub(crate) struct Reserved {
-    groups: Arc<Groups>,
+pub(crate) struct GroupReservation {
+    groups: Arc<GroupCoordinator>,
     offsets: Arc<Offsets>,
     group: String,
     term: u64,
 }
 
-impl Reserved {
-    pub(crate) fn new(groups: Arc<Groups>, offsets: Arc<Offsets>, group: String, term: u64) -> Self {
+impl GroupReservation {
+    pub(crate) fn new(groups: Arc<GroupCoordinator>, offsets: Arc<Offsets>, group: String, term: u64) -> Self {
         Self { groups, offsets, group, term }
     }
 
@@ -93,7 +93,7 @@ impl Reserved {
     }
 
     /// Returns all committed offsets of the group.
-    pub(crate) fn committed(&self) -> Vec<Mark> {
+    pub(crate) fn committed(&self) -> Vec<CommittedPosition> {
         let committed = self.offsets.of_group(&self.group).into_iter();
         committed.map(|(topic, at, committed)| ((topic, at), committed.offset, committed.metadata)).collect()
     }
@@ -102,16 +102,17 @@ impl Reserved {
     ///
     /// # Errors
     /// An append error. No offset is committed in that case.
-    pub(crate) fn note(&self, commits: &[Commit], metadata: &str) -> Result<Offset> {
-        let notes: Vec<Note<'_>> = commits.iter().map(|commit| Note { metadata, ..Note::from(*commit) }).collect();
-        let noted = self.offsets.note(&self.group, &notes);
-        self.offsets.keep_short_soon();
+    pub(crate) fn commit(&self, commits: &[Commit], metadata: &str) -> Result<Offset> {
+        let notes: Vec<OffsetAndMetadata<'_>> =
+            commits.iter().map(|commit| OffsetAndMetadata { metadata, ..OffsetAndMetadata::from(*commit) }).collect();
+        let noted = self.offsets.commit_with_metadata(&self.group, &notes);
+        self.offsets.schedule_rewrite_if_due();
         noted
     }
 }
 
-impl Drop for Reserved {
+impl Drop for GroupReservation {
     fn drop(&mut self) {
-        self.groups.give_back(&self.group, self.term);
+        self.groups.release_reservation(&self.group, self.term);
     }
 }

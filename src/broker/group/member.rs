@@ -53,7 +53,7 @@ pub(crate) struct JoinSpec {
 
 impl JoinSpec {
     /// Returns the placeholder settings of an exclusive reader: no topics and no timeouts.
-    pub(crate) fn alone() -> Self {
+    pub(crate) fn exclusive() -> Self {
         let never = Duration::MAX;
         Self {
             instance: None,
@@ -101,7 +101,7 @@ pub(crate) struct Member {
     /// Owned partitions that the member must release.
     revoked: BTreeMap<TopicIdPartition, Revocation>,
     /// The group's version at the member's last poll.
-    pub(crate) heard: Option<u64>,
+    pub(crate) seen_version: Option<u64>,
     /// The time at which a restored member is evicted unless it has been resumed.
     pub(crate) lease_ends: Option<Duration>,
 }
@@ -136,7 +136,7 @@ struct Revocation {
     since: Duration,
     /// Whether the member has been notified. After that, the revocation cannot be cancelled and the member must release
     /// the partition.
-    is_told: bool,
+    is_notified: bool,
 }
 
 impl Member {
@@ -148,7 +148,7 @@ impl Member {
             target,
             owned: BTreeSet::new(),
             revoked: BTreeMap::new(),
-            heard: None,
+            seen_version: None,
             lease_ends: None,
         }
     }
@@ -156,13 +156,13 @@ impl Member {
     /// Restores a member, which is evicted unless it is resumed within `lease`.
     pub(crate) fn restore(now: Duration, snapshot: MemberSnapshot, lease: Duration) -> Self {
         let MemberSnapshot { spec, is_away, generation, target, owned, revoking } = snapshot;
-        let told = Revocation { since: now, is_told: true };
+        let told = Revocation { since: now, is_notified: true };
         let revoked = revoking.intersection(&owned).map(|partition| (*partition, told)).collect();
         let until = now.saturating_add(lease);
         let presence = if is_away { Presence::Away { until } } else { Presence::Here { last_poll: now } };
         let target = target.into_iter().collect();
         let mut member =
-            Self { spec, presence, generation, target, owned, revoked, heard: None, lease_ends: Some(until) };
+            Self { spec, presence, generation, target, owned, revoked, seen_version: None, lease_ends: Some(until) };
         member.revoke_moved(now);
         member
     }
@@ -175,7 +175,12 @@ impl Member {
             generation: self.generation,
             target: self.target.iter().copied().collect(),
             owned: self.owned.clone(),
-            revoking: self.revoked.keys().copied().filter(|partition| self.is_told(*partition)).collect(),
+            revoking: self
+                .revoked
+                .keys()
+                .copied()
+                .filter(|partition| self.is_revocation_notified(*partition))
+                .collect(),
         }
     }
 
@@ -189,8 +194,8 @@ impl Member {
     }
 
     /// Returns whether the member has been notified that `partition` is revoked.
-    pub(crate) fn is_told(&self, partition: TopicIdPartition) -> bool {
-        self.revoked.get(&partition).is_some_and(|revocation| revocation.is_told)
+    pub(crate) fn is_revocation_notified(&self, partition: TopicIdPartition) -> bool {
+        self.revoked.get(&partition).is_some_and(|revocation| revocation.is_notified)
     }
 
     /// Returns whether the member owns exactly its target assignment in `generation`. A static member that has left
@@ -205,8 +210,8 @@ impl Member {
     pub(crate) fn revoke_moved(&mut self, now: Duration) {
         for partition in &self.owned {
             if self.target.binary_search(partition).is_err() {
-                self.revoked.entry(*partition).or_insert(Revocation { since: now, is_told: false });
-            } else if self.revoked.get(partition).is_some_and(|revocation| !revocation.is_told) {
+                self.revoked.entry(*partition).or_insert(Revocation { since: now, is_notified: false });
+            } else if self.revoked.get(partition).is_some_and(|revocation| !revocation.is_notified) {
                 self.revoked.remove(partition);
             }
         }
@@ -215,16 +220,16 @@ impl Member {
     /// Revokes every owned partition, as eager assignors require.
     pub(crate) fn revoke_all(&mut self, now: Duration) {
         for partition in &self.owned {
-            self.revoked.entry(*partition).or_insert(Revocation { since: now, is_told: false });
+            self.revoked.entry(*partition).or_insert(Revocation { since: now, is_notified: false });
         }
     }
 
     /// Returns the revoked partitions that the member has not been notified of yet, and marks them as notified.
-    pub(crate) fn tell(&mut self) -> Vec<TopicIdPartition> {
-        let untold = self.revoked.iter_mut().filter(|(_, revocation)| !revocation.is_told);
+    pub(crate) fn take_new_revocations(&mut self) -> Vec<TopicIdPartition> {
+        let untold = self.revoked.iter_mut().filter(|(_, revocation)| !revocation.is_notified);
         untold
             .map(|(partition, revocation)| {
-                revocation.is_told = true;
+                revocation.is_notified = true;
                 *partition
             })
             .collect()
@@ -244,26 +249,26 @@ impl Member {
     }
 
     /// Returns the member's next deadline and the timeout that it belongs to.
-    pub(crate) fn deadline(&self) -> (Duration, Lateness) {
+    pub(crate) fn deadline(&self) -> (Duration, TimeoutKind) {
         let last_poll = match self.presence {
-            Presence::Away { until } => return (until, Lateness::Away),
+            Presence::Away { until } => return (until, TimeoutKind::Away),
             Presence::Here { last_poll } => last_poll,
         };
         if let Some(lease_ends) = self.lease_ends {
-            return (lease_ends, Lateness::Lease);
+            return (lease_ends, TimeoutKind::Lease);
         }
         let poll_by = last_poll.saturating_add(self.spec.poll_timeout);
         let oldest = self.revoked.values().map(|revocation| revocation.since).min();
         match oldest.map(|since| since.saturating_add(self.spec.rebalance_timeout)) {
-            Some(release_by) if release_by < poll_by => (release_by, Lateness::Release),
-            _ => (poll_by, Lateness::Poll),
+            Some(release_by) if release_by < poll_by => (release_by, TimeoutKind::Release),
+            _ => (poll_by, TimeoutKind::Poll),
         }
     }
 }
 
 /// The timeout that a member's deadline belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Lateness {
+pub(crate) enum TimeoutKind {
     Poll,
     Release,
     /// A restored member did not resume before its lease ended.

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::Arc;
 
-use crate::broker::group::active::{LiveGroup, Membership};
-use crate::broker::group::exclusive::Reserved;
+use crate::broker::group::active::{ActiveGroup, LocalMember};
+use crate::broker::group::exclusive::GroupReservation;
 use crate::broker::group::member::MemberId;
 use crate::broker::group::offsets::{Commit, Offsets};
-use crate::broker::group::remote::member_messages::{Answer, Call, Errand, Granted, Refused};
+use crate::broker::group::remote::member_messages::{
+    CoordinatorError, Granted, HeartbeatRequest, HeartbeatResponse, MemberOp,
+};
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::error::{Error, Result};
@@ -17,7 +19,7 @@ use crate::platform::sync::plain::Mutex;
 
 /// The coordinator's session for one remote member or exclusive reader. Dropping it leaves the group.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct MemberSession {
     reader: Reader,
     /// Request and response bookkeeping. Lock order: this lock, then the group's locks.
     state: Mutex<State>,
@@ -26,8 +28,8 @@ pub(crate) struct Seat {
 /// The role that a session has in its group: a member or the exclusive reader.
 #[derive(Debug)]
 pub(crate) enum Reader {
-    Member(Arc<Membership>),
-    Sole(Reserved),
+    Member(Arc<LocalMember>),
+    Sole(GroupReservation),
 }
 
 #[derive(Debug, Default)]
@@ -35,11 +37,11 @@ struct State {
     /// Number of member operations applied so far.
     done: u64,
     /// Commits whose results the client has not acknowledged, by operation number.
-    commits: BTreeMap<u64, Commitment>,
+    commits: BTreeMap<u64, CommitStatus>,
     /// Sequence number of the last response.
     number: u64,
     /// Assignment changes in responses that the client has not acknowledged, by response number.
-    told: BTreeMap<u64, Heartbeat>,
+    unacknowledged: BTreeMap<u64, Heartbeat>,
     /// The group's version when the last response was built.
     seen: u64,
     /// The last generation sent to the client.
@@ -47,14 +49,14 @@ struct State {
 }
 
 #[derive(Clone, Debug)]
-enum Commitment {
+enum CommitStatus {
     /// Appended, but not yet durable. Holds the changelog offset to wait for, and the error for any rejected
     /// partitions.
-    Noted(Offset, Option<Refused>),
-    Known(Result<(), Refused>),
+    Pending(Offset, Option<CoordinatorError>),
+    Known(Result<(), CoordinatorError>),
 }
 
-impl Seat {
+impl MemberSession {
     pub(crate) fn new(reader: Reader) -> Self {
         Self { reader, state: Mutex::default() }
     }
@@ -63,15 +65,15 @@ impl Seat {
     ///
     /// # Errors
     /// [`Error::Evicted`] if the member's lease has expired.
-    pub(crate) fn resume(member: Arc<Membership>) -> Result<Self> {
+    pub(crate) fn resume(member: Arc<LocalMember>) -> Result<Self> {
         let heartbeat = member.resume()?;
         let generation = heartbeat.generation;
-        let state = State { number: 1, generation, told: [(1, heartbeat)].into(), ..State::default() };
+        let state = State { number: 1, generation, unacknowledged: [(1, heartbeat)].into(), ..State::default() };
         Ok(Self { reader: Reader::Member(member), state: Mutex::new(state) })
     }
 
     /// Returns the member's group, or `None` for an exclusive reader, which is not persisted.
-    pub(crate) fn group(&self) -> Option<&Arc<LiveGroup>> {
+    pub(crate) fn group(&self) -> Option<&Arc<ActiveGroup>> {
         match &self.reader {
             Reader::Member(member) => Some(member.live_group()),
             Reader::Sole(_) => None,
@@ -112,31 +114,31 @@ impl Seat {
     ///
     /// # Errors
     /// [`Error::Evicted`], or [`Error::NotCoordinator`] if this node is no longer the coordinator.
-    pub(crate) fn take(&self, call: &Call) -> Result<()> {
+    pub(crate) fn apply(&self, call: &HeartbeatRequest) -> Result<()> {
         let mut state = self.state.lock();
-        state.told.retain(|number, _| *number > call.heard);
+        state.unacknowledged.retain(|number, _| *number > call.last_response);
         state.commits.retain(|number, _| *number >= call.first);
-        for (number, errand) in (call.first..).zip(&call.errands) {
+        for (number, errand) in (call.first..).zip(&call.operations) {
             if number < state.done {
                 continue;
             }
             match (errand, &self.reader) {
-                (Errand::Commit(commits, metadata), reader) => {
+                (MemberOp::Commit(commits, metadata), reader) => {
                     let commitment = match reader.commit(commits, metadata) {
-                        Ok((end, refusal)) => Commitment::Noted(end, refusal.map(Refused::from)),
+                        Ok((end, refusal)) => CommitStatus::Pending(end, refusal.map(CoordinatorError::from)),
                         Err(error @ (Error::Evicted { .. } | Error::NotCoordinator { .. })) => return Err(error),
-                        Err(error) => Commitment::Known(Err(error.into())),
+                        Err(error) => CommitStatus::Known(Err(error.into())),
                     };
                     state.commits.insert(number, commitment);
                 }
-                (Errand::CommitWith(commits, parcels), Reader::Member(member)) => {
-                    state.commits.insert(number, Commitment::Noted(member.commit_with(commits, parcels)?, None));
+                (MemberOp::CommitWith(commits, parcels), Reader::Member(member)) => {
+                    state.commits.insert(number, CommitStatus::Pending(member.commit_with(commits, parcels)?, None));
                 }
-                (Errand::Subscribe(topics), Reader::Member(member)) => member.subscribe(topics.clone())?,
-                (Errand::Release(places), Reader::Member(member)) => member.release(places),
-                (Errand::Begin(place, offset), Reader::Member(member)) => {
+                (MemberOp::Subscribe(topics), Reader::Member(member)) => member.subscribe(topics.clone())?,
+                (MemberOp::Release(places), Reader::Member(member)) => member.release(places),
+                (MemberOp::Begin(place, offset), Reader::Member(member)) => {
                     let begun = member.begin(*place, || Ok(*offset))?;
-                    member.offsets().note_start(member.group(), *place, begun);
+                    member.offsets().record_start(member.group(), *place, begun);
                 }
                 (_, Reader::Sole(_)) => {}
             }
@@ -150,41 +152,42 @@ impl Seat {
     /// # Errors
     /// [`CoordinatorError::NotCoordinator`] if a member's commit could not be replicated. The member then resends it to
     /// the next coordinator.
-    pub(crate) async fn until_committed(&self) -> Result<(), Refused> {
-        while let Some((number, end, refusal)) = self.on_the_way() {
+    pub(crate) async fn until_committed(&self) -> Result<(), CoordinatorError> {
+        while let Some((number, end, refusal)) = self.next_pending_commit() {
             let offsets = self.reader.offsets();
             let synced = offsets.journal().until_synced(end).await;
             // The writer fence is lost, so the changelog accepts no later commit (ATOMIC-4) and the groups end.
             if synced.is_err() && self.group().is_some() {
-                return Err(Refused::NotCoordinator);
+                return Err(CoordinatorError::NotCoordinator);
             }
-            let outcome = synced.map_err(|_| Refused::NotCoordinator).and_then(|()| refusal.map_or(Ok(()), Err));
-            self.state.lock().commits.insert(number, Commitment::Known(outcome));
-            offsets.keep_short_soon();
+            let outcome =
+                synced.map_err(|_| CoordinatorError::NotCoordinator).and_then(|()| refusal.map_or(Ok(()), Err));
+            self.state.lock().commits.insert(number, CommitStatus::Known(outcome));
+            offsets.schedule_rewrite_if_due();
         }
         Ok(())
     }
 
-    fn on_the_way(&self) -> Option<(u64, Offset, Option<Refused>)> {
+    fn next_pending_commit(&self) -> Option<(u64, Offset, Option<CoordinatorError>)> {
         let state = self.state.lock();
         state.commits.iter().find_map(|(number, commitment)| match commitment {
-            Commitment::Noted(end, refusal) => Some((*number, *end, refusal.clone())),
-            Commitment::Known(_) => None,
+            CommitStatus::Pending(end, refusal) => Some((*number, *end, refusal.clone())),
+            CommitStatus::Known(_) => None,
         })
     }
 
     /// Waits until the group has changed since the last response. Never completes for an exclusive reader.
-    pub(crate) async fn until_news(&self) {
+    pub(crate) async fn until_changed(&self) {
         let Reader::Member(member) = &self.reader else { return pending().await };
         let seen = self.state.lock().seen;
-        member.news().until(|| (member.version() != seen).then_some(())).await;
+        member.changed().until(|| (member.version() != seen).then_some(())).await;
     }
 
     /// Builds the response to `call`. Also returns whether the response has new information for the client.
     ///
     /// # Errors
     /// [`Error::Evicted`], [`Error::NotCoordinator`].
-    pub(crate) fn answer(&self, call: &Call) -> Result<(Answer, bool)> {
+    pub(crate) fn respond(&self, call: &HeartbeatRequest) -> Result<(HeartbeatResponse, bool)> {
         let mut state = self.state.lock();
         state.number += 1;
         let number = state.number;
@@ -194,7 +197,7 @@ impl Seat {
                 state.seen = member.version();
                 let heartbeat = member.sync()?;
                 state.generation = heartbeat.generation;
-                state.told.insert(number, heartbeat);
+                state.unacknowledged.insert(number, heartbeat);
             }
             Reader::Member(member) => state.seen = member.version(),
             Reader::Sole(reserved) if !reserved.is_valid() => {
@@ -202,21 +205,23 @@ impl Seat {
             }
             Reader::Sole(reserved) if number == 1 => {
                 let assigned = reserved.committed().into_iter().map(|(place, ..)| place).collect();
-                state.told.insert(number, Heartbeat { assigned, ..Heartbeat::default() });
+                state.unacknowledged.insert(number, Heartbeat { assigned, ..Heartbeat::default() });
             }
             Reader::Sole(_) => {}
         }
-        let assigned = state.told.values().flat_map(|told| &told.assigned).map(|place| self.reader.granted(*place));
-        let revoke = state.told.values().flat_map(|told| told.revoke.iter().copied());
+        let assigned =
+            state.unacknowledged.values().flat_map(|told| &told.assigned).map(|place| self.reader.granted(*place));
+        let revoke = state.unacknowledged.values().flat_map(|told| told.revoke.iter().copied());
         let (assigned, revoke): (Vec<_>, Vec<_>) = (assigned.collect(), revoke.collect());
         let commits = state.commits.iter().filter_map(|(number, commitment)| match commitment {
-            Commitment::Noted(..) => None,
-            Commitment::Known(outcome) => Some((*number, outcome.clone())),
+            CommitStatus::Pending(..) => None,
+            CommitStatus::Known(outcome) => Some((*number, outcome.clone())),
         });
         let commits: Vec<_> = commits.collect();
-        let is_news = !assigned.is_empty() || !revoke.is_empty() || !call.errands.is_empty() || call.heard == 0;
+        let is_news =
+            !assigned.is_empty() || !revoke.is_empty() || !call.operations.is_empty() || call.last_response == 0;
         let (done, generation) = (state.done, state.generation);
-        Ok((Answer { number, done, generation, assigned, revoke, commits }, is_news))
+        Ok((HeartbeatResponse { number, done, generation, assigned, revoke, commits }, is_news))
     }
 }
 
@@ -238,7 +243,7 @@ impl Reader {
     fn commit(&self, commits: &[Commit], metadata: &str) -> Result<(Offset, Option<Error>)> {
         match self {
             Self::Member(member) => member.commit(commits),
-            Self::Sole(reserved) => Ok((reserved.note(commits, metadata)?, None)),
+            Self::Sole(reserved) => Ok((reserved.commit(commits, metadata)?, None)),
         }
     }
 
@@ -247,7 +252,7 @@ impl Reader {
             Self::Member(member) => member.begun(place),
             Self::Sole(_) => None,
         };
-        let noted = self.offsets().note_of(self.group(), place);
+        let noted = self.offsets().committed_with_metadata(self.group(), place);
         let (committed, metadata) = noted.map(|noted| (noted.offset, noted.metadata)).unzip();
         Granted { place, committed, begun, metadata: metadata.unwrap_or_default() }
     }

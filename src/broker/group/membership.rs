@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::broker::group::active::{self, Membership};
+use crate::broker::group::active::{self, LocalMember};
 use crate::broker::group::member::MemberId;
 use crate::broker::group::offsets::Commit;
-use crate::broker::group::remote::client::{self, Away};
+use crate::broker::group::remote::client::{self, RemoteMember};
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::config::Acks;
@@ -17,43 +17,43 @@ use crate::ring::Notify;
 
 /// A consumer's membership in a group. Dropping it leaves the group.
 #[derive(Debug)]
-pub(crate) enum Part {
+pub(crate) enum Membership {
     /// The broker is standalone and coordinates the group itself.
-    Here(Arc<Membership>),
+    Local(Arc<LocalMember>),
     /// A cluster node, possibly this one, coordinates the group.
-    Away(Away),
+    Remote(RemoteMember),
 }
 
-impl Part {
+impl Membership {
     /// Returns the group's name.
     pub(crate) fn group(&self) -> &str {
         match self {
-            Self::Here(member) => member.group(),
-            Self::Away(away) => away.group(),
+            Self::Local(member) => member.group(),
+            Self::Remote(away) => away.group(),
         }
     }
 
     /// Returns the member ID.
     pub(crate) fn id(&self) -> MemberId {
         match self {
-            Self::Here(member) => member.id(),
-            Self::Away(away) => away.id(),
+            Self::Local(member) => member.id(),
+            Self::Remote(away) => away.id(),
         }
     }
 
     /// Returns the notifier that fires when the group changes.
-    pub(crate) fn news(&self) -> &Notify {
+    pub(crate) fn changed(&self) -> &Notify {
         match self {
-            Self::Here(member) => member.news(),
-            Self::Away(away) => away.news(),
+            Self::Local(member) => member.changed(),
+            Self::Remote(away) => away.changed(),
         }
     }
 
     /// Returns a counter that increases whenever the group changes.
     pub(crate) fn version(&self) -> u64 {
         match self {
-            Self::Here(member) => member.version(),
-            Self::Away(away) => away.version(),
+            Self::Local(member) => member.version(),
+            Self::Remote(away) => away.version(),
         }
     }
 
@@ -63,8 +63,8 @@ impl Part {
     /// [`Error::Evicted`](crate::common::error::Error::Evicted).
     pub(crate) fn sync(&self) -> Result<Heartbeat> {
         match self {
-            Self::Here(member) => member.sync(),
-            Self::Away(away) => away.sync(),
+            Self::Local(member) => member.sync(),
+            Self::Remote(away) => away.sync(),
         }
     }
 
@@ -74,24 +74,24 @@ impl Part {
     /// [`Error::Evicted`](crate::common::error::Error::Evicted).
     pub(crate) fn subscribe(&self, topics: BTreeSet<TopicId>) -> Result<()> {
         match self {
-            Self::Here(member) => member.subscribe(topics),
-            Self::Away(away) => away.subscribe(topics),
+            Self::Local(member) => member.subscribe(topics),
+            Self::Remote(away) => away.subscribe(topics),
         }
     }
 
     /// Releases revoked partitions, so that other members can be assigned them.
     pub(crate) fn release(&self, partitions: &[TopicIdPartition]) {
         match self {
-            Self::Here(member) => member.release(partitions),
-            Self::Away(away) => away.release(partitions),
+            Self::Local(member) => member.release(partitions),
+            Self::Remote(away) => away.release(partitions),
         }
     }
 
     /// Returns the group's committed offset in a partition, if there is one.
     pub(crate) fn committed(&self, place: TopicIdPartition) -> Option<Offset> {
         match self {
-            Self::Here(member) => member.committed(place),
-            Self::Away(away) => away.committed(place),
+            Self::Local(member) => member.committed(place),
+            Self::Remote(away) => away.committed(place),
         }
     }
 
@@ -102,8 +102,8 @@ impl Part {
     /// The error of `start`.
     pub(crate) fn begin(&self, place: TopicIdPartition, start: impl FnOnce() -> Result<Offset>) -> Result<Offset> {
         match self {
-            Self::Here(member) => member.begin(place, start),
-            Self::Away(away) => away.begin(place, start),
+            Self::Local(member) => member.begin(place, start),
+            Self::Remote(away) => away.begin(place, start),
         }
     }
 
@@ -116,16 +116,16 @@ impl Part {
     ///   other offsets are committed.
     pub(crate) fn commit(&self, commits: &[Commit], acks: Acks) -> Result<()> {
         let member = match self {
-            Self::Here(member) => member,
-            Self::Away(away) => return away.commit(commits, "")?.wait(),
+            Self::Local(member) => member,
+            Self::Remote(away) => return away.commit(commits, "")?.wait(),
         };
         let (end, refusal) = member.commit(commits)?;
         let offsets = member.offsets();
         if acks != Acks::Appended {
-            offsets.keep_short();
+            offsets.rewrite_if_due();
             offsets.journal().sync_to(end)?;
         } else {
-            offsets.keep_short_soon();
+            offsets.schedule_rewrite_if_due();
         }
         refusal.map_or(Ok(()), Err)
     }
@@ -133,11 +133,11 @@ impl Part {
     /// Async variant of [`commit`](Self::commit).
     pub(crate) async fn commit_async(&self, commits: &[Commit], acks: Acks) -> Result<()> {
         let member = match self {
-            Self::Here(member) => member,
-            Self::Away(away) => return away.commit(commits, "")?.until().await,
+            Self::Local(member) => member,
+            Self::Remote(away) => return away.commit(commits, "")?.until().await,
         };
         let (end, refusal) = member.commit(commits)?;
-        member.offsets().keep_short_soon();
+        member.offsets().schedule_rewrite_if_due();
         if acks != Acks::Appended {
             member.offsets().journal().until_synced(end).await?;
         }
@@ -146,24 +146,24 @@ impl Part {
 
     /// Marks the member as waiting for records until the guard is dropped. A waiting member does not hit its poll
     /// timeout.
-    pub(crate) fn wait(&self) -> Waits {
+    pub(crate) fn wait(&self) -> WaitGuard {
         match self {
-            Self::Here(member) => Waits::Here { _guard: member.wait() },
-            Self::Away(away) => Waits::Away { _guard: away.wait() },
+            Self::Local(member) => WaitGuard::Here { _guard: member.wait() },
+            Self::Remote(away) => WaitGuard::Away { _guard: away.wait() },
         }
     }
 
     /// Returns the time at which this member must wake up to check the group's timeouts. A remote member never has to.
     pub(crate) fn deadline(&self) -> Deadline {
         match self {
-            Self::Here(member) => member.deadline(),
-            Self::Away(_) => Deadline::never(),
+            Self::Local(member) => member.deadline(),
+            Self::Remote(_) => Deadline::never(),
         }
     }
 
     /// Schedules the timer thread to check the group's timeouts, on behalf of a member that waits asynchronously.
     pub(crate) fn set_timer(&self) {
-        if let Self::Here(member) = self {
+        if let Self::Local(member) = self {
             member.set_timer();
         }
     }
@@ -171,7 +171,7 @@ impl Part {
 
 /// Guard that keeps a member alive while it waits for records.
 #[derive(Debug)]
-pub(crate) enum Waits {
-    Here { _guard: active::Waits },
-    Away { _guard: client::Waits },
+pub(crate) enum WaitGuard {
+    Here { _guard: active::WaitGuard },
+    Away { _guard: client::WaitGuard },
 }

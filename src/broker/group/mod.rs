@@ -31,19 +31,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use crate::broker::group::active::{LiveGroup, Look, Membership, Timer};
-use crate::broker::group::exclusive::{Reserved, Sole};
+use crate::broker::group::active::{ActiveGroup, GroupView, LocalMember, Timer};
+use crate::broker::group::exclusive::{ExclusiveGroup, GroupReservation};
 use crate::broker::group::member::JoinSpec;
-use crate::broker::group::membership::Part;
+use crate::broker::group::membership::Membership;
 use crate::broker::group::offsets::{OFFSETS_TOPIC, Offsets};
-use crate::broker::group::remote::admin_messages::{Findings, Inquiry};
-use crate::broker::group::remote::client::{Away, Carrier};
-use crate::broker::group::remote::member_messages::Arrival;
+use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
+use crate::broker::group::remote::client::{GroupTransport, RemoteMember};
+use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::restored::Restored;
 use crate::broker::group::store::{MembershipStore, not_coordinator};
 use crate::broker::group::topic_metadata::TopicIdPartition;
-use crate::broker::state_store::changelog::Journal;
-use crate::broker::topic::maintenance::{Chore, Housekept};
+use crate::broker::state_store::changelog::Changelog;
+use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, check_name};
@@ -51,18 +51,18 @@ use crate::platform::sync::plain::Mutex;
 
 /// The coordinator of all consumer groups of one broker.
 #[derive(Debug)]
-pub(crate) struct Groups {
+pub(crate) struct GroupCoordinator {
     registry: Arc<Registry>,
     timer: Arc<Timer>,
     /// How long committed offsets are kept after their group was last active.
     retention: Duration,
     /// The offsets and stored members of the current term. They are loaded on first use, and again each time this node
     /// becomes the coordinator. Lock order: this lock, then `state`.
-    caretaker: Mutex<Option<Arc<Caretaker>>>,
+    loaded_state: Mutex<Option<Arc<OffsetExpiry>>>,
     /// Serializes loading the offsets, which may block on other nodes.
     opening: Mutex<()>,
     /// Forwards group operations to the coordinator node. Set only in a cluster.
-    pub(in crate::broker) carrier: OnceLock<Weak<dyn Carrier>>,
+    pub(in crate::broker) transport: OnceLock<Weak<dyn GroupTransport>>,
     /// The tables of active and reserved groups.
     state: Arc<Mutex<State>>,
 }
@@ -70,7 +70,7 @@ pub(crate) struct Groups {
 /// The offsets and stored members of one coordinator term, with the maintenance task that expires them. It is separate
 /// from `GroupCoordinator` so that the maintenance thread does not keep the coordinator alive.
 #[derive(Debug)]
-struct Caretaker {
+struct OffsetExpiry {
     registry: Arc<Registry>,
     offsets: Arc<Offsets>,
     store: Arc<MembershipStore>,
@@ -90,20 +90,20 @@ const GENERATIONS_PER_TERM: u32 = 1 << 12;
 #[derive(Debug, Default)]
 struct State {
     /// Active groups by name. Only its members keep a group alive.
-    live: BTreeMap<String, Weak<LiveGroup>>,
+    live: BTreeMap<String, Weak<ActiveGroup>>,
     /// Groups that are reserved for exclusive use, each with the term of its reservation.
-    taken: BTreeMap<String, u64>,
+    reserved: BTreeMap<String, u64>,
     /// Whether a Kafka listener has been opened, through which restored clients can reconnect.
     has_kafka_port: bool,
     /// A member session ID issued by this process, if it is a cluster node.
     own_seat: Option<u64>,
 }
 
-impl Groups {
+impl GroupCoordinator {
     pub(crate) fn new(registry: Arc<Registry>, retention: Duration) -> Self {
         let timer = Arc::new(active::timer());
         let (caretaker, opening, carrier, state) = Default::default();
-        Self { registry, timer, retention, caretaker, opening, carrier, state }
+        Self { registry, timer, retention, loaded_state: caretaker, opening, transport: carrier, state }
     }
 
     /// Returns the committed offsets of all groups, loading them on first use. Loading may block on other nodes.
@@ -111,14 +111,14 @@ impl Groups {
     /// # Errors
     /// [`Error::NotCoordinator`], or the error from reading the offsets topic.
     pub(crate) fn offsets(&self) -> Result<Arc<Offsets>> {
-        self.caretaker().map(|caretaker| Arc::clone(&caretaker.offsets))
+        self.load().map(|caretaker| Arc::clone(&caretaker.offsets))
     }
 
     /// Returns the current term's offsets and stored members, loading them if needed.
-    fn caretaker(&self) -> Result<Arc<Caretaker>> {
-        self.heed_term();
+    fn load(&self) -> Result<Arc<OffsetExpiry>> {
+        self.unload_if_term_changed();
         let opening = self.opening.lock();
-        if let Some(caretaker) = self.caretaker.lock().clone() {
+        if let Some(caretaker) = self.loaded_state.lock().clone() {
             return Ok(caretaker);
         }
         let term = self.check_coordinates()?;
@@ -126,24 +126,24 @@ impl Groups {
         let offsets = Arc::new(Offsets::open(&registry)?);
         let (store, restored) = (Arc::new(MembershipStore::open(&registry)?), Mutex::default());
         let retention = self.retention;
-        let caretaker = Arc::new(Caretaker { registry, offsets, store, restored, retention, state, term });
+        let caretaker = Arc::new(OffsetExpiry { registry, offsets, store, restored, retention, state, term });
         self.restore(&caretaker);
-        *self.caretaker.lock() = Some(Arc::clone(&caretaker));
+        *self.loaded_state.lock() = Some(Arc::clone(&caretaker));
         drop(opening);
         // Register for housekeeping, which expires the loaded offsets.
-        let chore: Weak<Caretaker> = Arc::downgrade(&caretaker);
-        self.registry.home().housekeeper.take_on(chore);
+        let chore: Weak<OffsetExpiry> = Arc::downgrade(&caretaker);
+        self.registry.home().housekeeper.add_task(chore);
         Ok(caretaker)
     }
 
     /// Returns the current term's state without blocking on other nodes. In a cluster, the caller must have loaded it
     /// through [`offsets`](Self::offsets).
-    fn caretaker_at_hand(&self) -> Result<Arc<Caretaker>> {
+    fn cached_state(&self) -> Result<Arc<OffsetExpiry>> {
         if self.registry.home().replication.get().is_none() {
-            return self.caretaker();
+            return self.load();
         }
-        self.heed_term();
-        self.caretaker.lock().clone().ok_or_else(not_coordinator)
+        self.unload_if_term_changed();
+        self.loaded_state.lock().clone().ok_or_else(not_coordinator)
     }
 
     /// Returns the committed offsets without blocking on other nodes. In a cluster, call [`offsets`](Self::offsets)
@@ -151,8 +151,8 @@ impl Groups {
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] if the offsets are not loaded, or an election has happened since they were.
-    pub(crate) fn offsets_at_hand(&self) -> Result<Arc<Offsets>> {
-        self.caretaker_at_hand().map(|caretaker| Arc::clone(&caretaker.offsets))
+    pub(crate) fn cached_offsets(&self) -> Result<Arc<Offsets>> {
+        self.cached_state().map(|caretaker| Arc::clone(&caretaker.offsets))
     }
 
     /// Returns the Raft term in which this node became the coordinator, 0 on a standalone broker, or `None` if this
@@ -162,18 +162,18 @@ impl Groups {
     }
 
     /// Ends all groups and unloads the offsets if the coordinator's term has changed or its changelogs were fenced.
-    pub(crate) fn heed_term(&self) {
+    pub(crate) fn unload_if_term_changed(&self) {
         if self.registry.home().replication.get().is_none() {
             return;
         }
         let (_caretaker, ended) = {
-            let mut caretaker = self.caretaker.lock();
-            let is_lost = |now: &Caretaker| now.offsets.journal().is_lost() || now.store.is_lost();
+            let mut caretaker = self.loaded_state.lock();
+            let is_lost = |now: &OffsetExpiry| now.offsets.journal().is_lost() || now.store.is_lost();
             let Some(old) = caretaker.take_if(|now| Some(now.term) != self.term() || is_lost(now)) else { return };
             // Close the store first, so that the evictions below are not persisted.
             old.store.close();
             let mut state = self.state.lock();
-            state.taken.clear();
+            state.reserved.clear();
             (old, std::mem::take(&mut state.live))
         };
         // Ending a group runs its members' wakers, so no lock may be held.
@@ -185,12 +185,12 @@ impl Groups {
     /// # Errors
     /// The errors of [`offsets`](Self::offsets).
     pub(crate) fn offsets_if_any(&self) -> Result<Option<Arc<Offsets>>> {
-        if Journal::exists(&self.registry, OFFSETS_TOPIC) { self.offsets().map(Some) } else { Ok(None) }
+        if Changelog::exists(&self.registry, OFFSETS_TOPIC) { self.offsets().map(Some) } else { Ok(None) }
     }
 
     /// Returns the committed offsets if they are already loaded.
     pub(crate) fn offsets_if_open(&self) -> Option<Arc<Offsets>> {
-        self.caretaker.lock().as_ref().map(|caretaker| Arc::clone(&caretaker.offsets))
+        self.loaded_state.lock().as_ref().map(|caretaker| Arc::clone(&caretaker.offsets))
     }
 
     /// Returns the committed offsets for read-only use, or `None` if the offsets topic does not exist. A node that is
@@ -198,7 +198,7 @@ impl Groups {
     ///
     /// # Errors
     /// The error from reading the offsets topic.
-    pub(crate) fn offsets_to_look_at(&self) -> Result<Option<Arc<Offsets>>> {
+    pub(crate) fn read_only_offsets(&self) -> Result<Option<Arc<Offsets>>> {
         match self.offsets_if_any() {
             Err(Error::NotCoordinator { .. }) => Offsets::follow(&self.registry).map(|offsets| Some(Arc::new(offsets))),
             known => known,
@@ -218,23 +218,23 @@ impl Groups {
     /// # Errors
     /// [`Error::InconsistentGroup`] if the members use another assignor, [`Error::InvalidName`], or the error from
     /// loading the committed offsets.
-    pub(crate) fn join(&self, group: &str, spec: JoinSpec) -> Result<Arc<Part>> {
+    pub(crate) fn join(&self, group: &str, spec: JoinSpec) -> Result<Arc<Membership>> {
         check_name("group name", group)?;
-        let Some(carrier) = self.carrier.get() else {
-            return self.admit(group, spec, Arrival::First).map(|member| Arc::new(Part::Here(member)));
+        let Some(carrier) = self.transport.get() else {
+            return self.admit(group, spec, JoinKind::First).map(|member| Arc::new(Membership::Local(member)));
         };
         spec.check()?;
-        let away = self.send_away(carrier, group, spec, Arrival::First)?;
+        let away = self.join_remote(carrier, group, spec, JoinKind::First)?;
         away.wait_joined()?;
-        Ok(Arc::new(Part::Away(away)))
+        Ok(Arc::new(Membership::Remote(away)))
     }
 
     /// Sends an admin request to the coordinator node and blocks for the response.
     ///
     /// # Errors
     /// The errors of [`GroupTransport::ask`], and [`Error::NotCoordinator`] if no transport is set.
-    pub(crate) fn ask(&self, inquiry: Inquiry) -> Result<Findings> {
-        match self.carrier.get().map(Weak::upgrade) {
+    pub(crate) fn ask(&self, inquiry: GroupAdminRequest) -> Result<GroupAdminResponse> {
+        match self.transport.get().map(Weak::upgrade) {
             Some(Some(carrier)) => carrier.ask(inquiry),
             Some(None) => Err(Error::Closed { what: "the broker" }),
             None => Err(not_coordinator()),
@@ -245,16 +245,22 @@ impl Groups {
     ///
     /// # Errors
     /// The errors of [`GroupStateMachine::rejoin`](state_machine::GroupStateMachine::rejoin).
-    pub(crate) fn rejoin(&self, part: &Part, spec: JoinSpec) -> Result<Arc<Part>> {
-        Ok(Arc::new(match self.carrier.get() {
-            None => Part::Here(self.admit(part.group(), spec, Arrival::Again)?),
-            Some(carrier) => Part::Away(self.send_away(carrier, part.group(), spec, Arrival::Again)?),
+    pub(crate) fn rejoin(&self, part: &Membership, spec: JoinSpec) -> Result<Arc<Membership>> {
+        Ok(Arc::new(match self.transport.get() {
+            None => Membership::Local(self.admit(part.group(), spec, JoinKind::Again)?),
+            Some(carrier) => Membership::Remote(self.join_remote(carrier, part.group(), spec, JoinKind::Again)?),
         }))
     }
 
-    fn send_away(&self, carrier: &Weak<dyn Carrier>, group: &str, spec: JoinSpec, arrival: Arrival) -> Result<Away> {
+    fn join_remote(
+        &self,
+        carrier: &Weak<dyn GroupTransport>,
+        group: &str,
+        spec: JoinSpec,
+        arrival: JoinKind,
+    ) -> Result<RemoteMember> {
         let carrier = carrier.upgrade().ok_or(Error::Closed { what: "the broker" })?;
-        Ok(Away::new(group, spec, arrival, &*carrier))
+        Ok(RemoteMember::new(group, spec, arrival, &*carrier))
     }
 
     /// Adds a member to a group that this node coordinates. The group name is not validated, because Kafka clients may
@@ -262,13 +268,13 @@ impl Groups {
     ///
     /// # Errors
     /// The errors of [`join`](Self::join), and [`Error::GroupInUse`] if the group is reserved.
-    pub(crate) fn admit(&self, group: &str, spec: JoinSpec, arrival: Arrival) -> Result<Arc<Membership>> {
-        let caretaker = self.caretaker_at_hand()?;
+    pub(crate) fn admit(&self, group: &str, spec: JoinSpec, arrival: JoinKind) -> Result<Arc<LocalMember>> {
+        let caretaker = self.cached_state()?;
         caretaker.expire_restored();
         let group = {
             let mut state = self.state.lock();
             caretaker.store.check_open()?;
-            if state.taken.contains_key(group) {
+            if state.reserved.contains_key(group) {
                 return Err(Error::GroupInUse { group: group.into() });
             }
             state.live.retain(|_, group| group.strong_count() > 0);
@@ -276,19 +282,19 @@ impl Groups {
             live.unwrap_or_else(|| self.make_live(&caretaker, &mut state, group))
         };
         match arrival {
-            Arrival::Again => group.rejoin(spec),
-            Arrival::First | Arrival::Alone => group.join(spec),
+            JoinKind::Again => group.rejoin(spec),
+            JoinKind::First | JoinKind::Alone => group.join(spec),
         }
     }
 
     /// Creates a group without members. Its generations continue from the stored one.
-    fn make_live(&self, caretaker: &Caretaker, state: &mut State, group: &str) -> Arc<LiveGroup> {
+    fn make_live(&self, caretaker: &OffsetExpiry, state: &mut State, group: &str) -> Arc<ActiveGroup> {
         let (registry, timer) = (Arc::clone(&self.registry), Arc::clone(&self.timer));
         let (offsets, store) = (Arc::clone(&caretaker.offsets), Arc::clone(&caretaker.store));
         let stored = store.read(group, |stored| stored.ownership.generation).unwrap_or(0);
         // Truncating the term is safe, because only generations of nearby terms are compared.
         let generation = (caretaker.term as u32).wrapping_mul(GENERATIONS_PER_TERM).max(stored);
-        let made = Arc::new(LiveGroup::new(group, generation, offsets, store, registry, timer));
+        let made = Arc::new(ActiveGroup::new(group, generation, offsets, store, registry, timer));
         state.live.insert(group.into(), Arc::downgrade(&made));
         made
     }
@@ -298,12 +304,12 @@ impl Groups {
     /// # Errors
     /// [`Error::GroupInUse`] if the group has members or is reserved, [`Error::InvalidName`], or the error from loading
     /// the committed offsets.
-    pub(crate) fn take(self: &Arc<Self>, group: &str) -> Result<Sole> {
+    pub(crate) fn take(self: &Arc<Self>, group: &str) -> Result<ExclusiveGroup> {
         check_name("group name", group)?;
-        let Some(carrier) = self.carrier.get() else { return self.reserve(group).map(Sole::Here) };
-        let away = self.send_away(carrier, group, JoinSpec::alone(), Arrival::Alone)?;
+        let Some(carrier) = self.transport.get() else { return self.reserve(group).map(ExclusiveGroup::Local) };
+        let away = self.join_remote(carrier, group, JoinSpec::exclusive(), JoinKind::Alone)?;
         away.wait_joined()?;
-        Ok(Sole::Away(away))
+        Ok(ExclusiveGroup::Remote(away))
     }
 
     /// Reserves a group that this node coordinates, for example for Kafka clients that compute their own assignments.
@@ -311,53 +317,53 @@ impl Groups {
     ///
     /// # Errors
     /// [`Error::GroupInUse`] if the group has members or is reserved, or [`Error::NotCoordinator`].
-    pub(crate) fn reserve(self: &Arc<Self>, group: &str) -> Result<Reserved> {
-        let caretaker = self.caretaker_at_hand()?;
+    pub(crate) fn reserve(self: &Arc<Self>, group: &str) -> Result<GroupReservation> {
+        let caretaker = self.cached_state()?;
         caretaker.expire_restored();
         let mut state = self.state.lock();
         caretaker.store.check_open()?;
         let is_live = state.live.get(group).is_some_and(|live| live.strong_count() > 0);
-        if is_live || state.taken.contains_key(group) {
+        if is_live || state.reserved.contains_key(group) {
             return Err(Error::GroupInUse { group: group.into() });
         }
-        state.taken.insert(group.into(), caretaker.term);
-        Ok(Reserved::new(Arc::clone(self), Arc::clone(&caretaker.offsets), group.into(), caretaker.term))
+        state.reserved.insert(group.into(), caretaker.term);
+        Ok(GroupReservation::new(Arc::clone(self), Arc::clone(&caretaker.offsets), group.into(), caretaker.term))
     }
 
     /// Returns whether a reservation of `group` that was made in `term` is still valid.
     fn is_reserved(&self, group: &str, term: u64) -> bool {
-        self.state.lock().taken.get(group) == Some(&term)
+        self.state.lock().reserved.get(group) == Some(&term)
     }
 
     /// Removes the reservation of `group`, if it was made in `term`.
-    fn give_back(&self, group: &str, term: u64) {
+    fn release_reservation(&self, group: &str, term: u64) {
         let mut state = self.state.lock();
-        if state.taken.get(group) == Some(&term) {
-            state.taken.remove(group);
+        if state.reserved.get(group) == Some(&term) {
+            state.reserved.remove(group);
         }
     }
 
     /// Returns the active group with this name. Its last member may have just left.
-    pub(crate) fn live(&self, group: &str) -> Option<Arc<LiveGroup>> {
+    pub(crate) fn live(&self, group: &str) -> Option<Arc<ActiveGroup>> {
         self.state.lock().live.get(group).and_then(Weak::upgrade)
     }
 
     /// Returns all active groups by name. Some may have just lost their last member.
-    pub(crate) fn all_live(&self) -> BTreeMap<String, Arc<LiveGroup>> {
+    pub(crate) fn all_live(&self) -> BTreeMap<String, Arc<ActiveGroup>> {
         self.state.lock().all_live()
     }
 
     /// Returns a view of every group that has members, by name. The lock is held throughout. Otherwise the temporary
     /// reference could keep a group alive after its last member left, and the next member would join that stale group.
-    pub(crate) fn look(&self) -> BTreeMap<String, Look> {
+    pub(crate) fn look(&self) -> BTreeMap<String, GroupView> {
         let state = self.state.lock();
-        let live = state.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?.look())));
+        let live = state.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?.view())));
         live.filter(|(_, look)| !look.group.members.is_empty()).collect()
     }
 
     /// Returns the names of the groups that are reserved for exclusive use.
-    pub(crate) fn taken(&self) -> BTreeSet<String> {
-        self.state.lock().taken.keys().cloned().collect()
+    pub(crate) fn reserved_groups(&self) -> BTreeSet<String> {
+        self.state.lock().reserved.keys().cloned().collect()
     }
 
     /// Runs `act` if the group has no members, and blocks joins until it returns. `act` must not wait for the disk.
@@ -372,7 +378,7 @@ impl Groups {
             live.describe();
         }
         let state = self.state.lock();
-        if state.taken.contains_key(group) {
+        if state.reserved.contains_key(group) {
             return Err(Error::GroupNotEmpty { group: group.into(), members: 1 });
         }
         match state.live.get(group).and_then(Weak::upgrade) {
@@ -383,33 +389,33 @@ impl Groups {
 }
 
 impl State {
-    fn all_live(&self) -> BTreeMap<String, Arc<LiveGroup>> {
+    fn all_live(&self) -> BTreeMap<String, Arc<ActiveGroup>> {
         self.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?))).collect()
     }
 }
 
-impl Drop for Groups {
+impl Drop for GroupCoordinator {
     fn drop(&mut self) {
         // Deregister, or a running housekeeping pass would keep the broker alive and its directory locked.
-        if let Some(caretaker) = &*self.caretaker.lock() {
-            self.registry.home().housekeeper.let_off(&**caretaker);
+        if let Some(caretaker) = &*self.loaded_state.lock() {
+            self.registry.home().housekeeper.remove_task(&**caretaker);
         }
     }
 }
 
-impl Caretaker {
-    fn evict_late(&self) {
-        let is_due = |group: &Arc<LiveGroup>| group.is_due();
+impl OffsetExpiry {
+    fn evict_expired(&self) {
+        let is_due = |group: &Arc<ActiveGroup>| group.is_due();
         let due: Vec<_> = self.state.lock().live.values().filter_map(Weak::upgrade).filter(is_due).collect();
         // Eviction runs wakers, so no lock may be held.
-        due.iter().for_each(|group| group.evict_late());
+        due.iter().for_each(|group| group.evict_expired());
     }
 }
 
-impl Chore for Caretaker {
+impl MaintenanceTask for OffsetExpiry {
     /// Returns, for each partition, the offset below which every group has consumed all records. An active group with
     /// no commit in a partition counts with its start offset.
-    fn passed(&self) -> BTreeMap<TopicIdPartition, Offset> {
+    fn consumed_offsets(&self) -> BTreeMap<TopicIdPartition, Offset> {
         // Collect the uncommitted partitions before reading the commits, so that a concurrent first commit is in at
         // least one set.
         let (live, mut uncommitted) = (self.state.lock().all_live(), Vec::new());
@@ -417,7 +423,7 @@ impl Chore for Caretaker {
             let begun = group.begun().into_iter();
             uncommitted.extend(begun.filter(|((topic, at), _)| self.offsets.committed(&name, *topic, *at).is_none()));
         }
-        let mut passed = self.offsets.passed();
+        let mut passed = self.offsets.min_committed();
         for (place, begun) in uncommitted {
             passed.entry(place).and_modify(|least| *least = begun.min(*least));
         }
@@ -432,8 +438,8 @@ impl Chore for Caretaker {
 
     /// Evicts timed-out members, and deletes the offsets of deleted topics and of groups that have been idle for the
     /// offsets retention. [`Offsets::expire`] has the exact rules.
-    fn see_to(&self, kept: &mut Housekept) -> Result<()> {
-        self.evict_late();
+    fn run_maintenance(&self, kept: &mut HousekeepingReport) -> Result<()> {
+        self.evict_expired();
         self.expire_restored();
         let offsets = &self.offsets;
         // Read the offsets' topics first, so that a topic created in between is not mistaken for a deleted one.
@@ -447,10 +453,10 @@ impl Chore for Caretaker {
             let state = self.state.lock();
             let now = self.registry.home().clock.now();
             let has_members = |group: &str| state.live.get(group).is_some_and(|live| live.strong_count() > 0);
-            let is_live = |group: &str| has_members(group) || state.taken.contains_key(group);
+            let is_live = |group: &str| has_members(group) || state.reserved.contains_key(group);
             kept.offsets_expired += offsets.expire(now, self.retention, is_live)? as u64;
         }
-        offsets.keep_short();
+        offsets.rewrite_if_due();
         self.expire_stored(&known)
     }
 }

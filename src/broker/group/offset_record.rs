@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::broker::state_store::changelog::{Change, Strange, after_version};
+use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_version};
 use crate::common::byte_reader::ByteReader;
 use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId};
 
@@ -79,16 +79,17 @@ impl Entry {
     ///
     /// # Errors
     /// [`RecordDecodeError`] if the record is malformed or has an unknown version.
-    pub(crate) fn decode(key: &[u8], value: Option<&[u8]>, now: Timestamp) -> Result<Self, Strange> {
+    pub(crate) fn decode(key: &[u8], value: Option<&[u8]>, now: Timestamp) -> Result<Self, RecordDecodeError> {
         let mut key = ByteReader::new(key);
-        match key.u16().ok_or(Strange::Malformed("the key is too short to hold a version"))? {
+        match key.u16().ok_or(RecordDecodeError::Malformed("the key is too short to hold a version"))? {
             COMMIT_KEY => {
-                let key = decode_commit_key(key).ok_or(Strange::Malformed("the key is not a committed offset key"))?;
+                let key = decode_commit_key(key)
+                    .ok_or(RecordDecodeError::Malformed("the key is not a committed offset key"))?;
                 let committed = value.map(|value| decode_commit_value(value, now)).transpose()?;
                 Ok(Self::Commit { key, committed })
             }
             ALIVE_KEY => {
-                let group = key.rest_text().ok_or(Strange::Malformed("the group name is not valid UTF-8"))?;
+                let group = key.rest_text().ok_or(RecordDecodeError::Malformed("the group name is not valid UTF-8"))?;
                 let until = value.map(decode_alive_value).transpose()?;
                 let resume = until.map(|Timestamp(number)| Resume {
                     offset: number.max(!number).cast_unsigned(),
@@ -99,7 +100,7 @@ impl Entry {
                     None => Self::Alive { group: group.into(), until },
                 })
             }
-            found => Err(Strange::Version { found, supported: ALIVE_KEY }),
+            found => Err(RecordDecodeError::Version { found, supported: ALIVE_KEY }),
         }
     }
 }
@@ -146,8 +147,8 @@ fn decode_resume_key(name: &str) -> Option<Key> {
     Some(Key::new(TopicId(u128::from_str_radix(topic, 16).ok()?), u32::from_str_radix(partition, 16).ok()?, group))
 }
 
-fn decode_commit_value(value: &[u8], now: Timestamp) -> Result<Committed, Strange> {
-    let malformed = Strange::Malformed("the value is not a committed offset");
+fn decode_commit_value(value: &[u8], now: Timestamp) -> Result<Committed, RecordDecodeError> {
+    let malformed = RecordDecodeError::Malformed("the value is not a committed offset");
     let mut reader = ByteReader::new(value);
     let committed = match reader.u16().ok_or(malformed)? {
         COMMIT_VALUE_BARE => reader.u64().map(|offset| Committed {
@@ -157,7 +158,7 @@ fn decode_commit_value(value: &[u8], now: Timestamp) -> Result<Committed, Strang
             committed_at: now,
         }),
         COMMIT_VALUE => decode_commit_fields(reader),
-        found => return Err(Strange::Version { found, supported: COMMIT_VALUE }),
+        found => return Err(RecordDecodeError::Version { found, supported: COMMIT_VALUE }),
     };
     committed.ok_or(malformed)
 }
@@ -171,8 +172,8 @@ fn decode_commit_fields(mut reader: ByteReader<'_>) -> Option<Committed> {
     })
 }
 
-fn decode_alive_value(value: &[u8]) -> Result<Timestamp, Strange> {
-    let malformed = Strange::Malformed("the group activity record has no timestamp");
+fn decode_alive_value(value: &[u8]) -> Result<Timestamp, RecordDecodeError> {
+    let malformed = RecordDecodeError::Malformed("the group activity record has no timestamp");
     after_version(value, ALIVE_VALUE, malformed)?.i64().map(Timestamp).ok_or(malformed)
 }
 
@@ -271,13 +272,13 @@ mod tests {
         {
             assert_eq!(
                 Entry::decode(key, Some(value), Timestamp(0)),
-                Err(Strange::Version { found, supported }),
+                Err(RecordDecodeError::Version { found, supported }),
                 "{key:?}"
             );
         }
         for (key, value) in [(&key[..21], &[2_u8, 0][..]), (&key, &[2, 0, 1]), (&[1], &[]), (&alive, &[1, 0, 1])] {
             let read = Entry::decode(key, Some(value), Timestamp(0));
-            assert!(matches!(read, Err(Strange::Malformed(_))), "{read:?}");
+            assert!(matches!(read, Err(RecordDecodeError::Malformed(_))), "{read:?}");
         }
     }
 }

@@ -10,9 +10,9 @@ use crate::broker::group::offset_record::{Entry, Key, Resume};
 use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
-use crate::broker::partition::atomic_batch::Parcel;
-use crate::broker::state_store::changelog::{Journal, Strange};
-use crate::broker::topic::maintenance::Housekeeper;
+use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::state_store::changelog::{Changelog, RecordDecodeError};
+use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId};
@@ -33,12 +33,12 @@ const ENTRIES_PER_PORTION: usize = 256;
 /// The committed offsets of all groups.
 #[derive(Debug)]
 pub(crate) struct Offsets {
-    journal: Journal,
+    journal: Changelog,
     clock: Clock,
     /// Guards the table, and keeps table updates in changelog order (CHANGELOG-1). The append lock is taken while it is
     /// held.
     table: Mutex<Table>,
-    housekeeper: Arc<Housekeeper>,
+    housekeeper: Arc<Maintenance>,
     alerts: Arc<Alerts>,
 }
 
@@ -64,14 +64,14 @@ pub(crate) struct Commit {
 
 /// An offset to commit, with its leader epoch and metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Note<'a> {
+pub(crate) struct OffsetAndMetadata<'a> {
     pub(crate) commit: Commit,
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     /// Free-form text from the committer. The offsets table does not interpret it.
     pub(crate) metadata: &'a str,
 }
 
-impl From<Commit> for Note<'_> {
+impl From<Commit> for OffsetAndMetadata<'_> {
     fn from(commit: Commit) -> Self {
         Self { commit, leader_epoch: None, metadata: "" }
     }
@@ -92,7 +92,7 @@ impl Offsets {
     /// # Errors
     /// The errors of [`Changelog::open`].
     pub(crate) fn open(registry: &Registry) -> Result<Self> {
-        Self::read(registry, |each| Journal::open(registry, OFFSETS_TOPIC, each))
+        Self::read(registry, |each| Changelog::open(registry, OFFSETS_TOPIC, each))
     }
 
     /// Loads a read-only copy of the offsets on a node that is not the coordinator.
@@ -100,12 +100,12 @@ impl Offsets {
     /// # Errors
     /// The errors of [`Changelog::follow`].
     pub(crate) fn follow(registry: &Registry) -> Result<Self> {
-        Self::read(registry, |each| Journal::follow(registry, OFFSETS_TOPIC, each))
+        Self::read(registry, |each| Changelog::follow(registry, OFFSETS_TOPIC, each))
     }
 
     fn read(
         registry: &Registry,
-        journal: impl FnOnce(&mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<(), Strange>) -> Result<Journal>,
+        journal: impl FnOnce(&mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>) -> Result<Changelog>,
     ) -> Result<Self> {
         let clock = registry.home().clock.clone();
         let mut table = Table::default();
@@ -126,7 +126,11 @@ impl Offsets {
     }
 
     /// Returns a group's committed offset in a partition, with its epoch, metadata and timestamp.
-    pub(crate) fn note_of(&self, group: &str, (topic, partition): TopicIdPartition) -> Option<Committed> {
+    pub(crate) fn committed_with_metadata(
+        &self,
+        group: &str,
+        (topic, partition): TopicIdPartition,
+    ) -> Option<Committed> {
         self.table.lock().commits.get(&Key::new(topic, partition, group)).cloned()
     }
 
@@ -145,7 +149,7 @@ impl Offsets {
 
     /// Records a group's start offset in a partition, unless it has a current or expired commit there. The group's next
     /// fsynced commit makes the record durable. A failure is ignored, because a full disk must not stop a consumer.
-    pub(crate) fn note_start(&self, group: &str, (topic, partition): TopicIdPartition, offset: Offset) {
+    pub(crate) fn record_start(&self, group: &str, (topic, partition): TopicIdPartition, offset: Offset) {
         let (key, resume) = (Key::new(topic, partition, group), Resume { offset, is_expired: false });
         let mut table = self.table.lock();
         let is_known = table.resumes.get(&key).is_some_and(|known| known.is_expired || *known == resume);
@@ -183,10 +187,10 @@ impl Offsets {
 
     /// Returns the lowest committed offset of any group, for each partition with commits. First advances commits that
     /// block `until_consumed` retention only because of transaction markers and aborted records.
-    pub(crate) fn passed(&self) -> BTreeMap<TopicIdPartition, Offset> {
+    pub(crate) fn min_committed(&self) -> BTreeMap<TopicIdPartition, Offset> {
         let is_waiting = |it: &Arc<Partition>| it.log().settings().config().retention.until_consumed;
         for partition in self.housekeeper.open().into_iter().filter(is_waiting) {
-            if self.pass_unreadable(&partition).is_err() && self.journal.sync_to(self.journal.end()).is_err() {
+            if self.skip_unreadable(&partition).is_err() && self.journal.sync_to(self.journal.end()).is_err() {
                 // The table may be ahead of the disk.
                 return BTreeMap::new();
             }
@@ -204,9 +208,9 @@ impl Offsets {
     ///
     /// A consumer does not commit these offsets until it gets another record. Deleting them without advancing the
     /// commit would leave it out of range, and a Kafka client would then reset to the end of the log.
-    fn pass_unreadable(&self, partition: &Partition) -> Result<()> {
+    fn skip_unreadable(&self, partition: &Partition) -> Result<()> {
         let (log, index) = (partition.log(), partition.transactions());
-        let (topic, number) = log.place();
+        let (topic, number) = log.partition_key();
         let commits: Vec<_> = {
             let table = self.table.lock();
             let from = table.commits.range(Key::new(topic, number, "")..);
@@ -240,15 +244,15 @@ impl Offsets {
     /// # Errors
     /// An append error. The table is unchanged in that case.
     pub(crate) fn commit(&self, group: &str, commits: &[Commit]) -> Result<Offset> {
-        let notes: Vec<Note<'_>> = commits.iter().copied().map(Note::from).collect();
-        self.note(group, &notes)
+        let notes: Vec<OffsetAndMetadata<'_>> = commits.iter().copied().map(OffsetAndMetadata::from).collect();
+        self.commit_with_metadata(group, &notes)
     }
 
     /// Works like [`commit`](Self::commit), but also stores leader epochs and metadata.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] if the metadata is too long, or an append error.
-    pub(crate) fn note(&self, group: &str, notes: &[Note<'_>]) -> Result<Offset> {
+    pub(crate) fn commit_with_metadata(&self, group: &str, notes: &[OffsetAndMetadata<'_>]) -> Result<Offset> {
         if let Some(note) = notes.iter().find(|note| note.metadata.len() > METADATA_BYTES_MAX) {
             return Err(Error::InvalidConfig {
                 setting: "offset.metadata.max.bytes",
@@ -267,11 +271,12 @@ impl Offsets {
     ///
     /// # Errors
     /// The errors of [`Changelog::append_with`].
-    pub(crate) fn commit_with(&self, group: &str, commits: &[Commit], parcels: &[Parcel]) -> Result<Offset> {
+    pub(crate) fn commit_with(&self, group: &str, commits: &[Commit], parcels: &[PartitionBatch]) -> Result<Offset> {
         let group: Arc<str> = group.into();
         let mut table = self.table.lock();
         let committed_at = self.clock.now().max(table.latest);
-        let entries: Vec<_> = commits.iter().map(|commit| Note::from(*commit).entry(&group, committed_at)).collect();
+        let entries: Vec<_> =
+            commits.iter().map(|commit| OffsetAndMetadata::from(*commit).entry(&group, committed_at)).collect();
         let end = self.journal.append_with(entries.iter().map(Entry::encode), parcels)?;
         entries.into_iter().for_each(|entry| table.read(entry));
         Ok(end)
@@ -328,7 +333,7 @@ impl Offsets {
     /// An append error. Some groups may have expired by then, each of them completely.
     pub(crate) fn expire(&self, now: Timestamp, retention: Duration, is_live: impl Fn(&str) -> bool) -> Result<usize> {
         let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
-        let seen = self.table.lock().last_signs();
+        let seen = self.table.lock().last_activity();
         let (live, silent): (Vec<_>, Vec<_>) = seen.into_iter().partition(|(group, _)| is_live(group));
         let mut unused: BTreeSet<_> = self.table.lock().resumes.keys().map(|key| Arc::clone(&key.group)).collect();
         unused.retain(|group| !is_live(group));
@@ -341,7 +346,7 @@ impl Offsets {
         self.apply(&mut table, renewed)?;
 
         // Read the activity times again, because a group may have committed while the lock was released.
-        let current = table.last_signs();
+        let current = table.last_activity();
         // Drop the start offsets of inactive groups that have never committed: they start as new groups when they
         // return.
         table.resumes.iter().filter(|(_, resume)| resume.is_expired).for_each(|(key, _)| _ = unused.remove(&key.group));
@@ -365,27 +370,27 @@ impl Offsets {
         let offsets = expired.iter().map(|(_, partitions)| partitions).sum();
         expired
             .into_iter()
-            .for_each(|(group, partitions)| self.alerts.tell(Alert::OffsetsExpired { group, partitions }));
+            .for_each(|(group, partitions)| self.alerts.raise(Alert::OffsetsExpired { group, partitions }));
         Ok(offsets)
     }
 
     /// Returns the changelog that stores the commits, so that callers can wait for durability.
-    pub(crate) fn journal(&self) -> &Journal {
+    pub(crate) fn journal(&self) -> &Changelog {
         &self.journal
     }
 
     /// Rewrites the changelog if most of it is obsolete, blocking on the disk. A failure is harmless, and a later call
     /// retries.
-    pub(crate) fn keep_short(&self) {
+    pub(crate) fn rewrite_if_due(&self) {
         if self.is_mostly_old() {
             let _ = self.rewrite(yield_now);
         }
     }
 
     /// Asks housekeeping to rewrite the changelog if most of it is obsolete. Does not block.
-    pub(crate) fn keep_short_soon(&self) {
+    pub(crate) fn schedule_rewrite_if_due(&self) {
         if self.is_mostly_old() {
-            self.housekeeper.hurry();
+            self.housekeeper.request_pass();
         }
     }
 
@@ -394,7 +399,7 @@ impl Offsets {
             let table = self.table.lock();
             table.commits.len() + table.alive_until.len() + table.resumes.len()
         };
-        self.journal.is_mostly_old(live)
+        self.journal.needs_rewrite(live)
     }
 
     /// Rewrites the changelog from the table, in key order. Calls `let_others_go` before each chunk, so that commits
@@ -405,10 +410,10 @@ impl Offsets {
         self.journal.rewrite(|| {
             let_others_go();
             let table = self.table.lock();
-            let commits = portion(&table.commits, &mut commit, ENTRIES_PER_PORTION);
-            let groups = portion(&table.alive_until, &mut group, ENTRIES_PER_PORTION - commits.len());
+            let commits = next_chunk(&table.commits, &mut commit, ENTRIES_PER_PORTION);
+            let groups = next_chunk(&table.alive_until, &mut group, ENTRIES_PER_PORTION - commits.len());
             let room = ENTRIES_PER_PORTION - commits.len() - groups.len();
-            let resumes = portion(&table.resumes, &mut resume, room);
+            let resumes = next_chunk(&table.resumes, &mut resume, room);
             let is_last = resumes.len() < room;
             let resumes = resumes.into_iter().map(|(key, it)| Entry::Resume { key: key.clone(), resume: Some(*it) });
             let commits = commits
@@ -454,7 +459,7 @@ impl Offsets {
     }
 }
 
-impl Note<'_> {
+impl OffsetAndMetadata<'_> {
     fn entry(&self, group: &Arc<str>, committed_at: Timestamp) -> Entry {
         let Commit { topic, partition, offset } = self.commit;
         let key = Key { topic, partition, group: Arc::clone(group) };
@@ -479,7 +484,7 @@ impl Table {
     }
 
     /// Returns the last known activity time of each group that has committed offsets.
-    fn last_signs(&self) -> BTreeMap<Arc<str>, Timestamp> {
+    fn last_activity(&self) -> BTreeMap<Arc<str>, Timestamp> {
         let mut signs = BTreeMap::new();
         for (key, committed) in &self.commits {
             let sign = signs.entry(Arc::clone(&key.group)).or_insert(committed.committed_at);
@@ -495,7 +500,7 @@ impl Table {
 }
 
 /// Returns up to `limit` entries with keys after `last`, and advances `last` to the final one.
-fn portion<'a, K: Ord + Clone, V>(
+fn next_chunk<'a, K: Ord + Clone, V>(
     table: &'a BTreeMap<K, V>,
     last: &mut Option<K>,
     limit: usize,

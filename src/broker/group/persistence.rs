@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::broker::group::active::Membership;
-use crate::broker::group::exclusive::Reserved;
+use crate::broker::group::active::LocalMember;
+use crate::broker::group::exclusive::GroupReservation;
 use crate::broker::group::membership_record::{Clients, Ownership};
 use crate::broker::group::restored::{Restored, RestoredClients, is_predecessor};
 use crate::broker::group::store::MembershipStore;
-use crate::broker::group::{Caretaker, Groups};
+use crate::broker::group::{GroupCoordinator, OffsetExpiry};
 use crate::common::error::Result;
 use crate::common::types::TopicId;
 
@@ -17,9 +17,9 @@ use crate::common::types::TopicId;
 /// `offsets.retention.check.interval.ms`, which has this default.
 const EMPTY_GROUP_RETENTION: Duration = Duration::from_secs(600);
 
-impl Groups {
+impl GroupCoordinator {
     /// Puts the stored members back into their groups. Called before any member can join.
-    pub(super) fn restore(&self, caretaker: &Caretaker) {
+    pub(super) fn restore(&self, caretaker: &OffsetExpiry) {
         let (mut restored, now) = (Restored::default(), self.registry.home().clock.uptime());
         let own_seat = self.state.lock().own_seat;
         let is_gone = |seat: Option<u64>| seat.zip(own_seat).is_some_and(|(seat, own)| is_predecessor(seat, own));
@@ -28,7 +28,7 @@ impl Groups {
             restored.add(now, &name, stored, || self.make_live(caretaker, &mut self.state.lock(), &name));
         }
         let client_led = restored.clients.iter().filter(|(_, clients)| clients.is_client_led);
-        self.state.lock().taken.extend(client_led.map(|(name, _)| (name.clone(), caretaker.term)));
+        self.state.lock().reserved.extend(client_led.map(|(name, _)| (name.clone(), caretaker.term)));
         *caretaker.restored.lock() = restored;
     }
 
@@ -47,7 +47,7 @@ impl Groups {
     /// A tool that opens the directory of a stopped broker could otherwise never reset or delete the group, because each
     /// open starts new leases.
     pub(crate) fn evict_unreachable_clients(&self, group: &str) -> Result<()> {
-        let Some(caretaker) = self.caretaker.lock().clone() else { return Ok(()) };
+        let Some(caretaker) = self.loaded_state.lock().clone() else { return Ok(()) };
         if self.registry.home().replication.get().is_some() || self.state.lock().has_kafka_port {
             caretaker.expire_restored();
             return Ok(());
@@ -80,13 +80,13 @@ impl Groups {
     }
 
     /// Returns the state of the current term, if it is loaded. Never waits for the disk or for other nodes.
-    fn loaded(&self) -> Option<Arc<Caretaker>> {
-        self.heed_term();
-        self.caretaker.lock().clone()
+    fn loaded(&self) -> Option<Arc<OffsetExpiry>> {
+        self.unload_if_term_changed();
+        self.loaded_state.lock().clone()
     }
 }
 
-impl Groups {
+impl GroupCoordinator {
     /// Records that a Kafka listener is open, so restored Kafka clients can reconnect.
     pub(crate) fn expect_kafka_clients(&self) {
         self.state.lock().has_kafka_port = true;
@@ -107,7 +107,7 @@ impl Groups {
     /// # Errors
     /// The errors of [`offsets`](Self::offsets).
     pub(crate) fn prepare_store(&self) -> Result<()> {
-        self.caretaker()?.store.open_topic()
+        self.load()?.store.open_topic()
     }
 
     /// Removes and returns the restored Kafka clients of the term that `store` belongs to. A group whose leader client
@@ -115,13 +115,14 @@ impl Groups {
     pub(crate) fn adopt_clients(
         self: &Arc<Self>,
         store: &Arc<MembershipStore>,
-    ) -> Vec<(String, RestoredClients, Option<Reserved>)> {
+    ) -> Vec<(String, RestoredClients, Option<GroupReservation>)> {
         let Some(caretaker) = self.loaded().filter(|now| Arc::ptr_eq(&now.store, store)) else { return Vec::new() };
         caretaker.expire_restored();
         let restored = std::mem::take(&mut caretaker.restored.lock().clients);
         let adopt = |(name, clients): (String, RestoredClients)| {
-            let reserve =
-                || Reserved::new(Arc::clone(self), Arc::clone(&caretaker.offsets), name.clone(), caretaker.term);
+            let reserve = || {
+                GroupReservation::new(Arc::clone(self), Arc::clone(&caretaker.offsets), name.clone(), caretaker.term)
+            };
             let reserved = clients.is_client_led.then(reserve);
             (name, clients, reserved)
         };
@@ -129,7 +130,7 @@ impl Groups {
     }
 
     /// Removes and returns the restored in-process members whose session IDs satisfy `matches`.
-    pub(crate) fn take_restored_seats(&self, matches: impl Fn(u64) -> bool) -> Vec<Arc<Membership>> {
+    pub(crate) fn take_restored_seats(&self, matches: impl Fn(u64) -> bool) -> Vec<Arc<LocalMember>> {
         let Some(caretaker) = self.loaded() else { return Vec::new() };
         let seats = &mut caretaker.restored.lock().seats;
         seats.extract_if(.., |seat, _| matches(*seat)).map(|(_, member)| member).collect()
@@ -145,7 +146,7 @@ impl Groups {
     }
 }
 
-impl Caretaker {
+impl OffsetExpiry {
     /// Drops the restored members whose leases have ended, so that they keep no group alive or reserved.
     pub(super) fn expire_restored(&self) {
         let now = self.registry.home().clock.uptime();
@@ -183,8 +184,8 @@ impl Caretaker {
         });
         if is_client_led {
             let mut state = self.state.lock();
-            if state.taken.get(group) == Some(&self.term) {
-                state.taken.remove(group);
+            if state.reserved.get(group) == Some(&self.term) {
+                state.reserved.remove(group);
             }
         }
         forgotten.and_then(|()| self.save(group))

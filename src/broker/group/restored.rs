@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::group::active::{LiveGroup, Membership};
+use crate::broker::group::active::{ActiveGroup, LocalMember};
 use crate::broker::group::member::MemberId;
 use crate::broker::group::membership_record::StoredGroup;
 
 /// Session timeout between an in-process consumer of a cluster and its coordinator. The consumer sends a heartbeat
 /// every second.
-pub(crate) const SEAT_TIMEOUT: Duration = Duration::from_secs(6);
+pub(crate) const MEMBER_SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Position of the node name's hash in a member session ID. From high to low bits, an ID consists of that hash, 16
 /// random bits that identify the process, and a counter.
@@ -33,13 +33,13 @@ pub(crate) struct Restored {
     /// Kafka clients, by group.
     pub(crate) clients: BTreeMap<String, RestoredClients>,
     /// In-process consumers of a cluster, by session ID.
-    pub(crate) seats: BTreeMap<u64, Arc<Membership>>,
+    pub(crate) seats: BTreeMap<u64, Arc<LocalMember>>,
 }
 
 /// The restored Kafka clients of one group.
 #[derive(Debug)]
 pub(crate) struct RestoredClients {
-    pub(crate) members: BTreeMap<MemberId, Arc<Membership>>,
+    pub(crate) members: BTreeMap<MemberId, Arc<LocalMember>>,
     /// Whether a client computes the assignments, so that the group is reserved for the clients.
     pub(crate) is_client_led: bool,
     /// The uptime at which the last lease ends.
@@ -53,7 +53,7 @@ impl Restored {
         now: Duration,
         name: &str,
         stored: StoredGroup,
-        make_live: impl FnOnce() -> Arc<LiveGroup>,
+        make_live: impl FnOnce() -> Arc<ActiveGroup>,
     ) {
         let StoredGroup { ownership, clients } = stored;
         let classic = clients.classic_members.values();
@@ -65,7 +65,7 @@ impl Restored {
         if !is_client_led {
             let restored = make_live().restore(ownership, |id, owner| {
                 if owner.seat.is_some() {
-                    return Some(SEAT_TIMEOUT);
+                    return Some(MEMBER_SESSION_TIMEOUT);
                 }
                 let is_consumer = || clients.consumer_members.values().any(|member| member.owner == id);
                 let session = || (owner.member.is_away || is_consumer()).then_some(owner.member.spec.session_timeout);

@@ -13,9 +13,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
-use super::assignor::{Claim, assign};
+use super::assignor::{MemberSubscription, assign};
 use super::member::{JoinSpec, MemberId};
-use super::state_machine::{Coordinator, GroupState};
+use super::state_machine::{GroupState, GroupStateMachine};
 use super::topic_metadata::{TopicIdPartition, TopicShape, Topics};
 use crate::common::config::Assignor;
 use crate::common::error::Error;
@@ -241,7 +241,7 @@ struct Client {
 }
 
 struct World {
-    coordinator: Coordinator,
+    coordinator: GroupStateMachine,
     assignor: Assignor,
     now: Duration,
     topics: BTreeMap<TopicId, TopicShape>,
@@ -260,7 +260,7 @@ struct World {
 impl World {
     fn new(assignor: Assignor) -> Self {
         let mut world = Self {
-            coordinator: Coordinator::new("g"),
+            coordinator: GroupStateMachine::new("g"),
             assignor,
             now: Duration::from_secs(5),
             topics: BTreeMap::new(),
@@ -291,8 +291,8 @@ impl World {
                 let topics = self.chosen(topics);
                 self.subscribe(seat, &topics);
             }
-            Step::Leave { seat } => self.leave(seat, Coordinator::leave),
-            Step::Dismiss { seat } => self.leave(seat, Coordinator::dismiss),
+            Step::Leave { seat } => self.leave(seat, GroupStateMachine::leave),
+            Step::Dismiss { seat } => self.leave(seat, GroupStateMachine::dismiss),
             Step::Pass { ms } => self.now += Duration::from_millis(ms),
             Step::Tick => self.tick(),
             Step::Topics(change) => self.change_topics(change),
@@ -413,7 +413,7 @@ impl World {
         self.coordinator.subscribe(self.now, client.id, topics.clone()).expect("a live member");
     }
 
-    fn leave(&mut self, seat: usize, leave: fn(&mut Coordinator, Duration, MemberId)) {
+    fn leave(&mut self, seat: usize, leave: fn(&mut GroupStateMachine, Duration, MemberId)) {
         let Some(client) = self.seats[seat].take() else { return };
         self.counts.count("left", 1);
         leave(&mut self.coordinator, self.now, client.id);
@@ -542,12 +542,12 @@ impl World {
         let state = if group.members.is_empty() { GroupState::Empty } else { GroupState::Stable };
         assert_eq!(group.state, state, "{group:?}");
 
-        let claims = group.members.iter().map(|member| Claim {
+        let claims = group.members.iter().map(|member| MemberSubscription {
             id: member.id,
             instance: member.instance.as_deref(),
             topics: &member.topics,
             held: member.owned.clone(),
-            meant: Vec::new(),
+            pending: Vec::new(),
         });
         let shares = assign(self.assignor, &claims.collect::<Vec<_>>(), &self.shapes());
         assert!(shares.iter().eq(group.members.iter().map(|member| &member.owned)), "{shares:?} {group:?}");
@@ -571,7 +571,7 @@ impl World {
             // Skip a join that would also stall the slot's current member, because that would be two changes.
             Change::Join { seat } if SEATS[seat].is_none() && self.seats[seat].is_some() => {}
             Change::Join { seat } => self.join(seat, everything(self)),
-            Change::Leave { seat } => self.leave(seat, Coordinator::dismiss),
+            Change::Leave { seat } => self.leave(seat, GroupStateMachine::dismiss),
             Change::Stall { seat } => self.silent.extend(self.seats[seat].take()),
             Change::Topics(change) => self.change_topics(change),
         }

@@ -5,13 +5,13 @@ use std::sync::{Arc, OnceLock};
 
 use crate::batch::BatchView;
 use crate::common::error::{Error, Result};
-use crate::common::record::{OwnedRecord, TicketError};
+use crate::common::record::{DeliveryError, OwnedRecord};
 use crate::common::types::{Offset, Timestamp};
 use crate::ring::Notify;
 
 /// A request to append an encoded and checksummed batch that has no base offset yet.
 #[derive(Debug)]
-pub(crate) struct Submission {
+pub(crate) struct AppendRequest {
     pub(crate) bytes: Vec<u8>,
     pub(crate) count: u32,
     pub(crate) max_timestamp: Timestamp,
@@ -30,7 +30,7 @@ pub(crate) type Outcome = std::result::Result<Range<Offset>, (Error, Vec<u8>)>;
 
 impl Completion {
     pub(crate) fn new() -> Self {
-        Self { outcome: OnceLock::new(), done: Notify::awaited() }
+        Self { outcome: OnceLock::new(), done: Notify::symmetric() }
     }
 
     /// Returns the [`Notify`] that fires when the outcome is known.
@@ -40,11 +40,11 @@ impl Completion {
 
     /// Returns the offset of the batch's record at `index`, or the error together with that record. Returns `None`
     /// while the append is pending.
-    pub(crate) fn outcome(&self, index: u32) -> Option<std::result::Result<Offset, TicketError>> {
+    pub(crate) fn outcome(&self, index: u32) -> Option<std::result::Result<Offset, DeliveryError>> {
         Some(match self.outcome.get()? {
             Ok(offsets) => Ok(offsets.start + u64::from(index)),
             Err((error, batch)) => {
-                Err(TicketError { record: record_of(batch, index).map(Box::new), error: Box::new(error.clone()) })
+                Err(DeliveryError { record: record_of(batch, index).map(Box::new), error: Box::new(error.clone()) })
             }
         })
     }

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use crate::batch::{BatchError, BatchView, has_producer};
-use crate::broker::partition::append_request::{Completion, Submission};
+use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::producer_state::snapshot::{Loaded, Snapshots};
-use crate::broker::partition::producer_state::state::{Claim, ProducerStates, Verdict};
+use crate::broker::partition::producer_state::state::{BatchSequence, ProducerStates, SequenceCheck};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::index::TransactionIndex;
-use crate::log::writer::{Appending, LogWriter};
+use crate::log::writer::{EncodedBatch, LogWriter};
 use crate::log::{Cursor, Log};
 use crate::platform::counter::Counter;
 use crate::platform::time::Clock;
@@ -21,7 +21,7 @@ pub(crate) struct Shared {
     pub(crate) appended: Arc<Notify>,
     pub(crate) buffers: crossbeam::queue::ArrayQueue<Vec<u8>>,
     /// Completed batches whose send futures have not been woken yet.
-    pub(crate) untold: crossbeam::queue::SegQueue<Arc<Completion>>,
+    pub(crate) unnotified: crossbeam::queue::SegQueue<Arc<Completion>>,
     pub(crate) batches: Counter,
     pub(crate) records: Counter,
     pub(crate) bytes: Counter,
@@ -40,7 +40,7 @@ pub(crate) struct Appender {
     pub(crate) is_closed: bool,
     /// The offset of the next batch while a replica replays Raft entries whose batches are already in its log. Such
     /// batches are not written again. `None` once the replay reaches the log end.
-    pub(crate) again: Option<Offset>,
+    pub(crate) replay_offset: Option<Offset>,
 }
 
 /// The appender's state for idempotent producers.
@@ -61,11 +61,11 @@ pub(crate) struct Producers {
 impl Appender {
     /// Returns the offset that the next batch will get.
     pub(crate) fn end(&self) -> Offset {
-        self.again.unwrap_or_else(|| self.log.end())
+        self.replay_offset.unwrap_or_else(|| self.log.end())
     }
 
     /// Appends a batch. If `expected` is given, fails unless the batch would start at that offset.
-    pub(crate) fn append_at(&mut self, expected: Option<Offset>, appending: Appending<'_>) -> Result<Offset> {
+    pub(crate) fn append_at(&mut self, expected: Option<Offset>, appending: EncodedBatch<'_>) -> Result<Offset> {
         match expected {
             Some(expected) if expected != self.end() => {
                 Err(Error::UnexpectedOffset { partition: self.log.partition().clone(), expected, end: self.end() })
@@ -74,56 +74,56 @@ impl Appender {
         }
     }
 
-    pub(crate) fn append(&mut self, appending: Appending<'_>) -> Result<Offset> {
+    pub(crate) fn append(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
         let appended = match () {
             () if self.is_closed => Err(Error::Closed { what: "the broker" }),
-            () if has_producer(appending.bytes) => self.append_once(appending),
+            () if has_producer(appending.bytes) => self.append_idempotent(appending),
             () => self.write(appending),
         };
         if appended.is_err() {
             // The append lock makes this the counter's only writer.
-            self.shared.refused.add_alone(1);
+            self.shared.refused.add_exclusive(1);
         }
         appended
     }
 
-    fn write(&mut self, appending: Appending<'_>) -> Result<Offset> {
+    fn write(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
         let (count, len) = (appending.count, appending.bytes.len());
         // After a failed copy, the replay offset can equal the log end, and then the batch has to be written.
-        if let Some(base) = self.again.take().filter(|base| *base != self.log.end()) {
+        if let Some(base) = self.replay_offset.take().filter(|base| *base != self.log.end()) {
             let end = base + u64::from(count);
             assert!(end <= self.log.end(), "replayed batch ends at {end}, past the log end {}", self.log.end());
-            self.again = Some(end).filter(|end| *end < self.log.end());
+            self.replay_offset = Some(end).filter(|end| *end < self.log.end());
             return Ok(base);
         }
         let base = self.writer.append(appending)?;
         // The append lock makes this the counters' only writer.
-        self.shared.batches.add_alone(1);
-        self.shared.records.add_alone(u64::from(count));
-        self.shared.bytes.add_alone(len as u64);
+        self.shared.batches.add_exclusive(1);
+        self.shared.records.add_exclusive(u64::from(count));
+        self.shared.bytes.add_exclusive(len as u64);
         if self.producers.is_used {
-            self.producers.note_segment(self.writer.segment());
+            self.producers.snapshot_on_roll(self.writer.segment());
         }
         Ok(base)
     }
 
     /// Appends an idempotent producer's batch. For a duplicate, returns the base offset of the original instead.
     #[cold]
-    fn append_once(&mut self, appending: Appending<'_>) -> Result<Offset> {
+    fn append_idempotent(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
         let invalid = |error: BatchError| Error::InvalidRecord { what: error.to_string() };
         let batch = BatchView::parse(appending.bytes).map_err(invalid)?;
         self.shared.transactions.note(&batch);
         if self.log.is_replica() {
-            self.producers.states.transactions.judge(&batch, self.log.partition())?;
+            self.producers.states.transactions.check_batch(&batch, self.log.partition())?;
         }
         // A batch without a sequence is a transaction marker, which needs no sequence check.
-        let Some(claim) = Claim::of(&batch).map_err(invalid)? else { return self.write(appending) };
+        let Some(claim) = BatchSequence::of(&batch).map_err(invalid)? else { return self.write(appending) };
         let now = self.producers.clock.now();
         let checked = claim.check(&batch).and_then(|()| self.producers.states.check(&claim, now));
         match checked.map_err(|refusal| refusal.into_error(self.log.partition(), &claim))? {
-            Verdict::Duplicate { base_offset } => Ok(base_offset),
-            Verdict::Append => {
-                self.producers.make_first(&self.log)?;
+            SequenceCheck::Duplicate { base_offset } => Ok(base_offset),
+            SequenceCheck::Append => {
+                self.producers.ensure_initial_snapshot(&self.log)?;
                 let count = u64::from(appending.count);
                 let base = self.write(appending)?;
                 self.producers.states.apply(&claim, base..base + count, now);
@@ -147,7 +147,7 @@ impl Producers {
 
     /// Writes the initial snapshot before the first idempotent batch, so that the next open knows to scan for
     /// producers.
-    fn make_first(&mut self, log: &Log) -> Result<()> {
+    fn ensure_initial_snapshot(&mut self, log: &Log) -> Result<()> {
         if !self.has_first && !seeded_bug!("idempotence_not_marked") {
             self.snapshots.write_first(log.flush().durable())?;
             log.flush().note_producers();
@@ -158,7 +158,7 @@ impl Producers {
 
     /// Takes a snapshot if the batch that was just appended started a new segment. The batch is not in `states` yet, so
     /// the snapshot describes the start of that segment.
-    fn note_segment(&mut self, segment: Option<Offset>) {
+    fn snapshot_on_roll(&mut self, segment: Option<Offset>) {
         if self.segment != segment {
             let is_known = self.segment.is_some();
             self.segment = segment;
@@ -191,35 +191,35 @@ fn replay(log: &Arc<Log>, from: Offset, states: &mut ProducerStates, now: Timest
         }
         let batch = fetched.batch()?;
         // A batch with unreadable records was not written by this crate, so it has no sequence numbers to track.
-        if let Ok(Some(claim)) = Claim::of(&batch) {
+        if let Ok(Some(claim)) = BatchSequence::of(&batch) {
             states.apply(&claim, fetched.base_offset()..fetched.end_offset(), now);
         }
     }
 }
 
 /// A guard that completes an append request and queues its notification, even if the append panics.
-struct Answered<'a> {
+struct CompletionGuard<'a> {
     pub(crate) completion: &'a Arc<Completion>,
     pub(crate) shared: &'a Shared,
 }
 
-impl Drop for Answered<'_> {
+impl Drop for CompletionGuard<'_> {
     fn drop(&mut self) {
         if !self.completion.is_known() {
             self.completion.complete(Err((Error::Panicked { what: "the appender" }, Vec::new())));
         }
-        self.shared.untold.push(Arc::clone(self.completion));
+        self.shared.unnotified.push(Arc::clone(self.completion));
     }
 }
 
 impl ring::Writer for Appender {
-    type Item = Submission;
+    type Item = AppendRequest;
 
-    fn write(&mut self, submission: Submission) {
-        let Submission { mut bytes, count, max_timestamp, completion } = submission;
+    fn write(&mut self, submission: AppendRequest) {
+        let AppendRequest { mut bytes, count, max_timestamp, completion } = submission;
         let shared = Arc::clone(&self.shared);
-        let answered = Answered { completion: &completion, shared: &shared };
-        match self.append(Appending { bytes: &mut bytes, count, max_timestamp }) {
+        let answered = CompletionGuard { completion: &completion, shared: &shared };
+        match self.append(EncodedBatch { bytes: &mut bytes, count, max_timestamp }) {
             Ok(base) => {
                 completion.complete(Ok(base..base + u64::from(count)));
                 // If the pool is full, the buffer is freed.

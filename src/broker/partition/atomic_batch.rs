@@ -31,14 +31,14 @@ type Bytes = std::sync::Arc<[u8]>;
 /// One part of an atomic batch: an encoded and checksummed record batch, and its target partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) struct Parcel {
+pub(crate) struct PartitionBatch {
     pub(crate) place: (TopicId, PartitionId),
     pub(crate) count: u32,
     pub(crate) max_timestamp: i64,
     pub(crate) batch: Bytes,
 }
 
-impl Parcel {
+impl PartitionBatch {
     /// Takes the batch out of `builder`, which must hold at least one record.
     pub(crate) fn new(place: (TopicId, PartitionId), builder: &mut BatchBuilder) -> Self {
         let (count, max_timestamp) = (builder.count(), builder.max_timestamp().0);
@@ -62,12 +62,12 @@ impl Parcel {
 ///
 /// # Errors
 /// [`Error::NotAtomic`], [`Error::InvalidRecord`].
-pub(crate) fn check_parcels(parcels: &[Parcel]) -> Result<()> {
+pub(crate) fn check_partition_batches(parcels: &[PartitionBatch]) -> Result<()> {
     if let Some(parcel) = parcels.iter().find(|parcel| !parcel.place.0.is_in_first_shard()) {
         return Err(Error::NotAtomic { topic: parcel.place.0.to_string() });
     }
     let bytes: usize = parcels.iter().map(|parcel| parcel.batch.len()).sum();
-    if bytes <= ATOMIC_BYTES_MAX && parcels.iter().all(Parcel::is_plain) {
+    if bytes <= ATOMIC_BYTES_MAX && parcels.iter().all(PartitionBatch::is_plain) {
         return Ok(());
     }
     Err(Error::InvalidRecord { what: "an atomic batch that is too large, or not made of plain record batches".into() })
@@ -86,17 +86,17 @@ mod tests {
             let mut builder = BatchBuilder::new();
             builder.stamp(producer);
             builder.push(&Record::new("v"), Timestamp(7)).expect("taken");
-            Parcel::new((TopicId(topic), 0), &mut builder)
+            PartitionBatch::new((TopicId(topic), 0), &mut builder)
         };
         let good = parcel(1 << 32, ProducerStamp::NONE);
-        check_parcels(std::slice::from_ref(&good)).expect("plain");
+        check_partition_batches(std::slice::from_ref(&good)).expect("plain");
         for bad in [
             parcel(5, ProducerStamp::NONE),
             parcel(1 << 32, ProducerStamp { id: 1, epoch: 0, base_sequence: 9 }),
-            Parcel { count: 2, ..good.clone() },
-            Parcel { batch: good.batch[..20].to_vec().into(), ..good.clone() },
+            PartitionBatch { count: 2, ..good.clone() },
+            PartitionBatch { batch: good.batch[..20].to_vec().into(), ..good.clone() },
         ] {
-            assert!(check_parcels(&[good.clone(), bad.clone()]).is_err(), "{bad:?}");
+            assert!(check_partition_batches(&[good.clone(), bad.clone()]).is_err(), "{bad:?}");
         }
     }
 }

@@ -16,23 +16,23 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::broker::partition::append_request::{Completion, Submission};
+use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::appender::{Appender, Producers, Shared};
-use crate::broker::partition::linger::Holder;
-use crate::broker::partition::producer_state::ids::Identity;
+use crate::broker::partition::linger::PendingBatch;
+use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::producer_state::snapshot::Snapshots;
-use crate::broker::partition::producer_state::state::{ProducerStates, Standing};
+use crate::broker::partition::producer_state::state::{ProducerEntry, ProducerStates};
 use crate::broker::partition::replication::{Replica, ReplicaPoint, Replicated, Replication};
 use crate::common::config::{Acks, Visibility};
-use crate::common::error::{Damage, Error, Result};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::metrics::PartitionMetrics;
 use crate::common::types::{Offset, Timestamp, TopicPartition};
-use crate::log::failure::Fence;
+use crate::log::failure::LogFailure;
 use crate::log::isolation::index::TransactionIndex;
-use crate::log::proxy::Remote;
+use crate::log::proxy::ProxyLog;
 use crate::log::segments::Freed;
-use crate::log::writer::{Appending, LogWriter};
-use crate::log::{Log, LogSpec, Summary};
+use crate::log::writer::{EncodedBatch, LogWriter};
+use crate::log::{Log, LogSpec, TruncationListener};
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
@@ -50,13 +50,13 @@ const BEHIND_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct Partition {
     /// The log that readers used when the partition was opened. It may have [successors](Log::current) by now.
     log: Arc<Log>,
-    pen: Combiner<Appender>,
+    appender: Combiner<Appender>,
     shared: Arc<Shared>,
     snapshots: Arc<Snapshots>,
     /// The handle for proposing writes to the cluster, or `None` on a standalone broker.
     replicated: Option<Replicated>,
     /// The producers' unsent batches, which are submitted when the partition closes. This is a leaf lock.
-    holders: Mutex<Vec<Weak<dyn Holder>>>,
+    pending_batches: Mutex<Vec<Weak<dyn PendingBatch>>>,
 }
 
 /// Opens a replica whose log is too corrupt to open normally, by quarantining its last segment or, if that is not
@@ -71,13 +71,14 @@ fn open_shortened(spec: LogSpec, start: Offset) -> Result<(Arc<Log>, LogWriter)>
     // Without a control file, the log starts at its first existing segment.
     if bases().min() <= Some(start) {
         let last = bases().max();
-        quarantine.take_out(&**fs, dir, |name| name == CONTROL || base(name).is_some_and(|base| Some(base) == last))?;
+        quarantine
+            .move_files(&**fs, dir, |name| name == CONTROL || base(name).is_some_and(|base| Some(base) == last))?;
         match open() {
             Err(Error::Damaged(_)) => {}
             opened => return opened,
         }
     }
-    quarantine.take_out(&**fs, dir, |_| true)?;
+    quarantine.move_files(&**fs, dir, |_| true)?;
     open()
 }
 
@@ -93,7 +94,7 @@ impl Partition {
         let replicated = replication.zip(replica.clone());
         let replicated = replicated.map(|(by, Replica { shard, others, .. })| Replicated { by, shard, place, others });
         let clock = replica.as_ref().map_or(clock, |replica| replica.clock.clone());
-        let is_visitor = replicated.as_ref().is_some_and(|replicated| replicated.by.is_visitor());
+        let is_visitor = replicated.as_ref().is_some_and(|replicated| replicated.by.is_cluster_client());
         let spec = LogSpec { is_new: spec.is_new || is_visitor, ..spec };
         let (log, writer) = match Log::open(spec.clone()) {
             Err(Error::Damaged(_)) if let Some(replica) = &replica => open_shortened(spec, replica.point.start)?,
@@ -103,9 +104,9 @@ impl Partition {
         let snapshots = Arc::new(snapshots);
         let producers = Producers::open(&log, Arc::clone(&snapshots), loaded, clock)?;
         let shared = Arc::new(Shared {
-            appended: Arc::new(if replicated.is_some() { Notify::awaited() } else { Notify::new() }),
+            appended: Arc::new(if replicated.is_some() { Notify::symmetric() } else { Notify::new() }),
             buffers: crossbeam::queue::ArrayQueue::new(BUFFERS_KEPT),
-            untold: crossbeam::queue::SegQueue::new(),
+            unnotified: crossbeam::queue::SegQueue::new(),
             batches: Counter::new(),
             records: Counter::new(),
             bytes: Counter::new(),
@@ -115,19 +116,27 @@ impl Partition {
             transactions: TransactionIndex::new(),
         });
         let (log_too, shared_too) = (Arc::clone(&log), Arc::clone(&shared));
-        let appender = Appender { log: log_too, writer, shared: shared_too, producers, is_closed: false, again: None };
+        let appender =
+            Appender { log: log_too, writer, shared: shared_too, producers, is_closed: false, replay_offset: None };
         let pen = Combiner::new(QUEUE_CAPACITY, appender);
         let log = match replica.as_ref().filter(|replica| replica.is_remote) {
             Some(replica) => {
-                log.remote_twin(Remote::new(Arc::clone(&replica.others) as _, Arc::clone(&shared.appended)))?
+                log.open_proxy(ProxyLog::new(Arc::clone(&replica.others) as _, Arc::clone(&shared.appended)))?
             }
             None => log,
         };
-        let this = Arc::new(Self { log, pen, shared, snapshots, replicated, holders: Mutex::new(Vec::new()) });
+        let this = Arc::new(Self {
+            log,
+            appender: pen,
+            shared,
+            snapshots,
+            replicated,
+            pending_batches: Mutex::new(Vec::new()),
+        });
         // The typed binding lets the argument below coerce to `Weak<dyn TruncationListener>`.
         let weak: Weak<Self> = Arc::downgrade(&this);
-        this.local_log().summarize(weak);
-        replica.map_or(Ok(()), |replica| this.go_back(&replica.point))?;
+        this.local_log().set_truncation_listener(weak);
+        replica.map_or(Ok(()), |replica| this.rewind_to(&replica.point))?;
         Ok(this)
     }
 
@@ -144,7 +153,7 @@ impl Partition {
     /// Returns the log in this node's directory. It differs from [`log`](Self::log) while the partition is read through
     /// a proxy.
     pub(crate) fn local_log(&self) -> Arc<Log> {
-        self.with_pen(|appender| Arc::clone(&appender.log))
+        self.with_appender(|appender| Arc::clone(&appender.log))
     }
 
     /// Returns whether the partition is replicated. An append then blocks until a quorum commits it, so async code
@@ -170,7 +179,7 @@ impl Partition {
     ///
     /// # Errors
     /// The errors of [`LogWriter::append`], or [`Error::Closed`].
-    pub(crate) fn append(&self, appending: Appending<'_>) -> Result<Offset> {
+    pub(crate) fn append(&self, appending: EncodedBatch<'_>) -> Result<Offset> {
         self.append_where(None, appending)
     }
 
@@ -178,15 +187,15 @@ impl Partition {
     ///
     /// # Errors
     /// [`Error::UnexpectedOffset`], or an error of [`append`](Self::append).
-    pub(crate) fn append_at(&self, expected: Offset, appending: Appending<'_>) -> Result<Offset> {
+    pub(crate) fn append_at(&self, expected: Offset, appending: EncodedBatch<'_>) -> Result<Offset> {
         self.append_where(Some(expected), appending)
     }
 
-    fn append_where(&self, expected: Option<Offset>, appending: Appending<'_>) -> Result<Offset> {
+    fn append_where(&self, expected: Option<Offset>, appending: EncodedBatch<'_>) -> Result<Offset> {
         let count = appending.count;
         match &self.replicated {
-            None => self.pen.with(|appender| appender.append_at(expected, appending)),
-            Some(replicated) => self.when_here(replicated.append(expected, appending)?, count),
+            None => self.appender.with(|appender| appender.append_at(expected, appending)),
+            Some(replicated) => self.wait_until_applied(replicated.append(expected, appending)?, count),
         }
     }
 
@@ -195,16 +204,16 @@ impl Partition {
     ///
     /// # Errors
     /// [`Error::Timeout`] if this node does not catch up in time.
-    pub(crate) fn when_here(&self, base: Offset, count: u32) -> Result<Offset> {
+    pub(crate) fn wait_until_applied(&self, base: Offset, count: u32) -> Result<Offset> {
         let end = base + u64::from(count);
         let is_here = || {
             let log = self.log();
-            log.remote().inspect(|remote| remote.note(0..end));
+            log.remote().inspect(|remote| remote.advance_offsets(0..end));
             // If the topic was deleted first, the batch will never be applied.
-            let is_deleted = || matches!(log.fence(), Some(Fence::Deleted)) && !log.is_superseded();
+            let is_deleted = || matches!(log.failure(), Some(LogFailure::Deleted)) && !log.is_superseded();
             (log.end() >= end || is_deleted()).then_some(())
         };
-        let here = self.shared.appended.wait_asleep(Deadline::after(BEHIND_MAX), is_here);
+        let here = self.shared.appended.wait_without_spinning(Deadline::after(BEHIND_MAX), is_here);
         let way_out = "the appended records are committed; `cluster().status()` shows this node's lag";
         let late = || Error::Timeout { what: "catching up with the cluster", after: BEHIND_MAX, way_out };
         here.map(|()| base).ok_or_else(late)
@@ -216,7 +225,7 @@ impl Partition {
     ///
     /// # Errors
     /// [`Error::Damaged`] if the producer snapshot in `point` cannot be decoded.
-    pub(crate) fn go_back(&self, point: &ReplicaPoint) -> Result<()> {
+    pub(crate) fn rewind_to(&self, point: &ReplicaPoint) -> Result<()> {
         let log = self.local_log();
         let states = match point.producers.is_empty() {
             true => ProducerStates::default(),
@@ -225,7 +234,7 @@ impl Partition {
                 None => {
                     let (partition, path, to) = (self.name().clone(), log.dir().to_path_buf(), point.end);
                     let reason = "the producer snapshot is unreadable";
-                    return Err(Error::Damaged(Arc::new(Damage {
+                    return Err(Error::Damaged(Arc::new(Corruption {
                         partition,
                         path,
                         position: 0,
@@ -236,8 +245,8 @@ impl Partition {
                 }
             },
         };
-        self.with_pen(|appender| {
-            appender.again = Some(point.end).filter(|from| *from < log.end());
+        self.with_appender(|appender| {
+            appender.replay_offset = Some(point.end).filter(|from| *from < log.end());
             appender.producers.is_used = !states.is_empty();
             appender.producers.states = states;
         });
@@ -249,7 +258,7 @@ impl Partition {
     ///
     /// # Errors
     /// Fails if the partition is replicated and a quorum does not commit the change in time.
-    pub(crate) fn raise_epoch(&self, producer: &Identity) -> Result<()> {
+    pub(crate) fn raise_epoch(&self, producer: &ProducerIdAndEpoch) -> Result<()> {
         match &self.replicated {
             None => self.apply_epoch(producer.id(), producer.epoch),
             Some(replicated) => replicated.raise_epoch(producer.id(), producer.epoch)?,
@@ -259,7 +268,7 @@ impl Partition {
 
     /// Fences all epochs of a producer before `epoch` on this node. In a cluster, the change must already be committed.
     pub(crate) fn apply_epoch(&self, producer_id: i64, epoch: i16) {
-        self.with_pen(|appender| {
+        self.with_appender(|appender| {
             let Producers { states, is_used, clock, .. } = &mut appender.producers;
             states.raise(producer_id, epoch, clock.now());
             *is_used = true;
@@ -308,28 +317,28 @@ impl Partition {
     /// # Errors
     /// [`Error::ProducerFenced`] if a newer epoch exists, or [`Error::Timeout`] if the cluster does not respond in
     /// time.
-    pub(crate) fn standing(&self, producer: &Identity) -> Result<Standing> {
-        self.when_here(self.log().known_end(), 0)?;
+    pub(crate) fn producer_entry(&self, producer: &ProducerIdAndEpoch) -> Result<ProducerEntry> {
+        self.wait_until_applied(self.log().known_end(), 0)?;
         let standing = match self.replicated.as_ref().filter(|_| self.log().remote().is_some()) {
-            Some(replicated) => replicated.others.standing(&producer.ids, producer.epoch)?,
-            None => self.local_standing(&producer.ids, producer.epoch),
+            Some(replicated) => replicated.others.producer_entry(&producer.ids, producer.epoch)?,
+            None => self.local_producer_entry(&producer.ids, producer.epoch),
         };
         standing.map_err(|current| Error::ProducerFenced { producer_id: producer.id(), epoch: producer.epoch, current })
     }
 
     /// Returns a named producer's sequence state according to the local log. If the producer is fenced, returns the
     /// newer epoch as the error.
-    pub(crate) fn local_standing(&self, ids: &[i64], epoch: i16) -> Result<Standing, i16> {
-        self.with_pen(|appender| appender.producers.states.standing(ids, epoch))
+    pub(crate) fn local_producer_entry(&self, ids: &[i64], epoch: i16) -> Result<ProducerEntry, i16> {
+        self.with_appender(|appender| appender.producers.states.producer_entry(ids, epoch))
     }
 
     /// Submits a batch without waiting for the result, which is delivered through the request's completion. On a
     /// standalone broker, this thread or the current holder of the append lock appends the batch.
     ///
     /// The caller must call [`notify_waiters`](Self::notify_waiters) after releasing its own locks.
-    pub(crate) fn submit(&self, mut submission: Submission) {
+    pub(crate) fn submit(&self, mut submission: AppendRequest) {
         match &self.replicated {
-            None => self.pen.submit(submission),
+            None => self.appender.submit(submission),
             Some(replicated) => {
                 if seeded_bug!("cluster_ack_before_apply") {
                     let end = self.log().end();
@@ -346,14 +355,14 @@ impl Partition {
     ///
     /// # Panics
     /// If the partition is not replicated.
-    pub(crate) fn submit_at(&self, expected: Offset, submission: Submission) {
+    pub(crate) fn submit_at(&self, expected: Offset, submission: AppendRequest) {
         let replicated = self.replicated.as_ref().expect("`submit_at` requires a replicated partition");
         replicated.submit(Some(expected), submission);
     }
 
     /// Starts a background fsync because a caller is going to wait for durability. Does nothing for a replicated
     /// partition, whose records are durable once they are appended.
-    pub(crate) fn hurry_disk(&self) {
+    pub(crate) fn request_flush(&self) {
         if self.replicated.is_none() {
             self.log().request_flush();
         }
@@ -362,9 +371,9 @@ impl Partition {
     /// Runs `work` under the append lock and then notifies waiters. While holding the lock, this thread may also append
     /// other threads' batches, and those threads rely on the notification. The caller must hold no lock that a user's
     /// waker could need.
-    fn with_pen<R>(&self, work: impl FnOnce(&mut Appender) -> R) -> R {
-        let result = self.pen.with(work);
-        self.tell();
+    fn with_appender<R>(&self, work: impl FnOnce(&mut Appender) -> R) -> R {
+        let result = self.appender.with(work);
+        self.notify_waiters();
         result
     }
 
@@ -372,12 +381,12 @@ impl Partition {
     ///
     /// A waker is user code and may even send to this partition, so no lock may be held. Every thread that has held the
     /// append lock must call this afterwards.
-    pub(crate) fn tell(&self) {
+    pub(crate) fn notify_waiters(&self) {
         self.shared.appended.notify_all();
         if self.snapshots.is_due() {
             self.snapshots.write_due(self.log().flush().durable());
         }
-        while let Some(completion) = self.shared.untold.pop() {
+        while let Some(completion) = self.shared.unnotified.pop() {
             completion.done().notify_all();
         }
     }
@@ -399,9 +408,9 @@ impl Partition {
     }
 
     /// Returns the [`Notify`] that fires when the high watermark for `visibility` advances.
-    pub(crate) fn news(&self, visibility: Visibility) -> &Notify {
+    pub(crate) fn visibility_notify(&self, visibility: Visibility) -> &Notify {
         match visibility {
-            Visibility::Committed => &self.shared.appended,
+            Visibility::APPENDED => &self.shared.appended,
             Visibility::Durable if self.replicated.is_none() => self.log().flush().synced(),
             Visibility::Durable => &self.shared.appended,
         }
@@ -423,17 +432,17 @@ impl Partition {
     }
 
     /// Registers a producer's pending batch, so that it is submitted before the partition closes.
-    pub(crate) fn add_holder(&self, holder: Weak<dyn Holder>) {
-        let mut holders = self.holders.lock();
+    pub(crate) fn register_pending_batch(&self, holder: Weak<dyn PendingBatch>) {
+        let mut holders = self.pending_batches.lock();
         holders.retain(|holder| holder.strong_count() > 0);
         holders.push(holder);
     }
 
     /// Submits the pending batches of all producers.
-    pub(crate) fn gather(&self) {
-        let holders: Vec<_> = self.holders.lock().iter().filter_map(Weak::upgrade).collect();
+    pub(crate) fn submit_pending_batches(&self) {
+        let holders: Vec<_> = self.pending_batches.lock().iter().filter_map(Weak::upgrade).collect();
         for holder in holders {
-            holder.submit_held();
+            holder.submit_now();
         }
     }
 
@@ -444,10 +453,10 @@ impl Partition {
     pub(crate) fn close(&self) -> Result<()> {
         self.stop();
         let log = self.local_log();
-        if log.sync_here(log.end()).is_ok() {
-            let (end, snapshot) = self.with_pen(|appender| {
+        if log.sync_local(log.end()).is_ok() {
+            let (end, snapshot) = self.with_appender(|appender| {
                 let end = appender.log.end();
-                (end, self.snapshots.print(&appender.producers.states, end))
+                (end, self.snapshots.serialize(&appender.producers.states, end))
             });
             // If this fails, the next open rebuilds the producer state by scanning the log.
             let _ = self.snapshots.write_now(end, &snapshot);
@@ -455,7 +464,7 @@ impl Partition {
         self.snapshots.abandon();
         let closed = log.close();
         // Wake all waiters so that they see that the partition is closed.
-        self.news(Visibility::Committed).notify_all();
+        self.visibility_notify(Visibility::APPENDED).notify_all();
         self.log().flush().synced().notify_all();
         closed
     }
@@ -475,7 +484,7 @@ impl Partition {
     /// The errors of [`LogWriter::append`].
     pub(crate) fn roll_if_old(&self, now: Timestamp, expired: Option<Offset>) -> Result<bool> {
         let log = self.local_log();
-        let rolled = self.with_pen(|appender| match appender.is_closed {
+        let rolled = self.with_appender(|appender| match appender.is_closed {
             true => Ok(false),
             false => appender.writer.roll_if_old(now, expired),
         });
@@ -488,25 +497,25 @@ impl Partition {
 
     /// Shuts the partition down because its topic was deleted: fails pending batches, rejects further appends, stops
     /// all writes and wakes every waiter.
-    pub(crate) fn end_deleted(&self) {
+    pub(crate) fn mark_deleted(&self) {
         self.snapshots.abandon();
-        self.log().end_deleted();
+        self.log().mark_deleted();
         if self.log().remote().is_some() {
-            self.local_log().end_deleted();
+            self.local_log().mark_deleted();
         }
         // In a cluster, a sender may hold its batch's lock while it waits for this thread, so submitting the batch
         // could deadlock. The batch is rejected when its linger time expires instead.
         if !self.is_replicated() {
-            self.gather();
+            self.submit_pending_batches();
         }
-        self.tell();
-        self.news(Visibility::Committed).notify_all();
+        self.notify_waiters();
+        self.visibility_notify(Visibility::APPENDED).notify_all();
     }
 
     /// Appends all pending batches and rejects any later appends.
     fn stop(&self) {
-        self.gather();
-        self.with_pen(|appender| appender.is_closed = true);
+        self.submit_pending_batches();
+        self.with_appender(|appender| appender.is_closed = true);
     }
 
     pub(crate) fn metrics(&self) -> PartitionMetrics {
@@ -531,17 +540,17 @@ impl Partition {
     }
 }
 
-impl Summary for Partition {
+impl TruncationListener for Partition {
     /// Persists a producer snapshot, because the producer state can no longer be rebuilt from the deleted records.
-    fn before_losing(&self, end: Offset) -> Result<()> {
-        if self.snapshots.has_until(end) || seeded_bug!("idempotence_lost_with_records") {
+    fn before_truncation(&self, end: Offset) -> Result<()> {
+        if self.snapshots.covers(end) || seeded_bug!("idempotence_lost_with_records") {
             return Ok(());
         }
-        let (offset, snapshot) = self.with_pen(|appender| {
+        let (offset, snapshot) = self.with_appender(|appender| {
             let end = appender.log.end();
-            (end, self.snapshots.print(&appender.producers.states, end))
+            (end, self.snapshots.serialize(&appender.producers.states, end))
         });
-        self.local_log().sync_here(offset)?;
+        self.local_log().sync_local(offset)?;
         self.snapshots.write_now(offset, &snapshot)
     }
 }
@@ -588,10 +597,10 @@ mod tests {
             let mut batch = BatchBuilder::new();
             batch.push(&Record::new("v"), Timestamp(0)).expect("taken");
             let (bytes, completion) = (batch.take(), Arc::clone(&completion));
-            partition.submit(Submission { bytes, count: 1, max_timestamp: Timestamp(0), completion });
-            partition.tell();
+            partition.submit(AppendRequest { bytes, count: 1, max_timestamp: Timestamp(0), completion });
+            partition.notify_waiters();
         };
-        partition.with_pen(|_| {
+        partition.with_appender(|_| {
             std::thread::scope(|scope| drop(scope.spawn(submit)));
             assert!(!completion.is_known(), "this thread still holds the append lock");
         });

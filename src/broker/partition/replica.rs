@@ -8,8 +8,8 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ReplicaPoint;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
-use crate::log::proxy::Remote;
-use crate::log::writer::Appending;
+use crate::log::proxy::ProxyLog;
+use crate::log::writer::EncodedBatch;
 
 impl Partition {
     /// Removes the local replica: switches readers to a proxy and empties the local log.
@@ -18,17 +18,17 @@ impl Partition {
     /// The errors of [`Log::discard`](crate::log::Log::discard).
     pub(crate) fn discard(self: &Arc<Self>) -> Result<()> {
         let others = &self.replicated.as_ref().expect("only replicas are discarded").others;
-        self.with_pen(|appender| {
+        self.with_appender(|appender| {
             let read = self.log();
             if read.remote().is_none() {
-                read.give_way_to(
-                    read.remote_twin(Remote::new(Arc::clone(others) as _, Arc::clone(&self.shared.appended)))?,
+                read.replace_with(
+                    read.open_proxy(ProxyLog::new(Arc::clone(others) as _, Arc::clone(&self.shared.appended)))?,
                 );
             }
             let was_read = appender.log.is_superseded();
             if !appender.is_closed && (was_read || appender.log.end() > 0) {
                 (appender.log, appender.writer) = appender.log.discard()?;
-                appender.log.summarize(Arc::<Self>::downgrade(self));
+                appender.log.set_truncation_listener(Arc::<Self>::downgrade(self));
             }
             Ok(())
         })
@@ -37,7 +37,7 @@ impl Partition {
     /// Switches readers from the proxy to the local log, once that has caught up.
     pub(crate) fn read_locally(&self) {
         if self.log().remote().is_some() {
-            self.with_pen(|appender| self.log().give_way_to(Arc::clone(&appender.log)));
+            self.with_appender(|appender| self.log().replace_with(Arc::clone(&appender.log)));
         }
     }
 
@@ -46,14 +46,14 @@ impl Partition {
     /// # Errors
     /// The errors of [`append_at`](Self::append_at), or [`Error::InvalidRecord`] if the bytes are not exactly one batch
     /// with the stated number of offsets.
-    pub(crate) fn apply(&self, expected: Option<Offset>, appending: Appending<'_>) -> Result<Offset> {
+    pub(crate) fn apply(&self, expected: Option<Offset>, appending: EncodedBatch<'_>) -> Result<Offset> {
         let invalid = |what: String| Error::InvalidRecord { what };
         let batch = BatchView::parse(appending.bytes).map_err(|error| invalid(error.to_string()))?;
         let offsets = batch.header().end_offset() - batch.header().base_offset;
         if batch.bytes().len() != appending.bytes.len() || offsets != u64::from(appending.count) {
             return Err(invalid(format!("expected exactly one batch of {} offsets", appending.count)));
         }
-        self.with_pen(|appender| appender.append_at(expected, appending))
+        self.with_appender(|appender| appender.append_at(expected, appending))
     }
 
     /// Appends a batch copied from another replica at `offsets`, unless the local log already has it. The apply
@@ -61,21 +61,21 @@ impl Partition {
     ///
     /// # Errors
     /// The errors of [`LogWriter::append`](crate::log::writer::LogWriter::append).
-    pub(crate) fn copy(&self, offsets: std::ops::Range<Offset>, appending: Appending<'_>) -> Result<()> {
+    pub(crate) fn copy(&self, offsets: std::ops::Range<Offset>, appending: EncodedBatch<'_>) -> Result<()> {
         const FILLED_AT_ONCE: u64 = 1 << 30;
-        self.with_pen(|appender| {
+        self.with_appender(|appender| {
             let here = appender.log.end();
             if offsets.end <= here {
                 return Ok(());
             }
-            appender.again.get_or_insert(here);
+            appender.replay_offset.get_or_insert(here);
             // Batch boundaries are identical on all replicas, except for the filler batches written below.
             let offsets = if offsets.start < here { offsets.end..offsets.end } else { offsets };
             // Fill the gap that compaction or retention has left.
             while appender.log.end() < offsets.start {
                 let count = (offsets.start - appender.log.end()).min(FILLED_AT_ONCE) as u32;
                 let (bytes, max_timestamp) = (&mut filler(count)[..], appending.max_timestamp);
-                appender.writer.append(Appending { bytes, count, max_timestamp })?;
+                appender.writer.append(EncodedBatch { bytes, count, max_timestamp })?;
             }
             if offsets.is_empty() {
                 return Ok(());
@@ -90,14 +90,14 @@ impl Partition {
     /// # Errors
     /// The errors of [`copy`](Self::copy).
     pub(crate) fn skip_to(&self, end: Offset) -> Result<()> {
-        self.copy(end..end, Appending { bytes: &mut [], count: 0, max_timestamp: Timestamp(0) })
+        self.copy(end..end, EncodedBatch { bytes: &mut [], count: 0, max_timestamp: Timestamp(0) })
     }
 
     /// Returns this replica's log start offset, apply position and producer state.
     pub(crate) fn point(&self) -> ReplicaPoint {
-        self.with_pen(|appender| {
+        self.with_appender(|appender| {
             let (end, states) = (appender.end(), &appender.producers.states);
-            let producers = if states.is_empty() { Vec::new() } else { self.snapshots.print(states, end) };
+            let producers = if states.is_empty() { Vec::new() } else { self.snapshots.serialize(states, end) };
             ReplicaPoint { start: appender.log.start(), end, producers }
         })
     }
@@ -109,6 +109,6 @@ impl Partition {
     /// The errors of
     /// [`OpenTransactions::admit`](crate::broker::partition::producer_state::transactions::OpenTransactions::admit).
     pub(crate) fn apply_admission(&self, producer_id: i64, epoch: i16, coordinator: i32) -> Result<()> {
-        self.with_pen(|appender| appender.producers.states.transactions.admit(producer_id, epoch, coordinator))
+        self.with_appender(|appender| appender.producers.states.transactions.admit(producer_id, epoch, coordinator))
     }
 }

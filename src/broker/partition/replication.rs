@@ -10,28 +10,28 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::broker::partition::append_request::{Completion, Submission};
-use crate::broker::partition::atomic_batch::Parcel;
-use crate::broker::partition::producer_state::state::Standing;
+use crate::broker::partition::append_request::{AppendRequest, Completion};
+use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::partition::producer_state::state::ProducerEntry;
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
-use crate::log::proxy::Source;
-use crate::log::writer::Appending;
+use crate::log::proxy::RemoteFetcher;
+use crate::log::writer::EncodedBatch;
 use crate::platform::time::{Clock, Deadline};
 
 /// A partition's topic ID and partition number, which identify it independently of the topic name.
-pub(crate) type Place = (TopicId, PartitionId);
+pub(crate) type PartitionKey = (TopicId, PartitionId);
 
 /// The cluster as the broker sees it: replicates writes to partitions and changes to the topic list.
 pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// Proposes a batch to `shard`. If `expected` is given, the batch is appended only at that offset. Does not block:
     /// the result is delivered through the request's completion.
-    fn submit(&self, shard: u32, place: Place, expected: Option<Offset>, submission: Submission);
+    fn submit(&self, shard: u32, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest);
 
     /// Proposes an atomic batch to the metadata shard without blocking. All its partition batches are appended, or none
     /// if the first would not start at `expected`. `completion` receives the result of the first.
-    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<Parcel>, completion: Arc<Completion>);
+    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<PartitionBatch>, completion: Arc<Completion>);
 
     /// Proposes a control command and blocks until this node has applied it. Returns `false` if the command had no
     /// effect because a conflicting one was committed first.
@@ -39,14 +39,14 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// # Errors
     /// The errors of [`Registry::apply`](crate::broker::topic::registry::Registry::apply), or a timeout if a quorum
     /// does not commit the command.
-    fn change(&self, shard: u32, change: Change) -> Result<bool>;
+    fn change(&self, shard: u32, change: ControlCommand) -> Result<bool>;
 
     /// Proposes several control commands, each to its shard, and blocks until all are done. This is not atomic: after
     /// an error, some of them may have been applied.
     ///
     /// # Errors
     /// The errors of [`change`](Self::change).
-    fn change_all(&self, changes: Vec<(u32, Change)>) -> Result<()>;
+    fn change_all(&self, changes: Vec<(u32, ControlCommand)>) -> Result<()>;
 
     /// Returns the Raft term in which this node became the coordinator of groups, committed offsets and producer names.
     /// Returns `None` if this node is not the coordinator.
@@ -68,10 +68,10 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     }
 
     /// Returns the replication state with which a partition is opened on this node.
-    fn replica(&self, partition: &TopicPartition, place: Place) -> Replica;
+    fn replica(&self, partition: &TopicPartition, place: PartitionKey) -> Replica;
 
     /// Returns whether this broker is a cluster client, which stores no data and is not a cluster member.
-    fn is_visitor(&self) -> bool {
+    fn is_cluster_client(&self) -> bool {
         false
     }
 }
@@ -82,8 +82,8 @@ pub(crate) struct Replicated {
     pub(crate) by: Arc<dyn Replication>,
     /// The shard (Raft group) that replicates the partition. Shard 0 also holds the topic metadata.
     pub(crate) shard: u32,
-    pub(crate) place: Place,
-    pub(crate) others: Arc<dyn OtherReplicas>,
+    pub(crate) place: PartitionKey,
+    pub(crate) others: Arc<dyn ReplicaFetcher>,
 }
 
 impl Replicated {
@@ -92,17 +92,17 @@ impl Replicated {
     /// # Errors
     /// The errors of [`Partition::apply`](crate::broker::partition::Partition::apply), or a timeout if a quorum does
     /// not commit the batch.
-    pub(crate) fn append(&self, expected: Option<Offset>, appending: Appending<'_>) -> Result<Offset> {
-        let Appending { bytes, count, max_timestamp } = appending;
+    pub(crate) fn append(&self, expected: Option<Offset>, appending: EncodedBatch<'_>) -> Result<Offset> {
+        let EncodedBatch { bytes, count, max_timestamp } = appending;
         let completion = Arc::new(Completion::new());
         let theirs = Arc::clone(&completion);
-        self.submit(expected, Submission { bytes: bytes.to_vec(), count, max_timestamp, completion: theirs });
-        let end = completion.done().wait_asleep(Deadline::never(), || completion.end());
+        self.submit(expected, AppendRequest { bytes: bytes.to_vec(), count, max_timestamp, completion: theirs });
+        let end = completion.done().wait_without_spinning(Deadline::never(), || completion.end());
         Ok(end.expect("there is no deadline")? - u64::from(count))
     }
 
     /// Proposes a batch for this partition without blocking; see [`Replication::submit`].
-    pub(crate) fn submit(&self, expected: Option<Offset>, submission: Submission) {
+    pub(crate) fn submit(&self, expected: Option<Offset>, submission: AppendRequest) {
         self.by.submit(self.shard, self.place, expected, submission);
     }
 
@@ -111,7 +111,7 @@ impl Replicated {
     /// # Errors
     /// The errors of [`Replication::change`].
     pub(crate) fn trim(&self, before: Offset) -> Result<()> {
-        self.by.change(self.shard, Change::Trim { place: self.place, before }).map(drop)
+        self.by.change(self.shard, ControlCommand::Trim { place: self.place, before }).map(drop)
     }
 
     /// Fences all epochs of a producer before `epoch` on all replicas.
@@ -119,7 +119,7 @@ impl Replicated {
     /// # Errors
     /// The errors of [`Replication::change`].
     pub(crate) fn raise_epoch(&self, producer_id: i64, epoch: i16) -> Result<()> {
-        self.by.change(self.shard, Change::RaiseEpoch { place: self.place, producer_id, epoch }).map(drop)
+        self.by.change(self.shard, ControlCommand::RaiseEpoch { place: self.place, producer_id, epoch }).map(drop)
     }
 }
 
@@ -130,7 +130,7 @@ impl Replicated {
 /// The errors of [`Replication::change_all`].
 pub(crate) fn admit(partitions: &[&Replicated], producer_id: i64, epoch: i16, coordinator: i32) -> Result<()> {
     let admission = |partition: &&Replicated| {
-        (partition.shard, Change::Admit { place: partition.place, producer_id, epoch, coordinator })
+        (partition.shard, ControlCommand::Admit { place: partition.place, producer_id, epoch, coordinator })
     };
     let admissions = partitions.iter().map(admission).collect();
     partitions.first().map_or(Ok(()), |first| first.by.change_all(admissions))
@@ -138,7 +138,7 @@ pub(crate) fn admit(partitions: &[&Replicated], producer_id: i64, epoch: i16, co
 
 /// A replicated command other than an append.
 #[derive(Clone, Debug)]
-pub(crate) enum Change {
+pub(crate) enum ControlCommand {
     Create {
         name: TopicName,
         id: TopicId,
@@ -156,18 +156,18 @@ pub(crate) enum Change {
     },
     /// Deletes a partition's records before an offset.
     Trim {
-        place: Place,
+        place: PartitionKey,
         before: Offset,
     },
     /// Fences all epochs of a producer before `epoch` in a partition.
     RaiseEpoch {
-        place: Place,
+        place: PartitionKey,
         producer_id: i64,
         epoch: i16,
     },
     /// Allows a producer to write transactional batches to a partition until the transaction ends.
     Admit {
-        place: Place,
+        place: PartitionKey,
         producer_id: i64,
         epoch: i16,
         /// The epoch of the transaction coordinator that sent the command.
@@ -183,19 +183,19 @@ pub(crate) struct Replica {
     pub(crate) clock: Clock,
     /// The replica's state in the last Raft snapshot. The entries committed after it are replayed.
     pub(crate) point: ReplicaPoint,
-    pub(crate) others: Arc<dyn OtherReplicas>,
+    pub(crate) others: Arc<dyn ReplicaFetcher>,
     /// Whether the partition is read from other nodes through a proxy.
     pub(crate) is_remote: bool,
 }
 
 /// The interface for reading a partition and its producer state from the nodes that store it.
-pub(crate) trait OtherReplicas: Source {
+pub(crate) trait ReplicaFetcher: RemoteFetcher {
     /// Fetches the sequence state of the named producer that has used `ids`. If the producer is fenced, the inner error
     /// is the newer epoch.
     ///
     /// # Errors
     /// [`Error::Timeout`](crate::common::error::Error::Timeout) if no replica responds.
-    fn standing(&self, ids: &[i64], epoch: i16) -> Result<Result<Standing, i16>>;
+    fn producer_entry(&self, ids: &[i64], epoch: i16) -> Result<Result<ProducerEntry, i16>>;
 }
 
 /// A partition's offsets and producer state as of one applied Raft entry.

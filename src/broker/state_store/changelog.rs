@@ -27,18 +27,18 @@ use std::time::Duration;
 
 use crate::batch::{self, BatchBuilder};
 use crate::broker::partition::Partition;
-use crate::broker::partition::atomic_batch::{ATOMIC_COMMIT_BYTES_MAX, Parcel};
+use crate::broker::partition::atomic_batch::{ATOMIC_COMMIT_BYTES_MAX, PartitionBatch};
 use crate::broker::state_store::writer_fence;
-use crate::broker::state_store::writer_fence::Claim;
+use crate::broker::state_store::writer_fence::WriterFence;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::common::byte_reader::ByteReader;
-use crate::common::config::{TopicConfig, Visibility, Want};
+use crate::common::config::{OpenMode, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::{Offset, TopicName};
 use crate::log::until_durable::until_durable;
-use crate::log::writer::Appending;
+use crate::log::writer::EncodedBatch;
 use crate::log::{Cursor, Fetched, Log};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
@@ -55,7 +55,7 @@ const RECORDS_SPARE_MAX: u64 = 64 << 10;
 
 /// The changelog of one table.
 #[derive(Debug)]
-pub(crate) struct Journal {
+pub(crate) struct Changelog {
     /// Keeps the topic open.
     _topic: Topic,
     partition: Arc<Partition>,
@@ -72,9 +72,9 @@ pub(crate) struct Journal {
 #[derive(Debug)]
 enum Role {
     /// The changelog is not replicated.
-    Alone,
+    Standalone,
     /// This node is the only writer of a replicated changelog.
-    Keeper(Claim),
+    Writer(WriterFence),
     /// This node follows the changelog and has read up to this offset. The mutex is held while it reads.
     Follower(Mutex<Offset>),
 }
@@ -93,12 +93,12 @@ struct Count {
 
 /// The kind of replay with which a follower caught up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum CaughtUp {
+pub(crate) enum Replay {
     /// All records since the follower's previous position were replayed.
-    Gapless,
+    Incremental,
     /// The log was truncated past the follower's position, so the full state was replayed. Keys that did not appear
     /// have been deleted.
-    Anew,
+    Full,
 }
 
 /// An update or deletion of one key.
@@ -120,7 +120,7 @@ impl Change {
 
 /// The reason why a changelog record cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Strange {
+pub(crate) enum RecordDecodeError {
     /// The record is not valid in any known format.
     Malformed(&'static str),
     /// The record was written by a later release.
@@ -131,15 +131,19 @@ pub(crate) enum Strange {
 ///
 /// # Errors
 /// [`RecordDecodeError::Version`] if the version is not `supported`, or `malformed` if the prefix is missing.
-pub(crate) fn after_version(bytes: &[u8], supported: u16, malformed: Strange) -> Result<ByteReader<'_>, Strange> {
+pub(crate) fn after_version(
+    bytes: &[u8],
+    supported: u16,
+    malformed: RecordDecodeError,
+) -> Result<ByteReader<'_>, RecordDecodeError> {
     let mut reader = ByteReader::new(bytes);
     match reader.u16().ok_or(malformed)? {
         found if found == supported => Ok(reader),
-        found => Err(Strange::Version { found, supported }),
+        found => Err(RecordDecodeError::Version { found, supported }),
     }
 }
 
-impl Journal {
+impl Changelog {
     /// Returns whether the changelog topic exists. [`open`](Self::open) creates it if necessary.
     pub(crate) fn exists(registry: &Registry, name: &str) -> bool {
         TopicName::new(name).is_ok_and(|name| registry.home().meta.find(&name).is_some())
@@ -153,23 +157,23 @@ impl Journal {
     pub(crate) fn open(
         registry: &Registry,
         name: &str,
-        each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), Strange>,
+        each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
-        Self::take_up(registry, Self::make(registry, name)?, true, each)
+        Self::load(registry, Self::ensure_topic(registry, name)?, true, each)
     }
 
     /// Opens the changelog topic, creating it if it does not exist.
     ///
     /// # Errors
     /// Any error from opening or creating the topic.
-    pub(crate) fn make(registry: &Registry, name: &str) -> Result<Topic> {
+    pub(crate) fn ensure_topic(registry: &Registry, name: &str) -> Result<Topic> {
         let config = TopicConfig {
             segment_bytes: SEGMENT_BYTES,
             max_message_bytes: TopicConfig::batch_bytes_limit(SEGMENT_BYTES),
             ..TopicConfig::default()
         };
-        registry.home().check_keeps()?;
-        registry.topic(&TopicName::new(name)?, Want::OpenOrCreate, &config)
+        registry.home().check_not_cluster_client()?;
+        registry.topic(&TopicName::new(name)?, OpenMode::OpenOrCreate, &config)
     }
 
     /// Opens the changelog as a follower and replays the records that this node has. A follower can write only with
@@ -180,29 +184,29 @@ impl Journal {
     pub(crate) fn follow(
         registry: &Registry,
         name: &str,
-        each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), Strange>,
+        each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
-        registry.home().check_keeps()?;
-        let topic = registry.topic(&TopicName::new(name)?, Want::Open, &TopicConfig::default())?;
-        Self::take_up(registry, topic, false, each)
+        registry.home().check_not_cluster_client()?;
+        let topic = registry.topic(&TopicName::new(name)?, OpenMode::Open, &TopicConfig::default())?;
+        Self::load(registry, topic, false, each)
     }
 
     /// Replays the whole topic through `each`, as the writer if `keeps` is set and as a follower otherwise.
-    fn take_up(
+    fn load(
         registry: &Registry,
         topic: Topic,
         keeps: bool,
-        mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), Strange>,
+        mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
         let partition = Arc::clone(topic.partition(0)?);
         // Fence earlier writers before reading, so that the replay misses none of their records.
-        let claim = (keeps && partition.is_replicated()).then(|| Claim::new(&partition)).transpose()?;
+        let claim = (keeps && partition.is_replicated()).then(|| WriterFence::new(&partition)).transpose()?;
         // A follower does not wait for repair: it may run in an async task, and it retries later.
-        let patience = if keeps { REPAIR_WAIT } else { Duration::ZERO };
-        let (records, end) = read(partition.log(), partition.log().start(), patience, &mut each)?;
+        let repair_timeout = if keeps { REPAIR_WAIT } else { Duration::ZERO };
+        let (records, end) = read(partition.log(), partition.log().start(), repair_timeout, &mut each)?;
         let role = match claim {
-            Some(claim) => Role::Keeper(claim),
-            None if keeps => Role::Alone,
+            Some(claim) => Role::Writer(claim),
+            None if keeps => Role::Standalone,
             None => Role::Follower(Mutex::new(end)),
         };
         let count = Mutex::new(Count { records, spare: RECORDS_SPARE, is_rewriting: false, retry_at: 0 });
@@ -216,12 +220,12 @@ impl Journal {
     /// The errors of [`open`](Self::open). The next call replays the same records again.
     pub(crate) fn catch_up(
         &self,
-        mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), Strange>,
-    ) -> Result<CaughtUp> {
-        let Role::Follower(read_to) = &self.role else { return Ok(CaughtUp::Gapless) };
+        mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
+    ) -> Result<Replay> {
+        let Role::Follower(read_to) = &self.role else { return Ok(Replay::Incremental) };
         let mut read_to = read_to.lock();
         let start = self.log().start();
-        let caught_up = if *read_to < start { CaughtUp::Anew } else { CaughtUp::Gapless };
+        let caught_up = if *read_to < start { Replay::Full } else { Replay::Incremental };
         let (records, end) = read(self.log(), (*read_to).max(start), Duration::ZERO, &mut each)?;
         self.count.lock().records += records;
         *read_to = end;
@@ -237,8 +241,8 @@ impl Journal {
     ///
     /// # Errors
     /// [`Error::Timeout`].
-    pub(crate) fn wait_here(&self, end: Offset) -> Result<()> {
-        self.partition.when_here(end, 0).map(drop)
+    pub(crate) fn wait_until_local(&self, end: Offset) -> Result<()> {
+        self.partition.wait_until_applied(end, 0).map(drop)
     }
 
     /// Returns whether a follower has records to [catch up](Self::catch_up) on.
@@ -281,7 +285,11 @@ impl Journal {
     /// # Errors
     /// [`Error::InvalidRecord`] if there are no changes or they exceed the size limit of an atomic commit,
     /// [`Error::NotCoordinator`], or any append error. Nothing has been submitted in these cases.
-    pub(crate) fn append_with(&self, changes: impl IntoIterator<Item = Change>, parcels: &[Parcel]) -> Result<Offset> {
+    pub(crate) fn append_with(
+        &self,
+        changes: impl IntoIterator<Item = Change>,
+        parcels: &[PartitionBatch],
+    ) -> Result<Offset> {
         let claim =
             self.claim().ok_or_else(|| Error::NotCoordinator { what: self.partition.name().topic.to_string() })?;
         let (mut builder, now) = (BatchBuilder::new(), self.clock.now());
@@ -292,7 +300,7 @@ impl Journal {
             return Err(Error::InvalidRecord { what: "the commit of an atomic batch is empty or too large".into() });
         }
         let count = builder.count();
-        let end = claim.append_with(Parcel::new(self.log().place(), &mut builder), parcels)?;
+        let end = claim.append_with(PartitionBatch::new(self.log().partition_key(), &mut builder), parcels)?;
         self.count.lock().records += u64::from(count);
         Ok(end)
     }
@@ -330,7 +338,7 @@ impl Journal {
     fn append_batch(&self, at: Option<Offset>, builder: &mut BatchBuilder) -> Result<Offset> {
         let (count, max_timestamp) = (builder.count(), builder.max_timestamp());
         let bytes = builder.seal();
-        let appending = Appending { bytes, count, max_timestamp };
+        let appending = EncodedBatch { bytes, count, max_timestamp };
         let end = match (&self.role, at) {
             // A follower counts these records when it reads them back.
             (Role::Follower(_), Some(at)) => {
@@ -341,8 +349,8 @@ impl Journal {
             (Role::Follower(_), None) => {
                 return Err(Error::NotCoordinator { what: self.partition.name().topic.to_string() });
             }
-            (Role::Alone, _) => self.partition.append(appending)? + u64::from(count),
-            (Role::Keeper(claim), _) => claim.append(appending.bytes.to_vec(), count, max_timestamp)?,
+            (Role::Standalone, _) => self.partition.append(appending)? + u64::from(count),
+            (Role::Writer(claim), _) => claim.append(appending.bytes.to_vec(), count, max_timestamp)?,
         };
         builder.clear();
         self.count.lock().records += u64::from(count);
@@ -351,7 +359,7 @@ impl Journal {
 
     /// Returns whether the log should be [rewritten](Self::rewrite) for a table with `live` keys. Returns `false`
     /// during a rewrite and for a while after a failed one.
-    pub(crate) fn is_mostly_old(&self, live: usize) -> bool {
+    pub(crate) fn needs_rewrite(&self, live: usize) -> bool {
         let count = self.count.lock();
         let limit = (count.spare + 4 * live as u64).max(count.retry_at);
         !count.is_rewriting && count.records > limit
@@ -372,10 +380,10 @@ impl Journal {
         while copy_some()?.is_continue() {}
         if !seeded_bug!("journal_trims_before_sync") {
             match &self.role {
-                Role::Keeper(claim) => claim.wait(self.end())?,
+                Role::Writer(claim) => claim.wait(self.end())?,
                 // CHANGELOG-3. Avoid `sync_to`, which would make the log expect frequent fsyncs and switch from mapped
                 // stores to `pwrite`.
-                Role::Alone => self.log().flush().reach(self.log(), self.end())?,
+                Role::Standalone => self.log().flush().reach(self.log(), self.end())?,
                 // `append_at` has already waited for a quorum.
                 Role::Follower(_) => {}
             }
@@ -387,7 +395,7 @@ impl Journal {
 
     /// Returns the offset of the next change.
     pub(crate) fn end(&self) -> Offset {
-        self.claim().map_or_else(|| self.log().end(), Claim::end)
+        self.claim().map_or_else(|| self.log().end(), WriterFence::end)
     }
 
     /// Returns the offset that a caller must [wait](Self::sync_to) for to ensure that the changes before `end` have
@@ -399,7 +407,7 @@ impl Journal {
 
     /// Returns whether this node has stopped being the writer. Its table is then stale, and appends fail.
     pub(crate) fn is_lost(&self) -> bool {
-        self.claim().is_some_and(Claim::is_lost)
+        self.claim().is_some_and(WriterFence::is_lost)
     }
 
     /// Confirms with a quorum that this node is still the writer. Otherwise its table is stale.
@@ -408,14 +416,14 @@ impl Journal {
     /// [`Error::NotCoordinator`] if another node is the writer; [`Error::Timeout`] without a quorum.
     pub(crate) fn confirm(&self) -> Result<()> {
         match &self.role {
-            Role::Alone => Ok(()),
-            Role::Keeper(claim) => claim.confirm(),
+            Role::Standalone => Ok(()),
+            Role::Writer(claim) => claim.confirm(),
             Role::Follower(_) => Err(Error::NotCoordinator { what: self.partition.name().topic.to_string() }),
         }
     }
 
-    fn claim(&self) -> Option<&Claim> {
-        if let Role::Keeper(claim) = &self.role { Some(claim) } else { None }
+    fn claim(&self) -> Option<&WriterFence> {
+        if let Role::Writer(claim) = &self.role { Some(claim) } else { None }
     }
 
     /// Blocks until all records before `end` are durable: fsynced locally, or committed by a quorum in a cluster.
@@ -449,14 +457,14 @@ impl Journal {
 
 /// Guard for the running rewrite. Dropping it updates the counters and allows the next rewrite.
 struct Rewriting<'a> {
-    journal: &'a Journal,
+    journal: &'a Changelog,
     /// The number of records in the log when the rewrite began, all of which it deletes.
     old: u64,
     has_succeeded: bool,
 }
 
 impl<'a> Rewriting<'a> {
-    fn begin(journal: &'a Journal) -> Option<Self> {
+    fn begin(journal: &'a Changelog) -> Option<Self> {
         let mut count = journal.count.lock();
         let is_first = !std::mem::replace(&mut count.is_rewriting, true);
         is_first.then(|| Self { journal, old: count.records, has_succeeded: false })
@@ -488,13 +496,13 @@ const REPAIR_WAIT: Duration = Duration::from_secs(30);
 fn read(
     log: &Arc<Log>,
     from: Offset,
-    patience: Duration,
-    each: &mut impl FnMut(&[u8], Option<&[u8]>) -> Result<(), Strange>,
+    repair_timeout: Duration,
+    each: &mut impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
 ) -> Result<(u64, Offset)> {
     let mut records = 0;
     let mut cursor = Cursor::new(Arc::clone(log), from);
-    let end = log.visible_end(Visibility::Committed);
-    let deadline = Deadline::after(patience);
+    let end = log.visible_end(Visibility::APPENDED);
+    let deadline = Deadline::after(repair_timeout);
     while let Some(fetched) = cursor.next_by(end, deadline)? {
         for record in fetched.batch()?.records() {
             let record = record.map_err(|error| log.unreadable(&fetched, error))?;
@@ -507,10 +515,10 @@ fn read(
     Ok((records, end))
 }
 
-fn explain(log: &Log, fetched: &Fetched, strange: Strange) -> Error {
+fn explain(log: &Log, fetched: &Fetched, strange: RecordDecodeError) -> Error {
     match strange {
-        Strange::Malformed(reason) => log.malformed(fetched, reason),
-        Strange::Version { found, supported } => Error::UnsupportedVersion {
+        RecordDecodeError::Malformed(reason) => log.malformed(fetched, reason),
+        RecordDecodeError::Version { found, supported } => Error::UnsupportedVersion {
             path: fetched.path().to_path_buf(),
             found: found.into(),
             supported: supported.into(),

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::broker::state_store::changelog::{CaughtUp, Change, Journal, Strange};
+use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError, Replay};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::platform::sync::plain::Mutex;
@@ -30,7 +30,7 @@ pub(crate) trait Table {
     ///
     /// # Errors
     /// [`RecordDecodeError`] if the record was not produced by [`encode`](Self::encode).
-    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self::Entry, Strange>;
+    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self::Entry, RecordDecodeError>;
 
     /// Applies the entries to the table in order.
     fn apply(&self, entries: Vec<Self::Entry>);
@@ -43,7 +43,7 @@ pub(crate) trait Table {
 }
 
 /// Type-erased interface to a replicated state store.
-pub(crate) trait Shared: Send + Sync {
+pub(crate) trait ReplicatedStore: Send + Sync {
     /// Applies the changes that any node has committed since the last call.
     ///
     /// # Errors
@@ -51,30 +51,30 @@ pub(crate) trait Shared: Send + Sync {
     fn catch_up(&self) -> Result<()>;
 
     /// Returns whether the store's changelog topic exists.
-    fn is_begun(&self) -> bool;
+    fn has_changelog(&self) -> bool;
 }
 
 /// An in-memory table and the changelog that persists it.
 #[derive(Debug)]
-pub(crate) struct Ledger<T> {
+pub(crate) struct StateStore<T> {
     registry: Arc<Registry>,
     table: T,
     /// The changelog, or `None` until it exists. The mutex keeps log order and table order the same (CHANGELOG-1).
-    journal: Mutex<Option<Arc<Journal>>>,
+    changelog: Mutex<Option<Arc<Changelog>>>,
 }
 
-impl<T: Table> Ledger<T> {
+impl<T: Table> StateStore<T> {
     /// Replays the changelog into `table`, if the changelog exists. On a cluster node, replay is deferred until the
     /// node has started.
     ///
     /// # Errors
     /// See [`Changelog::open`].
     pub(crate) fn open(registry: Arc<Registry>, table: T) -> Result<Self> {
-        let journal = match Journal::exists(&registry, T::TOPIC) && !registry.home().is_node()? {
+        let journal = match Changelog::exists(&registry, T::TOPIC) && !registry.home().is_node()? {
             true => Some(read(&registry, &table)?),
             false => None,
         };
-        Ok(Self { registry, table, journal: Mutex::new(journal) })
+        Ok(Self { registry, table, changelog: Mutex::new(journal) })
     }
 
     /// Returns the in-memory table.
@@ -91,12 +91,12 @@ impl<T: Table> Ledger<T> {
     /// - If only the fsync fails, the change is in effect but may be lost in a power failure.
     /// - [`Error::Timeout`] if the cluster has no quorum. The change may still be committed.
     pub(crate) fn change(&self, mut decide: impl FnMut(&T) -> Result<Vec<T::Entry>>) -> Result<()> {
-        self.registry.home().check_keeps()?;
+        self.registry.home().check_not_cluster_client()?;
         if self.registry.home().replication.get().is_some() {
-            return self.change_for_all(decide);
+            return self.change_replicated(decide);
         }
         let (journal, end) = {
-            let mut journal = self.journal.lock();
+            let mut journal = self.changelog.lock();
             let entries = decide(&self.table)?;
             if entries.is_empty() {
                 return Ok(());
@@ -109,7 +109,7 @@ impl<T: Table> Ledger<T> {
             self.table.apply(entries);
             (Arc::clone(journal), end)
         };
-        if journal.is_mostly_old(self.table.len()) {
+        if journal.needs_rewrite(self.table.len()) {
             // A failed rewrite is harmless and is retried later.
             let _ = self.rewrite(&journal);
         }
@@ -117,11 +117,11 @@ impl<T: Table> Ledger<T> {
     }
 
     /// Implements [`change`](Self::change) for a cluster, using a conditional append that is retried on conflict.
-    fn change_for_all(&self, mut decide: impl FnMut(&T) -> Result<Vec<T::Entry>>) -> Result<()> {
+    fn change_replicated(&self, mut decide: impl FnMut(&T) -> Result<Vec<T::Entry>>) -> Result<()> {
         loop {
             let (known, entries) = {
-                let mut journal = self.journal.lock();
-                self.read_on(&mut journal)?;
+                let mut journal = self.changelog.lock();
+                self.apply_new_records(&mut journal)?;
                 let entries = decide(&self.table)?;
                 (journal.as_ref().map(|journal| (Arc::clone(journal), journal.read_to())), entries)
             };
@@ -129,18 +129,18 @@ impl<T: Table> Ledger<T> {
                 return Ok(());
             }
             let Some((journal, read_to)) = known else {
-                Journal::make(&self.registry, T::TOPIC)?;
+                Changelog::ensure_topic(&self.registry, T::TOPIC)?;
                 continue;
             };
             match journal.append_at(read_to, entries.iter().map(T::encode)) {
                 // Another writer appended first. Wait for its records, then decide again.
-                Err(Error::UnexpectedOffset { end, .. }) => journal.wait_here(end)?,
+                Err(Error::UnexpectedOffset { end, .. }) => journal.wait_until_local(end)?,
                 appended => {
                     appended?;
-                    self.read_on(&mut self.journal.lock())?;
-                    if journal.is_mostly_old(self.table.len()) {
+                    self.apply_new_records(&mut self.changelog.lock())?;
+                    if journal.needs_rewrite(self.table.len()) {
                         // A failed rewrite is harmless and is retried later.
-                        let _ = self.rewrite_for_all(&journal);
+                        let _ = self.rewrite_replicated(&journal);
                     }
                     return Ok(());
                 }
@@ -148,11 +148,11 @@ impl<T: Table> Ledger<T> {
         }
     }
 
-    fn rewrite_for_all(&self, journal: &Journal) -> Result<()> {
+    fn rewrite_replicated(&self, journal: &Changelog) -> Result<()> {
         journal.rewrite(|| {
             let (read_to, entries) = {
-                let mut order = self.journal.lock();
-                self.read_on(&mut order)?;
+                let mut order = self.changelog.lock();
+                self.apply_new_records(&mut order)?;
                 (journal.read_to(), self.table.entries())
             };
             journal.append_at(read_to, entries.iter().map(T::encode))?;
@@ -161,24 +161,24 @@ impl<T: Table> Ledger<T> {
     }
 
     /// Applies the new changelog records to the table. The caller holds the changelog lock.
-    fn read_on(&self, journal: &mut Option<Arc<Journal>>) -> Result<()> {
+    fn apply_new_records(&self, journal: &mut Option<Arc<Changelog>>) -> Result<()> {
         let (mut keys, mut entries) = (BTreeSet::new(), Vec::new());
         let each = |key: &[u8], value: Option<&[u8]>| {
             entries.push(T::decode(key, value)?);
             keys.insert(key.to_vec());
             Ok(())
         };
-        let mut caught_up = CaughtUp::Gapless;
+        let mut caught_up = Replay::Incremental;
         let journal = match journal {
             Some(journal) if !journal.is_behind() => return Ok(()),
             Some(journal) => {
                 caught_up = journal.catch_up(each)?;
                 journal
             }
-            None if !Journal::exists(&self.registry, T::TOPIC) => return Ok(()),
-            none => none.insert(Arc::new(Journal::follow(&self.registry, T::TOPIC, each)?)),
+            None if !Changelog::exists(&self.registry, T::TOPIC) => return Ok(()),
+            none => none.insert(Arc::new(Changelog::follow(&self.registry, T::TOPIC, each)?)),
         };
-        if caught_up == CaughtUp::Anew {
+        if caught_up == Replay::Full {
             let held = self.table.entries();
             let gone = held.iter().map(|entry| T::encode(entry).key).filter(|key| !keys.contains(key));
             entries.splice(..0, gone.filter_map(|key| T::decode(&key, None).ok()).collect::<Vec<_>>());
@@ -193,33 +193,33 @@ impl<T: Table> Ledger<T> {
     /// Forces a rewrite of the changelog and returns the new log start offset.
     #[cfg(test)]
     pub(crate) fn rewrite_now(&self) -> Result<crate::common::types::Offset> {
-        let journal = self.journal.lock().clone().expect("the changelog exists");
+        let journal = self.changelog.lock().clone().expect("the changelog exists");
         self.rewrite(&journal)?;
         Ok(journal.log().start())
     }
 
-    fn rewrite(&self, journal: &Journal) -> Result<()> {
+    fn rewrite(&self, journal: &Changelog) -> Result<()> {
         journal.rewrite(|| {
-            let _order = self.journal.lock();
+            let _order = self.changelog.lock();
             journal.append(self.table.entries().iter().map(T::encode))?;
             Ok(ControlFlow::Break(()))
         })
     }
 }
 
-impl<T: Table + Send + Sync> Shared for Ledger<T> {
+impl<T: Table + Send + Sync> ReplicatedStore for StateStore<T> {
     fn catch_up(&self) -> Result<()> {
-        self.read_on(&mut self.journal.lock())
+        self.apply_new_records(&mut self.changelog.lock())
     }
 
-    fn is_begun(&self) -> bool {
-        Journal::exists(&self.registry, T::TOPIC)
+    fn has_changelog(&self) -> bool {
+        Changelog::exists(&self.registry, T::TOPIC)
     }
 }
 
-fn read<T: Table>(registry: &Registry, table: &T) -> Result<Arc<Journal>> {
+fn read<T: Table>(registry: &Registry, table: &T) -> Result<Arc<Changelog>> {
     let mut entries = Vec::new();
-    let journal = Journal::open(registry, T::TOPIC, |key, value| {
+    let journal = Changelog::open(registry, T::TOPIC, |key, value| {
         entries.push(T::decode(key, value)?);
         Ok(())
     })?;

@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use crate::batch::filler;
 use crate::broker::partition::Partition;
-use crate::broker::partition::append_request::{Completion, Submission};
-use crate::broker::partition::atomic_batch::Parcel;
+use crate::broker::partition::append_request::{AppendRequest, Completion};
+use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
-use crate::log::writer::Appending;
+use crate::log::writer::EncodedBatch;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 
@@ -27,7 +27,7 @@ pub(crate) const GAP: u32 = 1 << 16;
 
 /// The exclusive right to write a replicated changelog.
 #[derive(Debug)]
-pub(crate) struct Claim {
+pub(crate) struct WriterFence {
     partition: Arc<Partition>,
     /// The pending batches. The mutex keeps them in order.
     state: Mutex<State>,
@@ -38,35 +38,35 @@ struct State {
     /// The offset after the last accepted batch, including queued ones.
     end: Offset,
     /// The offset up to which all batches are committed.
-    decided: Offset,
+    committed: Offset,
     /// Submitted batches that are not yet committed, each with its end offset.
-    under_way: VecDeque<(Offset, Arc<Completion>)>,
+    in_flight: VecDeque<(Offset, Arc<Completion>)>,
     /// Batches that are queued until the in-flight limit allows them (CHANGELOG-5).
-    held: VecDeque<(Offset, Load)>,
+    held: VecDeque<(Offset, Payload)>,
     /// The error that ended this writer. All further appends fail with it.
     lost: Option<Error>,
 }
 
 /// The payload of one proposal, which is committed atomically.
 #[derive(Debug)]
-enum Load {
+enum Payload {
     Batch {
         bytes: Vec<u8>,
         max_timestamp: Timestamp,
     },
     /// An atomic batch. The first element is the changelog's batch.
-    Parcels(Vec<Parcel>),
+    Parcels(Vec<PartitionBatch>),
 }
 
-impl Claim {
+impl WriterFence {
     /// Takes over as the log's writer. On return, this node has all records that were committed earlier.
     ///
     /// # Errors
     /// [`Error::Timeout`] without a quorum, or if this node lags too far behind.
     pub(crate) fn new(partition: &Arc<Partition>) -> Result<Self> {
         let (bytes, max_timestamp) = (&mut filler(GAP)[..], Timestamp(0));
-        let end = partition.append(Appending { bytes, count: GAP, max_timestamp })? + u64::from(GAP);
-        let state = State { end, decided: end, under_way: VecDeque::new(), held: VecDeque::new(), lost: None };
+        let end = partition.append(EncodedBatch { bytes, count: GAP, max_timestamp })? + u64::from(GAP);
+        let state = State { end, committed: end, in_flight: VecDeque::new(), held: VecDeque::new(), lost: None };
         Ok(Self { partition: Arc::clone(partition), state: Mutex::new(state) })
     }
 
@@ -98,7 +98,7 @@ impl Claim {
     /// # Errors
     /// [`Error::NotCoordinator`] if another node has taken over, or the error of an earlier failed batch.
     pub(crate) fn append(&self, bytes: Vec<u8>, count: u32, max_timestamp: Timestamp) -> Result<Offset> {
-        self.give_away(count, Load::Batch { bytes, max_timestamp })
+        self.enqueue(count, Payload::Batch { bytes, max_timestamp })
     }
 
     /// Queues a changelog batch together with batches for other partitions, to be appended atomically. Returns the end
@@ -106,12 +106,12 @@ impl Claim {
     ///
     /// # Errors
     /// See [`append`](Self::append).
-    pub(crate) fn append_with(&self, batch: Parcel, parcels: &[Parcel]) -> Result<Offset> {
-        self.give_away(batch.count, Load::Parcels([&[batch], parcels].concat()))
+    pub(crate) fn append_with(&self, batch: PartitionBatch, parcels: &[PartitionBatch]) -> Result<Offset> {
+        self.enqueue(batch.count, Payload::Parcels([&[batch], parcels].concat()))
     }
 
     /// Queues a payload of `count` records directly after the previous one and returns its end offset.
-    fn give_away(&self, count: u32, load: Load) -> Result<Offset> {
+    fn enqueue(&self, count: u32, load: Payload) -> Result<Offset> {
         self.settled(|state| {
             if let Some(error) = &state.lost {
                 return Err(error.clone());
@@ -127,13 +127,13 @@ impl Claim {
     fn submit_held(&self, state: &mut State) {
         while let Some((end, load)) = state.next_due() {
             let (at, completion) = (state.submitted(), Arc::new(Completion::new()));
-            state.under_way.push_back((end, Arc::clone(&completion)));
+            state.in_flight.push_back((end, Arc::clone(&completion)));
             match load {
-                Load::Batch { bytes, max_timestamp } => {
+                Payload::Batch { bytes, max_timestamp } => {
                     let count = (end - at) as u32;
-                    self.partition.submit_at(at, Submission { bytes, count, max_timestamp, completion });
+                    self.partition.submit_at(at, AppendRequest { bytes, count, max_timestamp, completion });
                 }
-                Load::Parcels(parcels) => {
+                Payload::Parcels(parcels) => {
                     let replicated = self.partition.replicated().expect("only a replicated log has a writer fence");
                     replicated.by.submit_atomic(Some(at), parcels, completion);
                 }
@@ -162,8 +162,8 @@ impl Claim {
 
     /// Returns the completion of the oldest in-flight batch, or `None` if all records before `end` are committed.
     fn waited_for(&self, end: Offset) -> Result<Option<Arc<Completion>>> {
-        self.settled(|state| match (&state.lost, state.under_way.front()) {
-            _ if end <= state.decided => Ok(None),
+        self.settled(|state| match (&state.lost, state.in_flight.front()) {
+            _ if end <= state.committed => Ok(None),
             (Some(error), _) => Err(error.clone()),
             (None, oldest) => Ok(oldest.map(|(_, completion)| Arc::clone(completion))),
         })
@@ -180,22 +180,22 @@ impl Claim {
 impl State {
     /// Returns the offset after the last submitted batch.
     fn submitted(&self) -> Offset {
-        self.under_way.back().map_or(self.decided, |(end, _)| *end)
+        self.in_flight.back().map_or(self.committed, |(end, _)| *end)
     }
 
     /// Removes and returns the first queued batch if the in-flight limit allows it.
-    fn next_due(&mut self) -> Option<(Offset, Load)> {
-        self.held.pop_front_if(|(end, _)| self.under_way.is_empty() || *end - self.decided < u64::from(GAP))
+    fn next_due(&mut self) -> Option<(Offset, Payload)> {
+        self.held.pop_front_if(|(end, _)| self.in_flight.is_empty() || *end - self.committed < u64::from(GAP))
     }
 
     /// Removes the committed batches from the in-flight queue. If a batch has failed, drops all later ones, because
     /// they can no longer be appended at their offsets.
     fn settle(&mut self) {
-        while let Some((end, outcome)) = self.under_way.front().and_then(|(end, batch)| Some((*end, batch.end()?))) {
+        while let Some((end, outcome)) = self.in_flight.front().and_then(|(end, batch)| Some((*end, batch.end()?))) {
             match outcome {
                 Ok(_) => {
-                    self.decided = end;
-                    self.under_way.pop_front();
+                    self.committed = end;
+                    self.in_flight.pop_front();
                 }
                 Err(error) => {
                     self.lost = Some(match error {
@@ -204,7 +204,7 @@ impl State {
                         }
                         error => error,
                     });
-                    self.under_way.clear();
+                    self.in_flight.clear();
                     self.held.clear();
                 }
             }
@@ -221,14 +221,14 @@ pub(crate) fn catch_up(partitions: &[&Arc<Partition>]) -> Result<()> {
         let completion = Arc::new(Completion::new());
         let (bytes, theirs) = (filler(1).to_vec(), Arc::clone(&completion));
         // No log ends at `Offset::MAX`, so the conditional append fails, and its error contains the real end offset.
-        let submission = Submission { bytes, count: 1, max_timestamp: Timestamp(0), completion: theirs };
+        let submission = AppendRequest { bytes, count: 1, max_timestamp: Timestamp(0), completion: theirs };
         partition.submit_at(Offset::MAX, submission);
         completion
     };
     let asked: Vec<_> = partitions.iter().map(ask).collect();
     for (partition, completion) in partitions.iter().zip(asked) {
         match completion.done().wait(Deadline::never(), || completion.end()).expect("there is no deadline") {
-            Err(Error::UnexpectedOffset { end, .. }) => partition.when_here(end, 0).map(drop)?,
+            Err(Error::UnexpectedOffset { end, .. }) => partition.wait_until_applied(end, 0).map(drop)?,
             other => other.map(drop)?,
         }
     }

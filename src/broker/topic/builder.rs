@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::broker::auth::caller::Caller;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
-use crate::common::config::{CleanupPolicy, Retention, TopicConfig, Want};
+use crate::common::config::{CleanupPolicy, OpenMode, Retention, TopicConfig};
 use crate::common::error::Result;
 use crate::common::types::TopicName;
 
@@ -151,7 +151,7 @@ impl TopicBuilder {
     ///   violated limit.
     /// - [`Denied`](crate::Error::Denied), [`StorageFull`](crate::Error::StorageFull) or [`Io`](crate::Error::Io).
     pub fn create(self) -> Result<Topic> {
-        self.get(Want::Create)
+        self.get(OpenMode::Create)
     }
 
     /// Opens an existing topic, running crash recovery if necessary.
@@ -163,7 +163,7 @@ impl TopicBuilder {
     ///   to skip corrupt data.
     /// - [`UnsupportedVersion`](crate::Error::UnsupportedVersion) or [`Io`](crate::Error::Io).
     pub fn open(self) -> Result<Topic> {
-        self.get(Want::Open)
+        self.get(OpenMode::Open)
     }
 
     /// Opens the topic, or creates it if it does not exist.
@@ -171,10 +171,10 @@ impl TopicBuilder {
     /// # Errors
     /// See [`open`](Self::open) and [`create`](Self::create).
     pub fn open_or_create(self) -> Result<Topic> {
-        self.get(Want::OpenOrCreate)
+        self.get(OpenMode::OpenOrCreate)
     }
 
-    fn get(self, want: Want) -> Result<Topic> {
+    fn get(self, want: OpenMode) -> Result<Topic> {
         let name = TopicName::new_for_users(&self.name)?;
         self.registry.topic_for(&self.caller, &name, want, &self.config)
     }

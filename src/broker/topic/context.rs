@@ -4,14 +4,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 
-use crate::broker::auth::authorizer::Guard;
-use crate::broker::auth::quota::Limiter;
-use crate::broker::partition::linger::Lingerer;
+use crate::broker::auth::authorizer::AccessControl;
+use crate::broker::auth::quota::QuotaManager;
+use crate::broker::partition::linger::LingerTimer;
 use crate::broker::partition::producer_state::ids::ProducerIds;
 use crate::broker::partition::replication::Replication;
-use crate::broker::topic::maintenance::Housekeeper;
-use crate::broker::topic::metadata::Meta;
-use crate::common::config::{Acks, OnDamage};
+use crate::broker::topic::maintenance::Maintenance;
+use crate::broker::topic::metadata::MetadataStore;
+use crate::common::config::{Acks, OnCorruption};
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicId;
 use crate::log::Workers;
@@ -31,7 +31,7 @@ pub(crate) const IDENTITY: &str = "identity";
 ///
 /// # Errors
 /// [`Error::Io`].
-pub(crate) fn is_members(fs: &dyn Fs, dir: &Path) -> Result<bool> {
+pub(crate) fn is_node_dir(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     let dir = dir.join(CLUSTER);
     match fs.list(&dir) {
         Ok(names) => Ok(names.iter().any(|name| name == IDENTITY)),
@@ -43,24 +43,24 @@ pub(crate) fn is_members(fs: &dyn Fs, dir: &Path) -> Result<bool> {
 /// State shared by all topics of a broker. It holds the data directory lock until the broker is closed or the last
 /// reference is dropped.
 #[derive(Debug)]
-pub(crate) struct Home {
+pub(crate) struct BrokerContext {
     pub(crate) fs: Arc<dyn Fs>,
     pub(crate) dir: PathBuf,
     pub(crate) clock: Clock,
-    pub(crate) on_damage: OnDamage,
+    pub(crate) on_damage: OnCorruption,
     pub(crate) min_free: u64,
     /// Memory limit for requests from network clients, in bytes.
     pub(crate) request_memory: usize,
     /// Authorizes operations.
-    pub(crate) guard: Arc<Guard>,
+    pub(crate) guard: Arc<AccessControl>,
     /// Enforces quotas.
-    pub(crate) limiter: Arc<Limiter>,
+    pub(crate) limiter: Arc<QuotaManager>,
     /// The list of topics.
-    pub(crate) meta: Meta,
-    pub(crate) housekeeper: Arc<Housekeeper>,
+    pub(crate) meta: MetadataStore,
+    pub(crate) housekeeper: Arc<Maintenance>,
     pub(crate) alerts: Arc<Alerts>,
     pub(crate) workers: Workers,
-    pub(crate) lingerer: Arc<Lingerer>,
+    pub(crate) lingerer: Arc<LingerTimer>,
     pub(crate) producer_ids: ProducerIds,
     /// Interface to the cluster; unset on a standalone broker. Set before any topic is opened.
     pub(crate) replication: OnceLock<Arc<dyn Replication>>,
@@ -73,7 +73,7 @@ pub(crate) struct Home {
     pub(crate) lock: Mutex<Option<Arc<dyn crate::platform::fs::File>>>,
 }
 
-impl Home {
+impl BrokerContext {
     /// Returns [`Error::Closed`] if the broker has been closed.
     pub(crate) fn check_open(&self) -> Result<()> {
         // Acquire: pairs with the Release in `Broker::close`.
@@ -84,8 +84,8 @@ impl Home {
     ///
     /// # Errors
     /// [`Error::Unsupported`].
-    pub(crate) fn check_keeps(&self) -> Result<()> {
-        if !self.replication.get().is_some_and(|others| others.is_visitor()) {
+    pub(crate) fn check_not_cluster_client(&self) -> Result<()> {
+        if !self.replication.get().is_some_and(|others| others.is_cluster_client()) {
             return Ok(());
         }
         let what = "this broker is a cluster client, not a cluster member; use one of the cluster's nodes for queues, \
@@ -112,7 +112,7 @@ impl Home {
     /// # Errors
     /// [`Error::Io`].
     pub(crate) fn is_node(&self) -> Result<bool> {
-        Ok(self.replication.get().is_some() || is_members(&*self.fs, &self.dir)?)
+        Ok(self.replication.get().is_some() || is_node_dir(&*self.fs, &self.dir)?)
     }
 
     /// Returns the transaction coordinator, unless the build has none or its last holder was dropped.
@@ -131,13 +131,13 @@ impl Home {
             return Ok(());
         }
         // Try every topic, even if one fails.
-        let removed: Vec<_> = deleted.into_iter().map(|id| self.remove_left(id)).collect();
+        let removed: Vec<_> = deleted.into_iter().map(|id| self.remove_deleted_topic(id)).collect();
         self.housekeeper.measure();
         removed.into_iter().collect()
     }
 
     /// Removes the directories, producer names and pending-deletion entry of one deleted topic.
-    pub(crate) fn remove_left(&self, id: TopicId) -> Result<()> {
+    pub(crate) fn remove_deleted_topic(&self, id: TopicId) -> Result<()> {
         self.remove_dirs(id)?;
         self.producer_ids.forget(id);
         self.meta.forget(id);

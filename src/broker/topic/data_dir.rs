@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::broker::partition::producer_state::ids::{self, NEXT_ID_MARKER, PRODUCERS};
 use crate::broker::topic::context::{CLUSTER, IDENTITY};
-use crate::broker::topic::metadata::{META, Meta, proves_meta_existed};
+use crate::broker::topic::metadata::{META, MetadataStore, proves_meta_existed};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId};
 use crate::platform::fs::Fs;
@@ -66,7 +66,7 @@ pub(crate) fn list(fs: &dyn Fs, dir: &Path) -> Result<Option<Vec<String>>> {
     match fs.list(dir) {
         Ok(names) => Ok(Some(names)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) if error.kind() == io::ErrorKind::NotADirectory => Err(refuse(dir, "it is a file")),
+        Err(error) if error.kind() == io::ErrorKind::NotADirectory => Err(invalid_directory(dir, "it is a file")),
         Err(error) => Err(Error::io("list", dir, error)),
     }
 }
@@ -76,7 +76,7 @@ pub(crate) fn check_not_foreign(fs: &dyn Fs, dir: &Path) -> Result<()> {
     let names = list(fs, dir)?.unwrap_or_default();
     match names.iter().find(|name| !is_system_name(name)) {
         Some(foreign) if !names.iter().any(|name| is_broker_name(name)) => {
-            Err(refuse(dir, format!("it contains {foreign:?}")))
+            Err(invalid_directory(dir, format!("it contains {foreign:?}")))
         }
         _ => Ok(()),
     }
@@ -85,9 +85,9 @@ pub(crate) fn check_not_foreign(fs: &dyn Fs, dir: &Path) -> Result<()> {
 /// Rejects a directory that no broker has used.
 pub(crate) fn check_used(fs: &dyn Fs, dir: &Path) -> Result<()> {
     match list(fs, dir)? {
-        None => Err(refuse(dir, "there is no such directory")),
+        None => Err(invalid_directory(dir, "there is no such directory")),
         Some(names) if names.iter().any(|name| is_broker_name(name)) => Ok(()),
-        Some(_) => Err(refuse(dir, "it contains no topics")),
+        Some(_) => Err(invalid_directory(dir, "it contains no topics")),
     }
 }
 
@@ -95,15 +95,18 @@ pub(crate) fn check_used(fs: &dyn Fs, dir: &Path) -> Result<()> {
 ///
 /// # Errors
 /// [`Error::NotADataDirectory`] names the file and the remedy; [`Error::UnsupportedVersion`], [`Error::Io`].
-pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<Meta> {
+pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<MetadataStore> {
     // List the directories before reading `meta`, so that `meta` covers every topic that a running broker has written
     // to by the time of the listing.
     let names = list(&**fs, dir)?.unwrap_or_default();
     if names.iter().any(|name| name == BACKUP_UNFINISHED) {
-        return Err(refuse(dir, "it is a backup that was not finished; delete it and make the backup again"));
+        return Err(invalid_directory(
+            dir,
+            "it is a backup that was not finished; delete it and make the backup again",
+        ));
     }
     let partitions = partitions(&**fs, dir)?;
-    let meta = Meta::open(Arc::clone(fs), dir.into())?;
+    let meta = MetadataStore::open(Arc::clone(fs), dir.into())?;
     if !meta.has_file() && seeded_bug!("missing_meta_ignored") {
         return Ok(meta);
     }
@@ -111,7 +114,7 @@ pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<Meta> {
     let unlisted = unlisted(&**fs, dir, Some(&meta), partitions.as_deref().unwrap_or_default(), is_node)?;
     let salvage = "`headwater dump` can still read the records";
     if !meta.has_file() && (!unlisted.is_empty() || names.iter().any(|name| proves_meta_existed(name))) {
-        return Err(refuse(
+        return Err(invalid_directory(
             dir,
             format!("`{META}`, the list of its topics, is missing; restore it from a backup; {salvage}"),
         ));
@@ -122,7 +125,7 @@ pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<Meta> {
              records; restore the right `{META}`, or move the {} unlisted partition(s) elsewhere; {salvage}",
             unlisted.len()
         );
-        return Err(refuse(dir, reason));
+        return Err(invalid_directory(dir, reason));
     }
     // A node fetches missing partitions from the other nodes.
     if partitions.is_none() && !is_node && !meta.topics().is_empty() {
@@ -130,7 +133,7 @@ pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<Meta> {
             "`{TOPICS}/` is missing although `{META}` lists topics; mount it or restore it from a backup; to continue \
              without their records, create it empty and skip corrupt data"
         );
-        return Err(refuse(dir, reason));
+        return Err(invalid_directory(dir, reason));
     }
     match check_producers(&**fs, dir, &names) {
         // F-18: an unsupported version is reported later, when a producer needs the file.
@@ -159,7 +162,7 @@ pub(crate) fn partitions(fs: &dyn Fs, dir: &Path) -> Result<Option<Vec<Owner>>> 
 pub(crate) fn unlisted(
     fs: &dyn Fs,
     dir: &Path,
-    meta: Option<&Meta>,
+    meta: Option<&MetadataStore>,
     partitions: &[Owner],
     is_node: bool,
 ) -> Result<Vec<Owner>> {
@@ -217,7 +220,7 @@ fn check_identity(fs: &dyn Fs, dir: &Path) -> Result<bool> {
             "it belongs to a cluster node, but `{CLUSTER}/{IDENTITY}` is missing; start the node with an empty \
              directory, and it copies the data from the other nodes"
         );
-        return Err(refuse(dir, reason));
+        return Err(invalid_directory(dir, reason));
     }
     Ok(is_node)
 }
@@ -239,7 +242,7 @@ fn check_producers(fs: &dyn Fs, dir: &Path, names: &[String]) -> Result<()> {
         "`{PRODUCERS}`, the list of producer ids, is {state}; restore the current one, or delete `{PRODUCERS}` and \
          `{NEXT_ID_MARKER}{marked}` and accept that named producers may store records twice"
     );
-    Err(refuse(dir, reason))
+    Err(invalid_directory(dir, reason))
 }
 
 /// Fsyncs `dir` and all its ancestors, which makes their directory entries durable. The ancestors are included because
@@ -258,6 +261,6 @@ pub(crate) fn sync_names(fs: &dyn Fs, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn refuse(dir: &Path, reason: impl Into<String>) -> Error {
+fn invalid_directory(dir: &Path, reason: impl Into<String>) -> Error {
     Error::NotADataDirectory { path: dir.into(), reason: reason.into() }
 }

@@ -6,20 +6,20 @@ use std::sync::{Arc, OnceLock};
 use crate::batch::encoded_len;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
-use crate::broker::auth::quota::{Measure, Meter, Payer};
+use crate::broker::auth::quota::{Meter, QuotaKey, QuotaType};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::Change;
-use crate::broker::topic::context::Home;
+use crate::broker::partition::replication::ControlCommand;
+use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::metadata::Entry;
-use crate::common::config::{OnDamage, TopicConfig};
+use crate::common::config::{OnCorruption, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::metrics::PartitionMetrics;
 use crate::common::record::Record;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::log::LogSpec;
 use crate::log::config::Settings;
-use crate::log::disk_budget::Spent;
+use crate::log::disk_budget::BudgetExceeded;
 use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -47,19 +47,19 @@ struct Inner {
     altering: Mutex<()>,
     is_deleted: AtomicBool,
     /// Declared before the broker context, so that the partitions are dropped before the directory lock is released.
-    partitions: Opened,
-    home: Arc<Home>,
+    partitions: PartitionList,
+    home: Arc<BrokerContext>,
 }
 
 /// Append-only list of a topic's open partitions, which can grow while other threads read it.
 ///
 /// Dropping the list abandons the partitions, because the data directory lock may be released next.
-struct Opened {
+struct PartitionList {
     partitions: Vec<Arc<Partition>>,
-    added: OnceLock<Box<Opened>>,
+    added: OnceLock<Box<PartitionList>>,
 }
 
-impl Opened {
+impl PartitionList {
     pub(super) fn get(&self, partition: PartitionId) -> Option<&Arc<Partition>> {
         let mut at = partition as usize;
         let mut some = self;
@@ -86,7 +86,7 @@ impl Opened {
     }
 
     /// Appends `more` to the list. Callers must not run this concurrently.
-    fn add(&self, more: Opened) {
+    fn add(&self, more: PartitionList) {
         let mut last = self;
         while let Some(added) = last.added.get() {
             last = added;
@@ -96,7 +96,7 @@ impl Opened {
     }
 }
 
-impl Drop for Opened {
+impl Drop for PartitionList {
     fn drop(&mut self) {
         for partition in &self.partitions {
             partition.abandon();
@@ -106,7 +106,7 @@ impl Drop for Opened {
 
 impl Topic {
     /// Opens all partitions of a topic, creating any that do not exist.
-    pub(crate) fn open(home: Arc<Home>, name: TopicName, entry: Entry, is_new: bool) -> Result<Self> {
+    pub(crate) fn open(home: Arc<BrokerContext>, name: TopicName, entry: Entry, is_new: bool) -> Result<Self> {
         let Entry { id, config } = entry;
         let count = config.partitions;
         let settings = Arc::new(Settings::new(config));
@@ -128,8 +128,8 @@ impl Topic {
     }
 
     /// Returns a quota meter for the traffic between this handle's principal and the topic.
-    pub(crate) fn meter(&self, measure: Measure) -> Meter {
-        let payer = |principal: &Principal| Payer { principal: principal.clone(), client: "".into() };
+    pub(crate) fn meter(&self, measure: QuotaType) -> Meter {
+        let payer = |principal: &Principal| QuotaKey { principal: principal.clone(), client: "".into() };
         let payer = self.caller.principal().map(payer);
         Meter::new(&self.home().limiter, measure, payer, Some(self.name().clone()))
     }
@@ -204,7 +204,7 @@ impl Topic {
             let is_altered = match home.replication.get() {
                 None => self.alter_from(&before, after)?,
                 Some(replication) => {
-                    replication.change(0, Change::Alter { name: name.clone(), id: *id, before, after })?
+                    replication.change(0, ControlCommand::Alter { name: name.clone(), id: *id, before, after })?
                 }
             };
             if is_altered {
@@ -236,7 +236,7 @@ impl Topic {
             settings.alter(Arc::clone(&after));
         }
         home.housekeeper.expect_work(&after);
-        home.meta.tell();
+        home.meta.notify_changed();
         Ok(true)
     }
 
@@ -257,7 +257,7 @@ impl Topic {
     /// - [`Error::Timeout`] if the partition is stored only on other nodes and none of them responds.
     pub fn offsets(&self, partition: PartitionId) -> Result<std::ops::Range<Offset>> {
         self.caller.check(Operation::Describe, &self.resource())?;
-        self.check_there()?;
+        self.check_not_deleted()?;
         self.partition(partition)?.log().offsets()
     }
 
@@ -307,7 +307,7 @@ impl Topic {
         })
     }
 
-    pub(crate) fn home(&self) -> &Arc<Home> {
+    pub(crate) fn home(&self) -> &Arc<BrokerContext> {
         &self.inner.home
     }
 
@@ -321,7 +321,7 @@ impl Topic {
             return Ok(());
         }
         let needed = bytes() as u64;
-        home.housekeeper.budget().admit(needed).map_err(|Spent { limit, left }| {
+        home.housekeeper.budget().admit(needed).map_err(|BudgetExceeded { limit, left }| {
             let (path, min_free) = (home.topics_dir(), home.min_free);
             Error::StorageFull { path, free: left, needed, min_free, budget: Some(limit) }
         })
@@ -345,10 +345,10 @@ impl Topic {
     /// Returns an error if the broker is closed or the topic has been deleted.
     pub(crate) fn check_open(&self) -> Result<()> {
         self.inner.home.check_open()?;
-        self.check_there()
+        self.check_not_deleted()
     }
 
-    fn check_there(&self) -> Result<()> {
+    fn check_not_deleted(&self) -> Result<()> {
         // Acquire: pairs with the Release in `delete_with`.
         if self.inner.is_deleted.load(Ordering::Acquire) {
             return Err(Error::TopicDeleted { topic: self.inner.name.to_string() });
@@ -371,13 +371,13 @@ impl Topic {
     /// because wakers run user code.
     pub(crate) fn end_deleted(&self) {
         for partition in self.inner.partitions.iter() {
-            partition.end_deleted();
+            partition.mark_deleted();
         }
     }
 
     /// Makes all producers of this topic submit their pending batches.
     pub(crate) fn gather(&self) {
-        self.inner.partitions.iter().for_each(|partition| partition.gather());
+        self.inner.partitions.iter().for_each(|partition| partition.submit_pending_batches());
     }
 
     /// Closes every partition, even if some fail, and returns the first error.
@@ -391,14 +391,14 @@ impl Topic {
 
 /// Opens the partitions in `range`. If one fails to open, the partitions opened so far are abandoned.
 fn open_partitions(
-    home: &Home,
+    home: &BrokerContext,
     name: &TopicName,
     id: TopicId,
     settings: &Arc<Settings>,
     range: std::ops::Range<PartitionId>,
     is_new: bool,
-) -> Result<Opened> {
-    let mut opened = Opened { partitions: Vec::new(), added: OnceLock::new() };
+) -> Result<PartitionList> {
+    let mut opened = PartitionList { partitions: Vec::new(), added: OnceLock::new() };
     if range.is_empty() {
         return Ok(opened);
     }
@@ -416,7 +416,7 @@ fn open_partitions(
             settings: Arc::clone(settings),
             clock: home.clock.clone(),
             // A replica that skipped corrupt data would diverge and could replicate the gap to other nodes.
-            on_damage: if replication.is_some() { OnDamage::Refuse } else { home.on_damage },
+            on_damage: if replication.is_some() { OnCorruption::Refuse } else { home.on_damage },
             min_free: home.min_free,
             budget: Arc::clone(home.housekeeper.budget()),
             alerts: Arc::clone(&home.alerts),
@@ -427,8 +427,8 @@ fn open_partitions(
             dir,
         };
         let partition = Partition::open(spec, home.clock.clone(), replication.cloned())?;
-        if !replication.is_some_and(|others| others.is_visitor()) {
-            home.housekeeper.look_after(&partition);
+        if !replication.is_some_and(|others| others.is_cluster_client()) {
+            home.housekeeper.register_partition(&partition);
         }
         if had_transactions {
             partition.transactions().expect_before(partition.log().end());

@@ -22,19 +22,20 @@ use crate::common::config::{Retention, TopicConfig};
 use crate::common::error::Result;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 use crate::log::compaction::{Compacted, Compaction};
-use crate::log::disk_budget::{Budget, Call};
-use crate::log::retention::Rule;
+use crate::log::disk_budget::{Budget, WakeReason};
+use crate::log::retention::RetentionCheck;
 use crate::log::segments::Freed;
 use crate::platform::fs::Fs;
 use crate::platform::sync::plain::Mutex;
-use crate::platform::sync::{AtomicBool, Ordering, step_back};
+use crate::platform::sync::{AtomicBool, Ordering, lower_thread_priority};
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::worker::Worker;
 
 /// Counts of the work done by one housekeeping pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-pub struct Housekept {
+#[doc(alias = "Housekept")]
+pub struct HousekeepingReport {
     /// Number of segments rolled because they reached their maximum age or contained only records that can be deleted.
     pub segments_rolled: u64,
     /// Number of segments deleted.
@@ -52,7 +53,7 @@ pub struct Housekept {
 }
 
 /// Schedules and runs the maintenance passes of one broker.
-pub(crate) struct Housekeeper {
+pub(crate) struct Maintenance {
     fs: Arc<dyn Fs>,
     topics_dir: PathBuf,
     clock: Clock,
@@ -61,11 +62,11 @@ pub(crate) struct Housekeeper {
     /// Memory limit for the key map of one compaction, in bytes.
     compaction_memory: usize,
     /// The maintenance thread, or `None` if background threads are disabled.
-    worker: Option<Arc<Worker<Call>>>,
+    worker: Option<Arc<Worker<WakeReason>>>,
     /// The compaction thread, or `None` if background threads are disabled.
-    compactor: Option<Worker<Client>>,
+    compactor: Option<Worker<CompactionWaiter>>,
     /// Whether a background compaction job (one without a waiting caller) is queued and has not started.
-    is_compaction_asked: AtomicBool,
+    is_compaction_queued: AtomicBool,
     /// Deadline of the next periodic pass, if any. Holding this lock also prevents the threads from being stopped while
     /// a job is submitted.
     next_tick: Mutex<Option<Deadline>>,
@@ -74,27 +75,27 @@ pub(crate) struct Housekeeper {
     /// `None` when nothing is left to load. Locked while the loader runs, so removing the loader waits for it.
     loader: Mutex<Option<Weak<dyn Loader>>>,
     /// The open partitions, plus dead references to closed ones. The mutex protects only this field.
-    wards: Mutex<Vec<Weak<Partition>>>,
+    partitions: Mutex<Vec<Weak<Partition>>>,
     /// Additional tasks to run in each pass. Locked while they run, so a pass holds no reference to a task after
     /// [`remove_task`](Self::remove_task) returns.
-    chores: Mutex<Vec<Weak<dyn Chore>>>,
+    tasks: Mutex<Vec<Weak<dyn MaintenanceTask>>>,
     /// Serializes passes. No other code takes this lock.
-    passing: Mutex<()>,
+    pass_lock: Mutex<()>,
     is_ended: AtomicBool,
 }
 
 /// Channel for the result of a compaction, or `None` if no caller is waiting.
-type Client = Option<Sender<Result<Housekept>>>;
+type CompactionWaiter = Option<Sender<Result<HousekeepingReport>>>;
 
 /// A task that runs in every maintenance pass and can report the progress of consumer groups.
-pub(crate) trait Chore: Send + Sync {
+pub(crate) trait MaintenanceTask: Send + Sync {
     /// Returns the lowest offset that any group still needs, for each partition that has committed offsets. The default
     /// is empty, for tasks that do not manage groups.
-    fn passed(&self) -> BTreeMap<(TopicId, PartitionId), Offset> {
+    fn consumed_offsets(&self) -> BTreeMap<(TopicId, PartitionId), Offset> {
         BTreeMap::new()
     }
     /// Runs the task and adds its work to the report.
-    fn see_to(&self, kept: &mut Housekept) -> Result<()>;
+    fn run_maintenance(&self, kept: &mut HousekeepingReport) -> Result<()>;
 }
 
 /// Opens the topics and the committed offsets that need housekeeping and that no client has opened.
@@ -110,7 +111,7 @@ const FIRST_PASS_DIVISOR: u32 = 6;
 /// that allows one pass per second.
 const SPEEDUP_MAX: u32 = 30;
 
-impl Housekeeper {
+impl Maintenance {
     /// Creates the scheduler. No thread starts until there is work to do.
     pub(crate) fn new(
         fs: Arc<dyn Fs>,
@@ -123,7 +124,7 @@ impl Housekeeper {
         let topics_dir = dir.join("topics");
         let this = Arc::new_cyclic(|this: &Weak<Self>| {
             let (this, compacting) = (Weak::clone(this), Weak::clone(this));
-            let come_by = move |call| this.upgrade().iter().for_each(|this| this.come_by(call));
+            let come_by = move |call| this.upgrade().iter().for_each(|this| this.run_background_pass(call));
             let compact = move |client| compacting.upgrade().iter().for_each(|this| this.compact_for(&client));
             let worker = fs.allows_threads().then(|| Arc::new(Worker::new("headwater-housekeep", come_by)));
             let compactor = fs.allows_threads().then(|| Worker::new("headwater-compact", compact));
@@ -137,12 +138,12 @@ impl Housekeeper {
                 compaction_memory,
                 worker,
                 compactor,
-                is_compaction_asked: AtomicBool::new(false),
+                is_compaction_queued: AtomicBool::new(false),
                 next_tick: Mutex::default(),
                 loader: Mutex::default(),
-                wards: Mutex::default(),
-                chores: Mutex::default(),
-                passing: Mutex::new(()),
+                partitions: Mutex::default(),
+                tasks: Mutex::default(),
+                pass_lock: Mutex::new(()),
                 is_ended: AtomicBool::new(false),
             }
         });
@@ -156,8 +157,8 @@ impl Housekeeper {
     }
 
     /// Registers a task to run in every pass, after retention and disk budget enforcement.
-    pub(crate) fn take_on(&self, chore: Weak<dyn Chore>) {
-        let mut chores = self.chores.lock();
+    pub(crate) fn add_task(&self, chore: Weak<dyn MaintenanceTask>) {
+        let mut chores = self.tasks.lock();
         if !chores.iter().any(|known| known.ptr_eq(&chore)) {
             chores.push(chore);
         }
@@ -185,9 +186,9 @@ impl Housekeeper {
     }
 
     /// Registers a partition for maintenance for as long as the partition stays open.
-    pub(crate) fn look_after(&self, partition: &Arc<Partition>) {
+    pub(crate) fn register_partition(&self, partition: &Arc<Partition>) {
         partition.log().inherit_before(self.started);
-        let mut wards = self.wards.lock();
+        let mut wards = self.partitions.lock();
         if wards.len() == wards.capacity() {
             // Prune closed partitions before the vector grows, which bounds it to twice the number of open ones.
             wards.retain(|ward| ward.strong_count() > 0);
@@ -203,25 +204,25 @@ impl Housekeeper {
     }
 
     /// Unregisters a task. Blocks until any running tasks have finished.
-    pub(crate) fn let_off(&self, chore: &dyn Chore) {
-        self.chores.lock().retain(|known| !std::ptr::addr_eq(known.as_ptr(), chore));
+    pub(crate) fn remove_task(&self, chore: &dyn MaintenanceTask) {
+        self.tasks.lock().retain(|known| !std::ptr::addr_eq(known.as_ptr(), chore));
     }
 
     /// Requests a pass soon. Requests made before the pass starts are coalesced.
-    pub(crate) fn hurry(&self) {
+    pub(crate) fn request_pass(&self) {
         if !self.is_ended() {
-            self.budget.ask();
+            self.budget.request_cleanup();
         }
     }
 
-    fn is_work(&self, config: &TopicConfig) -> bool {
+    fn needs_maintenance(&self, config: &TopicConfig) -> bool {
         self.budget.limit().is_some() || has_cleanup(config)
     }
 
     /// Returns how often a topic needs a pass, if it needs any.
     fn interval_for(&self, config: &TopicConfig) -> Option<Duration> {
         let wanted = config.compaction_deadline().map_or(self.interval, |lag| lag / 2);
-        self.is_work(config).then(|| wanted.clamp(self.interval / SPEEDUP_MAX, self.interval))
+        self.needs_maintenance(config).then(|| wanted.clamp(self.interval / SPEEDUP_MAX, self.interval))
     }
 
     /// Makes sure that a periodic pass begins within `delay`.
@@ -232,7 +233,7 @@ impl Housekeeper {
     fn schedule(&self, next_tick: &mut Option<Deadline>, delay: Duration) {
         let due = Deadline::after(delay);
         let is_sooner = next_tick.is_none_or(|next| next.earlier(due) != next);
-        let submit = |worker: &Arc<Worker<Call>>| worker.submit_at(due, Call::Tick).is_ok();
+        let submit = |worker: &Arc<Worker<WakeReason>>| worker.submit_at(due, WakeReason::Tick).is_ok();
         if is_sooner && !self.is_ended() && self.worker.as_ref().is_some_and(submit) {
             *next_tick = Some(due);
         }
@@ -240,24 +241,24 @@ impl Housekeeper {
 
     /// Runs one pass on the maintenance thread and schedules the next. Errors are ignored here, because the next pass
     /// retries the work and appends report the failure.
-    fn come_by(&self, call: Call) {
+    fn run_background_pass(&self, call: WakeReason) {
         // Skip a tick that was superseded by an earlier one.
-        if call == Call::Tick && self.next_tick.lock().is_none_or(|next| next.left().is_some()) {
+        if call == WakeReason::Tick && self.next_tick.lock().is_none_or(|next| next.left().is_some()) {
             return;
         }
-        self.budget.answer();
+        self.budget.clear_cleanup_request();
         if self.is_ended() {
             return;
         }
-        let _ = self.tend(&mut Housekept::default());
+        let _ = self.run_cleanup(&mut HousekeepingReport::default());
         self.compact_later();
-        if call == Call::Now {
+        if call == WakeReason::Now {
             return;
         }
         // Read this before locking `next_tick`, because a running loader takes that lock.
         let has_loader = self.loader.lock().is_some();
         let mut next_tick = self.next_tick.lock();
-        let has_chore = has_loader || self.chores.lock().iter().any(|chore| chore.strong_count() > 0);
+        let has_chore = has_loader || self.tasks.lock().iter().any(|chore| chore.strong_count() > 0);
         let intervals = self.open().into_iter().filter_map(|open| self.interval_for(&open.log().settings().config()));
         *next_tick = None;
         if let Some(interval) = intervals.chain(has_chore.then_some(self.interval)).min() {
@@ -266,13 +267,13 @@ impl Housekeeper {
         if next_tick.is_none() {
             self.end_threads();
             // Stopping the thread discards any delayed budget request, so clear the pending flag.
-            self.budget.answer();
+            self.budget.clear_cleanup_request();
         }
     }
 
     /// Returns the open partitions.
     pub(crate) fn open(&self) -> Vec<Arc<Partition>> {
-        self.wards.lock().iter().filter_map(Weak::upgrade).collect()
+        self.partitions.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Stops maintenance. No new pass starts, and a running pass stops after its current partition.
@@ -286,8 +287,8 @@ impl Housekeeper {
 
     /// Tells both threads to exit after their current job.
     fn end_threads(&self) {
-        self.worker.iter().for_each(|worker| worker.end());
-        self.compactor.iter().for_each(Worker::end);
+        self.worker.iter().for_each(|worker| worker.stop());
+        self.compactor.iter().for_each(Worker::stop);
     }
 
     fn is_ended(&self) -> bool {
@@ -299,13 +300,13 @@ impl Housekeeper {
     ///
     /// # Errors
     /// Returns the first error that occurred.
-    pub(crate) fn pass(&self) -> Result<Housekept> {
-        let mut kept = Housekept::default();
-        let tended = self.tend(&mut kept);
+    pub(crate) fn pass(&self) -> Result<HousekeepingReport> {
+        let mut kept = HousekeepingReport::default();
+        let tended = self.run_cleanup(&mut kept);
         let compacted = self.compact();
         match tended.and(compacted) {
-            Ok(Housekept { segments_compacted, bytes_compacted, records_compacted, .. }) => {
-                Ok(Housekept { segments_compacted, bytes_compacted, records_compacted, ..kept })
+            Ok(HousekeepingReport { segments_compacted, bytes_compacted, records_compacted, .. }) => {
+                Ok(HousekeepingReport { segments_compacted, bytes_compacted, records_compacted, ..kept })
             }
             Err(_) if self.is_ended() => Ok(kept),
             Err(error) => Err(error),
@@ -313,63 +314,64 @@ impl Housekeeper {
     }
 
     /// Runs all maintenance except compaction.
-    fn tend(&self, kept: &mut Housekept) -> Result<()> {
-        let _passing = self.passing.lock();
+    fn run_cleanup(&self, kept: &mut HousekeepingReport) -> Result<()> {
+        let _passing = self.pass_lock.lock();
         let mut failed = self.load().err();
         if !self.budget.is_below_mark(0) {
             // The usage counter does not include space freed since the last pass, so measure again.
             self.measure();
         }
-        let wards = self.wards.lock().clone();
+        let wards = self.partitions.lock().clone();
         let now = self.clock.now();
-        let passed = self.passed_if_asked(&wards);
+        let passed = self.consumed_offsets_if_needed(&wards);
         for ward in &wards {
             let Some(partition) = ward.upgrade() else { continue };
             if self.is_ended() {
                 break;
             }
-            let done = self.keep_partition(&partition, now, &passed, kept);
+            let done = self.maintain_partition(&partition, now, &passed, kept);
             partition.log().save_append_times();
             failed = failed.or(done.err());
         }
-        let done = self.keep_budget(&wards, now, kept);
-        let seen_to = self.see_to_chores(kept);
+        let done = self.enforce_budget(&wards, now, kept);
+        let seen_to = self.run_tasks(kept);
         failed.map_or(Ok(()), Err).and(done).and(seen_to)
     }
 
     /// Rolls the active segment of one partition if it is due, and applies retention.
-    fn keep_partition(
+    fn maintain_partition(
         &self,
         partition: &Partition,
         now: Timestamp,
         passed: &BTreeMap<(TopicId, PartitionId), Offset>,
-        kept: &mut Housekept,
+        kept: &mut HousekeepingReport,
     ) -> Result<()> {
         let log = partition.log();
         let config = log.settings().config();
-        if !self.is_work(&config) || log.fence().is_some() {
+        if !self.needs_maintenance(&config) || log.failure().is_some() {
             return Ok(());
         }
-        let passed = passed.get(&log.place()).copied().filter(|_| partition.is_coordinated_here());
+        let passed = passed.get(&log.partition_key()).copied().filter(|_| partition.is_coordinated_here());
         if log.remote().is_some() {
             // The nodes that store the partition enforce the other retention limits.
             let consumed = passed.filter(|passed| config.retention.until_consumed && *passed > log.start());
-            return consumed.filter(|_| lets_go(&config)).map_or(Ok(()), |end| partition.trim_to(end).map(drop));
+            return consumed.filter(|_| has_retention(&config)).map_or(Ok(()), |end| partition.trim_to(end).map(drop));
         }
         // Roll first, so that the sealed segment can be deleted in this pass. Rolling fails on a full disk, so its
         // error is returned only after the older segments have been deleted.
-        let age = config.retention.age.filter(|_| lets_go(&config));
+        let age = config.retention.age.filter(|_| has_retention(&config));
         // When space is short, also roll an active segment whose records are no longer needed, because that segment may
         // occupy the whole budget.
-        let consumed = passed.filter(|_| config.retention.until_consumed && lets_go(&config)).unwrap_or(0);
+        let consumed = passed.filter(|_| config.retention.until_consumed && has_retention(&config)).unwrap_or(0);
         let unneeded = Some(log.end()).filter(|end| consumed.max(log.start()) >= *end && log.is_short_of_space());
         let expired = age.and_then(|age| log.end_if_expired(now, age)).or(unneeded);
         let rolled = partition.roll_if_old(now, expired);
         kept.segments_rolled += u64::from(matches!(rolled, Ok(true)));
         kept.count(log.delete_segments_before_start()?);
-        if lets_go(&config)
+        if has_retention(&config)
             && partition.decides_on_retention()
-            && let Some(end) = log.end_of_old(&Rule { retention: config.retention, now, passed })
+            && let Some(end) =
+                log.deletable_end(&RetentionCheck { retention: config.retention, now, min_committed: passed })
         {
             kept.count(partition.trim_to(end)?);
         }
@@ -379,23 +381,23 @@ impl Housekeeper {
     /// Queues a background compaction if any open partition is compacted and no such job is queued yet.
     fn compact_later(&self) {
         // Relaxed (both accesses): the flag only coalesces requests, and the next tick repeats a missed one.
-        if self.compacts_any() && !self.is_compaction_asked.swap(true, Ordering::Relaxed) && !self.submit(None) {
-            self.is_compaction_asked.store(false, Ordering::Relaxed);
+        if self.compacts_any() && !self.is_compaction_queued.swap(true, Ordering::Relaxed) && !self.submit(None) {
+            self.is_compaction_queued.store(false, Ordering::Relaxed);
         }
     }
 
     /// Compacts the partitions that are due and blocks until done. Uses the compaction thread if it is available.
-    fn compact(&self) -> Result<Housekept> {
+    fn compact(&self) -> Result<HousekeepingReport> {
         let (client, compacted) = channel::bounded(1);
         if self.compacts_any() && self.submit(Some(client)) {
             // A job that panics sends no result. The panic hook has already reported the panic.
-            return compacted.recv().unwrap_or_else(|_| Ok(Housekept::default()));
+            return compacted.recv().unwrap_or_else(|_| Ok(HousekeepingReport::default()));
         }
         self.compact_all()
     }
 
     /// Submits a job to the compaction thread and returns whether the job was accepted.
-    fn submit(&self, client: Client) -> bool {
+    fn submit(&self, client: CompactionWaiter) -> bool {
         // Holding `next_tick` keeps `end` from stopping the thread between the check and the submission, which would
         // start a new thread after shutdown.
         let _next_tick = self.next_tick.lock();
@@ -403,11 +405,11 @@ impl Housekeeper {
     }
 
     /// Runs one job on the compaction thread and sends the result to the waiting caller, if any.
-    fn compact_for(&self, client: &Client) {
-        step_back();
+    fn compact_for(&self, client: &CompactionWaiter) {
+        lower_thread_priority();
         if client.is_none() {
             // Relaxed: the flag only coalesces requests; see `compact_later`.
-            self.is_compaction_asked.store(false, Ordering::Relaxed);
+            self.is_compaction_queued.store(false, Ordering::Relaxed);
         }
         // A failed compaction is retried by the next job. Only a waiting caller receives the error.
         let compacted = self.compact_all();
@@ -419,9 +421,9 @@ impl Housekeeper {
     }
 
     /// Compacts each partition that is due. A failure in one partition does not stop work on the others.
-    fn compact_all(&self) -> Result<Housekept> {
-        let (wards, now) = (self.wards.lock().clone(), self.clock.now());
-        let (mut kept, mut failed) = (Housekept::default(), None);
+    fn compact_all(&self) -> Result<HousekeepingReport> {
+        let (wards, now) = (self.partitions.lock().clone(), self.clock.now());
+        let (mut kept, mut failed) = (HousekeepingReport::default(), None);
         for ward in &wards {
             let Some(partition) = ward.upgrade() else { continue };
             if self.is_ended() {
@@ -439,34 +441,35 @@ impl Housekeeper {
             }
         }
         if kept.segments_compacted > 0 {
-            self.note_room();
+            self.update_budget_backoff();
         }
         failed.map_or(Ok(kept), Err)
     }
 
-    fn see_to_chores(&self, kept: &mut Housekept) -> Result<()> {
-        let chores = self.chores.lock();
-        let seen_to: Vec<_> = chores.iter().filter_map(Weak::upgrade).map(|chore| chore.see_to(kept)).collect();
+    fn run_tasks(&self, kept: &mut HousekeepingReport) -> Result<()> {
+        let chores = self.tasks.lock();
+        let seen_to: Vec<_> =
+            chores.iter().filter_map(Weak::upgrade).map(|chore| chore.run_maintenance(kept)).collect();
         seen_to.into_iter().collect()
     }
 
     /// Returns the lowest offset that groups still need in each partition, or an empty map if no open partition uses
     /// `until_consumed` retention.
-    fn passed_if_asked(&self, wards: &[Weak<Partition>]) -> BTreeMap<(TopicId, PartitionId), Offset> {
-        let is_asked = |config: Arc<TopicConfig>| config.retention.until_consumed && lets_go(&config);
+    fn consumed_offsets_if_needed(&self, wards: &[Weak<Partition>]) -> BTreeMap<(TopicId, PartitionId), Offset> {
+        let is_asked = |config: Arc<TopicConfig>| config.retention.until_consumed && has_retention(&config);
         let mut open = wards.iter().filter_map(Weak::upgrade);
         if !open.any(|partition| is_asked(partition.log().settings().config())) {
             return BTreeMap::new();
         }
-        let chores = self.chores.lock();
-        chores.iter().filter_map(Weak::upgrade).flat_map(|chore| chore.passed()).collect()
+        let chores = self.tasks.lock();
+        chores.iter().filter_map(Weak::upgrade).flat_map(|chore| chore.consumed_offsets()).collect()
     }
 
     /// Frees disk space until usage drops to the budget's threshold.
     ///
     /// Preallocated segments are deleted first, because they hold no records. Then old segments of the topics that
     /// [yield to the budget](yields_to_budget) are deleted, ordered by lowest priority and then by age.
-    fn keep_budget(&self, wards: &[Weak<Partition>], now: Timestamp, kept: &mut Housekept) -> Result<()> {
+    fn enforce_budget(&self, wards: &[Weak<Partition>], now: Timestamp, kept: &mut HousekeepingReport) -> Result<()> {
         let Some(limit) = self.budget.limit() else { return Ok(()) };
         let mut used = self.measure();
         let mark = Budget::mark(limit);
@@ -474,13 +477,13 @@ impl Housekeeper {
             used = self.measure();
         }
         if used <= mark {
-            self.budget.note_pass(false);
+            self.budget.record_cleanup(false);
             return Ok(());
         }
         let oldest = |at: usize| {
             let partition = wards[at].upgrade()?;
             let config = partition.log().settings().config();
-            let log = Some(partition.log()).filter(|log| log.fence().is_none() && yields_to_budget(&config))?;
+            let log = Some(partition.log()).filter(|log| log.failure().is_none() && yields_to_budget(&config))?;
             let oldest = log.oldest_sealed(now)?;
             Some(Reverse((config.disk_priority, oldest, at)))
         };
@@ -505,14 +508,14 @@ impl Housekeeper {
                 first_to_go.extend(oldest(at));
             }
         }
-        self.note_room();
+        self.update_budget_backoff();
         failed.map_or(Ok(()), Err)
     }
 
     /// Records whether usage is still above the threshold. If it is, further requests for a pass are delayed.
-    fn note_room(&self) {
+    fn update_budget_backoff(&self) {
         let is_spent = |limit| self.measure() > Budget::mark(limit);
-        self.budget.note_pass(self.budget.limit().is_some_and(is_spent));
+        self.budget.record_cleanup(self.budget.limit().is_some_and(is_spent));
     }
 
     /// Measures the disk usage of all topics, open or not, and updates the budget. Returns 0 if there is no budget.
@@ -520,11 +523,11 @@ impl Housekeeper {
         if self.budget.limit().is_none() {
             return 0;
         }
-        self.budget.settle(|| size_of(&*self.fs, &self.topics_dir).unwrap_or(0))
+        self.budget.remeasure(|| size_of(&*self.fs, &self.topics_dir).unwrap_or(0))
     }
 }
 
-impl Housekept {
+impl HousekeepingReport {
     fn count(&mut self, freed: Freed) {
         self.segments_deleted += freed.segments;
         self.bytes_deleted += freed.bytes;
@@ -538,19 +541,19 @@ impl Housekept {
 }
 
 /// Returns whether retention can ever delete records of a topic with this configuration.
-fn lets_go(config: &TopicConfig) -> bool {
+fn has_retention(config: &TopicConfig) -> bool {
     config.cleanup_policy.deletes() && config.retention != Retention::forever()
 }
 
 /// Returns whether a topic needs retention or compaction.
 pub(crate) fn has_cleanup(config: &TopicConfig) -> bool {
-    lets_go(config) || config.cleanup_policy.compacts()
+    has_retention(config) || config.cleanup_policy.compacts()
 }
 
 /// Returns whether the disk budget may delete a topic's records before its own limits do. A topic that is kept until it is
 /// consumed has nothing to give: retention has already deleted what was consumed.
 fn yields_to_budget(config: &TopicConfig) -> bool {
-    lets_go(config) && (!config.retention.until_consumed || seeded_bug!("retention_budget_deletes_unconsumed"))
+    has_retention(config) && (!config.retention.until_consumed || seeded_bug!("retention_budget_deletes_unconsumed"))
 }
 
 /// Returns the disk space allocated to all partition files. A file that disappears during the scan counts as zero.
@@ -565,7 +568,7 @@ fn size_of(fs: &dyn Fs, topics: &Path) -> io::Result<u64> {
     Ok(bytes)
 }
 
-impl fmt::Debug for Housekeeper {
+impl fmt::Debug for Maintenance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Housekeeper").field("interval", &self.interval).finish_non_exhaustive()
     }
@@ -584,7 +587,7 @@ mod tests {
             fs.create_dir(dir).expect("create directory");
         }
         let (clock, interval) = (Clock::manual(Timestamp(0)), Duration::MAX);
-        let housekeeper = Housekeeper::new(Arc::clone(&fs) as Arc<dyn Fs>, dir, clock, interval, Some(80 << 10), 0);
+        let housekeeper = Maintenance::new(Arc::clone(&fs) as Arc<dyn Fs>, dir, clock, interval, Some(80 << 10), 0);
         let file = partition.join("0.log");
         fs.create(&file).and_then(|file| file.allocate(0..76 << 10)).expect("allocate file");
         housekeeper.pass().expect("maintenance pass");

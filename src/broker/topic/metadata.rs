@@ -35,7 +35,7 @@ const VERSION_1: u32 = 1;
 
 /// The in-memory list of a broker's topics, persisted in the `meta` file.
 #[derive(Debug)]
-pub(crate) struct Meta {
+pub(crate) struct MetadataStore {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     /// Protects the list and the file, and is held during writes. No other lock is taken while it is held.
@@ -87,13 +87,13 @@ pub(crate) enum Deletion {
 
 /// A failure to write the `meta` file.
 #[derive(Debug)]
-pub(crate) struct Unwritten {
+pub(crate) struct MetadataWriteError {
     pub(crate) error: Error,
     /// Whether the file is known to be unchanged. If false, the next open may find either version.
     pub(crate) is_unchanged: bool,
 }
 
-impl Meta {
+impl MetadataStore {
     /// Reads the topic list of a data directory.
     ///
     /// # Errors
@@ -145,7 +145,7 @@ impl Meta {
 
     /// Increments the version and wakes the waiters. Call this after the change is visible and with no lock held,
     /// because wakers run user code.
-    pub(crate) fn tell(&self) {
+    pub(crate) fn notify_changed(&self) {
         // Release: pairs with the Acquire in `version`.
         self.version.fetch_add(1, Ordering::Release);
         self.changed.notify_all();
@@ -173,7 +173,7 @@ impl Meta {
     }
 
     /// Returns whether the topic with this ID is an internal topic.
-    pub(crate) fn is_own(&self, id: TopicId) -> bool {
+    pub(crate) fn is_internal(&self, id: TopicId) -> bool {
         let first = TopicName::new("__").expect("`__` is a valid topic name");
         let list = self.list.lock();
         let mut own = list.topics.range(first..).take_while(|(name, _)| name.is_internal());
@@ -186,17 +186,17 @@ impl Meta {
     }
 
     /// Durably adds a new topic to the list. The topic's directories must already exist.
-    pub(crate) fn add(&self, name: &TopicName, entry: Entry) -> Result<(), Unwritten> {
+    pub(crate) fn add(&self, name: &TopicName, entry: Entry) -> Result<(), MetadataWriteError> {
         let mut list = self.list.lock();
         list.topics.insert(name.clone(), entry);
         let Err(unwritten) = self.write(&mut list) else { return Ok(()) };
         list.topics.remove(name);
         let is_unchanged = unwritten.is_unchanged || self.write(&mut list).is_ok();
-        Err(Unwritten { is_unchanged, ..unwritten })
+        Err(MetadataWriteError { is_unchanged, ..unwritten })
     }
 
     /// Marks the files of an unlisted topic for removal, like those of a deleted topic.
-    pub(crate) fn disown(&self, id: TopicId) {
+    pub(crate) fn mark_for_removal(&self, id: TopicId) {
         self.list.lock().deleted.insert(id);
     }
 
@@ -291,11 +291,11 @@ impl Meta {
         }
     }
 
-    fn write(&self, list: &mut List) -> Result<(), Unwritten> {
+    fn write(&self, list: &mut List) -> Result<(), MetadataWriteError> {
         let path = self.dir.join(META);
         let unwritten = |is_unchanged| {
             let path = path.clone();
-            move |e| Unwritten { error: Error::io("write", &path, e), is_unchanged }
+            move |e| MetadataWriteError { error: Error::io("write", &path, e), is_unchanged }
         };
         let staged = StagedFile::write(&*self.fs, &self.dir, META_NEW, print(list).as_bytes());
         staged.map_err(unwritten(true))?.commit(&path).map_err(unwritten(false))?;

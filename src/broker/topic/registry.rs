@@ -7,13 +7,13 @@ use std::time::Duration;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
-use crate::broker::partition::linger::Holder;
-use crate::broker::partition::replication::Change;
-use crate::broker::partition::replication::Place;
-use crate::broker::topic::context::Home;
+use crate::broker::partition::linger::PendingBatch;
+use crate::broker::partition::replication::ControlCommand;
+use crate::broker::partition::replication::PartitionKey;
+use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
-use crate::broker::topic::metadata::{Deletion, Entry, Unwritten};
-use crate::common::config::{TopicConfig, Want};
+use crate::broker::topic::metadata::{Deletion, Entry, MetadataWriteError};
+use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
 use crate::platform::sync::plain::Mutex;
@@ -23,7 +23,7 @@ use crate::ring::Notify;
 /// The topics of one broker.
 #[derive(Debug)]
 pub(crate) struct Registry {
-    home: Arc<Home>,
+    home: Arc<BrokerContext>,
     policy: Policy,
     /// The open topics. This lock is held while a topic is opened, created or deleted, so no topic is opened twice.
     topics: Mutex<Topics>,
@@ -49,14 +49,14 @@ struct Topics {
 
 impl Registry {
     /// Creates the registry and removes any remaining files of deleted topics.
-    pub(crate) fn new(home: Arc<Home>, policy: Policy) -> Self {
+    pub(crate) fn new(home: Arc<BrokerContext>, policy: Policy) -> Self {
         // Ignore errors: leftover files only waste space.
         let _ = home.remove_deleted();
         Self { home, policy, topics: Mutex::default(), opening: Mutex::default() }
     }
 
     /// Returns the state shared by the broker's topics.
-    pub(crate) fn home(&self) -> &Arc<Home> {
+    pub(crate) fn home(&self) -> &Arc<BrokerContext> {
         &self.home
     }
 
@@ -101,13 +101,13 @@ impl Registry {
     }
 
     /// Opens or creates a topic.
-    pub(crate) fn topic(&self, name: &TopicName, want: Want, config: &TopicConfig) -> Result<Topic> {
+    pub(crate) fn topic(&self, name: &TopicName, want: OpenMode, config: &TopicConfig) -> Result<Topic> {
         let mut topics = self.topics.lock();
         if topics.is_closed {
             return Err(Error::Closed { what: "the broker" });
         }
         if let Some(entry) = self.home.meta.find(name) {
-            if want == Want::Create {
+            if want == OpenMode::Create {
                 return Err(Error::TopicExists { topic: name.to_string() });
             }
             if let Some(topic) = topics.open.get(name) {
@@ -121,7 +121,7 @@ impl Registry {
             topics.open.insert(name.clone(), topic.clone());
             return Ok(topic);
         }
-        if want == Want::Open {
+        if want == OpenMode::Open {
             return Err(Error::UnknownTopic { topic: name.to_string() });
         }
         config.check()?;
@@ -134,16 +134,17 @@ impl Registry {
         let config = Arc::new(config.clone());
         if let Some(replication) = self.home.replication.get() {
             drop(topics);
-            match replication.change(0, Change::Create { name: name.clone(), id, config: Arc::clone(&config) }) {
+            match replication.change(0, ControlCommand::Create { name: name.clone(), id, config: Arc::clone(&config) })
+            {
                 // Another caller created the topic first.
-                Err(Error::TopicExists { .. }) if want == Want::OpenOrCreate => {}
+                Err(Error::TopicExists { .. }) if want == OpenMode::OpenOrCreate => {}
                 made => drop(made?),
             }
-            return self.topic(name, Want::Open, &config);
+            return self.topic(name, OpenMode::Open, &config);
         }
-        let topic = self.make(&mut topics, name, Entry { id, config })?;
+        let topic = self.create_local(&mut topics, name, Entry { id, config })?;
         drop(topics);
-        self.home.meta.tell();
+        self.home.meta.notify_changed();
         Ok(topic)
     }
 
@@ -155,14 +156,14 @@ impl Registry {
         &self,
         caller: &Caller,
         name: &TopicName,
-        want: Want,
+        want: OpenMode,
         config: &TopicConfig,
     ) -> Result<Topic> {
         let resource = Resource::topic(name.as_str());
-        if want != Want::Create {
+        if want != OpenMode::Create {
             caller.check(Operation::Describe, &resource)?;
         }
-        let is_made = want == Want::Create || want == Want::OpenOrCreate && self.home.meta.find(name).is_none();
+        let is_made = want == OpenMode::Create || want == OpenMode::OpenOrCreate && self.home.meta.find(name).is_none();
         if is_made && !caller.may(Operation::Create, &Resource::CLUSTER) {
             caller.check(Operation::Create, &resource)?;
         }
@@ -170,17 +171,17 @@ impl Registry {
     }
 
     /// Creates a topic that does not exist yet. The caller must then call `notify_changed` on the metadata store.
-    fn make(&self, topics: &mut Topics, name: &TopicName, entry: Entry) -> Result<Topic> {
+    fn create_local(&self, topics: &mut Topics, name: &TopicName, entry: Entry) -> Result<Topic> {
         let id = entry.id;
         // Create the files before updating the list, so that every listed topic exists on disk.
-        let unlisted = |error| Unwritten { error, is_unchanged: true };
+        let unlisted = |error| MetadataWriteError { error, is_unchanged: true };
         let opened = Topic::open(Arc::clone(&self.home), name.clone(), entry.clone(), true).map_err(unlisted);
         let made = opened.and_then(|topic| self.home.meta.add(name, entry).map(|()| topic));
-        let topic = made.map_err(|Unwritten { error, is_unchanged }| {
-            self.home.meta.disown(id);
+        let topic = made.map_err(|MetadataWriteError { error, is_unchanged }| {
+            self.home.meta.mark_for_removal(id);
             if is_unchanged {
                 // Files that cannot be removed now are retried at the next topic deletion or the next open.
-                let _ = self.home.remove_left(id);
+                let _ = self.home.remove_deleted_topic(id);
             }
             error
         })?;
@@ -196,10 +197,10 @@ impl Registry {
     /// - [`Error::TopicExists`] if another topic has the name or the ID.
     /// - [`Error::UnknownTopic`] or [`Error::TopicDeleted`].
     /// - [`Error::Io`], [`Error::StorageFull`] or [`Error::Closed`] if this node failed to apply the command.
-    pub(crate) fn apply(&self, change: &Change) -> Result<bool> {
+    pub(crate) fn apply(&self, change: &ControlCommand) -> Result<bool> {
         let listed = |name| self.home.meta.find(name).map(|entry| entry.id);
         match change {
-            Change::Create { name, id, config } => {
+            ControlCommand::Create { name, id, config } => {
                 let mut topics = self.topics.lock();
                 match listed(name) {
                     Some(there) if there == *id => return Ok(true),
@@ -207,29 +208,31 @@ impl Registry {
                     None if let Some(other) = self.home.meta.name_of(*id) => {
                         return Err(Error::TopicExists { topic: other.to_string() });
                     }
-                    None => drop(self.make(&mut topics, name, Entry { id: *id, config: Arc::clone(config) })?),
+                    None => {
+                        drop(self.create_local(&mut topics, name, Entry { id: *id, config: Arc::clone(config) })?)
+                    }
                 }
                 drop(topics);
-                self.home.meta.tell();
+                self.home.meta.notify_changed();
                 Ok(true)
             }
-            Change::Delete { name, id } if listed(name) == Some(*id) => self.delete_here(name).map(|()| true),
-            Change::Alter { name, id, before, after } if listed(name) == Some(*id) => {
-                let topic = self.topic(name, Want::Open, before)?;
+            ControlCommand::Delete { name, id } if listed(name) == Some(*id) => self.delete_local(name).map(|()| true),
+            ControlCommand::Alter { name, id, before, after } if listed(name) == Some(*id) => {
+                let topic = self.topic(name, OpenMode::Open, before)?;
                 let current = topic.config();
                 Ok(current.is_seen_as(before) && topic.alter_from(&current, Arc::clone(after))?)
             }
-            Change::Delete { name, .. } => Err(Error::UnknownTopic { topic: name.to_string() }),
-            Change::Alter { name, .. } => Err(Error::TopicDeleted { topic: name.to_string() }),
-            Change::Trim { place, before } => {
+            ControlCommand::Delete { name, .. } => Err(Error::UnknownTopic { topic: name.to_string() }),
+            ControlCommand::Alter { name, .. } => Err(Error::TopicDeleted { topic: name.to_string() }),
+            ControlCommand::Trim { place, before } => {
                 let log = self.partition(*place)?.local_log();
                 log.delete_before((*before).min(log.end())).map(|_| true)
             }
-            Change::RaiseEpoch { place, producer_id, epoch } => {
+            ControlCommand::RaiseEpoch { place, producer_id, epoch } => {
                 self.partition(*place)?.apply_epoch(*producer_id, *epoch);
                 Ok(true)
             }
-            Change::Admit { place, producer_id, epoch, coordinator } => {
+            ControlCommand::Admit { place, producer_id, epoch, coordinator } => {
                 self.partition(*place)?.apply_admission(*producer_id, *epoch, *coordinator).map(|()| true)
             }
         }
@@ -256,11 +259,11 @@ impl Registry {
             self.home.meta.mirror(listed);
             gone
         };
-        self.home.meta.tell();
+        self.home.meta.notify_changed();
         for topic in gone {
             topic.delete_with(|| Ok(()))?;
             topic.end_deleted();
-            self.home.remove_left(topic.id())?;
+            self.home.remove_deleted_topic(topic.id())?;
         }
         Ok(())
     }
@@ -269,10 +272,10 @@ impl Registry {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], or any error from opening the topic.
-    pub(crate) fn partition(&self, (id, partition): Place) -> Result<Arc<Partition>> {
+    pub(crate) fn partition(&self, (id, partition): PartitionKey) -> Result<Arc<Partition>> {
         let unknown = || Error::UnknownTopic { topic: id.to_string() };
         let name = self.home.meta.name_of(id).ok_or_else(unknown)?;
-        let topic = self.topic(&name, Want::Open, &TopicConfig::default())?;
+        let topic = self.topic(&name, OpenMode::Open, &TopicConfig::default())?;
         // The topic may have been deleted and recreated under the same name since the lookup.
         if topic.id() == id { topic.partition(partition).cloned() } else { Err(unknown()) }
     }
@@ -285,8 +288,8 @@ impl Registry {
     pub(crate) fn topic_on_demand(&self, caller: &Caller, name: &str) -> Result<Topic> {
         let name = TopicName::new_for_users(name)?;
         match &self.policy.on_demand {
-            Some(config) => self.topic_for(caller, &name, Want::OpenOrCreate, config),
-            None => self.topic_for(caller, &name, Want::Open, &TopicConfig::default()),
+            Some(config) => self.topic_for(caller, &name, OpenMode::OpenOrCreate, config),
+            None => self.topic_for(caller, &name, OpenMode::Open, &TopicConfig::default()),
         }
     }
 
@@ -304,13 +307,13 @@ impl Registry {
     pub(crate) fn delete(&self, name: &TopicName) -> Result<()> {
         match (self.home.replication.get(), self.home.meta.find(name)) {
             (Some(replication), Some(Entry { id, .. })) => {
-                replication.change(0, Change::Delete { name: name.clone(), id }).map(drop)
+                replication.change(0, ControlCommand::Delete { name: name.clone(), id }).map(drop)
             }
-            _ => self.delete_here(name),
+            _ => self.delete_local(name),
         }
     }
 
-    fn delete_here(&self, name: &TopicName) -> Result<()> {
+    fn delete_local(&self, name: &TopicName) -> Result<()> {
         let (topic, deletion) = {
             let mut topics = self.topics.lock();
             if topics.is_closed {
@@ -328,7 +331,7 @@ impl Registry {
             };
             (topics.open.remove(name), deletion)
         };
-        self.home.meta.tell();
+        self.home.meta.notify_changed();
         if let Some(topic) = &topic {
             topic.end_deleted();
         }
@@ -360,9 +363,9 @@ impl Registry {
     }
 }
 
-impl Holder for Registry {
+impl PendingBatch for Registry {
     /// Does nothing: the registry has no pending batch and uses the linger timer only for wake-ups.
-    fn submit_held(&self) {}
+    fn submit_now(&self) {}
 
     fn submit_due(self: Arc<Self>) {
         self.changed().notify_all();

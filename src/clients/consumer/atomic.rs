@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::broker::group::membership::Part;
+use crate::broker::group::membership::Membership;
 use crate::broker::group::remote::client::Outcome;
-use crate::broker::group::remote::member_messages::Errand;
+use crate::broker::group::remote::member_messages::MemberOp;
 use crate::broker::partition::atomic_batch::ATOMIC_COMMITS_MAX;
 use crate::clients::consumer::batch::Batch;
 use crate::clients::consumer::commit::commits;
@@ -58,7 +58,7 @@ impl Batch<'_> {
     #[doc(alias = "sendOffsetsToTransaction")]
     pub fn commit_with(self, mut output: AtomicBatch) -> Result<(), AtomicBatchError> {
         let committed = self.submit(&mut output).and_then(|outcome| outcome.wait());
-        committed.map_err(|error| self.refused(output, error))
+        committed.map_err(|error| self.rewind_and_fail(output, error))
     }
 
     /// Commits this batch and appends `output` atomically and asynchronously; see [`commit_with`](Self::commit_with).
@@ -73,14 +73,14 @@ impl Batch<'_> {
             Ok(outcome) => outcome.until().await,
             Err(error) => Err(error),
         };
-        committed.map_err(|error| self.refused(output, error))
+        committed.map_err(|error| self.rewind_and_fail(output, error))
     }
 
     /// Sends the offsets and the output to the coordinator. The consumed records need no fsync first, because a cluster
     /// exposes only records that a quorum has.
     fn submit(&self, output: &mut AtomicBatch) -> Result<Arc<Outcome>> {
         let (committer, done) = self.consumer.committer()?;
-        let (Part::Away(away), Some(registry)) = (&*committer.member, &self.consumer.registry) else {
+        let (Membership::Remote(away), Some(registry)) = (&*committer.member, &self.consumer.registry) else {
             return Err(NO_CLUSTER);
         };
         committer.permit.check()?;
@@ -89,14 +89,14 @@ impl Batch<'_> {
                 format!("an atomic batch can commit at most {ATOMIC_COMMITS_MAX} partitions; lower max.poll.records");
             return Err(Error::InvalidRecord { what });
         }
-        let parcels = output.parcels_for(registry.home())?;
-        away.send_commit(Errand::CommitWith(commits(&Vec::from_iter(&done)), parcels))
+        let parcels = output.partition_batches(registry.home())?;
+        away.send_commit(MemberOp::CommitWith(commits(&Vec::from_iter(&done)), parcels))
     }
 
     /// Rewinds the consumer and builds the error. Rewinding is safe even if the commit did succeed, because this member
     /// then cannot commit anything more (ATOMIC-4).
-    fn refused(self, mut output: AtomicBatch, error: Error) -> AtomicBatchError {
-        self.consumer.fetcher.lend_again();
-        output.refused(error)
+    fn rewind_and_fail(self, mut output: AtomicBatch, error: Error) -> AtomicBatchError {
+        self.consumer.fetcher.rewind_last_fetch();
+        output.fail_with(error)
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 
 use crate::clients::consumer::Consumer;
-use crate::common::error::{Damage, Result};
+use crate::common::error::{Corruption, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{PartitionId, TopicName};
 
@@ -42,7 +42,7 @@ impl<'a> Batch<'a> {
     ///
     /// A poll skips corruption only if the broker was opened with [`OnCorruption::Skip`](crate::OnCorruption::Skip) or
     /// `Quarantine`.
-    pub fn skipped(&self) -> &[Damage] {
+    pub fn skipped(&self) -> &[Corruption] {
         self.consumer.fetcher.skipped()
     }
 

@@ -11,7 +11,7 @@ use crate::broker::group::member::JoinSpec;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::Consumer;
 use crate::clients::consumer::fetcher::Limits;
-use crate::clients::consumer::subscription::{Named, Subscription, fits};
+use crate::clients::consumer::subscription::{Named, Subscription, glob_matches};
 use crate::common::config::{Acks, Assignor, Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
@@ -150,9 +150,16 @@ impl ConsumerBuilder {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn topics_like(self, pattern: &str) -> Self {
+    #[doc(alias = "topics_like")]
+    pub fn topics_matching(self, pattern: &str) -> Self {
         let pattern = pattern.to_string();
-        self.topics_where(move |name| fits(&pattern, name.as_str()))
+        self.topics_where(move |name| glob_matches(&pattern, name.as_str()))
+    }
+
+    /// The former name of [`topics_matching`](Self::topics_matching).
+    #[doc(hidden)]
+    pub fn topics_like(self, pattern: &str) -> Self {
+        self.topics_matching(pattern)
     }
 
     /// Subscribes to all topics for which `rule` returns `true`, including topics created later.
@@ -236,16 +243,30 @@ impl ConsumerBuilder {
     /// back. If the name is still in use, the new consumer replaces the old one, which gets [`Error::Evicted`]. Has no
     /// effect without a group.
     #[doc(alias = "group.instance.id")]
-    pub fn instance(self, name: &str) -> Self {
+    #[doc(alias = "instance")]
+    pub fn group_instance_id(self, name: &str) -> Self {
         self.with_group(|group| group.instance = Some(name.into()))
+    }
+
+    /// The former name of [`group_instance_id`](Self::group_instance_id).
+    #[doc(hidden)]
+    pub fn instance(self, name: &str) -> Self {
+        self.group_instance_id(name)
     }
 
     /// Sets how long the consumer may go without polling before the group evicts it and reassigns its partitions. Time
     /// spent blocked in a poll counts as polling. Must be at least 1 ms. Default: 5 minutes. Has no effect without a
     /// group.
     #[doc(alias = "max.poll.interval.ms")]
-    pub fn poll_timeout(self, timeout: Duration) -> Self {
+    #[doc(alias = "poll_timeout")]
+    pub fn max_poll_interval(self, timeout: Duration) -> Self {
         self.with_group(|group| group.poll_timeout = timeout)
+    }
+
+    /// The former name of [`max_poll_interval`](Self::max_poll_interval).
+    #[doc(hidden)]
+    pub fn poll_timeout(self, timeout: Duration) -> Self {
+        self.max_poll_interval(timeout)
     }
 
     /// Sets how long the group reserves the partitions of a [static member](Self::group_instance_id) that has left.

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::broker::auth::caller::Permit;
-use crate::broker::group::membership::Part;
+use crate::broker::auth::caller::CachedAuthorization;
+use crate::broker::group::membership::Membership;
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
@@ -14,16 +14,16 @@ use crate::log::until_durable::until_durable;
 
 /// An offset to commit for one partition.
 #[derive(Clone, Debug)]
-pub(crate) struct Done {
+pub(crate) struct PartitionOffset {
     pub(crate) topic: TopicId,
     pub(crate) partition: Arc<Partition>,
     /// The offset of the first unprocessed record.
     pub(crate) offset: Offset,
 }
 
-impl Done {
+impl PartitionOffset {
     /// Returns the topic ID and partition number.
-    pub(crate) fn place(&self) -> TopicIdPartition {
+    pub(crate) fn partition_key(&self) -> TopicIdPartition {
         (self.topic, self.partition.name().partition)
     }
 }
@@ -31,10 +31,10 @@ impl Done {
 /// A handle that commits offsets for one group member.
 #[derive(Clone, Debug)]
 pub(crate) struct Committer {
-    pub(crate) member: Arc<Part>,
+    pub(crate) member: Arc<Membership>,
     pub(crate) acks: Acks,
     /// Cached authorization to consume in the group.
-    pub(crate) permit: Permit,
+    pub(crate) permit: CachedAuthorization,
 }
 
 impl Committer {
@@ -47,10 +47,10 @@ impl Committer {
     /// Returns [`Error::Denied`], [`Error::Evicted`], or [`Error::Revoked`] if a partition now belongs to another
     /// member (the other partitions are committed). After a storage error the committed offsets are unchanged, unless
     /// only the fsync failed, in which case the commit may have taken effect.
-    pub(crate) fn commit(&self, done: &[Done]) -> Result<()> {
+    pub(crate) fn commit(&self, done: &[PartitionOffset]) -> Result<()> {
         let mut there = Vec::with_capacity(done.len());
         for done in done {
-            if seeded_bug!("commit_before_data") || is_there(done.partition.log().sync_to(done.offset))? {
+            if seeded_bug!("commit_before_data") || topic_exists(done.partition.log().sync_to(done.offset))? {
                 there.push(done);
             }
         }
@@ -59,10 +59,10 @@ impl Committer {
     }
 
     /// Commits the offsets asynchronously; see [`commit`](Self::commit).
-    pub(crate) async fn commit_async(&self, done: &[Done]) -> Result<()> {
+    pub(crate) async fn commit_async(&self, done: &[PartitionOffset]) -> Result<()> {
         let mut there = Vec::with_capacity(done.len());
         for done in done {
-            if is_there(until_durable(done.partition.log(), done.offset).await)? {
+            if topic_exists(until_durable(done.partition.log(), done.offset).await)? {
                 there.push(done);
             }
         }
@@ -71,15 +71,18 @@ impl Committer {
     }
 }
 
-pub(super) fn commits(done: &[&Done]) -> Vec<Commit> {
-    let commit =
-        |done: &&Done| Commit { topic: done.topic, partition: done.partition.name().partition, offset: done.offset };
+pub(super) fn commits(done: &[&PartitionOffset]) -> Vec<Commit> {
+    let commit = |done: &&PartitionOffset| Commit {
+        topic: done.topic,
+        partition: done.partition.name().partition,
+        offset: done.offset,
+    };
     done.iter().map(commit).collect()
 }
 
 /// Maps the result of an fsync to whether the topic still exists. A deleted topic needs no commit and must not fail the
 /// commit of other topics.
-fn is_there(synced: Result<()>) -> Result<bool> {
+fn topic_exists(synced: Result<()>) -> Result<bool> {
     match synced {
         Err(Error::TopicDeleted { .. }) => Ok(false),
         synced => synced.map(|()| true),

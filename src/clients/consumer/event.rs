@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::clients::consumer::batch::Batch;
-use crate::clients::consumer::commit::{Committer, Done};
+use crate::clients::consumer::commit::{Committer, PartitionOffset};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicName, TopicPartition};
 
@@ -66,11 +66,11 @@ pub enum Event<'a> {
 #[must_use = "dropping this value releases the partitions without committing"]
 pub struct Revoked {
     committer: Committer,
-    left: Vec<Done>,
+    left: Vec<PartitionOffset>,
 }
 
 impl Revoked {
-    pub(crate) fn new(committer: Committer, left: Vec<Done>) -> Self {
+    pub(crate) fn new(committer: Committer, left: Vec<PartitionOffset>) -> Self {
         Self { committer, left }
     }
 
@@ -105,7 +105,7 @@ impl Revoked {
     /// - [`Error::Evicted`] if the consumer has been evicted.
     /// - The other errors of [`Batch::commit`](crate::Batch::commit).
     pub fn commit(&self, partition: &TopicPartition, offset: Offset) -> Result<()> {
-        self.committer.commit(&[self.done(partition, offset)?])
+        self.committer.commit(&[self.prepare_commit(partition, offset)?])
     }
 
     /// Commits `offset` for one partition asynchronously; see [`commit`](Self::commit). If the future is cancelled, the
@@ -114,22 +114,22 @@ impl Revoked {
     /// # Errors
     /// Returns the same errors as [`commit`](Self::commit).
     pub async fn commit_async(&self, partition: &TopicPartition, offset: Offset) -> Result<()> {
-        self.committer.commit_async(&[self.done(partition, offset)?]).await
+        self.committer.commit_async(&[self.prepare_commit(partition, offset)?]).await
     }
 
-    fn done(&self, partition: &TopicPartition, offset: Offset) -> Result<Done> {
+    fn prepare_commit(&self, partition: &TopicPartition, offset: Offset) -> Result<PartitionOffset> {
         let left = self.left.iter().find(|left| left.partition.name() == partition);
         let left = left.ok_or_else(|| Error::NotAssigned { partition: partition.clone() })?;
         if offset > left.offset {
             return Err(Error::CommitAhead { partition: partition.clone(), offset, position: left.offset });
         }
-        Ok(Done { offset, ..left.clone() })
+        Ok(PartitionOffset { offset, ..left.clone() })
     }
 }
 
 impl Drop for Revoked {
     fn drop(&mut self) {
-        let places: Vec<_> = self.left.iter().map(Done::place).collect();
+        let places: Vec<_> = self.left.iter().map(PartitionOffset::partition_key).collect();
         self.committer.member.release(&places);
     }
 }

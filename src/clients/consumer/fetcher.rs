@@ -5,13 +5,13 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::broker::auth::quota::{Limiter, Measure, Meter};
+use crate::broker::auth::quota::{Meter, QuotaManager, QuotaType};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
-use crate::clients::consumer::commit::Done;
+use crate::clients::consumer::commit::PartitionOffset;
 use crate::common::config::{Start, Visibility};
-use crate::common::error::{Damage, Error, Result};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::{RawHeaders, RecordView};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 use crate::log::isolation::IsolationLevel;
@@ -39,9 +39,9 @@ pub(crate) struct Fetcher {
     coordinator: Option<Arc<dyn TransactionCoordinator>>,
     /// Index in `assigned` of the next partition to read (round-robin).
     turn: usize,
-    batches: Vec<Lent>,
+    batches: Vec<FetchedBatch>,
     entries: Vec<Entry>,
-    skipped: Vec<Damage>,
+    skipped: Vec<Corruption>,
     /// Indexes in `assigned` of the partitions whose positions the last fetch advanced.
     touched: BTreeSet<usize>,
 }
@@ -64,7 +64,7 @@ struct Assigned {
 }
 
 /// A record batch that the current poll result borrows from.
-struct Lent {
+struct FetchedBatch {
     fetched: Fetched,
     /// Index of the batch's partition in `assigned`.
     from: usize,
@@ -78,18 +78,18 @@ struct Entry {
     timestamp: Timestamp,
     batch: u32,
     headers_count: u32,
-    key: Place,
-    value: Place,
-    headers: Place,
+    key: ByteRange,
+    value: ByteRange,
+    headers: ByteRange,
 }
 
 /// A record that outlives its poll. It keeps its segment memory-mapped until it is dropped.
-pub(crate) struct Held {
+pub(crate) struct PinnedRecord {
     fetched: Fetched,
     entry: Entry,
 }
 
-impl Held {
+impl PinnedRecord {
     pub(crate) fn record(&self) -> RecordView<'_> {
         self.entry.view(self.fetched.bytes())
     }
@@ -110,15 +110,15 @@ impl Entry {
 
 /// A byte range within a batch.
 #[derive(Clone, Copy)]
-struct Place {
+struct ByteRange {
     start: u32,
     len: u32,
 }
 
 /// The range that represents a null key or value.
-const NULL: Place = Place { start: u32::MAX, len: 0 };
+const NULL: ByteRange = ByteRange { start: u32::MAX, len: 0 };
 
-impl Place {
+impl ByteRange {
     fn of(part: Option<&[u8]>, whole: &[u8]) -> Self {
         let Some(part) = part else { return NULL };
         // Both addresses are within one batch, which is at most 1 GiB, so the difference fits in a `u32`.
@@ -136,7 +136,7 @@ impl Assigned {
     /// Returns whether the partition can be read now, that is, it is neither paused nor throttled.
     fn is_due(&mut self) -> Result<bool> {
         self.topic.check_open()?;
-        Ok(!self.is_paused && self.meter.left()?.is_zero())
+        Ok(!self.is_paused && self.meter.throttle_time()?.is_zero())
     }
 
     /// Returns the next batch that the isolation level allows.
@@ -151,13 +151,13 @@ impl Assigned {
     /// Returns `None` if no open transaction blocks the reader. Otherwise returns whether that transaction may have
     /// ended.
     fn blocked_has_news(&self) -> Option<bool> {
-        self.filter.as_ref()?.blocked_has_news(self.partition.log(), &self.cursor)
+        self.filter.as_ref()?.can_unblock(self.partition.log(), &self.cursor)
     }
 
     /// Advances the position past records that retention deleted, if they were only transaction markers and aborted
     /// records. Returns whether the position moved.
     #[cold]
-    fn pass_released(&mut self) -> bool {
+    fn skip_released(&mut self) -> bool {
         let next = self.partition.transactions().skip_released(self.position);
         let has_moved = next > self.position;
         if has_moved {
@@ -169,7 +169,7 @@ impl Assigned {
 
     /// Adds the bytes read to the partition's metrics. Called once per poll, because other consumers contend for the
     /// counter.
-    fn tell_read(&mut self) {
+    fn record_bytes_read(&mut self) {
         if self.read > 0 {
             self.partition.count_read(std::mem::take(&mut self.read));
         }
@@ -204,7 +204,7 @@ impl Fetcher {
         let offset = log.offset_of(start, self.visibility)?;
         match (&self.coordinator, start) {
             (Some(coordinator), Start::Latest | Start::Timestamp(_)) => {
-                Ok(coordinator.last_stable_offset(log.place(), offset)?.max(log.start()))
+                Ok(coordinator.last_stable_offset(log.partition_key(), offset)?.max(log.start()))
             }
             _ => Ok(offset),
         }
@@ -214,7 +214,7 @@ impl Fetcher {
     pub(crate) fn assign(&mut self, topic: &Topic, partition: PartitionId, position: Offset) -> Result<()> {
         let partition = Arc::clone(topic.partition(partition)?);
         let cursor = Cursor::new(Arc::clone(partition.log()), position);
-        let (topic, meter) = (topic.clone(), topic.meter(Measure::Fetch));
+        let (topic, meter) = (topic.clone(), topic.meter(QuotaType::Fetch));
         let filter = (self.isolation_level == IsolationLevel::ReadCommitted)
             .then(|| Box::new(ReadCommittedFilter::new(self.coordinator.clone())));
         let assigned =
@@ -233,7 +233,7 @@ impl Fetcher {
 
     /// Removes the partitions selected by `is_theirs` and returns their positions. The last fetch must have been
     /// released with [`release_fetched`](Self::release_fetched).
-    pub(crate) fn unassign(&mut self, is_theirs: impl Fn(TopicId, PartitionId) -> bool) -> Vec<Done> {
+    pub(crate) fn unassign(&mut self, is_theirs: impl Fn(TopicId, PartitionId) -> bool) -> Vec<PartitionOffset> {
         debug_assert!(
             self.batches.is_empty(),
             "partitions unassigned while {} fetched batches are still held",
@@ -246,7 +246,7 @@ impl Fetcher {
         });
         self.assigned = kept;
         self.turn = 0;
-        let left = |Assigned { topic, partition, position, .. }: Assigned| Done {
+        let left = |Assigned { topic, partition, position, .. }: Assigned| PartitionOffset {
             topic: topic.id(),
             partition,
             offset: position,
@@ -255,7 +255,7 @@ impl Fetcher {
     }
 
     /// Releases the batches of the last fetch.
-    pub(crate) fn take_back(&mut self) {
+    pub(crate) fn release_fetched(&mut self) {
         self.batches.clear();
         self.entries.clear();
         self.skipped.clear();
@@ -267,12 +267,12 @@ impl Fetcher {
     }
 
     /// Returns the assigned partitions, so that the consumer can wait for their notifications.
-    pub(crate) fn news(&self) -> Vec<Arc<Partition>> {
+    pub(crate) fn partitions(&self) -> Vec<Arc<Partition>> {
         self.assigned.iter().map(|assigned| Arc::clone(&assigned.partition)).collect()
     }
 
     /// Returns whether a fetch may find records or report that a topic is closed.
-    pub(crate) fn has_news(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         let has_next = |assigned: &Assigned| match assigned.partition.log() {
             _ if let Some(has_news) = assigned.blocked_has_news() => has_news,
             log if log.remote().is_some() => assigned.rest.is_some() || assigned.cursor.has_received(),
@@ -280,16 +280,16 @@ impl Fetcher {
         };
         self.assigned.iter().any(|assigned| {
             let is_closed = || assigned.topic.check_open().is_err();
-            let may_be_read = || !assigned.is_paused && assigned.meter.left_as_seen().is_zero();
+            let may_be_read = || !assigned.is_paused && assigned.meter.cached_throttle_time().is_zero();
             (has_next(assigned) && may_be_read()) || is_closed()
         })
     }
 
     /// Schedules a notification from `limiter` after `left`. An async task has no other timer for the end of a
     /// throttle.
-    pub(crate) fn wake_after(&self, left: Duration, limiter: &Arc<Limiter>) {
+    pub(crate) fn wake_after(&self, left: Duration, limiter: &Arc<QuotaManager>) {
         let Some(home) = self.assigned.first().map(|assigned| assigned.topic.home()) else { return };
-        let limiter: Weak<Limiter> = Arc::downgrade(limiter);
+        let limiter: Weak<QuotaManager> = Arc::downgrade(limiter);
         if home.fs.allows_threads() {
             // If the timer thread cannot start, the next notification wakes the task instead.
             let _ = home.lingerer.submit_at(Deadline::after(left), limiter);
@@ -298,8 +298,8 @@ impl Fetcher {
 
     /// Returns the quota manager and remaining throttle time of the unpaused partition whose throttle ends first, or
     /// `None` if no partition is throttled.
-    pub(crate) fn throttled(&self) -> Option<(&Arc<Limiter>, Duration)> {
-        let left = |assigned: &Assigned| assigned.meter.left_as_seen();
+    pub(crate) fn throttled(&self) -> Option<(&Arc<QuotaManager>, Duration)> {
+        let left = |assigned: &Assigned| assigned.meter.cached_throttle_time();
         let throttled = self.assigned.iter().filter(|assigned| !assigned.is_paused && !left(assigned).is_zero());
         throttled.map(|assigned| (assigned.meter.limiter(), left(assigned))).min_by_key(|(_, left)| *left)
     }
@@ -307,14 +307,14 @@ impl Fetcher {
     /// Fetches the next records into `batches` and `entries`, and advances the positions. Returns whether it found
     /// records or skipped corruption.
     pub(crate) fn fetch(&mut self) -> Result<bool> {
-        self.take_back();
+        self.release_fetched();
         let mut bytes = 0;
         for _ in 0..self.assigned.len() {
             let at = self.turn;
             self.turn = (self.turn + 1) % self.assigned.len();
             let is_due = self.assigned[at].is_due();
             let fetched = is_due.and_then(|is_due| if is_due { self.fetch_from(at, &mut bytes) } else { Ok(()) });
-            self.assigned[at].tell_read();
+            self.assigned[at].record_bytes_read();
             if let Err(error) = fetched {
                 // Return the records of other partitions first. The next fetch starts at this partition and hits the
                 // error again.
@@ -358,7 +358,7 @@ impl Fetcher {
                         self.skipped.push(damage);
                         self.touched.insert(at);
                     }
-                    if matches!(fetched, Err(Error::OffsetOutOfRange { .. })) && assigned.pass_released() {
+                    if matches!(fetched, Err(Error::OffsetOutOfRange { .. })) && assigned.skip_released() {
                         continue;
                     }
                     match fetched? {
@@ -377,7 +377,7 @@ impl Fetcher {
             };
             let room = self.limits.records - self.entries.len();
             let (batch, lent) = (self.batches.len() as u32, self.entries.len());
-            match lend(assigned, &mut fetched, batch, room, &mut self.entries) {
+            match index_records(assigned, &mut fetched, batch, room, &mut self.entries) {
                 Ok(()) => {}
                 Err(error) => {
                     // The position has not moved, so the next poll reports the error again.
@@ -394,7 +394,7 @@ impl Fetcher {
             if assigned.position < fetched.end_offset() {
                 assigned.rest = Some(fetched.clone());
             }
-            self.batches.push(Lent { fetched, from: at });
+            self.batches.push(FetchedBatch { fetched, from: at });
         }
         Ok(())
     }
@@ -406,7 +406,7 @@ impl Fetcher {
 
     /// Returns the total size of the batches in the last fetch.
     #[cfg(feature = "dashboard")]
-    pub(crate) fn lent_bytes(&self) -> usize {
+    pub(crate) fn fetched_bytes(&self) -> usize {
         self.batches.iter().map(|lent| lent.fetched.len()).sum()
     }
 
@@ -419,21 +419,21 @@ impl Fetcher {
     }
 
     /// Pins the record at `index` in the last fetch, so that it stays valid after the next fetch.
-    pub(crate) fn hold(&self, index: usize) -> Option<Held> {
+    pub(crate) fn hold(&self, index: usize) -> Option<PinnedRecord> {
         let entry = *self.entries.get(index)?;
-        Some(Held { fetched: self.batches[entry.batch as usize].fetched.clone(), entry })
+        Some(PinnedRecord { fetched: self.batches[entry.batch as usize].fetched.clone(), entry })
     }
 
     /// Returns the corrupt ranges that the last fetch skipped.
-    pub(crate) fn skipped(&self) -> &[Damage] {
+    pub(crate) fn skipped(&self) -> &[Corruption] {
         &self.skipped
     }
 
     /// Returns the new position of each partition in which the last fetch returned or skipped records.
-    pub(crate) fn lent(&self) -> Vec<Done> {
+    pub(crate) fn fetched_offsets(&self) -> Vec<PartitionOffset> {
         let lent = self.touched.iter().map(|at| {
             let Assigned { topic, partition, position, .. } = &self.assigned[*at];
-            Done { topic: topic.id(), partition: Arc::clone(partition), offset: *position }
+            PartitionOffset { topic: topic.id(), partition: Arc::clone(partition), offset: *position }
         });
         lent.collect()
     }
@@ -448,7 +448,7 @@ impl Fetcher {
 
     /// Rewinds a partition to an offset that was read earlier. If retention has deleted that offset, the next fetch
     /// fails.
-    pub(crate) fn turn_back(&mut self, place: TopicIdPartition, offset: Offset) {
+    pub(crate) fn rewind_to(&mut self, place: TopicIdPartition, offset: Offset) {
         let place_of = |assigned: &Assigned| (assigned.topic.id(), assigned.partition.name().partition);
         if let Some(assigned) = self.assigned.iter_mut().find(|assigned| place_of(assigned) == place)
             && assigned.position != offset
@@ -496,7 +496,7 @@ impl Fetcher {
     ///
     /// # Errors
     /// Returns [`Error::NotAssigned`], [`Error::CommitAhead`] or [`Error::OffsetOutOfRange`].
-    pub(crate) fn done(&self, partition: &TopicPartition, offset: Offset) -> Result<Done> {
+    pub(crate) fn prepare_commit(&self, partition: &TopicPartition, offset: Offset) -> Result<PartitionOffset> {
         let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
         let position = assigned.position;
         if offset > position {
@@ -506,20 +506,20 @@ impl Fetcher {
         let is_deleted = offset < log.start();
         let offset = if is_deleted { assigned.partition.transactions().skip_released(offset) } else { offset };
         let offset = log.check_offset(offset)?;
-        Ok(Done { topic: assigned.topic.id(), partition: Arc::clone(&assigned.partition), offset })
+        Ok(PartitionOffset { topic: assigned.topic.id(), partition: Arc::clone(&assigned.partition), offset })
     }
 
     /// Checks that the position of each partition selected by `is_meant` is within its log.
     ///
     /// # Errors
     /// Returns [`Error::OffsetOutOfRange`] for the first position that is not.
-    pub(crate) fn check_begun(&self, is_meant: impl Fn(&TopicPartition) -> bool) -> Result<()> {
+    pub(crate) fn check_positions(&self, is_meant: impl Fn(&TopicPartition) -> bool) -> Result<()> {
         let mut meant = self.assigned.iter().filter(|assigned| is_meant(assigned.partition.name()));
         meant.try_for_each(|assigned| assigned.partition.log().check_offset(assigned.position).map(drop))
     }
 
     /// Returns the topic ID and partition number of each assigned partition.
-    pub(crate) fn places(&self) -> BTreeSet<TopicIdPartition> {
+    pub(crate) fn partition_keys(&self) -> BTreeSet<TopicIdPartition> {
         self.assigned.iter().map(|assigned| (assigned.topic.id(), assigned.partition.name().partition)).collect()
     }
 
@@ -562,7 +562,7 @@ impl Fetcher {
     }
 
     /// Rewinds the positions, so that the next poll returns the records of the last fetch again.
-    pub(crate) fn lend_again(&mut self) {
+    pub(crate) fn rewind_last_fetch(&mut self) {
         // Iterate in reverse, so that each partition ends up at the offset of its first record.
         for entry in self.entries.iter().rev() {
             let assigned = &mut self.assigned[self.batches[entry.batch as usize].from];
@@ -581,7 +581,7 @@ fn not_assigned(partition: &TopicPartition) -> Error {
 
 /// Adds up to `room` records of the batch to `entries`, starting at the partition's position, and advances the position
 /// past them.
-fn lend(
+fn index_records(
     assigned: &mut Assigned,
     fetched: &mut Fetched,
     batch: u32,
@@ -606,9 +606,9 @@ fn lend(
             timestamp: record.timestamp,
             batch,
             headers_count: record.headers.count,
-            key: Place::of(record.key, whole),
-            value: Place::of(record.value, whole),
-            headers: Place::of(Some(record.headers.bytes), whole),
+            key: ByteRange::of(record.key, whole),
+            value: ByteRange::of(record.value, whole),
+            headers: ByteRange::of(Some(record.headers.bytes), whole),
         });
         assigned.position = record.offset + 1;
     }

@@ -23,19 +23,19 @@ use std::time::Duration;
 pub use batch::{Batch, ConsumerRecord, Records};
 pub use builder::ConsumerBuilder;
 pub use event::{Event, Revoked};
-pub use keyed::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, Stop};
+pub use keyed::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, StopHandle};
 
-use crate::broker::auth::caller::Permit;
+use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::Groups;
-use crate::broker::group::membership::Part;
+use crate::broker::group::GroupCoordinator;
+use crate::broker::group::membership::Membership;
 use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::clients::consumer::builder::GroupSpec;
-use crate::clients::consumer::commit::{Committer, Done};
+use crate::clients::consumer::commit::{Committer, PartitionOffset};
 use crate::clients::consumer::fetcher::Fetcher;
 use crate::clients::consumer::subscription::Subscription;
 use crate::common::config::Start;
@@ -89,11 +89,11 @@ pub struct Consumer {
     fetcher: Fetcher,
     subscription: Subscription,
     /// Cached authorization to read the named topics and the group.
-    permit: Permit,
+    permit: CachedAuthorization,
     start: Start,
     /// The broker's topic registry. `None` for a consumer created with `Topic::consumer`.
     registry: Option<Arc<Registry>>,
-    joined: Option<Joined>,
+    joined: Option<JoinedGroup>,
     /// Partitions that are assigned to this consumer but have no position yet.
     granted: Vec<TopicIdPartition>,
     /// Assignment changes that have not been returned as events yet.
@@ -101,9 +101,9 @@ pub struct Consumer {
 }
 
 /// A consumer's group membership and the state that goes with it.
-struct Joined {
+struct JoinedGroup {
     /// The group coordinator, kept alive for as long as it has members.
-    groups: Arc<Groups>,
+    groups: Arc<GroupCoordinator>,
     spec: GroupSpec,
     committer: Committer,
     generation: u32,
@@ -119,15 +119,15 @@ enum Change {
     Unopened(TopicName, Error),
 }
 
-impl Joined {
-    fn member(&self) -> &Arc<Part> {
+impl JoinedGroup {
+    fn member(&self) -> &Arc<Membership> {
         &self.committer.member
     }
 
     /// Returns the group's earlier positions in partitions without a committed offset, as far as this broker knows
     /// them.
     fn resume_points(&self) -> ResumePoints {
-        let offsets = self.groups.offsets_to_look_at().ok().flatten();
+        let offsets = self.groups.read_only_offsets().ok().flatten();
         offsets.map(|offsets| offsets.resume_points(&self.spec.name)).unwrap_or_default()
     }
 
@@ -162,10 +162,10 @@ impl Joined {
         });
         // In a cluster, the coordinator records the start offset when the member reports it. As with a commit, the
         // records before that offset must be fsynced first.
-        if let Part::Here(member) = &**self.member()
+        if let Membership::Local(member) = &**self.member()
             && topic.partition(place.1)?.log().sync_to(offset).is_ok()
         {
-            member.offsets().note_start(&self.spec.name, place, offset);
+            member.offsets().record_start(&self.spec.name, place, offset);
         }
         Ok(offset)
     }
@@ -174,7 +174,7 @@ impl Joined {
         if !offsets.is_empty() {
             let partition = TopicPartition { topic: topic.name().clone(), partition: place.1 };
             let (group, count) = (self.spec.name.clone(), offsets.end - offsets.start);
-            topic.home().alerts.tell(Alert::RecordsSkipped { group, partition, offsets, count, reason });
+            topic.home().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
         }
     }
 }
@@ -206,7 +206,7 @@ impl Consumer {
                 let groups = Arc::clone(broker.all_groups());
                 let member = groups.join(&spec.name, spec.join(subscription.ids()))?;
                 let committer = Committer { member, acks: commit_acks, permit: permit.clone() };
-                Some(Joined { groups, spec, committer, generation: 0, seen: 0 })
+                Some(JoinedGroup { groups, spec, committer, generation: 0, seen: 0 })
             }
             _ => None,
         };
@@ -226,12 +226,12 @@ impl Consumer {
             changes: VecDeque::new(),
         };
         if consumer.joined.is_none() {
-            consumer.read_all();
+            consumer.assign_all_partitions();
         }
-        consumer.take_up()?;
+        consumer.update_assignment()?;
         if matches!(start, Start::Offset(_)) {
             // Where the group has committed, `start` does not count.
-            consumer.fetcher.check_begun(|partition| consumer.committed(partition).is_none())?;
+            consumer.fetcher.check_positions(|partition| consumer.committed(partition).is_none())?;
         }
         Ok(consumer)
     }
@@ -260,7 +260,7 @@ impl Consumer {
     pub fn poll(&mut self, timeout: Duration) -> Result<Option<Batch<'_>>> {
         let deadline = Deadline::after(timeout);
         loop {
-            self.settle()?;
+            self.update_until_stable()?;
             if self.fetch()? {
                 break;
             }
@@ -304,7 +304,7 @@ impl Consumer {
     /// Returns the same errors as [`poll`](Self::poll).
     pub async fn poll_async(&mut self) -> Result<Batch<'_>> {
         loop {
-            self.settle()?;
+            self.update_until_stable()?;
             if self.fetch()? {
                 break;
             }
@@ -337,12 +337,12 @@ impl Consumer {
     /// Fetches the next records without blocking. Returns whether there were any.
     fn fetch(&mut self) -> Result<bool> {
         let found = self.fetcher.fetch();
-        self.unless_gone(found)
+        self.ignore_deleted_topic(found)
     }
 
     /// Treats `TopicDeleted` as an empty fetch if the consumer has a registry. The next refresh drops the deleted
     /// topic, and other topics may remain.
-    fn unless_gone(&self, found: Result<bool>) -> Result<bool> {
+    fn ignore_deleted_topic(&self, found: Result<bool>) -> Result<bool> {
         match found {
             Err(Error::TopicDeleted { .. }) if self.registry.is_some() => Ok(false),
             found => found,
@@ -352,7 +352,7 @@ impl Consumer {
     /// Updates the assignment and returns the first pending event. An error from the update is returned only after all
     /// pending events; the next update runs into it again.
     fn next_change(&mut self) -> Result<Option<Event<'static>>> {
-        let taken_up = self.take_up();
+        let taken_up = self.update_assignment();
         match self.changes.pop_front() {
             Some(Change::Assigned(partitions)) => Ok(Some(Event::Assigned(partitions))),
             Some(Change::Revoked(revoked)) => Ok(Some(Event::Revoked(revoked))),
@@ -364,9 +364,9 @@ impl Consumer {
 
     /// Updates the assignment and discards the events. Repeats until nothing changes, because releasing one partition
     /// can make the group assign another.
-    fn settle(&mut self) -> Result<()> {
+    fn update_until_stable(&mut self) -> Result<()> {
         loop {
-            self.take_up()?;
+            self.update_assignment()?;
             if self.changes.is_empty() {
                 return Ok(());
             }
@@ -377,32 +377,32 @@ impl Consumer {
 
     /// Releases the last fetched batch, then synchronizes the subscription and the assignment with the topic registry
     /// and the group.
-    fn take_up(&mut self) -> Result<()> {
-        self.fetcher.take_back();
+    fn update_assignment(&mut self) -> Result<()> {
+        self.fetcher.release_fetched();
         self.permit.check()?;
         if let Some(registry) = &self.registry
             && self.subscription.refresh(registry)?
         {
-            let gone = self.drop_gone();
+            let gone = self.unassign_removed_topics();
             match &self.joined {
                 Some(joined) => {
                     let told = joined.member().subscribe(self.subscription.ids());
                     // The group accepts the release of these partitions only after it has the new subscription.
                     joined.member().release(&gone);
-                    self.subscribed(told)?;
+                    self.check_subscribe_result(told)?;
                 }
-                None => self.read_all(),
+                None => self.assign_all_partitions(),
             }
         }
-        let unopened = self.subscription.take_untold().into_iter();
+        let unopened = self.subscription.take_unreported().into_iter();
         self.changes.extend(unopened.map(|(topic, error)| Change::Unopened(topic, error)));
-        self.subscription.check_left()?;
-        self.listen_to_group()?;
-        self.place_granted()
+        self.subscription.check_topics_remain()?;
+        self.sync_with_group()?;
+        self.init_positions()
     }
 
     /// Checks the result of a subscription update. Ignores an eviction, which the next group sync detects and handles.
-    fn subscribed(&self, told: Result<()>) -> Result<()> {
+    fn check_subscribe_result(&self, told: Result<()>) -> Result<()> {
         match told {
             Err(Error::Evicted { .. }) | Ok(()) => Ok(()),
             Err(error) => Err(error),
@@ -410,20 +410,20 @@ impl Consumer {
     }
 
     /// Unassigns the partitions of topics that are no longer in the subscription, and returns them.
-    fn drop_gone(&mut self) -> Vec<TopicIdPartition> {
+    fn unassign_removed_topics(&mut self) -> Vec<TopicIdPartition> {
         let subscription = &self.subscription;
         let mut gone: Vec<_> = self.granted.extract_if(.., |(topic, _)| subscription.topic(*topic).is_none()).collect();
         let left = self.fetcher.unassign(|topic, _| subscription.topic(topic).is_none());
         if !left.is_empty() {
             self.changes.push_back(Change::Lost(left.iter().map(|left| left.partition.name().clone()).collect()));
         }
-        gone.extend(left.iter().map(Done::place));
+        gone.extend(left.iter().map(PartitionOffset::partition_key));
         gone
     }
 
     /// Assigns every subscribed partition that is not assigned yet. Used by consumers without a group.
-    fn read_all(&mut self) {
-        let read = self.fetcher.places();
+    fn assign_all_partitions(&mut self) {
+        let read = self.fetcher.partition_keys();
         for topic in self.subscription.topics() {
             let places = (0..topic.partition_count()).map(|partition| (topic.id(), partition));
             self.granted.extend(places.filter(|place| !read.contains(place)));
@@ -431,7 +431,7 @@ impl Consumer {
     }
 
     /// Applies the group's latest assignments and revocations. Rejoins the group after an eviction.
-    fn listen_to_group(&mut self) -> Result<()> {
+    fn sync_with_group(&mut self) -> Result<()> {
         let Some(joined) = &mut self.joined else { return Ok(()) };
         let seen = joined.member().version();
         let Heartbeat { generation, assigned, revoke } = match joined.member().sync() {
@@ -480,12 +480,12 @@ impl Consumer {
         let joined = self.joined.as_mut().expect("only a group member can be evicted");
         let spec = joined.spec.join(self.subscription.ids());
         joined.committer.member = joined.groups.rejoin(joined.member(), spec)?;
-        self.listen_to_group()
+        self.sync_with_group()
     }
 
     /// Gives each newly assigned partition its initial position, in order. After an error, the remaining partitions are
     /// retried at the next poll.
-    fn place_granted(&mut self) -> Result<()> {
+    fn init_positions(&mut self) -> Result<()> {
         let mut assigned = Vec::new();
         let mut placed = Ok(());
         let resume_points = OnceCell::new();
@@ -521,7 +521,7 @@ impl Consumer {
             // The first fetch checks the range, so the caller can recover from an error with `seek`.
             Start::Offset(offset) => Ok(offset),
             // The partition is newer than the consumer, so all of its records count as new.
-            Start::Latest if self.subscription.is_younger(place) => Ok(log.start()),
+            Start::Latest if self.subscription.is_new_partition(place) => Ok(log.start()),
             start => self.fetcher.offset_of(partition, start),
         };
         let position = match &self.joined {
@@ -553,12 +553,12 @@ impl Consumer {
     /// Blocks until there may be records or changes. Returns `false` if the deadline passed without any.
     fn wait(&self, deadline: Deadline) -> bool {
         let waits = self.joined.as_ref().map(|joined| joined.member().wait());
-        let partitions = self.fetcher.news();
-        let news: Vec<&Notify> = self.news(&partitions).collect();
+        let partitions = self.fetcher.partitions();
+        let news: Vec<&Notify> = self.notifiers(&partitions).collect();
         let group = self.joined.as_ref().map_or_else(Deadline::never, |joined| joined.member().deadline());
         let quota = self.fetcher.throttled().map_or_else(Deadline::never, |(_, left)| Deadline::after(left));
         let has_news =
-            wait_any(&news, deadline.earlier(group).earlier(quota), || self.has_news().then_some(())).is_some();
+            wait_any(&news, deadline.earlier(group).earlier(quota), || self.is_ready().then_some(())).is_some();
         drop(waits);
         has_news || deadline.left().is_some()
     }
@@ -571,38 +571,42 @@ impl Consumer {
         if let Some((limiter, left)) = self.fetcher.throttled() {
             self.fetcher.wake_after(left, limiter);
         }
-        let partitions = self.fetcher.news();
-        let mut waiting: Vec<_> = self.news(&partitions).map(Waiting::new).collect();
+        let partitions = self.fetcher.partitions();
+        let mut waiting: Vec<_> = self.notifiers(&partitions).map(Waiting::new).collect();
         poll_fn(|cx| {
             arm_all(&mut waiting, cx.waker());
-            if self.has_news() { Poll::Ready(()) } else { Poll::Pending }
+            if self.is_ready() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
 
     /// Returns every notifier that can wake this consumer: its partitions, the group, the registry and the quota.
-    fn news<'a>(
+    fn notifiers<'a>(
         &'a self,
         partitions: &'a [Arc<crate::broker::partition::Partition>],
     ) -> impl Iterator<Item = &'a Notify> {
         let visibility = self.fetcher.visibility();
-        let group = self.joined.iter().map(|joined| joined.member().news());
+        let group = self.joined.iter().map(|joined| joined.member().changed());
         let registry = self.registry.iter().map(|registry| registry.changed());
-        let quota = self.fetcher.throttled().into_iter().map(|(limiter, _)| limiter.news());
-        partitions.iter().map(move |partition| partition.news(visibility)).chain(group).chain(registry).chain(quota)
+        let quota = self.fetcher.throttled().into_iter().map(|(limiter, _)| limiter.wakeup());
+        partitions
+            .iter()
+            .map(move |partition| partition.visibility_notify(visibility))
+            .chain(group)
+            .chain(registry)
+            .chain(quota)
     }
 
-    fn has_news(&self) -> bool {
-        self.fetcher.has_news() || self.has_changes()
+    fn is_ready(&self) -> bool {
+        self.fetcher.is_ready() || self.has_changes()
     }
 
     /// Returns whether the group or the topic registry has changed since the last update, or the broker has closed.
     fn has_changes(&self) -> bool {
         self.joined.as_ref().is_some_and(|joined| joined.member().version() != joined.seen)
-            || self
-                .registry
-                .as_ref()
-                .is_some_and(|registry| self.subscription.is_behind(registry) || registry.home().check_open().is_err())
+            || self.registry.as_ref().is_some_and(|registry| {
+                self.subscription.needs_refresh(registry) || registry.home().check_open().is_err()
+            })
     }
 
     /// Sets the position in a partition, so that the next poll starts at `offset`. Does not commit.
@@ -692,7 +696,7 @@ impl Consumer {
     ///
     /// Also returns the errors of [`Batch::commit`].
     pub fn commit_offsets(&self, offsets: impl IntoIterator<Item = (TopicPartition, Offset)>) -> Result<()> {
-        let (committer, done) = self.done(offsets)?;
+        let (committer, done) = self.prepare_commit(offsets)?;
         committer.commit(&done)
     }
 
@@ -705,13 +709,17 @@ impl Consumer {
         &self,
         offsets: impl IntoIterator<Item = (TopicPartition, Offset)>,
     ) -> Result<()> {
-        let (committer, done) = self.done(offsets)?;
+        let (committer, done) = self.prepare_commit(offsets)?;
         committer.commit_async(&done).await
     }
 
-    fn done(&self, offsets: impl IntoIterator<Item = (TopicPartition, Offset)>) -> Result<(&Committer, Vec<Done>)> {
+    fn prepare_commit(
+        &self,
+        offsets: impl IntoIterator<Item = (TopicPartition, Offset)>,
+    ) -> Result<(&Committer, Vec<PartitionOffset>)> {
         let joined = self.joined.as_ref().ok_or(Error::NoGroup)?;
-        let done: Result<_> = offsets.into_iter().map(|(name, offset)| self.fetcher.done(&name, offset)).collect();
+        let done: Result<_> =
+            offsets.into_iter().map(|(name, offset)| self.fetcher.prepare_commit(&name, offset)).collect();
         Ok((&joined.committer, done?))
     }
 
@@ -747,8 +755,15 @@ impl Consumer {
     ///
     /// The consumer keeps reading its other topics and retries these every 10 s. [`poll_event`](Self::poll_event)
     /// reports each one once.
-    pub fn unopened(&self) -> impl Iterator<Item = (&TopicName, &Error)> {
+    #[doc(alias = "unopened")]
+    pub fn unavailable_topics(&self) -> impl Iterator<Item = (&TopicName, &Error)> {
         self.subscription.unopened()
+    }
+
+    /// The former name of [`unavailable_topics`](Self::unavailable_topics).
+    #[doc(hidden)]
+    pub fn unopened(&self) -> impl Iterator<Item = (&TopicName, &Error)> {
+        self.unavailable_topics()
     }
 
     /// Returns the group's name, or `None` if the consumer has no group.
@@ -771,9 +786,9 @@ impl Consumer {
     }
 
     /// Returns the committer and the offsets that would commit the current batch.
-    fn committer(&self) -> Result<(&Committer, Vec<Done>)> {
+    fn committer(&self) -> Result<(&Committer, Vec<PartitionOffset>)> {
         let joined = self.joined.as_ref().ok_or(Error::NoGroup)?;
-        Ok((&joined.committer, self.fetcher.lent()))
+        Ok((&joined.committer, self.fetcher.fetched_offsets()))
     }
 }
 
@@ -787,7 +802,8 @@ impl Drop for Consumer {
         {
             // This fails only for an evicted member, which has nothing to release.
             let _ = joined.member().subscribe(BTreeSet::new());
-            let places: Vec<_> = self.fetcher.places().into_iter().chain(self.granted.iter().copied()).collect();
+            let places: Vec<_> =
+                self.fetcher.partition_keys().into_iter().chain(self.granted.iter().copied()).collect();
             joined.member().release(&places);
         }
     }

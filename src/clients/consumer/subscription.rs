@@ -10,8 +10,8 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
+use crate::common::config::OpenMode;
 use crate::common::config::TopicConfig;
-use crate::common::config::Want;
 use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicId, TopicName};
 
@@ -38,7 +38,7 @@ pub(crate) struct Subscription {
     /// Topics that match a predicate but cannot be opened, with their errors.
     unopened: BTreeMap<TopicName, Error>,
     /// Unavailable topics that have not been reported to the consumer yet.
-    untold: Vec<(TopicName, Error)>,
+    unreported: Vec<(TopicName, Error)>,
     /// The clock uptime at which unavailable topics are retried.
     retry_at: Option<Duration>,
 }
@@ -96,7 +96,7 @@ impl Subscription {
     }
 
     /// Returns whether [`refresh`](Self::refresh) may find a change.
-    pub(crate) fn is_behind(&self, registry: &Registry) -> bool {
+    pub(crate) fn needs_refresh(&self, registry: &Registry) -> bool {
         let is_due = |at| registry.home().clock.uptime() >= at;
         self.seen != Some((registry.version(), self.caller.version())) || self.retry_at.is_some_and(is_due)
     }
@@ -110,7 +110,7 @@ impl Subscription {
         let version = (registry.version(), self.caller.version());
         let is_gone = |topic: &Topic| matches!(topic.check_open(), Err(Error::TopicDeleted { .. }));
         // A topic is marked as deleted shortly before the registry's version changes.
-        if !self.is_behind(registry) && !self.topics.iter().any(is_gone) {
+        if !self.needs_refresh(registry) && !self.topics.iter().any(is_gone) {
             return Ok(false);
         }
         // Build the new state separately. If an error left `self` half updated, the next refresh would miss the change.
@@ -121,7 +121,7 @@ impl Subscription {
                 // Skip internal topics, whose names start with two underscores.
                 let is_theirs = !name.is_internal() && self.may_read(&name);
                 if is_theirs && self.rules.iter().any(|rule| rule(&name)) {
-                    match registry.topic(&name, Want::Open, &TopicConfig::default()) {
+                    match registry.topic(&name, OpenMode::Open, &TopicConfig::default()) {
                         Ok(topic) => found.add(topic.for_caller(&self.caller)),
                         // Deleted since it was listed.
                         Err(Error::UnknownTopic { .. }) => {}
@@ -134,7 +134,7 @@ impl Subscription {
         self.seen = Some(version);
         self.topics = found.topics;
         let news = found.unopened.iter().filter(|(name, _)| !self.unopened.contains_key(*name));
-        self.untold.extend(news.map(|(name, error)| (name.clone(), error.clone())));
+        self.unreported.extend(news.map(|(name, error)| (name.clone(), error.clone())));
         self.unopened = found.unopened;
         self.retry_at = (!self.unopened.is_empty()).then(|| {
             let retry_at = registry.home().clock.uptime().saturating_add(RETRY_AFTER);
@@ -158,7 +158,7 @@ impl Subscription {
     ///
     /// # Errors
     /// Returns [`Error::TopicDeleted`] if there is no predicate and every named topic has been deleted.
-    pub(crate) fn check_left(&self) -> Result<()> {
+    pub(crate) fn check_topics_remain(&self) -> Result<()> {
         if self.has_rules() || !self.topics.is_empty() {
             return Ok(());
         }
@@ -171,8 +171,8 @@ impl Subscription {
     }
 
     /// Removes and returns the unavailable topics that have not been reported yet.
-    pub(crate) fn take_untold(&mut self) -> Vec<(TopicName, Error)> {
-        std::mem::take(&mut self.untold)
+    pub(crate) fn take_unreported(&mut self) -> Vec<(TopicName, Error)> {
+        std::mem::take(&mut self.unreported)
     }
 
     /// Returns the currently subscribed topics.
@@ -191,7 +191,7 @@ impl Subscription {
     }
 
     /// Returns whether the partition joined the subscription after the consumer was created.
-    pub(crate) fn is_younger(&self, (topic, partition): TopicIdPartition) -> bool {
+    pub(crate) fn is_new_partition(&self, (topic, partition): TopicIdPartition) -> bool {
         let was_there = |shape: &Vec<(TopicId, PartitionId)>| {
             shape.iter().any(|(known, partitions)| *known == topic && partition < *partitions)
         };
@@ -215,7 +215,7 @@ impl Named {
 }
 
 /// Returns whether `name` matches a glob pattern, where `*` matches any sequence of characters and `?` matches one.
-pub(crate) fn fits(pattern: &str, name: &str) -> bool {
+pub(crate) fn glob_matches(pattern: &str, name: &str) -> bool {
     let (pattern, name) = (pattern.as_bytes(), name.as_bytes());
     let (mut at, mut next) = (0, 0);
     // Backtracking point: after a mismatch, the last `*` consumes one more character.
@@ -270,7 +270,7 @@ mod tests {
             ("", "a", false),
             ("**", "a", true),
         ] {
-            assert_eq!(fits(pattern, name), expected, "{pattern:?} on {name:?}");
+            assert_eq!(glob_matches(pattern, name), expected, "{pattern:?} on {name:?}");
         }
     }
 }

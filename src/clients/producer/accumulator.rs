@@ -7,32 +7,32 @@ use std::time::Duration;
 
 use crate::batch::{BatchBuilder, BatchError, HEADER_LEN, encoded_len};
 use crate::broker::partition::Partition;
-use crate::broker::partition::append_request::{Completion, Submission};
-use crate::broker::partition::linger::{Holder, Lingerer};
+use crate::broker::partition::append_request::{AppendRequest, Completion};
+use crate::broker::partition::linger::{LingerTimer, PendingBatch};
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::Offset;
-use crate::log::writer::Appending;
+use crate::log::writer::EncodedBatch;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 
 /// A producer's batching settings, and the clock and timer that batching needs.
 #[derive(Clone, Debug)]
-pub(crate) struct Collecting {
+pub(crate) struct BatchingConfig {
     pub(crate) acks: Acks,
     pub(crate) linger: Duration,
     /// The size in bytes at which a batch is submitted without waiting for the linger time.
     pub(crate) batch_bytes: usize,
     pub(crate) clock: Clock,
-    pub(crate) lingerer: Arc<Lingerer>,
+    pub(crate) lingerer: Arc<LingerTimer>,
     pub(crate) allows_threads: bool,
 }
 
 /// One producer's open batch for one partition.
 pub(crate) struct Accumulator {
     partition: Arc<Partition>,
-    collecting: Collecting,
+    collecting: BatchingConfig,
     /// The open batch. The lock is held until a batch is submitted, which keeps batches in order. Lock order: take this
     /// lock before the partition's append lock, never after it.
     open: Mutex<Open>,
@@ -65,29 +65,29 @@ struct Open {
     /// Whether a callback from the linger timer is pending.
     is_scheduled: bool,
     /// Whether records were submitted, so that the partition's waiters must be notified after unlocking.
-    has_news: bool,
+    needs_notify: bool,
     /// Submitted batches whose outcome has not been collected yet. The partition's queue capacity bounds their number.
-    unsettled: Vec<Arc<Completion>>,
+    in_flight: Vec<Arc<Completion>>,
     /// The highest end offset among the batches whose outcome has been collected.
     end: Offset,
     /// The first batch error that no flush has reported yet.
-    refusal: Option<Error>,
+    first_error: Option<Error>,
 }
 
 impl Accumulator {
-    pub(crate) fn new(partition: Arc<Partition>, collecting: Collecting) -> Arc<Self> {
+    pub(crate) fn new(partition: Arc<Partition>, collecting: BatchingConfig) -> Arc<Self> {
         let open = Open {
             builder: BatchBuilder::new(),
             completion: None,
             due: None,
             is_scheduled: false,
-            has_news: false,
-            unsettled: Vec::new(),
+            needs_notify: false,
+            in_flight: Vec::new(),
             end: 0,
-            refusal: None,
+            first_error: None,
         };
         let this = Arc::new(Self { partition, collecting, open: Mutex::new(open) });
-        this.partition.add_holder(this.as_holder());
+        this.partition.register_pending_batch(this.as_holder());
         this
     }
 
@@ -96,15 +96,15 @@ impl Accumulator {
     fn with_open<R>(&self, work: impl FnOnce(&mut Open) -> R) -> R {
         let (result, has_news) = {
             let mut open = self.open.lock();
-            (work(&mut open), std::mem::take(&mut open.has_news))
+            (work(&mut open), std::mem::take(&mut open.needs_notify))
         };
         if has_news {
-            self.partition.tell();
+            self.partition.notify_waiters();
         }
         result
     }
 
-    fn as_holder(self: &Arc<Self>) -> Weak<dyn Holder> {
+    fn as_holder(self: &Arc<Self>) -> Weak<dyn PendingBatch> {
         // The annotation is needed: `downgrade` must infer `Self` before the result is coerced to a trait object.
         let weak: Weak<Self> = Arc::downgrade(self);
         weak
@@ -127,7 +127,7 @@ impl Accumulator {
         self.check_size(encoded_len(record))?;
         self.with_open(|open| {
             self.submit(open);
-            open.has_news = true;
+            open.needs_notify = true;
             let pushed = open.builder.push(record, self.collecting.clock.now());
             let appended = pushed.map_err(invalid).and_then(|_| self.append(&mut open.builder));
             open.builder.clear();
@@ -146,7 +146,7 @@ impl Accumulator {
     ) -> (Option<Offset>, Result<()>) {
         self.with_open(|open| {
             self.submit(open);
-            open.has_news = true;
+            open.needs_notify = true;
             let builder = &mut open.builder;
             let now = self.collecting.clock.now();
             let (mut numbers, mut end) = (Vec::new(), None);
@@ -191,13 +191,13 @@ impl Accumulator {
         }
         self.with_open(|open| {
             self.submit(open);
-            open.has_news = true;
+            open.needs_notify = true;
             let now = self.collecting.clock.now();
             let mut pushed = records.iter().map(|record| open.builder.push(record, now).map(drop));
             let pushed = pushed.try_for_each(|pushed| pushed).map_err(invalid);
             let appended = pushed.and_then(|()| {
                 let (count, max_timestamp) = (open.builder.count(), open.builder.max_timestamp());
-                self.partition.append_at(expected, Appending { bytes: open.builder.seal(), count, max_timestamp })
+                self.partition.append_at(expected, EncodedBatch { bytes: open.builder.seal(), count, max_timestamp })
             });
             open.builder.clear();
             appended
@@ -206,7 +206,7 @@ impl Accumulator {
 
     fn append(&self, builder: &mut BatchBuilder) -> Result<Offset> {
         let (count, max_timestamp) = (builder.count(), builder.max_timestamp());
-        self.partition.append(Appending { bytes: builder.seal(), count, max_timestamp })
+        self.partition.append(EncodedBatch { bytes: builder.seal(), count, max_timestamp })
     }
 
     /// Adds a record to the open batch, and submits the batch if it is full.
@@ -276,12 +276,12 @@ impl Accumulator {
         if let Some(buffer) = self.partition.buffer() {
             open.builder.reuse(buffer);
         }
-        open.settle();
-        open.unsettled.push(Arc::clone(&completion));
-        open.has_news = true;
-        self.partition.submit(Submission { bytes, count, max_timestamp, completion });
+        open.collect_completed();
+        open.in_flight.push(Arc::clone(&completion));
+        open.needs_notify = true;
+        self.partition.submit(AppendRequest { bytes, count, max_timestamp, completion });
         if self.collecting.acks != Acks::Appended && self.collecting.allows_threads {
-            self.partition.hurry_disk();
+            self.partition.request_flush();
         }
     }
 
@@ -292,13 +292,13 @@ impl Accumulator {
     pub(crate) fn flush(&self, deadline: Deadline, timeout: Duration) -> Result<()> {
         let unsettled = self.with_open(|open| {
             self.submit(open);
-            open.unsettled.clone()
+            open.in_flight.clone()
         });
         let appended = unsettled.iter().all(|batch| batch.done().wait(deadline, || batch.end()).is_some());
         let (refusal, end) = {
             let mut open = self.open.lock();
-            open.settle();
-            (open.refusal.take(), open.end)
+            open.collect_completed();
+            (open.first_error.take(), open.end)
         };
         // Wait for the acks of the appended batches even if other batches were rejected.
         self.partition.wait_for(self.collecting.acks, end)?;
@@ -316,7 +316,7 @@ impl Accumulator {
     pub(crate) fn receipts(self: &Arc<Self>) -> Vec<Receipt> {
         let unsettled = self.with_open(|open| {
             self.submit(open);
-            open.unsettled.clone()
+            open.in_flight.clone()
         });
         let receipt =
             |completion| Receipt { accumulator: Arc::clone(self), completion, index: 0, acks: self.collecting.acks };
@@ -326,8 +326,8 @@ impl Accumulator {
 
 impl Open {
     /// Removes the completed batches from `in_flight`, recording their end offset or their error.
-    fn settle(&mut self) {
-        let Self { unsettled, end, refusal, .. } = self;
+    fn collect_completed(&mut self) {
+        let Self { in_flight: unsettled, end, first_error: refusal, .. } = self;
         unsettled.retain(|batch| match batch.end() {
             None => true,
             Some(Ok(batch_end)) => {
@@ -342,8 +342,8 @@ impl Open {
     }
 }
 
-impl Holder for Accumulator {
-    fn submit_held(&self) {
+impl PendingBatch for Accumulator {
+    fn submit_now(&self) {
         self.submit_now();
     }
 

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use crate::batch::{BatchBuilder, BatchView, HEADER_LEN, encoded_len};
 use crate::broker::partition::append_request::Completion;
-use crate::broker::partition::atomic_batch::{ATOMIC_BYTES_MAX, Parcel};
-use crate::broker::partition::replication::Place;
-use crate::broker::topic::context::Home;
+use crate::broker::partition::atomic_batch::{ATOMIC_BYTES_MAX, PartitionBatch};
+use crate::broker::partition::replication::PartitionKey;
+use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::Producer;
 use crate::common::error::{Error, Result};
@@ -47,9 +47,9 @@ pub struct AtomicBatch {
     /// The topics that the batch writes to. They all belong to one broker.
     topics: BTreeMap<TopicId, Topic>,
     /// Sealed partition batches, in order within each partition.
-    parcels: Vec<Parcel>,
+    parcels: Vec<PartitionBatch>,
     /// The batch that is still being filled for each partition.
-    open: BTreeMap<Place, BatchBuilder>,
+    open: BTreeMap<PartitionKey, BatchBuilder>,
     /// The total encoded size of all batches.
     bytes: usize,
 }
@@ -86,15 +86,15 @@ impl AtomicBatch {
         let id = producer.topic.id();
         if !self.topics.contains_key(&id) {
             // Records without a key share one partition within an atomic batch. The next batch uses the next partition.
-            producer.unstick();
+            producer.advance_sticky_partition();
         }
         let topic = &producer.topic;
         topic.home().replication.get().ok_or(NO_CLUSTER)?;
-        self.check_home(topic.home())?;
+        self.check_same_broker(topic.home())?;
         if !id.is_in_first_shard() {
             return Err(Error::NotAtomic { topic: topic.name().to_string() });
         }
-        let partition = producer.choose(record)?;
+        let partition = producer.choose_partition(record)?;
         let (size, limit) = (encoded_len(record), topic.partition(partition)?.log().settings().max_message_bytes());
         if size > limit {
             return Err(Error::RecordTooLarge { topic: topic.name().to_string(), size, limit });
@@ -105,11 +105,11 @@ impl AtomicBatch {
             );
             return Err(Error::InvalidRecord { what });
         }
-        producer.pass(std::slice::from_ref(record))?;
+        producer.charge_quota(std::slice::from_ref(record))?;
 
         let open = self.open.entry((id, partition)).or_insert_with(BatchBuilder::new);
         if open.len() + size - HEADER_LEN > limit {
-            self.parcels.push(Parcel::new((id, partition), open));
+            self.parcels.push(PartitionBatch::new((id, partition), open));
         }
         let before = if open.is_empty() { 0 } else { open.len() };
         let pushed = open.push(record, producer.collecting.clock.now());
@@ -127,10 +127,10 @@ impl AtomicBatch {
     /// After [`Error::Timeout`] or a broker shutdown, the outcome is unknown: either all records are stored or none.
     /// Check the log before you resend them.
     pub fn send(mut self) -> Result<(), AtomicBatchError> {
-        let Some(sent) = self.submit().map_err(|error| self.refused(error))? else { return Ok(()) };
+        let Some(sent) = self.submit().map_err(|error| self.fail_with(error))? else { return Ok(()) };
         let end =
             sent.done().wait(Deadline::never(), || sent.end()).expect("a wait without a deadline cannot time out");
-        end.map(drop).map_err(|error| self.refused(error))
+        end.map(drop).map_err(|error| self.fail_with(error))
     }
 
     /// Sends the batch asynchronously; see [`send`](Self::send). If the future is cancelled, either all records are
@@ -139,8 +139,8 @@ impl AtomicBatch {
     /// # Errors
     /// Returns the same errors as [`send`](Self::send).
     pub async fn send_async(mut self) -> Result<(), AtomicBatchError> {
-        let Some(sent) = self.submit().map_err(|error| self.refused(error))? else { return Ok(()) };
-        sent.done().until(|| sent.end()).await.map(drop).map_err(|error| self.refused(error))
+        let Some(sent) = self.submit().map_err(|error| self.fail_with(error))? else { return Ok(()) };
+        sent.done().until(|| sent.end()).await.map(drop).map_err(|error| self.fail_with(error))
     }
 
     fn submit(&mut self) -> Result<Option<Arc<Completion>>> {
@@ -148,7 +148,7 @@ impl AtomicBatch {
         let completion = Arc::new(Completion::new());
         home.replication.get().ok_or(NO_CLUSTER)?.submit_atomic(
             None,
-            self.parcels_for(&home)?,
+            self.partition_batches(&home)?,
             Arc::clone(&completion),
         );
         Ok(Some(completion))
@@ -159,18 +159,18 @@ impl AtomicBatch {
     /// # Errors
     /// Returns [`Error::InvalidRecord`] if the batch belongs to another broker, [`Error::TopicDeleted`] or
     /// [`Error::Closed`].
-    pub(crate) fn parcels_for(&mut self, home: &Arc<Home>) -> Result<Vec<Parcel>> {
-        self.check_home(home)?;
+    pub(crate) fn partition_batches(&mut self, home: &Arc<BrokerContext>) -> Result<Vec<PartitionBatch>> {
+        self.check_same_broker(home)?;
         self.topics.values().try_for_each(Topic::check_open)?;
         self.seal();
         Ok(self.parcels.clone())
     }
 
     /// Builds the error that returns this batch's records to the caller.
-    pub(crate) fn refused(&mut self, error: Error) -> AtomicBatchError {
+    pub(crate) fn fail_with(&mut self, error: Error) -> AtomicBatchError {
         self.seal();
         let mut records = Vec::new();
-        for Parcel { place: (topic, partition), batch, .. } in &self.parcels {
+        for PartitionBatch { place: (topic, partition), batch, .. } in &self.parcels {
             let name = TopicPartition { topic: self.topics[topic].name().clone(), partition: *partition };
             let batch = BatchView::parse(batch).expect("a batch encoded by this module is valid");
             records.extend(batch.records().flatten().map(|record| (name.clone(), record.to_owned_record())));
@@ -180,10 +180,10 @@ impl AtomicBatch {
 
     fn seal(&mut self) {
         let begun = self.open.iter_mut().filter(|(_, open)| !open.is_empty());
-        self.parcels.extend(begun.map(|(place, open)| Parcel::new(*place, open)));
+        self.parcels.extend(begun.map(|(place, open)| PartitionBatch::new(*place, open)));
     }
 
-    fn check_home(&self, home: &Arc<Home>) -> Result<()> {
+    fn check_same_broker(&self, home: &Arc<BrokerContext>) -> Result<()> {
         if self.topics.values().next().is_none_or(|topic| Arc::ptr_eq(topic.home(), home)) {
             return Ok(());
         }

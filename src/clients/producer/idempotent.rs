@@ -13,26 +13,27 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::batch::{BatchBuilder, HEADER_LEN, ProducerStamp, encoded_len};
-use crate::broker::auth::caller::Permit;
-use crate::broker::auth::quota::{Measure, Meter};
+use crate::broker::auth::caller::CachedAuthorization;
+use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::Operation;
 use crate::broker::partition::Partition;
-use crate::broker::partition::producer_state::ids::Identity;
-use crate::broker::partition::producer_state::state::{SEQUENCE_HEADER, Standing, number_of, sequence_after};
+use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
+use crate::broker::partition::producer_state::state::{ProducerEntry, SEQUENCE_HEADER, number_of, sequence_after};
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::accumulator::invalid;
-use crate::clients::producer::partitioner::{Partitioner, ask};
+use crate::clients::producer::partitioner::{Partitioner, call_partitioner};
 use crate::clients::producer::{ProducerBuilder, RecordMetadata};
 use crate::common::config::{Acks, OnThrottle, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, SendError};
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::log::Cursor;
-use crate::log::writer::Appending;
+use crate::log::writer::EncodedBatch;
 
 /// The result of an idempotent send: the record was either appended or recognized as a duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stored {
+#[doc(alias = "Stored")]
+pub enum SendOutcome {
     /// This call appended the record.
     #[doc(alias = "Appended")]
     Now(RecordMetadata),
@@ -42,7 +43,7 @@ pub enum Stored {
     Before(Option<RecordMetadata>),
 }
 
-impl Stored {
+impl SendOutcome {
     /// Returns `true` if this send appended the record, and `false` for a duplicate.
     pub fn is_new(&self) -> bool {
         matches!(self, Self::Now(_))
@@ -109,11 +110,11 @@ impl Stored {
 pub struct IdempotentProducer {
     topic: Topic,
     /// Cached authorization to write to the topic.
-    permit: Permit,
+    permit: CachedAuthorization,
     meter: Meter,
     on_throttle: OnThrottle,
     name: String,
-    identity: Identity,
+    identity: ProducerIdAndEpoch,
     acks: Acks,
     partitioner: Arc<dyn Partitioner>,
     builder: BatchBuilder,
@@ -121,7 +122,7 @@ pub struct IdempotentProducer {
     /// partitions by now.
     partitions: PartitionId,
     /// For each partition, the lowest sequence number that failed and has not been stored since.
-    owed: BTreeMap<PartitionId, u64>,
+    must_resend: BTreeMap<PartitionId, u64>,
 }
 
 /// A record to send, with its index in the caller's input and its sequence number.
@@ -157,7 +158,7 @@ impl ProducerBuilder {
             topic.partition(partition)?.raise_epoch(&identity)?;
         }
         let (name, builder, owed) = (name.into(), BatchBuilder::new(), BTreeMap::new());
-        let meter = topic.meter(Measure::Produce);
+        let meter = topic.meter(QuotaType::Produce);
         Ok(IdempotentProducer {
             topic,
             permit,
@@ -169,7 +170,7 @@ impl ProducerBuilder {
             partitioner,
             builder,
             partitions,
-            owed,
+            must_resend: owed,
         })
     }
 }
@@ -181,8 +182,8 @@ impl IdempotentProducer {
     /// # Errors
     /// [`SendError`] contains the record and the cause, such as [`Error::ProducerFenced`] or
     /// [`Error::OutOfOrderSequence`]. To retry, resend the record with the same sequence number.
-    pub fn send<'a>(&mut self, sequence: u64, record: Record<'a>) -> Result<Stored, SendError<'a>> {
-        let sent = self.choose(sequence, &record).and_then(|partition| {
+    pub fn send<'a>(&mut self, sequence: u64, record: Record<'a>) -> Result<SendOutcome, SendError<'a>> {
+        let sent = self.choose_partition(sequence, &record).and_then(|partition| {
             let mut stored = [None];
             self.send_to(partition, &[Numbered { at: 0, number: sequence, record: &record }], &mut stored)?;
             let [stored] = stored;
@@ -214,7 +215,7 @@ impl IdempotentProducer {
     /// assert_eq!(refusal.kind(), "invalid_record");
     /// # Ok::<(), headwater::Error>(())
     /// ```
-    pub fn send_batch(&mut self, records: &[(u64, Record<'_>)]) -> Result<Vec<Stored>> {
+    pub fn send_batch(&mut self, records: &[(u64, Record<'_>)]) -> Result<Vec<SendOutcome>> {
         if let Some([(before, _), (after, _)]) =
             records.array_windows().find(|[(before, _), (after, _)]| before >= after)
         {
@@ -224,7 +225,7 @@ impl IdempotentProducer {
         }
         let mut by_partition: BTreeMap<PartitionId, Vec<Numbered<'_, '_>>> = BTreeMap::new();
         for (at, (number, record)) in records.iter().enumerate() {
-            let partition = self.choose(*number, record)?;
+            let partition = self.choose_partition(*number, record)?;
             // Validate first, so that an oversized record fails the call before any record is sent.
             check_size(self.topic.partition(partition)?, self.limit(), encoded_len(&with_number(record, &[0; 8])))?;
             by_partition.entry(partition).or_default().push(Numbered { at, number: *number, record });
@@ -235,7 +236,7 @@ impl IdempotentProducer {
             let sent = self.send_to(*partition, some, &mut stored);
             if sent.is_err() {
                 // The records of the partitions that were not attempted must be resent too.
-                partitions.for_each(|(partition, some)| self.owe(*partition, some[0].number));
+                partitions.for_each(|(partition, some)| self.require_resend(*partition, some[0].number));
                 return sent.map(|()| Vec::new());
             }
         }
@@ -258,7 +259,7 @@ impl IdempotentProducer {
         self.permit.check()?;
         self.topic.home().check_open()?;
         let partition = self.topic.partition(partition)?;
-        let standing = partition.standing(&self.identity)?;
+        let standing = partition.producer_entry(&self.identity)?;
         partition.wait_for(self.acks, standing.end)?;
         Ok(standing.last_number)
     }
@@ -287,14 +288,14 @@ impl IdempotentProducer {
         &self.topic
     }
 
-    fn choose(&self, number: u64, record: &Record<'_>) -> Result<PartitionId> {
+    fn choose_partition(&self, number: u64, record: &Record<'_>) -> Result<PartitionId> {
         self.permit.check()?;
         self.topic.home().check_open()?;
         self.topic.check_record(record)?;
         if let Some(partition) = record.partition {
             return Ok(partition);
         }
-        let chosen = ask(&*self.partitioner, self.topic.name(), record, self.topic.config().partitions)?;
+        let chosen = call_partitioner(&*self.partitioner, self.topic.name(), record, self.topic.config().partitions)?;
         let by_number = || (number % u64::from(self.topic.config().partitions)) as PartitionId;
         Ok(chosen.unwrap_or_else(by_number))
     }
@@ -308,24 +309,24 @@ impl IdempotentProducer {
         &mut self,
         partition: PartitionId,
         some: &[Numbered<'_, '_>],
-        stored: &mut [Option<Stored>],
+        stored: &mut [Option<SendOutcome>],
     ) -> Result<()> {
         let opened = Arc::clone(self.topic.partition(partition)?);
         let size = || some.iter().map(|one| encoded_len(one.record)).sum();
         self.meter.pass(size, self.on_throttle, || self.topic.check_open())?;
         if partition >= self.partitions {
-            self.meet_added()?;
+            self.check_epoch_for_new_partitions()?;
         }
-        let standing = opened.standing(&self.identity)?;
+        let standing = opened.producer_entry(&self.identity)?;
         let is_there = |one: &Numbered<'_, '_>| standing.last_number.is_some_and(|last| one.number <= last);
         let (before, new) = some.split_at(some.partition_point(is_there));
-        self.check_owed(&opened, new, standing.last_number)?;
+        self.check_no_skipped_resend(&opened, new, standing.last_number)?;
         let mut end = 0;
         if !before.is_empty() {
-            let places = places(&opened, &standing);
+            let places = recent_offsets(&opened, &standing);
             let metadata = |offset: &Offset| RecordMetadata { partition, offset: *offset };
             for Numbered { at, number, .. } in before {
-                stored[*at] = Some(Stored::Before(places.get(number).map(metadata)));
+                stored[*at] = Some(SendOutcome::Before(places.get(number).map(metadata)));
             }
             // The originals of the duplicates must also satisfy this producer's acks.
             end = standing.end;
@@ -338,16 +339,16 @@ impl IdempotentProducer {
                 let base = self.append(&opened, sequence)?;
                 sequence = sequence_after(sequence, count as u32);
                 for (one, offset) in rest[..count].iter().zip(base..) {
-                    stored[one.at] = Some(Stored::Now(RecordMetadata { partition, offset }));
+                    stored[one.at] = Some(SendOutcome::Now(RecordMetadata { partition, offset }));
                 }
                 end = base + count as u64;
                 rest = &rest[count..];
                 Ok(())
             });
         }
-        opened.tell();
+        opened.notify_waiters();
         if let (Err(error), Some(refused)) = (&sent, rest.first()) {
-            self.note_refusal(partition, refused.number, error);
+            self.record_failure(partition, refused.number, error);
         }
         sent.and_then(|()| opened.wait_for(self.acks, end))
     }
@@ -355,7 +356,7 @@ impl IdempotentProducer {
     /// Checks that this producer has not been fenced before it uses newly added partitions, which do not know of
     /// earlier epoch changes. The partition count is read before the check, so any later instance raises the epoch on
     /// all of the counted partitions.
-    fn meet_added(&mut self) -> Result<()> {
+    fn check_epoch_for_new_partitions(&mut self) -> Result<()> {
         let partitions = self.topic.partition_count();
         self.topic.home().producer_ids.check(self.topic.id(), &self.name, &self.identity)?;
         self.partitions = partitions;
@@ -388,16 +389,21 @@ impl IdempotentProducer {
         let builder = &mut self.builder;
         builder.stamp(stamp);
         let (count, max_timestamp) = (builder.count(), builder.max_timestamp());
-        opened.append(Appending { bytes: builder.seal(), count, max_timestamp })
+        opened.append(EncodedBatch { bytes: builder.seal(), count, max_timestamp })
     }
 
     /// Rejects a send that skips a sequence number that failed earlier. Otherwise, a later resend of that record would
     /// be mistaken for a duplicate.
-    fn check_owed(&mut self, opened: &Partition, new: &[Numbered<'_, '_>], last_number: Option<u64>) -> Result<()> {
+    fn check_no_skipped_resend(
+        &mut self,
+        opened: &Partition,
+        new: &[Numbered<'_, '_>],
+        last_number: Option<u64>,
+    ) -> Result<()> {
         let partition = opened.name();
-        let Some(&expected) = self.owed.get(&partition.partition) else { return Ok(()) };
+        let Some(&expected) = self.must_resend.get(&partition.partition) else { return Ok(()) };
         if last_number.is_some_and(|last| last >= expected) {
-            self.owed.remove(&partition.partition);
+            self.must_resend.remove(&partition.partition);
             return Ok(());
         }
         let at = new.partition_point(|one| one.number < expected);
@@ -411,17 +417,17 @@ impl IdempotentProducer {
     }
 
     /// Records that `number` failed and must be resent, unless the record itself is invalid.
-    fn note_refusal(&mut self, partition: PartitionId, number: u64, error: &Error) {
+    fn record_failure(&mut self, partition: PartitionId, number: u64, error: &Error) {
         if !error.is_invalid_input() {
-            self.owe(partition, number);
-        } else if self.owed.get(&partition) == Some(&number) {
+            self.require_resend(partition, number);
+        } else if self.must_resend.get(&partition) == Some(&number) {
             // The record can never be stored, and the caller gets the error, so allow higher numbers.
-            self.owed.remove(&partition);
+            self.must_resend.remove(&partition);
         }
     }
 
-    fn owe(&mut self, partition: PartitionId, number: u64) {
-        self.owed.entry(partition).and_modify(|owed| *owed = number.min(*owed)).or_insert(number);
+    fn require_resend(&mut self, partition: PartitionId, number: u64) {
+        self.must_resend.entry(partition).and_modify(|owed| *owed = number.min(*owed)).or_insert(number);
     }
 }
 
@@ -441,11 +447,11 @@ fn check_size(opened: &Partition, limit: usize, size: usize) -> Result<()> {
 
 /// Returns the offsets of the producer's most recent records by sequence number. Skips unreadable batches: their
 /// records are still known to be duplicates, only without an offset.
-fn places(opened: &Partition, standing: &Standing) -> BTreeMap<u64, Offset> {
+fn recent_offsets(opened: &Partition, standing: &ProducerEntry) -> BTreeMap<u64, Offset> {
     let log = opened.log();
     let mut places = BTreeMap::new();
     for base in &standing.recent {
-        let Ok(Some(fetched)) = Cursor::new(Arc::clone(log), *base).next(log.visible_end(Visibility::Committed)) else {
+        let Ok(Some(fetched)) = Cursor::new(Arc::clone(log), *base).next(log.visible_end(Visibility::APPENDED)) else {
             continue;
         };
         let Ok(batch) = fetched.batch() else { continue };

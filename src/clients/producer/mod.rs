@@ -11,17 +11,17 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use idempotent::{IdempotentProducer, Stored};
+pub use idempotent::{IdempotentProducer, SendOutcome};
 pub use partitioner::{KeyPartitioner, Partitioner};
-pub use send_future::Ticket;
+pub use send_future::SendFuture;
 
 use crate::batch::encoded_len;
-use crate::broker::auth::caller::Permit;
-use crate::broker::auth::quota::{Measure, Meter};
+use crate::broker::auth::caller::CachedAuthorization;
+use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::Operation;
 use crate::broker::topic::handle::Topic;
-use crate::clients::producer::accumulator::{Accumulator, Collected, Collecting, Receipt};
-use crate::clients::producer::partitioner::ask;
+use crate::clients::producer::accumulator::{Accumulator, BatchingConfig, Collected, Receipt};
+use crate::clients::producer::partitioner::call_partitioner;
 use crate::common::config::{Acks, OnThrottle};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Record, SendError};
@@ -63,11 +63,11 @@ pub struct RecordMetadata {
 pub struct Producer {
     topic: Topic,
     /// Cached authorization to write to the topic.
-    permit: Permit,
+    permit: CachedAuthorization,
     meter: Meter,
     on_throttle: OnThrottle,
     partitioner: Arc<dyn Partitioner>,
-    collecting: Collecting,
+    collecting: BatchingConfig,
     /// One accumulator per partition, created on first use.
     accumulators: Vec<Option<Arc<Accumulator>>>,
     /// The current partition for records without a key (sticky partitioning).
@@ -182,7 +182,7 @@ impl ProducerBuilder {
         home.check_acks(self.acks)?;
         let permit = self.topic.caller().permit([(Operation::Write, self.topic.resource())])?;
         self.topic.check_open()?;
-        let collecting = Collecting {
+        let collecting = BatchingConfig {
             acks: self.acks,
             linger: self.linger,
             batch_bytes: self.batch_bytes as usize,
@@ -194,7 +194,7 @@ impl ProducerBuilder {
         // Start at a random partition, so that many short-lived producers do not all write to partition 0.
         let sticky = (home.fs.random() % u64::from(partitions)) as PartitionId;
         let accumulators = vec![None; partitions as usize];
-        let meter = self.topic.meter(Measure::Produce);
+        let meter = self.topic.meter(QuotaType::Produce);
         let Self { topic, partitioner, on_throttle, .. } = self;
         Ok(Producer { topic, permit, meter, on_throttle, partitioner, collecting, accumulators, sticky })
     }
@@ -216,15 +216,15 @@ impl Producer {
     ///   of space or file descriptors.
     pub fn send<'a>(&mut self, record: Record<'a>) -> Result<RecordMetadata, SendError<'a>> {
         let acks = self.collecting.acks;
-        let sent = self.choose(&record).and_then(|partition| {
-            self.pass(std::slice::from_ref(&record))?;
+        let sent = self.choose_partition(&record).and_then(|partition| {
+            self.charge_quota(std::slice::from_ref(&record))?;
             let accumulator = self.accumulator(partition)?;
             let offset = accumulator.send(&record)?;
             accumulator.partition().wait_for(acks, offset + 1)?;
             Ok(RecordMetadata { partition, offset })
         });
         if record.key.is_none() {
-            self.unstick();
+            self.advance_sticky_partition();
         }
         sent.map_err(|error| SendError::new(record, error))
     }
@@ -240,16 +240,16 @@ impl Producer {
     ///
     /// # Errors
     /// [`SendError`] contains the record if it is rejected immediately. The future reports later failures.
-    pub fn send_nowait<'a>(&mut self, record: Record<'a>) -> Result<Ticket, SendError<'a>> {
+    pub fn send_nowait<'a>(&mut self, record: Record<'a>) -> Result<SendFuture, SendError<'a>> {
         let acks = self.collecting.acks;
-        let taken = self.choose(&record).and_then(|partition| {
-            self.pass(std::slice::from_ref(&record))?;
+        let taken = self.choose_partition(&record).and_then(|partition| {
+            self.charge_quota(std::slice::from_ref(&record))?;
             let accumulator = Arc::clone(self.accumulator(partition)?);
             let Collected { completion, index, has_sent } = accumulator.collect(&record)?;
             if has_sent && record.key.is_none() {
-                self.unstick();
+                self.advance_sticky_partition();
             }
-            Ok(Ticket::new(Receipt { accumulator, completion, index, acks }))
+            Ok(SendFuture::new(Receipt { accumulator, completion, index, acks }))
         });
         taken.map_err(|error| SendError::new(record, error))
     }
@@ -274,13 +274,13 @@ impl Producer {
     }
 
     fn try_send_batch(&mut self, records: &[Record<'_>], sent: &mut [Option<RecordMetadata>]) -> Result<()> {
-        let chosen = records.iter().map(|record| self.choose(record)).collect::<Result<Vec<_>>>()?;
+        let chosen = records.iter().map(|record| self.choose_partition(record)).collect::<Result<Vec<_>>>()?;
         let mut partitions = chosen.clone();
         partitions.sort_unstable();
         partitions.dedup();
         // Validate first, so that an unknown partition fails the call before any record is sent.
         partitions.iter().try_for_each(|partition| self.topic.partition(*partition).map(drop))?;
-        self.pass(records)?;
+        self.charge_quota(records)?;
         let acks = self.collecting.acks;
         let mut ends = Vec::with_capacity(partitions.len());
         let mut refusal = None;
@@ -296,7 +296,7 @@ impl Producer {
                 break;
             }
         }
-        self.unstick();
+        self.advance_sticky_partition();
         // Wait for the acks of the appended records even if other records were rejected.
         ends.iter().try_for_each(|(partition, end)| partition.wait_for(acks, *end))?;
         refusal.map_or(Ok(()), Err)
@@ -366,7 +366,7 @@ impl Producer {
         self.permit.check()?;
         self.topic.home().check_open()?;
         records.iter().try_for_each(|record| self.topic.check_record(record))?;
-        self.pass(records)?;
+        self.charge_quota(records)?;
         let acks = self.collecting.acks;
         let accumulator = self.accumulator(partition)?;
         let base = accumulator.send_at(expected, records)?;
@@ -410,7 +410,7 @@ impl Producer {
         let receipts: Vec<_> = self.accumulators.iter().flatten().flat_map(|all| all.receipts()).collect();
         for receipt in receipts {
             // `flush_until` below reports the errors in order.
-            let _ = Ticket::new(receipt).await;
+            let _ = SendFuture::new(receipt).await;
         }
         self.flush_until(Deadline::never(), Duration::MAX)
     }
@@ -431,25 +431,25 @@ impl Producer {
 
     /// Validates a record and chooses its partition: the record's explicit partition, else the partitioner's choice,
     /// else the sticky partition.
-    fn choose(&self, record: &Record<'_>) -> Result<PartitionId> {
+    fn choose_partition(&self, record: &Record<'_>) -> Result<PartitionId> {
         self.permit.check()?;
         self.topic.check_open()?;
         self.topic.check_record(record)?;
         if let Some(partition) = record.partition {
             return Ok(partition);
         }
-        let chosen = ask(&*self.partitioner, self.topic.name(), record, self.topic.partition_count())?;
+        let chosen = call_partitioner(&*self.partitioner, self.topic.name(), record, self.topic.partition_count())?;
         Ok(chosen.unwrap_or(self.sticky))
     }
 
     /// Charges the records to the produce quota. If throttled, blocks or fails according to `on_throttle`.
-    fn pass(&mut self, records: &[Record<'_>]) -> Result<()> {
+    fn charge_quota(&mut self, records: &[Record<'_>]) -> Result<()> {
         let Self { topic, meter, on_throttle, .. } = self;
         meter.pass(|| records.iter().map(encoded_len).sum(), *on_throttle, || topic.check_open())
     }
 
     /// Switches to the next sticky partition for records without a key.
-    fn unstick(&mut self) {
+    fn advance_sticky_partition(&mut self) {
         self.sticky = (self.sticky + 1) % self.topic.partition_count();
     }
 

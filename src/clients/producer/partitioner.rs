@@ -52,7 +52,7 @@ pub trait Partitioner: Send + Sync + fmt::Debug + 'static {
 ///
 /// # Errors
 /// Returns [`Error::Panicked`] if the partitioner panics.
-pub(crate) fn ask(
+pub(crate) fn call_partitioner(
     partitioner: &dyn Partitioner,
     topic: &TopicName,
     record: &Record<'_>,

@@ -12,7 +12,7 @@ use crate::broker::partition::append_request::Completion;
 use crate::clients::producer::accumulator::Receipt;
 use crate::common::config::Acks;
 use crate::common::error::Error;
-use crate::common::record::TicketError;
+use crate::common::record::DeliveryError;
 use crate::common::types::Offset;
 use crate::log::until_durable::UntilDurable;
 use crate::platform::time::Deadline;
@@ -25,17 +25,18 @@ use crate::ring::{Notify, Waiting};
 ///
 /// Dropping the future does not cancel the send. The next [`flush`](crate::Producer::flush) reports any error.
 #[must_use = "this future reports whether the send succeeded; wait for it, or `drop` it to ignore the result"]
-pub struct Ticket {
+#[doc(alias = "Ticket")]
+pub struct SendFuture {
     receipt: Receipt,
     /// The async wait for the append. `None` until the future is first polled.
-    appended: Option<Waiting<Done>>,
+    appended: Option<Waiting<CompletionNotify>>,
     durable: Option<UntilDurable>,
 }
 
 /// An adapter that dereferences a batch's completion to its notifier.
-struct Done(Arc<Completion>);
+struct CompletionNotify(Arc<Completion>);
 
-impl Deref for Done {
+impl Deref for CompletionNotify {
     type Target = Notify;
 
     fn deref(&self) -> &Notify {
@@ -43,7 +44,7 @@ impl Deref for Done {
     }
 }
 
-impl Ticket {
+impl SendFuture {
     pub(crate) fn new(receipt: Receipt) -> Self {
         Self { receipt, appended: None, durable: None }
     }
@@ -53,7 +54,7 @@ impl Ticket {
     /// # Errors
     /// [`DeliveryError`] contains the record if its batch was rejected. It contains no record if the append succeeded
     /// and the fsync failed.
-    pub fn wait(self) -> Result<Offset, TicketError> {
+    pub fn wait(self) -> Result<Offset, DeliveryError> {
         self.receipt.wait(Deadline::never()).expect("a wait without a deadline cannot time out")
     }
 
@@ -63,7 +64,7 @@ impl Ticket {
     /// # Errors
     /// On timeout, the outer `Err` returns this future so that you can wait again. The inner result is that of
     /// [`wait`](Self::wait).
-    pub fn wait_timeout(self, timeout: Duration) -> Result<Result<Offset, TicketError>, Self> {
+    pub fn wait_timeout(self, timeout: Duration) -> Result<Result<Offset, DeliveryError>, Self> {
         self.receipt.wait(Deadline::after(timeout)).ok_or(self)
     }
 
@@ -74,7 +75,7 @@ impl Ticket {
 }
 
 impl Receipt {
-    fn wait(&self, deadline: Deadline) -> Option<Result<Offset, TicketError>> {
+    fn wait(&self, deadline: Deadline) -> Option<Result<Offset, DeliveryError>> {
         self.accumulator.submit_if_holding(&self.completion);
         let outcome = self.completion.done().wait(deadline, || self.completion.outcome(self.index))?;
         Some(outcome.and_then(|offset| {
@@ -86,18 +87,18 @@ impl Receipt {
 
 /// Builds the error for a failed fsync. The record is already in the log, so the error omits it: resending could create
 /// a duplicate.
-fn not_durable(error: Error) -> TicketError {
-    TicketError { record: None, error: Box::new(error) }
+fn not_durable(error: Error) -> DeliveryError {
+    DeliveryError { record: None, error: Box::new(error) }
 }
 
-impl Future for Ticket {
-    type Output = Result<Offset, TicketError>;
+impl Future for SendFuture {
+    type Output = Result<Offset, DeliveryError>;
 
     /// Polls for the acknowledgement. Dropping a pending future does not cancel the send, and unregisters its waker.
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { receipt, appended, durable } = self.get_mut();
         receipt.accumulator.submit_if_holding(&receipt.completion);
-        let appended = appended.get_or_insert_with(|| Waiting::new(Done(Arc::clone(&receipt.completion))));
+        let appended = appended.get_or_insert_with(|| Waiting::new(CompletionNotify(Arc::clone(&receipt.completion))));
         let offset = match appended.poll_ready(cx, || receipt.completion.outcome(receipt.index)) {
             Poll::Ready(Ok(offset)) => offset,
             Poll::Ready(Err(refused)) => return Poll::Ready(Err(refused)),
@@ -112,7 +113,7 @@ impl Future for Ticket {
     }
 }
 
-impl fmt::Debug for Ticket {
+impl fmt::Debug for SendFuture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Ticket")
             .field("partition", self.receipt.accumulator.partition().name())

@@ -13,11 +13,11 @@ use crate::broker::topic::handle::Topic;
 use crate::clients::queue::backoff::Backoff;
 use crate::clients::queue::dead_letter::DeadLetters;
 use crate::clients::queue::metrics::QueueMetrics;
-use crate::clients::queue::partition::{BY_QUEUE, Eagerness, Line, LineSpec};
+use crate::clients::queue::partition::{BY_QUEUE, CommitPolicy, QueuePartition, QueuePartitionSpec};
 use crate::clients::queue::shared::{Gauge, Parts, Settings, Shared};
-use crate::clients::queue::state_record::{Key, Note};
+use crate::clients::queue::state_record::{Key, StateUpdate};
 use crate::clients::queue::state_store::Table;
-use crate::common::config::Want;
+use crate::common::config::OpenMode;
 use crate::common::config::{Acks, Start, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
@@ -67,7 +67,7 @@ pub struct QueueBuilder {
 
 /// Registry of a broker's open queues and their shared state store.
 #[derive(Default)]
-pub(crate) struct Directory {
+pub(crate) struct QueueRegistry {
     /// The open queues and the state store. Topics and the changelog are opened under this lock, so each queue opens
     /// only once.
     opened: Mutex<Opened>,
@@ -82,7 +82,7 @@ struct Opened {
     queues: BTreeMap<String, Weak<Shared>>,
 }
 
-impl Directory {
+impl QueueRegistry {
     /// Returns the state store for `queue`, opening it on first use. A standalone broker has one store for all queues;
     /// a cluster has one per queue.
     ///
@@ -100,7 +100,7 @@ impl Directory {
 
 /// Returns the metrics of all open queues, sorted by name.
 pub(crate) fn metrics(broker: &Broker) -> Vec<(String, QueueMetrics)> {
-    let gauges = broker.extension(Directory::default).gauges.lock().clone();
+    let gauges = broker.extension(QueueRegistry::default).gauges.lock().clone();
     gauges.into_iter().filter_map(|(name, gauge)| Some((name, gauge.read()?))).collect()
 }
 
@@ -113,9 +113,9 @@ pub(crate) fn table_if_any(broker: &Broker, queue: &str) -> Result<Option<Arc<Ta
     if !Table::exists(broker.registry(), queue) {
         return Ok(None);
     }
-    let directory = broker.extension(Directory::default);
+    let directory = broker.extension(QueueRegistry::default);
     let mut opened = directory.opened.lock();
-    Directory::table(&mut opened, broker, queue).map(Some)
+    QueueRegistry::table(&mut opened, broker, queue).map(Some)
 }
 
 impl QueueBuilder {
@@ -179,9 +179,16 @@ impl QueueBuilder {
     /// Sets how durable an ack must be before the call returns. Default: [`Acks::Synced`]. With [`Acks::Appended`], a
     /// power failure can lose acks, and those jobs are redelivered. [`Acks::Replicated`] fails with
     /// [`Error::NoCluster`] outside a cluster.
-    pub fn ack_acks(mut self, acks: Acks) -> Self {
+    #[doc(alias = "ack_acks")]
+    pub fn ack_durability(mut self, acks: Acks) -> Self {
         self.ack_acks = acks;
         self
+    }
+
+    /// The former name of [`ack_durability`](Self::ack_durability).
+    #[doc(hidden)]
+    pub fn ack_acks(self, acks: Acks) -> Self {
+        self.ack_durability(acks)
     }
 
     /// Sets the maximum number of unfinished jobs per partition: jobs that are held by workers, delayed or prefetched.
@@ -198,7 +205,7 @@ impl QueueBuilder {
         let settings = self.settings()?;
         self.broker.registry().home().check_acks(self.ack_acks)?;
         self.broker.registry().home().check_open()?;
-        let directory = self.broker.extension(Directory::default);
+        let directory = self.broker.extension(QueueRegistry::default);
         let mut opened = directory.opened.lock();
         opened.queues.retain(|_, queue| queue.strong_count() > 0);
         let open = opened.queues.get(&self.name).and_then(Weak::upgrade);
@@ -220,7 +227,7 @@ impl QueueBuilder {
     }
 
     /// Returns the permissions that a worker of this queue needs.
-    pub(crate) fn wants(&self) -> impl Iterator<Item = (Operation, Resource<'_>)> {
+    pub(crate) fn required_permissions(&self) -> impl Iterator<Item = (Operation, Resource<'_>)> {
         let topics = self.topics.iter().map(|name| (Operation::Read, Resource::topic(name.as_str())));
         let dead = self.dead_letter.iter().map(|name| (Operation::Write, Resource::topic(name.as_str())));
         topics.chain(dead).chain([(Operation::Read, Resource::group(self.name.as_str()))])
@@ -275,15 +282,15 @@ impl QueueBuilder {
 
     fn open(&self, settings: Settings, opened: &mut Opened) -> Result<Shared> {
         let registry = self.broker.registry();
-        registry.home().check_keeps()?;
-        let open = |name: &TopicName| registry.topic(name, Want::Open, &TopicConfig::default());
+        registry.home().check_not_cluster_client()?;
+        let open = |name: &TopicName| registry.topic(name, OpenMode::Open, &TopicConfig::default());
         let sources = settings.topics.iter().map(open).collect::<Result<Vec<Topic>>>()?;
         // Reserve the group before opening the state store, which another node may still be writing.
         let membership = self.broker.all_groups().take(&self.name)?;
-        let table = Directory::table(opened, &self.broker, &self.name)?;
+        let table = QueueRegistry::table(opened, &self.broker, &self.name)?;
         let committed = membership.committed();
         let resume_points = LazyCell::new(|| {
-            let offsets = self.broker.all_groups().offsets_to_look_at().ok().flatten();
+            let offsets = self.broker.all_groups().read_only_offsets().ok().flatten();
             offsets.map(|offsets| offsets.resume_points(&self.name)).unwrap_or_default()
         });
         let mut taken_over = Vec::new();
@@ -294,14 +301,14 @@ impl QueueBuilder {
                 let found = committed.iter().find(|(place, ..)| *place == (topic.id(), partition));
                 let committed = found.map(|(_, offset, _)| *offset);
                 if let Some((_, offset, _)) = found.filter(|(_, _, metadata)| metadata != BY_QUEUE) {
-                    table.note(row, &[Note::Begin(*offset)])?;
+                    table.append(row, &[StateUpdate::Begin(*offset)])?;
                     taken_over.push(Commit { topic: topic.id(), partition, offset: *offset });
                 }
                 let expired = match committed.is_none().then(|| resume_points.of((topic.id(), partition))) {
                     Some(Some(Start::Offset(offset))) => Some(offset),
                     _ => None,
                 };
-                let spec = LineSpec {
+                let spec = QueuePartitionSpec {
                     queue: self.name.clone(),
                     topic: topic.clone(),
                     partition,
@@ -312,17 +319,17 @@ impl QueueBuilder {
                     deliveries_max: settings.max_deliveries.unwrap_or(u32::MAX),
                     window: settings.max_in_flight,
                 };
-                lines.push(Line::open(spec)?);
+                lines.push(QueuePartition::open(spec)?);
             }
         }
         if !taken_over.is_empty() {
             // Persist the reset before marking the commits as the queue's own. In the other order, a crash would
             // restore the old state.
             table.journal().sync_to(table.journal().end())?;
-            membership.note_durably(&taken_over, BY_QUEUE)?;
+            membership.commit_durably(&taken_over, BY_QUEUE)?;
         }
         for line in &lines {
-            line.commit(&membership, Eagerness::Now);
+            line.commit(&membership, CommitPolicy::Now);
         }
         let open_letters =
             |name: &TopicName| DeadLetters::open(registry, name.clone(), &self.name, sources, Arc::clone(&table));

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::clients::producer::Producer;
-use crate::clients::queue::reader::{Located, Read, Reader};
+use crate::clients::queue::reader::{JobRecord, Read, Reader};
 use crate::clients::queue::state_machine::Reason;
-use crate::clients::queue::state_record::{Key, Note};
+use crate::clients::queue::state_record::{Key, StateUpdate};
 use crate::clients::queue::state_store::{RowId, Table};
-use crate::common::config::{Acks, SEGMENT_BYTES_MAX, TopicConfig, Want};
+use crate::common::config::{Acks, OpenMode, SEGMENT_BYTES_MAX, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, RecordView};
 use crate::common::types::{PartitionId, TopicName, TopicPartition};
@@ -27,7 +27,7 @@ const REASON: &str = "headwater.dead.reason";
 const PREFIX: &str = "headwater.dead.";
 
 /// Maximum number of dead letters that a redrive sends in one append.
-const BACK_AT_ONCE: usize = 256;
+const REDRIVE_BATCH_MAX: usize = 256;
 
 /// Size allowance for the headers that a dead letter adds to a record, in bytes.
 const LETTER_HEADERS: u32 = 2 << 10;
@@ -55,9 +55,9 @@ struct Opened {
 }
 
 /// A failed job to be written to the dead-letter topic.
-pub(crate) struct Letter<'a> {
+pub(crate) struct DeadLetter<'a> {
     pub(crate) from: &'a TopicPartition,
-    pub(crate) record: &'a Located,
+    pub(crate) record: &'a JobRecord,
     pub(crate) deliveries: u32,
     pub(crate) reason: Reason,
 }
@@ -91,8 +91,8 @@ impl DeadLetters {
 
     /// Copies a job to the dead-letter topic and waits until the copy is on disk. The copy gets the current time as its
     /// timestamp, so it is kept for the topic's full retention period.
-    pub(crate) fn send(&self, letter: &Letter<'_>) -> Result<()> {
-        let Letter { from, record, deliveries, reason } = letter;
+    pub(crate) fn send(&self, letter: &DeadLetter<'_>) -> Result<()> {
+        let DeadLetter { from, record, deliveries, reason } = letter;
         let opened = self.opened()?;
         let view = record.view();
         let texts = [
@@ -125,15 +125,15 @@ impl DeadLetters {
             partition.log().sync_to(partition.log().end())?;
             let mut reader = Reader::new(self.registry.home(), Arc::clone(partition), table.saved(*row).base());
             while sent < max {
-                let most = usize::try_from(max - sent).unwrap_or(usize::MAX).min(BACK_AT_ONCE);
+                let most = usize::try_from(max - sent).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
                 let before = reader.position();
                 let Read { records, position } = reader.read(most)?;
                 if position == before {
                     break;
                 }
-                let ours = records.iter().map(Located::view).filter(|letter| is_from(letter, &self.queue));
+                let ours = records.iter().map(JobRecord::view).filter(|letter| is_from(letter, &self.queue));
                 sent += send_back(&self.sources, &ours.collect::<Vec<_>>())?;
-                let end = table.note(*row, &[Note::Base(position)])?;
+                let end = table.append(*row, &[StateUpdate::Base(position)])?;
                 table.journal().sync_to(end)?;
             }
         }
@@ -152,7 +152,7 @@ impl Opened {
         }
         let max_message_bytes = wanted.min(TopicConfig::batch_bytes_limit(segment_bytes));
         let config = TopicConfig { segment_bytes, max_message_bytes, ..TopicConfig::default() };
-        let topic = registry.topic(name, Want::OpenOrCreate, &config)?;
+        let topic = registry.topic(name, OpenMode::OpenOrCreate, &config)?;
         let takes = topic.config().max_message_bytes;
         if takes < largest {
             let limit =

@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clients::queue::partition::{Answered, Taken};
-use crate::clients::queue::shared::{Job, Place, Shared};
+use crate::clients::queue::partition::{DeliveryId, Taken};
+use crate::clients::queue::shared::{DeliveryRef, Job, Shared};
 use crate::common::error::Result;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, TopicName};
@@ -72,8 +72,15 @@ impl Delivery {
 
     /// Returns how many times the job has been delivered, including this delivery, so the first is 1. After a crash the
     /// count can miss deliveries that had not reached the disk, but it is never too high.
-    pub fn deliveries(&self) -> u32 {
+    #[doc(alias = "deliveries")]
+    pub fn delivery_count(&self) -> u32 {
         self.taken.delivery
+    }
+
+    /// The former name of [`delivery_count`](Self::delivery_count).
+    #[doc(hidden)]
+    pub fn deliveries(&self) -> u32 {
+        self.delivery_count()
     }
 
     /// Marks the job as finished, so that it is never redelivered. Blocks until the ack is as durable as the queue's
@@ -84,7 +91,7 @@ impl Delivery {
     /// recorded. [`Error::StorageFull`](crate::Error::StorageFull) or another write error if the ack cannot be written;
     /// the job is redelivered. If only the fsync fails, the job may or may not be redelivered.
     pub fn ack(mut self) -> Result<()> {
-        let end = self.note_ack()?;
+        let end = self.append_ack()?;
         self.shared.wait_for(end)
     }
 
@@ -93,11 +100,11 @@ impl Delivery {
     /// # Errors
     /// As [`ack`](Self::ack).
     pub async fn ack_async(mut self) -> Result<()> {
-        let end = self.note_ack()?;
+        let end = self.append_ack()?;
         self.shared.until_safe(end).await
     }
 
-    fn note_ack(&mut self) -> Result<Offset> {
+    fn append_ack(&mut self) -> Result<Offset> {
         let end = self.shared.ack(self.place())?;
         self.is_answered = true;
         Ok(end)
@@ -149,8 +156,8 @@ impl Delivery {
         self.shared.extend(self.place(), by)
     }
 
-    pub(crate) fn place(&self) -> Place {
-        Place { line: self.line, answered: Answered { offset: self.offset(), delivery: self.taken.delivery } }
+    pub(crate) fn place(&self) -> DeliveryRef {
+        DeliveryRef { line: self.line, answered: DeliveryId { offset: self.offset(), delivery: self.taken.delivery } }
     }
 
     /// Marks the delivery as acked by a batch ack, so that dropping it does not retry the job.
@@ -176,7 +183,7 @@ impl fmt::Debug for Delivery {
         f.debug_struct("Delivery")
             .field("partition", self.shared.lines[self.line].partition().name())
             .field("offset", &self.offset())
-            .field("deliveries", &self.deliveries())
+            .field("deliveries", &self.delivery_count())
             .finish_non_exhaustive()
     }
 }

@@ -38,9 +38,9 @@ pub use delivery::Delivery;
 pub use metrics::QueueMetrics;
 
 use crate::broker::Broker;
-use crate::broker::auth::caller::{Caller, Permit};
+use crate::broker::auth::caller::{CachedAuthorization, Caller};
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::clients::queue::partition::Answered;
+use crate::clients::queue::partition::DeliveryId;
 use crate::clients::queue::shared::Shared;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
@@ -87,7 +87,7 @@ use crate::ring::{Waiting, wait_any};
 pub struct Queue {
     shared: Arc<Shared>,
     /// Cached authorization to take jobs.
-    permit: Permit,
+    permit: CachedAuthorization,
     /// The caller whose write permission is checked for a redrive.
     redriving: Caller,
 }
@@ -109,7 +109,7 @@ impl QueueBuilder {
     /// - [`Error::Denied`], [`Error::Closed`], and any error from opening a topic or the queue's changelog.
     pub fn build(self) -> Result<Queue> {
         let redriving = self.caller().clone();
-        let permit = redriving.permit(self.wants())?;
+        let permit = redriving.permit(self.required_permissions())?;
         Ok(Queue { shared: self.find_or_open()?, permit, redriving })
     }
 }
@@ -154,7 +154,7 @@ impl Queue {
             // Another worker may retry a job with an earlier deadline than `tick`.
             let is_earlier = || shared.next_tick().is_some_and(|next| tick.is_none_or(|tick| next < tick));
             let has_news = || (shared.has_work() || is_earlier()).then_some(());
-            wait_any(&shared.news(), deadline.earlier(until_tick), has_news);
+            wait_any(&shared.notifications(), deadline.earlier(until_tick), has_news);
         }
     }
 
@@ -174,8 +174,10 @@ impl Queue {
             if let Some(job) = shared.take_now(1)?.pop() {
                 return Ok(Delivery::new(shared, job));
             }
-            let mut appended: Vec<_> =
-                partitions.iter().map(|partition| Waiting::new(partition.news(Default::default()))).collect();
+            let mut appended: Vec<_> = partitions
+                .iter()
+                .map(|partition| Waiting::new(partition.visibility_notify(Default::default())))
+                .collect();
             let mut changed = Waiting::new(shared.changed());
             let mut is_first = true;
             poll_fn(|cx| {
@@ -210,7 +212,7 @@ impl Queue {
     /// for [`Delivery::ack`]; jobs whose ack was not written are redelivered. [`Error::InvalidConfig`] if any job
     /// belongs to another queue; then no job is acked.
     pub fn ack_all(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
-        let (noted_to, problem) = self.note_acks(jobs)?;
+        let (noted_to, problem) = self.append_acks(jobs)?;
         self.shared.wait_for(noted_to)?;
         problem.map_or(Ok(()), Err)
     }
@@ -220,26 +222,26 @@ impl Queue {
     /// # Errors
     /// As [`ack_all`](Self::ack_all).
     pub async fn ack_all_async(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
-        let (noted_to, problem) = self.note_acks(jobs)?;
+        let (noted_to, problem) = self.append_acks(jobs)?;
         self.shared.until_safe(noted_to).await?;
         problem.map_or(Ok(()), Err)
     }
 
     /// Appends acks to the changelog without syncing. Returns the changelog offset to sync, and the first error for an
     /// individual job.
-    fn note_acks(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<(Offset, Option<Error>)> {
+    fn append_acks(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<(Offset, Option<Error>)> {
         let mut jobs: Vec<Delivery> = jobs.into_iter().collect();
         if jobs.iter().any(|job| !job.is_of(&self.shared)) {
             let limit = format!("every job must come from this queue, {:?}", self.name());
             return Err(Error::InvalidConfig { setting: "jobs", value: "another queue's".into(), limit });
         }
-        let mut by_line: BTreeMap<usize, Vec<Answered>> = BTreeMap::new();
+        let mut by_line: BTreeMap<usize, Vec<DeliveryId>> = BTreeMap::new();
         for place in jobs.iter().map(Delivery::place) {
             by_line.entry(place.line).or_default().push(place.answered);
         }
         let (mut noted_to, mut problem) = (0, None);
         for (line, answers) in by_line {
-            match self.shared.ack_line(line, &answers) {
+            match self.shared.ack_partition(line, &answers) {
                 Ok((end, expired)) => {
                     let late = expired.first().map(|late| self.shared.lines[line].expired(self.name(), late.offset));
                     problem = problem.or(late);

@@ -7,13 +7,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::group::exclusive::Sole;
+use crate::broker::group::exclusive::ExclusiveGroup;
 use crate::broker::group::offsets::Commit;
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
-use crate::clients::queue::reader::{DELETED, Located, Read, Reader, wants_sync};
-use crate::clients::queue::state_machine::{Count, Fate, Reason, State};
-use crate::clients::queue::state_record::{Note, Rest, Tries};
+use crate::clients::queue::reader::{DELETED, JobRecord, Read, Reader, wants_sync};
+use crate::clients::queue::state_machine::{Count, Reason, RetryOutcome, State};
+use crate::clients::queue::state_record::{Attempts, RetryDelay, StateUpdate};
 use crate::clients::queue::state_store::{RowId, Table};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, Timestamp};
@@ -33,7 +33,7 @@ const COMMIT_EVERY: u64 = 64;
 pub(crate) const BY_QUEUE: &str = "headwater.queue";
 
 /// The jobs of one partition of a queue.
-pub(crate) struct Line {
+pub(crate) struct QueuePartition {
     queue: String,
     topic: Topic,
     partition: Arc<Partition>,
@@ -50,13 +50,13 @@ pub(crate) struct Line {
 }
 
 struct Jobs {
-    state: State<Located>,
+    state: State<JobRecord>,
     /// The group's committed offset, if it has one.
     committed: Option<Offset>,
 }
 
 /// Parameters for opening one partition of a queue.
-pub(crate) struct LineSpec {
+pub(crate) struct QueuePartitionSpec {
     pub(crate) queue: String,
     pub(crate) topic: Topic,
     pub(crate) partition: PartitionId,
@@ -72,14 +72,14 @@ pub(crate) struct LineSpec {
 
 /// A job that was delivered to a worker.
 pub(crate) struct Taken {
-    pub(crate) record: Located,
+    pub(crate) record: JobRecord,
     /// The job's delivery count, including this delivery. It also identifies this delivery.
     pub(crate) delivery: u32,
 }
 
 /// Identifies one delivery of a job within a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Answered {
+pub(crate) struct DeliveryId {
     pub(crate) offset: Offset,
     pub(crate) delivery: u32,
 }
@@ -89,7 +89,7 @@ pub(crate) struct Acked {
     /// The changelog offset to sync to make the acks durable.
     pub(crate) end: Offset,
     /// The deliveries that had already timed out and were not acked.
-    pub(crate) expired: Vec<Answered>,
+    pub(crate) expired: Vec<DeliveryId>,
     /// Whether the acks brought the partition back below `max_in_flight`.
     pub(crate) has_made_room: bool,
     /// Whether the caller should [commit](QueuePartition::commit) the group's offset.
@@ -97,16 +97,17 @@ pub(crate) struct Acked {
 }
 
 /// A failed job that the caller must write to the dead-letter topic.
-pub(crate) struct Burial {
-    pub(crate) record: Located,
+pub(crate) struct PendingDeadLetter {
+    pub(crate) record: JobRecord,
     pub(crate) deliveries: u32,
     pub(crate) reason: Reason,
 }
 
-impl Line {
+impl QueuePartition {
     /// Opens the partition, resuming from the state store and the group's committed offset.
-    pub(crate) fn open(spec: LineSpec) -> Result<Self> {
-        let LineSpec { queue, topic, partition, table, row, committed, expired, deliveries_max, window } = spec;
+    pub(crate) fn open(spec: QueuePartitionSpec) -> Result<Self> {
+        let QueuePartitionSpec { queue, topic, partition, table, row, committed, expired, deliveries_max, window } =
+            spec;
         let partition = Arc::clone(topic.partition(partition)?);
         let mut saved = table.saved(row);
         let start = partition.log().start();
@@ -114,7 +115,7 @@ impl Line {
         let was = committed.or(expired).or((saved.base() > 0).then_some(0)).map_or(start, |was| was.max(saved.base()));
         let deleted = partition.transactions().skip_released(was)..start;
         let missed = saved.undone_in(&deleted);
-        saved.add(&Note::Base(committed.unwrap_or(0).max(start)));
+        saved.add(&StateUpdate::Base(committed.unwrap_or(0).max(start)));
         let state = State::new(saved, deliveries_max);
         let reader = Reader::new(topic.home(), Arc::clone(&partition), state.next());
         let clock = topic.home().clock.clone();
@@ -131,7 +132,7 @@ impl Line {
         if count > 0 {
             self.skipped.add(count);
             let (group, partition) = (self.queue.clone(), self.partition.name().clone());
-            self.topic.home().alerts.tell(Alert::RecordsSkipped { group, partition, offsets, count, reason });
+            self.topic.home().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
         }
     }
 
@@ -161,14 +162,14 @@ impl Line {
                 let (mut jobs, now) = self.ticked();
                 let is_full = jobs.state.len() >= self.window;
                 if jobs.state.ready_len() >= max || is_full || problem.is_some() {
-                    return self.hand_out(&mut jobs.state, max, now.saturating_add(visibility), problem);
+                    return self.deliver(&mut jobs.state, max, now.saturating_add(visibility), problem);
                 }
             }
-            match self.read_on(max) {
+            match self.read_more(max) {
                 Ok(true) => {}
                 Ok(false) => {
                     let (mut jobs, now) = self.ticked();
-                    return self.hand_out(&mut jobs.state, max, now.saturating_add(visibility), None);
+                    return self.deliver(&mut jobs.state, max, now.saturating_add(visibility), None);
                 }
                 // Deliver the jobs that are already loaded before reporting the error.
                 Err(error) => problem = Some(error),
@@ -178,9 +179,9 @@ impl Line {
 
     /// Records the deliveries in the changelog and then returns the jobs. This order also counts a job that crashes the
     /// process.
-    fn hand_out(
+    fn deliver(
         &self,
-        state: &mut State<Located>,
+        state: &mut State<JobRecord>,
         max: usize,
         until: Duration,
         problem: Option<Error>,
@@ -190,10 +191,10 @@ impl Line {
             return problem.map_or(Ok(Vec::new()), Err);
         }
         let tried = ready.iter().map(|(offset, deliveries)| {
-            let tries = Tries { deliveries: *deliveries, rest: None };
-            Note::Tried(*offset, tries)
+            let tries = Attempts { deliveries: *deliveries, retry_delay: None };
+            StateUpdate::Tried(*offset, tries)
         });
-        self.table.note(self.row, &tried.collect::<Vec<_>>())?;
+        self.table.append(self.row, &tried.collect::<Vec<_>>())?;
         let taken = ready.into_iter().map(|(offset, delivery)| {
             let record = state.take(offset, until).clone();
             Taken { record, delivery }
@@ -203,7 +204,7 @@ impl Line {
 
     /// Reads more records from the log, unless another worker has made `wanted` jobs ready in the meantime. Returns
     /// whether the caller should check for ready jobs again.
-    fn read_on(&self, wanted: usize) -> Result<bool> {
+    fn read_more(&self, wanted: usize) -> Result<bool> {
         let mut reader = self.reader.lock();
         let room = {
             let jobs = self.jobs.lock();
@@ -229,7 +230,7 @@ impl Line {
         for record in records {
             jobs.state.admit(record.offset(), record, now, wall);
         }
-        jobs.state.pass_to(position);
+        jobs.state.advance_to(position);
         Ok(position > before)
     }
 
@@ -275,27 +276,27 @@ impl Line {
     ///
     /// # Errors
     /// Any error from the changelog append. No job is acked then.
-    pub(crate) fn ack(&self, answers: &[Answered]) -> Result<Acked> {
+    pub(crate) fn ack(&self, answers: &[DeliveryId]) -> Result<Acked> {
         let (mut jobs, now) = self.ticked();
         let was_full = jobs.state.len() >= self.window;
-        let (held, expired): (Vec<Answered>, Vec<Answered>) =
+        let (held, expired): (Vec<DeliveryId>, Vec<DeliveryId>) =
             answers.iter().partition(|answer| jobs.state.is_held(answer.offset, answer.delivery, now));
-        let mut notes: Vec<Note> = Vec::new();
-        for Answered { offset, .. } in &held {
+        let mut notes: Vec<StateUpdate> = Vec::new();
+        for DeliveryId { offset, .. } in &held {
             match notes.last_mut() {
-                Some(Note::Done(range)) if range.end == *offset => range.end += 1,
-                _ => notes.push(Note::Done(*offset..*offset + 1)),
+                Some(StateUpdate::Done(range)) if range.end == *offset => range.end += 1,
+                _ => notes.push(StateUpdate::Done(*offset..*offset + 1)),
             }
         }
-        let end = if notes.is_empty() { 0 } else { self.table.note(self.row, &notes)? };
-        for Answered { offset, .. } in held {
+        let end = if notes.is_empty() { 0 } else { self.table.append(self.row, &notes)? };
+        for DeliveryId { offset, .. } in held {
             jobs.state.finish(offset);
         }
         Ok(Acked {
             end,
             expired,
             has_made_room: was_full && jobs.state.len() < self.window,
-            wants_commit: jobs.to_be_committed(Eagerness::WhenWorthIt).is_some(),
+            wants_commit: jobs.to_be_committed(CommitPolicy::WhenWorthIt).is_some(),
         })
     }
 
@@ -304,31 +305,39 @@ impl Line {
     ///
     /// # Errors
     /// Any error from the changelog append.
-    pub(crate) fn rest(&self, answered: Answered, delay: Duration, reason: Reason) -> Result<Option<Fate>> {
+    pub(crate) fn schedule_retry(
+        &self,
+        answered: DeliveryId,
+        delay: Duration,
+        reason: Reason,
+    ) -> Result<Option<RetryOutcome>> {
         let (mut jobs, now) = self.ticked();
-        let Answered { offset, delivery } = answered;
+        let DeliveryId { offset, delivery } = answered;
         if !jobs.state.is_held(offset, delivery, now) {
             return Ok(None);
         }
         if reason == Reason::Retried {
-            let rest = Some(Rest::new(self.clock.now(), delay));
-            self.table.note(self.row, &[Note::Tried(offset, Tries { deliveries: delivery, rest })])?;
+            let rest = Some(RetryDelay::new(self.clock.now(), delay));
+            self.table.append(
+                self.row,
+                &[StateUpdate::Tried(offset, Attempts { deliveries: delivery, retry_delay: rest })],
+            )?;
         }
-        Ok(Some(jobs.state.rest(offset, now.saturating_add(delay), reason)))
+        Ok(Some(jobs.state.schedule_retry(offset, now.saturating_add(delay), reason)))
     }
 
     /// Marks a job for the dead-letter topic. Returns `false` if the delivery has timed out.
-    pub(crate) fn doom(&self, answered: Answered) -> bool {
+    pub(crate) fn reject(&self, answered: DeliveryId) -> bool {
         let (mut jobs, now) = self.ticked();
         let is_held = jobs.state.is_held(answered.offset, answered.delivery, now);
         if is_held {
-            jobs.state.doom(answered.offset, Reason::Rejected);
+            jobs.state.mark_failed(answered.offset, Reason::Rejected);
         }
         is_held
     }
 
     /// Resets a delivery's visibility timeout to `by` from now. Returns `false` if the delivery has timed out.
-    pub(crate) fn extend(&self, answered: Answered, by: Duration) -> bool {
+    pub(crate) fn extend(&self, answered: DeliveryId, by: Duration) -> bool {
         let (mut jobs, now) = self.ticked();
         let is_held = jobs.state.is_held(answered.offset, answered.delivery, now);
         if is_held {
@@ -339,11 +348,11 @@ impl Line {
 
     /// Claims a job that is due for the dead-letter topic: the one at `wanted`, or else the oldest. The caller must
     /// report the result with [`end_dead_letter`](Self::end_dead_letter).
-    pub(crate) fn begin_burial(&self, wanted: Option<Offset>) -> Option<Burial> {
+    pub(crate) fn begin_dead_letter(&self, wanted: Option<Offset>) -> Option<PendingDeadLetter> {
         let (mut jobs, _) = self.ticked();
-        let (offset, reason) = jobs.state.begin_burial(wanted)?;
+        let (offset, reason) = jobs.state.begin_dead_letter(wanted)?;
         let (record, deliveries) = jobs.state.job(offset).expect("the claimed job exists");
-        Some(Burial { record: record.clone(), deliveries, reason })
+        Some(PendingDeadLetter { record: record.clone(), deliveries, reason })
     }
 
     /// Records the result of writing a dead letter. On success, finishes the job and returns the changelog offset to
@@ -351,12 +360,12 @@ impl Line {
     ///
     /// # Errors
     /// The error in `copied`, or any error from the changelog append.
-    pub(crate) fn end_burial(&self, offset: Offset, copied: Result<()>, postponed: Duration) -> Result<Offset> {
+    pub(crate) fn end_dead_letter(&self, offset: Offset, copied: Result<()>, postponed: Duration) -> Result<Offset> {
         let mut jobs = self.jobs.lock();
-        let ended = copied.and_then(|()| self.table.note(self.row, &[Note::Done(offset..offset + 1)]));
+        let ended = copied.and_then(|()| self.table.append(self.row, &[StateUpdate::Done(offset..offset + 1)]));
         match ended {
             Ok(_) => jobs.state.finish(offset),
-            Err(_) => jobs.state.postpone_burial(offset, self.clock.uptime().saturating_add(postponed)),
+            Err(_) => jobs.state.postpone_dead_letter(offset, self.clock.uptime().saturating_add(postponed)),
         }
         ended
     }
@@ -364,7 +373,7 @@ impl Line {
     /// Commits the offset of the oldest unfinished job, if `eagerness` says that a commit is due. Only lag metrics and
     /// retention use this offset. The changelog is authoritative, so the commit is not synced, and a failed one is
     /// retried by a later call.
-    pub(crate) fn commit(&self, membership: &Sole, eagerness: Eagerness) {
+    pub(crate) fn commit(&self, membership: &ExclusiveGroup, eagerness: CommitPolicy) {
         let to_be_committed = || self.jobs.lock().to_be_committed(eagerness);
         if to_be_committed().is_none() {
             return;
@@ -372,9 +381,9 @@ impl Line {
         let _in_order = self.committing.lock();
         let Some(offset) = to_be_committed() else { return };
         let commit = Commit { topic: self.topic.id(), partition: self.partition.name().partition, offset };
-        if membership.note(&[commit], BY_QUEUE).is_ok() {
+        if membership.commit(&[commit], BY_QUEUE).is_ok() {
             self.jobs.lock().committed = Some(offset);
-            self.table.pass_to(self.row, offset);
+            self.table.advance_to(self.row, offset);
         }
     }
 
@@ -434,19 +443,19 @@ impl Line {
 
 impl Jobs {
     /// Returns the offset to commit, or `None` if no commit is due.
-    fn to_be_committed(&self, eagerness: Eagerness) -> Option<Offset> {
+    fn to_be_committed(&self, eagerness: CommitPolicy) -> Option<Offset> {
         let prefix = self.state.prefix();
         // Always make the first commit: it creates the group, which retention may have to wait for.
         let Some(committed) = self.committed else { return Some(prefix) };
         let behind = prefix.saturating_sub(committed);
         let is_worth_it = behind >= COMMIT_EVERY || self.state.len() == 0;
-        (behind > 0 && (is_worth_it || eagerness == Eagerness::Now)).then_some(prefix)
+        (behind > 0 && (is_worth_it || eagerness == CommitPolicy::Now)).then_some(prefix)
     }
 }
 
 /// Whether to commit the group's offset immediately or only after enough progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Eagerness {
+pub(crate) enum CommitPolicy {
     Now,
     WhenWorthIt,
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::broker::partition::Partition;
-use crate::broker::topic::context::Home;
+use crate::broker::topic::context::BrokerContext;
 use crate::common::error::{Error, Result};
 use crate::common::record::{RawHeaders, RecordView};
 use crate::common::types::{Offset, Timestamp};
@@ -13,25 +13,25 @@ use crate::log::{Cursor, Fetched, Log};
 
 /// A zero-copy handle to a record. It keeps the record's segment mapped.
 #[derive(Clone, Debug)]
-pub(crate) struct Located {
+pub(crate) struct JobRecord {
     /// The batch, shared by all its records.
     fetched: Arc<Fetched>,
     offset: Offset,
     timestamp: Timestamp,
-    key: Option<Place>,
-    value: Option<Place>,
+    key: Option<ByteRange>,
+    value: Option<ByteRange>,
     headers_count: u32,
-    headers: Place,
+    headers: ByteRange,
 }
 
 /// A byte range within a batch.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct ByteRange {
     start: u32,
     len: u32,
 }
 
-impl Place {
+impl ByteRange {
     fn of(part: &[u8], whole: &[u8]) -> Self {
         // Both are addresses within one batch, which is at most 1 GiB.
         let start = part.as_ptr().addr().saturating_sub(whole.as_ptr().addr()) as u32;
@@ -44,17 +44,17 @@ impl Place {
     }
 }
 
-impl Located {
+impl JobRecord {
     fn of(record: &RecordView<'_>, fetched: &Arc<Fetched>) -> Self {
         let whole = fetched.bytes();
         Self {
             fetched: Arc::clone(fetched),
             offset: record.offset,
             timestamp: record.timestamp,
-            key: record.key.map(|key| Place::of(key, whole)),
-            value: record.value.map(|value| Place::of(value, whole)),
+            key: record.key.map(|key| ByteRange::of(key, whole)),
+            value: record.value.map(|value| ByteRange::of(value, whole)),
             headers_count: record.headers.count,
-            headers: Place::of(record.headers.bytes, whole),
+            headers: ByteRange::of(record.headers.bytes, whole),
         }
     }
 
@@ -96,13 +96,13 @@ pub(crate) const DELETED: &str = "they were deleted before the queue delivered t
 
 /// The result of one read.
 pub(crate) struct Read {
-    pub(crate) records: Vec<Located>,
+    pub(crate) records: Vec<JobRecord>,
     /// The next offset to read. All records before it have been returned or skipped.
     pub(crate) position: Offset,
 }
 
 impl Reader {
-    pub(crate) fn new(home: &Home, partition: Arc<Partition>, position: Offset) -> Self {
+    pub(crate) fn new(home: &BrokerContext, partition: Arc<Partition>, position: Offset) -> Self {
         let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
         cursor.resume();
         let filter = ReadCommittedFilter::new(home.transaction_coordinator());
@@ -118,7 +118,7 @@ impl Reader {
     /// transaction.
     pub(crate) fn is_waiting(&self) -> bool {
         let log = self.partition.log();
-        let has_news = self.filter.blocked_has_news(log, &self.cursor);
+        let has_news = self.filter.can_unblock(log, &self.cursor);
         self.rest.is_none() && !has_news.unwrap_or_else(|| log.remote().is_none() || self.cursor.has_received())
     }
 
@@ -191,11 +191,11 @@ impl Reader {
         }
     }
 
-    fn read_batch(&mut self, fetched: &Arc<Fetched>, max: usize, records: &mut Vec<Located>) -> Result<()> {
+    fn read_batch(&mut self, fetched: &Arc<Fetched>, max: usize, records: &mut Vec<JobRecord>) -> Result<()> {
         let from = self.position;
         for record in fetched.batch()?.records_from(from).take(max) {
             match record {
-                Ok(record) => records.push(Located::of(&record, fetched)),
+                Ok(record) => records.push(JobRecord::of(&record, fetched)),
                 Err(error) => {
                     self.cursor.seek(from);
                     return Err(self.partition.log().unreadable(fetched, error));
@@ -216,5 +216,5 @@ impl Reader {
 
 /// Returns whether the record at `position` is appended but not yet synced, and the log can still sync.
 pub(crate) fn wants_sync(log: &Log, position: Offset) -> bool {
-    position >= log.durable_end() && position < log.end() && log.fence().is_none()
+    position >= log.durable_end() && position < log.end() && log.failure().is_none()
 }

@@ -3,15 +3,15 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::broker::group::exclusive::Sole;
+use crate::broker::group::exclusive::ExclusiveGroup;
 use crate::broker::partition::Partition;
-use crate::broker::partition::linger::Holder;
-use crate::broker::topic::context::Home;
+use crate::broker::partition::linger::PendingBatch;
+use crate::broker::topic::context::BrokerContext;
 use crate::clients::queue::backoff::Backoff;
-use crate::clients::queue::dead_letter::{DeadLetters, Letter};
+use crate::clients::queue::dead_letter::{DeadLetter, DeadLetters};
 use crate::clients::queue::metrics::QueueMetrics;
-use crate::clients::queue::partition::{Acked, Answered, Burial, Eagerness, Line, Taken};
-use crate::clients::queue::state_machine::{Fate, Reason};
+use crate::clients::queue::partition::{Acked, CommitPolicy, DeliveryId, PendingDeadLetter, QueuePartition, Taken};
+use crate::clients::queue::state_machine::{Reason, RetryOutcome};
 use crate::clients::queue::state_store::Table;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
@@ -24,11 +24,11 @@ use crate::platform::worker::Worker;
 use crate::ring::Notify;
 
 /// Delay before a failed write to the dead-letter topic is retried.
-const BURIAL_RETRY: Duration = Duration::from_secs(1);
+const DEAD_LETTER_RETRY: Duration = Duration::from_secs(1);
 /// Grace period in which a `take` can write a due dead letter before the timer does.
 const TIMER_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of dead letters per partition that one pass writes.
-const BURIALS_MAX: usize = 16;
+const DEAD_LETTERS_PER_PASS: usize = 16;
 
 /// The settings of a queue. All handles of one queue must use equal settings.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,9 +46,9 @@ pub(crate) struct Settings {
 /// One open queue.
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
-    pub(crate) membership: Sole,
-    pub(crate) home: Arc<Home>,
-    pub(crate) lines: Arc<[Line]>,
+    pub(crate) membership: ExclusiveGroup,
+    pub(crate) home: Arc<BrokerContext>,
+    pub(crate) lines: Arc<[QueuePartition]>,
     pub(crate) table: Arc<Table>,
     pub(crate) dead: Option<DeadLetters>,
     /// Round-robin counter that selects the partition to read first.
@@ -74,9 +74,9 @@ struct Counters {
 /// The components from which an open queue is built.
 pub(crate) struct Parts {
     pub(crate) settings: Settings,
-    pub(crate) membership: Sole,
-    pub(crate) home: Arc<Home>,
-    pub(crate) lines: Vec<Line>,
+    pub(crate) membership: ExclusiveGroup,
+    pub(crate) home: Arc<BrokerContext>,
+    pub(crate) lines: Vec<QueuePartition>,
     pub(crate) table: Arc<Table>,
     pub(crate) dead: Option<DeadLetters>,
 }
@@ -89,9 +89,9 @@ pub(crate) struct Job {
 
 /// Identifies one delivery within a queue: the partition's index and the delivery ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Place {
+pub(crate) struct DeliveryRef {
     pub(crate) line: usize,
-    pub(crate) answered: Answered,
+    pub(crate) answered: DeliveryId,
 }
 
 impl Shared {
@@ -130,7 +130,7 @@ impl Shared {
     /// only if no job can be delivered.
     pub(crate) fn take_now(self: &Arc<Self>, max: usize) -> Result<Vec<Job>> {
         self.home.check_open()?;
-        let mut problem = self.bury_doomed().err();
+        let mut problem = self.write_due_dead_letters().err();
         let mut jobs = Vec::new();
         // Relaxed: the counter only affects fairness.
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
@@ -146,14 +146,14 @@ impl Shared {
         }
         if jobs.is_empty() {
             // Also write the dead letters that became due during this call.
-            problem = problem.or(self.bury_doomed().err());
+            problem = problem.or(self.write_due_dead_letters().err());
         }
         if problem.is_some() || jobs.iter().any(|job| self.is_last(job.taken.delivery)) {
             self.set_timer();
         }
         self.counters.delivered.add(jobs.len() as u64);
         // Compacting here also covers acks and retries, because each one follows a take.
-        self.table.tidy();
+        self.table.compact_if_needed();
         match problem {
             Some(error) if jobs.is_empty() => Err(error),
             _ => Ok(jobs),
@@ -169,7 +169,7 @@ impl Shared {
         if self.dead.is_none() || !self.home.fs.allows_threads() || self.clock().is_manual() {
             return;
         }
-        let Some(next) = self.lines.iter().filter_map(Line::next_dead_letter).min() else { return };
+        let Some(next) = self.lines.iter().filter_map(QueuePartition::next_dead_letter).min() else { return };
         let now = self.clock().uptime();
         let next = next.max(now).saturating_add(TIMER_DELAY);
         let (mut timer_at, due) = (self.timer_at.lock(), Deadline::after(next - now));
@@ -184,19 +184,19 @@ impl Shared {
         let is_due = self.timer_at.lock().take_if(|at| *at <= self.clock().uptime()).is_some();
         if is_due && self.home.check_open().is_ok() {
             // A failure is counted, and retried after `DEAD_LETTER_RETRY`.
-            let _ = self.bury_doomed();
+            let _ = self.write_due_dead_letters();
             self.set_timer();
         }
     }
 
     /// Returns whether [`take_now`](Self::take_now) has work to do, or would fail because the broker is closed.
     pub(crate) fn has_work(&self) -> bool {
-        self.home.check_open().is_err() || self.lines.iter().any(Line::has_work)
+        self.home.check_open().is_err() || self.lines.iter().any(QueuePartition::has_work)
     }
 
     /// Returns the clock uptime at which the next timeout or retry delay ends in any partition.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
-        self.lines.iter().filter_map(Line::next_tick).min()
+        self.lines.iter().filter_map(QueuePartition::next_tick).min()
     }
 
     /// Returns the time until the next timeout or retry delay ends.
@@ -205,8 +205,8 @@ impl Shared {
     }
 
     /// Returns all notifications that can make a job available: appends to each partition, and changes in the queue.
-    pub(crate) fn news(&self) -> Vec<&Notify> {
-        let appended = self.lines.iter().map(|line| line.partition().news(Default::default()));
+    pub(crate) fn notifications(&self) -> Vec<&Notify> {
+        let appended = self.lines.iter().map(|line| line.partition().visibility_notify(Default::default()));
         appended.chain([&self.changed]).collect()
     }
 
@@ -231,7 +231,7 @@ impl Shared {
             return;
         }
         let due = Deadline::after(next.saturating_sub(self.clock().uptime()));
-        let holder: Weak<dyn Holder> = Arc::downgrade(&(Arc::clone(self) as Arc<dyn Holder>));
+        let holder: Weak<dyn PendingBatch> = Arc::downgrade(&(Arc::clone(self) as Arc<dyn PendingBatch>));
         // If no thread can be started, the next notification wakes the task.
         if self.home.lingerer.submit_at(due, holder).is_ok() {
             *wake_at = Some(next);
@@ -242,8 +242,8 @@ impl Shared {
     ///
     /// # Errors
     /// [`Error::DeliveryExpired`], or any error from the changelog append.
-    pub(crate) fn ack(&self, Place { line, answered }: Place) -> Result<Offset> {
-        let (end, expired) = self.ack_line(line, &[answered])?;
+    pub(crate) fn ack(&self, DeliveryRef { line, answered }: DeliveryRef) -> Result<Offset> {
+        let (end, expired) = self.ack_partition(line, &[answered])?;
         if !expired.is_empty() {
             return Err(self.lines[line].expired(self.name(), answered.offset));
         }
@@ -252,12 +252,12 @@ impl Shared {
 
     /// Acks several jobs of one partition without syncing. Returns the changelog offset to sync, and the deliveries
     /// that had timed out.
-    pub(crate) fn ack_line(&self, line: usize, answers: &[Answered]) -> Result<(Offset, Vec<Answered>)> {
+    pub(crate) fn ack_partition(&self, line: usize, answers: &[DeliveryId]) -> Result<(Offset, Vec<DeliveryId>)> {
         let line = &self.lines[line];
         let Acked { end, expired, has_made_room, wants_commit } = line.ack(answers)?;
         self.counters.acked.add((answers.len() - expired.len()) as u64);
         if wants_commit {
-            line.commit(&self.membership, Eagerness::WhenWorthIt);
+            line.commit(&self.membership, CommitPolicy::WhenWorthIt);
         }
         if has_made_room {
             self.changed.notify_all();
@@ -289,22 +289,22 @@ impl Shared {
     ///
     /// # Errors
     /// [`Error::DeliveryExpired`], or any error from appending to the changelog or the dead-letter topic.
-    pub(crate) fn retry(&self, Place { line, answered }: Place, delay: Option<Duration>) -> Result<()> {
+    pub(crate) fn retry(&self, DeliveryRef { line, answered }: DeliveryRef, delay: Option<Duration>) -> Result<()> {
         let delay = delay.unwrap_or_else(|| self.backoff(answered.delivery));
-        let fate = self.lines[line].rest(answered, delay, Reason::Retried)?;
+        let fate = self.lines[line].schedule_retry(answered, delay, Reason::Retried)?;
         self.changed.notify_all();
         match fate {
             None => Err(self.lines[line].expired(self.name(), answered.offset)),
-            Some(Fate::Again) => Ok(()),
-            Some(Fate::Doomed) => self.bury(&self.lines[line], Some(answered.offset)).map(drop),
+            Some(RetryOutcome::Again) => Ok(()),
+            Some(RetryOutcome::Exhausted) => self.write_dead_letter(&self.lines[line], Some(answered.offset)).map(drop),
         }
     }
 
     /// Handles a delivery that was dropped without an ack, retry or reject. Writes nothing: the delivery was recorded
     /// when the job was taken.
-    pub(crate) fn drop_job(self: &Arc<Self>, Place { line, answered }: Place) {
+    pub(crate) fn drop_job(self: &Arc<Self>, DeliveryRef { line, answered }: DeliveryRef) {
         // Apply the backoff, so that a job that makes workers panic does not keep them busy.
-        let rested = self.lines[line].rest(answered, self.backoff(answered.delivery), Reason::Dropped);
+        let rested = self.lines[line].schedule_retry(answered, self.backoff(answered.delivery), Reason::Dropped);
         debug_assert!(rested.is_ok(), "nothing is written when a job is dropped: {rested:?}");
         if self.is_last(answered.delivery) {
             self.set_timer();
@@ -321,21 +321,21 @@ impl Shared {
     /// # Errors
     /// [`Error::InvalidConfig`] without a dead-letter topic, [`Error::DeliveryExpired`], or any error from appending to
     /// the changelog or the dead-letter topic.
-    pub(crate) fn reject(&self, Place { line, answered }: Place) -> Result<()> {
+    pub(crate) fn reject(&self, DeliveryRef { line, answered }: DeliveryRef) -> Result<()> {
         if self.dead.is_none() {
             let limit =
                 "`reject` needs a dead-letter topic, so the job will be redelivered; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         }
         let line = &self.lines[line];
-        if !line.doom(answered) {
+        if !line.reject(answered) {
             return Err(line.expired(self.name(), answered.offset));
         }
         // `None` means that another worker is already writing this dead letter.
-        self.bury(line, Some(answered.offset))?.map_or(Ok(()), |end| self.wait_for(end))
+        self.write_dead_letter(line, Some(answered.offset))?.map_or(Ok(()), |end| self.wait_for(end))
     }
 
-    pub(crate) fn extend(self: &Arc<Self>, Place { line, answered }: Place, by: Duration) -> Result<()> {
+    pub(crate) fn extend(self: &Arc<Self>, DeliveryRef { line, answered }: DeliveryRef, by: Duration) -> Result<()> {
         let line = &self.lines[line];
         if !line.extend(answered, by) {
             return Err(line.expired(self.name(), answered.offset));
@@ -349,11 +349,11 @@ impl Shared {
     }
 
     /// Writes a bounded number of due dead letters. Continues after a failure, and returns the first error.
-    fn bury_doomed(&self) -> Result<()> {
+    fn write_due_dead_letters(&self) -> Result<()> {
         let mut problem = None;
         for line in self.lines.iter() {
-            for _ in 0..BURIALS_MAX {
-                match self.bury(line, None) {
+            for _ in 0..DEAD_LETTERS_PER_PASS {
+                match self.write_dead_letter(line, None) {
                     Ok(Some(_)) => {}
                     Ok(None) => break,
                     Err(error) => problem = problem.or(Some(error)),
@@ -364,23 +364,23 @@ impl Shared {
     }
 
     /// Writes one job to the dead-letter topic, and marks the job as finished once the copy is on disk.
-    fn bury(&self, line: &Line, wanted: Option<Offset>) -> Result<Option<Offset>> {
-        let Some(burial) = line.begin_burial(wanted) else { return Ok(None) };
-        let Burial { record, deliveries, reason } = burial;
+    fn write_dead_letter(&self, line: &QueuePartition, wanted: Option<Offset>) -> Result<Option<Offset>> {
+        let Some(burial) = line.begin_dead_letter(wanted) else { return Ok(None) };
+        let PendingDeadLetter { record, deliveries, reason } = burial;
         let copied = match &self.dead {
             Some(dead) => {
                 let from = line.partition().name();
-                dead.send(&Letter { from, record: &record, deliveries, reason })
+                dead.send(&DeadLetter { from, record: &record, deliveries, reason })
             }
             // Unreachable in practice: without a dead-letter topic there is no delivery limit and no reject.
             None => Ok(()),
         };
-        let ended = line.end_burial(record.offset(), copied, BURIAL_RETRY);
+        let ended = line.end_dead_letter(record.offset(), copied, DEAD_LETTER_RETRY);
         match &ended {
             Ok(_) => self.counters.dead_lettered.add(1),
             Err(_) => self.counters.dead_letters_refused.add(1),
         }
-        line.commit(&self.membership, Eagerness::WhenWorthIt);
+        line.commit(&self.membership, CommitPolicy::WhenWorthIt);
         self.changed.notify_all();
         ended.map(Some)
     }
@@ -393,7 +393,7 @@ impl Shared {
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         };
         let sent = dead.redrive(max);
-        self.table.tidy();
+        self.table.compact_if_needed();
         sent
     }
 
@@ -407,7 +407,7 @@ impl Shared {
 /// handle is dropped.
 #[derive(Clone)]
 pub(crate) struct Gauge {
-    lines: Weak<[Line]>,
+    lines: Weak<[QueuePartition]>,
     counters: Arc<Counters>,
     clock: Clock,
 }
@@ -428,7 +428,7 @@ impl Gauge {
             metrics.ready += count.ready + unread;
             metrics.in_flight += count.taken;
             metrics.delayed += count.delayed;
-            metrics.dead_waiting += count.doomed;
+            metrics.dead_waiting += count.failed;
             metrics.done_beyond_prefix += count.done_beyond;
             metrics.expired += count.expired;
             metrics.skipped += line.skipped();
@@ -442,8 +442,8 @@ impl Gauge {
 }
 
 /// Lets the producers' linger timer wake the queue's async waiters.
-impl Holder for Shared {
-    fn submit_held(&self) {}
+impl PendingBatch for Shared {
+    fn submit_now(&self) {}
 
     fn submit_due(self: Arc<Self>) {
         *self.wake_at.lock() = None;
@@ -455,7 +455,7 @@ impl Drop for Shared {
     /// Commits the final offsets for lag metrics. The queue itself recovers from the changelog.
     fn drop(&mut self) {
         for line in self.lines.iter() {
-            line.commit(&self.membership, Eagerness::Now);
+            line.commit(&self.membership, CommitPolicy::Now);
         }
     }
 }

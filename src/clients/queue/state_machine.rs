@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::clients::queue::state_record::{Note, Saved, Tries};
+use crate::clients::queue::state_record::{Attempts, PersistedState, StateUpdate};
 use crate::common::types::{Offset, Timestamp};
 
 /// The unfinished jobs of one partition. `R` is a handle to a job's record.
@@ -30,18 +30,18 @@ pub(crate) struct State<R> {
     /// The offset after the last one that was admitted or skipped.
     next: Offset,
     /// The persisted state from when the queue was opened, for the offsets from `next` on.
-    saved: Saved,
+    saved: PersistedState,
     jobs: BTreeMap<Offset, Job<R>>,
-    places: Places,
+    places: PhaseIndex,
     expired: u64,
 }
 
 /// Indexes of the jobs by phase, for finding the next job that is due (QUEUE-2).
 #[derive(Debug, Default)]
-struct Places {
+struct PhaseIndex {
     ready: BTreeSet<Offset>,
     timers: BTreeSet<(Duration, Offset)>,
-    doomed: BTreeSet<Offset>,
+    failed: BTreeSet<Offset>,
 }
 
 /// An unfinished job.
@@ -64,12 +64,12 @@ enum Phase {
         due: Duration,
     },
     /// Waiting to be written to the dead-letter topic: immediately, or at `due` after a failed write.
-    Doomed {
+    Failed {
         reason: Reason,
         due: Option<Duration>,
     },
     /// Being written to the dead-letter topic.
-    Burying {
+    DeadLettering {
         reason: Reason,
     },
 }
@@ -104,11 +104,11 @@ impl Reason {
 
 /// The outcome of returning a job to the queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Fate {
+pub(crate) enum RetryOutcome {
     /// The job will be redelivered.
     Again,
     /// The job has reached the delivery limit and will be dead-lettered.
-    Doomed,
+    Exhausted,
 }
 
 /// The number of jobs in each phase.
@@ -117,15 +117,22 @@ pub(crate) struct Count {
     pub(crate) ready: u64,
     pub(crate) taken: u64,
     pub(crate) delayed: u64,
-    pub(crate) doomed: u64,
+    pub(crate) failed: u64,
     pub(crate) done_beyond: u64,
     pub(crate) expired: u64,
 }
 
 impl<R> State<R> {
     /// Creates the state machine from the persisted state.
-    pub(crate) fn new(saved: Saved, deliveries_max: u32) -> Self {
-        Self { deliveries_max, next: saved.base(), saved, jobs: BTreeMap::new(), places: Places::default(), expired: 0 }
+    pub(crate) fn new(saved: PersistedState, deliveries_max: u32) -> Self {
+        Self {
+            deliveries_max,
+            next: saved.base(),
+            saved,
+            jobs: BTreeMap::new(),
+            places: PhaseIndex::default(),
+            expired: 0,
+        }
     }
 
     /// Returns the next offset to admit.
@@ -160,10 +167,11 @@ impl<R> State<R> {
         if self.saved.is_done(offset) {
             return;
         }
-        let Tries { deliveries, rest } = self.saved.tries(offset).unwrap_or(Tries { deliveries: 0, rest: None });
+        let Attempts { deliveries, retry_delay: rest } =
+            self.saved.tries(offset).unwrap_or(Attempts { deliveries: 0, retry_delay: None });
         let left = rest.map_or(Duration::ZERO, |rest| rest.left(wall));
         let phase = if deliveries >= self.deliveries_max {
-            Phase::Doomed { reason: Reason::Interrupted, due: None }
+            Phase::Failed { reason: Reason::Interrupted, due: None }
         } else if left.is_zero() {
             Phase::Ready
         } else {
@@ -174,9 +182,9 @@ impl<R> State<R> {
     }
 
     /// Advances `next` to `offset`. The log must have no unread records before `offset`.
-    pub(crate) fn pass_to(&mut self, offset: Offset) {
+    pub(crate) fn advance_to(&mut self, offset: Offset) {
         self.next = self.next.max(offset);
-        self.saved.add(&Note::Base(self.next));
+        self.saved.add(&StateUpdate::Base(self.next));
     }
 
     /// Processes all visibility timeouts and delays that have ended by `now`.
@@ -186,10 +194,10 @@ impl<R> State<R> {
             let phase = match self.phase(offset) {
                 Phase::Taken { .. } => {
                     self.expired += 1;
-                    if used_up { Phase::Doomed { reason: Reason::TimedOut, due: None } } else { Phase::Ready }
+                    if used_up { Phase::Failed { reason: Reason::TimedOut, due: None } } else { Phase::Ready }
                 }
-                Phase::Doomed { reason, .. } => Phase::Doomed { reason, due: None },
-                Phase::Delayed { .. } | Phase::Ready | Phase::Burying { .. } => Phase::Ready,
+                Phase::Failed { reason, .. } => Phase::Failed { reason, due: None },
+                Phase::Delayed { .. } | Phase::Ready | Phase::DeadLettering { .. } => Phase::Ready,
             };
             self.enter(offset, phase);
         }
@@ -202,9 +210,9 @@ impl<R> State<R> {
 
     /// Returns the earliest time at which a job may have to be dead-lettered without a call from a worker. O(jobs).
     pub(crate) fn next_dead_letter(&self) -> Option<Duration> {
-        let is_last = |offset| self.is_used_up(offset) || matches!(self.phase(offset), Phase::Doomed { .. });
+        let is_last = |offset| self.is_used_up(offset) || matches!(self.phase(offset), Phase::Failed { .. });
         let timer = || self.places.timers.iter().find(|(_, offset)| is_last(*offset)).map(|(time, _)| *time);
-        self.places.doomed.first().map(|_| Duration::ZERO).or_else(timer)
+        self.places.failed.first().map(|_| Duration::ZERO).or_else(timer)
     }
 
     /// Returns up to `max` ready jobs, oldest first, each with the number of its next delivery.
@@ -219,7 +227,7 @@ impl<R> State<R> {
 
     /// Returns whether a job is ready or a dead letter is due.
     pub(crate) fn has_work(&self) -> bool {
-        !self.places.ready.is_empty() || !self.places.doomed.is_empty()
+        !self.places.ready.is_empty() || !self.places.failed.is_empty()
     }
 
     /// Marks a ready job as held by a worker until `until`, and returns its record.
@@ -253,36 +261,36 @@ impl<R> State<R> {
     }
 
     /// Schedules a job for redelivery at `due`, or for the dead-letter topic if it has reached the delivery limit.
-    pub(crate) fn rest(&mut self, offset: Offset, due: Duration, reason: Reason) -> Fate {
+    pub(crate) fn schedule_retry(&mut self, offset: Offset, due: Duration, reason: Reason) -> RetryOutcome {
         if self.is_used_up(offset) {
-            self.doom(offset, reason);
-            return Fate::Doomed;
+            self.mark_failed(offset, reason);
+            return RetryOutcome::Exhausted;
         }
         self.enter(offset, Phase::Delayed { due });
-        Fate::Again
+        RetryOutcome::Again
     }
 
     /// Marks a job for the dead-letter topic.
-    pub(crate) fn doom(&mut self, offset: Offset, reason: Reason) {
-        self.enter(offset, Phase::Doomed { reason, due: None });
+    pub(crate) fn mark_failed(&mut self, offset: Offset, reason: Reason) {
+        self.enter(offset, Phase::Failed { reason, due: None });
     }
 
     /// Claims a job that is due for the dead-letter topic: the one at `wanted`, or else the oldest. No other caller can
     /// claim it meanwhile.
-    pub(crate) fn begin_burial(&mut self, wanted: Option<Offset>) -> Option<(Offset, Reason)> {
+    pub(crate) fn begin_dead_letter(&mut self, wanted: Option<Offset>) -> Option<(Offset, Reason)> {
         let offset = match wanted {
-            Some(offset) => Some(offset).filter(|offset| self.places.doomed.contains(offset)),
-            None => self.places.doomed.first().copied(),
+            Some(offset) => Some(offset).filter(|offset| self.places.failed.contains(offset)),
+            None => self.places.failed.first().copied(),
         }?;
-        let Phase::Doomed { reason, .. } = self.phase(offset) else { return None };
-        self.enter(offset, Phase::Burying { reason });
+        let Phase::Failed { reason, .. } = self.phase(offset) else { return None };
+        self.enter(offset, Phase::DeadLettering { reason });
         Some((offset, reason))
     }
 
     /// Schedules another attempt at `due`, after writing a dead letter has failed.
-    pub(crate) fn postpone_burial(&mut self, offset: Offset, due: Duration) {
-        if let Phase::Burying { reason } = self.phase(offset) {
-            self.enter(offset, Phase::Doomed { reason, due: Some(due) });
+    pub(crate) fn postpone_dead_letter(&mut self, offset: Offset, due: Duration) {
+        if let Phase::DeadLettering { reason } = self.phase(offset) {
+            self.enter(offset, Phase::Failed { reason, due: Some(due) });
         }
     }
 
@@ -307,7 +315,7 @@ impl<R> State<R> {
                 Phase::Ready => count.ready += 1,
                 Phase::Taken { .. } => count.taken += 1,
                 Phase::Delayed { .. } => count.delayed += 1,
-                Phase::Doomed { .. } | Phase::Burying { .. } => count.doomed += 1,
+                Phase::Failed { .. } | Phase::DeadLettering { .. } => count.failed += 1,
             }
         }
         count
@@ -334,19 +342,19 @@ fn no_job<T>(offset: Offset) -> T {
     panic!("no job at offset {offset}")
 }
 
-impl Places {
+impl PhaseIndex {
     fn enter(&mut self, offset: Offset, phase: Phase) {
         match phase {
             Phase::Ready => {
                 self.ready.insert(offset);
             }
-            Phase::Taken { until: time } | Phase::Delayed { due: time } | Phase::Doomed { due: Some(time), .. } => {
+            Phase::Taken { until: time } | Phase::Delayed { due: time } | Phase::Failed { due: Some(time), .. } => {
                 self.timers.insert((time, offset));
             }
-            Phase::Doomed { due: None, .. } => {
-                self.doomed.insert(offset);
+            Phase::Failed { due: None, .. } => {
+                self.failed.insert(offset);
             }
-            Phase::Burying { .. } => {}
+            Phase::DeadLettering { .. } => {}
         }
     }
 
@@ -355,13 +363,13 @@ impl Places {
             Phase::Ready => {
                 self.ready.remove(&offset);
             }
-            Phase::Taken { until: time } | Phase::Delayed { due: time } | Phase::Doomed { due: Some(time), .. } => {
+            Phase::Taken { until: time } | Phase::Delayed { due: time } | Phase::Failed { due: Some(time), .. } => {
                 self.timers.remove(&(time, offset));
             }
-            Phase::Doomed { due: None, .. } => {
-                self.doomed.remove(&offset);
+            Phase::Failed { due: None, .. } => {
+                self.failed.remove(&offset);
             }
-            Phase::Burying { .. } => {}
+            Phase::DeadLettering { .. } => {}
         }
     }
 }
@@ -370,15 +378,15 @@ impl Places {
 impl<R> State<R> {
     /// Checks QUEUE-1 and QUEUE-2 for every job.
     pub(crate) fn check(&self) {
-        let Places { ready, timers, doomed } = &self.places;
+        let PhaseIndex { ready, timers, failed: doomed } = &self.places;
         for (offset, job) in &self.jobs {
             let timed = timers.iter().filter(|(_, timed)| timed == offset).count();
             let places = (ready.contains(offset), timed, doomed.contains(offset));
             let expected = match job.phase {
                 Phase::Ready => (true, 0, false),
-                Phase::Taken { .. } | Phase::Delayed { .. } | Phase::Doomed { due: Some(_), .. } => (false, 1, false),
-                Phase::Doomed { due: None, .. } => (false, 0, true),
-                Phase::Burying { .. } => (false, 0, false),
+                Phase::Taken { .. } | Phase::Delayed { .. } | Phase::Failed { due: Some(_), .. } => (false, 1, false),
+                Phase::Failed { due: None, .. } => (false, 0, true),
+                Phase::DeadLettering { .. } => (false, 0, false),
             };
             assert_eq!(places, expected, "offset {offset} is {:?}", job.phase);
             assert!(*offset < self.next, "offset {offset} is a job beyond {}", self.next);

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::broker::state_store::changelog::{Strange, after_version};
+use crate::broker::state_store::changelog::{RecordDecodeError, after_version};
 use crate::common::byte_reader::ByteReader;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 
@@ -34,7 +34,7 @@ const KIND_DELAYED: u8 = 4; // F-21
 /// Size of the largest encoded update, which is one with a retry delay.
 const NOTE_LEN_MAX: usize = 29;
 
-const MALFORMED: Strange = Strange::Malformed("it is not a valid queue state record");
+const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("it is not a valid queue state record");
 
 /// Maximum number of updates per changelog record, which keeps records far below the size limit.
 const NOTES_PER_RECORD: usize = 1024;
@@ -49,7 +49,7 @@ pub(crate) struct Key {
 
 /// One update to the persisted state of a queue partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Note {
+pub(crate) enum StateUpdate {
     /// Discards all earlier state and restarts the queue at this offset.
     Begin(Offset),
     /// All jobs before this offset are finished.
@@ -57,25 +57,25 @@ pub(crate) enum Note {
     /// The jobs in this range are finished.
     Done(Range<Offset>),
     /// The job at this offset was delivered, with this delivery count and retry delay.
-    Tried(Offset, Tries),
+    Tried(Offset, Attempts),
 }
 
 /// A job's delivery count and its pending retry delay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Tries {
+pub(crate) struct Attempts {
     pub(crate) deliveries: u32,
-    pub(crate) rest: Option<Rest>,
+    pub(crate) retry_delay: Option<RetryDelay>,
 }
 
 /// A retry deadline in wall-clock time. The delay's length is stored too, so that a clock change cannot lengthen the
 /// wait.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Rest {
+pub(crate) struct RetryDelay {
     pub(crate) not_before: Timestamp,
     pub(crate) delay_ms: u64,
 }
 
-impl Rest {
+impl RetryDelay {
     pub(crate) fn new(now: Timestamp, delay: Duration) -> Self {
         let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
         let not_before = now.0.saturating_add(i64::try_from(delay_ms).unwrap_or(i64::MAX));
@@ -91,16 +91,16 @@ impl Rest {
 
 /// The persisted state of one queue partition: the result of merging all its updates.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Saved {
+pub(crate) struct PersistedState {
     /// All jobs before this offset are finished.
     base: Offset,
     /// The finished offsets after `base`.
     done: Ranges,
     /// The jobs that were delivered but are not finished.
-    tries: BTreeMap<Offset, Tries>,
+    tries: BTreeMap<Offset, Attempts>,
 }
 
-impl Saved {
+impl PersistedState {
     /// Returns the offset before which all jobs are finished.
     pub(crate) fn base(&self) -> Offset {
         self.base
@@ -111,7 +111,7 @@ impl Saved {
     }
 
     /// Returns a job's delivery count and retry delay, or `None` if it was never delivered or is finished.
-    pub(crate) fn tries(&self, offset: Offset) -> Option<Tries> {
+    pub(crate) fn tries(&self, offset: Offset) -> Option<Attempts> {
         self.tries.get(&offset).copied()
     }
 
@@ -128,42 +128,42 @@ impl Saved {
     }
 
     /// Merges one update into the state.
-    pub(crate) fn add(&mut self, note: &Note) {
+    pub(crate) fn add(&mut self, note: &StateUpdate) {
         match note {
-            Note::Begin(offset) => *self = Self { base: *offset, ..Self::default() },
-            Note::Base(offset) => self.base = self.base.max(*offset),
-            Note::Done(range) => self.done.insert(range.clone()),
-            Note::Tried(offset, tries) => self.add_tries(*offset, *tries),
+            StateUpdate::Begin(offset) => *self = Self { base: *offset, ..Self::default() },
+            StateUpdate::Base(offset) => self.base = self.base.max(*offset),
+            StateUpdate::Done(range) => self.done.insert(range.clone()),
+            StateUpdate::Tried(offset, tries) => self.add_tries(*offset, *tries),
         }
         self.forget_done(note);
     }
 
-    fn add_tries(&mut self, offset: Offset, tries: Tries) {
+    fn add_tries(&mut self, offset: Offset, tries: Attempts) {
         let known = self.tries.entry(offset).or_insert(tries);
         // The higher delivery count wins. For equal counts, the later retry deadline wins.
         *known = match known.deliveries.cmp(&tries.deliveries) {
             std::cmp::Ordering::Less => tries,
-            std::cmp::Ordering::Equal => Tries { rest: known.rest.max(tries.rest), ..tries },
+            std::cmp::Ordering::Equal => Attempts { retry_delay: known.retry_delay.max(tries.retry_delay), ..tries },
             std::cmp::Ordering::Greater => *known,
         };
     }
 
     /// Drops the entries that an update has made obsolete, and advances the base offset.
-    fn forget_done(&mut self, note: &Note) {
+    fn forget_done(&mut self, note: &StateUpdate) {
         match note {
-            Note::Tried(offset, _) => {
+            StateUpdate::Tried(offset, _) => {
                 if self.is_done(*offset) {
                     self.tries.remove(offset);
                 }
                 return;
             }
-            Note::Done(range) => {
+            StateUpdate::Done(range) => {
                 let tried: Vec<_> = self.tries.range(range.clone()).map(|(offset, _)| *offset).collect();
                 for offset in tried {
                     self.tries.remove(&offset);
                 }
             }
-            Note::Begin(_) | Note::Base(_) => {}
+            StateUpdate::Begin(_) | StateUpdate::Base(_) => {}
         }
         let base = self.done.end_of(self.base).unwrap_or(self.base);
         self.base = base;
@@ -174,10 +174,10 @@ impl Saved {
     }
 
     /// Returns updates that rebuild this state when they are replayed.
-    pub(crate) fn notes(&self) -> Vec<Note> {
-        let base = std::iter::once(Note::Base(self.base));
-        let done = self.done.iter().map(Note::Done);
-        let tries = self.tries.iter().map(|(offset, tries)| Note::Tried(*offset, *tries));
+    pub(crate) fn to_updates(&self) -> Vec<StateUpdate> {
+        let base = std::iter::once(StateUpdate::Base(self.base));
+        let done = self.done.iter().map(StateUpdate::Done);
+        let tries = self.tries.iter().map(|(offset, tries)| StateUpdate::Tried(*offset, *tries));
         if seeded_bug!("queue_forgets_sparse_acks") {
             return base.chain(tries).collect();
         }
@@ -247,7 +247,7 @@ pub(crate) fn encode_key(key: &Key) -> Vec<u8> {
 }
 
 /// Encodes updates as changelog record values, using as many records as needed.
-pub(crate) fn encode_values(notes: &[Note]) -> impl Iterator<Item = Vec<u8>> {
+pub(crate) fn encode_values(notes: &[StateUpdate]) -> impl Iterator<Item = Vec<u8>> {
     notes.chunks(NOTES_PER_RECORD).map(|notes| {
         let mut bytes = Vec::with_capacity(2 + NOTE_LEN_MAX * notes.len());
         bytes.extend_from_slice(&VALUE_VERSION.to_le_bytes());
@@ -256,26 +256,26 @@ pub(crate) fn encode_values(notes: &[Note]) -> impl Iterator<Item = Vec<u8>> {
     })
 }
 
-fn encode_note(note: &Note, bytes: &mut Vec<u8>) {
+fn encode_note(note: &StateUpdate, bytes: &mut Vec<u8>) {
     match note {
-        Note::Begin(offset) => {
+        StateUpdate::Begin(offset) => {
             bytes.push(KIND_BEGIN);
             bytes.extend_from_slice(&offset.to_le_bytes());
         }
-        Note::Base(offset) => {
+        StateUpdate::Base(offset) => {
             bytes.push(KIND_BASE);
             bytes.extend_from_slice(&offset.to_le_bytes());
         }
-        Note::Done(range) => {
+        StateUpdate::Done(range) => {
             bytes.push(KIND_DONE);
             bytes.extend_from_slice(&range.start.to_le_bytes());
             bytes.extend_from_slice(&range.end.to_le_bytes());
         }
-        Note::Tried(offset, Tries { deliveries, rest }) => {
+        StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: rest }) => {
             bytes.push(if rest.is_some() { KIND_DELAYED } else { KIND_TAKEN });
             bytes.extend_from_slice(&offset.to_le_bytes());
             bytes.extend_from_slice(&deliveries.to_le_bytes());
-            if let Some(Rest { not_before, delay_ms }) = rest {
+            if let Some(RetryDelay { not_before, delay_ms }) = rest {
                 bytes.extend_from_slice(&not_before.0.to_le_bytes());
                 bytes.extend_from_slice(&delay_ms.to_le_bytes());
             }
@@ -283,13 +283,13 @@ fn encode_note(note: &Note, bytes: &mut Vec<u8>) {
     }
 }
 
-pub(crate) fn decode_key(bytes: &[u8]) -> Result<Key, Strange> {
+pub(crate) fn decode_key(bytes: &[u8]) -> Result<Key, RecordDecodeError> {
     let mut reader = after_version(bytes, KEY_VERSION, MALFORMED)?;
     let (topic, partition) = reader.u128().map(TopicId).zip(reader.u32()).ok_or(MALFORMED)?;
     Ok(Key { queue: reader.rest_text().ok_or(MALFORMED)?.to_owned(), topic, partition })
 }
 
-pub(crate) fn decode_value(bytes: &[u8]) -> Result<Vec<Note>, Strange> {
+pub(crate) fn decode_value(bytes: &[u8]) -> Result<Vec<StateUpdate>, RecordDecodeError> {
     let mut reader = after_version(bytes, VALUE_VERSION, MALFORMED)?;
     let mut notes = Vec::new();
     while !reader.is_empty() {
@@ -298,16 +298,16 @@ pub(crate) fn decode_value(bytes: &[u8]) -> Result<Vec<Note>, Strange> {
     Ok(notes)
 }
 
-fn decode_note(reader: &mut ByteReader<'_>) -> Option<Note> {
+fn decode_note(reader: &mut ByteReader<'_>) -> Option<StateUpdate> {
     let (kind, offset) = (reader.u8()?, reader.u64()?);
     Some(match kind {
-        KIND_BEGIN => Note::Begin(offset),
-        KIND_BASE => Note::Base(offset),
-        KIND_DONE => Note::Done(offset..reader.u64().filter(|end| offset < *end)?),
-        KIND_TAKEN => Note::Tried(offset, Tries { deliveries: reader.u32()?, rest: None }),
+        KIND_BEGIN => StateUpdate::Begin(offset),
+        KIND_BASE => StateUpdate::Base(offset),
+        KIND_DONE => StateUpdate::Done(offset..reader.u64().filter(|end| offset < *end)?),
+        KIND_TAKEN => StateUpdate::Tried(offset, Attempts { deliveries: reader.u32()?, retry_delay: None }),
         KIND_DELAYED => {
             let (deliveries, not_before, delay_ms) = (reader.u32()?, Timestamp(reader.i64()?), reader.u64()?);
-            Note::Tried(offset, Tries { deliveries, rest: Some(Rest { not_before, delay_ms }) })
+            StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: Some(RetryDelay { not_before, delay_ms }) })
         }
         _ => return None,
     })
@@ -325,19 +325,19 @@ mod tests {
     struct Naive {
         base: Offset,
         done: BTreeSet<Offset>,
-        tries: BTreeMap<Offset, Tries>,
+        tries: BTreeMap<Offset, Attempts>,
     }
 
     impl Naive {
-        fn of(notes: &[Note]) -> Self {
+        fn of(notes: &[StateUpdate]) -> Self {
             let mut naive = Self::default();
             for note in notes {
                 match note {
-                    Note::Begin(offset) => naive = Self { base: *offset, ..Self::default() },
-                    Note::Base(offset) => naive.base = naive.base.max(*offset),
-                    Note::Done(range) => naive.done.extend(range.clone()),
-                    Note::Tried(offset, tries) => {
-                        let rank = |tries: &Tries| (tries.deliveries, tries.rest);
+                    StateUpdate::Begin(offset) => naive = Self { base: *offset, ..Self::default() },
+                    StateUpdate::Base(offset) => naive.base = naive.base.max(*offset),
+                    StateUpdate::Done(range) => naive.done.extend(range.clone()),
+                    StateUpdate::Tried(offset, tries) => {
+                        let rank = |tries: &Attempts| (tries.deliveries, tries.retry_delay);
                         let known = naive.tries.entry(*offset).or_insert(*tries);
                         *known = if rank(known) < rank(tries) { *tries } else { *known };
                     }
@@ -351,25 +351,25 @@ mod tests {
         }
     }
 
-    fn rests() -> impl Strategy<Value = Option<Rest>> {
+    fn rests() -> impl Strategy<Value = Option<RetryDelay>> {
         proptest::option::of(
             (any::<i8>(), any::<u8>())
-                .prop_map(|(at, delay)| Rest { not_before: Timestamp(at.into()), delay_ms: delay.into() }),
+                .prop_map(|(at, delay)| RetryDelay { not_before: Timestamp(at.into()), delay_ms: delay.into() }),
         )
     }
 
-    fn notes() -> impl Strategy<Value = Note> {
-        let tries = (0..4_u32, rests()).prop_map(|(deliveries, rest)| Tries { deliveries, rest });
+    fn notes() -> impl Strategy<Value = StateUpdate> {
+        let tries = (0..4_u32, rests()).prop_map(|(deliveries, rest)| Attempts { deliveries, retry_delay: rest });
         prop_oneof![
-            1 => (0..40_u64).prop_map(Note::Begin),
-            2 => (0..40_u64).prop_map(Note::Base),
-            8 => (0..40_u64, 1..6_u64).prop_map(|(start, len)| Note::Done(start..start + len)),
-            8 => (0..40_u64, tries).prop_map(|(offset, tries)| Note::Tried(offset, tries)),
+            1 => (0..40_u64).prop_map(StateUpdate::Begin),
+            2 => (0..40_u64).prop_map(StateUpdate::Base),
+            8 => (0..40_u64, 1..6_u64).prop_map(|(start, len)| StateUpdate::Done(start..start + len)),
+            8 => (0..40_u64, tries).prop_map(|(offset, tries)| StateUpdate::Tried(offset, tries)),
         ]
     }
 
-    fn saved(notes: &[Note]) -> Saved {
-        let mut saved = Saved::default();
+    fn saved(notes: &[StateUpdate]) -> PersistedState {
+        let mut saved = PersistedState::default();
         notes.iter().for_each(|note| saved.add(note));
         saved
     }
@@ -389,20 +389,20 @@ mod tests {
         #[test]
         fn state_copy_can_appear_anywhere_after_its_updates(notes in vec(notes(), 0..40), at in 0..40_usize) {
             // A reset is always written before any copy, so leave resets out.
-            let notes: Vec<Note> = notes.into_iter().filter(|note| !matches!(note, Note::Begin(_))).collect();
+            let notes: Vec<StateUpdate> = notes.into_iter().filter(|note| !matches!(note, StateUpdate::Begin(_))).collect();
             let at = at.min(notes.len());
-            let copy = saved(&notes[..at]).notes();
+            let copy = saved(&notes[..at]).to_updates();
             let whole = saved(&notes);
-            let behind: Vec<Note> = notes.iter().chain(&copy).cloned().collect();
+            let behind: Vec<StateUpdate> = notes.iter().chain(&copy).cloned().collect();
             prop_assert_eq!(&saved(&behind), &whole);
-            let instead: Vec<Note> = copy.iter().chain(&notes[at..]).cloned().collect();
+            let instead: Vec<StateUpdate> = copy.iter().chain(&notes[at..]).cloned().collect();
             prop_assert_eq!(&saved(&instead), &whole);
         }
 
         #[test]
         fn updates_round_trip_and_truncation_yields_a_prefix(notes in vec(notes(), 0..40), cut in 0..2000_usize) {
             let bytes: Vec<Vec<u8>> = encode_values(&notes).collect();
-            let read: Vec<Note> = bytes.iter().flat_map(|bytes| decode_value(bytes).expect("as written")).collect();
+            let read: Vec<StateUpdate> = bytes.iter().flat_map(|bytes| decode_value(bytes).expect("as written")).collect();
             prop_assert_eq!(&read, &notes);
             for value in bytes {
                 let cut = &value[..cut % value.len()];
@@ -428,13 +428,13 @@ mod tests {
         assert_eq!(bytes, [&[1, 0, 2, 1][..], &[0; 14], &[3, 0, 0, 0], b"mailers"].concat());
         assert_eq!(decode_key(&bytes), Ok(key));
 
-        let rest = Some(Rest { not_before: Timestamp(-2), delay_ms: 300 });
+        let rest = Some(RetryDelay { not_before: Timestamp(-2), delay_ms: 300 });
         let notes = [
-            Note::Begin(1),
-            Note::Base(2),
-            Note::Done(3..5),
-            Note::Tried(6, Tries { deliveries: 7, rest: None }),
-            Note::Tried(8, Tries { deliveries: 9, rest }),
+            StateUpdate::Begin(1),
+            StateUpdate::Base(2),
+            StateUpdate::Done(3..5),
+            StateUpdate::Tried(6, Attempts { deliveries: 7, retry_delay: None }),
+            StateUpdate::Tried(8, Attempts { deliveries: 9, retry_delay: rest }),
         ];
         let number = |n: u64| n.to_le_bytes();
         let expected = [
@@ -458,17 +458,17 @@ mod tests {
         .concat();
         let written: Vec<Vec<u8>> = encode_values(&notes).collect();
         assert_eq!(written, [expected]);
-        assert_eq!(decode_value(&[2, 0]), Err(Strange::Version { found: 2, supported: 1 }));
+        assert_eq!(decode_value(&[2, 0]), Err(RecordDecodeError::Version { found: 2, supported: 1 }));
         assert_eq!(decode_value(&[1, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0]), Err(MALFORMED));
     }
 
     #[test]
     fn clock_change_never_lengthens_retry_delay() {
-        let rest = Rest::new(Timestamp(1_000_000), Duration::from_secs(10));
+        let rest = RetryDelay::new(Timestamp(1_000_000), Duration::from_secs(10));
         for (now, left) in [(1_000_000, 10_000), (1_004_000, 6_000), (1_010_000, 0), (9_999_999, 0), (-5, 10_000)] {
             assert_eq!(rest.left(Timestamp(now)), Duration::from_millis(left), "at {now}");
         }
-        let for_ever = Rest::new(Timestamp(i64::MAX), Duration::MAX);
+        let for_ever = RetryDelay::new(Timestamp(i64::MAX), Duration::MAX);
         assert_eq!(for_ever.left(Timestamp(i64::MIN)), Duration::from_millis(i64::MAX.unsigned_abs()));
     }
 }

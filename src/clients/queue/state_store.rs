@@ -7,9 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use crate::broker::group::topic_metadata::TopicIdPartition;
-use crate::broker::state_store::changelog::{Change, Journal};
+use crate::broker::state_store::changelog::{Change, Changelog};
 use crate::broker::topic::registry::Registry;
-use crate::clients::queue::state_record::{Key, Note, Saved, decode_key, decode_value, encode_key, encode_values};
+use crate::clients::queue::state_record::{
+    Key, PersistedState, StateUpdate, decode_key, decode_value, encode_key, encode_values,
+};
 use crate::common::error::Result;
 use crate::common::types::{Offset, TopicId};
 use crate::platform::sync::plain::Mutex;
@@ -23,7 +25,7 @@ const ROWS_AT_ONCE: usize = 16;
 /// The queue state store: one row per queue partition, backed by a changelog.
 #[derive(Debug)]
 pub(crate) struct Table {
-    journal: Journal,
+    journal: Changelog,
     rows: Mutex<Rows>,
 }
 
@@ -36,7 +38,7 @@ struct Rows {
 #[derive(Debug)]
 struct Row {
     key: Vec<u8>,
-    saved: Saved,
+    saved: PersistedState,
 }
 
 /// Index of a row. It is valid while the state store is open.
@@ -49,7 +51,7 @@ impl Rows {
             return *id;
         }
         let id = RowId(self.rows.len());
-        self.rows.push(Row { key: encode_key(key), saved: Saved::default() });
+        self.rows.push(Row { key: encode_key(key), saved: PersistedState::default() });
         self.by_key.insert(key.clone(), id);
         id
     }
@@ -74,7 +76,7 @@ impl Table {
     /// As [`Changelog::open`].
     pub(crate) fn open(registry: &Registry, queue: &str) -> Result<Self> {
         let mut rows = Rows::default();
-        let journal = Journal::open(registry, &topic_of(registry, queue), |key, value| {
+        let journal = Changelog::open(registry, &topic_of(registry, queue), |key, value| {
             let RowId(row) = rows.id(&decode_key(key)?);
             // Tombstones are never written to this changelog. Ignore any that appear.
             let notes = value.map_or(Ok(Vec::new()), decode_value)?;
@@ -86,19 +88,19 @@ impl Table {
 
     /// Returns whether the changelog exists. [`open`](Self::open) creates it otherwise.
     pub(crate) fn exists(registry: &Registry, queue: &str) -> bool {
-        Journal::exists(registry, &topic_of(registry, queue))
+        Changelog::exists(registry, &topic_of(registry, queue))
     }
 
     /// Discards the state that `queue` has for these partitions. Returns the [changelog](Self::journal) offset to sync.
     ///
     /// # Errors
     /// As [`append`](Self::append). Some partitions may have been reset.
-    pub(crate) fn begin_anew(&self, queue: &str, places: &[TopicIdPartition]) -> Result<Offset> {
+    pub(crate) fn reset_partitions(&self, queue: &str, places: &[TopicIdPartition]) -> Result<Offset> {
         let mut end = 0;
         for &(topic, partition) in places {
             let known = self.rows.lock().by_key.get(&Key { queue: queue.into(), topic, partition }).copied();
             if let Some(row) = known {
-                end = self.note(row, &[Note::Begin(0)])?;
+                end = self.append(row, &[StateUpdate::Begin(0)])?;
             }
         }
         Ok(end)
@@ -110,7 +112,7 @@ impl Table {
     }
 
     /// Returns a copy of a row's state.
-    pub(crate) fn saved(&self, row: RowId) -> Saved {
+    pub(crate) fn saved(&self, row: RowId) -> PersistedState {
         self.rows.lock().rows[row.0].saved.clone()
     }
 
@@ -119,7 +121,7 @@ impl Table {
     ///
     /// # Errors
     /// Any error from the append. The row in memory is unchanged then.
-    pub(crate) fn note(&self, row: RowId, notes: &[Note]) -> Result<Offset> {
+    pub(crate) fn append(&self, row: RowId, notes: &[StateUpdate]) -> Result<Offset> {
         let mut rows = self.rows.lock();
         let Row { key, saved } = &mut rows.rows[row.0];
         let changes = encode_values(notes).map(|value| Change { key: key.clone(), value: Some(value) });
@@ -130,15 +132,15 @@ impl Table {
 
     /// Drops a row's entries before `offset` from memory. The group's committed offset already records them as
     /// finished.
-    pub(crate) fn pass_to(&self, row: RowId, offset: Offset) {
-        self.rows.lock().rows[row.0].saved.add(&Note::Base(offset));
+    pub(crate) fn advance_to(&self, row: RowId, offset: Offset) {
+        self.rows.lock().rows[row.0].saved.add(&StateUpdate::Base(offset));
     }
 
     /// Rewrites the changelog if most of its records are obsolete. A rewrite waits for the disk, so call this without
     /// holding a lock.
-    pub(crate) fn tidy(&self) {
+    pub(crate) fn compact_if_needed(&self) {
         let live = self.rows.lock().rows.len();
-        if self.journal.is_mostly_old(live) {
+        if self.journal.needs_rewrite(live) {
             // A failed rewrite is harmless, and a later call retries it.
             let _ = self.rewrite();
         }
@@ -151,7 +153,7 @@ impl Table {
             let some = rows.rows.iter().skip(next).take(ROWS_AT_ONCE);
             let changes: Vec<Change> = some
                 .flat_map(|Row { key, saved }| {
-                    let values: Vec<_> = encode_values(&saved.notes()).collect();
+                    let values: Vec<_> = encode_values(&saved.to_updates()).collect();
                     values.into_iter().map(|value| Change { key: key.clone(), value: Some(value) })
                 })
                 .collect();
@@ -162,7 +164,7 @@ impl Table {
     }
 
     /// Returns the changelog, so that callers can sync it.
-    pub(crate) fn journal(&self) -> &Journal {
+    pub(crate) fn journal(&self) -> &Changelog {
         &self.journal
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::clients::queue::state_machine::{Fate, Reason, State};
-use crate::clients::queue::state_record::{Note, Rest, Saved, Tries};
+use crate::clients::queue::state_machine::{Reason, RetryOutcome, State};
+use crate::clients::queue::state_record::{Attempts, PersistedState, RetryDelay, StateUpdate};
 use crate::common::types::{Offset, Timestamp};
 
 const DELIVERIES_MAX: u32 = 3;
@@ -27,7 +27,7 @@ enum Call {
     Drop(usize),
     Reject(usize),
     Extend(usize, u64),
-    Bury {
+    DeadLetter {
         works: bool,
     },
     Time(u64),
@@ -46,7 +46,7 @@ fn calls() -> impl Strategy<Value = Call> {
         2 => (0..6_usize).prop_map(Call::Drop),
         2 => (0..6_usize).prop_map(Call::Reject),
         1 => (0..6_usize, 0..20_u64).prop_map(|(at, by)| Call::Extend(at, by)),
-        3 => any::<bool>().prop_map(|works| Call::Bury { works }),
+        3 => any::<bool>().prop_map(|works| Call::DeadLetter { works }),
         5 => (0..12_u64).prop_map(Call::Time),
         1 => (-50..50_i64).prop_map(|jump| Call::Crash { jump }),
     ]
@@ -58,7 +58,7 @@ enum Wait {
     Worker(u64),
     Time(u64),
     Taker,
-    Burial(u64),
+    DeadLetter(u64),
 }
 
 #[derive(Clone, Debug)]
@@ -66,14 +66,14 @@ struct Job {
     offset: Offset,
     deliveries: u32,
     wait: Wait,
-    rest: Option<Rest>,
+    rest: Option<RetryDelay>,
 }
 
 /// The state machine and its reference model, with the persisted state and all past deliveries.
-struct Both {
+struct Harness {
     state: State<Offset>,
     jobs: Vec<Job>,
-    saved: Saved,
+    saved: PersistedState,
     done: Vec<Offset>,
     /// The offsets of the records in the log.
     log: Vec<Offset>,
@@ -82,12 +82,12 @@ struct Both {
     wall: i64,
 }
 
-impl Both {
+impl Harness {
     fn new() -> Self {
         Self {
-            state: State::new(Saved::default(), DELIVERIES_MAX),
+            state: State::new(PersistedState::default(), DELIVERIES_MAX),
             jobs: Vec::new(),
-            saved: Saved::default(),
+            saved: PersistedState::default(),
             done: Vec::new(),
             log: Vec::new(),
             deliveries: Vec::new(),
@@ -104,7 +104,7 @@ impl Both {
         Duration::from_millis(self.now + more)
     }
 
-    fn note(&mut self, note: Note) {
+    fn note(&mut self, note: StateUpdate) {
         self.saved.add(&note);
     }
 
@@ -118,7 +118,7 @@ impl Both {
             let is_used_up = job.deliveries >= DELIVERIES_MAX;
             match job.wait {
                 Wait::Worker(until) if until <= now => {
-                    job.wait = if is_used_up { Wait::Burial(0) } else { Wait::Taker };
+                    job.wait = if is_used_up { Wait::DeadLetter(0) } else { Wait::Taker };
                 }
                 Wait::Time(due) if due <= now => job.wait = Wait::Taker,
                 _ => {}
@@ -149,9 +149,9 @@ impl Both {
             }
             Call::Retry(at, delay) => {
                 if let Some(offset) = self.held(*at) {
-                    let rest = Rest::new(Timestamp(self.wall), Duration::from_millis(*delay));
+                    let rest = RetryDelay::new(Timestamp(self.wall), Duration::from_millis(*delay));
                     let deliveries = self.job(offset).deliveries;
-                    self.note(Note::Tried(offset, Tries { deliveries, rest: Some(rest) }));
+                    self.note(StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: Some(rest) }));
                     self.job(offset).rest = Some(rest);
                     self.give_back(offset, *delay);
                 }
@@ -163,8 +163,8 @@ impl Both {
             }
             Call::Reject(at) => {
                 if let Some(offset) = self.held(*at) {
-                    self.state.doom(offset, Reason::Rejected);
-                    self.job(offset).wait = Wait::Burial(0);
+                    self.state.mark_failed(offset, Reason::Rejected);
+                    self.job(offset).wait = Wait::DeadLetter(0);
                 }
             }
             Call::Extend(at, by) => {
@@ -173,7 +173,7 @@ impl Both {
                     self.job(offset).wait = Wait::Worker(self.now + by);
                 }
             }
-            Call::Bury { works } => self.bury(*works),
+            Call::DeadLetter { works } => self.dead_letter(*works),
             Call::Time(by) => {
                 self.now += by;
                 self.wall += i64::try_from(*by).expect("a short time");
@@ -189,17 +189,17 @@ impl Both {
             self.log.push(offset);
             offset
         });
-        self.state.pass_to(offset);
+        self.state.advance_to(offset);
         self.state.admit(offset, offset, self.time(), Timestamp(self.wall));
         if self.done.contains(&offset) {
             return;
         }
         let tries = self.saved.tries(offset);
         let deliveries = tries.map_or(0, |tries| tries.deliveries);
-        let rest = tries.and_then(|tries| tries.rest);
+        let rest = tries.and_then(|tries| tries.retry_delay);
         let left = rest.map_or(0, |rest| (rest.not_before.0 - self.wall).clamp(0, rest.delay_ms as i64) as u64);
         let wait = match () {
-            () if deliveries >= DELIVERIES_MAX => Wait::Burial(0),
+            () if deliveries >= DELIVERIES_MAX => Wait::DeadLetter(0),
             () if left > 0 => Wait::Time(self.now + left),
             () => Wait::Taker,
         };
@@ -213,7 +213,7 @@ impl Both {
         let expected: Vec<(Offset, u32)> = oldest.map(|job| (job.offset, job.deliveries + 1)).collect();
         assert_eq!(taken, expected, "the oldest jobs that are ready");
         for (offset, deliveries) in taken {
-            self.note(Note::Tried(offset, Tries { deliveries, rest: None }));
+            self.note(StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: None }));
             self.state.take(offset, self.until(VISIBILITY));
             let until = self.now + VISIBILITY;
             let job = self.job(offset);
@@ -225,34 +225,34 @@ impl Both {
     }
 
     fn end(&mut self, offset: Offset) {
-        self.note(Note::Done(offset..offset + 1));
+        self.note(StateUpdate::Done(offset..offset + 1));
         self.state.finish(offset);
         self.jobs.retain(|job| job.offset != offset);
         self.done.push(offset);
     }
 
     fn give_back(&mut self, offset: Offset, delay: u64) {
-        let fate = self.state.rest(offset, self.until(delay), Reason::Dropped);
+        let fate = self.state.schedule_retry(offset, self.until(delay), Reason::Dropped);
         let now = self.now;
         let job = self.job(offset);
         let is_used_up = job.deliveries >= DELIVERIES_MAX;
-        assert_eq!(fate == Fate::Doomed, is_used_up, "offset {offset}");
-        job.wait = if is_used_up { Wait::Burial(0) } else { Wait::Time(now + delay) };
+        assert_eq!(fate == RetryOutcome::Exhausted, is_used_up, "offset {offset}");
+        job.wait = if is_used_up { Wait::DeadLetter(0) } else { Wait::Time(now + delay) };
     }
 
-    fn bury(&mut self, works: bool) {
+    fn dead_letter(&mut self, works: bool) {
         self.tick();
         let now = self.now;
-        let doomed = self.jobs.iter().find(|job| matches!(job.wait, Wait::Burial(due) if due <= now));
+        let doomed = self.jobs.iter().find(|job| matches!(job.wait, Wait::DeadLetter(due) if due <= now));
         let expected = doomed.map(|job| job.offset);
-        let begun = self.state.begin_burial(None).map(|(offset, _)| offset);
+        let begun = self.state.begin_dead_letter(None).map(|(offset, _)| offset);
         assert_eq!(begun, expected, "the oldest failed job");
         let Some(offset) = begun else { return };
         if works {
             self.end(offset);
         } else {
-            self.state.postpone_burial(offset, self.until(7));
-            self.job(offset).wait = Wait::Burial(now + 7);
+            self.state.postpone_dead_letter(offset, self.until(7));
+            self.job(offset).wait = Wait::DeadLetter(now + 7);
         }
     }
 
@@ -272,7 +272,7 @@ impl Both {
         let count = self.state.count();
         let waits = |is_so: fn(&Wait) -> bool| self.jobs.iter().filter(|job| is_so(&job.wait)).count() as u64;
         assert_eq!(count.taken, waits(|wait| matches!(wait, Wait::Worker(_))));
-        assert_eq!(count.doomed, waits(|wait| matches!(wait, Wait::Burial(_))));
+        assert_eq!(count.failed, waits(|wait| matches!(wait, Wait::DeadLetter(_))));
         assert_eq!(count.delayed, waits(|wait| matches!(wait, Wait::Time(_))));
         assert_eq!(count.ready, waits(|wait| matches!(wait, Wait::Taker)));
     }
@@ -289,7 +289,7 @@ impl Both {
                 self.held(0).into_iter().for_each(|offset| self.end(offset));
                 self.deliveries.pop();
             }
-            self.bury(true);
+            self.dead_letter(true);
         }
         self.done.sort_unstable();
         assert_eq!(self.done, self.log, "each record is finished exactly once");
@@ -303,7 +303,7 @@ proptest! {
 
     #[test]
     fn state_machine_matches_list_model(calls in vec(calls(), 0..120)) {
-        let mut both = Both::new();
+        let mut both = Harness::new();
         for call in &calls {
             both.call(call);
             both.check();

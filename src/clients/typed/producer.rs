@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::clients::producer::{Producer, RecordMetadata, SendBatchError, Ticket};
+use crate::clients::producer::{Producer, RecordMetadata, SendBatchError, SendFuture};
 use crate::clients::typed::Coder;
 use crate::common::codec::Codec;
 use crate::common::error::{Error, Result};
@@ -159,7 +159,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     /// # Errors
     /// Returns the errors of [`send`](Self::send) if the record is rejected immediately. The future reports later
     /// failures, with the record in encoded form.
-    pub fn send_nowait<'a>(&mut self, record: impl Into<TypedRecord<'a, T>>) -> Result<Ticket>
+    pub fn send_nowait<'a>(&mut self, record: impl Into<TypedRecord<'a, T>>) -> Result<SendFuture>
     where
         T: 'a,
     {
@@ -172,7 +172,7 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     ///
     /// # Errors
     /// Returns the same errors as [`send_nowait`](Self::send_nowait).
-    pub fn send_keyed_nowait<K: AsRef<[u8]> + ?Sized>(&mut self, key: &K, value: &T) -> Result<Ticket> {
+    pub fn send_keyed_nowait<K: AsRef<[u8]> + ?Sized>(&mut self, key: &K, value: &T) -> Result<SendFuture> {
         self.send_nowait(TypedRecord::new(value).key(key))
     }
 

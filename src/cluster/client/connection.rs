@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::broker::partition::append_request::{Completion, Submission};
-use crate::broker::partition::atomic_batch::Parcel;
-use crate::broker::partition::replication::{Change, Place, Replica, Replication};
-use crate::cluster::group_forwarder::Courier;
+use crate::broker::partition::append_request::{AppendRequest, Completion};
+use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, Replication};
+use crate::cluster::group_forwarder::CoordinatorClient;
 use crate::cluster::proposals::Proposals;
-use crate::cluster::protocol::client::Visit;
-use crate::cluster::protocol::node::{Request, TRY};
+use crate::cluster::protocol::client::ClientRequest;
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Request};
 use crate::cluster::raft::NodeId;
-use crate::cluster::raft::command::Origin;
-use crate::cluster::router::Routes;
+use crate::cluster::raft::command::RequestId;
+use crate::cluster::router::Router;
 use crate::cluster::rpc::Lane;
 use crate::cluster::status::ClusterStatus;
 use crate::common::error::Result;
@@ -24,23 +24,23 @@ use crate::platform::fs::Fs;
 /// A cluster client's connection to the cluster. It provides the replication and group interfaces that a node provides
 /// for a member.
 #[derive(Debug)]
-pub(crate) struct Guide {
-    pub(crate) routes: Arc<Routes>,
+pub(crate) struct ClusterConnection {
+    pub(crate) routes: Arc<Router>,
     /// The random ID of this client, which the cluster uses to deduplicate its proposals.
-    visitor: NodeId,
+    client_id: NodeId,
     fs: Arc<dyn Fs>,
     proposals: Arc<Proposals>,
 }
 
-impl Guide {
+impl ClusterConnection {
     /// Creates a connection. `fs` supplies the random client ID and session IDs.
-    pub(crate) fn new(fs: Arc<dyn Fs>, routes: Arc<Routes>) -> Arc<Self> {
+    pub(crate) fn new(fs: Arc<dyn Fs>, routes: Arc<Router>) -> Arc<Self> {
         let proposals = Arc::new(Proposals::new(Arc::clone(&routes)));
-        Arc::new(Self { routes, visitor: fs.random() | Origin::VISITOR, fs, proposals })
+        Arc::new(Self { routes, client_id: fs.random() | RequestId::CLIENT_BIT, fs, proposals })
     }
 
-    pub(crate) fn visitor(&self) -> NodeId {
-        self.visitor
+    pub(crate) fn client_id(&self) -> NodeId {
+        self.client_id
     }
 
     /// Returns the client's proposal queues.
@@ -51,9 +51,9 @@ impl Guide {
     /// Fetches the cluster status from any node. Returns the last known members if no node responds.
     pub(crate) fn status(&self) -> ClusterStatus {
         let routes = Arc::clone(&self.routes);
-        let asked = self.routes.wait_here(async move {
-            let (request, late) = (Request::Visit(Visit::Status), Instant::now() + 2 * TRY);
-            routes.ask_around(0, &request, TRY, late, Some).await
+        let asked = self.routes.wait_blocking(async move {
+            let (request, late) = (Request::Client(ClientRequest::Status), Instant::now() + 2 * ATTEMPT_TIMEOUT);
+            routes.call_any(0, &request, ATTEMPT_TIMEOUT, late, Some).await
         });
         asked.unwrap_or_else(|error| {
             let known = self.routes.known();
@@ -62,20 +62,20 @@ impl Guide {
     }
 }
 
-impl Replication for Guide {
-    fn submit(&self, shard: u32, place: Place, expected: Option<Offset>, submission: Submission) {
+impl Replication for ClusterConnection {
+    fn submit(&self, shard: u32, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest) {
         self.proposals.submit(shard, place, expected, submission);
     }
 
-    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<Parcel>, completion: Arc<Completion>) {
+    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<PartitionBatch>, completion: Arc<Completion>) {
         self.proposals.submit_atomic(expected, parcels, completion);
     }
 
-    fn change(&self, shard: u32, change: Change) -> Result<bool> {
+    fn change(&self, shard: u32, change: ControlCommand) -> Result<bool> {
         self.proposals.change(shard, change)
     }
 
-    fn change_all(&self, changes: Vec<(u32, Change)>) -> Result<()> {
+    fn change_all(&self, changes: Vec<(u32, ControlCommand)>) -> Result<()> {
         self.proposals.change_all(changes)
     }
 
@@ -84,26 +84,26 @@ impl Replication for Guide {
         None
     }
 
-    fn replica(&self, partition: &TopicPartition, place: Place) -> Replica {
+    fn replica(&self, partition: &TopicPartition, place: PartitionKey) -> Replica {
         self.proposals.replica(partition, place)
     }
 
-    fn is_visitor(&self) -> bool {
+    fn is_cluster_client(&self) -> bool {
         true
     }
 }
 
-impl Courier for Guide {
+impl CoordinatorClient for ClusterConnection {
     fn coordinator(&self) -> Option<NodeId> {
         self.routes.known().leaders.first().copied().flatten()
     }
 
     async fn ask(self: &Arc<Self>, coordinator: NodeId, request: &Request, patience: Duration) -> Option<Vec<u8>> {
         let address = self.routes.known().members.get(&coordinator).cloned()?;
-        self.routes.try_at(&address, Lane::News, request, patience).await
+        self.routes.try_at(&address, Lane::LongPoll, request, patience).await
     }
 
-    fn draw_seat(&self) -> u64 {
+    fn new_session_id(&self) -> u64 {
         self.fs.random()
     }
 

@@ -11,26 +11,26 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::broker::Broker;
-use crate::broker::extensions::Attached;
-use crate::broker::group::remote::admin_messages::{Findings, Inquiry};
-use crate::broker::group::remote::client::{Carrier, Post};
-use crate::broker::partition::producer_state::ids::{Keeper, Table};
+use crate::broker::extensions::BrokerService;
+use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
+use crate::broker::group::remote::client::{GroupTransport, Mailbox};
+use crate::broker::partition::producer_state::ids::{ProducerIdStore, Table};
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
-use crate::cluster::client::connection::Guide;
-use crate::cluster::proposals::{Asked, Locality, tell_all};
-use crate::cluster::protocol::client::{ITEMS_MAX, Seen, View, Visit};
-use crate::cluster::protocol::node::{Fault, Proposed, Request, TRY, decode, try_with};
+use crate::cluster::client::connection::ClusterConnection;
+use crate::cluster::proposals::{Locality, Proposal, complete_all};
+use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, ITEMS_MAX, TopicListVersion};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, Request, attempt_timeout, decode};
 use crate::cluster::raft::ShardId;
-use crate::cluster::raft::applied_index::Progress;
-use crate::cluster::raft::command::{Decided, Item, config};
+use crate::cluster::raft::applied_index::AppliedIndex;
+use crate::cluster::raft::command::{ApplyResult, Item, config};
 use crate::cluster::raft::runtime::blocking;
-use crate::cluster::raft::snapshot::{Checkpoint, Listed};
-use crate::cluster::raft::state_machine::Places;
-use crate::cluster::router::{HOLD, Known, READ_AHEAD_DEFAULT, Routes};
+use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
+use crate::cluster::raft::state_machine::ResumePoints;
+use crate::cluster::router::{HOLD, READ_AHEAD_DEFAULT, Router, Topology};
 use crate::cluster::rpc::transport::Sockets;
-use crate::cluster::rpc::{Failure, Hello, Lane, PeerSecurity, Peers};
-use crate::cluster::task_set::{self, Crew};
+use crate::cluster::rpc::{Failure, Hello, Lane, PeerSecurity, RpcClient};
+use crate::cluster::task_set::{self, TaskSet};
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
 #[cfg(feature = "tls")]
@@ -73,11 +73,11 @@ impl Broker {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn connect(seeds: impl IntoIterator<Item = impl Into<String>>) -> VisitorBuilder {
-        VisitorBuilder {
+    pub fn connect(seeds: impl IntoIterator<Item = impl Into<String>>) -> ClusterClientBuilder {
+        ClusterClientBuilder {
             seeds: seeds.into_iter().map(Into::into).collect(),
             security: None,
-            patience: Duration::from_secs(30),
+            request_timeout: Duration::from_secs(30),
             read_ahead: READ_AHEAD_DEFAULT,
         }
     }
@@ -86,14 +86,15 @@ impl Broker {
 /// A builder for a broker that uses a cluster without being a member. Created by [`Broker::connect`].
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until `open`"]
-pub struct VisitorBuilder {
+#[doc(alias = "VisitorBuilder")]
+pub struct ClusterClientBuilder {
     seeds: Vec<String>,
     security: Option<PeerSecurity>,
-    patience: Duration,
+    request_timeout: Duration,
     read_ahead: u32,
 }
 
-impl VisitorBuilder {
+impl ClusterClientBuilder {
     /// Connects with mutual TLS, as the nodes do among themselves: the client presents a certificate and verifies the
     /// node's.
     #[cfg(feature = "tls")]
@@ -112,7 +113,7 @@ impl VisitorBuilder {
     /// changes, and consumers whose partition is unavailable on every node. Default: 30 seconds.
     #[doc(alias = "delivery.timeout.ms")]
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
-        self.patience = timeout;
+        self.request_timeout = timeout;
         self
     }
 
@@ -131,7 +132,7 @@ impl VisitorBuilder {
     /// connection. [`Error::InvalidConfig`] if there are no seeds, no security is chosen, or `read_ahead` is out of
     /// range.
     pub fn open(self) -> Result<Broker> {
-        let Self { seeds, security, patience, read_ahead } = self;
+        let Self { seeds, security, request_timeout: patience, read_ahead } = self;
         let refuse = |setting, value: String, limit: &str| Error::InvalidConfig { setting, value, limit: limit.into() };
         let Some(first) = seeds.first().cloned() else {
             return Err(refuse("seeds", "none".into(), "give the address of at least one node"));
@@ -145,13 +146,17 @@ impl VisitorBuilder {
         }
         let broker = Broker::builder().in_memory().max_topics(usize::MAX).open()?;
         let (visitor, runtime) = task_set::start(&first, async {
-            let peers = Peers::new(Arc::new(Sockets), Hello { cluster: 0, node: Hello::VISITOR }, security);
+            let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: Hello::CLIENT }, security);
             let fs = Arc::clone(&broker.registry().home().fs);
-            Visitor::start(&broker, Guide::new(fs, Routes::new(peers, seeds, patience, read_ahead as usize))).await
+            ClusterClient::start(
+                &broker,
+                ClusterConnection::new(fs, Router::new(peers, seeds, patience, read_ahead as usize)),
+            )
+            .await
         })?;
-        visitor.crew.own(runtime);
-        let visitor = broker.attached(|| visitor);
-        let carrier: Weak<Visitor> = Arc::downgrade(&visitor);
+        visitor.tasks.own(runtime);
+        let visitor = broker.service(|| visitor);
+        let carrier: Weak<ClusterClient> = Arc::downgrade(&visitor);
         broker.cluster_hooks().set_group_transport(carrier);
         Ok(broker)
     }
@@ -159,55 +164,55 @@ impl VisitorBuilder {
 
 /// The connection and background tasks of a broker that was opened with [`Broker::connect`].
 #[derive(Debug)]
-pub(crate) struct Visitor {
-    pub(crate) guide: Arc<Guide>,
-    crew: Crew,
+pub(crate) struct ClusterClient {
+    pub(crate) connection: Arc<ClusterConnection>,
+    tasks: TaskSet,
     /// Keeps the producer ID stub alive; the broker holds only a weak reference to it.
-    _nobody: Arc<Nobody>,
+    _producer_ids: Arc<NoProducerIds>,
 }
 
-impl Visitor {
-    async fn start(broker: &Broker, guide: Arc<Guide>) -> Result<Self> {
+impl ClusterClient {
+    async fn start(broker: &Broker, guide: Arc<ClusterConnection>) -> Result<Self> {
         broker.cluster_hooks().set_replication(Arc::clone(&guide) as _);
-        let nobody = Arc::new(Nobody);
-        let keeper: Weak<Nobody> = Arc::downgrade(&nobody);
+        let nobody = Arc::new(NoProducerIds);
+        let keeper: Weak<NoProducerIds> = Arc::downgrade(&nobody);
         broker.cluster_hooks().set_producer_ids(keeper);
-        let (mirror, mut seen) = (Mirror::new(&guide, broker.registry()), None);
+        let (mirror, mut seen) = (MetadataCache::new(&guide, broker.registry()), None);
         let shards = mirror.begin(&mut seen).await?;
-        let places = || Arc::new(Places::new(&Checkpoint::default()));
+        let places = || Arc::new(ResumePoints::new(&ShardSnapshot::default()));
         guide.proposals().open((0..shards).map(|_| (places(), Locality::Remote)));
-        let crew = Crew::new();
+        let crew = TaskSet::new();
         crew.spawn(Arc::clone(&mirror).follow(seen));
         (0..shards).for_each(|shard| crew.spawn(Arc::clone(&mirror).propose(shard)));
-        Ok(Self { guide, crew, _nobody: nobody })
+        Ok(Self { connection: guide, tasks: crew, _producer_ids: nobody })
     }
 
     fn stop(&self, patience: Duration) {
-        self.crew.end(&self.guide.routes, END_WAIT, |_| {
-            self.guide.proposals().wait_answered(Deadline::after(patience));
-            self.guide.proposals().end(&Error::Closed { what: "the broker" });
+        self.tasks.end(&self.connection.routes, END_WAIT, |_| {
+            self.connection.proposals().wait_answered(Deadline::after(patience));
+            self.connection.proposals().end(&Error::Closed { what: "the broker" });
         });
     }
 }
 
-impl Carrier for Visitor {
-    fn carry(&self, post: Arc<Post>) {
-        self.crew.carry(&self.guide, post);
+impl GroupTransport for ClusterClient {
+    fn start_session(&self, post: Arc<Mailbox>) {
+        self.tasks.spawn_forwarder(&self.connection, post);
     }
 
     /// Always fails, because group admin requests are only available on nodes.
-    fn ask(&self, _: Inquiry) -> Result<Findings> {
+    fn ask(&self, _: GroupAdminRequest) -> Result<GroupAdminResponse> {
         Err(Error::NotCoordinator { what: "the groups".into() })
     }
 }
 
-impl Attached for Visitor {
+impl BrokerService for ClusterClient {
     fn end(&self) {
-        self.crew.leave_groups();
+        self.tasks.leave_groups();
     }
 
     fn settle(&self) {
-        self.stop(self.guide.proposals().patience());
+        self.stop(self.connection.proposals().request_timeout());
     }
 
     fn wait_ended(&self) {
@@ -217,9 +222,9 @@ impl Attached for Visitor {
 
 /// A producer ID store that rejects every change, because cluster clients do not support named producers.
 #[derive(Debug)]
-struct Nobody;
+struct NoProducerIds;
 
-impl Keeper for Nobody {
+impl ProducerIdStore for NoProducerIds {
     fn change(&self, _: &mut dyn FnMut(&mut Table) -> Result<()>) -> Result<()> {
         let what = "named producers are only supported on cluster members; omit the name, because a cluster client already deduplicates retries";
         Err(Error::Unsupported { what: what.into() })
@@ -228,49 +233,49 @@ impl Keeper for Nobody {
 
 /// Returns how many of the leading proposals go into one command. A topic creation is sent alone, because exceeding the
 /// topic limit rejects the whole command.
-fn together(asked: &[Asked]) -> usize {
-    let is_new = |asked: &Asked| matches!(asked.item, Item::Create { .. });
+fn command_len(asked: &[Proposal]) -> usize {
+    let is_new = |asked: &Proposal| matches!(asked.item, Item::Create { .. });
     asked.iter().position(is_new).unwrap_or(asked.len()).clamp(1, ITEMS_MAX)
 }
 
 /// A cluster client's copy of the cluster's topic list. It also sends the client's proposals, which may change that
 /// list.
-struct Mirror {
-    guide: Arc<Guide>,
+struct MetadataCache {
+    connection: Arc<ClusterConnection>,
     registry: Arc<Registry>,
     /// The metadata shard's applied index that the cached topic list reflects.
     applied: watch::Sender<u64>,
     /// The metadata shard's applied index, advanced before the topic list becomes visible (PLACE-2).
-    horizon: Progress,
+    horizon: AppliedIndex,
     /// The highest metadata index that a caller is waiting for the cache to reach.
     wanted: watch::Sender<u64>,
 }
 
-impl Mirror {
-    fn new(guide: &Arc<Guide>, registry: &Arc<Registry>) -> Arc<Self> {
+impl MetadataCache {
+    fn new(guide: &Arc<ClusterConnection>, registry: &Arc<Registry>) -> Arc<Self> {
         let (applied, wanted) = (watch::Sender::new(0), watch::Sender::new(0));
         Arc::new(Self {
-            guide: Arc::clone(guide),
+            connection: Arc::clone(guide),
             registry: Arc::clone(registry),
             applied,
-            horizon: Progress::new(0),
+            horizon: AppliedIndex::new(0),
             wanted,
         })
     }
 
     /// Loads the initial metadata from any seed and returns the number of shards.
-    async fn begin(&self, seen: &mut Option<Seen>) -> Result<u32> {
-        let late = Instant::now() + self.guide.proposals().patience();
+    async fn begin(&self, seen: &mut Option<TopicListVersion>) -> Result<u32> {
+        let late = Instant::now() + self.connection.proposals().request_timeout();
         loop {
-            for address in self.guide.routes.nodes(0) {
+            for address in self.connection.routes.nodes(0) {
                 let left = late.saturating_duration_since(Instant::now());
-                match self.look(&address, seen, 0, Duration::ZERO, left.min(TRY)).await? {
+                match self.fetch_metadata(&address, seen, 0, Duration::ZERO, left.min(ATTEMPT_TIMEOUT)).await? {
                     Some(shards) if shards > 0 => return Ok(shards),
                     _ => {}
                 }
             }
             if Instant::now() >= late {
-                return Err(self.guide.routes.unreached());
+                return Err(self.connection.routes.unreachable_error());
             }
             sleep(PAUSE).await;
         }
@@ -281,24 +286,26 @@ impl Mirror {
     ///
     /// # Errors
     /// [`Error::Unsupported`] if the node rejects this client's handshake.
-    async fn look(
+    async fn fetch_metadata(
         &self,
         address: &str,
-        seen: &mut Option<Seen>,
+        seen: &mut Option<TopicListVersion>,
         after: u64,
         hold: Duration,
         patience: Duration,
     ) -> Result<Option<u32>> {
-        let request = Request::Visit(Visit::Look { seen: *seen, after, hold_ms: hold.as_millis() as u32 });
-        let answer = match self.guide.routes.call(address, Lane::News, &request, hold + patience).await {
+        let request = Request::Client(ClientRequest::Metadata { seen: *seen, after, hold_ms: hold.as_millis() as u32 });
+        let answer = match self.connection.routes.call(address, Lane::LongPoll, &request, hold + patience).await {
             Err(error) if matches!(error.source, Failure::Refused(_)) => {
                 return Err(Error::Unsupported { what: error.to_string() });
             }
             answer => answer.ok(),
         };
-        let Some(view) = answer.and_then(|answer| decode::<Option<View>>(&answer)).flatten() else { return Ok(None) };
+        let Some(view) = answer.and_then(|answer| decode::<Option<ClusterMetadata>>(&answer)).flatten() else {
+            return Ok(None);
+        };
         let (shards, now) = (view.leaders.len() as u32, view.seen);
-        if view.applied < *self.applied.borrow() || !blocking(|| self.show(view)) {
+        if view.applied < *self.applied.borrow() || !blocking(|| self.install(view)) {
             return Ok(None);
         }
         *seen = Some(now);
@@ -307,12 +314,12 @@ impl Mirror {
 
     /// Installs a node's metadata in the router and the topic registry, and returns whether that succeeded. Only one
     /// task calls this, and it holds no lock, because the update notifies other threads.
-    fn show(&self, view: View) -> bool {
+    fn install(&self, view: ClusterMetadata) -> bool {
         let members = view.members.into_iter().collect();
-        self.guide.routes.note(Known { cluster: view.cluster, members, leaders: view.leaders });
+        self.connection.routes.set_topology(Topology { cluster: view.cluster, members, leaders: view.leaders });
         self.horizon.advance(view.applied);
         if let Some(topics) = view.topics {
-            let entry = |Listed { name, id, config: settings }: Listed| -> Result<_> {
+            let entry = |TopicEntry { name, id, config: settings }: TopicEntry| -> Result<_> {
                 Ok((TopicName::new(&name)?, Entry { id: TopicId(id), config: config(&settings)? }))
             };
             // Skip topics whose settings only a later release understands.
@@ -326,19 +333,19 @@ impl Mirror {
     }
 
     /// Keeps the metadata current while the broker is open. Long-polls one node until it fails, then moves to the next.
-    async fn follow(self: Arc<Self>, mut seen: Option<Seen>) {
+    async fn follow(self: Arc<Self>, mut seen: Option<TopicListVersion>) {
         let mut wanted = self.wanted.subscribe();
         for turn in 0.. {
-            let nodes = self.guide.routes.nodes(0);
+            let nodes = self.connection.routes.nodes(0);
             let address = &nodes[turn % nodes.len()];
             loop {
                 let after = *wanted.borrow_and_update();
                 let hold = if *self.applied.borrow() < after { Duration::ZERO } else { HOLD };
                 let goes_on = tokio::select! {
                     biased;
-                    looked = self.look(address, &mut seen, after, hold, 2 * TRY) => matches!(looked, Ok(Some(_))),
+                    looked = self.fetch_metadata(address, &mut seen, after, hold, 2 * ATTEMPT_TIMEOUT) => matches!(looked, Ok(Some(_))),
                     _ = wanted.changed() => true,
-                    () = self.guide.routes.until_doubt() => false,
+                    () = self.connection.routes.until_rpc_failure() => false,
                 };
                 if !goes_on {
                     break;
@@ -350,33 +357,33 @@ impl Mirror {
 
     /// Sends the proposals queued for `shard` to the cluster, one command at a time.
     async fn propose(self: Arc<Self>, shard: ShardId) {
-        let line = self.guide.proposals().line(shard);
+        let line = self.connection.proposals().queue(shard);
         let mut asked = Vec::new();
         for number in 1.. {
             if asked.is_empty() {
                 asked = line.take().await;
             }
-            let rest = asked.split_off(together(&asked));
-            let decided = self.have_decided(shard, number, &asked).await;
-            tell_all(std::mem::replace(&mut asked, rest), decided);
+            let rest = asked.split_off(command_len(&asked));
+            let decided = self.commit(shard, number, &asked).await;
+            complete_all(std::mem::replace(&mut asked, rest), decided);
         }
     }
 
-    async fn have_decided(&self, shard: ShardId, number: u64, asked: &[Asked]) -> Result<Decided> {
-        let guide = &self.guide;
+    async fn commit(&self, shard: ShardId, number: u64, asked: &[Proposal]) -> Result<ApplyResult> {
+        let guide = &self.connection;
         let items = asked.iter().map(|asked| asked.item.clone()).collect();
-        let (visitor, after) = (guide.visitor(), self.horizon.index());
-        let request = Request::Visit(Visit::Propose { shard, visitor, number, after, items });
+        let (visitor, after) = (guide.client_id(), self.horizon.index());
+        let request = Request::Client(ClientRequest::Propose { shard, visitor, number, after, items });
         let accept = |proposed: Proposed| match proposed {
             Ok((entry, decided)) => Some(Ok((entry.index, decided))),
             Err(Fault::Refused(what)) => Some(Err(Error::Unsupported { what })),
             Err(Fault::NotLeader(_) | Fault::NotReady) => None,
         };
-        let late = asked[0].since + guide.proposals().patience();
-        let patience = TRY + try_with(asked.iter().map(|asked| asked.item.weight()).sum());
-        let decided = guide.routes.ask_around(shard, &request, patience, late, accept).await;
-        let (index, decided) = decided.map_err(|_| guide.proposals().late())??;
-        if shard == 0 && asked.iter().any(Asked::is_change) {
+        let late = asked[0].since + guide.proposals().request_timeout();
+        let patience = ATTEMPT_TIMEOUT + attempt_timeout(asked.iter().map(|asked| asked.item.weight()).sum());
+        let decided = guide.routes.call_any(shard, &request, patience, late, accept).await;
+        let (index, decided) = decided.map_err(|_| guide.proposals().timeout_error())??;
+        if shard == 0 && asked.iter().any(Proposal::is_change) {
             // Wait until the change is visible in the local cache. After a timeout it becomes visible a little later.
             self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, index.max(*wanted)) < index);
             let _ = timeout_at(late, self.applied.subscribe().wait_for(|applied| *applied >= index)).await;
@@ -396,22 +403,22 @@ mod tests {
     use super::*;
     use crate::batch::BatchBuilder;
     use crate::broker::topic::handle::Topic;
-    use crate::cluster::config::Cluster;
+    use crate::cluster::config::ClusterConfig;
     use crate::cluster::proposals::Proposals;
-    use crate::cluster::protocol::client::Portion;
+    use crate::cluster::protocol::client::FetchResponse;
     use crate::cluster::protocol::node::{Replica, encode};
     use crate::cluster::raft::Vote;
-    use crate::cluster::raft::command::Refusal;
+    use crate::cluster::raft::command::ApplyError;
     use crate::cluster::raft::placement::shard_of;
     use crate::common::config::Start;
     use crate::common::record::Record;
     use crate::common::types::Timestamp;
-    use crate::log::proxy::Told;
-    use crate::log::writer::Appending;
+    use crate::log::proxy::FetchResult;
+    use crate::log::writer::EncodedBatch;
 
     /// Starts a single-node cluster with one topic.
     fn node() -> (Broker, Topic) {
-        let cluster = Cluster::new("a", "127.0.0.1:0").insecure();
+        let cluster = ClusterConfig::new("a", "127.0.0.1:0").insecure();
         let broker = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
         let orders = broker.topic("orders").create().expect("made");
         while broker.cluster().expect("a cluster").status().members.is_empty() {
@@ -420,8 +427,8 @@ mod tests {
         (broker, orders)
     }
 
-    fn visitor() -> Peers {
-        Peers::new(Arc::new(Sockets), Hello { cluster: 0, node: Hello::VISITOR }, PeerSecurity::Insecure)
+    fn visitor() -> RpcClient {
+        RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: Hello::CLIENT }, PeerSecurity::Insecure)
     }
 
     fn run(asking: impl Future<Output = ()>) {
@@ -447,8 +454,8 @@ mod tests {
             for request in [
                 Request::Vote(Replica { shard: 0, node: 1 }, VoteRequest::new(Vote::new(1000, 9), None)),
                 Request::Join { name, address, attempt: 1 },
-                Request::Decide(Item::Dismiss { node: 1 }),
-                Request::Lead { shard: 0, last: None },
+                Request::CommitMetadata(Item::BeginRemoval { node: 1 }),
+                Request::TransferLeadership { shard: 0, last: None },
                 Request::HasLeft(1),
             ] {
                 let answer: Option<Result<(), Fault>> = decode(&ask(&request).await);
@@ -459,12 +466,12 @@ mod tests {
             let append =
                 Item::Append { place: (place.0.0, place.1), expected: None, count: 1, max_timestamp: 0, batch };
             let shard = shard_of("", place, status.shards.len());
-            let propose = Visit::Propose { shard, visitor: 7, number: 1, after: 0, items: vec![append] };
-            let propose = Request::Visit(propose);
+            let propose = ClientRequest::Propose { shard, visitor: 7, number: 1, after: 0, items: vec![append] };
+            let propose = Request::Client(propose);
             for _ in 0..3 {
                 let decided: Option<Proposed> = decode(&ask(&propose).await);
                 let (_, decided) = decided.expect("readable").expect("decided");
-                assert_eq!(decided, Decided(vec![Ok(0)]));
+                assert_eq!(decided, ApplyResult(vec![Ok(0)]));
             }
         });
         assert_eq!(orders.offsets(0).expect("there"), 0..1, "it was stored more than once");
@@ -480,10 +487,11 @@ mod tests {
             let peers = visitor();
             let propose = async |shard, item| {
                 number.set(number.get() + 1);
-                let visit = Visit::Propose { shard, visitor: 7, number: number.get(), after: 0, items: vec![item] };
-                let request = encode(&Request::Visit(visit));
+                let visit =
+                    ClientRequest::Propose { shard, visitor: 7, number: number.get(), after: 0, items: vec![item] };
+                let request = encode(&Request::Client(visit));
                 let answer = peers.call(address, Lane::Bulk, request, Duration::from_secs(30)).await.expect("answered");
-                decode::<Proposed>(&answer).expect("readable").map(|(_, Decided(mut results))| results.remove(0))
+                decode::<Proposed>(&answer).expect("readable").map(|(_, ApplyResult(mut results))| results.remove(0))
             };
             let append = async |batch: Vec<u8>, count| {
                 let (place, batch) = ((id, 0), batch.into());
@@ -502,17 +510,17 @@ mod tests {
             };
             for setting in [("segment.bytes", "0"), ("partitions", "4000000000")] {
                 let refused = propose(0, create("wrong", 5, setting)).await;
-                assert!(matches!(refused, Ok(Err(Refusal::Invalid { .. }))), "{refused:?}");
+                assert!(matches!(refused, Ok(Err(ApplyError::Invalid { .. }))), "{refused:?}");
             }
             let refused = propose(0, create("second", id, ("partitions", "1"))).await;
-            assert!(matches!(refused, Ok(Err(Refusal::TopicExists { .. }))), "{refused:?}");
+            assert!(matches!(refused, Ok(Err(ApplyError::TopicExists { .. }))), "{refused:?}");
             assert_eq!(append(batch(), 1).await, Ok(Ok(0)));
             assert_eq!(propose(0, create("right", 5, ("partitions", "1"))).await, Ok(Ok(1)));
         });
         // The partition also rejects a malformed batch that was committed without validation.
         let partition = broker.registry().partition((orders.id(), 0)).expect("there");
         for (mut bytes, count) in [(Vec::new(), 1), (batch(), 2)] {
-            let refused = partition.apply(None, Appending { bytes: &mut bytes, count, max_timestamp: Timestamp(0) });
+            let refused = partition.apply(None, EncodedBatch { bytes: &mut bytes, count, max_timestamp: Timestamp(0) });
             assert!(matches!(refused, Err(Error::InvalidRecord { .. })), "{refused:?}");
         }
     }
@@ -527,27 +535,28 @@ mod tests {
         run(async {
             let peers = visitor();
             let ask = async |visit| {
-                let (address, request) = (&status.members[0].address, encode(&Request::Visit(visit)));
+                let (address, request) = (&status.members[0].address, encode(&Request::Client(visit)));
                 peers.call(address, Lane::Bulk, request, Duration::from_secs(30)).await.expect("answered")
             };
-            let portion = decode(&ask(Visit::Read { place, from: 0, bytes: 1000, hold_ms: 0 }).await);
-            assert!(matches!(portion, Some(Portion::Elsewhere)), "{portion:?}");
-            let told: Option<Result<Told<u64>, Fault>> = decode(&ask(Visit::Find(place, Start::Latest)).await);
+            let portion = decode(&ask(ClientRequest::Read { place, from: 0, bytes: 1000, hold_ms: 0 }).await);
+            assert!(matches!(portion, Some(FetchResponse::Elsewhere)), "{portion:?}");
+            let told: Option<Result<FetchResult<u64>, Fault>> =
+                decode(&ask(ClientRequest::Find(place, Start::Latest)).await);
             assert!(matches!(told, Some(Err(Fault::Refused(_)))), "{told:?}");
         });
     }
 
     #[test]
     fn topic_creation_is_proposed_in_its_own_command() {
-        let proposals = Proposals::new(Routes::nowhere());
-        proposals.open([(Arc::new(Places::new(&Checkpoint::default())), Locality::Remote)]);
+        let proposals = Proposals::new(Router::nowhere());
+        proposals.open([(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Remote)]);
         let others = || Item::Delete { name: "old".into(), id: 5 };
         for item in [others(), others(), Item::Create { name: "new".into(), id: 6, config: Vec::new() }, others()] {
-            drop(proposals.ask(0, item));
+            drop(proposals.propose(0, item));
         }
         run(async {
-            let asked = proposals.line(0).take().await;
-            assert_eq!((together(&asked), together(&asked[2..]), together(&asked[3..])), (2, 1, 1));
+            let asked = proposals.queue(0).take().await;
+            assert_eq!((command_len(&asked), command_len(&asked[2..]), command_len(&asked[3..])), (2, 1, 1));
         });
     }
 }

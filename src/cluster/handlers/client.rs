@@ -11,13 +11,13 @@ use tokio::time::{Instant, timeout};
 
 use crate::batch::validate;
 use crate::broker::partition::Partition;
-use crate::broker::partition::atomic_batch::check_parcels;
-use crate::broker::partition::producer_state::state::Standing;
+use crate::broker::partition::atomic_batch::check_partition_batches;
+use crate::broker::partition::producer_state::state::ProducerEntry;
 use crate::cluster::node::Node;
-use crate::cluster::protocol::client::{ITEMS_MAX, Portion, Seen, View, Visit};
-use crate::cluster::protocol::node::{Fault, Proposed, TRY, encode, try_with};
+use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, FetchResponse, ITEMS_MAX, TopicListVersion};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, attempt_timeout, encode};
 use crate::cluster::raft::catalog::listed;
-use crate::cluster::raft::command::{Command, Item, Origin, RawPlace, place};
+use crate::cluster::raft::command::{Command, Item, RawPartitionKey, RequestId, place};
 use crate::cluster::raft::log_store::REQUEST_BYTES;
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::{Raft, ShardId};
@@ -25,7 +25,7 @@ use crate::cluster::status::ClusterStatus;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
-use crate::log::proxy::Told;
+use crate::log::proxy::FetchResult;
 use crate::log::{Cursor, Log};
 
 /// The longest time that a long poll is held, whatever the client requests.
@@ -47,7 +47,7 @@ fn checked(mut items: Vec<Item>) -> Result<Vec<Item>> {
     let mut unpacked_left = UNPACKED_BYTES;
     for item in &mut items {
         if let Item::Atomic { parcels, .. } = item {
-            check_parcels(parcels)?;
+            check_partition_batches(parcels)?;
         }
         // Other items are validated when they are applied, with the same result on every node.
         let Item::Append { count, max_timestamp, batch, .. } = item else { continue };
@@ -65,39 +65,43 @@ fn checked(mut items: Vec<Item>) -> Result<Vec<Item>> {
 
 impl Node {
     /// Handles a cluster client's request and returns the encoded response.
-    pub(crate) async fn receive(&self, visit: Visit) -> Vec<u8> {
+    pub(crate) async fn handle_client_request(&self, visit: ClientRequest) -> Vec<u8> {
         match visit {
-            Visit::Look { seen, after, hold_ms } => encode(&self.show(seen, after, hold(hold_ms)).await),
-            Visit::Propose { shard, visitor, number, after, items } => {
-                let origin = Origin { node: visitor | Origin::VISITOR, incarnation: 0, number };
+            ClientRequest::Metadata { seen, after, hold_ms } => {
+                encode(&self.metadata(seen, after, hold(hold_ms)).await)
+            }
+            ClientRequest::Propose { shard, visitor, number, after, items } => {
+                let origin = RequestId { node: visitor | RequestId::CLIENT_BIT, incarnation: 0, number };
                 encode(&self.propose_for(shard, origin, after, items).await)
             }
-            Visit::Read { place, from, bytes, hold_ms } => {
+            ClientRequest::Read { place, from, bytes, hold_ms } => {
                 encode(&self.read(place, from, bytes as usize, hold(hold_ms)).await)
             }
-            Visit::Find(at, start) => encode(&blocking(|| {
-                self.tell(at, |log| match start {
+            ClientRequest::Find(at, start) => encode(&blocking(|| {
+                self.query_log(at, |log| match start {
                     // The caller checks whether the offset is in range.
                     Start::Offset(offset) => Ok(offset),
-                    start => log.offset_of(start, Visibility::Committed),
+                    start => log.offset_of(start, Visibility::APPENDED),
                 })
             })),
-            Visit::TimeOfNext(at, from) => encode(&blocking(|| {
-                self.tell(at, |log| log.time_of_next(from, log.visible_end(Visibility::Committed)))
+            ClientRequest::TimeOfNext(at, from) => encode(&blocking(|| {
+                self.query_log(at, |log| log.time_of_next(from, log.visible_end(Visibility::APPENDED)))
             })),
-            Visit::Status => encode(&ClusterStatus::of(self)),
+            ClientRequest::Status => encode(&ClusterStatus::of(self)),
         }
     }
 
-    async fn show(&self, seen: Option<Seen>, after: u64, hold: Duration) -> Option<View> {
-        let identity = self.accepted()?;
-        let ledger = self.ledger().filter(|ledger| ledger.members().last_id > 0)?;
-        timeout(TRY, ledger.applied().until(after)).await.ok()?;
-        let now = |version| Seen { node: identity.node, incarnation: identity.incarnation, version };
+    async fn metadata(&self, seen: Option<TopicListVersion>, after: u64, hold: Duration) -> Option<ClusterMetadata> {
+        let identity = self.identity()?;
+        let ledger = self.metadata_state().filter(|ledger| ledger.members().last_id > 0)?;
+        timeout(ATTEMPT_TIMEOUT, ledger.applied().until(after)).await.ok()?;
+        let now = |version| TopicListVersion { node: identity.node, incarnation: identity.incarnation, version };
         let is_new = || (seen != Some(now(self.registry().version()))).then_some(());
         // On timeout the client gets a response without a topic list.
         let _ = timeout(hold, self.registry().changed().until(is_new)).await;
-        timeout(TRY, async { ledger.applied().until(ledger.catalog().until_horizon().await).await }).await.ok()?;
+        timeout(ATTEMPT_TIMEOUT, async { ledger.applied().until(ledger.catalog().until_horizon().await).await })
+            .await
+            .ok()?;
         // Read these before the list, so that the list covers `applied` and is at least as new as `version`.
         let (applied, version) = (ledger.applied().index(), self.registry().version());
         let seen_now = now(version);
@@ -105,23 +109,23 @@ impl Node {
         let topics = (seen != Some(seen_now)).then(|| blocking(topics));
         // PLACE-2: the list must not be ahead of `applied` either.
         ledger.catalog().horizon().filter(|horizon| *horizon <= applied)?;
-        Some(View {
+        Some(ClusterMetadata {
             cluster: identity.cluster,
             seen: seen_now,
             applied,
             members: self.members().into_iter().map(|(id, member)| (id, member.address)).collect(),
-            leaders: self.outlines().map(|outline| outline.leader).collect(),
+            leaders: self.shard_infos().map(|outline| outline.leader).collect(),
             topics,
         })
     }
 
-    async fn propose_for(&self, shard: ShardId, origin: Origin, after: u64, items: Vec<Item>) -> Proposed {
-        let late = Instant::now() + try_with(items.iter().map(Item::weight).sum());
-        let listed = self.ledger().filter(|_| (shard as usize) < self.rafts().len()).ok_or(Fault::NotReady)?;
-        timeout(TRY, listed.applied().until(after)).await.map_err(|_| Fault::NotReady)?;
+    async fn propose_for(&self, shard: ShardId, origin: RequestId, after: u64, items: Vec<Item>) -> Proposed {
+        let late = Instant::now() + attempt_timeout(items.iter().map(Item::weight).sum());
+        let listed = self.metadata_state().filter(|_| (shard as usize) < self.rafts().len()).ok_or(Fault::NotReady)?;
+        timeout(ATTEMPT_TIMEOUT, listed.applied().until(after)).await.map_err(|_| Fault::NotReady)?;
         let meta = &self.registry().home().meta;
         let is_allowed = |item: &Item| {
-            item.shard_for_visitors(self.rafts().len(), |topic| meta.is_own(topic)).is_some_and(|its| its == shard)
+            item.shard_for_client(self.rafts().len(), |topic| meta.is_internal(topic)).is_some_and(|its| its == shard)
         };
         if items.len() > ITEMS_MAX || !items.iter().all(is_allowed) {
             return Err(Fault::Refused("only a member of the cluster may make this request".into()));
@@ -138,12 +142,12 @@ impl Node {
             after: listed.applied().index(),
             items,
         };
-        self.have_decided(shard, command, late).await.map_err(|_| Fault::NotReady)
+        self.commit_command(shard, command, late).await.map_err(|_| Fault::NotReady)
     }
 
     /// Returns a partition and its log if this node serves it from local files. Internal topics are never served,
     /// because they contain data such as user credentials.
-    fn served(&self, at: RawPlace) -> Result<(Arc<Partition>, Arc<Log>), Fault> {
+    fn served(&self, at: RawPartitionKey) -> Result<(Arc<Partition>, Arc<Log>), Fault> {
         let partition = self.registry().partition(place(at)).map_err(refused)?;
         if partition.name().topic.is_internal() {
             return Err(refused(Error::UnknownTopic { topic: place(at).0.to_string() }));
@@ -155,32 +159,37 @@ impl Node {
 
     /// Returns a named producer's state in a partition, reflecting every acknowledged write. Fails unless this node
     /// leads.
-    pub(crate) async fn standing(&self, at: RawPlace, ids: &[i64], epoch: i16) -> Result<Result<Standing, i16>, Fault> {
+    pub(crate) async fn standing(
+        &self,
+        at: RawPartitionKey,
+        ids: &[i64],
+        epoch: i16,
+    ) -> Result<Result<ProducerEntry, i16>, Fault> {
         let (partition, _) = blocking(|| self.served(at))?;
         if self.is_current(&partition).await {
-            Ok(partition.local_standing(ids, epoch))
+            Ok(partition.local_producer_entry(ids, epoch))
         } else {
             Err(Fault::NotLeader(None))
         }
     }
 
-    async fn read(&self, at: RawPlace, from: Offset, bytes: usize, hold: Duration) -> Portion {
-        let Ok((partition, log)) = blocking(|| self.served(at)) else { return Portion::Elsewhere };
+    async fn read(&self, at: RawPartitionKey, from: Offset, bytes: usize, hold: Duration) -> FetchResponse {
+        let Ok((partition, log)) = blocking(|| self.served(at)) else { return FetchResponse::Elsewhere };
         if !hold.is_zero() {
             // On timeout the reader gets an empty response.
             let has_more = || (log.end() > from).then_some(());
-            let _ = timeout(hold, partition.news(Visibility::Committed).until(has_more)).await;
+            let _ = timeout(hold, partition.visibility_notify(Visibility::APPENDED).until(has_more)).await;
         }
         let may_say_so = match from.cmp(&log.end()) {
             Ordering::Less => true,
             // A node without a quorum receives no new records, so send the reader elsewhere.
-            Ordering::Equal => partition.replicated().is_some_and(|replicated| self.is_in_touch(replicated.shard)),
+            Ordering::Equal => partition.replicated().is_some_and(|replicated| self.has_quorum(replicated.shard)),
             Ordering::Greater => self.is_current(&partition).await,
         };
         if !may_say_so {
-            return Portion::Elsewhere;
+            return FetchResponse::Elsewhere;
         }
-        let read = || -> Result<Portion> {
+        let read = || -> Result<FetchResponse> {
             let (mut cursor, end) = (Cursor::new(Arc::clone(&log), from), log.end());
             let (mut batches, mut taken) = (Vec::new(), 0);
             while taken < bytes.min(REQUEST_BYTES)
@@ -191,13 +200,13 @@ impl Node {
             }
             // If corrupt records were skipped, another node may still have them.
             match cursor.take_skipped().is_empty() {
-                true => Ok(Portion::Some { log: log.start()..log.end(), next: cursor.position(), batches }),
-                false => Ok(Portion::Elsewhere),
+                true => Ok(FetchResponse::Some { log: log.start()..log.end(), next: cursor.position(), batches }),
+                false => Ok(FetchResponse::Elsewhere),
             }
         };
         match blocking(read) {
-            Err(Error::OffsetOutOfRange { first, end, .. }) => Portion::OutOfRange(first..end),
-            read => read.unwrap_or(Portion::Elsewhere),
+            Err(Error::OffsetOutOfRange { first, end, .. }) => FetchResponse::OutOfRange(first..end),
+            read => read.unwrap_or(FetchResponse::Elsewhere),
         }
     }
 
@@ -211,12 +220,16 @@ impl Node {
     async fn is_current(&self, partition: &Partition) -> bool {
         let Some(raft) = self.raft_of(partition) else { return false };
         raft.metrics().borrow().state == ServerState::Leader
-            && timeout(TRY, raft.ensure_linearizable()).await.is_ok_and(|asked| asked.is_ok())
+            && timeout(ATTEMPT_TIMEOUT, raft.ensure_linearizable()).await.is_ok_and(|asked| asked.is_ok())
     }
 
-    fn tell<T>(&self, at: RawPlace, answer: impl FnOnce(&Arc<Log>) -> Result<T>) -> Result<Told<T>, Fault> {
+    fn query_log<T>(
+        &self,
+        at: RawPartitionKey,
+        answer: impl FnOnce(&Arc<Log>) -> Result<T>,
+    ) -> Result<FetchResult<T>, Fault> {
         let (_, log) = self.served(at)?;
         let answer = answer(&log).map_err(refused)?;
-        Ok(Told { log: log.start()..log.end(), answer })
+        Ok(FetchResult { log: log.start()..log.end(), answer })
     }
 }

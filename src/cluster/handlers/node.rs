@@ -7,27 +7,28 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::sync::RwLockReadGuard;
 use tokio::time::timeout;
 
-use crate::broker::group::remote::member_messages::Refused;
+use crate::broker::group::remote::member_messages::CoordinatorError;
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::Place;
+use crate::broker::partition::replication::PartitionKey;
 use crate::cluster::node::Node;
 use crate::cluster::node::identity::Identity;
 use crate::cluster::protocol::node::{
-    Batch, Charter, FEATURE_LEVEL, Fault, Greeting, HAUL, Installed, Outline, Replica, Request, TRY, decode, encode,
+    ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, BootstrapConfig, FEATURE_LEVEL, Fault, Installed, NodeInfo, Replica, Request,
+    ShardInfo, decode, encode,
 };
-use crate::cluster::protocol::snapshot_chunk::Piece;
-use crate::cluster::raft::command::{Item, RawPlace, place, raw};
+use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;
+use crate::cluster::raft::command::{Item, RawPartitionKey, place, raw};
 use crate::cluster::raft::log_store::REQUEST_BYTES;
 use crate::cluster::raft::runtime::blocking;
-use crate::cluster::raft::snapshot::Checkpoint;
-use crate::cluster::raft::state_machine::{Supplier, snapshot};
+use crate::cluster::raft::snapshot::ShardSnapshot;
+use crate::cluster::raft::state_machine::{RecordFetcher, snapshot};
 use crate::cluster::raft::{Raft, ShardId, Types, Vote};
 use crate::cluster::rpc::Lane;
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::Cursor;
-use crate::log::writer::Appending;
+use crate::log::writer::EncodedBatch;
 
 /// How long an AppendEntries request waits for a replica's apply backlog to shrink. It is short because the request
 /// holds capacity on a connection that other shards share.
@@ -35,12 +36,12 @@ const BACKLOG_WAIT: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Handles a request from another node or a cluster client, and returns the encoded response.
-    pub(crate) async fn answer(self: Arc<Self>, is_visitor: bool, request: Vec<u8>) -> Vec<u8> {
+    pub(crate) async fn handle_request(self: Arc<Self>, is_visitor: bool, request: Vec<u8>) -> Vec<u8> {
         let refuse = |reason: &str| encode(&Err::<(), Fault>(Fault::Refused(reason.into())));
         let Some(request) = decode::<Request>(&request) else {
             return refuse("cannot decode the request; the sender may run an incompatible release");
         };
-        if is_visitor && !request.is_for_visitors() {
+        if is_visitor && !request.is_allowed_for_clients() {
             return refuse("only a node may make this request"); // CLIENT-1
         }
         if (is_visitor || matches!(request, Request::Join { .. })) && self.is_recovering() {
@@ -49,14 +50,14 @@ impl Node {
         match request {
             // A replica that is not ready sends an empty response, which the caller treats like no response.
             Request::Append { replica, request, has_majority } => {
-                self.follow(replica, request, has_majority).await.unwrap_or_default()
+                self.append_entries(replica, request, has_majority).await.unwrap_or_default()
             }
             Request::Vote(replica, request) => match self.replica(replica) {
                 Some(raft) => encode(&self.vote(raft, replica, request).await),
                 None => Vec::new(),
             },
             Request::Install { replica, vote, piece, from } => {
-                encode(&self.take_piece(replica, vote, piece, &from).await)
+                encode(&self.receive_snapshot_chunk(replica, vote, piece, &from).await)
             }
             Request::Propose(shard, command) => encode(&self.propose_here(shard, command).await),
             Request::Fetch { place, until, after, .. } if self.was_deleted(place, after) => {
@@ -64,55 +65,57 @@ impl Node {
             }
             Request::Fetch { place, from, until, .. } => encode(&blocking(|| self.fetch(place, from, until))),
             Request::Refetch { place, from, until } => encode(&blocking(|| self.refetch(place, from, until))),
-            Request::Hail(_) => encode(&self.greeting()),
-            Request::Found { charter, founders } => encode(&self.take_place(charter, founders)),
-            Request::Join { name, address, attempt } => encode(&self.let_in(name, address, attempt).await),
-            Request::Decide(item) => {
-                let decided = self.decide(0, item).await;
+            Request::Probe(_) => encode(&self.greeting()),
+            Request::Bootstrap { charter, founders } => encode(&self.accept_bootstrap(charter, founders)),
+            Request::Join { name, address, attempt } => encode(&self.admit_node(name, address, attempt).await),
+            Request::CommitMetadata(item) => {
+                let decided = self.commit_item(0, item).await;
                 encode(&decided.map_err(|error| Fault::Refused(error.to_string())))
             }
-            Request::Sit { seat, group, spec, arrival } => {
-                encode(&self.waiting(|| self.seats().sit(self.groups(), seat, &group, spec, arrival)).await)
+            Request::OpenSession { seat, group, spec, arrival } => {
+                encode(&self.run_blocking(|| self.sessions().open(self.groups(), seat, &group, spec, arrival)).await)
             }
             // Without a quorum, do not respond: a new coordinator may be reassigning this member's partitions.
-            Request::Call { .. } if self.leads(0) && !self.is_in_touch(0) => Vec::new(),
-            Request::Call { seat, call, hold_ms } => {
+            Request::Heartbeat { .. } if self.leads(0) && !self.has_quorum(0) => Vec::new(),
+            Request::Heartbeat { seat, call, hold_ms } => {
                 let answering = async {
-                    if !self.seats().is_taken(seat) {
-                        self.waiting(|| self.seats().resume(self.groups(), seat, &call)).await?;
+                    if !self.sessions().is_open(seat) {
+                        self.run_blocking(|| self.sessions().resume(self.groups(), seat, &call)).await?;
                     }
-                    self.seats().answer(seat, &call, hold_ms).await
+                    self.sessions().heartbeat(seat, &call, hold_ms).await
                 };
                 encode(&answering.await)
             }
-            Request::Rise(seat) => {
-                self.waiting(|| self.seats().rise(self.groups(), seat)).await;
+            Request::CloseSession(seat) => {
+                self.run_blocking(|| self.sessions().close(self.groups(), seat)).await;
                 encode(&())
             }
-            Request::Lead { shard, last } => encode(&self.take_over(shard, last).await),
-            Request::LetGo(replica, vote) => {
-                self.let_go(replica, vote).await;
+            Request::TransferLeadership { shard, last } => encode(&self.take_over(shard, last).await),
+            Request::ReleaseLeader(replica, vote) => {
+                self.release_leader(replica, vote).await;
                 encode(&())
             }
-            Request::Visit(visit) => self.receive(visit).await,
-            Request::Inquire(inquiry) => {
-                encode(&self.waiting(|| self.broker().look_into(&inquiry).map_err(Refused::from)).await)
-            }
-            Request::Last(shard) => encode(&self.last_decided(shard).await),
-            Request::Outline(replica) => encode(&blocking(|| self.describe(replica))),
+            Request::Client(visit) => self.handle_client_request(visit).await,
+            Request::GroupAdmin(inquiry) => encode(
+                &self.run_blocking(|| self.broker().handle_group_admin(&inquiry).map_err(CoordinatorError::from)).await,
+            ),
+            Request::ReadIndex(shard) => encode(&self.read_index(shard).await),
+            Request::DescribeShard(replica) => encode(&blocking(|| self.describe(replica))),
             Request::Applied { node, name, from } => {
                 if !self.is(node) && name == self.config().name {
-                    self.note_missed_by(from);
+                    self.set_missed_by(from);
                 }
                 encode(&(self.applied(node), FEATURE_LEVEL))
             }
-            Request::Standing { place, ids, epoch } => encode(&self.standing(place, &ids, epoch).await),
-            Request::HasLeft(node) => encode(&self.ledger().is_some_and(|ledger| ledger.members().has_forgotten(node))),
+            Request::ProducerState { place, ids, epoch } => encode(&self.standing(place, &ids, epoch).await),
+            Request::HasLeft(node) => {
+                encode(&self.metadata_state().is_some_and(|ledger| ledger.members().was_removed(node)))
+            }
         }
     }
 
     /// Handles an AppendEntries request, and responds once the entries are fsynced (STORE-1).
-    async fn follow(
+    async fn append_entries(
         &self,
         replica: Replica,
         request: AppendEntriesRequest<Types>,
@@ -125,10 +128,10 @@ impl Node {
         let last = request.entries.last().map(|last| last.log_id).or(request.prev_log_id);
         let response = raft.append_entries(request).await;
         if has_majority {
-            self.note_led(replica.shard);
+            self.record_leader_contact(replica.shard);
         }
         if let Some(last) = last.filter(|_| !seeded_bug!("cluster_log_not_synced")) {
-            self.taken_up().wal.until_synced(replica.shard, last.index).await.ok()?;
+            self.open_shards().wal.until_synced(replica.shard, last.index).await.ok()?;
         }
         Some(encode(&response))
     }
@@ -136,7 +139,7 @@ impl Node {
     /// Waits until the committed entries outside the log cache are applied. This is backpressure: openraft keeps every
     /// committed entry in memory until it is applied, however long that takes.
     async fn until_backlog_is_short(&self, raft: &Raft, shard: ShardId) {
-        let (old, applied) = (self.taken_up().wal.last_old(shard), self.shard(shard).ledger.applied());
+        let (old, applied) = (self.open_shards().wal.last_uncached(shard), self.shard(shard).state.applied());
         if applied.index() < old
             && let Ok(Some(committed)) = raft.with_raft_state(|state| state.committed).await
         {
@@ -144,30 +147,33 @@ impl Node {
         }
     }
 
-    fn describe(&self, replica: Replica) -> Option<Outline> {
+    fn describe(&self, replica: Replica) -> Option<ShardInfo> {
         self.replica(replica)?;
         // Report no leader without a quorum, because a partitioned leader still believes that it leads.
-        let is_in_touch = self.is_in_touch(replica.shard);
-        let (outline, partitions) = (self.own_outline(replica.shard), self.partitions_of(replica.shard));
-        let offsets =
-            partitions.iter().map(|partition| partition.log()).map(|log| (raw(log.place()), log.start()..log.end()));
-        Some(Outline { leader: outline.leader.filter(|_| is_in_touch), offsets: offsets.collect(), ..outline })
+        let is_in_touch = self.has_quorum(replica.shard);
+        let (outline, partitions) = (self.local_shard_info(replica.shard), self.partitions_of(replica.shard));
+        let offsets = partitions
+            .iter()
+            .map(|partition| partition.log())
+            .map(|log| (raw(log.partition_key()), log.start()..log.end()));
+        Some(ShardInfo { leader: outline.leader.filter(|_| is_in_touch), offsets: offsets.collect(), ..outline })
     }
 
-    fn take_place(&self, charter: Charter, founders: Vec<(String, String)>) -> Result<(), Fault> {
-        let accepted = self.accept(Identity { founders, ..Identity::new(charter.clone()) });
+    fn accept_bootstrap(&self, charter: BootstrapConfig, founders: Vec<(String, String)>) -> Result<(), Fault> {
+        let accepted = self.accept(Identity { initial_members: founders, ..Identity::new(charter.clone()) });
         let accepted = accepted.map_err(|error| Fault::Refused(error.to_string()))?;
         let is_it = (accepted.cluster, accepted.node) == (charter.cluster, charter.node);
         if is_it { Ok(()) } else { Err(Fault::Refused("this node already has a different cluster or node ID".into())) }
     }
 
-    async fn let_in(&self, name: String, address: String, attempt: u64) -> Result<Charter, Fault> {
-        let identity = self.accepted().ok_or(Fault::NotReady)?;
-        let members = self.ledger().ok_or(Fault::NotReady)?.members();
+    async fn admit_node(&self, name: String, address: String, attempt: u64) -> Result<BootstrapConfig, Fault> {
+        let identity = self.identity().ok_or(Fault::NotReady)?;
+        let members = self.metadata_state().ok_or(Fault::NotReady)?.members();
         if let Some((id, member)) = members.all.iter().find(|(_, member)| member.name == name)
             && member.address != address
-            && let Some(greeting) =
-                self.ask::<Greeting>(&member.address, Lane::Control, &Request::Hail(self.greeting()), TRY).await
+            && let Some(greeting) = self
+                .ask::<NodeInfo>(&member.address, Lane::Control, &Request::Probe(self.greeting()), ATTEMPT_TIMEOUT)
+                .await
             && greeting.node == *id
         {
             return Err(Fault::Refused(format!(
@@ -175,19 +181,19 @@ impl Node {
                 member.address
             )));
         }
-        let node = self.decide(0, Item::Enrol { name, address, attempt }).await;
+        let node = self.commit_item(0, Item::RegisterNode { name, address, attempt }).await;
         let node = node.map_err(|error| Fault::Refused(error.to_string()))?;
-        Ok(Charter { cluster: identity.cluster, shards: identity.shards, node })
+        Ok(BootstrapConfig { cluster: identity.cluster, shards: identity.shards, node })
     }
 
     /// Returns whether a topic created by metadata entry `made_by` has since been deleted. A node that fetches its
     /// records has not applied the deletion yet, and would otherwise wait for them forever.
-    fn was_deleted(&self, at: RawPlace, made_by: u64) -> bool {
-        self.ledger()
+    fn was_deleted(&self, at: RawPartitionKey, made_by: u64) -> bool {
+        self.metadata_state()
             .is_some_and(|first| first.applied().index() >= made_by && first.catalog().name_of(place(at).0).is_none())
     }
 
-    fn fetch(&self, at: RawPlace, from: Offset, until: Offset) -> Result<Vec<Batch>, Fault> {
+    fn fetch(&self, at: RawPartitionKey, from: Offset, until: Offset) -> Result<Vec<Batch>, Fault> {
         let fetch = || -> Result<Vec<Batch>> {
             let partition = self.registry().partition(place(at))?;
             let log = &partition.local_log();
@@ -223,15 +229,21 @@ impl Node {
         fetch().map_err(|error| Fault::Refused(error.to_string()))
     }
 
-    fn refetch(&self, at: RawPlace, from: Offset, until: Offset) -> Result<Vec<Batch>, Fault> {
+    fn refetch(&self, at: RawPartitionKey, from: Offset, until: Offset) -> Result<Vec<Batch>, Fault> {
         let batches = self.fetch(at, from, until)?;
         let has_all = self.registry().partition(place(at)).is_ok_and(|partition| partition.local_log().start() <= from);
         if has_all { Ok(batches) } else { Err(Fault::Refused(format!("the log starts after offset {from}"))) }
     }
 
-    async fn take_piece(&self, replica: Replica, vote: Vote, piece: Piece, from: &str) -> Installed {
+    async fn receive_snapshot_chunk(
+        &self,
+        replica: Replica,
+        vote: Vote,
+        piece: SnapshotChunk,
+        from: &str,
+    ) -> Installed {
         let raft = self.replica(replica).ok_or("this node does not run the addressed replica")?;
-        let Some(whole) = self.shard(replica.shard).shipment.lock().take(piece)? else { return Ok(None) };
+        let Some(whole) = self.shard(replica.shard).snapshot_chunks.lock().take(piece)? else { return Ok(None) };
         let checkpoint = decode(&whole).ok_or("cannot decode the snapshot; check the leader's release")?;
         let _writing = self.catch_up_to(replica.shard, &checkpoint, from).await.map_err(|error| error.to_string())?;
         raft.install_full_snapshot(vote, snapshot(checkpoint)).await.map(Some).map_err(|error| error.to_string())
@@ -241,13 +253,13 @@ impl Node {
     async fn catch_up_to(
         &self,
         shard: ShardId,
-        checkpoint: &Checkpoint,
+        checkpoint: &ShardSnapshot,
         from: &str,
     ) -> Result<RwLockReadGuard<'_, ()>> {
-        let ledger = &self.shard(shard).ledger;
+        let ledger = &self.shard(shard).state;
         blocking(|| ledger.list_ahead(checkpoint))?;
         if shard != 0 {
-            self.shard(0).ledger.applied().until(checkpoint.after).await;
+            self.shard(0).state.applied().until(checkpoint.after).await;
         }
         let writing = ledger.writing().await;
         for point in &checkpoint.partitions {
@@ -262,23 +274,24 @@ impl Node {
     }
 
     /// Copies a partition's missing records up to offset `end` from the node at address `from`.
-    async fn catch_up(&self, partition: &Partition, at: Place, end: Offset, from: &str) -> Result<()> {
-        let (at, first) = (raw(at), &self.shard(0).ledger);
+    async fn catch_up(&self, partition: &Partition, at: PartitionKey, end: Offset, from: &str) -> Result<()> {
+        let (at, first) = (raw(at), &self.shard(0).state);
         while partition.local_log().end() < end {
             // After a restart, the topic may have been created by an entry that is not applied yet.
             let is_decided = first.catalog().name_of(place(at).0).is_some();
             let after =
                 first.catalog().horizon().or(is_decided.then(|| first.applied().index() + 1)).unwrap_or(u64::MAX);
             let request = Request::Fetch { place: at, from: partition.local_log().end(), until: end, after };
-            let fetched: Option<Result<Vec<Batch>, Fault>> = self.ask(from, Lane::Bulk, &request, HAUL).await;
+            let fetched: Option<Result<Vec<Batch>, Fault>> = self.ask(from, Lane::Bulk, &request, BULK_TIMEOUT).await;
             let batches = fetched.transpose().map_err(|fault| Error::Unsupported { what: fault.to_string() })?;
-            let batches = batches.filter(|batches| !batches.is_empty()).ok_or_else(|| self.proposals().late())?;
+            let batches =
+                batches.filter(|batches| !batches.is_empty()).ok_or_else(|| self.proposals().timeout_error())?;
             self.throttle(batches.iter().map(|batch| batch.bytes.len()).sum()).await;
             blocking(|| {
                 batches.into_iter().try_for_each(|Batch { base, end, max_timestamp, bytes }| {
                     let (mut bytes, count) = (Vec::from(bytes), (end - base) as u32);
                     let max_timestamp = Timestamp(max_timestamp);
-                    partition.copy(base..end, Appending { bytes: &mut bytes, count, max_timestamp })
+                    partition.copy(base..end, EncodedBatch { bytes: &mut bytes, count, max_timestamp })
                 })
             })?;
         }
@@ -286,8 +299,8 @@ impl Node {
     }
 }
 
-impl Supplier for Node {
-    fn supply(&self, partition: Arc<Partition>, place: Place, end: Offset) -> BoxFuture<'_, bool> {
+impl RecordFetcher for Node {
+    fn supply(&self, partition: Arc<Partition>, place: PartitionKey, end: Offset) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             if self.is_recovering() {
                 return blocking(|| partition.skip_to(end)).is_ok(); // RECOVERY-4
@@ -305,7 +318,7 @@ impl Supplier for Node {
 #[cfg(test)]
 mod tests {
     use crate::broker::Broker;
-    use crate::cluster::config::Cluster;
+    use crate::cluster::config::ClusterConfig;
     use crate::common::record::Record;
     use crate::platform::fs::Simulated;
     use crate::platform::fs::simulated::{Fault as DiskFault, FaultKind, OpKind};
@@ -315,7 +328,7 @@ mod tests {
     fn fetch_from_half_discarded_replica_fails() {
         let disk = Simulated::memory();
         let broker = Broker::builder().fs(disk.clone()).data_dir("/data").min_free_bytes(0);
-        let broker = broker.cluster(Cluster::new("a", "127.0.0.1:0").insecure()).open().expect("a node");
+        let broker = broker.cluster(ClusterConfig::new("a", "127.0.0.1:0").insecure()).open().expect("a node");
         let orders = broker.topic("orders").create().expect("made");
         orders.producer().expect("a producer").send(Record::new("paid")).expect("sent");
         // Wait until the node has finished writing its own files.

@@ -8,47 +8,47 @@
 use std::sync::Arc;
 
 use crate::broker::Broker;
-use crate::broker::auth::authorizer::Guard;
-use crate::broker::state_store::table::Shared;
+use crate::broker::auth::authorizer::AccessControl;
+use crate::broker::state_store::table::ReplicatedStore;
 use crate::common::error::Result;
 use crate::net::security::users;
 
 /// The ACL, user and quota tables that a node caches from their changelogs.
-pub(crate) struct Rules {
-    guard: Arc<Guard>,
+pub(crate) struct AccessCache {
+    guard: Arc<AccessControl>,
     /// The ACL and user tables, on which authorization depends.
-    on_people: [Arc<dyn Shared>; 2],
-    quotas: Arc<dyn Shared>,
+    auth_stores: [Arc<dyn ReplicatedStore>; 2],
+    quotas: Arc<dyn ReplicatedStore>,
 }
 
-impl Rules {
+impl AccessCache {
     /// Creates the cache for a broker that has just become a node.
     ///
     /// # Errors
     /// As [`users::ledger`].
     pub(crate) fn of(broker: &Broker) -> Result<Self> {
-        let [acls, quotas] = broker.ledgers();
+        let [acls, quotas] = broker.access_stores();
         let guard = Arc::clone(&broker.registry().home().guard);
-        Ok(Self { guard, on_people: [acls, users::ledger(broker)?], quotas })
+        Ok(Self { guard, auth_stores: [acls, users::credential_store(broker)?], quotas })
     }
 
     /// Marks the cache as stale or current. While it is stale, only super users are authorized.
-    pub(crate) fn set_doubt(&self, is_in_doubt: bool) {
-        self.guard.set_doubt(is_in_doubt);
+    pub(crate) fn set_stale(&self, is_in_doubt: bool) {
+        self.guard.set_stale(is_in_doubt);
     }
 
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        self.guard.is_in_doubt()
+    pub(crate) fn is_stale(&self) -> bool {
+        self.guard.is_stale()
     }
 
     /// Returns whether ACLs or users have ever been written, as far as this node knows.
-    pub(crate) fn are_any(&self) -> bool {
-        self.on_people.iter().any(|ledger| ledger.is_begun())
+    pub(crate) fn has_auth_settings(&self) -> bool {
+        self.auth_stores.iter().any(|ledger| ledger.has_changelog())
     }
 
     /// Returns whether [`catch_up`](Self::catch_up) may have changes to load. Does not block.
-    pub(crate) fn have_news(&self) -> bool {
-        self.on_people.iter().chain([&self.quotas]).any(|ledger| ledger.is_begun())
+    pub(crate) fn may_have_updates(&self) -> bool {
+        self.auth_stores.iter().chain([&self.quotas]).any(|ledger| ledger.has_changelog())
     }
 
     /// Loads all changes from the local changelogs into the cached tables.
@@ -56,6 +56,6 @@ impl Rules {
     /// # Errors
     /// The error from reading a changelog.
     pub(crate) fn catch_up(&self) -> Result<()> {
-        self.on_people.iter().chain([&self.quotas]).try_for_each(|ledger| ledger.catch_up())
+        self.auth_stores.iter().chain([&self.quotas]).try_for_each(|ledger| ledger.catch_up())
     }
 }

@@ -6,10 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::broker::topic::context::CLUSTER;
-use crate::clients::inspect::{Directory, Seen};
+use crate::clients::inspect::{Directory, Item};
 use crate::cluster::node::identity::Identity;
-use crate::cluster::raft::snapshot::Checkpoint;
-use crate::cluster::raft::wal::{NAME, Note};
+use crate::cluster::raft::snapshot::ShardSnapshot;
+use crate::cluster::raft::wal::{NAME, WalRecord};
 use crate::cluster::raft::{LogId, ShardId};
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName, TopicPartition};
@@ -19,8 +19,8 @@ use crate::storage::control_file::Owner;
 /// Rejects a shard's Raft snapshot if it is corrupt or older than the start of the shard's Raft log (F-28).
 ///
 /// Entries are purged only after a snapshot covers them. Without that snapshot their effects would be lost.
-pub(crate) fn check_checkpoint(fs: &dyn Fs, dir: &Path, shard: ShardId, purged: Option<LogId>) -> Result<()> {
-    let applied = Checkpoint::read_in(fs, dir, shard)?.applied;
+pub(crate) fn check_snapshot(fs: &dyn Fs, dir: &Path, shard: ShardId, purged: Option<LogId>) -> Result<()> {
+    let applied = ShardSnapshot::read_in(fs, dir, shard)?.applied;
     if applied.map(|applied| applied.index) >= purged.map(|purged| purged.index) {
         return Ok(());
     }
@@ -48,19 +48,21 @@ impl Directory {
         let (mut purged, mut damaged) = (BTreeMap::new(), None);
         self.read_log(dir.join(CLUSTER).join("log"), &name, Owner { topic: TopicId(0), partition: 0 }, &mut |seen| {
             match seen {
-                Seen::Record(record) => {
-                    if let Ok((shard, Note::Purged(last))) = postcard::from_bytes::<(ShardId, Note)>(record.value()) {
+                Item::Record(record) => {
+                    if let Ok((shard, WalRecord::Purged(last))) =
+                        postcard::from_bytes::<(ShardId, WalRecord)>(record.value())
+                    {
                         purged.insert(shard, last);
                     }
                 }
-                Seen::Damage(damage) => _ = damaged.get_or_insert(damage),
+                Item::Damage(damage) => _ = damaged.get_or_insert(damage),
             }
             ControlFlow::Continue(())
         })?;
         if let Some(damage) = damaged {
             return Err(Error::Damaged(Arc::new(damage)));
         }
-        (0..identity.shards).try_for_each(|shard| check_checkpoint(fs, dir, shard, purged.get(&shard).copied()))
+        (0..identity.shards).try_for_each(|shard| check_snapshot(fs, dir, shard, purged.get(&shard).copied()))
     }
 }
 
@@ -76,10 +78,10 @@ mod tests {
         let broker = Broker::in_memory().expect("opened");
         let home = broker.registry().home();
         let id = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
-        let is_accepted = |purged| check_checkpoint(&*home.fs, &home.dir, 0, purged).is_ok();
+        let is_accepted = |purged| check_snapshot(&*home.fs, &home.dir, 0, purged).is_ok();
         assert_eq!([None, id(0)].map(is_accepted), [true, false], "without a file");
         home.make_dir(&home.dir.join(CLUSTER)).expect("created");
-        Checkpoint { applied: id(7), ..Checkpoint::default() }.write(home, 0).expect("written");
+        ShardSnapshot { applied: id(7), ..ShardSnapshot::default() }.write(home, 0).expect("written");
         assert_eq!([None, id(7), id(8)].map(is_accepted), [true, true, false]);
     }
 }

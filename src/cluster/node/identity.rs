@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use crate::broker::topic::context::{CLUSTER, Home, IDENTITY};
-use crate::cluster::protocol::node::Charter;
+use crate::broker::topic::context::{BrokerContext, CLUSTER, IDENTITY};
+use crate::cluster::protocol::node::BootstrapConfig;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::error::{Error, Result};
 use crate::platform::fs::Fs;
@@ -28,24 +28,32 @@ pub(crate) struct Identity {
     /// A counter that increases at each start of the node.
     pub(crate) incarnation: u64,
     /// True while an unsafe recovery, which makes this node the only member, is in progress.
-    pub(crate) is_alone: bool,
+    pub(crate) is_recovering: bool,
     /// The shards that the node reads from other nodes, because its own copy of their records is partial or absent.
     pub(crate) remote: BTreeSet<ShardId>,
     /// The names and addresses of the initial members, in node ID order. Empty once bootstrap is complete.
-    pub(crate) founders: Vec<(String, String)>,
+    pub(crate) initial_members: Vec<(String, String)>,
 }
 
 impl Identity {
     /// Creates the identity of a node that has just been assigned its cluster and node ID.
-    pub(crate) fn new(Charter { cluster, shards, node }: Charter) -> Self {
-        Self { cluster, node, shards, incarnation: 0, is_alone: false, remote: BTreeSet::new(), founders: Vec::new() }
+    pub(crate) fn new(BootstrapConfig { cluster, shards, node }: BootstrapConfig) -> Self {
+        Self {
+            cluster,
+            node,
+            shards,
+            incarnation: 0,
+            is_recovering: false,
+            remote: BTreeSet::new(),
+            initial_members: Vec::new(),
+        }
     }
 
     /// Reads the identity file of an open broker. Returns `None` if the file does not exist.
     ///
     /// # Errors
     /// [`Error::NotADataDirectory`] if the file is corrupt, [`Error::UnsupportedVersion`], [`Error::Io`].
-    pub(crate) fn read(home: &Home) -> Result<Option<Self>> {
+    pub(crate) fn read(home: &BrokerContext) -> Result<Option<Self>> {
         Self::read_in(&*home.fs, &home.dir)
     }
 
@@ -74,7 +82,7 @@ impl Identity {
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::StorageFull`].
-    pub(crate) fn write(&self, home: &Home) -> Result<()> {
+    pub(crate) fn write(&self, home: &BrokerContext) -> Result<()> {
         let dir = home.dir.join(CLUSTER);
         home.make_dir(&dir)?;
         replace_file(&*home.fs, &dir, "identity.new", &dir.join(IDENTITY), print(self).as_bytes())
@@ -82,7 +90,8 @@ impl Identity {
 }
 
 fn print(identity: &Identity) -> String {
-    let Identity { cluster, node, shards, incarnation, is_alone, remote, founders } = identity;
+    let Identity { cluster, node, shards, incarnation, is_recovering: is_alone, remote, initial_members: founders } =
+        identity;
     let mut text =
         format!("{FIRST_LINE}{VERSION}\ncluster {cluster:032x}\nnode {node}\nshards {shards}\nstart {incarnation}\n");
     if *is_alone {
@@ -116,7 +125,7 @@ fn parse(text: &str) -> Option<Identity> {
         Some((name.to_string(), address.to_string()))
     };
     let founders = lines.map(founder).collect::<Option<_>>()?;
-    Some(Identity { cluster, node, shards, incarnation, is_alone, remote, founders })
+    Some(Identity { cluster, node, shards, incarnation, is_recovering: is_alone, remote, initial_members: founders })
 }
 
 #[cfg(test)]
@@ -131,9 +140,9 @@ mod tests {
             node: 3,
             shards: 6,
             incarnation: 41,
-            is_alone: true,
+            is_recovering: true,
             remote: [4].into(),
-            founders,
+            initial_members: founders,
         };
         let text = print(&identity);
         let expected = "headwater cluster 2\ncluster 000000001c0000000000000000000000\nnode 3\nshards 6\nstart 41\nalone\n\

@@ -27,28 +27,28 @@ use crate::cluster::raft::{NodeId, Raft, ShardId, Vote};
 use crate::cluster::rpc::Lane;
 
 /// The largest lag, in entries, at which a replica may become a voter or the leader.
-const CLOSE_BY: u64 = 100;
+const LAG_MAX: u64 = 100;
 /// The timeout of a transfer, and so the longest time that proposals are held back.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the target waits for the voters to release the leader's lease before it campaigns anyway.
-const LETTING_GO: Duration = Duration::from_millis(250);
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Node {
     /// Transfers the leadership of `shard` from this node to `heir`. Returns whether that node became the leader.
-    pub(crate) async fn hand_over(&self, shard: ShardId, heir: NodeId) -> bool {
+    pub(crate) async fn transfer_leadership(&self, shard: ShardId, heir: NodeId) -> bool {
         let handing = async {
             // Check the target before blocking proposals: it may lag, be down, or have a full disk.
             let has = self.rafts()[shard as usize].metrics().borrow().replication.as_ref()?.get(&heir).copied()??;
-            let last = self.taken_up().wal.extent(shard).last.map_or(0, |last| last.index);
-            (has.index + CLOSE_BY >= last).then_some(())?;
-            self.hail(heir).await.filter(|greeting| greeting.is_fit)?;
+            let last = self.open_shards().wal.extent(shard).last.map_or(0, |last| last.index);
+            (has.index + LAG_MAX >= last).then_some(())?;
+            self.probe(heir).await.filter(|greeting| greeting.can_lead)?;
             self.is_ready(shard, heir).await.then_some(())?;
             let address = self.address_of(shard, heir)?;
             let _held = self.shard(shard).gate.write().await; // TRANSFER-1
             // After this call, every proposal that passed the gate is in the log. Do not wait for them to be applied: a
             // full disk may be the reason for the transfer.
             self.rafts()[shard as usize].with_raft_state(|_| ()).await.ok()?;
-            let last = self.taken_up().wal.extent(shard).last.map(|last| last.index);
+            let last = self.open_shards().wal.extent(shard).last.map(|last| last.index);
             let is_there = self.until(shard, |metrics| {
                 let replicated = metrics.replication.as_ref().and_then(|all| *all.get(&heir)?);
                 match metrics.state == ServerState::Leader {
@@ -57,19 +57,19 @@ impl Node {
                 }
             });
             is_there.await.then_some(())?;
-            let lead = Request::Lead { shard, last };
-            self.ask::<Result<(), Fault>>(&address, Lane::Control, &lead, PATIENCE).await?.ok()?;
+            let lead = Request::TransferLeadership { shard, last };
+            self.ask::<Result<(), Fault>>(&address, Lane::Control, &lead, TRANSFER_TIMEOUT).await?.ok()?;
             self.until(shard, |metrics| (metrics.current_leader == Some(heir)).then_some(())).await;
             Some(())
         };
-        timeout(PATIENCE, handing).await.is_ok_and(|done| done.is_some())
+        timeout(TRANSFER_TIMEOUT, handing).await.is_ok_and(|done| done.is_some())
     }
 
     /// Returns whether `node` has all records of `shard` and has applied nearly as much of its log as this node.
     pub(crate) async fn is_ready(&self, shard: ShardId, node: NodeId) -> bool {
-        let applied = self.shard(shard).ledger.applied().index();
-        let outline = self.ask_outline(shard, node).await;
-        outline.is_some_and(|outline| outline.is_complete && outline.applied_index() + CLOSE_BY >= applied)
+        let applied = self.shard(shard).state.applied().index();
+        let outline = self.fetch_shard_info(shard, node).await;
+        outline.is_some_and(|outline| outline.is_complete && outline.applied_index() + LAG_MAX >= applied)
     }
 
     /// Campaigns as the target of a leadership transfer, once the local log reaches index `last`.
@@ -79,16 +79,16 @@ impl Node {
     pub(crate) async fn take_over(self: &Arc<Self>, shard: ShardId, last: Option<u64>) -> Result<(), Fault> {
         let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
         let is_here = self.until(shard, |metrics| (metrics.last_log_index >= last).then(|| metrics.clone()));
-        let metrics = timeout(LETTING_GO, is_here).await.map_err(|_| Fault::NotReady)?;
+        let metrics = timeout(RELEASE_TIMEOUT, is_here).await.map_err(|_| Fault::NotReady)?;
         let vote = Vote::new(metrics.current_term + 1, metrics.id);
         let voters: Vec<NodeId> = metrics.membership_config.membership().voter_ids().collect();
         // TRANSFER-2. Once one voter has released the lease, the transfer cannot be cancelled.
         let mut letting_go = JoinSet::new();
         for node in voters.iter().copied().filter(|node| *node != metrics.id) {
-            let (this, request) = (Arc::clone(self), Request::LetGo(Replica { shard, node }, vote));
+            let (this, request) = (Arc::clone(self), Request::ReleaseLeader(Replica { shard, node }, vote));
             letting_go.spawn(async move {
                 let address = this.address_of(shard, node)?;
-                this.ask::<()>(&address, Lane::Control, &request, LETTING_GO).await
+                this.ask::<()>(&address, Lane::Control, &request, RELEASE_TIMEOUT).await
             });
         }
         let mut free = 1;
@@ -119,7 +119,7 @@ impl Node {
             return Ok(response);
         }
         if vote > response.vote {
-            self.let_go(replica, vote).await;
+            self.release_leader(replica, vote).await;
             raft.trigger().elect().await?;
         }
         // Hide the longer log, or openraft would extend the candidate's next election timeout, even much later.
@@ -129,7 +129,7 @@ impl Node {
 
     /// Makes a local replica release its leader's lease and ignore leaders older than `vote`. It does so by installing
     /// an empty snapshot: openraft accepts the sender's vote and then skips the snapshot, which contains nothing new.
-    pub(crate) async fn let_go(&self, replica: Replica, vote: Vote) {
+    pub(crate) async fn release_leader(&self, replica: Replica, vote: Vote) {
         if let Some(raft) = self.replica(replica) {
             let nothing = Snapshot { meta: SnapshotMeta::default(), snapshot: Box::default() };
             // The error can be ignored, because a stopped replica does not vote.

@@ -32,30 +32,30 @@ use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
 use crate::broker::Broker;
-use crate::broker::group::Groups;
-use crate::broker::topic::context::Home;
+use crate::broker::group::GroupCoordinator;
+use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::registry::Registry;
-use crate::cluster::config::Cluster;
-use crate::cluster::node::access_cache::Rules;
-use crate::cluster::node::files::check_checkpoint;
+use crate::cluster::config::ClusterConfig;
+use crate::cluster::node::access_cache::AccessCache;
+use crate::cluster::node::files::check_snapshot;
 use crate::cluster::node::identity::Identity;
-use crate::cluster::node::member_sessions::Seats;
-use crate::cluster::node::raft_network::Links;
+use crate::cluster::node::member_sessions::MemberSessions;
+use crate::cluster::node::raft_network::NetworkFactory;
 use crate::cluster::node::shard::Shard;
-use crate::cluster::node::unsafe_recovery::{recover, stand_alone};
+use crate::cluster::node::unsafe_recovery::{force_single_member, recover};
 use crate::cluster::proposals::{Locality, Proposals};
 use crate::cluster::protocol::node::Replica;
-use crate::cluster::protocol::node::{Greeting, Request, decode};
+use crate::cluster::protocol::node::{NodeInfo, Request, decode};
 use crate::cluster::raft::log_store::ShardLog;
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::snapshot::Member;
-use crate::cluster::raft::state_machine::{Ledger, Machine};
+use crate::cluster::raft::state_machine::{ShardState, StateMachine};
 use crate::cluster::raft::wal::Wal;
 use crate::cluster::raft::{Entry, LogId, NodeId, Raft, ShardId};
-use crate::cluster::router::{READ_AHEAD_DEFAULT, Routes};
-use crate::cluster::rpc::{CallError, Failure, Hello, Lane, Peers, Refusal};
+use crate::cluster::router::{READ_AHEAD_DEFAULT, Router};
+use crate::cluster::rpc::{CallError, Failure, HandshakeError, Hello, Lane, RpcClient};
 use crate::common::error::{Error, Result};
-use crate::log::failure::Fence;
+use crate::log::failure::LogFailure;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
@@ -63,16 +63,16 @@ use crate::ring::Notify;
 /// The leader lease: for this long after a leader's last message, a follower neither campaigns nor grants a vote.
 pub(crate) const LEASE: Duration = Duration::from_secs(1);
 /// The timeout of status RPCs to other nodes, and of stopping a replica.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of threads that block on a Raft commit on behalf of remote callers.
 const WAITERS: usize = 64;
 
 /// A node of a cluster.
 pub(crate) struct Node {
     registry: Arc<Registry>,
-    settings: Cluster,
-    peers: Peers,
-    routes: Arc<Routes>,
+    settings: ClusterConfig,
+    peers: RpcClient,
+    routes: Arc<Router>,
     /// Held during each catch-up throttle delay, so that all shards share one rate limit.
     throttle: tokio::sync::Mutex<()>,
     waiters: tokio::sync::Semaphore,
@@ -81,19 +81,19 @@ pub(crate) struct Node {
     identity: Mutex<Option<Identity>>,
     /// Serializes writes of the identity file. It is a separate lock so that heartbeats, which read `identity`, never
     /// wait for the disk.
-    noting: Mutex<()>,
-    taken_up: OnceLock<TakenUp>,
+    identity_write_lock: Mutex<()>,
+    open_shards: OnceLock<OpenShards>,
     rafts: OnceLock<Box<[Raft]>>,
     /// The host and port advertised to Kafka clients, once a listener is open. The lock guards only this field.
     clients: Mutex<Option<(String, u16)>>,
-    groups: Arc<Groups>,
-    rules: Rules,
+    groups: Arc<GroupCoordinator>,
+    rules: AccessCache,
     /// A broker handle for serving group admin requests from other nodes.
     broker: Broker,
     /// The sessions of group members, used while this node is the coordinator.
-    seats: Seats,
+    sessions: MemberSessions,
     /// Notified when a shard's leader or log position changes.
-    shifts: Notify,
+    shard_changes: Notify,
     /// The error that stopped this node's participation in the cluster. The lock guards only this field.
     failure: Mutex<Option<Error>>,
     /// Notified when `failure` is set.
@@ -107,7 +107,7 @@ pub(crate) struct Node {
 
 /// A node's Raft log and per-shard state, opened once the node has an identity.
 #[derive(Debug)]
-pub(crate) struct TakenUp {
+pub(crate) struct OpenShards {
     pub(crate) wal: Arc<Wal>,
     /// The per-shard state, indexed by shard ID.
     pub(crate) shards: Box<[Shard]>,
@@ -130,16 +130,16 @@ impl Node {
     /// # Errors
     /// [`Error::InvalidConfig`] if the directory has topics but belongs to no cluster, and any error from reading the
     /// node's files.
-    pub(crate) fn open(broker: &Broker, settings: Cluster, peers: Peers) -> Result<Arc<Self>> {
+    pub(crate) fn open(broker: &Broker, settings: ClusterConfig, peers: RpcClient) -> Result<Arc<Self>> {
         let registry = broker.registry();
         let home = registry.home();
         // Until the members are known, the node can only route to itself.
         let seeds = vec![settings.address.clone()];
-        let routes = Routes::new(peers.clone(), seeds, settings.patience, READ_AHEAD_DEFAULT as usize);
+        let routes = Router::new(peers.clone(), seeds, settings.request_timeout, READ_AHEAD_DEFAULT as usize);
         let proposals = Arc::new(Proposals::new(Arc::clone(&routes)));
         let mut known = Identity::read(home)?;
         if let Some(lost) = &settings.lost {
-            known = Some(recover(home, known, lost, draw(home))?);
+            known = Some(recover(home, known, lost, random_id(home))?);
         }
         if known.is_none() && !registry.names().is_empty() {
             return Err(Error::InvalidConfig {
@@ -150,7 +150,7 @@ impl Node {
             });
         }
         broker.cluster_hooks().set_replication(Arc::clone(&proposals) as _);
-        let rules = Rules::of(broker)?;
+        let rules = AccessCache::of(broker)?;
         let (registry, identity, taken_up, rafts) =
             (Arc::clone(registry), Mutex::new(None), OnceLock::new(), OnceLock::new());
         let node = Arc::new(Self {
@@ -158,19 +158,19 @@ impl Node {
             settings,
             peers,
             routes,
-            noting: Mutex::default(),
+            identity_write_lock: Mutex::default(),
             throttle: tokio::sync::Mutex::default(),
             waiters: tokio::sync::Semaphore::new(WAITERS),
             proposals,
             identity,
-            taken_up,
+            open_shards: taken_up,
             rafts,
             clients: Mutex::new(None),
             groups: Arc::clone(broker.all_groups()),
             rules,
             broker: broker.detached(),
-            seats: Seats::default(),
-            shifts: Notify::awaited(),
+            sessions: MemberSessions::default(),
+            shard_changes: Notify::symmetric(),
             failure: Mutex::new(None),
             failed: Notify::new(),
             refusal: Mutex::new(None),
@@ -178,17 +178,17 @@ impl Node {
         });
         if let Some(known) = known {
             let id = known.node;
-            node.take_up(known)?;
-            if node.rules.are_any() || !node.members().contains_key(&id) {
-                node.rules.set_doubt(true);
+            node.load_shards(known)?;
+            if node.rules.has_auth_settings() || !node.members().contains_key(&id) {
+                node.rules.set_stale(true);
             }
         }
         Ok(node)
     }
 
     /// Opens the Raft log and the shard state machines, and persists a new incarnation. Does nothing if they are open.
-    pub(crate) fn take_up(&self, mut identity: Identity) -> Result<()> {
-        if self.taken_up.get().is_some() {
+    pub(crate) fn load_shards(&self, mut identity: Identity) -> Result<()> {
+        if self.open_shards.get().is_some() {
             return Ok(());
         }
         let home = self.registry.home();
@@ -196,25 +196,25 @@ impl Node {
             // A node that has started before may have voted, so a missing Raft log is an error after the first start.
             let wal = Arc::new(Wal::open(home, identity.incarnation == 0, self.settings.log_segment_bytes)?);
             for shard in 0..identity.shards {
-                check_checkpoint(&*home.fs, &home.dir, shard, wal.extent(shard).purged)?;
+                check_snapshot(&*home.fs, &home.dir, shard, wal.extent(shard).purged)?;
             }
             start_reserve::adjust(home);
-            if identity.is_alone {
-                stand_alone(home, &wal, &identity, &self.settings)?;
+            if identity.is_recovering {
+                force_single_member(home, &wal, &identity, &self.settings)?;
                 identity.remote.clear();
             }
             let identity = Identity { incarnation: identity.incarnation + 1, ..identity };
             identity.write(home)?;
-            let mut ledgers = vec![Ledger::open(&self.registry, 0, None)?];
+            let mut ledgers = vec![ShardState::open(&self.registry, 0, None)?];
             for shard in 1..identity.shards {
-                ledgers.push(Ledger::open(&self.registry, shard, Some(&ledgers[0]))?);
+                ledgers.push(ShardState::open(&self.registry, shard, Some(&ledgers[0]))?);
             }
             let locality = |shard| if identity.remote.contains(&shard) { Locality::Remote } else { Locality::Local };
             self.proposals
                 .open((0..).zip(&ledgers).map(|(shard, ledger)| (Arc::clone(ledger.places()), locality(shard))));
             self.peers.set_hello(Hello { cluster: identity.cluster, node: identity.node });
             let shards = ledgers.into_iter().map(Shard::new).collect();
-            let is_first = self.taken_up.set(TakenUp { wal, shards }).is_ok();
+            let is_first = self.open_shards.set(OpenShards { wal, shards }).is_ok();
             assert!(is_first, "the node's shards were opened twice");
             *self.identity.lock() = Some(identity);
             Ok(())
@@ -223,7 +223,7 @@ impl Node {
 
     /// Starts the Raft replica of every shard.
     pub(crate) async fn start(&self, identity: &Identity) -> Result<()> {
-        let TakenUp { wal, shards } = self.taken_up();
+        let OpenShards { wal, shards } = self.open_shards();
         let config = openraft::Config {
             cluster_name: format!("{:032x}", identity.cluster),
             heartbeat_interval: 250,
@@ -233,19 +233,19 @@ impl Node {
             // Snapshots are also triggered by log size: see `keep_log_short`.
             snapshot_policy: SnapshotPolicy::LogsSinceLast(10_000),
             max_in_snapshot_log_to_keep: 200,
-            enable_elect: identity.founders.is_empty(), // NODE-4
+            enable_elect: identity.initial_members.is_empty(), // NODE-4
             ..openraft::Config::default()
         };
         let config = Arc::new(config.validate().expect("the Raft configuration is valid"));
         let mut rafts = Vec::new();
-        for (shard, Shard { ledger, answered_at, .. }) in (0..).zip(shards) {
-            if !identity.founders.is_empty() && wal.extent(shard).last.is_none() {
-                let first = first_entry(&identity.founders);
-                wal.space().until_there(|| wal.append(shard, [first.clone()])).await?;
+        for (shard, Shard { state: ledger, answered_at, .. }) in (0..).zip(shards) {
+            if !identity.initial_members.is_empty() && wal.extent(shard).last.is_none() {
+                let first = first_entry(&identity.initial_members);
+                wal.space().retry(|| wal.append(shard, [first.clone()])).await?;
             }
             let (peers, here, members) =
-                (self.peers.clone(), self.settings.address.clone(), Arc::clone(&shards[0].ledger));
-            let links = Arc::new(Links {
+                (self.peers.clone(), self.settings.address.clone(), Arc::clone(&shards[0].state));
+            let links = Arc::new(NetworkFactory {
                 shard,
                 peers,
                 here,
@@ -254,9 +254,10 @@ impl Node {
                 proposals: Arc::clone(&self.proposals),
                 answered_at: Arc::clone(answered_at),
             });
-            let noted = Some(Arc::clone(ledger.noted()));
-            let log = ShardLog { wal: Arc::clone(wal), shard, node: identity.node, noted };
-            let raft = Raft::new(identity.node, Arc::clone(&config), links, log, Machine(Arc::clone(ledger))).await;
+            let noted = Some(Arc::clone(ledger.snapshot_index()));
+            let log = ShardLog { wal: Arc::clone(wal), shard, node: identity.node, snapshot_index: noted };
+            let raft =
+                Raft::new(identity.node, Arc::clone(&config), links, log, StateMachine(Arc::clone(ledger))).await;
             rafts.push(raft.map_err(|error| Error::Unsupported { what: format!("shard {shard}: {error}") })?);
         }
         let is_first = self.rafts.set(rafts.into()).is_ok();
@@ -264,17 +265,17 @@ impl Node {
         Ok(())
     }
 
-    pub(crate) fn taken_up(&self) -> &TakenUp {
-        self.taken_up.get().expect("the shards are opened before the node runs")
+    pub(crate) fn open_shards(&self) -> &OpenShards {
+        self.open_shards.get().expect("the shards are opened before the node runs")
     }
 
     pub(crate) fn shard(&self, shard: ShardId) -> &Shard {
-        &self.taken_up().shards[shard as usize]
+        &self.open_shards().shards[shard as usize]
     }
 
     /// Returns the metadata shard's state, which includes the member list. `None` until the shards are open.
-    pub(crate) fn ledger(&self) -> Option<&Arc<Ledger>> {
-        self.taken_up.get().map(|taken_up| &taken_up.shards[0].ledger)
+    pub(crate) fn metadata_state(&self) -> Option<&Arc<ShardState>> {
+        self.open_shards.get().map(|taken_up| &taken_up.shards[0].state)
     }
 
     pub(crate) fn rafts(&self) -> &[Raft] {
@@ -290,7 +291,7 @@ impl Node {
         &self.proposals
     }
 
-    pub(crate) fn routes(&self) -> &Routes {
+    pub(crate) fn router(&self) -> &Router {
         &self.routes
     }
 
@@ -298,23 +299,23 @@ impl Node {
         &self.registry
     }
 
-    pub(crate) fn groups(&self) -> &Arc<Groups> {
+    pub(crate) fn groups(&self) -> &Arc<GroupCoordinator> {
         &self.groups
     }
 
-    pub(crate) fn seats(&self) -> &Seats {
-        &self.seats
+    pub(crate) fn sessions(&self) -> &MemberSessions {
+        &self.sessions
     }
 
     pub(crate) fn broker(&self) -> &Broker {
         &self.broker
     }
 
-    pub(crate) fn rules(&self) -> &Rules {
+    pub(crate) fn access_cache(&self) -> &AccessCache {
         &self.rules
     }
 
-    pub(crate) fn config(&self) -> &Cluster {
+    pub(crate) fn config(&self) -> &ClusterConfig {
         &self.settings
     }
 
@@ -330,7 +331,7 @@ impl Node {
 
     /// Marks the Raft log as cleanly closed. Call this only after all tasks have stopped.
     pub(crate) fn close(&self) {
-        if let Some(TakenUp { wal, .. }) = self.taken_up.get() {
+        if let Some(OpenShards { wal, .. }) = self.open_shards.get() {
             // If this fails, the next start only has to scan more of the log.
             let _ = wal.close();
         }
@@ -341,25 +342,25 @@ impl Node {
         self.proposals.end(&error);
         self.failure.lock().get_or_insert(error);
         self.failed.notify_all();
-        self.end_replicas().await;
+        self.stop_replicas().await;
     }
 
     /// Stops the Raft replicas, which would otherwise keep their leadership without serving requests.
-    pub(crate) async fn end_replicas(&self) {
+    pub(crate) async fn stop_replicas(&self) {
         for raft in self.rafts() {
             // A replica that is blocked on its disk cannot stop, but it does not act as a leader either.
-            let _ = timeout(PATIENCE, raft.shutdown()).await;
+            let _ = timeout(STATUS_TIMEOUT, raft.shutdown()).await;
         }
     }
 
     /// Returns an error if a Raft replica, the Raft log or a partition has failed. A requested shutdown does not count.
-    pub(crate) fn ended(&self) -> Option<Error> {
+    pub(crate) fn replica_failure(&self) -> Option<Error> {
         let failure = |raft: &Raft| match raft.metrics().borrow().running_state.clone() {
             Ok(()) | Err(Fatal::Stopped) => None,
             Err(failure) => Some(failure.to_string()),
         };
         let failure = self.rafts().iter().find_map(failure);
-        let failure = failure.or_else(|| self.taken_up.get()?.wal.failure().map(|error| error.to_string()));
+        let failure = failure.or_else(|| self.open_shards.get()?.wal.failure().map(|error| error.to_string()));
         let failure = failure.or_else(|| self.failed_partition().map(|error| error.to_string()))?;
         let cause = io::Error::other(format!("a replica has failed ({failure}); check the disk and restart the node"));
         Some(Error::io("replicate into", &self.registry.home().dir, cause))
@@ -369,7 +370,7 @@ impl Node {
     /// the replica would not notice before the next append.
     fn failed_partition(&self) -> Option<Error> {
         self.registry.home().housekeeper.open().iter().find_map(|partition| {
-            let fence = partition.log().fence().filter(|fence| matches!(fence, Fence::Failed { .. }))?;
+            let fence = partition.log().failure().filter(|fence| matches!(fence, LogFailure::Failed { .. }))?;
             Some(fence.error(partition.name()))
         })
     }
@@ -396,14 +397,14 @@ impl Node {
 
     /// Returns whether the Raft log or a state machine is waiting for free disk space.
     pub(crate) fn is_short_of_space(&self) -> bool {
-        let is_short = |taken_up: &TakenUp| {
-            taken_up.wal.space().is_short() || taken_up.shards.iter().any(|shard| shard.ledger.space().is_short())
+        let is_short = |taken_up: &OpenShards| {
+            taken_up.wal.space().is_short() || taken_up.shards.iter().any(|shard| shard.state.space().is_short())
         };
-        self.taken_up.get().is_some_and(is_short)
+        self.open_shards.get().is_some_and(is_short)
     }
 
     /// Returns whether this node can be a leader: it has not failed, is not leaving, and has free disk space.
-    pub(crate) fn is_fit(&self) -> bool {
+    pub(crate) fn can_lead(&self) -> bool {
         self.failure().is_none() && !self.is_short_of_space() && !self.is_leaving()
     }
 
@@ -415,7 +416,7 @@ impl Node {
 
     /// Returns the cluster's members, as last applied on this node.
     pub(crate) fn members(&self) -> BTreeMap<NodeId, Member> {
-        self.ledger().map(|ledger| ledger.members().all).unwrap_or_default()
+        self.metadata_state().map(|ledger| ledger.members().all).unwrap_or_default()
     }
 
     /// Returns whether `id` is this node's ID.
@@ -433,7 +434,7 @@ impl Node {
 
     /// Records that the member at `address` expects an earlier node of this name, whose disk was lost. A node
     /// configured to bootstrap alone may have no other seed through which to rejoin.
-    pub(crate) fn note_missed_by(&self, address: String) {
+    pub(crate) fn set_missed_by(&self, address: String) {
         if self.settings.expect == 1 {
             *self.missed_by.lock() = Some(address);
         }
@@ -444,18 +445,18 @@ impl Node {
     }
 
     /// Returns a random 128-bit ID.
-    pub(crate) fn draw(&self) -> u128 {
-        draw(self.registry.home())
+    pub(crate) fn random_id(&self) -> u128 {
+        random_id(self.registry.home())
     }
 
     /// Returns the node's identity, or `None` before it has bootstrapped or joined a cluster.
-    pub(crate) fn accepted(&self) -> Option<Identity> {
+    pub(crate) fn identity(&self) -> Option<Identity> {
         self.identity.lock().clone()
     }
 
     /// Returns whether an unsafe recovery has started and not yet finished.
     pub(crate) fn is_recovering(&self) -> bool {
-        self.identity.lock().as_ref().is_some_and(|identity| identity.is_alone)
+        self.identity.lock().as_ref().is_some_and(|identity| identity.is_recovering)
     }
 
     /// Persists and adopts `identity`, unless the node already has one (NODE-1). Returns the identity in effect.
@@ -471,10 +472,10 @@ impl Node {
     }
 
     /// Applies `change` to the node's identity and persists it. If the disk is full, waits for free space.
-    pub(crate) async fn note(&self, change: impl Fn(&mut Identity)) -> Result<()> {
+    pub(crate) async fn update_identity(&self, change: impl Fn(&mut Identity)) -> Result<()> {
         let note = || {
-            let _noting = self.noting.lock();
-            let before = self.accepted().expect("a node with open shards has an identity");
+            let _noting = self.identity_write_lock.lock();
+            let before = self.identity().expect("a node with open shards has an identity");
             let mut identity = before.clone();
             change(&mut identity);
             if identity != before {
@@ -483,36 +484,37 @@ impl Node {
             }
             Ok(())
         };
-        self.taken_up().wal.space().until_there(note).await
+        self.open_shards().wal.space().retry(note).await
     }
 
-    pub(crate) fn greeting(&self) -> Greeting {
-        let Cluster { name, address, expect, .. } = self.settings.clone();
-        let identity = self.accepted();
+    pub(crate) fn greeting(&self) -> NodeInfo {
+        let ClusterConfig { name, address, expect, .. } = self.settings.clone();
+        let identity = self.identity();
         // Report no cluster ID until bootstrap is complete, so that no node tries to join.
-        let is_founded = || self.ledger().is_some_and(|ledger| ledger.members().last_id > 0);
+        let is_founded = || self.metadata_state().is_some_and(|ledger| ledger.members().last_id > 0);
         let cluster = identity.as_ref().filter(|_| is_founded()).map(|identity| identity.cluster);
         let node = identity.map_or(0, |identity| identity.node);
-        Greeting { name, address, expect, cluster, node, is_fit: self.is_fit(), has_voted: self.has_voted() }
+        NodeInfo { name, address, expect, cluster, node, can_lead: self.can_lead(), has_voted: self.has_voted() }
     }
 
     /// Returns whether this node has cast a vote or learned of an elected leader in any shard.
     pub(crate) fn has_voted(&self) -> bool {
-        self.taken_up.get().is_some_and(|taken_up| taken_up.wal.has_voted())
+        self.open_shards.get().is_some_and(|taken_up| taken_up.wal.has_voted())
     }
 
     // ── RPCs to other nodes ──
 
     /// Fetches the status of member `id`. Returns `None` if that member does not respond.
-    pub(crate) async fn hail(&self, id: NodeId) -> Option<Greeting> {
+    pub(crate) async fn probe(&self, id: NodeId) -> Option<NodeInfo> {
         let address = self.address_of(0, id)?;
-        let greeting: Greeting = self.ask(&address, Lane::Control, &Request::Hail(self.greeting()), PATIENCE).await?;
+        let greeting: NodeInfo =
+            self.ask(&address, Lane::Control, &Request::Probe(self.greeting()), STATUS_TIMEOUT).await?;
         (greeting.node == id).then_some(greeting)
     }
 
     /// Runs `work`, which blocks on a Raft commit. Concurrency is limited, because the runtime has a bounded number of
     /// threads and needs a free one to complete the commit.
-    pub(crate) async fn waiting<R>(&self, work: impl FnOnce() -> R) -> R {
+    pub(crate) async fn run_blocking<R>(&self, work: impl FnOnce() -> R) -> R {
         let _turn = self.waiters.acquire().await;
         blocking(work)
     }
@@ -527,12 +529,12 @@ impl Node {
 
     /// Asks the other members whether this node has been removed from the cluster.
     pub(crate) async fn has_left(&self) -> bool {
-        let here = self.accepted().map_or(0, |identity| identity.node);
+        let here = self.identity().map_or(0, |identity| identity.node);
         let members = self.members();
         for (_, member) in members.into_iter().filter(|(id, _)| *id != here) {
-            match self.routes.call(&member.address, Lane::Control, &Request::HasLeft(here), PATIENCE).await {
+            match self.routes.call(&member.address, Lane::Control, &Request::HasLeft(here), STATUS_TIMEOUT).await {
                 Ok(answer) => return decode(&answer).unwrap_or(false),
-                Err(CallError { source: Failure::Refused(Refusal::Removed), .. }) => return true,
+                Err(CallError { source: Failure::Refused(HandshakeError::Removed), .. }) => return true,
                 Err(_) => {}
             }
         }
@@ -551,7 +553,7 @@ impl Node {
     }
 
     pub(crate) fn address_of(&self, shard: ShardId, node: NodeId) -> Option<String> {
-        self.ledger()?.address_of(node).or_else(|| {
+        self.metadata_state()?.address_of(node).or_else(|| {
             let metrics = self.rafts()[shard as usize].metrics();
             let membership = Arc::clone(&metrics.borrow().membership_config);
             membership.membership().get_node(&node).map(|node| node.addr.clone())
@@ -559,8 +561,8 @@ impl Node {
     }
 
     /// Returns the notification that fires when the Raft state of any shard changes.
-    pub(crate) fn shifts(&self) -> &Notify {
-        &self.shifts
+    pub(crate) fn shard_changes(&self) -> &Notify {
+        &self.shard_changes
     }
 
     /// Waits until `ready` returns `Some` for the Raft metrics of the local replica of `shard`.
@@ -570,7 +572,7 @@ impl Node {
         mut ready: impl FnMut(&RaftMetrics<NodeId, BasicNode>) -> Option<R>,
     ) -> R {
         let metrics = self.rafts()[shard as usize].metrics();
-        self.shifts.until(|| ready(&metrics.borrow())).await
+        self.shard_changes.until(|| ready(&metrics.borrow())).await
     }
 }
 
@@ -583,6 +585,6 @@ fn first_entry(founders: &[(String, String)]) -> Entry {
 }
 
 /// Returns a random 128-bit ID.
-fn draw(Home { fs, .. }: &Home) -> u128 {
+fn random_id(BrokerContext { fs, .. }: &BrokerContext) -> u128 {
     (u128::from(fs.random()) << 64) | u128::from(fs.random())
 }

@@ -4,8 +4,10 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::broker::partition::producer_state::ids::{Identity, Keeper, Table, parse_producer, print_producer};
-use crate::broker::state_store::changelog::{Change, Journal, Strange};
+use crate::broker::partition::producer_state::ids::{
+    ProducerIdAndEpoch, ProducerIdStore, Table, parse_producer, print_producer,
+};
+use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicId;
@@ -18,45 +20,45 @@ const NEXT: &str = "next";
 
 /// This node's access to the cluster-wide table of named producers.
 #[derive(Debug)]
-pub(crate) struct Producers {
+pub(crate) struct ClusterProducerIds {
     registry: Arc<Registry>,
     /// The cached table. `None` before first use and after another node has changed it. Locked while a change commits.
-    kept: Mutex<Option<Kept>>,
+    cached: Mutex<Option<CachedTable>>,
 }
 
 #[derive(Debug)]
-struct Kept {
-    journal: Journal,
+struct CachedTable {
+    journal: Changelog,
     table: Table,
 }
 
-impl Producers {
+impl ClusterProducerIds {
     pub(crate) fn new(registry: &Arc<Registry>) -> Self {
-        Self { registry: Arc::clone(registry), kept: Mutex::new(None) }
+        Self { registry: Arc::clone(registry), cached: Mutex::new(None) }
     }
 
-    fn read(&self) -> Result<Kept> {
+    fn read(&self) -> Result<CachedTable> {
         let mut table = Table::new(self.registry.home().fs.random());
-        let journal = Journal::open(&self.registry, TOPIC, |_, value| {
+        let journal = Changelog::open(&self.registry, TOPIC, |_, value| {
             let line = value.and_then(|value| std::str::from_utf8(value).ok());
             let read = line.and_then(|line| match line.strip_prefix("next ") {
                 Some(next) => next.parse().ok().map(|next| table.next = next),
                 None => parse_producer(line).map(|(name, identity)| _ = table.names.insert(name, identity)),
             });
-            read.ok_or(Strange::Malformed("it is not a valid producer ID record"))
+            read.ok_or(RecordDecodeError::Malformed("it is not a valid producer ID record"))
         })?;
         // Drop the names that belong to deleted topics.
         let topics = self.registry.ids();
         table.names.retain(|(topic, _), _| topics.contains(topic));
-        Ok(Kept { journal, table })
+        Ok(CachedTable { journal, table })
     }
 }
 
-impl Keeper for Producers {
+impl ProducerIdStore for ClusterProducerIds {
     fn change(&self, change: &mut dyn FnMut(&mut Table) -> Result<()>) -> Result<()> {
-        let mut slot = self.kept.lock();
+        let mut slot = self.cached.lock();
         loop {
-            let Kept { journal, table } = match &mut *slot {
+            let CachedTable { journal, table } = match &mut *slot {
                 Some(kept) => kept,
                 none => none.insert(self.read()?),
             };
@@ -66,16 +68,17 @@ impl Keeper for Producers {
             let news = news.map(|((topic, name), identity)| (*topic, name.as_str(), identity));
             // Write the next ID even if it is unchanged: a successful write proves that no other node changed the
             // table.
-            let changes = notes(after.next, news);
+            let changes = changelog_records(after.next, news);
             match journal.append(changes).and_then(|end| journal.sync_to(end)) {
                 Ok(()) => {
                     *table = after;
-                    if journal.is_mostly_old(table.names.len() + 1) {
+                    if journal.needs_rewrite(table.names.len() + 1) {
                         let all =
                             || table.names.iter().map(|((topic, name), identity)| (*topic, name.as_str(), identity));
                         // A failed rewrite is harmless, and is retried after a later change.
-                        let _ = journal
-                            .rewrite(|| journal.append(notes(table.next, all())).map(|_| ControlFlow::Break(())));
+                        let _ = journal.rewrite(|| {
+                            journal.append(changelog_records(table.next, all())).map(|_| ControlFlow::Break(()))
+                        });
                     }
                     return Ok(());
                 }
@@ -89,7 +92,10 @@ impl Keeper for Producers {
     }
 }
 
-fn notes<'a>(next: i64, names: impl Iterator<Item = (TopicId, &'a str, &'a Identity)>) -> Vec<Change> {
+fn changelog_records<'a>(
+    next: i64,
+    names: impl Iterator<Item = (TopicId, &'a str, &'a ProducerIdAndEpoch)>,
+) -> Vec<Change> {
     let note = |key: String, value: String| Change { key: key.into_bytes(), value: Some(value.into_bytes()) };
     let names =
         names.map(|(topic, name, identity)| note(format!("{topic} {name}"), print_producer(topic, name, identity)));

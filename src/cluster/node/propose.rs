@@ -7,8 +7,8 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::cluster::node::Node;
-use crate::cluster::protocol::node::{Fault, Proposed, Request, TRY, try_with};
-use crate::cluster::raft::command::{Command, Decided, Item};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, Request, attempt_timeout};
+use crate::cluster::raft::command::{ApplyResult, Command, Item};
 use crate::cluster::raft::{LogId, NodeId, ShardId, Vote};
 use crate::cluster::rpc::Lane;
 use crate::common::error::Result;
@@ -22,27 +22,27 @@ impl Node {
     ///
     /// # Errors
     /// The reason why the item was rejected, or a timeout if no quorum committed it in time.
-    pub(crate) async fn decide(&self, shard: ShardId, item: Item) -> Result<u64> {
-        self.proposals().ask(shard, item).wait().await
+    pub(crate) async fn commit_item(&self, shard: ShardId, item: Item) -> Result<u64> {
+        self.proposals().propose(shard, item).wait().await
     }
 
     /// Sends `command` to the shard's current leader, retrying until the deadline `late`. Returns the log ID of the
     /// committed entry and its results.
-    pub(crate) async fn have_decided(
+    pub(crate) async fn commit_command(
         &self,
         shard: ShardId,
         command: Command,
         late: Instant,
-    ) -> Result<(LogId, Decided)> {
+    ) -> Result<(LogId, ApplyResult)> {
         while Instant::now() < late {
             let proposed = match self.leader_of(shard) {
                 None => None,
                 Some(leader) => {
                     // A crashed or partitioned leader may never respond, so stop waiting when the leader changes.
                     let is_other = |other: NodeId| (other != leader).then_some(());
-                    let overtaken = self.shifts().until(|| self.leader_of(shard).and_then(is_other));
+                    let overtaken = self.shard_changes().until(|| self.leader_of(shard).and_then(is_other));
                     let proposing = unless(overtaken, self.propose_to(leader, shard, command.clone()));
-                    timeout_at(late.max(Instant::now() + TRY), proposing).await.ok().flatten().flatten()
+                    timeout_at(late.max(Instant::now() + ATTEMPT_TIMEOUT), proposing).await.ok().flatten().flatten()
                 }
             };
             match proposed {
@@ -53,24 +53,24 @@ impl Node {
                 Some(Err(_)) | None => sleep(PAUSE).await,
             }
         }
-        Err(self.proposals().late())
+        Err(self.proposals().timeout_error())
     }
 
     async fn propose_to(&self, leader: NodeId, shard: ShardId, command: Command) -> Option<Proposed> {
         if self.is(leader) {
             return Some(self.propose_here(shard, command).await);
         }
-        let patience = try_with(command.weight());
+        let patience = attempt_timeout(command.weight());
         self.ask(&self.address_of(shard, leader)?, Lane::Bulk, &Request::Propose(shard, command), patience).await
     }
 
     /// Notifies the local follower that `entry` is committed, ahead of the leader's own notification, so that the
     /// proposer sees its write sooner.
     async fn learn_committed(&self, shard: ShardId, entry: LogId) {
-        let (wal, vote) = (&self.taken_up().wal, Vote::new_committed(entry.leader_id.term, entry.leader_id.node_id));
+        let (wal, vote) = (&self.open_shards().wal, Vote::new_committed(entry.leader_id.term, entry.leader_id.node_id));
         let follows = !self.is(vote.leader_id.node_id) && wal.vote(shard) == Some(vote);
         const BEHIND_MAX: u64 = 16;
-        let applied = self.shard(shard).ledger.applied();
+        let applied = self.shard(shard).state.applied();
         if follows && wal.extent(shard).last >= Some(entry) && applied.index() + BEHIND_MAX >= entry.index {
             let news = AppendEntriesRequest {
                 vote,
@@ -91,7 +91,7 @@ impl Node {
     /// Appends `command` to the shard's Raft log and waits until it is applied. Fails if this node is not the leader.
     pub(crate) async fn propose_here(&self, shard: ShardId, command: Command) -> Proposed {
         let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
-        let patience = try_with(command.weight());
+        let patience = attempt_timeout(command.weight());
         let written = async {
             let written = {
                 let _open = self.shard(shard).gate.read().await; // TRANSFER-1
@@ -108,27 +108,27 @@ impl Node {
 
     /// Waits until this node has applied everything that the metadata shard had committed at the time of the call (a
     /// Raft read index). Returns `false` on failure or timeout.
-    pub(crate) async fn keep_up(&self) -> bool {
+    pub(crate) async fn sync_metadata(&self) -> bool {
         let Some(leader) = self.rafts()[0].metrics().borrow().current_leader else { return false };
         let last = match self.is(leader) {
-            true => self.last_decided(0).await.ok(),
+            true => self.read_index(0).await.ok(),
             false => match self.address_of(0, leader) {
                 Some(address) => {
                     let last: Option<Result<u64, Fault>> =
-                        self.ask(&address, Lane::Control, &Request::Last(0), TRY).await;
+                        self.ask(&address, Lane::Control, &Request::ReadIndex(0), ATTEMPT_TIMEOUT).await;
                     last.and_then(Result::ok)
                 }
                 None => None,
             },
         };
         let Some(last) = last else { return false };
-        timeout(TRY, self.shard(0).ledger.applied().until(last)).await.is_ok() && self.is_complete(0)
+        timeout(ATTEMPT_TIMEOUT, self.shard(0).state.applied().until(last)).await.is_ok() && self.is_complete(0)
     }
 
     /// Returns the shard's Raft read index, after confirming with a quorum that this node is still the leader.
-    pub(crate) async fn last_decided(&self, shard: ShardId) -> Result<u64, Fault> {
+    pub(crate) async fn read_index(&self, shard: ShardId) -> Result<u64, Fault> {
         let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
-        match timeout(TRY, raft.get_read_log_id()).await {
+        match timeout(ATTEMPT_TIMEOUT, raft.get_read_log_id()).await {
             Ok(Ok((last, _))) => Ok(last.map_or(0, |last| last.index)),
             Ok(Err(_)) => Err(Fault::NotLeader(None)),
             Err(_) => Err(Fault::NotReady),

@@ -15,19 +15,19 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::proposals::Proposals;
-use crate::cluster::protocol::node::{HAUL, Installed, Replica, Request, decode, encode};
-use crate::cluster::protocol::snapshot_chunk::pieces;
-use crate::cluster::raft::state_machine::Ledger;
+use crate::cluster::protocol::node::{BULK_TIMEOUT, Installed, Replica, Request, decode, encode};
+use crate::cluster::protocol::snapshot_chunk::chunks;
+use crate::cluster::raft::state_machine::ShardState;
 use crate::cluster::raft::wal::Wal;
 use crate::cluster::raft::{LogId, NodeId, ShardId, Types, Vote};
-use crate::cluster::rpc::{Lane, Peers};
+use crate::cluster::rpc::{Lane, RpcClient};
 use crate::net::task::first;
 use crate::platform::sync::plain::Mutex;
 
 /// The backoff after a failed RPC to a replica.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long a commit notification is delayed, so that it can be sent with the next entries.
-const NEWS_LINGER: Duration = Duration::from_millis(1);
+const COMMIT_LINGER: Duration = Duration::from_millis(1);
 /// How long after a follower's acknowledgement a commit-only request may be answered locally on its behalf.
 const ANSWER_AGE_MAX: Duration = Duration::from_millis(20);
 /// The time allowed for a replica to install a snapshot, including fetching the records that it lacks.
@@ -35,13 +35,13 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The factory for one shard's Raft connections, and the state that they share.
 #[derive(Debug)]
-pub(crate) struct Links {
+pub(crate) struct NetworkFactory {
     pub(crate) shard: ShardId,
-    pub(crate) peers: Peers,
+    pub(crate) peers: RpcClient,
     /// This node's address, from which a follower fetches records when it installs a snapshot.
     pub(crate) here: String,
     /// The metadata shard's state, which has the current address of every member.
-    pub(crate) members: Arc<Ledger>,
+    pub(crate) members: Arc<ShardState>,
     pub(crate) wal: Arc<Wal>,
     pub(crate) proposals: Arc<Proposals>,
     pub(crate) answered_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
@@ -49,60 +49,61 @@ pub(crate) struct Links {
 
 /// One shard's Raft connection to one other node.
 #[derive(Debug)]
-pub(crate) struct Link {
-    links: Arc<Links>,
+pub(crate) struct ReplicaConnection {
+    links: Arc<NetworkFactory>,
     target: NodeId,
     /// The target's address when it joined. Used if the member list has no address for it.
     address: String,
     /// The last entry that the target acknowledged, and the time of the acknowledgement.
     confirmed: Option<(LogId, Instant)>,
     /// The task that sends a delayed commit notification.
-    news: JoinSet<()>,
-    flight: Option<Flight>,
+    delayed_commit: JoinSet<()>,
+    flight: Option<InFlightAppend>,
 }
 
 /// An AppendEntries request in flight. openraft times out after one heartbeat interval and retries. On a slow link or
 /// disk the entries would never arrive if each retry sent them again, so a retry waits for this request instead.
 #[derive(Debug)]
-struct Flight {
-    behind: Option<LogId>,
+struct InFlightAppend {
+    prev_log_id: Option<LogId>,
     last: LogId,
     /// The single task that sends the request. It keeps running after openraft stops waiting.
-    answer: JoinSet<Result<AppendEntriesResponse<NodeId>, AskError>>,
+    answer: JoinSet<Result<AppendEntriesResponse<NodeId>, RaftRpcError>>,
 }
 
-type AskError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
+type RaftRpcError<E = RaftError<NodeId>> = RPCError<NodeId, BasicNode, E>;
 
-impl RaftNetworkFactory<Types> for Arc<Links> {
-    type Network = Link;
+impl RaftNetworkFactory<Types> for Arc<NetworkFactory> {
+    type Network = ReplicaConnection;
 
-    async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Link {
-        Link {
+    async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> ReplicaConnection {
+        ReplicaConnection {
             links: Arc::clone(self),
             target,
             address: node.addr.clone(),
             confirmed: None,
-            news: JoinSet::new(),
+            delayed_commit: JoinSet::new(),
             flight: None,
         }
     }
 }
 
-impl Links {
+impl NetworkFactory {
     /// Sends an AppendEntries request, after the entries that it reports as committed are fsynced locally (STORE-2).
     async fn append(
         self: Arc<Self>,
         address: String,
         replica: Replica,
         request: AppendEntriesRequest<Types>,
-    ) -> Result<AppendEntriesResponse<NodeId>, AskError> {
+    ) -> Result<AppendEntriesResponse<NodeId>, RaftRpcError> {
         if let Some(committed) = request.leader_commit {
             self.wal.until_synced(self.shard, committed.index).await.map_err(|error| NetworkError::new(&error))?;
         }
         let lane = if request.entries.is_empty() { Lane::Control } else { Lane::Bulk };
-        let has_majority = self.proposals.line(self.shard).has_majority();
-        let answer = self.ask(&address, lane, &Request::Append { replica, request, has_majority }, HAUL).await?;
-        let response: AppendEntriesResponse<NodeId> = of_engine(replica, answer)?;
+        let has_majority = self.proposals.queue(self.shard).has_majority();
+        let answer =
+            self.ask(&address, lane, &Request::Append { replica, request, has_majority }, BULK_TIMEOUT).await?;
+        let response: AppendEntriesResponse<NodeId> = map_remote_error(replica, answer)?;
         if response.is_success() {
             self.answered_at.lock().insert(replica.node, Instant::now());
         }
@@ -131,11 +132,11 @@ impl Links {
 }
 
 #[allow(clippy::result_large_err, reason = "the error is openraft's")]
-fn of_engine<T>(replica: Replica, answer: Result<T, RaftError<NodeId>>) -> Result<T, AskError> {
+fn map_remote_error<T>(replica: Replica, answer: Result<T, RaftError<NodeId>>) -> Result<T, RaftRpcError> {
     answer.map_err(|error| RemoteError::new(replica.node, error).into())
 }
 
-impl Link {
+impl ReplicaConnection {
     fn address(&self) -> String {
         self.links.members.address_of(self.target).unwrap_or_else(|| self.address.clone())
     }
@@ -146,7 +147,7 @@ impl Link {
 
     /// Returns whether `request` only advances the commit index of a follower that responded recently. This is never
     /// true for a leadership check, because openraft creates new connections for those.
-    fn is_only_news(&self, request: &AppendEntriesRequest<Types>) -> bool {
+    fn is_commit_only(&self, request: &AppendEntriesRequest<Types>) -> bool {
         let is_fresh =
             |(last, at): (LogId, Instant)| Some(last) == request.prev_log_id && at.elapsed() < ANSWER_AGE_MAX;
         request.entries.is_empty() && self.confirmed.is_some_and(is_fresh)
@@ -154,10 +155,10 @@ impl Link {
 
     /// Sends a commit notification after a short delay, unless another request supersedes it. Otherwise openraft would
     /// follow each entry with a separate request, and the next entry would wait for its response.
-    fn tell_later(&mut self, request: AppendEntriesRequest<Types>) {
+    fn send_delayed(&mut self, request: AppendEntriesRequest<Types>) {
         let telling = Arc::clone(&self.links).append(self.address(), self.replica(), request);
-        self.news.spawn(async move {
-            sleep(NEWS_LINGER).await;
+        self.delayed_commit.spawn(async move {
+            sleep(COMMIT_LINGER).await;
             // A failure is harmless, because the next heartbeat carries the commit index too.
             let _ = telling.await;
         });
@@ -168,18 +169,18 @@ impl Link {
         &mut self,
         request: AppendEntriesRequest<Types>,
         last: LogId,
-    ) -> Result<AppendEntriesResponse<NodeId>, AskError> {
+    ) -> Result<AppendEntriesResponse<NodeId>, RaftRpcError> {
         let behind = request.prev_log_id;
-        let flight = match self.flight.take().filter(|flight| flight.behind == behind && flight.last <= last) {
+        let flight = match self.flight.take().filter(|flight| flight.prev_log_id == behind && flight.last <= last) {
             Some(flight) => {
                 // Send a heartbeat meanwhile, or the follower would time out and campaign.
-                self.tell_later(AppendEntriesRequest { entries: Vec::new(), ..request });
+                self.send_delayed(AppendEntriesRequest { entries: Vec::new(), ..request });
                 flight
             }
             None => {
                 let mut answer = JoinSet::new();
                 answer.spawn(Arc::clone(&self.links).append(self.address(), self.replica(), request));
-                Flight { behind, last, answer }
+                InFlightAppend { prev_log_id: behind, last, answer }
             }
         };
         let sent = flight.last;
@@ -195,16 +196,16 @@ impl Link {
     }
 }
 
-impl RaftNetwork<Types> for Link {
+impl RaftNetwork<Types> for ReplicaConnection {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<NodeId>, AskError> {
-        self.news.abort_all();
-        self.news.detach_all();
-        if self.is_only_news(&request) {
-            self.tell_later(request);
+    ) -> Result<AppendEntriesResponse<NodeId>, RaftRpcError> {
+        self.delayed_commit.abort_all();
+        self.delayed_commit.detach_all();
+        if self.is_commit_only(&request) {
+            self.send_delayed(request);
             return Ok(AppendEntriesResponse::Success);
         }
         self.confirmed = None;
@@ -218,9 +219,12 @@ impl RaftNetwork<Types> for Link {
         &mut self,
         request: VoteRequest<NodeId>,
         option: RPCOption,
-    ) -> Result<VoteResponse<NodeId>, AskError> {
+    ) -> Result<VoteResponse<NodeId>, RaftRpcError> {
         let request = Request::Vote(self.replica(), request);
-        of_engine(self.replica(), self.links.ask(&self.address(), Lane::Control, &request, option.hard_ttl()).await?)
+        map_remote_error(
+            self.replica(),
+            self.links.ask(&self.address(), Lane::Control, &request, option.hard_ttl()).await?,
+        )
     }
 
     async fn full_snapshot(
@@ -232,7 +236,7 @@ impl RaftNetwork<Types> for Link {
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<Types, Fatal<NodeId>>> {
         let installing = async {
             let mut response = None;
-            for piece in pieces(encode(&snapshot.snapshot).into()) {
+            for piece in chunks(encode(&snapshot.snapshot).into()) {
                 let request = Request::Install { replica: self.replica(), vote, piece, from: self.links.here.clone() };
                 let answer: Installed = self.links.ask(&self.address(), Lane::Bulk, &request, INSTALL_TIMEOUT).await?;
                 response = answer.map_err(|reason| NetworkError::from(AnyError::error(reason)))?;

@@ -6,21 +6,21 @@ use std::sync::Arc;
 use tokio::sync::RwLock;
 use tokio::time::Instant;
 
-use crate::cluster::protocol::node::Outline;
-use crate::cluster::protocol::snapshot_chunk::Shipment;
+use crate::cluster::protocol::node::ShardInfo;
+use crate::cluster::protocol::snapshot_chunk::SnapshotAssembler;
 use crate::cluster::raft::NodeId;
-use crate::cluster::raft::state_machine::Ledger;
+use crate::cluster::raft::state_machine::ShardState;
 use crate::platform::sync::plain::Mutex;
 
 /// One shard on one node. Each lock guards only its own field.
 #[derive(Debug)]
 pub(crate) struct Shard {
-    pub(crate) ledger: Arc<Ledger>,
+    pub(crate) state: Arc<ShardState>,
     /// Read-locked by each proposal, and write-locked to block proposals during a leadership transfer.
     pub(crate) gate: RwLock<()>,
     /// The shard info last reported by another node. Set while the local replica may receive no updates from the
     /// leader.
-    pub(crate) heard: Mutex<Option<Outline>>,
+    pub(crate) remote_info: Mutex<Option<ShardInfo>>,
     /// The time of the last message from a leader that had a quorum.
     pub(crate) led_at: Mutex<Option<Instant>>,
     /// The time at which each follower last acknowledged this node as its leader.
@@ -28,12 +28,12 @@ pub(crate) struct Shard {
     /// The in-sync replicas at the last [ISR check](crate::cluster::tasks::isr_monitor).
     pub(crate) in_sync: Mutex<Vec<NodeId>>,
     /// The chunks received so far of a snapshot from the leader.
-    pub(crate) shipment: Mutex<Shipment>,
+    pub(crate) snapshot_chunks: Mutex<SnapshotAssembler>,
 }
 
 impl Shard {
-    pub(crate) fn new(ledger: Arc<Ledger>) -> Self {
+    pub(crate) fn new(ledger: Arc<ShardState>) -> Self {
         let (gate, heard, led_at, answered_at, in_sync, shipment) = Default::default();
-        Self { ledger, gate, heard, led_at, answered_at, in_sync, shipment }
+        Self { state: ledger, gate, remote_info: heard, led_at, answered_at, in_sync, snapshot_chunks: shipment }
     }
 }

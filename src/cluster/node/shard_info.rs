@@ -4,38 +4,38 @@ use openraft::ServerState;
 use tokio::time::Instant;
 
 use crate::cluster::node::shard::Shard;
-use crate::cluster::node::{Node, PATIENCE};
-use crate::cluster::protocol::node::{Outline, Replica, Request, TRY};
+use crate::cluster::node::{Node, STATUS_TIMEOUT};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Replica, Request, ShardInfo};
 use crate::cluster::raft::placement::shard_of;
 use crate::cluster::raft::{NodeId, ShardId};
-use crate::cluster::router::Known;
+use crate::cluster::router::Topology;
 use crate::cluster::rpc::Lane;
 
 impl Node {
     /// Returns the last known leader of a shard.
     pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
         let raft = self.rafts().get(shard as usize)?;
-        let heard = self.shard(shard).heard.lock().as_ref().map(|heard| heard.leader);
+        let heard = self.shard(shard).remote_info.lock().as_ref().map(|heard| heard.leader);
         heard.unwrap_or_else(|| raft.metrics().borrow().current_leader)
     }
 
     /// Returns the shard info last reported by another node if there is any, and otherwise that of the local replica.
-    pub(crate) fn outline(&self, shard: ShardId) -> Outline {
-        let heard = self.shard(shard).heard.lock().clone();
-        heard.unwrap_or_else(|| self.own_outline(shard))
+    pub(crate) fn shard_info(&self, shard: ShardId) -> ShardInfo {
+        let heard = self.shard(shard).remote_info.lock().clone();
+        heard.unwrap_or_else(|| self.local_shard_info(shard))
     }
 
     /// Returns the info of every shard. The iterator is empty until the replicas have started.
-    pub(crate) fn outlines(&self) -> impl Iterator<Item = Outline> {
-        self.shard_ids().map(|shard| self.outline(shard))
+    pub(crate) fn shard_infos(&self) -> impl Iterator<Item = ShardInfo> {
+        self.shard_ids().map(|shard| self.shard_info(shard))
     }
 
     /// Returns the shard info of the local replica, which is stale once this node has been removed from the shard.
-    pub(crate) fn own_outline(&self, shard: ShardId) -> Outline {
+    pub(crate) fn local_shard_info(&self, shard: ShardId) -> ShardInfo {
         let (is_complete, metrics) = (self.is_complete(shard), self.rafts()[shard as usize].metrics());
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
-        Outline {
+        ShardInfo {
             node: metrics.id,
             leader: metrics.current_leader,
             term: metrics.current_term,
@@ -52,7 +52,7 @@ impl Node {
     /// Returns whether this node serves a shard's records locally and has the records of every entry that it has
     /// applied.
     pub(crate) fn is_complete(&self, shard: ShardId) -> bool {
-        !self.proposals().line(shard).is_remote() && self.shard(shard).ledger.is_complete()
+        !self.proposals().queue(shard).is_remote() && self.shard(shard).state.is_complete()
     }
 
     /// Returns whether this node can serve reads and writes of every partition of a shard. Only then does it count as in sync.
@@ -63,42 +63,46 @@ impl Node {
     /// Returns whether a partition of the shard has a corrupt segment here that could not be repaired in time.
     pub(crate) fn has_unrepaired_segment(&self, shard: ShardId) -> bool {
         let home = self.registry().home();
-        home.workers.suspects.overdue().into_iter().any(|place| {
+        home.workers.repair_queue.overdue().into_iter().any(|place| {
             home.meta.name_of(place.0).is_some_and(|name| shard_of(name.as_str(), place, self.rafts().len()) == shard)
         })
     }
 
     /// Overrides the local replica's shard info with another node's report. `None` removes the override.
-    pub(crate) fn set_heard(&self, shard: ShardId, outline: Option<Outline>) {
-        *self.shard(shard).heard.lock() = outline;
-        self.shifts().notify_all();
+    pub(crate) fn set_remote_info(&self, shard: ShardId, outline: Option<ShardInfo>) {
+        *self.shard(shard).remote_info.lock() = outline;
+        self.shard_changes().notify_all();
     }
 
     /// Copies the current members and leaders to the router, which readers of remote partitions use.
-    pub(crate) fn note_routes(&self) {
+    pub(crate) fn update_router(&self) {
         let members = self.members().into_iter().map(|(id, member)| (id, member.address)).collect();
         let leaders = self.shard_ids().map(|shard| self.leader_of(shard)).collect();
-        self.routes().note(Known { cluster: self.accepted().map_or(0, |identity| identity.cluster), members, leaders });
+        self.router().set_topology(Topology {
+            cluster: self.identity().map_or(0, |identity| identity.cluster),
+            members,
+            leaders,
+        });
     }
 
     /// Fetches the shard info of another member's replica. Returns `None` if that member does not respond.
-    pub(crate) async fn ask_outline(&self, shard: ShardId, node: NodeId) -> Option<Outline> {
-        let request = Request::Outline(Replica { shard, node });
-        self.ask(&self.address_of(shard, node)?, Lane::Control, &request, PATIENCE).await?
+    pub(crate) async fn fetch_shard_info(&self, shard: ShardId, node: NodeId) -> Option<ShardInfo> {
+        let request = Request::DescribeShard(Replica { shard, node });
+        self.ask(&self.address_of(shard, node)?, Lane::Control, &request, STATUS_TIMEOUT).await?
     }
 
     /// Records that the local replica has just received a message from a leader with a quorum.
-    pub(crate) fn note_led(&self, shard: ShardId) {
+    pub(crate) fn record_leader_contact(&self, shard: ShardId) {
         *self.shard(shard).led_at.lock() = Some(Instant::now());
     }
 
     /// Returns whether this node is in contact with the shard's quorum: a follower must have heard from the leader
     /// recently, and a leader from a majority of the voters. openraft alone cannot tell, because a learner keeps its
     /// last leader forever.
-    pub(crate) fn is_in_touch(&self, shard: ShardId) -> bool {
+    pub(crate) fn has_quorum(&self, shard: ShardId) -> bool {
         let Some(raft) = self.rafts().get(shard as usize) else { return false };
         let (metrics, Shard { led_at, answered_at, .. }) = (raft.metrics(), self.shard(shard));
-        let (metrics, is_recent) = (metrics.borrow(), |at: &Instant| at.elapsed() < TRY);
+        let (metrics, is_recent) = (metrics.borrow(), |at: &Instant| at.elapsed() < ATTEMPT_TIMEOUT);
         if metrics.state != ServerState::Leader {
             return metrics.current_leader.is_some() && led_at.lock().as_ref().is_some_and(is_recent);
         }

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use crate::broker::topic::context::{CLUSTER, Home};
+use crate::broker::topic::context::{BrokerContext, CLUSTER};
 
 const NAME: &str = "reserve";
 const BYTES: u64 = 256 << 10;
@@ -13,7 +13,7 @@ const BYTES: u64 = 256 << 10;
 /// Releases the reserve if the disk is full, and creates it if there is room. Called at each start.
 ///
 /// A failure is ignored: the writes that need the space report a full disk themselves.
-pub(crate) fn adjust(home: &Home) {
+pub(crate) fn adjust(home: &BrokerContext) {
     let (fs, dir) = (&*home.fs, home.dir.join(CLUSTER));
     let path = dir.join(NAME);
     let adjust = || -> io::Result<()> {

@@ -19,13 +19,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::{BasicNode, CommittedLeaderId, EntryPayload};
 
-use crate::broker::topic::context::Home;
-use crate::cluster::config::Cluster;
+use crate::broker::topic::context::BrokerContext;
+use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::identity::Identity;
-use crate::cluster::raft::command::{Command, Item, Origin};
+use crate::cluster::raft::command::{Command, Item, RequestId};
 use crate::cluster::raft::log_store::REQUEST_BYTES;
-use crate::cluster::raft::placement::places_in;
-use crate::cluster::raft::snapshot::Checkpoint;
+use crate::cluster::raft::placement::partitions_in;
+use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::raft::wal::{Extent, Wal};
 use crate::cluster::raft::{Entry, LogId, ShardId, Vote};
 use crate::common::error::{Error, Result};
@@ -34,14 +34,14 @@ use crate::storage::file_name::partition_dir;
 use crate::storage::quarantine::Quarantine;
 
 /// An upper bound on the number of elections that a node can miss while it is disconnected.
-const TERMS_UNHEARD: u64 = 1_000_000;
+const MISSED_TERMS_MAX: u64 = 1_000_000;
 
 /// Starts an unsafe recovery by persisting an identity with the new cluster ID `cluster`.
 ///
 /// # Errors
 /// [`Error::InvalidConfig`] if the node does not belong to cluster `lost`, and any error from writing the identity
 /// file.
-pub(crate) fn recover(home: &Home, known: Option<Identity>, lost: &str, cluster: u128) -> Result<Identity> {
+pub(crate) fn recover(home: &BrokerContext, known: Option<Identity>, lost: &str, cluster: u128) -> Result<Identity> {
     let refuse = |limit| Err(Error::InvalidConfig { setting: "recover_alone", value: lost.into(), limit });
     let Some(known) = known else {
         return refuse("this directory belongs to no cluster, so there is nothing to recover".into());
@@ -52,31 +52,37 @@ pub(crate) fn recover(home: &Home, known: Option<Identity>, lost: &str, cluster:
             "this node belongs to cluster {current}; if it has already recovered, open it without this setting"
         ));
     }
-    let alone = Identity { cluster, is_alone: true, founders: Vec::new(), ..known };
+    let alone = Identity { cluster, is_recovering: true, initial_members: Vec::new(), ..known };
     alone.write(home)?; // RECOVERY-1
     Ok(alone)
 }
 
 /// Appends Raft entries that make this node the only voter of every shard and the only member of the cluster.
-pub(crate) fn stand_alone(home: &Home, wal: &Wal, identity: &Identity, settings: &Cluster) -> Result<()> {
+pub(crate) fn force_single_member(
+    home: &BrokerContext,
+    wal: &Wal,
+    identity: &Identity,
+    settings: &ClusterConfig,
+) -> Result<()> {
     let node = identity.node;
     for shard in 0..identity.shards {
         if identity.remote.contains(&shard) {
-            write_off(home, shard, identity.shards)?;
+            discard_shard(home, shard, identity.shards)?;
         }
         let last = last_of(home, wal, shard)?;
         let term = last.map(|last| last.leader_id.term).max(wal.vote(shard).map(|vote| vote.leader_id.term));
         // Skip past the terms of elections that this node missed, because entries of other shards may refer to them.
-        let term = term.unwrap_or(0) + TERMS_UNHEARD;
+        let term = term.unwrap_or(0) + MISSED_TERMS_MAX;
         let nodes = BTreeMap::from([(node, BasicNode::new(&settings.address))]);
         let membership = openraft::Membership::new(vec![BTreeSet::from([node])], nodes);
         let mut payloads = vec![EntryPayload::Membership(membership)];
         if shard == 0 {
             let (name, address) = (settings.name.clone(), settings.address.clone());
-            let origin = Origin { node, incarnation: identity.incarnation + 1, number: 0 };
-            let items = vec![Item::Remain { node, name, address }];
+            let origin = RequestId { node, incarnation: identity.incarnation + 1, number: 0 };
+            let items = vec![Item::ForceSingleMember { node, name, address }];
             payloads.push(EntryPayload::Normal(Command { origin, at: home.clock.now().0, after: 0, items }));
-            let lost = counted_on(home, wal, identity.shards)?.saturating_sub(last.map_or(0, |last| last.index));
+            let lost =
+                required_metadata_index(home, wal, identity.shards)?.saturating_sub(last.map_or(0, |last| last.index));
             payloads.extend((0..lost).map(|_| EntryPayload::Blank)); // RECOVERY-3
         }
         let indexes = last.map_or(0, |last| last.index + 1)..;
@@ -90,21 +96,21 @@ pub(crate) fn stand_alone(home: &Home, wal: &Wal, identity: &Identity, settings:
 
 /// Empties the partitions of a shard (RECOVERY-4). Partially copied data is quarantined: no local entry describes it,
 /// so new records would be mistaken for it.
-fn write_off(home: &Home, shard: ShardId, shards: ShardId) -> Result<()> {
-    for (name, (topic, partition)) in places_in(&home.meta, shard, shards as usize) {
+fn discard_shard(home: &BrokerContext, shard: ShardId, shards: ShardId) -> Result<()> {
+    for (name, (topic, partition)) in partitions_in(&home.meta, shard, shards as usize) {
         let quarantine = Quarantine::new(home.dir.join("quarantine"), TopicPartition { topic: name, partition });
-        quarantine.take_out(&*home.fs, &partition_dir(&home.topics_dir(), topic, partition), |_| true)?;
+        quarantine.move_files(&*home.fs, &partition_dir(&home.topics_dir(), topic, partition), |_| true)?;
     }
-    let mut checkpoint = Checkpoint::read(home, shard)?;
+    let mut checkpoint = ShardSnapshot::read(home, shard)?;
     checkpoint.partitions.iter_mut().for_each(|point| point.start = point.end);
     checkpoint.write(home, shard)
 }
 
 /// Returns the highest metadata log index on which any other shard depends.
-fn counted_on(home: &Home, wal: &Wal, shards: ShardId) -> Result<u64> {
+fn required_metadata_index(home: &BrokerContext, wal: &Wal, shards: ShardId) -> Result<u64> {
     let mut last = 0;
     for shard in 1..shards {
-        last = last.max(Checkpoint::read(home, shard)?.after);
+        last = last.max(ShardSnapshot::read(home, shard)?.after);
         let Extent { purged, last: end } = wal.extent(shard);
         let (mut next, end) = (purged.map_or(0, |purged| purged.index + 1), end.map_or(0, |end| end.index + 1));
         while next < end {
@@ -121,8 +127,8 @@ fn counted_on(home: &Home, wal: &Wal, shards: ShardId) -> Result<u64> {
 }
 
 /// Returns the last log ID of a shard. If an installed snapshot is ahead of the log, first purges the log up to it.
-fn last_of(home: &Home, wal: &Wal, shard: ShardId) -> Result<Option<LogId>> {
-    let (last, noted) = (wal.extent(shard).last, Checkpoint::read(home, shard)?.applied);
+fn last_of(home: &BrokerContext, wal: &Wal, shard: ShardId) -> Result<Option<LogId>> {
+    let (last, noted) = (wal.extent(shard).last, ShardSnapshot::read(home, shard)?.applied);
     if let Some(noted) = noted.filter(|noted| last.is_none_or(|last| last.index < noted.index)) {
         wal.purge(shard, noted)?;
         return Ok(Some(noted));
@@ -134,7 +140,7 @@ fn last_of(home: &Home, wal: &Wal, shard: ShardId) -> Result<Option<LogId>> {
 mod tests {
     use super::*;
     use crate::broker::Broker;
-    use crate::cluster::protocol::node::Charter;
+    use crate::cluster::protocol::node::BootstrapConfig;
 
     #[test]
     fn recovery_pads_metadata_log_for_dependent_entries() {
@@ -142,14 +148,15 @@ mod tests {
         let home = broker.registry().home();
         let wal = Wal::open(home, true, 1 << 20).expect("opened");
         let entry = |index, after| {
-            let origin = Origin { node: 1, incarnation: 1, number: index };
+            let origin = RequestId { node: 1, incarnation: 1, number: index };
             let payload = EntryPayload::Normal(Command { origin, at: 0, after, items: Vec::new() });
             Entry { log_id: LogId::new(CommittedLeaderId::new(1, 1), index), payload }
         };
         wal.append(0, [entry(0, 0), entry(1, 0)]).expect("written");
         wal.append(1, [entry(0, 40), entry(1, 2)]).expect("written");
-        let identity = Identity { is_alone: true, ..Identity::new(Charter { cluster: 7, shards: 2, node: 1 }) };
-        stand_alone(home, &wal, &identity, &Cluster::new("a", "127.0.0.1:1")).expect("written");
+        let identity =
+            Identity { is_recovering: true, ..Identity::new(BootstrapConfig { cluster: 7, shards: 2, node: 1 }) };
+        force_single_member(home, &wal, &identity, &ClusterConfig::new("a", "127.0.0.1:1")).expect("written");
         assert!(wal.extent(0).last.is_some_and(|last| last.index >= 40), "{:?}", wal.extent(0)); // RECOVERY-3
     }
 }

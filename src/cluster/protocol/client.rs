@@ -12,9 +12,9 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::raft::command::{Item, RawPlace, place};
+use crate::cluster::raft::command::{Item, RawPartitionKey, place};
 use crate::cluster::raft::placement::shard_of;
-use crate::cluster::raft::snapshot::Listed;
+use crate::cluster::raft::snapshot::TopicEntry;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::config::Start;
 use crate::common::types::{Offset, TopicId, is_internal};
@@ -24,29 +24,29 @@ pub(crate) const ITEMS_MAX: usize = 1000;
 
 /// A request from a cluster client. Each variant's comment names its response type.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Visit {
+pub(crate) enum ClientRequest {
     /// Fetches the cluster metadata, once the node has applied the metadata shard up to `after`. If the topic list is
     /// still at version `seen`, the node may wait `hold_ms` for a change. Response: `Option<ClusterMetadata>`, which is
     /// `None` if the node has no cluster yet or is lagging.
-    Look { seen: Option<Seen>, after: u64, hold_ms: u32 },
+    Metadata { seen: Option<TopicListVersion>, after: u64, hold_ms: u32 },
     /// Proposes `items` to a shard. They depend on the topic list as of metadata index `after`. Response:
     /// [`Proposed`](crate::cluster::protocol::node::Proposed).
     Propose { shard: ShardId, visitor: NodeId, number: u64, after: u64, items: Vec<Item> },
     /// Fetches about `bytes` of batches from offset `from`, or one larger batch. If there are none yet, the node may
     /// wait `hold_ms` for some. Response: `FetchResponse`.
-    Read { place: RawPlace, from: Offset, bytes: u32, hold_ms: u32 },
+    Read { place: RawPartitionKey, from: Offset, bytes: u32, hold_ms: u32 },
     /// Resolves a start position to an offset. Response: `Result<FetchResult<Offset>, Fault>`.
-    Find(RawPlace, Start),
+    Find(RawPartitionKey, Start),
     /// Looks up the timestamp of the first record at or after an offset. Response:
     /// `Result<FetchResult<Option<Timestamp>>, Fault>`.
-    TimeOfNext(RawPlace, Offset),
+    TimeOfNext(RawPartitionKey, Offset),
     /// Fetches the status of the cluster. Response: `ClusterStatus`.
     Status,
 }
 
 /// A version of the topic list. Versions are only comparable within one incarnation of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Seen {
+pub(crate) struct TopicListVersion {
     pub(crate) node: NodeId,
     pub(crate) incarnation: u64,
     pub(crate) version: u64,
@@ -54,9 +54,9 @@ pub(crate) struct Seen {
 
 /// The cluster metadata that a node sends to a cluster client.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct View {
+pub(crate) struct ClusterMetadata {
     pub(crate) cluster: u128,
-    pub(crate) seen: Seen,
+    pub(crate) seen: TopicListVersion,
     /// The node's applied index in the metadata shard.
     pub(crate) applied: u64,
     /// The ID and address of each member.
@@ -64,12 +64,12 @@ pub(crate) struct View {
     /// The leader of each shard, indexed by shard ID.
     pub(crate) leaders: Vec<Option<NodeId>>,
     /// The topic list, or `None` if the client already has this version.
-    pub(crate) topics: Option<Vec<Listed>>,
+    pub(crate) topics: Option<Vec<TopicEntry>>,
 }
 
 /// The response to a request for a partition's next batches.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Portion {
+pub(crate) enum FetchResponse {
     /// Batches in their stored format, with the log's offset range and the offset to fetch next.
     Some { log: Range<Offset>, next: Offset, batches: Vec<Bytes> },
     /// The offset is outside the log's range, given here, and no other node has it either.
@@ -81,7 +81,7 @@ pub(crate) enum Portion {
 impl Item {
     /// Returns the shard to which a cluster client may propose this item, or `None` if the item is not allowed
     /// (CLIENT-2). `is_own` identifies internal topics.
-    pub(crate) fn shard_for_visitors(&self, shards: usize, is_own: impl Fn(TopicId) -> bool) -> Option<ShardId> {
+    pub(crate) fn shard_for_client(&self, shards: usize, is_own: impl Fn(TopicId) -> bool) -> Option<ShardId> {
         match self {
             Self::Append { place: at, .. } | Self::Trim { place: at, .. } => {
                 let at = place(*at);
@@ -105,20 +105,20 @@ mod tests {
     fn client_proposals_exclude_membership_and_internal_topics() {
         let append =
             |topic| Item::Append { place: (topic, 1), expected: None, count: 1, max_timestamp: 0, batch: Bytes::new() };
-        let shard = |item: &Item| item.shard_for_visitors(4, |topic| topic == TopicId(9));
+        let shard = |item: &Item| item.shard_for_client(4, |topic| topic == TopicId(9));
         assert_eq!((shard(&append(5)), shard(&append(9))), (Some(2), None));
         assert_eq!(shard(&Item::Delete { name: "orders".into(), id: 5 }), Some(0));
         assert_eq!(shard(&Item::Create { name: "__groups".into(), id: 5, config: Vec::new() }), None);
         let (name, address) = ("a".to_owned(), "127.0.0.1:1".to_owned());
         for item in [
             Item::RaiseEpoch { place: (5, 1), producer_id: 7, epoch: 1 },
-            Item::Found { members: vec![(name.clone(), address.clone())] },
-            Item::Enrol { name: name.clone(), address: address.clone(), attempt: 1 },
-            Item::Come { node: 1 },
-            Item::Dismiss { node: 1 },
-            Item::Forget { node: 1 },
+            Item::Bootstrap { members: vec![(name.clone(), address.clone())] },
+            Item::RegisterNode { name: name.clone(), address: address.clone(), attempt: 1 },
+            Item::ConfirmJoin { node: 1 },
+            Item::BeginRemoval { node: 1 },
+            Item::CompleteRemoval { node: 1 },
             Item::Announce { node: 1, address: address.clone(), clients: None },
-            Item::Remain { node: 1, name, address },
+            Item::ForceSingleMember { node: 1, name, address },
         ] {
             assert_eq!(shard(&item), None, "{item:?}");
         }

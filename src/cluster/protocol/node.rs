@@ -11,26 +11,26 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::group::member::JoinSpec;
-use crate::broker::group::remote::admin_messages::Inquiry;
-use crate::broker::group::remote::member_messages::{Arrival, Call};
-use crate::cluster::protocol::client::Visit;
-use crate::cluster::protocol::snapshot_chunk::Piece;
-use crate::cluster::raft::command::{Command, Decided, Item, RawPlace};
+use crate::broker::group::remote::admin_messages::GroupAdminRequest;
+use crate::broker::group::remote::member_messages::{HeartbeatRequest, JoinKind};
+use crate::cluster::protocol::client::ClientRequest;
+use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;
+use crate::cluster::raft::command::{ApplyResult, Command, Item, RawPartitionKey};
 use crate::cluster::raft::{LogId, NodeId, ShardId, Types, Vote};
 use crate::common::types::Offset;
 
 /// The timeout of one RPC attempt, after which the caller looks up the leader again.
-pub(crate) const TRY: Duration = Duration::from_secs(2);
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the timeout of one RPC attempt that transfers `bytes`. The keepalive detects a dead node sooner.
-pub(crate) const fn try_with(bytes: usize) -> Duration {
+pub(crate) const fn attempt_timeout(bytes: usize) -> Duration {
     /// The slowest supported transfer rate, 2 Mbit/s.
     const BYTES_A_MILLISECOND: u64 = 256;
-    TRY.saturating_add(Duration::from_millis(bytes as u64 / BYTES_A_MILLISECOND))
+    ATTEMPT_TIMEOUT.saturating_add(Duration::from_millis(bytes as u64 / BYTES_A_MILLISECOND))
 }
 
 /// The timeout of one RPC attempt that may transfer a full 8 MiB frame.
-pub(crate) const HAUL: Duration = try_with(8 << 20);
+pub(crate) const BULK_TIMEOUT: Duration = attempt_timeout(8 << 20);
 
 /// An RPC request to a node. Each variant's comment names its response type.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -47,25 +47,25 @@ pub(crate) enum Request {
     Install {
         replica: Replica,
         vote: Vote,
-        piece: Piece,
+        piece: SnapshotChunk,
         from: String,
     },
     /// Asks a shard's leader to commit a command. Response: [`Proposed`].
     Propose(ShardId, Command),
     /// Fetches a partition's batches in the offset range `from..until`. Response: `Result<Vec<Batch>, Fault>`.
     Fetch {
-        place: RawPlace,
+        place: RawPartitionKey,
         from: Offset,
         until: Offset,
         /// A metadata log index by which the topic had been created.
         after: u64,
     },
     /// Asks for the node's identity and state. Response: `NodeInfo`.
-    Hail(Greeting),
+    Probe(NodeInfo),
     /// Gives an initial member its identity, and the names and addresses of all initial members. Response:
     /// `Result<(), Fault>`.
-    Found {
-        charter: Charter,
+    Bootstrap {
+        charter: BootstrapConfig,
         founders: Vec<(String, String)>,
     },
     /// Asks to join the cluster. Response: `Result<BootstrapConfig, Fault>`.
@@ -76,50 +76,50 @@ pub(crate) enum Request {
         attempt: u64,
     },
     /// Asks any member to commit a membership item on the metadata shard. Response: `Result<u64, Fault>`.
-    Decide(Item),
+    CommitMetadata(Item),
     /// Joins a consumer to a group, under a session ID that the consumer generated. Response: `Result<u64, Refused>`.
-    Sit {
+    OpenSession {
         seat: u64,
         group: String,
         spec: JoinSpec,
-        arrival: Arrival,
+        arrival: JoinKind,
     },
     /// A group member's heartbeat. If there is nothing new, the coordinator may wait `hold_ms` before it responds.
     /// Response: `Result<HeartbeatResponse, Refused>`.
-    Call {
+    Heartbeat {
         seat: u64,
-        call: Call,
+        call: HeartbeatRequest,
         hold_ms: u32,
     },
     /// Closes a member session, so that the member leaves its group. Response: `()`.
-    Rise(u64),
+    CloseSession(u64),
     /// Asks the target of a leadership transfer to campaign once its log reaches `last`. Response: `Result<(), Fault>`.
-    Lead {
+    TransferLeadership {
         shard: ShardId,
         last: Option<u64>,
     },
     /// Asks a voter to release its leader's lease in favour of the candidate with this vote. Response: `()`.
-    LetGo(Replica, Vote),
+    ReleaseLeader(Replica, Vote),
     /// Asks whether a node has been removed from the cluster. Response: `bool`.
     HasLeft(NodeId),
     /// A request from a cluster client, or from a member that has no replica of a partition.
-    Visit(Visit),
+    Client(ClientRequest),
     /// An admin request for the group coordinator. Response: `Result<GroupAdminResponse, Refused>`.
-    Inquire(Inquiry),
+    GroupAdmin(GroupAdminRequest),
     /// Asks a shard's leader for its read index, confirmed by a quorum. Response: `Result<u64, Fault>`.
-    Last(ShardId),
+    ReadIndex(ShardId),
     /// Asks for a replica's view of its shard, including partition offsets. Response: `Option<ShardInfo>`.
-    Outline(Replica),
+    DescribeShard(Replica),
     /// Asks a partition's leader for a named producer's state. Response: `Result<Result<ProducerEntry, i16>, Fault>`.
-    Standing {
-        place: RawPlace,
+    ProducerState {
+        place: RawPartitionKey,
         ids: Vec<i64>,
         epoch: i16,
     },
     /// Fetches batches for a repair. Unlike `Fetch`, it fails if the log starts after `from`, because the missing
     /// records would look like a compaction gap.
     Refetch {
-        place: RawPlace,
+        place: RawPartitionKey,
         from: Offset,
         until: Offset,
     },
@@ -134,8 +134,8 @@ pub(crate) enum Request {
 
 impl Request {
     /// Returns whether a cluster client may send this request (CLIENT-1).
-    pub(crate) fn is_for_visitors(&self) -> bool {
-        matches!(self, Self::Visit(_) | Self::Sit { .. } | Self::Call { .. } | Self::Rise(_))
+    pub(crate) fn is_allowed_for_clients(&self) -> bool {
+        matches!(self, Self::Client(_) | Self::OpenSession { .. } | Self::Heartbeat { .. } | Self::CloseSession(_))
     }
 }
 
@@ -149,7 +149,7 @@ pub(crate) struct Replica {
 
 /// The leader, members and progress of a shard, as seen by one replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Outline {
+pub(crate) struct ShardInfo {
     /// The reporting node.
     pub(crate) node: NodeId,
     pub(crate) leader: Option<NodeId>,
@@ -162,22 +162,22 @@ pub(crate) struct Outline {
     /// True if the reporting node serves the shard's records and has all of them up to `applied`.
     pub(crate) is_complete: bool,
     /// The offset range of each partition. Filled only in the response to `Request::DescribeShard`.
-    pub(crate) offsets: Vec<(RawPlace, Range<Offset>)>,
+    pub(crate) offsets: Vec<(RawPartitionKey, Range<Offset>)>,
 }
 
-impl Outline {
+impl ShardInfo {
     /// Returns whether `node` is a voter or learner of the shard.
     pub(crate) fn has(&self, node: NodeId) -> bool {
         self.voters.contains(&node) || self.learners.contains(&node)
     }
 
     /// Returns whether the shard's committed membership excludes `node`, with no change in progress.
-    pub(crate) fn has_let_go(&self, node: NodeId) -> bool {
+    pub(crate) fn has_removed(&self, node: NodeId) -> bool {
         self.is_settled && !self.has(node)
     }
 
     /// Returns whether the reporting node is the shard's leader.
-    pub(crate) fn is_leaders(&self) -> bool {
+    pub(crate) fn is_from_leader(&self) -> bool {
         self.leader == Some(self.node)
     }
 
@@ -188,7 +188,7 @@ impl Outline {
 
 /// A node's description of itself, exchanged during bootstrap and before a leadership transfer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Greeting {
+pub(crate) struct NodeInfo {
     pub(crate) name: String,
     pub(crate) address: String,
     /// The node's `bootstrap_expect` setting: the number of initial members.
@@ -197,14 +197,14 @@ pub(crate) struct Greeting {
     pub(crate) cluster: Option<u128>,
     pub(crate) node: NodeId,
     /// True if the node can be a leader: it has not failed, is not leaving, and has free disk space.
-    pub(crate) is_fit: bool,
+    pub(crate) can_lead: bool,
     /// True if the node has cast a vote or learned of an elected leader.
     pub(crate) has_voted: bool,
 }
 
 /// The cluster ID, shard count and node ID that a node receives when it bootstraps or joins.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Charter {
+pub(crate) struct BootstrapConfig {
     pub(crate) cluster: u128,
     pub(crate) shards: u32,
     pub(crate) node: NodeId,
@@ -248,7 +248,7 @@ pub(crate) type Applied = BTreeMap<ShardId, u64>;
 pub(crate) const FEATURE_LEVEL: u32 = 1;
 
 /// The response to a proposal: the log ID of the committed entry and the results of its items.
-pub(crate) type Proposed = Result<(LogId, Decided), Fault>;
+pub(crate) type Proposed = Result<(LogId, ApplyResult), Fault>;
 
 pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(message).expect("encoding a message into a Vec cannot fail")

@@ -7,14 +7,14 @@ use crate::ring::Notify;
 
 /// A Raft log index that only increases and can be awaited, typically a shard's last applied index.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct AppliedIndex {
     index: AtomicU64,
     news: Notify,
 }
 
-impl Progress {
+impl AppliedIndex {
     pub(crate) fn new(index: u64) -> Self {
-        Self { index: AtomicU64::new(index), news: Notify::awaited() }
+        Self { index: AtomicU64::new(index), news: Notify::symmetric() }
     }
 
     pub(crate) fn index(&self) -> u64 {

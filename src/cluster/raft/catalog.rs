@@ -13,13 +13,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::broker::partition::replication::Change;
+use crate::broker::partition::replication::ControlCommand;
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
-use crate::cluster::raft::applied_index::Progress;
+use crate::cluster::raft::applied_index::AppliedIndex;
 use crate::cluster::raft::command::{config, settings};
-use crate::cluster::raft::snapshot::{Checkpoint, Listed};
-use crate::common::config::{TopicConfig, Want};
+use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
+use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
 use crate::platform::sync::plain::Mutex;
@@ -33,7 +33,7 @@ pub(crate) struct Catalog {
     /// The topics by name. The lock guards only this field.
     topics: Mutex<Topics>,
     /// A metadata index that covers every partition in the broker's topic list, or 0 while none is known.
-    horizon: Progress,
+    horizon: AppliedIndex,
 }
 
 impl Catalog {
@@ -41,10 +41,10 @@ impl Catalog {
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] if a topic has settings of a newer release.
-    pub(crate) fn open(registry: &Arc<Registry>, checkpoint: &Checkpoint) -> Result<Self> {
+    pub(crate) fn open(registry: &Arc<Registry>, checkpoint: &ShardSnapshot) -> Result<Self> {
         let topics = Mutex::new(topics_of(checkpoint)?);
-        let catalog = Self { registry: Arc::clone(registry), topics, horizon: Progress::new(0) };
-        catalog.note_done(checkpoint.index());
+        let catalog = Self { registry: Arc::clone(registry), topics, horizon: AppliedIndex::new(0) };
+        catalog.after_apply(checkpoint.index());
         Ok(catalog)
     }
 
@@ -60,14 +60,14 @@ impl Catalog {
     }
 
     /// Advances the horizon before the entry at `index`, which may change the topic list, is applied.
-    pub(crate) fn note_coming(&self, index: u64) {
+    pub(crate) fn before_apply(&self, index: u64) {
         if self.horizon().is_some() {
             self.horizon.advance(index);
         }
     }
 
     /// Sets the first horizon, if the entry at `index` has brought the catalog level with the broker's topic list.
-    pub(crate) fn note_done(&self, index: u64) {
+    pub(crate) fn after_apply(&self, index: u64) {
         let is_decided = |(name, listed): &(TopicName, Entry)| {
             self.find(name, listed.id).is_some_and(|config| config.partitions >= listed.config.partitions)
         };
@@ -92,10 +92,10 @@ impl Catalog {
     ///
     /// # Errors
     /// As [`Registry::apply`]; [`Error::InvalidConfig`].
-    pub(crate) fn apply(&self, change: &Change) -> Result<bool> {
+    pub(crate) fn apply(&self, change: &ControlCommand) -> Result<bool> {
         let (name, entry) = match change {
-            Change::Create { name, id, .. } if self.find(name, *id).is_some() => return Ok(true),
-            Change::Create { name, id, config } => {
+            ControlCommand::Create { name, id, .. } if self.find(name, *id).is_some() => return Ok(true),
+            ControlCommand::Create { name, id, config } => {
                 config.check()?;
                 let namesake = self.topics.lock().contains_key(name).then(|| name.clone());
                 if let Some(other) = namesake.or_else(|| self.name_of(*id)) {
@@ -103,7 +103,7 @@ impl Catalog {
                 }
                 (name, Some(Entry { id: *id, config: Arc::clone(config) }))
             }
-            Change::Alter { name, id, before, after } => {
+            ControlCommand::Alter { name, id, before, after } => {
                 let config = self.find(name, *id).ok_or_else(|| Error::TopicDeleted { topic: name.to_string() })?;
                 after.check().and_then(|()| after.check_after(before, name))?;
                 if !config.is_seen_as(before) {
@@ -111,7 +111,7 @@ impl Catalog {
                 }
                 (name, Some(Entry { id: *id, config: Arc::clone(after) }))
             }
-            Change::Delete { name, id } => {
+            ControlCommand::Delete { name, id } => {
                 self.find(name, *id).ok_or_else(|| Error::UnknownTopic { topic: name.to_string() })?;
                 (name, None)
             }
@@ -129,22 +129,22 @@ impl Catalog {
     }
 
     /// Returns all topics in the form stored in a snapshot.
-    pub(crate) fn listed(&self) -> Vec<Listed> {
+    pub(crate) fn listed(&self) -> Vec<TopicEntry> {
         self.topics.lock().iter().map(|(name, entry)| listed(name, entry)).collect()
     }
 
     /// Makes the broker's topic list match that of another node's snapshot, by creating, altering and deleting topics.
-    pub(crate) fn list_ahead(&self, checkpoint: &Checkpoint) -> Result<()> {
+    pub(crate) fn list_ahead(&self, checkpoint: &ShardSnapshot) -> Result<()> {
         let topics = topics_of(checkpoint)?;
         self.horizon.advance(checkpoint.index());
         for (name, Entry { id, .. }) in self.registry.home().meta.topics() {
             if topics.get(&name).is_none_or(|entry| entry.id != id) {
-                self.registry.apply(&Change::Delete { name, id })?;
+                self.registry.apply(&ControlCommand::Delete { name, id })?;
             }
         }
         for (name, Entry { id, config }) in topics {
-            self.registry.apply(&Change::Create { name: name.clone(), id, config: Arc::clone(&config) })?;
-            let topic = self.registry.topic(&name, Want::Open, &TopicConfig::default())?;
+            self.registry.apply(&ControlCommand::Create { name: name.clone(), id, config: Arc::clone(&config) })?;
+            let topic = self.registry.topic(&name, OpenMode::Open, &TopicConfig::default())?;
             topic.alter_from(&topic.config(), config)?;
         }
         Ok(())
@@ -159,12 +159,12 @@ impl Catalog {
 }
 
 /// Converts a topic to the form stored in snapshots and sent to cluster clients.
-pub(crate) fn listed(name: &TopicName, entry: &Entry) -> Listed {
-    Listed { name: name.to_string(), id: entry.id.0, config: settings(&entry.config) }
+pub(crate) fn listed(name: &TopicName, entry: &Entry) -> TopicEntry {
+    TopicEntry { name: name.to_string(), id: entry.id.0, config: settings(&entry.config) }
 }
 
-fn topics_of(checkpoint: &Checkpoint) -> Result<Topics> {
-    let topic = |listed: &Listed| {
+fn topics_of(checkpoint: &ShardSnapshot) -> Result<Topics> {
+    let topic = |listed: &TopicEntry| {
         Ok((TopicName::new(&listed.name)?, Entry { id: TopicId(listed.id), config: config(&listed.config)? }))
     };
     checkpoint.topics.iter().map(topic).collect()
@@ -178,14 +178,14 @@ mod tests {
     #[test]
     fn replay_gives_same_results_and_delays_horizon() {
         let (broker, name) = (Broker::in_memory().expect("opened"), || TopicName::new("orders").expect("a name"));
-        let create = |id| Change::Create { name: name(), id: TopicId(id), config: Arc::default() };
-        let entries = [create(1), create(2), Change::Delete { name: name(), id: TopicId(1) }, create(3)];
+        let create = |id| ControlCommand::Create { name: name(), id: TopicId(id), config: Arc::default() };
+        let entries = [create(1), create(2), ControlCommand::Delete { name: name(), id: TopicId(1) }, create(3)];
         let start = || -> (Vec<_>, Vec<_>) {
-            let catalog = Catalog::open(broker.registry(), &Checkpoint::default()).expect("opened");
+            let catalog = Catalog::open(broker.registry(), &ShardSnapshot::default()).expect("opened");
             let apply = |(index, change)| {
-                catalog.note_coming(index);
+                catalog.before_apply(index);
                 let is_done = catalog.apply(change).is_ok();
-                catalog.note_done(index);
+                catalog.after_apply(index);
                 (is_done, catalog.horizon())
             };
             (1..).zip(&entries).map(apply).unzip()

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::broker::partition::atomic_batch::Parcel;
-use crate::broker::partition::replication::{Change, Place};
+use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::partition::replication::{ControlCommand, PartitionKey};
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::placement::Placement;
 use crate::common::config::TopicConfig;
@@ -19,7 +19,7 @@ use crate::common::types::{InvalidName, Offset, TopicId, TopicName, TopicPartiti
 /// The payload of one Raft entry: items that are applied in order, and that succeed or fail independently.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Command {
-    pub(crate) origin: Origin,
+    pub(crate) origin: RequestId,
     /// The time of the proposal by the proposing node's clock, in milliseconds since the Unix epoch.
     pub(crate) at: i64,
     /// The metadata shard index that must be applied before this command, so that its topics exist.
@@ -29,7 +29,7 @@ pub(crate) struct Command {
 
 /// The unique ID of a command. A command that is retried after a lost response keeps its ID, and is applied only once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(crate) struct Origin {
+pub(crate) struct RequestId {
     /// The proposing node's ID, or a cluster client's random ID, which has the highest bit set.
     pub(crate) node: NodeId,
     /// The node's incarnation, which increases at each start.
@@ -37,12 +37,12 @@ pub(crate) struct Origin {
     pub(crate) number: u64,
 }
 
-impl Origin {
-    pub(crate) const VISITOR: NodeId = 1 << 63;
+impl RequestId {
+    pub(crate) const CLIENT_BIT: NodeId = 1 << 63;
 
     /// Returns whether the command came from a cluster client.
-    pub(crate) fn is_visitor(self) -> bool {
-        self.node & Self::VISITOR != 0
+    pub(crate) fn is_client(self) -> bool {
+        self.node & Self::CLIENT_BIT != 0
     }
 }
 
@@ -51,7 +51,7 @@ impl Origin {
 pub(crate) enum Item {
     /// Appends a record batch. Yields the batch's base offset.
     Append {
-        place: RawPlace,
+        place: RawPartitionKey,
         expected: Option<Offset>,
         count: u32,
         max_timestamp: i64,
@@ -74,36 +74,36 @@ pub(crate) enum Item {
         id: u128,
     },
     Trim {
-        place: RawPlace,
+        place: RawPartitionKey,
         before: Offset,
     },
     RaiseEpoch {
-        place: RawPlace,
+        place: RawPartitionKey,
         producer_id: i64,
         epoch: i16,
     },
     /// Registers the initial members by name and address, with IDs 1, 2 and so on. Only the first such item has an
     /// effect.
-    Found {
+    Bootstrap {
         members: Vec<(String, String)>,
     },
     /// Reserves an ID for a joining node. Yields the ID.
-    Enrol {
+    RegisterNode {
         name: String,
         address: String,
         attempt: u64,
     },
     /// Makes a registered node a member. An existing member with the same name is marked as leaving.
-    Come {
+    ConfirmJoin {
         node: NodeId,
     },
     /// Marks a member as leaving, so that its shards move away. Yields 0 if it is not a member or is the last remaining
     /// one.
-    Dismiss {
+    BeginRemoval {
         node: NodeId,
     },
     /// Removes a leaving member that no longer has any replicas.
-    Forget {
+    CompleteRemoval {
         node: NodeId,
     },
     /// Updates the addresses at which other nodes and Kafka clients reach a member.
@@ -113,14 +113,14 @@ pub(crate) enum Item {
         clients: Option<(String, u16)>,
     },
     /// Makes this node the only member, during an unsafe recovery.
-    Remain {
+    ForceSingleMember {
         node: NodeId,
         name: String,
         address: String,
     },
     /// Allows a producer to write transactional batches to a partition until the next marker. Yields 1.
     Admit {
-        place: RawPlace,
+        place: RawPartitionKey,
         producer_id: i64,
         epoch: i16,
         coordinator: i32,
@@ -130,24 +130,24 @@ pub(crate) enum Item {
     /// Appends all partition batches, or none if the first would not start at `expected`. Yields `expected`, or 0.
     Atomic {
         expected: Option<Offset>,
-        parcels: Vec<Parcel>,
+        parcels: Vec<PartitionBatch>,
     },
 }
 
 /// A topic ID and partition number in serialized form.
-pub(crate) type RawPlace = (u128, u32);
+pub(crate) type RawPartitionKey = (u128, u32);
 
 /// A topic's settings as name and value pairs, as returned by [`TopicConfig::entries`].
 pub(crate) type Settings = Vec<(String, String)>;
 
 /// The results of a command's items, in item order.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Decided(pub(crate) Vec<Result<u64, Refusal>>);
+pub(crate) struct ApplyResult(pub(crate) Vec<Result<u64, ApplyError>>);
 
 /// A deterministic rejection of an item, which is identical on every node. It is converted to an [`Error`] for the
 /// caller.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Refusal {
+pub(crate) enum ApplyError {
     /// A later command from the same sender has already been applied.
     Overtaken,
     UnknownTopic {
@@ -193,12 +193,12 @@ pub(crate) enum Refusal {
 }
 
 /// Converts a partition key to its serialized form.
-pub(crate) fn raw((topic, partition): Place) -> RawPlace {
+pub(crate) fn raw((topic, partition): PartitionKey) -> RawPartitionKey {
     (topic.0, partition)
 }
 
 /// Converts a serialized partition key back to the typed form.
-pub(crate) fn place((topic, partition): RawPlace) -> Place {
+pub(crate) fn place((topic, partition): RawPartitionKey) -> PartitionKey {
     (TopicId(topic), partition)
 }
 
@@ -243,7 +243,7 @@ impl Item {
     }
 
     /// Returns the partitions that must have all their earlier records locally before the item is applied.
-    pub(crate) fn needs(&self) -> Vec<Place> {
+    pub(crate) fn needs(&self) -> Vec<PartitionKey> {
         match self {
             Self::Append { place: at, .. }
             | Self::Trim { place: at, .. }
@@ -261,52 +261,55 @@ impl Item {
     ///
     /// # Errors
     /// [`Error::InvalidName`] or [`Error::InvalidConfig`] if the item comes from a newer release.
-    pub(crate) fn change(&self) -> Result<Option<Change>> {
+    pub(crate) fn change(&self) -> Result<Option<ControlCommand>> {
         Ok(Some(match self {
             Self::Create { name, id, config: settings } => {
-                Change::Create { name: TopicName::new(name)?, id: TopicId(*id), config: config(settings)? }
+                ControlCommand::Create { name: TopicName::new(name)?, id: TopicId(*id), config: config(settings)? }
             }
-            Self::Alter { name, id, before, after } => Change::Alter {
+            Self::Alter { name, id, before, after } => ControlCommand::Alter {
                 name: TopicName::new(name)?,
                 id: TopicId(*id),
                 before: config(before)?,
                 after: config(after)?,
             },
-            Self::Delete { name, id } => Change::Delete { name: TopicName::new(name)?, id: TopicId(*id) },
-            Self::Trim { place: at, before } => Change::Trim { place: place(*at), before: *before },
+            Self::Delete { name, id } => ControlCommand::Delete { name: TopicName::new(name)?, id: TopicId(*id) },
+            Self::Trim { place: at, before } => ControlCommand::Trim { place: place(*at), before: *before },
             Self::RaiseEpoch { place: at, producer_id, epoch } => {
-                Change::RaiseEpoch { place: place(*at), producer_id: *producer_id, epoch: *epoch }
+                ControlCommand::RaiseEpoch { place: place(*at), producer_id: *producer_id, epoch: *epoch }
             }
-            Self::Admit { place: at, producer_id, epoch, coordinator } => {
-                Change::Admit { place: place(*at), producer_id: *producer_id, epoch: *epoch, coordinator: *coordinator }
-            }
+            Self::Admit { place: at, producer_id, epoch, coordinator } => ControlCommand::Admit {
+                place: place(*at),
+                producer_id: *producer_id,
+                epoch: *epoch,
+                coordinator: *coordinator,
+            },
             _ => return Ok(None),
         }))
     }
 }
 
-impl From<Change> for Item {
-    fn from(change: Change) -> Self {
+impl From<ControlCommand> for Item {
+    fn from(change: ControlCommand) -> Self {
         match change {
-            Change::Create { name, id, config } => {
+            ControlCommand::Create { name, id, config } => {
                 Self::Create { name: name.to_string(), id: id.0, config: settings(&config) }
             }
-            Change::Alter { name, id, before, after } => {
+            ControlCommand::Alter { name, id, before, after } => {
                 Self::Alter { name: name.to_string(), id: id.0, before: settings(&before), after: settings(&after) }
             }
-            Change::Delete { name, id } => Self::Delete { name: name.to_string(), id: id.0 },
-            Change::Trim { place, before } => Self::Trim { place: raw(place), before },
-            Change::RaiseEpoch { place, producer_id, epoch } => {
+            ControlCommand::Delete { name, id } => Self::Delete { name: name.to_string(), id: id.0 },
+            ControlCommand::Trim { place, before } => Self::Trim { place: raw(place), before },
+            ControlCommand::RaiseEpoch { place, producer_id, epoch } => {
                 Self::RaiseEpoch { place: raw(place), producer_id, epoch }
             }
-            Change::Admit { place, producer_id, epoch, coordinator } => {
+            ControlCommand::Admit { place, producer_id, epoch, coordinator } => {
                 Self::Admit { place: raw(place), producer_id, epoch, coordinator }
             }
         }
     }
 }
 
-impl Refusal {
+impl ApplyError {
     /// Converts an error that every node gets when it applies the same item.
     ///
     /// # Errors
@@ -338,13 +341,13 @@ impl Refusal {
     }
 }
 
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Self {
+impl From<ApplyError> for Error {
+    fn from(refusal: ApplyError) -> Self {
         refusal.explain().unwrap_or_else(Self::from)
     }
 }
 
-impl Refusal {
+impl ApplyError {
     fn explain(self) -> Result<Error, InvalidName> {
         let named =
             |(topic, partition): (String, u32)| TopicName::new(&topic).map(|topic| TopicPartition { topic, partition });

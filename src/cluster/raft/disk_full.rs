@@ -12,18 +12,18 @@ const FULL_PAUSE: Duration = Duration::from_millis(500);
 /// A retry loop for writes to a disk that may be full. A node without free space behaves like a slow node and resumes
 /// when space is freed; the other nodes need not wait for it.
 #[derive(Debug, Default)]
-pub(crate) struct Space {
+pub(crate) struct DiskFullRetry {
     /// A count of the waiting writers, each of which holds a clone.
     waiting: Arc<()>,
 }
 
-impl Space {
+impl DiskFullRetry {
     /// Runs the blocking operation `work`, and retries it for as long as it fails because the disk is full.
     ///
     /// # Errors
     /// Any other error of `work`.
-    pub(crate) async fn until_there<R>(&self, work: impl Fn() -> Result<R>) -> Result<R> {
-        self.until_there_in_line(|| blocking(&work)).await
+    pub(crate) async fn retry<R>(&self, work: impl Fn() -> Result<R>) -> Result<R> {
+        self.retry_inline(|| blocking(&work)).await
     }
 
     /// Runs `work` directly on the async thread, and retries it while the disk is full. Use this for work that only
@@ -31,7 +31,7 @@ impl Space {
     ///
     /// # Errors
     /// As [`retry`](Self::retry).
-    pub(crate) async fn until_there_in_line<R>(&self, work: impl Fn() -> Result<R>) -> Result<R> {
+    pub(crate) async fn retry_inline<R>(&self, work: impl Fn() -> Result<R>) -> Result<R> {
         let first = work();
         if !first.as_ref().is_err_and(Error::is_full) {
             return first;

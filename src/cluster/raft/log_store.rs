@@ -21,7 +21,7 @@ use std::sync::Arc;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{AnyError, EntryPayload, LogState, OptionalSend, RaftLogReader, StorageIOError};
 
-use crate::cluster::raft::applied_index::Progress;
+use crate::cluster::raft::applied_index::AppliedIndex;
 use crate::cluster::raft::wal::{Extent, Wal};
 use crate::cluster::raft::{Entry, LogId, NodeId, ShardId, StorageError, Types, Vote};
 use crate::common::error::Error;
@@ -36,7 +36,7 @@ pub(crate) struct ShardLog {
     pub(crate) shard: ShardId,
     pub(crate) node: NodeId,
     /// The index of the shard's last persisted snapshot. `None` in tests that have no snapshots.
-    pub(crate) noted: Option<Arc<Progress>>,
+    pub(crate) snapshot_index: Option<Arc<AppliedIndex>>,
 }
 
 fn written(result: Result<(), Error>) -> Result<(), StorageError> {
@@ -86,7 +86,7 @@ impl RaftLogStorage<Types> for ShardLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let saved = self.wal.space().until_there(|| self.wal.save_vote(self.shard, *vote)).await;
+        let saved = self.wal.space().retry(|| self.wal.save_vote(self.shard, *vote)).await;
         saved.map_err(|error| StorageIOError::write_vote(AnyError::new(&error)).into())
     }
 
@@ -106,8 +106,8 @@ impl RaftLogStorage<Types> for ShardLog {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let (Self { wal, shard, .. }, each) = (&*self, || entries.iter().cloned());
         written(match entries.iter().all(|entry| matches!(entry.payload, EntryPayload::Normal(_))) {
-            true => wal.space().until_there_in_line(|| wal.submit(*shard, each())).await,
-            false => wal.space().until_there(|| wal.append(*shard, each())).await, // STORE-3
+            true => wal.space().retry_inline(|| wal.submit(*shard, each())).await,
+            false => wal.space().retry(|| wal.append(*shard, each())).await, // STORE-3
         })?;
         callback.log_io_completed(Ok(()));
         Ok(())
@@ -122,15 +122,15 @@ impl RaftLogStorage<Types> for ShardLog {
     }
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
-        written(self.wal.space().until_there(|| self.wal.cut(self.shard, since.index)).await)
+        written(self.wal.space().retry(|| self.wal.cut(self.shard, since.index)).await)
     }
 
     async fn purge(&mut self, last: LogId) -> Result<(), StorageError> {
         // openraft purges without waiting for a received snapshot to be installed, but the entries are needed until
         // then.
-        if let Some(noted) = &self.noted {
+        if let Some(noted) = &self.snapshot_index {
             noted.until(last.index).await;
         }
-        written(self.wal.space().until_there(|| self.wal.purge(self.shard, last)).await)
+        written(self.wal.space().retry(|| self.wal.purge(self.shard, last)).await)
     }
 }

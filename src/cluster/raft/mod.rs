@@ -24,9 +24,9 @@ mod tests;
 
 use openraft::BasicNode;
 
-use crate::cluster::raft::command::{Command, Decided};
+use crate::cluster::raft::command::{ApplyResult, Command};
 use crate::cluster::raft::runtime::Runtime;
-use crate::cluster::raft::snapshot::Checkpoint;
+use crate::cluster::raft::snapshot::ShardSnapshot;
 
 /// The number of a shard (Raft group), from 0. Shard 0, the metadata shard, also holds the topic and member lists.
 pub(crate) type ShardId = u32;
@@ -38,11 +38,11 @@ openraft::declare_raft_types!(
     /// The type configuration for openraft.
     pub(crate) Types:
         D = Command,
-        R = Decided,
+        R = ApplyResult,
         NodeId = NodeId,
         Node = BasicNode,
         Entry = openraft::Entry<Types>,
-        SnapshotData = Checkpoint,
+        SnapshotData = ShardSnapshot,
         AsyncRuntime = Runtime,
 );
 

@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::partition::replication::Place;
-use crate::broker::topic::metadata::Meta;
+use crate::broker::partition::replication::PartitionKey;
+use crate::broker::topic::metadata::MetadataStore;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::types::{TopicName, is_internal};
 
@@ -71,7 +71,7 @@ impl Placement {
 }
 
 /// Returns the shard that replicates a partition, in a cluster with `shards` shards.
-pub(crate) fn shard_of(topic: &str, (id, partition): Place, shards: usize) -> ShardId {
+pub(crate) fn shard_of(topic: &str, (id, partition): PartitionKey, shards: usize) -> ShardId {
     if is_internal(topic) || id.is_in_first_shard() {
         return 0;
     }
@@ -80,7 +80,11 @@ pub(crate) fn shard_of(topic: &str, (id, partition): Place, shards: usize) -> Sh
 }
 
 /// Returns the partitions that belong to `shard`, with the names of their topics.
-pub(crate) fn places_in(meta: &Meta, shard: ShardId, shards: usize) -> impl Iterator<Item = (TopicName, Place)> {
+pub(crate) fn partitions_in(
+    meta: &MetadataStore,
+    shard: ShardId,
+    shards: usize,
+) -> impl Iterator<Item = (TopicName, PartitionKey)> {
     let all = meta.topics().into_iter().flat_map(|(name, entry)| {
         (0..entry.config.partitions).map(move |partition| (name.clone(), (entry.id, partition)))
     });

@@ -21,7 +21,7 @@ impl AsyncRuntime for Runtime {
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = Dice;
+    type ThreadLocalRng = SeededRng;
     type OneshotSender<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
     type OneshotReceiverError = <TokioRuntime as AsyncRuntime>::OneshotReceiverError;
     type OneshotReceiver<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotReceiver<T>;
@@ -55,7 +55,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        Dice
+        SeededRng
     }
 
     fn oneshot<T>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>)
@@ -72,15 +72,15 @@ thread_local! {
 }
 
 /// Seeds this thread's RNG, so that election timeouts and simulated fsync times are reproducible.
-pub(crate) fn load_dice(seed: u64) {
+pub(crate) fn seed_rng(seed: u64) {
     SEED.set(Some(seed));
 }
 
 /// The RNG for election timeouts. It is deterministic if the current thread has been seeded.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Dice;
+pub(crate) struct SeededRng;
 
-impl RngCore for Dice {
+impl RngCore for SeededRng {
     fn next_u64(&mut self) -> u64 {
         let Some(state) = SEED.get() else { return rand::thread_rng().next_u64() };
         // SplitMix64.
@@ -110,8 +110,8 @@ impl RngCore for Dice {
 /// Returns a random duration for a simulated fsync. It is sometimes longer than a round trip, so that a power failure
 /// can hit while other nodes are ahead of this one.
 pub(crate) fn simulated_sync_time() -> Duration {
-    let millis_max = if Dice.next_u64().is_multiple_of(4) { 200 } else { 5 };
-    Duration::from_millis(Dice.next_u64() % millis_max)
+    let millis_max = if SeededRng.next_u64().is_multiple_of(4) { 200 } else { 5 };
+    Duration::from_millis(SeededRng.next_u64() % millis_max)
 }
 
 /// Runs blocking work such as disk I/O. On a multi-threaded runtime, other tasks move to another thread meanwhile.

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::broker::partition::replication::ReplicaPoint;
-use crate::broker::topic::context::Home;
-use crate::cluster::raft::command::{Decided, RawPlace, Settings};
+use crate::broker::topic::context::BrokerContext;
+use crate::cluster::raft::command::{ApplyResult, RawPartitionKey, Settings};
 use crate::cluster::raft::placement::Placement;
 use crate::cluster::raft::{LogId, Membership, NodeId, ShardId};
 use crate::common::error::{Error, Result};
@@ -27,7 +27,7 @@ const HEADER_LEN: usize = 12;
 
 /// A Raft snapshot: the state of a shard, excluding the records in its partitions.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Checkpoint {
+pub(crate) struct ShardSnapshot {
     /// The last entry included in the snapshot.
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: Membership,
@@ -35,33 +35,33 @@ pub(crate) struct Checkpoint {
     pub(crate) now: i64,
     /// The metadata shard index that must be applied for this shard's topics to exist.
     pub(crate) after: u64,
-    pub(crate) partitions: Vec<Point>,
+    pub(crate) partitions: Vec<PartitionSnapshot>,
     /// The last command of each node and its result, for deduplication.
-    pub(crate) answered: BTreeMap<NodeId, Answered>,
+    pub(crate) last_commands: BTreeMap<NodeId, LastCommand>,
     /// The topics of the cluster. Empty except in the metadata shard.
-    pub(crate) topics: Vec<Listed>,
+    pub(crate) topics: Vec<TopicEntry>,
     /// The members of the cluster. Empty except in the metadata shard.
     pub(crate) members: Members,
     /// The last command of each recent cluster client and its result, for deduplication.
-    pub(crate) visitors: Visitors,
+    pub(crate) client_commands: ClientCommands,
     /// The target replica assignment. Empty except in the metadata shard.
     pub(crate) placement: Placement,
 }
 
 /// The last command of each of the 1000 most recently active cluster clients, least recent first.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Visitors(Vec<(NodeId, Answered)>);
+pub(crate) struct ClientCommands(Vec<(NodeId, LastCommand)>);
 
-impl Visitors {
+impl ClientCommands {
     const COUNT_MAX: usize = 1000;
 
     /// Returns the last command of client `id`, unless it has been evicted.
-    pub(crate) fn find(&self, id: NodeId) -> Option<&Answered> {
+    pub(crate) fn find(&self, id: NodeId) -> Option<&LastCommand> {
         self.0.iter().rfind(|(visitor, _)| *visitor == id).map(|(_, answered)| answered)
     }
 
     /// Records the last command of client `id`. If the table is full, evicts the least recently active client.
-    pub(crate) fn note(&mut self, id: NodeId, answered: Answered) {
+    pub(crate) fn record(&mut self, id: NodeId, answered: LastCommand) {
         let known = self.0.iter().rposition(|(visitor, _)| *visitor == id);
         if let Some(at) = known.or_else(|| (self.0.len() >= Self::COUNT_MAX).then_some(0)) {
             self.0.remove(at);
@@ -72,23 +72,23 @@ impl Visitors {
 
 /// The request number and result of a sender's last command, kept so that a retry is not applied twice.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Answered {
+pub(crate) struct LastCommand {
     pub(crate) incarnation: u64,
     pub(crate) number: u64,
-    pub(crate) decided: Decided,
+    pub(crate) decided: ApplyResult,
 }
 
 /// A partition's offset range and encoded producer state in a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Point {
-    pub(crate) place: RawPlace,
+pub(crate) struct PartitionSnapshot {
+    pub(crate) place: RawPartitionKey,
     pub(crate) start: Offset,
     pub(crate) end: Offset,
     pub(crate) producers: Vec<u8>,
 }
 
-impl Point {
-    pub(crate) fn new(place: RawPlace, ReplicaPoint { start, end, producers }: ReplicaPoint) -> Self {
+impl PartitionSnapshot {
+    pub(crate) fn new(place: RawPartitionKey, ReplicaPoint { start, end, producers }: ReplicaPoint) -> Self {
         Self { place, start, end, producers }
     }
 
@@ -100,7 +100,7 @@ impl Point {
 
 /// A topic's name, ID and settings, as stored in a snapshot and sent to cluster clients.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Listed {
+pub(crate) struct TopicEntry {
     pub(crate) name: String,
     pub(crate) id: u128,
     pub(crate) config: Settings,
@@ -131,7 +131,7 @@ pub(crate) struct Member {
     pub(crate) attempt: u64,
 }
 
-impl Checkpoint {
+impl ShardSnapshot {
     /// Returns the index of the last entry included in the snapshot, or 0 if there is none.
     pub(crate) fn index(&self) -> u64 {
         self.applied.map_or(0, |applied| applied.index)
@@ -141,7 +141,7 @@ impl Checkpoint {
     ///
     /// # Errors
     /// [`Error::NotADataDirectory`] if the file is corrupt, [`Error::UnsupportedVersion`], [`Error::Io`].
-    pub(crate) fn read(home: &Home, shard: ShardId) -> Result<Self> {
+    pub(crate) fn read(home: &BrokerContext, shard: ShardId) -> Result<Self> {
         Self::read_in(&*home.fs, &home.dir, shard)
     }
 
@@ -178,7 +178,7 @@ impl Checkpoint {
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::StorageFull`]. The previous snapshot then stays valid.
-    pub(crate) fn write(&self, home: &Home, shard: ShardId) -> Result<()> {
+    pub(crate) fn write(&self, home: &BrokerContext, shard: ShardId) -> Result<()> {
         let codec = |error: postcard::Error| Error::Codec {
             what: format!("the snapshot of shard {shard}"),
             reason: error.to_string(),
@@ -204,11 +204,11 @@ mod tests {
 
     #[test]
     fn least_recently_active_client_is_evicted() {
-        let answered = |number| Answered { incarnation: 0, number, decided: Decided::default() };
-        let mut visitors = Visitors::default();
-        (0..Visitors::COUNT_MAX as u64).for_each(|id| visitors.note(id, answered(1)));
-        visitors.note(0, answered(2));
-        visitors.note(5000, answered(1));
+        let answered = |number| LastCommand { incarnation: 0, number, decided: ApplyResult::default() };
+        let mut visitors = ClientCommands::default();
+        (0..ClientCommands::COUNT_MAX as u64).for_each(|id| visitors.record(id, answered(1)));
+        visitors.record(0, answered(2));
+        visitors.record(5000, answered(1));
         let known = |id| visitors.find(id).map(|answered| answered.number);
         assert_eq!((known(0), known(1), known(2), known(5000)), (Some(2), None, Some(1), Some(1)));
     }
@@ -221,7 +221,7 @@ mod tests {
         home.make_dir(&dir).expect("made");
         let bytes = [&b"HWSHARD\x01"[..], &crc32fast::hash(&body).to_le_bytes(), &body].concat();
         replace_file(&*home.fs, &dir, "new", &path(&home.dir, 1), &bytes).expect("written");
-        assert_eq!(Checkpoint::read(home, 1).expect("read"), Checkpoint { after: 3, ..Checkpoint::default() });
+        assert_eq!(ShardSnapshot::read(home, 1).expect("read"), ShardSnapshot { after: 3, ..ShardSnapshot::default() });
     }
 
     #[test]
@@ -229,10 +229,10 @@ mod tests {
         let broker = Broker::in_memory().expect("opened");
         let home = broker.registry().home();
         home.make_dir(&home.dir.join("cluster")).expect("made");
-        let written = Checkpoint { now: 1_700_000_000_000, after: 3, ..Checkpoint::default() };
+        let written = ShardSnapshot { now: 1_700_000_000_000, after: 3, ..ShardSnapshot::default() };
         written.write(home, 7).expect("written");
-        assert_eq!(Checkpoint::read(home, 7).expect("read"), written);
-        assert_eq!(Checkpoint::read(home, 8).expect("there is none"), Checkpoint::default());
+        assert_eq!(ShardSnapshot::read(home, 7).expect("read"), written);
+        assert_eq!(ShardSnapshot::read(home, 8).expect("there is none"), ShardSnapshot::default());
 
         // F-28.
         let path = path(&home.dir, 7);
@@ -242,7 +242,7 @@ mod tests {
         for at in 0..bytes.len() {
             let file = home.fs.open(&path).expect("opened");
             file.write_at(&[bytes[at] ^ 1], at as u64).expect("written");
-            assert!(Checkpoint::read(home, 7).is_err(), "byte {at}");
+            assert!(ShardSnapshot::read(home, 7).is_err(), "byte {at}");
             file.write_at(&bytes[at..=at], at as u64).expect("written");
         }
     }

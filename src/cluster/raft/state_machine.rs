@@ -19,22 +19,22 @@ use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapsh
 use tokio::sync::{RwLock, RwLockReadGuard};
 
 use crate::broker::partition::Partition;
-use crate::broker::partition::atomic_batch::Parcel;
-use crate::broker::partition::replication::{Change, Place, ReplicaPoint};
+use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::partition::replication::{ControlCommand, PartitionKey, ReplicaPoint};
 use crate::broker::topic::registry::Registry;
-use crate::cluster::raft::applied_index::Progress;
+use crate::cluster::raft::applied_index::AppliedIndex;
 use crate::cluster::raft::catalog::Catalog;
-use crate::cluster::raft::command::{Command, Decided, Item, Origin, Refusal, place};
-use crate::cluster::raft::disk_full::Space;
+use crate::cluster::raft::command::{ApplyError, ApplyResult, Command, Item, RequestId, place};
+use crate::cluster::raft::disk_full::DiskFullRetry;
 use crate::cluster::raft::placement::Placement;
 use crate::cluster::raft::runtime::blocking;
-use crate::cluster::raft::snapshot::{Answered, Checkpoint, Member, Members, Point, Visitors};
+use crate::cluster::raft::snapshot::{ClientCommands, LastCommand, Member, Members, PartitionSnapshot, ShardSnapshot};
 use crate::cluster::raft::{Entry, LogId, Membership, NodeId, ShardId, StorageError, Types};
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::Log;
-use crate::log::writer::Appending;
+use crate::log::writer::EncodedBatch;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
 
@@ -42,29 +42,29 @@ use crate::platform::time::Clock;
 const SUPPLY_PAUSE: Duration = Duration::from_millis(500);
 
 /// A source from which a replica fetches the records that it lacks.
-pub(crate) trait Supplier: Send + Sync {
+pub(crate) trait RecordFetcher: Send + Sync {
     /// Copies records from other replicas until the local partition reaches offset `end`. Returns whether it succeeded.
-    fn supply(&self, partition: Arc<Partition>, place: Place, end: Offset) -> BoxFuture<'_, bool>;
+    fn supply(&self, partition: Arc<Partition>, place: PartitionKey, end: Offset) -> BoxFuture<'_, bool>;
 }
 
 /// The applied state of one shard on this node.
-pub(crate) struct Ledger {
+pub(crate) struct ShardState {
     shard: ShardId,
     registry: Arc<Registry>,
-    places: Arc<Places>,
+    places: Arc<ResumePoints>,
     /// The applied index of this node's metadata shard.
-    listed: Arc<Progress>,
+    metadata_applied: Arc<AppliedIndex>,
     /// The applied index of this shard.
-    applied: Arc<Progress>,
+    applied: Arc<AppliedIndex>,
     /// In the metadata shard, the last entry on which other shards may depend: any entry but an append to a user topic.
-    binding: Progress,
+    binding: AppliedIndex,
     /// The index of the last snapshot that is on disk.
-    noted: Arc<Progress>,
+    snapshot_index: Arc<AppliedIndex>,
     /// Held while a snapshot is written, so that an older snapshot never replaces a newer one.
-    noting: Mutex<()>,
+    snapshot_lock: Mutex<()>,
     /// The state that entries modify. Locked while items are applied.
     state: Mutex<State>,
-    supplier: OnceLock<Weak<dyn Supplier>>,
+    supplier: OnceLock<Weak<dyn RecordFetcher>>,
     /// The member list, in the metadata shard. It has its own lock, so that heartbeats do not wait for an entry to
     /// apply.
     members: Mutex<Members>,
@@ -75,16 +75,16 @@ pub(crate) struct Ledger {
     /// Read-locked while records are written to the partitions, and write-locked to discard them.
     writing: RwLock<()>,
     /// The partitions that may lack records up to the applied index (SM-4). The lock guards only this field.
-    unchecked: Mutex<BTreeSet<Place>>,
-    space: Space,
+    unchecked: Mutex<BTreeSet<PartitionKey>>,
+    space: DiskFullRetry,
 }
 
 /// The shard's clock and the state from which each of its partitions resumes when opened. It is separate from
 /// [`ShardState`]'s lock, because applying an entry may open a partition.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct ResumePoints {
     clock: Clock,
-    points: Mutex<BTreeMap<Place, ReplicaPoint>>,
+    points: Mutex<BTreeMap<PartitionKey, ReplicaPoint>>,
 }
 
 #[derive(Debug)]
@@ -92,17 +92,17 @@ struct State {
     applied: Option<LogId>,
     membership: Membership,
     after: u64,
-    answered: BTreeMap<NodeId, Answered>,
-    visitors: Visitors,
-    open: BTreeMap<Place, Arc<Partition>>,
+    last_commands: BTreeMap<NodeId, LastCommand>,
+    client_commands: ClientCommands,
+    open: BTreeMap<PartitionKey, Arc<Partition>>,
     /// A reusable copy of the batch being appended, because the log writes the base offset into it.
     buffer: Vec<u8>,
     /// The number of partition batches already appended of an atomic batch that is waiting for disk space.
-    parcels_done: usize,
+    batches_done: usize,
 }
 
-impl Places {
-    pub(crate) fn new(checkpoint: &Checkpoint) -> Self {
+impl ResumePoints {
+    pub(crate) fn new(checkpoint: &ShardSnapshot) -> Self {
         let points = checkpoint.partitions.iter().map(|point| (place(point.place), point.replica())).collect();
         Self { clock: Clock::manual(Timestamp(checkpoint.now)), points: Mutex::new(points) }
     }
@@ -113,40 +113,58 @@ impl Places {
     }
 
     /// Returns the state from which a partition resumes, or the empty state for a new partition.
-    pub(crate) fn point(&self, place: Place) -> ReplicaPoint {
+    pub(crate) fn point(&self, place: PartitionKey) -> ReplicaPoint {
         self.points.lock().get(&place).cloned().unwrap_or_default()
     }
 }
 
-impl Ledger {
+impl ShardState {
     /// Restores a shard's state from its last snapshot. `first` is the metadata shard's state, or `None` when opening
     /// the metadata shard itself.
     ///
     /// # Errors
     /// As [`ShardSnapshot::read`].
     pub(crate) fn open(registry: &Arc<Registry>, shard: ShardId, first: Option<&Self>) -> Result<Arc<Self>> {
-        let checkpoint = Checkpoint::read(registry.home(), shard)?;
-        let (places, index) = (Arc::new(Places::new(&checkpoint)), checkpoint.index());
+        let checkpoint = ShardSnapshot::read(registry.home(), shard)?;
+        let (places, index) = (Arc::new(ResumePoints::new(&checkpoint)), checkpoint.index());
         let catalog = match first {
             Some(first) => Arc::clone(&first.catalog),
             None => Arc::new(Catalog::open(registry, &checkpoint)?),
         };
-        let Checkpoint { applied, membership, after, answered, members, visitors, placement, .. } = checkpoint;
+        let ShardSnapshot {
+            applied,
+            membership,
+            after,
+            last_commands: answered,
+            members,
+            client_commands: visitors,
+            placement,
+            ..
+        } = checkpoint;
         let unchecked = Mutex::new(places.points.lock().keys().copied().collect());
-        let (progress, noted) = (Arc::new(Progress::new(index)), Arc::new(Progress::new(index)));
+        let (progress, noted) = (Arc::new(AppliedIndex::new(index)), Arc::new(AppliedIndex::new(index)));
         let (open, buffer) = Default::default();
-        let state = Mutex::new(State { applied, membership, after, answered, visitors, open, buffer, parcels_done: 0 });
+        let state = Mutex::new(State {
+            applied,
+            membership,
+            after,
+            last_commands: answered,
+            client_commands: visitors,
+            open,
+            buffer,
+            batches_done: 0,
+        });
         let members = Mutex::new(members);
         let (registry, listed) = (Arc::clone(registry), Arc::clone(first.map_or(&progress, Self::applied)));
         Ok(Arc::new(Self {
             shard,
             registry,
             places,
-            listed,
+            metadata_applied: listed,
             applied: progress,
-            binding: Progress::new(index),
-            noted,
-            noting: Mutex::default(),
+            binding: AppliedIndex::new(index),
+            snapshot_index: noted,
+            snapshot_lock: Mutex::default(),
             state,
             members,
             catalog,
@@ -154,22 +172,22 @@ impl Ledger {
             writing: RwLock::default(),
             unchecked,
             supplier: OnceLock::new(),
-            space: Space::default(),
+            space: DiskFullRetry::default(),
         }))
     }
 
     /// Returns the disk-full retry loop for this shard's writes.
-    pub(crate) fn space(&self) -> &Space {
+    pub(crate) fn space(&self) -> &DiskFullRetry {
         &self.space
     }
 
     /// Returns the resume points of the shard's partitions.
-    pub(crate) fn places(&self) -> &Arc<Places> {
+    pub(crate) fn places(&self) -> &Arc<ResumePoints> {
         &self.places
     }
 
     /// Returns the shard's applied index.
-    pub(crate) fn applied(&self) -> &Arc<Progress> {
+    pub(crate) fn applied(&self) -> &Arc<AppliedIndex> {
         &self.applied
     }
 
@@ -182,16 +200,16 @@ impl Ledger {
     }
 
     /// Returns the index of the shard's last snapshot on disk.
-    pub(crate) fn noted(&self) -> &Arc<Progress> {
-        &self.noted
+    pub(crate) fn snapshot_index(&self) -> &Arc<AppliedIndex> {
+        &self.snapshot_index
     }
 
     /// Persists a snapshot, unless a newer one is already on disk.
-    fn note(&self, checkpoint: &Checkpoint) -> Result<()> {
-        let _noting = self.noting.lock();
-        if checkpoint.index() >= self.noted.index() {
+    fn save_snapshot(&self, checkpoint: &ShardSnapshot) -> Result<()> {
+        let _noting = self.snapshot_lock.lock();
+        if checkpoint.index() >= self.snapshot_index.index() {
             checkpoint.write(self.registry.home(), self.shard)?;
-            self.noted.advance(checkpoint.index());
+            self.snapshot_index.advance(checkpoint.index());
         }
         Ok(())
     }
@@ -228,15 +246,15 @@ impl Ledger {
     }
 
     /// Applies one committed entry and advances the applied index.
-    async fn apply(&self, entry: Entry) -> Result<Decided> {
+    async fn apply(&self, entry: Entry) -> Result<ApplyResult> {
         if self.shard == 0 && !self.is_only_records(&entry) {
             self.binding.advance(entry.log_id.index);
         }
         let decided = match entry.payload {
-            EntryPayload::Blank => Decided::default(),
+            EntryPayload::Blank => ApplyResult::default(),
             EntryPayload::Membership(membership) => {
                 self.state.lock().membership = Membership::new(Some(entry.log_id), membership);
-                Decided::default()
+                ApplyResult::default()
             }
             EntryPayload::Normal(command) => {
                 if command
@@ -244,13 +262,13 @@ impl Ledger {
                     .iter()
                     .any(|item| matches!(item, Item::Create { .. } | Item::Alter { .. } | Item::Delete { .. }))
                 {
-                    self.catalog.note_coming(entry.log_id.index);
+                    self.catalog.before_apply(entry.log_id.index);
                 }
-                self.decide(command).await?
+                self.apply_command(command).await?
             }
         };
         if self.shard == 0 {
-            self.catalog.note_done(entry.log_id.index);
+            self.catalog.after_apply(entry.log_id.index);
         }
         self.state.lock().applied = Some(entry.log_id);
         self.applied.advance(entry.log_id.index);
@@ -264,9 +282,9 @@ impl Ledger {
         command.items.iter().all(|item| matches!(item, Item::Append { place: at, .. } if is_users(*at)))
     }
 
-    async fn decide(&self, command: Command) -> Result<Decided> {
+    async fn apply_command(&self, command: Command) -> Result<ApplyResult> {
         let Command { origin, at, after, items } = command;
-        if let Some(decided) = self.answered(origin, items.len()) {
+        if let Some(decided) = self.deduplicate(origin, items.len()) {
             return Ok(decided);
         }
         // SM-1.
@@ -282,32 +300,32 @@ impl Ledger {
         while results.len() < items.len() {
             let rest = &items[results.len()..];
             results.append(&mut match rest.iter().all(Item::is_quick) {
-                true => self.space.until_there_in_line(|| self.act_on(rest)).await?,
-                false => self.space.until_there(|| self.act_on(rest)).await?,
+                true => self.space.retry_inline(|| self.apply_items(rest)).await?,
+                false => self.space.retry(|| self.apply_items(rest)).await?,
             });
         }
-        let decided = Decided(results);
-        let answered = Answered { incarnation: origin.incarnation, number: origin.number, decided: decided.clone() };
+        let decided = ApplyResult(results);
+        let answered = LastCommand { incarnation: origin.incarnation, number: origin.number, decided: decided.clone() };
         let mut state = self.state.lock();
         state.after = state.after.max(after);
-        if origin.is_visitor() {
-            state.visitors.note(origin.node, answered);
+        if origin.is_client() {
+            state.client_commands.record(origin.node, answered);
         } else {
-            state.answered.insert(origin.node, answered);
+            state.last_commands.insert(origin.node, answered);
         }
         Ok(decided)
     }
 
     /// Opens a partition and fetches the records that it lacks (SM-4). Returns `false` if no replica could supply them.
-    async fn complete(&self, at: Place) -> Result<bool> {
+    async fn complete(&self, at: PartitionKey) -> Result<bool> {
         if self.state.lock().open.contains_key(&at) {
             return Ok(true);
         }
         let completing = async {
-            let partition = self.space.until_there(|| self.registry.partition(at)).await?;
+            let partition = self.space.retry(|| self.registry.partition(at)).await?;
             let (log, ReplicaPoint { start, end, .. }) = (partition.local_log(), self.places.point(at));
             if start >= end {
-                self.space.until_there(|| partition.skip_to(end)).await?;
+                self.space.retry(|| partition.skip_to(end)).await?;
             } else if log.end() < end {
                 let supplier = self.supplier.get().and_then(Weak::upgrade);
                 let supplier = supplier.ok_or(Error::Closed { what: "the cluster" })?;
@@ -317,12 +335,12 @@ impl Ledger {
             }
             let take_up = || {
                 // Fsync before taking the lock, on which async tasks block.
-                log.sync_here(end)?;
+                log.sync_local(end)?;
                 partition.expect_appends();
                 let mut state = self.state.lock();
-                Ok(state.open.contains_key(&at) || self.take_up(&mut state, at, &partition)?)
+                Ok(state.open.contains_key(&at) || self.resume_partition(&mut state, at, &partition)?)
             };
-            self.space.until_there(take_up).await
+            self.space.retry(take_up).await
         };
         match completing.await.map_err(|error| self.explain(at, error)) {
             // A missing partition is not an error here. Appends to it are rejected when they are applied.
@@ -335,15 +353,15 @@ impl Ledger {
     }
 
     /// Resets a partition to its resume point and marks it open. Returns `false` if it lacks records before that point.
-    fn take_up(&self, state: &mut State, at: Place, partition: &Arc<Partition>) -> Result<bool> {
+    fn resume_partition(&self, state: &mut State, at: PartitionKey, partition: &Arc<Partition>) -> Result<bool> {
         let (log, point) = (partition.local_log(), self.places.point(at));
         if log.end() < point.end {
             state.open.remove(&at);
             self.unchecked.lock().insert(at);
             return Ok(false);
         }
-        log.sync_here(point.end)?;
-        partition.go_back(&point)?;
+        log.sync_local(point.end)?;
+        partition.rewind_to(&point)?;
         state.open.insert(at, Arc::clone(partition));
         self.unchecked.lock().remove(&at);
         Ok(true)
@@ -383,7 +401,7 @@ impl Ledger {
             self.unchecked.lock().insert(at);
         }
         for partition in partitions {
-            match partition.discard().map_err(|error| self.explain(partition.log().place(), error)) {
+            match partition.discard().map_err(|error| self.explain(partition.log().partition_key(), error)) {
                 Err(Error::TopicDeleted { .. }) => {}
                 discarded => discarded?,
             }
@@ -393,7 +411,7 @@ impl Ledger {
 
     /// Maps a partition's error to `TopicDeleted` if its topic no longer exists. The metadata shard may delete a topic
     /// at any time, and errors caused by that are not failures of this node.
-    fn explain(&self, (topic, _): Place, error: Error) -> Error {
+    fn explain(&self, (topic, _): PartitionKey, error: Error) -> Error {
         let is_said = matches!(error, Error::UnknownTopic { .. } | Error::TopicDeleted { .. });
         match is_said || self.registry.home().meta.name_of(topic).is_some() {
             true => error,
@@ -406,7 +424,7 @@ impl Ledger {
     pub(crate) fn forget_deleted(&self) -> bool {
         let mut state = self.state.lock();
         // After a restart, the metadata shard may still have to replay the creation of these topics.
-        if self.shard != 0 && self.listed.index() < state.after {
+        if self.shard != 0 && self.metadata_applied.index() < state.after {
             return false;
         }
         let there = self.registry.ids();
@@ -416,24 +434,24 @@ impl Ledger {
     }
 
     /// Sets the source from which missing records are fetched.
-    pub(crate) fn set_supplier(&self, supplier: Weak<dyn Supplier>) {
+    pub(crate) fn set_supplier(&self, supplier: Weak<dyn RecordFetcher>) {
         let is_first = self.supplier.set(supplier).is_ok();
         assert!(is_first, "the shard's record fetcher was set twice");
     }
 
     /// Returns the result of a duplicate command, or errors if a later command of its sender was applied (SM-2).
     /// Returns `None` for a new command.
-    fn answered(&self, origin: Origin, items: usize) -> Option<Decided> {
+    fn deduplicate(&self, origin: RequestId, items: usize) -> Option<ApplyResult> {
         let state = self.state.lock();
-        let last = match origin.is_visitor() {
-            true => state.visitors.find(origin.node),
-            false => state.answered.get(&origin.node),
+        let last = match origin.is_client() {
+            true => state.client_commands.find(origin.node),
+            false => state.last_commands.get(&origin.node),
         };
         let last = last.filter(|_| !seeded_bug!("cluster_no_dedup"))?;
         match (last.incarnation, last.number).cmp(&(origin.incarnation, origin.number)) {
             Ordering::Less => None,
             Ordering::Equal => Some(last.decided.clone()),
-            Ordering::Greater => Some(Decided((0..items).map(|_| Err(Refusal::Overtaken)).collect())),
+            Ordering::Greater => Some(ApplyResult((0..items).map(|_| Err(ApplyError::Overtaken)).collect())),
         }
     }
 
@@ -441,21 +459,21 @@ impl Ledger {
     ///
     /// # Errors
     /// A local failure, which stops this node's replica (SM-3), or a full disk at the first item.
-    fn act_on(&self, items: &[Item]) -> Result<Vec<Result<u64, Refusal>>> {
+    fn apply_items(&self, items: &[Item]) -> Result<Vec<Result<u64, ApplyError>>> {
         let (mut state, mut results) = (self.state.lock(), Vec::with_capacity(items.len()));
         for item in items {
-            results.push(match self.act(&mut state, item.clone()) {
+            results.push(match self.apply_item(&mut state, item.clone()) {
                 Ok(result) => Ok(result),
                 Err(error) if error.is_full() && !results.is_empty() => break,
-                Err(error) => Err(Refusal::of(error)?),
+                Err(error) => Err(ApplyError::of(error)?),
             });
         }
         Ok(results)
     }
 
-    fn act(&self, state: &mut State, item: Item) -> Result<u64> {
+    fn apply_item(&self, state: &mut State, item: Item) -> Result<u64> {
         if let Some(change) = item.change()? {
-            if let Change::Delete { id, .. } = &change {
+            if let ControlCommand::Delete { id, .. } = &change {
                 state.open.retain(|(topic, _), _| topic != id);
             }
             let explain = |error| item.needs().into_iter().fold(error, |error, at| self.explain(at, error));
@@ -469,18 +487,18 @@ impl Ledger {
                     buffer.clear();
                     buffer.extend_from_slice(&batch);
                     let max_timestamp = Timestamp(max_timestamp);
-                    partition.apply(expected, Appending { bytes: buffer, count, max_timestamp })
+                    partition.apply(expected, EncodedBatch { bytes: buffer, count, max_timestamp })
                 });
                 appended.map_err(|error| self.explain(at, error))
             }
             Item::Atomic { expected, parcels } => self.append_all(state, expected, parcels),
-            Item::Found { members } => Ok(u64::from(self.members.lock().found(members))),
-            Item::Come { node } => Ok(u64::from(self.members.lock().arrive(node))),
-            Item::Enrol { name, address, attempt } => Ok(self.members.lock().enrol(name, address, attempt)),
-            Item::Forget { node } => Ok(u64::from(self.members.lock().all.remove(&node).is_some())),
-            Item::Dismiss { node } => Ok(u64::from(self.members.lock().dismiss(node))),
-            Item::Remain { node, name, address } => {
-                self.members.lock().remain(node, name, address);
+            Item::Bootstrap { members } => Ok(u64::from(self.members.lock().bootstrap(members))),
+            Item::ConfirmJoin { node } => Ok(u64::from(self.members.lock().confirm_join(node))),
+            Item::RegisterNode { name, address, attempt } => Ok(self.members.lock().register(name, address, attempt)),
+            Item::CompleteRemoval { node } => Ok(u64::from(self.members.lock().all.remove(&node).is_some())),
+            Item::BeginRemoval { node } => Ok(u64::from(self.members.lock().begin_removal(node))),
+            Item::ForceSingleMember { node, name, address } => {
+                self.members.lock().force_single_member(node, name, address);
                 self.catalog.adopt_list();
                 self.placement.lock().voters.fill(vec![node]);
                 Ok(node)
@@ -499,23 +517,25 @@ impl Ledger {
     }
 
     /// Appends an atomic batch, or resumes the one that was interrupted by a full disk.
-    fn append_all(&self, state: &mut State, expected: Option<Offset>, parcels: Vec<Parcel>) -> Result<u64> {
-        for Parcel { place: (topic, at), count, max_timestamp, batch } in parcels.into_iter().skip(state.parcels_done) {
-            let expected = expected.filter(|_| state.parcels_done == 0);
-            match self.act(state, Item::Append { place: (topic.0, at), expected, count, max_timestamp, batch }) {
+    fn append_all(&self, state: &mut State, expected: Option<Offset>, parcels: Vec<PartitionBatch>) -> Result<u64> {
+        for PartitionBatch { place: (topic, at), count, max_timestamp, batch } in
+            parcels.into_iter().skip(state.batches_done)
+        {
+            let expected = expected.filter(|_| state.batches_done == 0);
+            match self.apply_item(state, Item::Append { place: (topic.0, at), expected, count, max_timestamp, batch }) {
                 Ok(_) => {}
                 // ATOMIC-2.
                 Err(error) if expected.is_some() => return Err(error),
                 // ATOMIC-3, unless the error is local to this node.
-                Err(error) => drop(Refusal::of(error)?),
+                Err(error) => drop(ApplyError::of(error)?),
             }
-            state.parcels_done += 1;
+            state.batches_done += 1;
         }
-        state.parcels_done = 0;
+        state.batches_done = 0;
         Ok(expected.unwrap_or(0))
     }
 
-    fn partition(&self, state: &mut State, place: Place) -> Result<Arc<Partition>> {
+    fn partition(&self, state: &mut State, place: PartitionKey) -> Result<Arc<Partition>> {
         if let Some(partition) = state.open.get(&place) {
             return Ok(Arc::clone(partition));
         }
@@ -525,29 +545,29 @@ impl Ledger {
     }
 
     /// Captures a snapshot between two entries, with the log offsets that must be fsynced before it is persisted.
-    fn capture(&self) -> (Checkpoint, Vec<(Arc<Log>, Offset)>) {
+    fn capture(&self) -> (ShardSnapshot, Vec<(Arc<Log>, Offset)>) {
         self.forget_deleted();
         let state = self.state.lock();
         let mut points = self.places.points.lock().clone();
         points.extend(state.open.iter().map(|(place, partition)| (*place, partition.point())));
         let dirty = state.open.iter().filter_map(|(at, open)| Some((open.local_log(), points.get(at)?.end))).collect();
-        let checkpoint = Checkpoint {
+        let checkpoint = ShardSnapshot {
             applied: state.applied,
             membership: state.membership.clone(),
             now: self.places.clock.now().0,
             after: state.after.max(self.catalog.horizon().unwrap_or(0)), // PLACE-3
-            partitions: points.into_iter().map(|((id, at), point)| Point::new((id.0, at), point)).collect(),
-            answered: state.answered.clone(),
+            partitions: points.into_iter().map(|((id, at), point)| PartitionSnapshot::new((id.0, at), point)).collect(),
+            last_commands: state.last_commands.clone(),
             topics: if self.shard == 0 { self.catalog.listed() } else { Vec::new() },
             members: self.members(),
-            visitors: state.visitors.clone(),
+            client_commands: state.client_commands.clone(),
             placement: self.placement(),
         };
         (checkpoint, dirty)
     }
 
     /// Installs another node's snapshot. The records that it refers to must already have been fetched.
-    fn install(&self, checkpoint: &Checkpoint) -> Result<()> {
+    fn install(&self, checkpoint: &ShardSnapshot) -> Result<()> {
         let mut state = self.state.lock();
         if self.shard == 0 {
             self.catalog.list_ahead(checkpoint)?;
@@ -557,19 +577,20 @@ impl Ledger {
         for point in &checkpoint.partitions {
             let at = place(point.place);
             self.places.points.lock().insert(at, point.replica());
-            let taken_up = self.registry.partition(at).and_then(|partition| self.take_up(&mut state, at, &partition));
+            let taken_up =
+                self.registry.partition(at).and_then(|partition| self.resume_partition(&mut state, at, &partition));
             match taken_up.map_err(|error| self.explain(at, error)) {
                 // The local metadata shard may be further ahead and have deleted the topic.
                 Ok(_) | Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
-        self.note(checkpoint)?;
+        self.save_snapshot(checkpoint)?;
         state.applied = checkpoint.applied;
         state.membership = checkpoint.membership.clone();
         state.after = checkpoint.after;
-        state.answered = checkpoint.answered.clone();
-        state.visitors = checkpoint.visitors.clone();
+        state.last_commands = checkpoint.last_commands.clone();
+        state.client_commands = checkpoint.client_commands.clone();
         *self.members.lock() = checkpoint.members.clone();
         *self.placement.lock() = checkpoint.placement.clone();
         drop(state);
@@ -580,13 +601,13 @@ impl Ledger {
 
     /// Creates the topics of a metadata snapshot before it is installed, so that their records can be fetched. An
     /// outdated snapshot from a former leader changes nothing.
-    pub(crate) fn list_ahead(&self, checkpoint: &Checkpoint) -> Result<()> {
+    pub(crate) fn list_ahead(&self, checkpoint: &ShardSnapshot) -> Result<()> {
         let state = self.state.lock();
         if self.shard == 0 && state.applied < checkpoint.applied { self.catalog.list_ahead(checkpoint) } else { Ok(()) }
     }
 }
 
-impl fmt::Debug for Ledger {
+impl fmt::Debug for ShardState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Ledger").field("shard", &self.shard).finish_non_exhaustive()
     }
@@ -594,38 +615,38 @@ impl fmt::Debug for Ledger {
 
 impl Members {
     /// Registers the initial members. Returns `false` without any change if the cluster has had members before.
-    fn found(&mut self, members: Vec<(String, String)>) -> bool {
+    fn bootstrap(&mut self, members: Vec<(String, String)>) -> bool {
         let is_first = self.last_id == 0;
         if is_first {
             for (name, address) in members {
-                let node = self.enrol(name, address, 0);
-                self.arrive(node);
+                let node = self.register(name, address, 0);
+                self.confirm_join(node);
             }
         }
         is_first
     }
 
     /// Returns whether `node` once had an ID in this cluster and has been removed.
-    pub(crate) fn has_forgotten(&self, node: NodeId) -> bool {
+    pub(crate) fn was_removed(&self, node: NodeId) -> bool {
         (1..=self.last_id).contains(&node) && !self.all.contains_key(&node) && !self.expected.contains_key(&node)
     }
 
     /// Marks a member as leaving. Returns `false` if it is not a member, or if no other member would remain.
-    fn dismiss(&mut self, node: NodeId) -> bool {
+    fn begin_removal(&mut self, node: NodeId) -> bool {
         let others_stay = self.all.iter().any(|(id, member)| *id != node && !member.is_leaving);
         let member = self.all.get_mut(&node).filter(|_| others_stay);
         member.map(|member| member.is_leaving = true).is_some()
     }
 
     /// Makes `node` the only member, during an unsafe recovery.
-    fn remain(&mut self, node: NodeId, name: String, address: String) {
+    fn force_single_member(&mut self, node: NodeId, name: String, address: String) {
         self.last_id = self.last_id.max(node);
         self.all = BTreeMap::from([(node, Member { name, address, clients: None, is_leaving: false, attempt: 0 })]);
         self.expected.clear();
     }
 
     /// Makes a registered node a member. Returns whether the node is now a member.
-    fn arrive(&mut self, node: NodeId) -> bool {
+    fn confirm_join(&mut self, node: NodeId) -> bool {
         if let Some(member) = self.expected.remove(&node) {
             // A new node replaces any member with the same name: it may be the same machine with an empty disk.
             self.all.values_mut().filter(|other| other.name == member.name).for_each(|other| other.is_leaving = true);
@@ -636,7 +657,7 @@ impl Members {
     }
 
     /// Registers a joining node and returns its new ID. A retry with the same `attempt` returns the same ID.
-    fn enrol(&mut self, name: String, address: String, attempt: u64) -> u64 {
+    fn register(&mut self, name: String, address: String, attempt: u64) -> u64 {
         let is_it = |member: &Member| attempt != 0 && member.attempt == attempt && member.name == name;
         if let Some((id, _)) = self.all.iter().chain(&self.expected).find(|(_, member)| is_it(member)) {
             return *id;
@@ -649,9 +670,9 @@ impl Members {
 
 /// The adapter that implements openraft's state machine interface for a shard's state.
 #[derive(Debug)]
-pub(crate) struct Machine(pub(crate) Arc<Ledger>);
+pub(crate) struct StateMachine(pub(crate) Arc<ShardState>);
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<Types> for StateMachine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
@@ -659,7 +680,7 @@ impl RaftStateMachine<Types> for Machine {
         Ok((state.applied, state.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Decided>, StorageError>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResult>, StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -672,7 +693,7 @@ impl RaftStateMachine<Types> for Machine {
                 // starts with an entry of its own, so it serves no client before this wait is over.
                 let before = self.0.state.lock().after;
                 let after = if let EntryPayload::Normal(command) = &entry.payload { command.after } else { 0 };
-                self.0.listed.until(after.max(before)).await;
+                self.0.metadata_applied.until(after.max(before)).await;
             }
             let id = entry.log_id;
             let applied = self.0.apply(entry).await;
@@ -689,21 +710,21 @@ impl RaftStateMachine<Types> for Machine {
         Builder { ledger: Arc::clone(&self.0), checkpoint, dirty }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Checkpoint>, StorageError> {
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<ShardSnapshot>, StorageError> {
         Ok(Box::default())
     }
 
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta<u64, openraft::BasicNode>,
-        snapshot: Box<Checkpoint>,
+        snapshot: Box<ShardSnapshot>,
     ) -> Result<(), StorageError> {
-        let installed = self.0.space.until_there(|| self.0.install(&snapshot)).await;
+        let installed = self.0.space.retry(|| self.0.install(&snapshot)).await;
         installed.map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), AnyError::new(&error)).into())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
-        let read = blocking(|| Checkpoint::read(self.0.registry.home(), self.0.shard));
+        let read = blocking(|| ShardSnapshot::read(self.0.registry.home(), self.0.shard));
         let checkpoint = read.map_err(|error| StorageIOError::read_snapshot(None, AnyError::new(&error)))?;
         Ok(checkpoint.applied.is_some().then(|| snapshot(checkpoint)))
     }
@@ -712,8 +733,8 @@ impl RaftStateMachine<Types> for Machine {
 /// A captured snapshot that still has to be persisted, after its partition logs are fsynced.
 #[derive(Debug)]
 pub(crate) struct Builder {
-    ledger: Arc<Ledger>,
-    checkpoint: Checkpoint,
+    ledger: Arc<ShardState>,
+    checkpoint: ShardSnapshot,
     dirty: Vec<(Arc<Log>, Offset)>,
 }
 
@@ -721,24 +742,24 @@ impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
         let build = || {
             for (log, end) in &self.dirty {
-                match log.sync_here(*end).map_err(|error| self.ledger.explain(log.place(), error)) {
+                match log.sync_local(*end).map_err(|error| self.ledger.explain(log.partition_key(), error)) {
                     Err(Error::TopicDeleted { .. }) => {}
                     synced => synced?,
                 }
             }
             if seeded_bug!("cluster_purged_before_checkpoint") {
-                self.ledger.noted.advance(self.checkpoint.index());
+                self.ledger.snapshot_index.advance(self.checkpoint.index());
                 return Ok(());
             }
-            self.ledger.note(&self.checkpoint)
+            self.ledger.save_snapshot(&self.checkpoint)
         };
-        let built = self.ledger.space.until_there(build).await;
+        let built = self.ledger.space.retry(build).await;
         built.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
         Ok(snapshot(self.checkpoint.clone()))
     }
 }
 
-pub(crate) fn snapshot(checkpoint: Checkpoint) -> Snapshot<Types> {
+pub(crate) fn snapshot(checkpoint: ShardSnapshot) -> Snapshot<Types> {
     let (last_log_id, last_membership) = (checkpoint.applied, checkpoint.membership.clone());
     let snapshot_id = last_log_id.map_or_else(String::new, |id| format!("{}-{}", id.leader_id, id.index));
     Snapshot { meta: SnapshotMeta { last_log_id, last_membership, snapshot_id }, snapshot: Box::new(checkpoint) }

@@ -16,10 +16,10 @@ use proptest::prelude::*;
 
 use crate::broker::Broker;
 use crate::broker::topic::context::{CLUSTER, IDENTITY};
-use crate::cluster::raft::command::{Command, Item, Origin};
+use crate::cluster::raft::command::{Command, Item, RequestId};
 use crate::cluster::raft::log_store::ShardLog;
-use crate::cluster::raft::snapshot::Checkpoint;
-use crate::cluster::raft::state_machine::{Ledger, Machine};
+use crate::cluster::raft::snapshot::ShardSnapshot;
+use crate::cluster::raft::state_machine::{ShardState, StateMachine};
 use crate::cluster::raft::wal::{Extent, Wal};
 use crate::cluster::raft::{Entry, LogId, ShardId, StorageError, Types, Vote};
 use crate::platform::fs::Simulated;
@@ -46,12 +46,12 @@ fn wal(broker: &Broker, is_new: bool) -> Wal {
 
 struct Stores;
 
-impl StoreBuilder<Types, ShardLog, Machine, Broker> for Stores {
-    async fn build(&self) -> Result<(Broker, ShardLog, Machine), StorageError> {
+impl StoreBuilder<Types, ShardLog, StateMachine, Broker> for Stores {
+    async fn build(&self) -> Result<(Broker, ShardLog, StateMachine), StorageError> {
         let broker = broker(&Simulated::memory());
-        let log = ShardLog { wal: wal(&broker, true).into(), shard: 0, node: 1, noted: None };
-        let ledger = Ledger::open(broker.registry(), 0, None).expect("the ledger opens");
-        Ok((broker, log, Machine(ledger)))
+        let log = ShardLog { wal: wal(&broker, true).into(), shard: 0, node: 1, snapshot_index: None };
+        let ledger = ShardState::open(broker.registry(), 0, None).expect("the ledger opens");
+        Ok((broker, log, StateMachine(ledger)))
     }
 }
 
@@ -64,12 +64,12 @@ fn storage_passes_openraft_suite() {
 #[test]
 fn shard_resumes_only_after_metadata_reaches_snapshot_dependency() {
     let broker = broker(&Simulated::memory());
-    let first = Ledger::open(broker.registry(), 0, None).expect("the ledger opens");
+    let first = ShardState::open(broker.registry(), 0, None).expect("the ledger opens");
     first.applied().advance(4);
     let home = broker.registry().home();
     home.make_dir(&home.dir.join("cluster")).expect("made");
-    Checkpoint { after: 5, ..Checkpoint::default() }.write(home, 1).expect("written");
-    let mut machine = Machine(Ledger::open(broker.registry(), 1, Some(&first)).expect("the ledger opens"));
+    ShardSnapshot { after: 5, ..ShardSnapshot::default() }.write(home, 1).expect("written");
+    let mut machine = StateMachine(ShardState::open(broker.registry(), 1, Some(&first)).expect("the ledger opens"));
     let mut applying = pin!(machine.apply([Entry { log_id: log_id(1, 1, 1), payload: EntryPayload::Blank }]));
     let mut context = Context::from_waker(Waker::noop());
     assert!(applying.as_mut().poll(&mut context).is_pending());
@@ -136,7 +136,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 fn entry(number: u64, index: u64, bytes: usize) -> Entry {
-    let origin = Origin { node: 1, incarnation: 1, number };
+    let origin = RequestId { node: 1, incarnation: 1, number };
     let (place, batch) = ((7, 0), Bytes::from(vec![number as u8; bytes]));
     let items = vec![Item::Append { place, expected: None, count: 1, max_timestamp: 0, batch }];
     let command = Command { origin, at: 0, after: 0, items };

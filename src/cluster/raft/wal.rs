@@ -16,8 +16,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::BatchBuilder;
-use crate::broker::topic::context::Home;
-use crate::cluster::raft::disk_full::Space;
+use crate::broker::topic::context::BrokerContext;
+use crate::cluster::raft::disk_full::DiskFullRetry;
 use crate::cluster::raft::runtime::{blocking, simulated_sync_time};
 use crate::cluster::raft::{Entry, LogId, ShardId, Vote};
 use crate::common::config::TopicConfig;
@@ -25,7 +25,7 @@ use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::{Offset, Timestamp, TopicId, TopicName, TopicPartition};
 use crate::log::config::Settings;
-use crate::log::writer::{Appending, LogWriter};
+use crate::log::writer::{EncodedBatch, LogWriter};
 use crate::log::{Cursor, Log, LogSpec};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::worker::Worker;
@@ -42,7 +42,7 @@ const RECENT_BYTES: usize = 8 << 20;
 
 /// One change to a shard's Raft log or vote.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Note {
+pub(crate) enum WalRecord {
     Entry(Entry),
     Vote(Vote),
     /// Truncates the entries from this index on.
@@ -53,7 +53,7 @@ pub(crate) enum Note {
     Moved(Entry),
 }
 
-impl Note {
+impl WalRecord {
     /// Returns whether an election needs this record: a vote, a leader's first entry, or a truncation.
     fn is_for_election(&self) -> bool {
         matches!(self, Self::Vote(_) | Self::Cut(_) | Self::Entry(Entry { payload: openraft::EntryPayload::Blank, .. }))
@@ -66,7 +66,7 @@ pub(crate) struct Wal {
     log: Arc<Log>,
     /// The writer and the in-memory index. Locked during an append, but not during an fsync.
     state: Mutex<State>,
-    space: Space,
+    space: DiskFullRetry,
     syncer: Syncer,
 }
 
@@ -93,14 +93,14 @@ struct Shard {
     vote: Option<Vote>,
     purged: Option<LogId>,
     /// The entries that are not purged, with consecutive indexes.
-    entries: VecDeque<Kept>,
+    entries: VecDeque<IndexedEntry>,
     /// The total size of the newest entries, whose payloads are cached. `recent` is their number.
     recent_bytes: usize,
     recent: usize,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct IndexedEntry {
     id: LogId,
     /// The entry's offset in the WAL.
     at: Offset,
@@ -120,7 +120,7 @@ impl Wal {
     ///
     /// # Errors
     /// As [`Log::open`]. Also [`Error::Damaged`] for records of a newer release.
-    pub(crate) fn open(home: &Home, is_new: bool, segment_bytes: u64) -> Result<Self> {
+    pub(crate) fn open(home: &BrokerContext, is_new: bool, segment_bytes: u64) -> Result<Self> {
         let dir = home.dir.join("cluster").join("log");
         home.make_dir(&dir)?;
         let partition = TopicPartition { topic: TopicName::new(NAME)?, partition: 0 };
@@ -132,7 +132,7 @@ impl Wal {
             quarantine: Arc::new(Quarantine::new(home.dir.join("quarantine"), partition.clone())),
             partition,
             owner: Owner { topic: TopicId(0), partition: 0 },
-            on_damage: crate::common::config::OnDamage::Refuse,
+            on_damage: crate::common::config::OnCorruption::Refuse,
             min_free: home.min_free,
             budget: Arc::clone(home.housekeeper.budget()),
             alerts: Arc::clone(&home.alerts),
@@ -152,11 +152,11 @@ impl Wal {
             true => Syncer::Thread(Worker::new("headwater-wal", sync)),
             false => Syncer::Tasks { delay: Mutex::default() },
         };
-        Ok(Self { log, state, space: Space::default(), syncer })
+        Ok(Self { log, state, space: DiskFullRetry::default(), syncer })
     }
 
     /// Returns the disk-full retry loop for writes to the WAL.
-    pub(crate) fn space(&self) -> &Space {
+    pub(crate) fn space(&self) -> &DiskFullRetry {
         &self.space
     }
 
@@ -166,12 +166,12 @@ impl Wal {
     /// [`Error::StorageFull`], [`Error::Io`], [`Error::Fenced`]. Except after a full disk, the replica must then stop,
     /// because it is unknown which entries the log contains.
     pub(crate) fn append(&self, shard: ShardId, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
-        self.note(shard, entries.into_iter().map(Note::Entry))
+        self.append_and_sync(shard, entries.into_iter().map(WalRecord::Entry))
     }
 
     /// Appends entries to a shard's log and starts their fsync in the background.
     pub(crate) fn submit(&self, shard: ShardId, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
-        let end = self.state.lock().append(entries.into_iter().map(|entry| (shard, Note::Entry(entry))))?;
+        let end = self.state.lock().append(entries.into_iter().map(|entry| (shard, WalRecord::Entry(entry))))?;
         match &self.syncer {
             Syncer::Thread(worker) => worker.submit(end).or_else(|end| self.log.sync_to(end)),
             Syncer::Tasks { delay } => {
@@ -204,7 +204,7 @@ impl Wal {
 
     /// Returns the error that has made the WAL reject writes, if any.
     pub(crate) fn failure(&self) -> Option<Error> {
-        self.log.fence().map(|fence| fence.error(self.log.partition()))
+        self.log.failure().map(|fence| fence.error(self.log.partition()))
     }
 
     /// Persists a shard's vote and fsyncs it.
@@ -213,18 +213,18 @@ impl Wal {
             self.state.lock().shards.entry(shard).or_default().vote = Some(vote);
             return Ok(());
         }
-        self.note(shard, [Note::Vote(vote)])
+        self.append_and_sync(shard, [WalRecord::Vote(vote)])
     }
 
     /// Durably truncates a shard's entries from `index` on.
     pub(crate) fn cut(&self, shard: ShardId, index: u64) -> Result<()> {
-        self.note(shard, [Note::Cut(index)])
+        self.append_and_sync(shard, [WalRecord::Cut(index)])
     }
 
     /// Durably purges a shard's applied entries up to `last`, and deletes the segments that are no longer needed.
     pub(crate) fn purge(&self, shard: ShardId, last: LogId) -> Result<()> {
-        self.note(shard, [Note::Purged(last)])?;
-        self.let_go()
+        self.append_and_sync(shard, [WalRecord::Purged(last)])?;
+        self.delete_old_segments()
     }
 
     /// Rewrites a shard's entries at the end of the WAL. A node that has left a shard never learns whether its last
@@ -234,13 +234,13 @@ impl Wal {
         let end = {
             let mut state = self.state.lock();
             entries.retain(|entry| state.shards[&shard].entries.iter().any(|kept| kept.id == entry.log_id));
-            state.append(entries.into_iter().map(|entry| (shard, Note::Moved(entry))))?
+            state.append(entries.into_iter().map(|entry| (shard, WalRecord::Moved(entry))))?
         };
         self.log.sync_to(end)?;
-        self.let_go()
+        self.delete_old_segments()
     }
 
-    fn note(&self, shard: ShardId, notes: impl IntoIterator<Item = Note>) -> Result<()> {
+    fn append_and_sync(&self, shard: ShardId, notes: impl IntoIterator<Item = WalRecord>) -> Result<()> {
         let end = self.state.lock().append(notes.into_iter().map(|note| (shard, note)))?;
         self.log.sync_to(end) // WAL-1
     }
@@ -263,7 +263,7 @@ impl Wal {
     }
 
     /// Returns the index of a shard's last entry that is no longer cached in memory, or 0 if all are cached.
-    pub(crate) fn last_old(&self, shard: ShardId) -> u64 {
+    pub(crate) fn last_uncached(&self, shard: ShardId) -> u64 {
         let state = self.state.lock();
         state
             .shards
@@ -321,8 +321,8 @@ impl Wal {
             && let Some(record) = fetched.batch()?.records_from(at).next()
         {
             let record = record.map_err(|error| self.log.unreadable(&fetched, error))?;
-            return match postcard::from_bytes::<(ShardId, Note)>(record.value.unwrap_or_default()) {
-                Ok((of, Note::Entry(entry) | Note::Moved(entry))) if of == shard => Ok(entry),
+            return match postcard::from_bytes::<(ShardId, WalRecord)>(record.value.unwrap_or_default()) {
+                Ok((of, WalRecord::Entry(entry) | WalRecord::Moved(entry))) if of == shard => Ok(entry),
                 _ => Err(self.log.malformed(&fetched, "expected an entry of the Raft log")),
             };
         }
@@ -345,7 +345,7 @@ impl Wal {
     }
 
     /// Deletes the oldest segments that contain no live entries.
-    fn let_go(&self) -> Result<()> {
+    fn delete_old_segments(&self) -> Result<()> {
         let (oldest, end) = {
             let mut state = self.state.lock();
             let oldest = state.shards.values().filter_map(Shard::oldest).min();
@@ -354,7 +354,8 @@ impl Wal {
                 return Ok(());
             }
             // WAL-3: votes and purge marks are small, so rewrite all of them.
-            let heads: Vec<(ShardId, Note)> = state.shards.iter().flat_map(|(id, shard)| shard.head(*id)).collect();
+            let heads: Vec<(ShardId, WalRecord)> =
+                state.shards.iter().flat_map(|(id, shard)| shard.head(*id)).collect();
             (oldest, state.append(heads)?)
         };
         self.log.sync_to(end)?;
@@ -370,7 +371,7 @@ impl Wal {
 
 impl State {
     /// Appends records and applies them to the in-memory index. Returns the WAL offset after the last one.
-    fn append(&mut self, notes: impl IntoIterator<Item = (ShardId, Note)>) -> Result<Offset> {
+    fn append(&mut self, notes: impl IntoIterator<Item = (ShardId, WalRecord)>) -> Result<Offset> {
         let mut waiting = Vec::new();
         // A failed append may have left records in the builder.
         self.batch.clear();
@@ -391,19 +392,19 @@ impl State {
         Ok(end)
     }
 
-    fn write(&mut self, waiting: &mut Vec<(ShardId, Note)>) -> Result<Offset> {
+    fn write(&mut self, waiting: &mut Vec<(ShardId, WalRecord)>) -> Result<Offset> {
         let (count, max_timestamp) = (self.batch.count(), self.batch.max_timestamp());
         let bytes = self.batch.seal();
-        let mut appended = self.writer.append(Appending { bytes, count, max_timestamp });
+        let mut appended = self.writer.append(EncodedBatch { bytes, count, max_timestamp });
         // Let election records exceed the disk limits: without a leader, nothing can be read or deleted to free space.
         if appended.as_ref().is_err_and(Error::is_full) && waiting.iter().all(|(_, note)| note.is_for_election()) {
             self.writer.allocate_beyond_limits();
-            appended = self.writer.append(Appending { bytes, count, max_timestamp });
+            appended = self.writer.append(EncodedBatch { bytes, count, max_timestamp });
         }
         self.batch.clear();
         let base = appended?;
         for (at, (shard, note)) in (base..).zip(waiting.drain(..)) {
-            self.shards.entry(shard).or_default().take(at, note);
+            self.shards.entry(shard).or_default().apply(at, note);
         }
         Ok(base + u64::from(count))
     }
@@ -411,27 +412,27 @@ impl State {
 
 impl Shard {
     /// Updates the index with the record at WAL offset `at`.
-    fn take(&mut self, at: Offset, note: Note) {
+    fn apply(&mut self, at: Offset, note: WalRecord) {
         match note {
-            Note::Vote(vote) => self.vote = Some(vote),
-            Note::Entry(entry) => {
+            WalRecord::Vote(vote) => self.vote = Some(vote),
+            WalRecord::Entry(entry) => {
                 let id = entry.log_id;
                 // The entry exists already if a later one hit a full disk and the whole append was retried.
                 self.cut(id.index);
                 self.recent_bytes += weight(&entry);
                 self.recent += 1;
-                self.entries.push_back(Kept { id, at, entry: Some(entry) });
-                self.forget_some();
+                self.entries.push_back(IndexedEntry { id, at, entry: Some(entry) });
+                self.trim_cache();
             }
-            Note::Moved(Entry { log_id: id, .. }) => {
+            WalRecord::Moved(Entry { log_id: id, .. }) => {
                 match self.entries.binary_search_by_key(&id.index, |kept| kept.id.index) {
                     Ok(known) => self.entries[known].at = at,
                     // The original copy was in a segment that has been deleted.
-                    Err(gap) => self.entries.insert(gap, Kept { id, at, entry: None }),
+                    Err(gap) => self.entries.insert(gap, IndexedEntry { id, at, entry: None }),
                 }
             }
-            Note::Cut(index) => self.cut(index),
-            Note::Purged(last) => {
+            WalRecord::Cut(index) => self.cut(index),
+            WalRecord::Purged(last) => {
                 self.purged = self.purged.max(Some(last));
                 while self.entries.front().is_some_and(|first| first.id.index <= last.index) {
                     let first = self.entries.pop_front();
@@ -461,7 +462,7 @@ impl Shard {
     }
 
     /// Evicts the oldest cached payloads until the cache is within `RECENT_BYTES`.
-    fn forget_some(&mut self) {
+    fn trim_cache(&mut self) {
         while self.recent_bytes > RECENT_BYTES && self.recent > 1 {
             let oldest = self.entries.len() - self.recent;
             let entry = self.entries[oldest].entry.take();
@@ -470,16 +471,16 @@ impl Shard {
         }
     }
 
-    fn forgotten(&mut self, kept: Option<Kept>) {
-        if let Some(Kept { entry: Some(entry), .. }) = kept {
+    fn forgotten(&mut self, kept: Option<IndexedEntry>) {
+        if let Some(IndexedEntry { entry: Some(entry), .. }) = kept {
             self.recent -= 1;
             self.recent_bytes -= weight(&entry);
         }
     }
 
     /// Returns the records that restate this shard's vote and purge mark.
-    fn head(&self, id: ShardId) -> impl Iterator<Item = (ShardId, Note)> + use<> {
-        let notes = [self.vote.map(Note::Vote), self.purged.map(Note::Purged)];
+    fn head(&self, id: ShardId) -> impl Iterator<Item = (ShardId, WalRecord)> + use<> {
+        let notes = [self.vote.map(WalRecord::Vote), self.purged.map(WalRecord::Purged)];
         notes.into_iter().flatten().map(move |note| (id, note))
     }
 }
@@ -500,9 +501,9 @@ fn read(log: &Arc<Log>) -> Result<BTreeMap<ShardId, Shard>> {
     while let Some(fetched) = cursor.next(log.end())? {
         for record in fetched.batch()?.records_from(log.start()) {
             let record = record.map_err(|error| log.unreadable(&fetched, error))?;
-            let (shard, note) = postcard::from_bytes::<(ShardId, Note)>(record.value.unwrap_or_default())
+            let (shard, note) = postcard::from_bytes::<(ShardId, WalRecord)>(record.value.unwrap_or_default())
                 .map_err(|_| log.malformed(&fetched, "the Raft log has a record that this release cannot decode"))?;
-            shards.entry(shard).or_default().take(record.offset, note);
+            shards.entry(shard).or_default().apply(record.offset, note);
         }
     }
     Ok(shards)
@@ -514,7 +515,7 @@ mod tests {
 
     use super::*;
     use crate::broker::Broker;
-    use crate::cluster::raft::command::{Command, Item, Origin};
+    use crate::cluster::raft::command::{Command, Item, RequestId};
 
     fn id(index: u64) -> LogId {
         LogId::new(CommittedLeaderId::new(3, 2), index)
@@ -546,7 +547,7 @@ mod tests {
         let entry = |index: u64| {
             let batch = vec![index as u8; RECENT_BYTES / 4].into();
             let items = vec![Item::Append { place: (7, 0), expected: None, count: 1, max_timestamp: 0, batch }];
-            let origin = Origin { node: 1, incarnation: 1, number: index };
+            let origin = RequestId { node: 1, incarnation: 1, number: index };
             Entry { log_id: id(index), payload: EntryPayload::Normal(Command { origin, at: 0, after: 0, items }) }
         };
         let entries: Vec<Entry> = (0..6).map(entry).collect();
@@ -560,11 +561,11 @@ mod tests {
         // F-29.
         let noted = |note| postcard::to_allocvec(&(1 as ShardId, note)).expect("in memory");
         assert_eq!(
-            noted(Note::Entry(Entry { log_id: id(200), payload: EntryPayload::Blank })),
+            noted(WalRecord::Entry(Entry { log_id: id(200), payload: EntryPayload::Blank })),
             [1, 0, 3, 2, 200, 1, 0]
         );
-        assert_eq!(noted(Note::Vote(Vote::new(3, 2))), [1, 1, 3, 2, 0]);
-        assert_eq!(noted(Note::Cut(4)), [1, 2, 4]);
-        assert_eq!(noted(Note::Purged(id(5))), [1, 3, 3, 2, 5]);
+        assert_eq!(noted(WalRecord::Vote(Vote::new(3, 2))), [1, 1, 3, 2, 0]);
+        assert_eq!(noted(WalRecord::Cut(4)), [1, 2, 4]);
+        assert_eq!(noted(WalRecord::Purged(id(5))), [1, 3, 3, 2, 5]);
     }
 }

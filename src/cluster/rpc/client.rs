@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::task::AbortHandle;
 
-use crate::cluster::rpc::connection::{CallError, Link};
+use crate::cluster::rpc::connection::{CallError, RpcConnection};
 use crate::cluster::rpc::handshake::Hello;
 use crate::cluster::rpc::security::PeerSecurity;
 use crate::cluster::rpc::transport::Net;
@@ -20,12 +20,12 @@ pub(crate) enum Lane {
     /// Requests or responses that may be large.
     Bulk = 1,
     /// Long polls, which the server holds until it has something to report.
-    News = 2,
+    LongPoll = 2,
 }
 
 /// An RPC client with a pool of connections to other nodes. Clones share the pool, which closes with the last clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Peers(Arc<Shared>);
+pub(crate) struct RpcClient(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -39,29 +39,29 @@ struct Shared {
 struct State {
     hello: Hello,
     /// The connections of each lane, by address. A closed connection stays until it is replaced.
-    links: [BTreeMap<String, Held>; 3],
+    links: [BTreeMap<String, PooledConnection>; 3],
 }
 
 #[derive(Debug)]
-struct Held {
-    link: Arc<Link>,
+struct PooledConnection {
+    link: Arc<RpcConnection>,
     task: AbortHandle,
 }
 
-impl Held {
+impl PooledConnection {
     /// Returns whether the connection is closed. Also checks the task, because a panic does not mark the connection.
     fn has_ended(&self) -> bool {
         self.link.has_ended() || self.task.is_finished()
     }
 }
 
-impl Drop for Held {
+impl Drop for PooledConnection {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Peers {
+impl RpcClient {
     /// Creates a client with no open connections.
     pub(crate) fn new(net: Arc<dyn Net>, hello: Hello, security: PeerSecurity) -> Self {
         let state = Mutex::new(State { hello, links: Default::default() });
@@ -75,7 +75,7 @@ impl Peers {
     }
 
     /// Closes all connections. Calls in flight on them time out.
-    pub(crate) fn hang_up(&self) {
+    pub(crate) fn disconnect(&self) {
         self.0.state.lock().links = Default::default();
     }
 
@@ -96,7 +96,7 @@ impl Peers {
         link.call(request, timeout).await
     }
 
-    fn link(&self, address: &str, lane: Lane) -> Arc<Link> {
+    fn link(&self, address: &str, lane: Lane) -> Arc<RpcConnection> {
         let Shared { net, security, state } = &*self.0;
         let mut state = state.lock();
         let hello = state.hello;
@@ -105,10 +105,10 @@ impl Peers {
             return Arc::clone(&held.link);
         }
         links.retain(|_, held| !held.has_ended());
-        let (link, outbox) = Link::new(address);
+        let (link, outbox) = RpcConnection::new(address);
         let (runs, net, security) = (Arc::clone(&link), Arc::clone(net), security.clone());
         let task = tokio::spawn(async move { runs.run(net, security, hello, outbox).await }).abort_handle();
-        links.insert(address.into(), Held { link: Arc::clone(&link), task });
+        links.insert(address.into(), PooledConnection { link: Arc::clone(&link), task });
         link
     }
 }

@@ -11,8 +11,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
-use crate::cluster::rpc::frame::{self, FRAME_BYTES_MAX, Frame, FrameReader, Kind, Parcel};
-use crate::cluster::rpc::handshake::{Hello, Refusal, introduce};
+use crate::cluster::rpc::frame::{self, FRAME_BYTES_MAX, Frame, FrameReader, Kind, QueuedFrame};
+use crate::cluster::rpc::handshake::{HandshakeError, Hello, client_handshake};
 use crate::cluster::rpc::security::PeerSecurity;
 use crate::cluster::rpc::transport::{Net, Stream};
 use crate::net::task::first;
@@ -38,9 +38,9 @@ pub(crate) struct CallError {
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error("timed out after {0:?}")]
-    Late(Duration),
+    Timeout(Duration),
     #[error(transparent)]
-    Refused(Refusal),
+    Refused(HandshakeError),
     #[error("{0}")]
     Broken(Arc<io::Error>),
     #[error("the request handler panicked on the remote node")]
@@ -60,9 +60,9 @@ impl From<io::Error> for Failure {
 
 /// An outgoing connection to one node. It accepts calls while it is still connecting.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct RpcConnection {
     address: String,
-    outbox: UnboundedSender<Parcel>,
+    outbox: UnboundedSender<QueuedFrame>,
     /// The byte budget for requests queued for writing. Closed when the connection ends.
     room: Arc<Semaphore>,
     /// The calls in flight. No code waits or takes another lock while holding this one.
@@ -84,9 +84,9 @@ struct Waiting {
     was_sent: bool,
 }
 
-impl Link {
+impl RpcConnection {
     /// Creates a connection that is not started yet. Pass the returned receiver to [`run`](Self::run).
-    pub(super) fn new(address: &str) -> (Arc<Self>, UnboundedReceiver<Parcel>) {
+    pub(super) fn new(address: &str) -> (Arc<Self>, UnboundedReceiver<QueuedFrame>) {
         let (outbox, parcels) = unbounded_channel();
         let room = Arc::new(Semaphore::new(WAITING_BYTES_MAX));
         (Arc::new(Self { address: address.into(), outbox, room, state: Mutex::default() }), parcels)
@@ -101,10 +101,10 @@ impl Link {
         if request.len() > FRAME_BYTES_MAX {
             return Err(self.error(false, Failure::TooLong { bytes: request.len() }));
         }
-        let question = Question::new(self);
+        let question = PendingCall::new(self);
         match timeout(patience, question.ask(request)).await {
             Ok(answer) => answer,
-            Err(_) => Err(self.error(question.withdraw(), Failure::Late(patience))),
+            Err(_) => Err(self.error(question.cancel(), Failure::Timeout(patience))),
         }
     }
 
@@ -114,9 +114,9 @@ impl Link {
         net: Arc<dyn Net>,
         security: PeerSecurity,
         hello: Hello,
-        outbox: UnboundedReceiver<Parcel>,
+        outbox: UnboundedReceiver<QueuedFrame>,
     ) {
-        let Err(failure) = self.converse(&*net, &security, hello, outbox).await;
+        let Err(failure) = self.drive(&*net, &security, hello, outbox).await;
         self.room.close();
         let waiting = {
             let mut state = self.state.lock();
@@ -129,17 +129,17 @@ impl Link {
         }
     }
 
-    async fn converse(
+    async fn drive(
         &self,
         net: &dyn Net,
         security: &PeerSecurity,
         hello: Hello,
-        outbox: UnboundedReceiver<Parcel>,
+        outbox: UnboundedReceiver<QueuedFrame>,
     ) -> Result<Infallible, Failure> {
         let connecting = async {
             let stream = net.connect(&self.address).await?;
             let mut stream = security.connect(stream, &self.address).await?;
-            introduce(&mut *stream, hello).await?.map_err(Failure::Refused)?;
+            client_handshake(&mut *stream, hello).await?.map_err(Failure::Refused)?;
             Ok::<_, Failure>(stream)
         };
         let late = || io::Error::new(io::ErrorKind::TimedOut, format!("could not connect within {CONNECT_MAX:?}"));
@@ -156,7 +156,7 @@ impl Link {
             let Frame { kind, correlation, body } = frames.next().await?;
             let answer = match kind {
                 Kind::Alive => continue,
-                Kind::Answer => Ok(body),
+                Kind::Response => Ok(body),
                 Kind::Failed => Err(self.error(true, Failure::Panicked)),
                 Kind::Request | Kind::Cancel => {
                     return Err(io::Error::new(io::ErrorKind::InvalidData, "the server sent a client-only frame"));
@@ -185,13 +185,13 @@ impl Link {
 }
 
 /// A call that is waiting for queue capacity or for its response. Dropping it cancels the request.
-struct Question<'a> {
-    link: &'a Link,
+struct PendingCall<'a> {
+    link: &'a RpcConnection,
     correlation: u64,
 }
 
-impl<'a> Question<'a> {
-    fn new(link: &'a Link) -> Self {
+impl<'a> PendingCall<'a> {
+    fn new(link: &'a RpcConnection) -> Self {
         let mut state = link.state.lock();
         state.last += 1;
         Self { link, correlation: state.last }
@@ -216,7 +216,7 @@ impl<'a> Question<'a> {
     }
 
     /// Cancels the call, and notifies the server if the request was sent. Returns whether it was sent.
-    fn withdraw(&self) -> bool {
+    fn cancel(&self) -> bool {
         let waiting = self.link.state.lock().waiting.remove(&self.correlation);
         let was_sent = waiting.is_some_and(|waiting| waiting.was_sent);
         if was_sent {
@@ -226,8 +226,8 @@ impl<'a> Question<'a> {
     }
 }
 
-impl Drop for Question<'_> {
+impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
-        self.withdraw();
+        self.cancel();
     }
 }

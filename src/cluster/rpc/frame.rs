@@ -53,7 +53,7 @@ const CORRELATION_AT: usize = 9;
 pub(super) enum Kind {
     Alive = 0,
     Request = 1,
-    Answer = 2,
+    Response = 2,
     Failed = 3,
     Cancel = 4,
 }
@@ -66,7 +66,7 @@ pub(super) struct Frame {
 }
 
 /// A frame queued for writing, with the permit that accounts for its size.
-pub(super) type Parcel = (Frame, Option<OwnedSemaphorePermit>);
+pub(super) type QueuedFrame = (Frame, Option<OwnedSemaphorePermit>);
 
 impl Frame {
     /// Creates a frame with an empty body.
@@ -133,7 +133,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let kind = match head[KIND_AT] {
             0 => Kind::Alive,
             1 => Kind::Request,
-            2 => Kind::Answer,
+            2 => Kind::Response,
             3 => Kind::Failed,
             4 => Kind::Cancel,
             kind => return Err(garbled(format!("unknown frame kind {kind}"))),
@@ -170,7 +170,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 pub(super) async fn write(
     mut stream: impl AsyncWrite + Unpin,
     integrity: Integrity,
-    mut outbox: UnboundedReceiver<Parcel>,
+    mut outbox: UnboundedReceiver<QueuedFrame>,
     is_wanted: impl Fn(&Frame) -> bool,
 ) -> io::Result<Infallible> {
     let mut parcels = Vec::new();
@@ -185,7 +185,11 @@ pub(super) async fn write(
     }
 }
 
-async fn write_all(stream: &mut (impl AsyncWrite + Unpin), integrity: Integrity, parcels: &[Parcel]) -> io::Result<()> {
+async fn write_all(
+    stream: &mut (impl AsyncWrite + Unpin),
+    integrity: Integrity,
+    parcels: &[QueuedFrame],
+) -> io::Result<()> {
     let heads: Vec<_> = parcels.iter().map(|(frame, _)| frame.head(integrity)).collect();
     let frames = heads.iter().zip(parcels);
     let mut slices: Vec<_> =
@@ -263,7 +267,7 @@ mod tests {
     }
 
     fn any_frame() -> impl Strategy<Value = Frame> {
-        let kind = prop::sample::select(vec![Kind::Alive, Kind::Request, Kind::Answer, Kind::Failed, Kind::Cancel]);
+        let kind = prop::sample::select(vec![Kind::Alive, Kind::Request, Kind::Response, Kind::Failed, Kind::Cancel]);
         (kind, any::<u64>(), prop::collection::vec(any::<u8>(), 0..3000)).prop_map(|(kind, correlation, body)| Frame {
             kind,
             correlation,

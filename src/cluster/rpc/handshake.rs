@@ -36,12 +36,12 @@ pub(crate) struct Hello {
 }
 
 impl Hello {
-    pub(crate) const VISITOR: u64 = u64::MAX;
+    pub(crate) const CLIENT: u64 = u64::MAX;
 }
 
 /// The reason why a server rejected a handshake. Retrying does not help.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum HandshakeError {
     #[error(
         "the peer uses cluster protocol version {version}, but this node uses version {VERSION}; update the older one"
     )]
@@ -60,7 +60,7 @@ pub(crate) enum Refusal {
     Removed,
 }
 
-impl Refusal {
+impl HandshakeError {
     /// Returns the `verdict` and `detail` fields of the handshake reply.
     fn encode(self) -> (u8, u128) {
         match self {
@@ -72,7 +72,7 @@ impl Refusal {
 }
 
 /// Performs the client side of the handshake. The inner result is the server's verdict.
-pub(super) async fn introduce(stream: &mut dyn Stream, hello: Hello) -> io::Result<Result<(), Refusal>> {
+pub(super) async fn client_handshake(stream: &mut dyn Stream, hello: Hello) -> io::Result<Result<(), HandshakeError>> {
     // Ignore a write error. If the server has closed the connection, the read fails too and may carry a TLS alert.
     let _ = send(stream, &[&hello.cluster.to_le_bytes()[..], &hello.node.to_le_bytes()].concat()).await;
     let (version, answer) = receive(stream).await?;
@@ -82,9 +82,9 @@ pub(super) async fn introduce(stream: &mut dyn Stream, hello: Hello) -> io::Resu
     };
     match *verdict {
         ADMITTED => Ok(Ok(())),
-        OTHER_VERSION => Ok(Err(Refusal::OtherVersion { version })),
-        OTHER_CLUSTER => Ok(Err(Refusal::OtherCluster { cluster: detail })),
-        REMOVED => Ok(Err(Refusal::Removed)),
+        OTHER_VERSION => Ok(Err(HandshakeError::OtherVersion { version })),
+        OTHER_CLUSTER => Ok(Err(HandshakeError::OtherCluster { cluster: detail })),
+        REMOVED => Ok(Err(HandshakeError::Removed)),
         _ => Err(garbled("it rejects the connection with an unknown code")),
     }
 }
@@ -93,15 +93,18 @@ pub(super) async fn introduce(stream: &mut dyn Stream, hello: Hello) -> io::Resu
 ///
 /// # Errors
 /// An I/O error, a malformed handshake, or `PermissionDenied` if the client is rejected.
-pub(super) async fn receive_caller(
+pub(super) async fn server_handshake(
     stream: &mut dyn Stream,
-    admits: impl FnOnce(&Hello) -> Result<(), Refusal>,
+    admits: impl FnOnce(&Hello) -> Result<(), HandshakeError>,
 ) -> io::Result<Hello> {
     let (version, greeting) = receive(stream).await?;
-    let hello =
-        if version == VERSION { Ok(decode_hello(&greeting)?) } else { Err(Refusal::OtherVersion { version: VERSION }) };
+    let hello = if version == VERSION {
+        Ok(decode_hello(&greeting)?)
+    } else {
+        Err(HandshakeError::OtherVersion { version: VERSION })
+    };
     let admitted = hello.and_then(|hello| admits(&hello).map(|()| hello));
-    let (verdict, detail) = admitted.map_or_else(Refusal::encode, |_| (ADMITTED, 0));
+    let (verdict, detail) = admitted.map_or_else(HandshakeError::encode, |_| (ADMITTED, 0));
     send(stream, &[&[verdict][..], &detail.to_le_bytes()].concat()).await?;
     admitted.map_err(|refusal| io::Error::new(io::ErrorKind::PermissionDenied, refusal))
 }

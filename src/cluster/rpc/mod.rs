@@ -23,8 +23,8 @@ pub(crate) mod turmoil;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use client::{Lane, Peers};
+pub(crate) use client::{Lane, RpcClient};
 pub(crate) use connection::{CallError, Failure};
-pub(crate) use handshake::{Hello, Refusal};
+pub(crate) use handshake::{HandshakeError, Hello};
 pub(crate) use security::PeerSecurity;
 pub(crate) use server::{Caller, Limits, Service, serve};

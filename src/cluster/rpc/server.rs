@@ -17,8 +17,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::rpc::frame::{self, FRAME_BYTES_MAX, Frame, FrameReader, Kind, Parcel};
-use crate::cluster::rpc::handshake::{Hello, Refusal, receive_caller};
+use crate::cluster::rpc::frame::{self, FRAME_BYTES_MAX, Frame, FrameReader, Kind, QueuedFrame};
+use crate::cluster::rpc::handshake::{HandshakeError, Hello, server_handshake};
 use crate::cluster::rpc::security::PeerSecurity;
 use crate::cluster::rpc::transport::{Acceptor, BoxFuture, Stream};
 use crate::net::task::{Panicked, caught, first};
@@ -41,7 +41,7 @@ pub(crate) trait Service: Send + Sync + 'static {
     fn call(self: Arc<Self>, from: Caller, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>>;
 
     /// Decides whether to accept a client's handshake.
-    fn admits(&self, hello: &Hello) -> Result<(), Refusal>;
+    fn admits(&self, hello: &Hello) -> Result<(), HandshakeError>;
 }
 
 /// The address and identity of the client that sent a request.
@@ -68,7 +68,7 @@ impl Default for Limits {
 }
 
 /// The connection permits for cluster clients: the total, and those for the client's IP address.
-type VisitorsRoom = [Arc<Semaphore>; 2];
+type ClientPermits = [Arc<Semaphore>; 2];
 
 /// Accepts and serves connections until the future is dropped, which closes all of them.
 pub(crate) async fn serve(
@@ -106,48 +106,48 @@ pub(crate) async fn serve(
         let (service, security) = (Arc::clone(&service), security.clone());
         connections.spawn(async move {
             // The error can be ignored: the client has either closed the connection or sees the failure itself.
-            let _ = caught(converse(stream, address, service, &security, &room)).await;
+            let _ = caught(serve_connection(stream, address, service, &security, &room)).await;
             ip
         });
     }
 }
 
 /// Performs the handshake on one connection, then serves its requests until it fails.
-async fn converse(
+async fn serve_connection(
     stream: Box<dyn Stream>,
     address: SocketAddr,
     service: Arc<dyn Service>,
     security: &PeerSecurity,
-    for_visitors: &VisitorsRoom,
+    for_visitors: &ClientPermits,
 ) -> io::Result<Infallible> {
     let arriving = async {
         let mut stream = security.accept(stream).await?;
-        let hello = receive_caller(&mut *stream, |hello| service.admits(hello)).await?;
+        let hello = server_handshake(&mut *stream, |hello| service.admits(hello)).await?;
         Ok::<_, io::Error>((stream, hello))
     };
     let (stream, hello) = timeout(HANDSHAKE_MAX, arriving).await??;
-    let is_visitor = hello.node == Hello::VISITOR;
+    let is_visitor = hello.node == Hello::CLIENT;
     let places = for_visitors.iter().filter(|_| is_visitor).map(|room| room.try_acquire());
     let _places = places.collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
     let (reading, writing) = split(stream);
     let (outbox, parcels) = unbounded_channel();
     let room = Arc::new(Semaphore::new(FLIGHT_BYTES_MAX));
-    let desk = Desk { service, caller: Caller { address, hello }, room, outbox };
+    let desk = RequestPool { service, caller: Caller { address, hello }, room, outbox };
     let reading = desk.read(FrameReader::new(reading, security.integrity()));
     first(reading, frame::write(writing, security.integrity(), parcels, |_| true)).await
 }
 
 /// The shared state of the request tasks of one connection.
 #[derive(Clone)]
-struct Desk {
+struct RequestPool {
     service: Arc<dyn Service>,
     caller: Caller,
     /// The byte budget for requests being handled and for responses not yet written.
     room: Arc<Semaphore>,
-    outbox: UnboundedSender<Parcel>,
+    outbox: UnboundedSender<QueuedFrame>,
 }
 
-impl Desk {
+impl RequestPool {
     async fn read(&self, mut frames: FrameReader<ReadHalf<Box<dyn Stream>>>) -> io::Result<Infallible> {
         // Dropping this set with the connection aborts the requests in flight.
         let mut working = JoinSet::new();
@@ -162,7 +162,7 @@ impl Desk {
                 Kind::Alive => {}
                 Kind::Request => {
                     let correlation = frame.correlation;
-                    let place = self.place(&frame).await;
+                    let place = self.acquire_permit(&frame).await;
                     by_correlation.insert(correlation, working.spawn(self.clone().answer(frame, place)));
                 }
                 Kind::Cancel => {
@@ -170,7 +170,7 @@ impl Desk {
                         task.abort();
                     }
                 }
-                Kind::Answer | Kind::Failed => {
+                Kind::Response | Kind::Failed => {
                     return Err(io::Error::new(io::ErrorKind::InvalidData, "the client sent a server-only frame"));
                 }
             }
@@ -186,18 +186,18 @@ impl Desk {
             answer
         };
         let frame = match caught(answering).await {
-            Ok(body) => Frame { kind: Kind::Answer, correlation, body },
+            Ok(body) => Frame { kind: Kind::Response, correlation, body },
             Err(Panicked) => Frame::bare(Kind::Failed, correlation),
         };
         // Release the request's permit first: tasks that held one permit while waiting for another could deadlock.
         drop(place);
-        let place = self.place(&frame).await;
+        let place = self.acquire_permit(&frame).await;
         // The send fails only if the connection has closed.
         let _ = self.outbox.send((frame, Some(place)));
         correlation
     }
 
-    async fn place(&self, frame: &Frame) -> OwnedSemaphorePermit {
+    async fn acquire_permit(&self, frame: &Frame) -> OwnedSemaphorePermit {
         let room = Arc::clone(&self.room).acquire_many_owned(frame.cost()).await;
         room.expect("the semaphore is never closed")
     }
@@ -206,7 +206,7 @@ impl Desk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::rpc::handshake::introduce;
+    use crate::cluster::rpc::handshake::client_handshake;
     use crate::platform::sync::{AtomicUsize, Ordering};
     use tokio::io::duplex;
 
@@ -222,7 +222,7 @@ mod tests {
             Box::pin(async { vec![7; ANSWER_BYTES] })
         }
 
-        fn admits(&self, _: &Hello) -> Result<(), Refusal> {
+        fn admits(&self, _: &Hello) -> Result<(), HandshakeError> {
             Ok(())
         }
     }
@@ -235,10 +235,10 @@ mod tests {
             let address = SocketAddr::from(([127, 0, 0, 1], 1));
             let serving = Arc::clone(&service);
             let room = std::array::from_fn(|_| Arc::new(Semaphore::new(1)));
-            tokio::spawn(
-                async move { converse(Box::new(stream), address, serving, &PeerSecurity::Insecure, &room).await },
-            );
-            introduce(&mut greedy, Hello { cluster: 0, node: 0 }).await.unwrap().unwrap();
+            tokio::spawn(async move {
+                serve_connection(Box::new(stream), address, serving, &PeerSecurity::Insecure, &room).await
+            });
+            client_handshake(&mut greedy, Hello { cluster: 0, node: 0 }).await.unwrap().unwrap();
             let (reading, writing) = split(greedy);
             let (outbox, parcels) = unbounded_channel();
             for correlation in 0..REQUESTS as u64 {
@@ -257,7 +257,7 @@ mod tests {
             let mut frames = FrameReader::new(reading, integrity);
             let mut answers = 0;
             while answers < REQUESTS {
-                answers += usize::from(frames.next().await.unwrap().kind == Kind::Answer);
+                answers += usize::from(frames.next().await.unwrap().kind == Kind::Response);
             }
         };
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(test);

@@ -11,9 +11,9 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::client::{Lane, Peers};
+use super::client::{Lane, RpcClient};
 use super::connection::{CallError, Failure};
-use super::handshake::{Hello, Refusal};
+use super::handshake::{HandshakeError, Hello};
 use super::security::PeerSecurity;
 use super::server::{Caller, Limits, Service, serve};
 use super::transport::{BoxFuture, Net, Sockets};
@@ -26,13 +26,13 @@ const LONG: Duration = Duration::from_secs(3600);
 
 /// A test service that chooses its behaviour by the first byte of the request.
 #[derive(Default)]
-struct Clerk {
+struct TestService {
     /// Notified when a request that never completes has started. `has_stopped` is notified when it is cancelled.
     has_begun: Notify,
     has_stopped: Notify,
 }
 
-struct Stops(Arc<Clerk>);
+struct Stops(Arc<TestService>);
 
 impl Drop for Stops {
     fn drop(&mut self) {
@@ -40,7 +40,7 @@ impl Drop for Stops {
     }
 }
 
-impl Service for Clerk {
+impl Service for TestService {
     fn call(self: Arc<Self>, from: Caller, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
         Box::pin(async move {
             match request.split_first().expect("a letter") {
@@ -60,17 +60,17 @@ impl Service for Clerk {
         })
     }
 
-    fn admits(&self, hello: &Hello) -> Result<(), Refusal> {
-        if hello.cluster == CLUSTER { Ok(()) } else { Err(Refusal::OtherCluster { cluster: CLUSTER }) }
+    fn admits(&self, hello: &Hello) -> Result<(), HandshakeError> {
+        if hello.cluster == CLUSTER { Ok(()) } else { Err(HandshakeError::OtherCluster { cluster: CLUSTER }) }
     }
 }
 
-fn peers(security: PeerSecurity) -> Peers {
-    Peers::new(Arc::new(TurmoilNet), Hello { cluster: CLUSTER, node: 3 }, security)
+fn peers(security: PeerSecurity) -> RpcClient {
+    RpcClient::new(Arc::new(TurmoilNet), Hello { cluster: CLUSTER, node: 3 }, security)
 }
 
 /// Runs `client` beside a host that serves.
-fn simulate(clerk: &Arc<Clerk>, security: PeerSecurity, client: impl Future<Output = ()> + 'static) {
+fn simulate(clerk: &Arc<TestService>, security: PeerSecurity, client: impl Future<Output = ()> + 'static) {
     let (mut builder, latency) = (turmoil::Builder::new(), Duration::from_millis(5));
     builder.min_message_latency(latency).max_message_latency(latency);
     let mut sim = builder.rng_seed(1).simulation_duration(LONG).build();
@@ -117,7 +117,7 @@ fn concurrent_calls_share_one_connection() {
 
 #[test]
 fn interrupted_call_reports_whether_it_was_sent() {
-    let clerk = Arc::<Clerk>::default();
+    let clerk = Arc::<TestService>::default();
     simulate(&clerk.clone(), PeerSecurity::Insecure, async move {
         let peers = peers(PeerSecurity::Insecure);
         let calling = peers.clone();
@@ -137,11 +137,11 @@ fn interrupted_call_reports_whether_it_was_sent() {
 
 #[test]
 fn timed_out_or_dropped_call_cancels_handler() {
-    let clerk = Arc::<Clerk>::default();
+    let clerk = Arc::<TestService>::default();
     simulate(&clerk.clone(), PeerSecurity::Insecure, async move {
         let peers = peers(PeerSecurity::Insecure);
         let error = peers.call(SERVER, Lane::Bulk, b"w".into(), Duration::from_secs(5)).await.unwrap_err();
-        assert!(matches!(error, CallError { was_sent: true, source: Failure::Late(_), .. }), "{error}");
+        assert!(matches!(error, CallError { was_sent: true, source: Failure::Timeout(_), .. }), "{error}");
         clerk.has_stopped.notified().await;
 
         clerk.has_begun.notified().await;
@@ -169,9 +169,9 @@ fn handler_panic_fails_only_its_own_call() {
 #[test]
 fn handshake_rejects_node_of_another_cluster() {
     simulate(&Arc::default(), PeerSecurity::Insecure, async {
-        let peers = Peers::new(Arc::new(TurmoilNet), Hello { cluster: 8, node: 0 }, PeerSecurity::Insecure);
+        let peers = RpcClient::new(Arc::new(TurmoilNet), Hello { cluster: 8, node: 0 }, PeerSecurity::Insecure);
         let error = peers.call(SERVER, Lane::Control, b"n".into(), LONG).await.unwrap_err();
-        let refusal = Refusal::OtherCluster { cluster: CLUSTER };
+        let refusal = HandshakeError::OtherCluster { cluster: CLUSTER };
         assert!(
             matches!(error, CallError { was_sent: false, source: Failure::Refused(r), .. } if r == refusal),
             "{error}"
@@ -191,8 +191,9 @@ fn real_sockets_carry_one_megabyte() {
     runtime.block_on(async {
         let acceptor = Sockets.listen("127.0.0.1:0").await.unwrap();
         let address = acceptor.address().to_string();
-        let serving = tokio::spawn(serve(acceptor, Arc::<Clerk>::default(), PeerSecurity::Insecure, Limits::default()));
-        let peers = Peers::new(Arc::new(Sockets), Hello { cluster: CLUSTER, node: 1 }, PeerSecurity::Insecure);
+        let serving =
+            tokio::spawn(serve(acceptor, Arc::<TestService>::default(), PeerSecurity::Insecure, Limits::default()));
+        let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: CLUSTER, node: 1 }, PeerSecurity::Insecure);
         let request: Vec<u8> = (0..1 << 20).map(|n: u32| if n == 0 { b'e' } else { n as u8 }).collect();
         assert!(peers.call(&address, Lane::Bulk, request.clone(), LONG).await.unwrap() == request[1..]);
         serving.abort();
@@ -206,13 +207,13 @@ fn cluster_clients_leave_connections_for_nodes() {
         let acceptor = Sockets.listen("127.0.0.1:0").await.unwrap();
         let address = acceptor.address().to_string();
         let limits = Limits { connections: 4, connections_per_address: 4 };
-        let serving = tokio::spawn(serve(acceptor, Arc::<Clerk>::default(), PeerSecurity::Insecure, limits));
+        let serving = tokio::spawn(serve(acceptor, Arc::<TestService>::default(), PeerSecurity::Insecure, limits));
         let come = async |node| {
-            let peers = Peers::new(Arc::new(Sockets), Hello { cluster: CLUSTER, node }, PeerSecurity::Insecure);
+            let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: CLUSTER, node }, PeerSecurity::Insecure);
             let is_answered = peers.call(&address, Lane::Bulk, b"ea".into(), Duration::from_secs(5)).await.is_ok();
             (peers, is_answered)
         };
-        let visitors = [come(Hello::VISITOR).await, come(Hello::VISITOR).await, come(Hello::VISITOR).await];
+        let visitors = [come(Hello::CLIENT).await, come(Hello::CLIENT).await, come(Hello::CLIENT).await];
         assert_eq!(visitors.each_ref().map(|(_, is_answered)| *is_answered), [true, true, false]);
         let [_first, _second, refused] = visitors;
         drop(refused);
@@ -222,13 +223,13 @@ fn cluster_clients_leave_connections_for_nodes() {
 }
 
 /// A log of calls: the time, the caller and callee, and whether the call succeeded.
-type Story = Vec<(Duration, String, bool)>;
+type CallLog = Vec<(Duration, String, bool)>;
 
 /// Runs three nodes that call each other for 30 seconds of random link failures, then checks that all can reach each
 /// other.
-fn weather(seed: u64) -> Story {
+fn run_with_link_failures(seed: u64) -> CallLog {
     const NODES: [&str; 3] = ["a", "b", "c"];
-    let story = Arc::new(Mutex::new(Story::new()));
+    let story = Arc::new(Mutex::new(CallLog::new()));
     let mut builder = turmoil::Builder::new();
     let builder = builder.rng_seed(seed).simulation_duration(LONG).tick_duration(Duration::from_millis(5));
     let mut sim = builder.fail_rate(0.01).repair_rate(0.05).build();
@@ -236,7 +237,7 @@ fn weather(seed: u64) -> Story {
         let story = Arc::clone(&story);
         sim.client(node, async move {
             let acceptor = TurmoilNet.listen("0.0.0.0:7400").await?;
-            tokio::spawn(serve(acceptor, Arc::<Clerk>::default(), PeerSecurity::Insecure, Limits::default()));
+            tokio::spawn(serve(acceptor, Arc::<TestService>::default(), PeerSecurity::Insecure, Limits::default()));
             let (peers, start) = (peers(PeerSecurity::Insecure), Instant::now());
             let others = NODES.into_iter().filter(|other| *other != node);
             for number in 0_u32.. {
@@ -276,21 +277,21 @@ fn weather(seed: u64) -> Story {
 fn broken_links_reconnect_and_runs_are_deterministic() {
     for seed in 0..2 {
         println!("seed {seed}");
-        let story = weather(seed);
+        let story = run_with_link_failures(seed);
         let answered = story.iter().filter(|(.., is_answered)| *is_answered).count();
         assert!(
             answered > 100 && answered + 10 < story.len(),
             "{answered} of {} calls succeeded; expected both successes and failures",
             story.len()
         );
-        assert_eq!(story, weather(seed));
+        assert_eq!(story, run_with_link_failures(seed));
     }
 }
 
 #[cfg(feature = "tls")]
 mod tls {
     use super::*;
-    use crate::cluster::rpc::handshake::introduce;
+    use crate::cluster::rpc::handshake::client_handshake;
     use crate::net::security::test_ca::Authority;
     use crate::net::security::tls::Tls;
     use rcgen::{CertificateParams, date_time_ymd};
@@ -308,7 +309,7 @@ mod tls {
             let signed = &shown[index];
             Tls::pem_bytes(&signed.certificate, &signed.key, &believed[index].certificate).unwrap()
         });
-        let stranger = ours.stranger();
+        let stranger = ours.anonymous_client();
         simulate(&Arc::default(), PeerSecurity::Tls(ours.tls("server")), async move {
             let call = async |security| peers(security).call(SERVER, Lane::Control, b"ea".into(), LONG).await;
             assert_eq!(call(PeerSecurity::Tls(good)).await.unwrap(), b"a");
@@ -324,7 +325,7 @@ mod tls {
             let stream = TurmoilNet.connect(SERVER).await.unwrap();
             let name = ServerName::try_from("server").unwrap();
             let mut stream = TlsConnector::from(stranger).connect(name, stream).await.unwrap();
-            introduce(&mut stream, Hello { cluster: CLUSTER, node: 1 }).await.unwrap_err();
+            client_handshake(&mut stream, Hello { cluster: CLUSTER, node: 1 }).await.unwrap_err();
         });
     }
 }

@@ -50,17 +50,17 @@ impl Net for Sockets {
         Box::pin(async move {
             let listener = TcpListener::bind(address).await?;
             let address = listener.local_addr()?;
-            Ok(Box::new(Port { listener, address }) as Box<dyn Acceptor>)
+            Ok(Box::new(TcpAcceptor { listener, address }) as Box<dyn Acceptor>)
         })
     }
 }
 
-struct Port {
+struct TcpAcceptor {
     listener: TcpListener,
     address: SocketAddr,
 }
 
-impl Acceptor for Port {
+impl Acceptor for TcpAcceptor {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
         Box::pin(async {
             let (stream, address) = self.listener.accept().await?;

@@ -25,17 +25,17 @@ impl Net for TurmoilNet {
                 port.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the address must end with a port"))?;
             let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?;
             let address = listener.local_addr()?;
-            Ok(Box::new(Port { listener, address }) as Box<dyn Acceptor>)
+            Ok(Box::new(TurmoilAcceptor { listener, address }) as Box<dyn Acceptor>)
         })
     }
 }
 
-struct Port {
+struct TurmoilAcceptor {
     listener: TcpListener,
     address: SocketAddr,
 }
 
-impl Acceptor for Port {
+impl Acceptor for TurmoilAcceptor {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
         Box::pin(async {
             let (stream, address) = self.listener.accept().await?;

@@ -12,13 +12,13 @@ use crate::cluster::raft::runtime::blocking;
 const ROUND: Duration = Duration::from_secs(1);
 
 /// Loads committed changes to ACLs, quotas and users as the metadata shard applies them (ACCESS-1).
-pub(crate) async fn hear(node: Arc<Node>) {
-    let applied = node.shard(0).ledger.applied();
+pub(crate) async fn apply_updates(node: Arc<Node>) {
+    let applied = node.shard(0).state.applied();
     loop {
         let heard = applied.index();
         // A failed read is retried after the next entry. If it keeps failing, the cache is eventually marked stale.
-        if node.rules().have_news() {
-            let _ = blocking(|| node.rules().catch_up());
+        if node.access_cache().may_have_updates() {
+            let _ = blocking(|| node.access_cache().catch_up());
         }
         applied.until(heard + 1).await;
     }
@@ -26,20 +26,20 @@ pub(crate) async fn hear(node: Arc<Node>) {
 
 /// Periodically confirms the access cache with a quorum, and marks it stale if that fails for too long (ACCESS-2).
 pub(crate) async fn confirm(node: Arc<Node>) {
-    let (rules, age_max) = (node.rules(), node.config().rules_max_age);
-    let mut sure_at = (!rules.is_in_doubt()).then(Instant::now);
+    let (rules, age_max) = (node.access_cache(), node.config().rules_max_age);
+    let mut sure_at = (!rules.is_stale()).then(Instant::now);
     loop {
         let asked = Instant::now();
-        let is_sure = match rules.are_any() || rules.is_in_doubt() {
-            true => node.keep_up().await && blocking(|| rules.catch_up()).is_ok(),
+        let is_sure = match rules.has_auth_settings() || rules.is_stale() {
+            true => node.sync_metadata().await && blocking(|| rules.catch_up()).is_ok(),
             false => true,
         };
         if is_sure {
             sure_at = Some(asked);
         }
         let is_old = sure_at.is_none_or(|at| at.elapsed() > age_max);
-        if is_old != rules.is_in_doubt() {
-            rules.set_doubt(is_old);
+        if is_old != rules.is_stale() {
+            rules.set_stale(is_old);
         }
         sleep(ROUND.min(age_max / 4)).await;
     }

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::config::Cluster;
+use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::Node;
 use crate::cluster::node::identity::Identity;
-use crate::cluster::protocol::node::{Charter, Fault, Greeting, Request};
+use crate::cluster::protocol::node::{BootstrapConfig, Fault, NodeInfo, Request};
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::rpc::Lane;
@@ -26,7 +26,7 @@ use crate::common::error::Result;
 
 /// The pause between two rounds of contacting the other nodes.
 const ROUND: Duration = Duration::from_millis(200);
-const PATIENCE: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a majority of the initial members waits for the rest before it starts elections.
 const BEGIN_MAX: Duration = Duration::from_secs(5);
 
@@ -35,10 +35,10 @@ const BEGIN_MAX: Duration = Duration::from_secs(5);
 /// # Errors
 /// [`Error::Io`](crate::Error::Io) or [`Error::StorageFull`](crate::Error::StorageFull) if the identity cannot be
 /// persisted.
-pub(crate) async fn settle(node: &Node) -> Result<Identity> {
-    let Cluster { name, address, expect, .. } = node.config();
-    let founders = node.config().founders();
-    let (attempt, mut has_met_a_member) = (node.draw() as u64, false);
+pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
+    let ClusterConfig { name, address, expect, .. } = node.config();
+    let founders = node.config().initial_members();
+    let (attempt, mut has_met_a_member) = (node.random_id() as u64, false);
     if founders == [address.clone()] && !node.config().is_address_new {
         tokio::time::sleep(3 * isr_monitor::INTERVAL).await; // NODE-2
     }
@@ -54,7 +54,7 @@ pub(crate) async fn settle(node: &Node) -> Result<Identity> {
                 match join(node, &seed, attempt).await {
                     Some(Ok(charter)) => {
                         // The cluster may have ACLs or users that this node has not loaded yet.
-                        node.rules().set_doubt(true);
+                        node.access_cache().set_stale(true);
                         return node
                             .accept(Identity { remote: (1..charter.shards).collect(), ..Identity::new(charter) });
                     }
@@ -65,7 +65,7 @@ pub(crate) async fn settle(node: &Node) -> Result<Identity> {
                 new.push((greeting.name, greeting.address));
             }
         }
-        if let Some(identity) = node.accepted() {
+        if let Some(identity) = node.identity() {
             return Ok(identity);
         }
         new.sort();
@@ -78,19 +78,19 @@ pub(crate) async fn settle(node: &Node) -> Result<Identity> {
             && new.len() == *expect as usize
             && new[0] == (name.clone(), address.clone())
         {
-            let (cluster, shards) = (node.draw(), node.config().shards_for(new.len()));
-            let charter = Charter { cluster, shards, node: 1 };
-            return node.accept(Identity { founders: new, ..Identity::new(charter) });
+            let (cluster, shards) = (node.random_id(), node.config().shards_for(new.len()));
+            let charter = BootstrapConfig { cluster, shards, node: 1 };
+            return node.accept(Identity { initial_members: new, ..Identity::new(charter) });
         }
         node.set_refusal(refusal);
         tokio::time::sleep(ROUND).await;
     }
 }
 
-async fn join(node: &Node, seed: &str, attempt: u64) -> Option<Result<Charter, Fault>> {
+async fn join(node: &Node, seed: &str, attempt: u64) -> Option<Result<BootstrapConfig, Fault>> {
     let (name, address) = (node.config().name.clone(), node.config().address.clone());
     let request = Request::Join { name, address, attempt };
-    node.ask(seed, Lane::Control, &request, node.config().patience).await
+    node.ask(seed, Lane::Control, &request, node.config().request_timeout).await
 }
 
 /// Completes the bootstrap: gives every initial member its identity, starts elections and commits the member list. If
@@ -98,11 +98,11 @@ async fn join(node: &Node, seed: &str, attempt: u64) -> Option<Result<Charter, F
 ///
 /// # Errors
 /// [`Error::Io`](crate::Error::Io) if the completion cannot be persisted.
-pub(crate) async fn found(node: &Node, identity: &Identity) -> Result<()> {
-    let founders = &identity.founders;
+pub(crate) async fn complete_bootstrap(node: &Node, identity: &Identity) -> Result<()> {
+    let founders = &identity.initial_members;
     let mut most_since = None;
-    while node.shard(0).ledger.members().last_id == 0 {
-        let placed = place(node, identity).await;
+    while node.shard(0).state.members().last_id == 0 {
+        let placed = assign_identities(node, identity).await;
         let is_late = placed > founders.len() / 2 && most_since.get_or_insert_with(Instant::now).elapsed() > BEGIN_MAX;
         for (shard, raft) in (0..).zip(node.rafts()) {
             let has_leader = raft.metrics().borrow().current_leader.is_some();
@@ -110,7 +110,7 @@ pub(crate) async fn found(node: &Node, identity: &Identity) -> Result<()> {
             if is_first || is_late || has_leader {
                 raft.runtime_config().elect(true); // NODE-4
             }
-            if is_first && node.taken_up().wal.vote(shard).is_none() {
+            if is_first && node.open_shards().wal.vote(shard).is_none() {
                 // Campaign without waiting for the election timeout. This fails only if the node has stopped.
                 let _ = raft.trigger().elect().await;
             }
@@ -119,17 +119,17 @@ pub(crate) async fn found(node: &Node, identity: &Identity) -> Result<()> {
         if timeout(ROUND, node.until(0, |now| now.current_leader.map(drop))).await.is_ok() {
             node.rafts()[0].runtime_config().elect(true); // The current leader may stop before it commits.
             // A failure is retried in the next iteration.
-            let _ = node.decide(0, Item::Found { members: founders.clone() }).await;
+            let _ = node.commit_item(0, Item::Bootstrap { members: founders.clone() }).await;
         }
     }
     node.rafts().iter().for_each(|raft| raft.runtime_config().elect(true));
-    node.note(|identity| identity.founders.clear()).await
+    node.update_identity(|identity| identity.initial_members.clear()).await
 }
 
 /// Sends identities to the initial members that have none (NODE-3). Returns how many have one, including this node.
-async fn place(node: &Node, identity: &Identity) -> usize {
+async fn assign_identities(node: &Node, identity: &Identity) -> usize {
     let (mut there, mut new) = (Vec::new(), Vec::new());
-    for (id, (_, address)) in (1..).zip(&identity.founders).filter(|(id, _)| *id != identity.node) {
+    for (id, (_, address)) in (1..).zip(&identity.initial_members).filter(|(id, _)| *id != identity.node) {
         match greet(node, address).await.map(|greeting| greeting.node) {
             Some(0) => new.push((id, address)),
             Some(place) if place == id => there.push((id, address)),
@@ -137,7 +137,7 @@ async fn place(node: &Node, identity: &Identity) -> usize {
         }
     }
     let mut placed = 1 + there.len();
-    if new.is_empty() || placed + new.len() < identity.founders.len() {
+    if new.is_empty() || placed + new.len() < identity.initial_members.len() {
         return placed;
     }
     // Check for votes only now: a leader elected with a forgotten vote also needed another one, which is visible by
@@ -151,24 +151,25 @@ async fn place(node: &Node, identity: &Identity) -> usize {
         return placed;
     }
     for (id, address) in new {
-        let charter = Charter { cluster: identity.cluster, shards: identity.shards, node: id };
-        let request = Request::Found { charter, founders: identity.founders.clone() };
-        let taken: Option<Result<(), Fault>> = node.ask(address, Lane::Control, &request, PATIENCE).await;
+        let charter = BootstrapConfig { cluster: identity.cluster, shards: identity.shards, node: id };
+        let request = Request::Bootstrap { charter, founders: identity.initial_members.clone() };
+        let taken: Option<Result<(), Fault>> = node.ask(address, Lane::Control, &request, RPC_TIMEOUT).await;
         placed += usize::from(taken.is_some_and(|taken| taken.is_ok()));
     }
     placed
 }
 
-async fn greet(node: &Node, address: &str) -> Option<Greeting> {
-    node.ask(address, Lane::Control, &Request::Hail(node.greeting()), PATIENCE).await
+async fn greet(node: &Node, address: &str) -> Option<NodeInfo> {
+    node.ask(address, Lane::Control, &Request::Probe(node.greeting()), RPC_TIMEOUT).await
 }
 
 /// Notifies the cluster that this newly admitted node has started. Retries until the notification is committed.
-pub(crate) async fn arrive(node: &Node, id: NodeId) {
+pub(crate) async fn confirm_join(node: &Node, id: NodeId) {
     loop {
         for seed in node.seeds() {
-            let request = Request::Decide(Item::Come { node: id });
-            let told = node.ask::<Result<u64, Fault>>(&seed, Lane::Control, &request, node.config().patience).await;
+            let request = Request::CommitMetadata(Item::ConfirmJoin { node: id });
+            let told =
+                node.ask::<Result<u64, Fault>>(&seed, Lane::Control, &request, node.config().request_timeout).await;
             if told.is_some_and(|told| told.is_ok()) {
                 return;
             }
@@ -189,7 +190,7 @@ mod tests {
     use crate::cluster::protocol::node::{Replica, encode};
     use crate::cluster::raft::{LogId, Vote};
     use crate::cluster::rpc::transport::Sockets;
-    use crate::cluster::rpc::{Hello, PeerSecurity, Peers};
+    use crate::cluster::rpc::{Hello, PeerSecurity, RpcClient};
 
     /// The names and addresses of three initial members. The tests simulate the loss of the first one's disk.
     struct Founders(Vec<(String, String)>);
@@ -204,22 +205,23 @@ mod tests {
         fn open(&self, at: usize) -> Broker {
             let (name, address) = &self.0[at];
             let seeds = self.0.iter().map(|(_, address)| address);
-            let cluster = Cluster::new(name, address).seeds(seeds).bootstrap_expect(3).insecure();
+            let cluster = ClusterConfig::new(name, address).seeds(seeds).bootstrap_expect(3).insecure();
             Broker::builder().in_memory().cluster(cluster).open().expect("a node")
         }
 
         /// Returns the request with which the first member assigns `node` its identity.
         fn place(&self, node: NodeId) -> Request {
-            let charter = Charter { cluster: 7, shards: 2, node };
-            Request::Found { charter, founders: self.0.clone() }
+            let charter = BootstrapConfig { cluster: 7, shards: 2, node };
+            Request::Bootstrap { charter, founders: self.0.clone() }
         }
 
         /// Sends a request to `node`, as the first member did before it lost its disk. Returns whether the response was
         /// non-empty.
         fn tell(&self, node: NodeId, request: &Request) -> bool {
             let telling = async {
-                let peers = Peers::new(Arc::new(Sockets), Hello { cluster: 0, node: 0 }, PeerSecurity::Insecure);
-                let answer = peers.call(&self.0[node as usize - 1].1, Lane::Control, encode(request), PATIENCE).await;
+                let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: 0 }, PeerSecurity::Insecure);
+                let answer =
+                    peers.call(&self.0[node as usize - 1].1, Lane::Control, encode(request), RPC_TIMEOUT).await;
                 !answer.expect("answered").is_empty()
             };
             tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(telling)

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::cluster::node::Node;
-use crate::cluster::protocol::node::{Applied, FEATURE_LEVEL, Outline, Request, decode};
+use crate::cluster::protocol::node::{Applied, FEATURE_LEVEL, Request, ShardInfo, decode};
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::Lane;
 
@@ -21,7 +21,7 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs ISR checks for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>) {
-    let mut marks = vec![Mark::default(); node.rafts().len()];
+    let mut marks = vec![IsrThreshold::default(); node.rafts().len()];
     // A member that does not respond keeps its last known feature level.
     let mut levels = BTreeMap::new();
     loop {
@@ -33,9 +33,9 @@ pub(crate) async fn run(node: Arc<Node>) {
         for (shard, mark) in node.shard_ids().zip(&mut marks) {
             let applied = answers.iter().filter_map(|(id, applied, _)| Some((*id, *applied.get(&shard)?))).collect();
             let in_sync = mark.judge(&applied, node.leader_of(shard));
-            let Outline { voters, learners, .. } = node.outline(shard);
+            let ShardInfo { voters, learners, .. } = node.shard_info(shard);
             let are_all_in_sync = !in_sync.is_empty() && voters.iter().chain(&learners).all(|id| in_sync.contains(id));
-            node.proposals().line(shard).set_all_in_sync(are_all_in_sync);
+            node.proposals().queue(shard).set_all_in_sync(are_all_in_sync);
             *node.shard(shard).in_sync.lock() = in_sync;
         }
         sleep(INTERVAL).await;
@@ -52,7 +52,7 @@ async fn ask_all(node: &Arc<Node>) -> Vec<(NodeId, Applied, u32)> {
             if node.is(id) {
                 return Some((id, node.applied(id), FEATURE_LEVEL));
             }
-            let answer = node.routes().call(&member.address, Lane::Control, &request, INTERVAL).await.ok()?;
+            let answer = node.router().call(&member.address, Lane::Control, &request, INTERVAL).await.ok()?;
             let (applied, level) = decode(&answer).or_else(|| Some((decode(&answer)?, 0)))?;
             Some((id, applied, level))
         });
@@ -64,9 +64,9 @@ impl Node {
     /// Returns the applied index of each shard that this node can serve. Empty if `id` is not this node, or it has
     /// failed.
     pub(crate) fn applied(&self, id: NodeId) -> Applied {
-        let takes_part = self.is(id) && self.failure().is_none() && self.ended().is_none();
+        let takes_part = self.is(id) && self.failure().is_none() && self.replica_failure().is_none();
         let served = self.shard_ids().filter(|shard| takes_part && self.can_serve(*shard));
-        served.map(|shard| (shard, self.shard(shard).ledger.applied().index())).collect()
+        served.map(|shard| (shard, self.shard(shard).state.applied().index())).collect()
     }
 
     /// Returns the shard's in-sync replicas as of the last ISR check.
@@ -78,9 +78,9 @@ impl Node {
 /// The highest applied index of a shard at the last check that its leader answered. Checks without the leader do not
 /// count, because all the other replicas may be lagging.
 #[derive(Clone, Default)]
-struct Mark(Option<u64>);
+struct IsrThreshold(Option<u64>);
 
-impl Mark {
+impl IsrThreshold {
     /// Returns the replicas that have reached the threshold, then advances the threshold for the next check.
     fn judge(&mut self, applied: &BTreeMap<NodeId, u64>, leader: Option<NodeId>) -> Vec<NodeId> {
         let is_led = leader.is_some_and(|leader| applied.contains_key(&leader));
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn replica_is_in_sync_if_it_reached_previous_maximum() {
-        let mut mark = Mark::default();
+        let mut mark = IsrThreshold::default();
         let mut judge = |applied: &[(NodeId, u64)]| mark.judge(&applied.iter().copied().collect(), Some(1));
         assert!(judge(&[(3, 5)]).is_empty(), "no replica is in sync before the leader has responded");
         assert_eq!(judge(&[(1, 100), (2, 100), (3, 5)]), [1, 2]);

@@ -26,63 +26,63 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::cluster::node::Node;
 use crate::cluster::node::identity::Identity;
-use crate::cluster::proposals::{Asked, tell_all};
-use crate::cluster::raft::command::{Command, Item, Origin};
+use crate::cluster::proposals::{Proposal, complete_all};
+use crate::cluster::raft::command::{Command, Item, RequestId};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::{NodeId, ShardId};
-use crate::cluster::tasks::replica_lifecycle::Custody;
+use crate::cluster::tasks::replica_lifecycle::ReplicaLifecycle;
 use crate::common::error::{Error, Result};
 use crate::net::task::first;
 
 /// The interval of the node's maintenance loop.
 const ROUND: Duration = Duration::from_millis(250);
 /// The number of maintenance rounds without an election after which leadership moves to the preferred leaders.
-const CALM: u32 = 8;
+const STABLE_ROUNDS: u32 = 8;
 
 /// Runs a node until the returned future is dropped.
 ///
 /// # Errors
 /// The reason why the node could not start, has failed, or is no longer a member.
 pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
-    let identity = match node.accepted() {
+    let identity = match node.identity() {
         Some(identity) => identity,
-        None => bootstrap::settle(node).await?,
+        None => bootstrap::obtain_identity(node).await?,
     };
-    node.take_up(identity)?;
-    let identity = node.accepted().expect("a node with open shards has an identity");
-    for shard in &node.taken_up().shards {
+    node.load_shards(identity)?;
+    let identity = node.identity().expect("a node with open shards has an identity");
+    for shard in &node.open_shards().shards {
         let supplier: Weak<Node> = Arc::downgrade(node);
-        shard.ledger.set_supplier(supplier);
+        shard.state.set_supplier(supplier);
     }
-    node.groups().set_own_seat(node.seats().draw(&node.config().name, || node.registry().home().fs.random()));
+    node.groups().set_own_seat(node.sessions().new_id(&node.config().name, || node.registry().home().fs.random()));
     node.start(&identity).await?;
     // Dropping the set aborts these tasks when this function ends.
     let mut tasks = JoinSet::new();
     for shard in 0..identity.shards {
         tasks.spawn(propose(Arc::clone(node), shard));
-        tasks.spawn(heed(Arc::clone(node), shard));
-        let (node, custody) = (Arc::clone(node), Custody { node: Arc::clone(node), id: identity.node, shard });
+        tasks.spawn(watch_raft_state(Arc::clone(node), shard));
+        let (node, custody) = (Arc::clone(node), ReplicaLifecycle { node: Arc::clone(node), id: identity.node, shard });
         tasks.spawn(async move {
             let Err(error) = custody.run().await;
             node.fail(error).await;
         });
     }
-    tasks.spawn(arrange(Arc::clone(node), identity.node));
+    tasks.spawn(reconcile(Arc::clone(node), identity.node));
     tasks.spawn(isr_monitor::run(Arc::clone(node)));
-    tasks.spawn(access_refresh::hear(Arc::clone(node)));
+    tasks.spawn(access_refresh::apply_updates(Arc::clone(node)));
     tasks.spawn(access_refresh::confirm(Arc::clone(node)));
-    tasks.spawn(txn_timeout::hear(Arc::clone(node)));
-    tasks.spawn(txn_timeout::look_after(Arc::clone(node)));
+    tasks.spawn(txn_timeout::apply_updates(Arc::clone(node)));
+    tasks.spawn(txn_timeout::expire_transactions(Arc::clone(node)));
     let settling = async {
-        if !identity.founders.is_empty() {
-            bootstrap::found(node, &identity).await?;
-        } else if !node.shard(0).ledger.members().all.contains_key(&identity.node) {
-            bootstrap::arrive(node, identity.node).await;
+        if !identity.initial_members.is_empty() {
+            bootstrap::complete_bootstrap(node, &identity).await?;
+        } else if !node.shard(0).state.members().all.contains_key(&identity.node) {
+            bootstrap::confirm_join(node, identity.node).await;
         }
         pending().await
     };
     // Run both concurrently: bootstrap can take long, for example on a full disk, and leadership must move meanwhile.
-    first(settling, go_round(node)).await
+    first(settling, maintenance_loop(node)).await
 }
 
 /// Runs the periodic maintenance of the node's shards and group sessions.
@@ -90,26 +90,26 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
 /// # Errors
 /// [`Error::NotAMember`] once this node has been removed. The error of a replica that could not apply an entry (SM-3):
 /// the node must stop, because the other nodes rely on it.
-async fn go_round(node: &Node) -> Result<Infallible> {
+async fn maintenance_loop(node: &Node) -> Result<Infallible> {
     let (mut terms, mut calm, mut lonely) = (Vec::new(), 0, 0);
     loop {
-        if let Some(ended) = node.failure().or_else(|| node.ended()) {
+        if let Some(ended) = node.failure().or_else(|| node.replica_failure()) {
             return Err(ended);
         }
-        blocking(|| node.groups().heed_term());
-        blocking(|| node.seats().look_after());
-        node.note_routes();
+        blocking(|| node.groups().unload_if_term_changed());
+        blocking(|| node.sessions().expire());
+        node.update_router();
         for shard in node.shard_ids() {
-            node.proposals().line(shard).set_majority(node.is_in_touch(shard));
+            node.proposals().queue(shard).set_majority(node.has_quorum(shard));
         }
         keep_log_short(node).await;
         let now: Vec<u64> = node.rafts().iter().map(|raft| raft.metrics().borrow().current_term).collect();
         calm = if now == terms { calm + 1 } else { 0 };
         terms = now;
-        reassignment::move_leader(node, calm >= CALM).await;
+        reassignment::move_leader(node, calm >= STABLE_ROUNDS).await;
         // A removed node is not notified, because the leader stops replicating to it. So it has to ask.
-        lonely = if node.is_in_touch(0) { 0 } else { lonely + 1 };
-        if (node.is_leaving() || lonely >= CALM) && node.has_left().await {
+        lonely = if node.has_quorum(0) { 0 } else { lonely + 1 };
+        if (node.is_leaving() || lonely >= STABLE_ROUNDS) && node.has_left().await {
             return Err(Error::NotAMember);
         }
         sleep(ROUND).await;
@@ -119,7 +119,7 @@ async fn go_round(node: &Node) -> Result<Infallible> {
 /// Forwards a shard's Raft state changes to the node's waiters, and notifies the group coordinator when this node gains
 /// or loses that role. Only this task waits on openraft's watch channel, whose random wake-up order would make
 /// simulations non-deterministic.
-async fn heed(node: Arc<Node>, shard: ShardId) {
+async fn watch_raft_state(node: Arc<Node>, shard: ShardId) {
     let mut metrics = node.rafts()[shard as usize].metrics();
     loop {
         let term = {
@@ -127,9 +127,9 @@ async fn heed(node: Arc<Node>, shard: ShardId) {
             (now.state == ServerState::Leader).then_some(now.current_term)
         };
         // Notify first, because the group coordinator may block on the disk.
-        node.shifts().notify_all();
-        if node.proposals().line(shard).set_term(term) && shard == 0 {
-            blocking(|| node.groups().heed_term());
+        node.shard_changes().notify_all();
+        if node.proposals().queue(shard).set_term(term) && shard == 0 {
+            blocking(|| node.groups().unload_if_term_changed());
         }
         if metrics.changed().await.is_err() {
             return;
@@ -139,11 +139,11 @@ async fn heed(node: Arc<Node>, shard: ShardId) {
 
 /// Snapshots and purges the shards that keep old segments of the shared Raft log from being deleted.
 async fn keep_log_short(node: &Node) {
-    let wal = &node.taken_up().wal;
+    let wal = &node.open_shards().wal;
     for shard in wal.laggards() {
         let raft = &node.rafts()[shard as usize];
         let RaftMetrics { last_applied, snapshot, purged, .. } = *raft.metrics().borrow();
-        if purged == last_applied && node.proposals().line(shard).is_remote() {
+        if purged == last_applied && node.proposals().queue(shard).is_remote() {
             // A failure is retried in the next round.
             let _ = blocking(|| wal.carry_forward(shard));
             continue;
@@ -164,12 +164,12 @@ async fn keep_log_short(node: &Node) {
 
 /// Publishes this node's addresses and moves replicas. It is a separate task because it waits for other nodes, which
 /// the maintenance loop must not do.
-async fn arrange(node: Arc<Node>, id: NodeId) {
+async fn reconcile(node: Arc<Node>, id: NodeId) {
     loop {
         let (address, clients) = (node.config().address.clone(), node.clients());
         if node.members().get(&id).is_some_and(|member| (&member.address, &member.clients) != (&address, &clients)) {
             // A failure is retried in the next round.
-            let _ = node.decide(0, Item::Announce { node: id, address, clients }).await;
+            let _ = node.commit_item(0, Item::Announce { node: id, address, clients }).await;
         }
         reassignment::move_replicas(&node).await;
         sleep(ROUND).await;
@@ -178,31 +178,31 @@ async fn arrange(node: Arc<Node>, id: NodeId) {
 
 /// Sends the proposals queued for `shard` to its leader, one command at a time.
 async fn propose(node: Arc<Node>, shard: ShardId) {
-    let Some(Identity { node: id, incarnation, .. }) = node.accepted() else { return };
+    let Some(Identity { node: id, incarnation, .. }) = node.identity() else { return };
     let clock = node.registry().home().clock.clone();
-    let line = node.proposals().line(shard);
+    let line = node.proposals().queue(shard);
     for number in 1.. {
         let asked = line.take().await;
         let items = asked.iter().map(|asked| asked.item.clone()).collect();
-        let late = asked[0].since + node.proposals().patience();
+        let late = asked[0].since + node.proposals().request_timeout();
         let after = match shard {
             0 => 0,
             // After a timeout the value does not matter: the deadline has passed, so the command is never sent.
-            _ => {
-                timeout_at(late, node.shard(0).ledger.prerequisite(node.proposals().line(0).told())).await.unwrap_or(0)
-            }
+            _ => timeout_at(late, node.shard(0).state.prerequisite(node.proposals().queue(0).acked_index()))
+                .await
+                .unwrap_or(0),
         };
-        let command = Command { origin: Origin { node: id, incarnation, number }, at: clock.now().0, after, items };
-        let decided = node.have_decided(shard, command, late).await.map(|(entry, decided)| (entry.index, decided));
+        let command = Command { origin: RequestId { node: id, incarnation, number }, at: clock.now().0, after, items };
+        let decided = node.commit_command(shard, command, late).await.map(|(entry, decided)| (entry.index, decided));
         if let Ok((index, _)) = &decided {
-            line.note_told(*index);
-            if asked.iter().any(Asked::is_change) {
-                let applied = node.shard(shard).ledger.applied();
+            line.record_acked(*index);
+            if asked.iter().any(Proposal::is_change) {
+                let applied = node.shard(shard).state.applied();
                 let is_remote = node.until(shard, |_| line.is_remote().then_some(()));
                 // Wait until the change is applied locally. After a timeout it becomes visible a little later.
                 let _ = timeout_at(late, first(applied.until(*index), is_remote)).await;
             }
         }
-        tell_all(asked, decided.map(|(_, decided)| decided));
+        complete_all(asked, decided.map(|(_, decided)| decided));
     }
 }

@@ -9,7 +9,7 @@ use openraft::{BasicNode, ChangeMembers};
 use tokio::time::timeout;
 
 use crate::cluster::node::Node;
-use crate::cluster::protocol::node::TRY;
+use crate::cluster::protocol::node::ATTEMPT_TIMEOUT;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::snapshot::Member;
 use crate::cluster::raft::{NodeId, ShardId};
@@ -17,29 +17,29 @@ use crate::cluster::raft::{NodeId, ShardId};
 /// Performs the next step of replica reassignment for each shard that this node leads.
 pub(crate) async fn move_replicas(node: &Node) {
     if node.leads(0)
-        && let Some(item) = next_decision(node)
-        && node.keep_up().await
-        && next_decision(node) == Some(item.clone())
+        && let Some(item) = next_metadata_change(node)
+        && node.sync_metadata().await
+        && next_metadata_change(node) == Some(item.clone())
     {
-        let _ = node.decide(0, item).await;
+        let _ = node.commit_item(0, item).await;
     }
     for shard in led(node) {
         // Sync the metadata first, because a restarted node replays outdated placements.
         if next_change(node, shard).is_some()
-            && node.keep_up().await
+            && node.sync_metadata().await
             && let Some(change) = next_change(node, shard)
             && is_safe(node, shard, &change).await
         {
             // Without a quorum, openraft never completes this call.
-            let _ = timeout(TRY, node.rafts()[shard as usize].change_membership(change, true)).await;
+            let _ = timeout(ATTEMPT_TIMEOUT, node.rafts()[shard as usize].change_membership(change, true)).await;
         }
     }
 }
 
 /// Returns the next metadata change: a placement that matches the current members, or the final removal of a leaving
 /// member that has no replicas left.
-fn next_decision(node: &Node) -> Option<Item> {
-    let (before, staying) = (node.ledger()?.placement(), Vec::from_iter(staying(node).into_keys()));
+fn next_metadata_change(node: &Node) -> Option<Item> {
+    let (before, staying) = (node.metadata_state()?.placement(), Vec::from_iter(staying(node).into_keys()));
     staying.first()?;
     let mut placement = before.clone();
     if placement.replication_factor == 0 {
@@ -49,15 +49,15 @@ fn next_decision(node: &Node) -> Option<Item> {
     if placement != before {
         return Some(Item::Place(placement));
     }
-    let is_out = |id: &NodeId| node.outlines().all(|outline| outline.has_let_go(*id));
+    let is_out = |id: &NodeId| node.shard_infos().all(|outline| outline.has_removed(*id));
     let mut leaving = node.members().into_iter().filter(|(_, member)| member.is_leaving).map(|(id, _)| id);
-    leaving.find(is_out).map(|node| Item::Forget { node })
+    leaving.find(is_out).map(|node| Item::CompleteRemoval { node })
 }
 
 /// Returns the next Raft membership change for a shard. New replicas are added as learners and then replace the old
 /// voters, which are removed last. Every member is at least a learner of the metadata shard.
 fn next_change(node: &Node, shard: ShardId) -> Option<ChangeMembers<NodeId, BasicNode>> {
-    let (now, wanted) = (node.own_outline(shard), BTreeSet::from_iter(node.ledger()?.voters_for(shard)));
+    let (now, wanted) = (node.local_shard_info(shard), BTreeSet::from_iter(node.metadata_state()?.voters_for(shard)));
     let mut holders = staying(node);
     holders.retain(|id, _| shard == 0 || wanted.contains(id));
     if wanted.is_empty() || !wanted.iter().all(|id| holders.contains_key(id)) {
@@ -70,7 +70,7 @@ fn next_change(node: &Node, shard: ShardId) -> Option<ChangeMembers<NodeId, Basi
     }
     // A node leaves the metadata shard last, because its other shards cannot advance without it.
     let may_go = |id: &NodeId| {
-        !holders.contains_key(id) && (shard != 0 || node.outlines().skip(1).all(|other| other.has_let_go(*id)))
+        !holders.contains_key(id) && (shard != 0 || node.shard_infos().skip(1).all(|other| other.has_removed(*id)))
     };
     let gone: BTreeSet<NodeId> = now.learners.iter().copied().filter(may_go).collect();
     if !gone.is_empty() {
@@ -85,7 +85,7 @@ fn next_change(node: &Node, shard: ShardId) -> Option<ChangeMembers<NodeId, Basi
 /// Returns whether a change of voters is safe: every new voter, and a majority of the resulting set, must be caught up.
 async fn is_safe(node: &Node, shard: ShardId, change: &ChangeMembers<NodeId, BasicNode>) -> bool {
     let ChangeMembers::ReplaceAllVoters(voters) = change else { return true };
-    let (now, mut ready) = (node.own_outline(shard), 0);
+    let (now, mut ready) = (node.local_shard_info(shard), 0);
     for id in voters {
         match if *id == now.node { now.is_complete } else { node.is_ready(shard, *id).await } {
             true => ready += 1,
@@ -99,18 +99,18 @@ async fn is_safe(node: &Node, shard: ShardId, change: &ChangeMembers<NodeId, Bas
 /// Transfers the leadership of at most one shard. A shard moves to its preferred leader only if `is_calm` (no recent
 /// elections). A shard that this node cannot or should not lead moves immediately to any suitable voter.
 pub(crate) async fn move_leader(node: &Node, is_calm: bool) {
-    let is_fit = node.is_fit();
+    let is_fit = node.can_lead();
     for shard in led(node) {
-        let wanted = node.shard(0).ledger.voters_for(shard);
+        let wanted = node.shard(0).state.voters_for(shard);
         let heirs = match wanted.iter().position(|id| node.is(*id)) {
-            _ if !is_fit || !node.is_complete(shard) => heirs(node, shard),
+            _ if !is_fit || !node.is_complete(shard) => transfer_targets(node, shard),
             // Only to an in-sync replica: if all have such a segment, leadership must not go round in circles.
             _ if node.has_unrepaired_segment(shard) => node.in_sync(shard),
             None => wanted,
             Some(1..) if is_calm && node.in_sync(shard).contains(&wanted[0]) => vec![wanted[0]],
             Some(_) => continue,
         };
-        if hand_over(node, shard, &heirs).await {
+        if transfer_to_any(node, shard, &heirs).await {
             return;
         }
     }
@@ -119,13 +119,13 @@ pub(crate) async fn move_leader(node: &Node, is_calm: bool) {
 /// Transfers the leadership of every shard that this node leads, before the node stops.
 pub(crate) async fn retire(node: &Node) {
     for shard in led(node) {
-        hand_over(node, shard, &heirs(node, shard)).await;
+        transfer_to_any(node, shard, &transfer_targets(node, shard)).await;
     }
 }
 
 /// Returns the voters of a shard that are not leaving, rotated by shard ID to spread the leaderships.
-fn heirs(node: &Node, shard: ShardId) -> Vec<NodeId> {
-    let (members, mut heirs) = (node.members(), node.own_outline(shard).voters);
+fn transfer_targets(node: &Node, shard: ShardId) -> Vec<NodeId> {
+    let (members, mut heirs) = (node.members(), node.local_shard_info(shard).voters);
     // Keep unknown voters: a node with a full disk may not have applied the member list yet.
     heirs.retain(|id| members.get(id).is_none_or(|member| !member.is_leaving));
     let first = shard as usize % heirs.len().max(1);
@@ -134,10 +134,10 @@ fn heirs(node: &Node, shard: ShardId) -> Vec<NodeId> {
 }
 
 /// Transfers a shard's leadership to the first of `heirs` that can take it. Returns whether a transfer succeeded.
-async fn hand_over(node: &Node, shard: ShardId, heirs: &[NodeId]) -> bool {
-    let now = node.own_outline(shard);
+async fn transfer_to_any(node: &Node, shard: ShardId, heirs: &[NodeId]) -> bool {
+    let now = node.local_shard_info(shard);
     for heir in heirs.iter().filter(|heir| **heir != now.node && now.voters.contains(heir)) {
-        if node.hand_over(shard, *heir).await {
+        if node.transfer_leadership(shard, *heir).await {
             return true;
         }
     }

@@ -15,18 +15,18 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::batch::BatchView;
-use crate::broker::partition::replication::Place;
+use crate::broker::partition::replication::PartitionKey;
 use crate::cluster::node::Node;
-use crate::cluster::protocol::node::{Batch, Fault, HAUL, Request};
+use crate::cluster::protocol::node::{BULK_TIMEOUT, Batch, Fault, Request};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::rpc::Lane;
 use crate::common::config::SEGMENT_BYTES_MAX;
-use crate::common::error::{Damage, Error, Result};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::alert::Alert;
 use crate::log::repair::{Extent, Repair};
-use crate::log::repair_queue::Suspect;
+use crate::log::repair_queue::RepairCandidate;
 
 /// The initial delay between repair attempts. It doubles up to `PAUSE_MAX`.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -38,23 +38,23 @@ const SCRUB_BYTES: usize = 1 << 20;
 const SCRUB_PAUSE: Duration = Duration::from_millis(250);
 
 /// The retry state of one segment's repair.
-struct Case {
+struct RepairState {
     since: Instant,
     due: Instant,
     pause: Duration,
     tries_unmixed: u32,
     /// The corruption found by the latest attempt.
-    damage: Option<Arc<Damage>>,
+    damage: Option<Arc<Corruption>>,
 }
 
 /// Repairs the segments that reads report as corrupt, for as long as the node runs.
-pub(crate) async fn look_after(node: Arc<Node>) {
+pub(crate) async fn run(node: Arc<Node>) {
     let home = node.registry().home();
-    let (suspects, mut cases) = (&home.workers.suspects, BTreeMap::new());
+    let (suspects, mut cases) = (&home.workers.repair_queue, BTreeMap::new());
     loop {
         for suspect in suspects.until_any().await {
             let now = Instant::now();
-            let new = Case { since: now, due: now, pause: PAUSE, tries_unmixed: 0, damage: None };
+            let new = RepairState { since: now, due: now, pause: PAUSE, tries_unmixed: 0, damage: None };
             let case = cases.entry(suspect).or_insert(new);
             if now < case.due {
                 continue;
@@ -65,36 +65,42 @@ pub(crate) async fn look_after(node: Arc<Node>) {
                     suspects.clear(suspect);
                     // The segment may have held access settings, which are otherwise reloaded only after the next
                     // commit.
-                    let _ = blocking(|| node.rules().catch_up());
+                    let _ = blocking(|| node.access_cache().catch_up());
                 }
                 failed => {
                     (case.due, case.pause) = (Instant::now() + case.pause, PAUSE_MAX.min(2 * case.pause));
-                    if case.since.elapsed() < node.config().patience || !suspects.is_awaited(suspect) {
+                    if case.since.elapsed() < node.config().request_timeout || !suspects.is_awaited(suspect) {
                         continue;
                     }
                     let reason = failed
                         .map_or_else(|error| error.to_string(), |_| "no other member could supply the records".into());
                     if let Some(damage) = case.damage.clone() {
-                        home.alerts.tell(Alert::RepairOverdue { damage, reason });
+                        home.alerts.raise(Alert::RepairOverdue { damage, reason });
                     }
                     suspects.set_overdue(suspect);
                 }
             }
             // Wake the consumers that are waiting on the partition.
-            let _ = blocking(|| node.registry().partition(suspect.place).map(|partition| partition.tell()));
+            let _ = blocking(|| {
+                node.registry().partition(suspect.partition_key).map(|partition| partition.notify_waiters())
+            });
         }
         sleep(PAUSE).await;
     }
 }
 
 /// Makes one attempt to repair a segment. Returns whether the segment is now intact.
-async fn try_to_repair(node: &Node, Suspect { place, base }: Suspect, case: &mut Case) -> Result<bool> {
+async fn try_to_repair(
+    node: &Node,
+    RepairCandidate { partition_key: place, base }: RepairCandidate,
+    case: &mut RepairState,
+) -> Result<bool> {
     let home = node.registry().home();
     let Some(log) = blocking(|| own_log(node, place))? else { return Ok(true) };
-    let Some(damage) = blocking(|| log.find_damage(base))? else { return Ok(true) };
+    let Some(damage) = blocking(|| log.find_corruption(base))? else { return Ok(true) };
     case.damage = Some(Arc::clone(&damage));
     let others = node.members().into_iter().filter(|(id, _)| !node.is(*id));
-    let mut donors = Donors { node, place, addresses: others.map(|(_, member)| member.address).collect() };
+    let mut donors = RepairSources { node, place, addresses: others.map(|(_, member)| member.address).collect() };
     // Write nothing unless some member can supply the first corrupt offset.
     let first = damage.from.max(log.start());
     if !donors.find(first).await {
@@ -113,7 +119,7 @@ async fn try_to_repair(node: &Node, Suspect { place, base }: Suspect, case: &mut
             donors.addresses.rotate_left(1);
             donors.find(first).await;
         }
-        let is_given = donors.give_all(&donors.addresses[0], &mut repair).await?;
+        let is_given = donors.copy_all(&donors.addresses[0], &mut repair).await?;
         case.tries_unmixed += u32::from(!is_given);
         is_given
     } else {
@@ -121,26 +127,26 @@ async fn try_to_repair(node: &Node, Suspect { place, base }: Suspect, case: &mut
     };
     let is_repaired = is_written && blocking(|| repair.finish(&damage))?;
     if is_repaired {
-        home.alerts.tell(Alert::SegmentRepaired { damage });
+        home.alerts.raise(Alert::SegmentRepaired { damage });
     }
     Ok(is_repaired)
 }
 
 /// Returns the local log of a partition, or `None` if the partition is read from other nodes.
-fn own_log(node: &Node, place: Place) -> Result<Option<Arc<Log>>> {
+fn own_log(node: &Node, place: PartitionKey) -> Result<Option<Arc<Log>>> {
     let log = Arc::clone(node.registry().partition(place)?.log());
     Ok(log.remote().is_none().then_some(log))
 }
 
 /// The other members from which a repair can fetch a partition's batches.
-struct Donors<'a> {
+struct RepairSources<'a> {
     node: &'a Node,
-    place: Place,
+    place: PartitionKey,
     /// The addresses in the order to try. A member that fails moves to the end, because a dead one costs a timeout.
     addresses: Vec<String>,
 }
 
-impl Donors<'_> {
+impl RepairSources<'_> {
     /// Moves a member that can read `offset` to the front of the list. Returns whether there is one.
     async fn find(&mut self, offset: Offset) -> bool {
         for _ in 0..self.addresses.len() {
@@ -155,10 +161,10 @@ impl Donors<'_> {
     /// Writes the rest of a repair from local batches, fetching the missing ones from any member. Returns whether the
     /// repair is complete.
     async fn fill_holes(&mut self, repair: &mut Repair) -> Result<bool> {
-        while let Some(lacking) = blocking(|| repair.keep_own())? {
+        while let Some(lacking) = blocking(|| repair.copy_local_batches())? {
             let mut refusals = 0;
             loop {
-                if !self.give(&self.addresses[0], repair, lacking.end).await? {
+                if !self.copy_next(&self.addresses[0], repair, lacking.end).await? {
                     self.addresses.rotate_left(1);
                     refusals += 1;
                 } else if repair.rest().start < lacking.end {
@@ -176,10 +182,10 @@ impl Donors<'_> {
 
     /// Writes the rest of a repair using only batches from `donor`. Returns `false` if some are missing or they do not
     /// fit in one segment.
-    async fn give_all(&self, donor: &str, repair: &mut Repair) -> Result<bool> {
+    async fn copy_all(&self, donor: &str, repair: &mut Repair) -> Result<bool> {
         let end = repair.rest().end;
         while !repair.rest().is_empty() {
-            if !self.give(donor, repair, end).await? || repair.len() > SEGMENT_BYTES_MAX {
+            if !self.copy_next(donor, repair, end).await? || repair.len() > SEGMENT_BYTES_MAX {
                 return Ok(false);
             }
         }
@@ -187,7 +193,7 @@ impl Donors<'_> {
     }
 
     /// Fetches the next batches before `until` from `donor` and adds them to the repair. Returns whether it advanced.
-    async fn give(&self, donor: &str, repair: &mut Repair, until: Offset) -> Result<bool> {
+    async fn copy_next(&self, donor: &str, repair: &mut Repair, until: Offset) -> Result<bool> {
         let from = repair.rest().start;
         let batches = self.ask(donor, from..until).await;
         blocking(|| {
@@ -209,7 +215,7 @@ impl Donors<'_> {
     async fn ask(&self, donor: &str, offsets: Range<Offset>) -> Vec<Batch> {
         let place = (self.place.0.0, self.place.1);
         let request = Request::Refetch { place, from: offsets.start, until: offsets.end };
-        let answer: Option<Result<Vec<Batch>, Fault>> = self.node.ask(donor, Lane::Bulk, &request, HAUL).await;
+        let answer: Option<Result<Vec<Batch>, Fault>> = self.node.ask(donor, Lane::Bulk, &request, BULK_TIMEOUT).await;
         answer.and_then(Result::ok).unwrap_or_default()
     }
 }

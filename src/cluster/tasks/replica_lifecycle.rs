@@ -17,9 +17,9 @@ use tokio::time::{sleep, timeout};
 use crate::broker::partition::Partition;
 use crate::cluster::node::Node;
 use crate::cluster::proposals::Locality;
-use crate::cluster::protocol::node::Outline;
+use crate::cluster::protocol::node::ShardInfo;
 use crate::cluster::raft::command::place;
-use crate::cluster::raft::placement::places_in;
+use crate::cluster::raft::placement::partitions_in;
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::error::Result;
@@ -29,13 +29,13 @@ use crate::net::task::first;
 const ROUND: Duration = Duration::from_millis(200);
 
 /// The task that catches up or removes this node's replica of one shard.
-pub(crate) struct Custody {
+pub(crate) struct ReplicaLifecycle {
     pub(crate) node: Arc<Node>,
     pub(crate) id: NodeId,
     pub(crate) shard: ShardId,
 }
 
-impl Custody {
+impl ReplicaLifecycle {
     /// Manages the replica for as long as the node runs.
     ///
     /// # Errors
@@ -45,29 +45,29 @@ impl Custody {
             self.node.rafts()[self.shard as usize].runtime_config().elect(false);
         }
         // Run both concurrently: fetching can take long, and sends need to know the leader meanwhile.
-        first(self.keep(), async { Ok(self.watch().await) }).await
+        first(self.reconcile(), async { Ok(self.watch().await) }).await
     }
 
     fn is_remote(&self) -> bool {
-        self.node.proposals().line(self.shard).is_remote()
+        self.node.proposals().queue(self.shard).is_remote()
     }
 
     /// Switches where the shard's records are read. Excludes metadata entries meanwhile, because a partition created
     /// concurrently would miss the switch and not be found afterwards.
     fn set_locality(&self, locality: Locality) {
-        let (first, line) = (&self.node.shard(0).ledger, self.node.proposals().line(self.shard));
+        let (first, line) = (&self.node.shard(0).state, self.node.proposals().queue(self.shard));
         blocking(|| first.between_entries(|| line.set_locality(locality)));
     }
 
     /// Returns whether the placement assigns the shard to this node. Always true for the metadata shard, which every
     /// member stores, and before the first placement.
     fn is_wanted(&self) -> bool {
-        let voters = self.node.shard(0).ledger.voters_for(self.shard);
+        let voters = self.node.shard(0).state.voters_for(self.shard);
         self.shard == 0 || voters.is_empty() || voters.contains(&self.id)
     }
 
-    async fn keep(&self) -> Result<Infallible> {
-        let ledger = &self.node.shard(self.shard).ledger;
+    async fn reconcile(&self) -> Result<Infallible> {
+        let ledger = &self.node.shard(self.shard).state;
         let (mut is_discarded, mut topics_seen) = (false, 0);
         loop {
             let topics = self.node.registry().version();
@@ -75,60 +75,60 @@ impl Custody {
                 topics_seen = topics;
             }
             // Ask the leader too, because the local placement may be outdated after a restart.
-            if !self.is_remote() || self.is_wanted() && self.is_taken_in() {
+            if !self.is_remote() || self.is_wanted() && self.is_added() {
                 ledger.complete_all().await?;
             }
             if self.is_wanted() {
                 is_discarded = false;
                 if self.is_remote() && ledger.is_complete() {
-                    self.take_up().await?;
+                    self.activate().await?;
                 }
             } else {
-                is_discarded = self.is_taken_out() && (is_discarded || self.give_up().await?);
+                is_discarded = self.is_removed() && (is_discarded || self.discard().await?);
             }
             sleep(ROUND).await;
         }
     }
 
     /// Starts serving the shard from the local replica, if that has caught up (REPLICA-1).
-    async fn take_up(&self) -> Result<()> {
+    async fn activate(&self) -> Result<()> {
         let Self { node, shard, .. } = self;
-        let (heard, line) = (node.outline(*shard), node.proposals().line(*shard));
-        let ledger = &node.shard(*shard).ledger;
-        let catching_up = timeout(ROUND, ledger.applied().until(heard.applied_index().max(line.told())));
-        if !(self.is_taken_in() && catching_up.await.is_ok()) {
+        let (heard, line) = (node.shard_info(*shard), node.proposals().queue(*shard));
+        let ledger = &node.shard(*shard).state;
+        let catching_up = timeout(ROUND, ledger.applied().until(heard.applied_index().max(line.acked_index())));
+        if !(self.is_added() && catching_up.await.is_ok()) {
             return Ok(());
         }
-        node.note(|identity| _ = identity.remote.remove(shard)).await?; // REPLICA-3
+        node.update_identity(|identity| _ = identity.remote.remove(shard)).await?; // REPLICA-3
         self.set_locality(Locality::Local);
         node.rafts()[*shard as usize].runtime_config().elect(true);
         // Apply the changes acknowledged meanwhile, whose callers did not wait for this replica.
-        while timeout(ROUND, ledger.applied().until(line.told())).await.is_err() && self.is_wanted() {}
+        while timeout(ROUND, ledger.applied().until(line.acked_index())).await.is_err() && self.is_wanted() {}
         blocking(|| node.partitions_of(*shard).iter().for_each(|partition| partition.read_locally()));
         Ok(())
     }
 
-    fn is_taken_in(&self) -> bool {
-        let heard = self.node.outline(self.shard);
-        heard.is_leaders() && heard.has(self.id)
+    fn is_added(&self) -> bool {
+        let heard = self.node.shard_info(self.shard);
+        heard.is_from_leader() && heard.has(self.id)
     }
 
     /// Returns whether the local records may be discarded (REPLICA-2). A node that leaves the cluster keeps its files.
-    fn is_taken_out(&self) -> bool {
-        let (heard, last) = (self.node.outline(self.shard), self.node.taken_up().wal.extent(self.shard).last);
+    fn is_removed(&self) -> bool {
+        let (heard, last) = (self.node.shard_info(self.shard), self.node.open_shards().wal.extent(self.shard).last);
         let stays = self.node.members().get(&self.id).is_some_and(|member| !member.is_leaving);
-        stays && heard.is_leaders() && heard.has_let_go(self.id) && heard.applied >= last
+        stays && heard.is_from_leader() && heard.has_removed(self.id) && heard.applied >= last
     }
 
     /// Discards the shard's local records. Returns `false` if they are being written, in which case the caller retries.
-    async fn give_up(&self) -> Result<bool> {
+    async fn discard(&self) -> Result<bool> {
         let Self { node, shard, .. } = self;
-        node.note(|identity| _ = identity.remote.insert(*shard)).await?; // REPLICA-3
+        node.update_identity(|identity| _ = identity.remote.insert(*shard)).await?; // REPLICA-3
         self.set_locality(Locality::Remote);
         // The replica may not have learned that it is no longer a voter, so keep it from campaigning.
         node.rafts()[*shard as usize].runtime_config().elect(false);
-        let ledger = &node.shard(*shard).ledger;
-        let is_done = ledger.space().until_there(|| ledger.discard(&node.partitions_of(*shard))).await?;
+        let ledger = &node.shard(*shard).state;
+        let is_done = ledger.space().retry(|| ledger.discard(&node.partitions_of(*shard))).await?;
         blocking(|| node.registry().home().housekeeper.measure());
         // Take a snapshot, because after a restart no leader would report the commit index to this replica.
         let _ = node.rafts()[*shard as usize].trigger().snapshot().await;
@@ -144,32 +144,32 @@ impl Custody {
             }
             while !self.is_wanted() || self.is_remote() {
                 let mut heard =
-                    self.ask_leader().await.unwrap_or_else(|| Outline { leader: None, ..node.outline(*shard) });
+                    self.ask_leader().await.unwrap_or_else(|| ShardInfo { leader: None, ..node.shard_info(*shard) });
                 let offsets = std::mem::take(&mut heard.offsets);
-                node.set_heard(*shard, Some(heard));
+                node.set_remote_info(*shard, Some(heard));
                 blocking(|| {
                     for (at, offsets) in offsets {
                         // The topic may not be known here yet.
                         let Ok(partition) = node.registry().partition(place(at)) else { continue };
-                        partition.log().remote().inspect(|remote| remote.note(offsets));
-                        partition.tell();
+                        partition.log().remote().inspect(|remote| remote.advance_offsets(offsets));
+                        partition.notify_waiters();
                     }
                 });
                 sleep(ROUND).await;
             }
-            node.set_heard(*shard, None);
+            node.set_remote_info(*shard, None);
         }
     }
 
     /// Fetches the shard info from the leader. Tries the last known leader, then the other voters, then all other
     /// members.
-    async fn ask_leader(&self) -> Option<Outline> {
+    async fn ask_leader(&self) -> Option<ShardInfo> {
         let Self { node, shard, .. } = self;
-        let known = node.outline(*shard);
+        let known = node.shard_info(*shard);
         let mut members: Vec<NodeId> = node.members().into_keys().collect();
         members.sort_by_key(|id| (Some(*id) != known.leader, !known.voters.contains(id)));
         for member in members {
-            if let Some(outline) = node.ask_outline(*shard, member).await.filter(Outline::is_leaders) {
+            if let Some(outline) = node.fetch_shard_info(*shard, member).await.filter(ShardInfo::is_from_leader) {
                 return Some(outline);
             }
         }
@@ -181,7 +181,7 @@ impl Node {
     /// Returns the partitions of a shard, opening them if needed. Skips any that fail to open; their users get the
     /// error.
     pub(crate) fn partitions_of(&self, shard: ShardId) -> Vec<Arc<Partition>> {
-        let places = places_in(&self.registry().home().meta, shard, self.rafts().len());
+        let places = partitions_in(&self.registry().home().meta, shard, self.rafts().len());
         places.filter_map(|(_, at)| self.registry().partition(at).ok()).collect()
     }
 }

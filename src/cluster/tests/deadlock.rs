@@ -9,15 +9,15 @@ use std::time::Duration;
 use crate::batch::filler;
 use crate::broker::Broker;
 use crate::broker::partition::Partition;
-use crate::broker::partition::append_request::{Completion, Submission};
-use crate::broker::state_store::writer_fence::{Claim, GAP};
-use crate::cluster::config::Cluster;
+use crate::broker::partition::append_request::{AppendRequest, Completion};
+use crate::broker::state_store::writer_fence::{GAP, WriterFence};
+use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::Node;
 use crate::common::types::{Offset, Timestamp};
 
 /// Starts a single-node cluster with one shard, and returns it with one of its partitions.
 fn open() -> (Broker, Arc<Node>, Arc<Partition>) {
-    let cluster = Cluster::new("a", "127.0.0.1:0").shards(1).insecure();
+    let cluster = ClusterConfig::new("a", "127.0.0.1:0").shards(1).insecure();
     let broker = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
     let partition = Arc::clone(broker.topic("t").create().expect("made").partition(0).expect("it has one"));
     let node = Arc::clone(broker.cluster().expect("a cluster").node().expect("a member"));
@@ -32,7 +32,7 @@ fn ends<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
 }
 
 /// Appends twice as many records as may be in flight. One batch starts exactly `GAP` offsets after the first.
-fn flood(claim: &Arc<Claim>) {
+fn flood(claim: &Arc<WriterFence>) {
     let (claim, count) = (Arc::clone(claim), GAP / 2);
     ends(move || (0..4).for_each(|_| _ = claim.append(filler(count).to_vec(), count, Timestamp(0)).expect("taken")));
 }
@@ -40,8 +40,8 @@ fn flood(claim: &Arc<Claim>) {
 #[test]
 fn changelog_append_never_waits_for_commit_under_lock() {
     let (_broker, node, partition) = open();
-    let claim = Arc::new(Claim::new(&partition).expect("claimed"));
-    node.shard(0).ledger.between_entries(|| flood(&claim)); // CHANGELOG-5
+    let claim = Arc::new(WriterFence::new(&partition).expect("claimed"));
+    node.shard(0).state.between_entries(|| flood(&claim)); // CHANGELOG-5
     claim.wait(claim.end()).expect("decided");
     assert_eq!(partition.log().end(), 3 * Offset::from(GAP));
 }
@@ -49,10 +49,10 @@ fn changelog_append_never_waits_for_commit_under_lock() {
 #[test]
 fn held_back_appends_are_dropped_after_next_fence() {
     let (_broker, node, partition) = open();
-    let claim = Arc::new(Claim::new(&partition).expect("claimed"));
-    node.shard(0).ledger.between_entries(|| {
+    let claim = Arc::new(WriterFence::new(&partition).expect("claimed"));
+    node.shard(0).state.between_entries(|| {
         let (bytes, completion) = (filler(GAP).to_vec(), Arc::new(Completion::new()));
-        partition.submit(Submission { bytes, count: GAP, max_timestamp: Timestamp(0), completion });
+        partition.submit(AppendRequest { bytes, count: GAP, max_timestamp: Timestamp(0), completion });
         flood(&claim);
     });
     assert_eq!(claim.confirm().map_err(|error| error.kind()), Err("not_coordinator"));
@@ -64,7 +64,7 @@ fn held_back_appends_are_dropped_after_next_fence() {
 fn non_blocking_calls_return_while_offsets_are_loading() {
     let (_broker, node, _) = open();
     std::thread::scope(|scope| {
-        node.shard(0).ledger.between_entries(|| {
+        node.shard(0).state.between_entries(|| {
             scope.spawn(|| node.groups().offsets());
             // There is no signal that the thread is blocked. If it is late, the test only checks less.
             std::thread::sleep(Duration::from_millis(300));
@@ -89,10 +89,10 @@ fn many_blocked_callers_leave_runtime_thread_free() {
     let asking = async move {
         for _ in 0..600 {
             let (node, decided) = (Arc::clone(&theirs), Arc::clone(&decided));
-            tokio::spawn(async move { node.waiting(|| *decided.wait()).await });
+            tokio::spawn(async move { node.run_blocking(|| *decided.wait()).await });
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
         Ok(decided.set(()).is_ok())
     };
-    assert!(ends(move || node.routes().wait_here(asking)).expect("it runs"));
+    assert!(ends(move || node.router().wait_blocking(asking)).expect("it runs"));
 }

@@ -15,16 +15,16 @@ use crate::batch::txn_marker::Outcome;
 use crate::batch::{BatchBuilder, ProducerStamp};
 use crate::broker::Broker;
 use crate::broker::partition::Partition;
-use crate::broker::state_store::changelog::Journal;
-use crate::cluster::config::Cluster;
+use crate::broker::state_store::changelog::Changelog;
+use crate::cluster::config::ClusterConfig;
 use crate::common::config::Visibility;
 use crate::common::error::Result;
 use crate::common::record::Record;
 use crate::common::types::{Offset, Timestamp};
 use crate::kafka::protocol::error_code;
-use crate::kafka::txn::coordinator::{Book, Transactions};
-use crate::kafka::txn::metadata::{Claim, PendingCommit, Stage};
-use crate::log::writer::Appending;
+use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
+use crate::kafka::txn::metadata::{PendingCommit, ProducerIdAndEpoch, TransactionState};
+use crate::log::writer::EncodedBatch;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -44,7 +44,7 @@ fn seeds<const COUNT: usize>() -> [String; COUNT] {
 /// Starts node `at` of a two-shard cluster whose initial members are the first three seeds. In memory if `dir` is
 /// `None`.
 fn node(at: usize, seeds: &[String], dir: Option<&Path>) -> Broker {
-    let cluster = Cluster::new(["a", "b", "c", "d"][at], &seeds[at]).seeds(&seeds[..3]).bootstrap_expect(3);
+    let cluster = ClusterConfig::new(["a", "b", "c", "d"][at], &seeds[at]).seeds(&seeds[..3]).bootstrap_expect(3);
     let builder = match dir {
         Some(dir) => Broker::builder().data_dir(dir.join(at.to_string())).min_free_bytes(0),
         None => Broker::builder().in_memory(),
@@ -83,7 +83,7 @@ fn partition(node: &Broker, index: u32) -> Arc<Partition> {
     Arc::clone(node.topic("t").open().expect("it is there").partition(index).expect("it has two"))
 }
 
-fn book(coordinator: &Broker) -> Arc<Book> {
+fn book(coordinator: &Broker) -> Arc<TransactionCoordinator> {
     Transactions::open(coordinator).expect("they are kept there")
 }
 
@@ -96,13 +96,13 @@ struct Loader {
 
 impl Loader {
     fn begin(coordinator: &Broker, name: &'static str, timeout: Duration) -> Self {
-        let begun = book(coordinator).begin(coordinator, Claim { name, id: -1, epoch: -1 }, timeout);
+        let begun = book(coordinator).begin(coordinator, ProducerIdAndEpoch { name, id: -1, epoch: -1 }, timeout);
         let (id, epoch) = begun.expect("it may");
         Self { name, id, epoch }
     }
 
-    fn claim(&self) -> Claim<'static> {
-        Claim { name: self.name, id: self.id, epoch: self.epoch }
+    fn claim(&self) -> ProducerIdAndEpoch<'static> {
+        ProducerIdAndEpoch { name: self.name, id: self.id, epoch: self.epoch }
     }
 
     fn add(&self, coordinator: &Broker) {
@@ -123,16 +123,16 @@ impl Loader {
         put_field(&mut bytes, ATTRIBUTES_AT, TRANSACTIONAL_BIT.to_be_bytes());
         let crc = crc_of(&bytes);
         put_field(&mut bytes, CRC_AT, crc.to_be_bytes());
-        partition(node, index).append(Appending { bytes: &mut bytes, count: 1, max_timestamp: Timestamp(0) })
+        partition(node, index).append(EncodedBatch { bytes: &mut bytes, count: 1, max_timestamp: Timestamp(0) })
     }
 }
 
 /// Returns the last stable offset and the high watermark of a partition.
 fn ends(node: &Broker, index: u32) -> (Offset, Offset) {
     let partition = partition(node, index);
-    let visible = partition.log().visible_end(Visibility::Committed);
-    let book = Transactions::of(node).book().expect("it is read");
-    (book.map_or(visible, |book| book.stable_end(partition.log().place(), visible)), visible)
+    let visible = partition.log().visible_end(Visibility::APPENDED);
+    let book = Transactions::of(node).coordinator().expect("it is read");
+    (book.map_or(visible, |book| book.stable_end(partition.log().partition_key(), visible)), visible)
 }
 
 /// Returns whether the last stable offset equals the high watermark for every partition on every node.
@@ -143,8 +143,8 @@ fn is_all_over(nodes: &[Broker]) -> bool {
 
 /// Returns the first offset and producer ID of each aborted transaction that a node reports for a partition.
 fn aborted(node: &Broker, index: u32) -> Vec<(Offset, i64)> {
-    let (partition, book) = (partition(node, index), Transactions::of(node).book().expect("it is read"));
-    let aborted = book.map(|book| book.aborted(partition.log().place(), 0..partition.log().end()));
+    let (partition, book) = (partition(node, index), Transactions::of(node).coordinator().expect("it is read"));
+    let aborted = book.map(|book| book.aborted(partition.log().partition_key(), 0..partition.log().end()));
     aborted.into_iter().flatten().map(|(offsets, id)| (offsets.start, id)).collect()
 }
 
@@ -187,15 +187,15 @@ fn new_coordinator_completes_prepared_transactions() {
         loader.add(&nodes[at]);
         (0..2).for_each(|index| _ = loader.send(&nodes[(at + 1) % 3], index, 0).expect("it is open"));
     }
-    let place = partition(&nodes[at], 0).log().place();
+    let place = partition(&nodes[at], 0).log().partition_key();
     let commit = PendingCommit { offset: 7, leader_epoch: None, metadata: String::new() };
     let book = book(&nodes[at]);
     book.commit_later(&nodes[at], kept.claim(), "readers", vec![(place, commit)]).expect("it may");
     // Hold these locks so that the coordinator persists the outcomes but cannot write the markers.
     let endings = [&kept, &dropped].map(|loader| book.ending(loader.name));
     let held = endings.each_ref().map(|ending| ending.lock());
-    book.decide(kept.name, Stage::Committing);
-    book.decide(dropped.name, Stage::Aborting);
+    book.decide(kept.name, TransactionState::Committing);
+    book.decide(dropped.name, TransactionState::Aborting);
     assert!(!is_all_over(&nodes), "nothing is done about it yet");
     drop(book);
     nodes.remove(at).close(Duration::from_secs(30)).expect("closed");
@@ -231,7 +231,7 @@ fn fenced_coordinator_returns_not_coordinator() {
     loader.end(&nodes[at], Outcome::Committed);
     let book = book(&nodes[at]);
     // Another node becomes the coordinator. The producer may have continued there with its next transaction.
-    Journal::open(nodes[(at + 1) % 3].registry(), "__transaction_state", |_, _| Ok(())).expect("claimed");
+    Changelog::open(nodes[(at + 1) % 3].registry(), "__transaction_state", |_, _| Ok(())).expect("claimed");
     let ended = book.end(&nodes[at], loader.claim(), Outcome::Committed);
     assert_eq!(ended, Err(error_code::NOT_COORDINATOR));
     assert_eq!(book.refuse(error_code::PRODUCER_FENCED), error_code::NOT_COORDINATOR);

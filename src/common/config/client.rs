@@ -116,3 +116,10 @@ pub enum Visibility {
     /// Consumers see only records that are fsynced, so a power loss never removes a record that was read.
     Durable,
 }
+
+impl Visibility {
+    /// Records are visible as soon as they are appended, possibly before they are fsynced. This is the default.
+    ///
+    /// It is a clearer name for [`Visibility::Committed`], which is unrelated to Kafka's `read_committed`.
+    pub const APPENDED: Self = Self::Committed;
+}

@@ -18,7 +18,8 @@ pub enum OnFull {
 /// How long a memory topic keeps a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-pub enum Keep {
+#[doc(alias = "Keep")]
+pub enum MemoryRetention {
     /// A value is kept until its slot is reused, and is dropped by the thread that overwrites it. Late consumers can
     /// start with the values that remain. This is the default, and much the faster option.
     #[default]
@@ -45,7 +46,8 @@ pub enum WaitStrategy {
 /// The memory layout of the slots of a multi-producer memory topic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-pub enum Layout {
+#[doc(alias = "Layout")]
+pub enum SlotLayout {
     /// Values are contiguous, and the stamps that mark them as published are stored separately. This is the default,
     /// and is faster for batches.
     #[default]

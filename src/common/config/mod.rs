@@ -5,16 +5,20 @@ mod memory;
 mod client;
 
 pub use client::{Acks, Assignor, OnThrottle, Start, Visibility};
-pub use memory::{Keep, Layout, OnFull, WaitStrategy};
+pub use memory::{MemoryRetention, OnFull, SlotLayout, WaitStrategy};
 pub(crate) use topic::PAGE;
 pub use topic::{
     CleanupPolicy, MAX_MESSAGE_BYTES_DEFAULT, PARTITIONS_MAX, Retention, SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MAX,
     SEGMENT_BYTES_MIN, TopicConfig,
 };
 
+// Former names, which keep working.
+#[doc(hidden)]
+pub use self::{MemoryRetention as Keep, OnCorruption as OnDamage, SlotLayout as Layout};
+
 /// Whether a call creates a topic, opens an existing topic, or does either.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Want {
+pub(crate) enum OpenMode {
     /// Create the topic, and fail if it exists.
     Create,
     /// Open the topic, and fail if it does not exist.
@@ -30,7 +34,8 @@ pub const COMPACTION_MEMORY_DEFAULT: usize = 128 << 20;
 /// records, and repairs its log from other replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-pub enum OnDamage {
+#[doc(alias = "OnDamage")]
+pub enum OnCorruption {
     /// Fail with [`Error::Damaged`], which gives the file, the byte position and the affected offsets.
     #[doc(alias = "Reject")]
     #[default]

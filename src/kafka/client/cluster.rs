@@ -7,7 +7,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use super::Client;
 use super::connection::ClientError;
-use super::topics::at;
+use super::topics::format_address;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::metadata::{
     DescribeClusterRequest, DescribeClusterResponse, UnregisterBrokerRequest, UnregisterBrokerResponse,
@@ -50,9 +50,9 @@ impl Client {
     /// [`ClientError`].
     pub fn cluster(&mut self) -> Result<ClusterListing, ClientError> {
         self.topics.clear();
-        self.look_up(None)?;
+        self.refresh_metadata(None)?;
         let leaders: Vec<i32> = self.topics.values().flat_map(|topic| &topic.leaders).copied().collect();
-        let answer = self.ask(None, &DescribeClusterRequest::default(), 0)?;
+        let answer = self.request(None, &DescribeClusterRequest::default(), 0)?;
         let told: DescribeClusterResponse<'_> = answer.read()?;
         ClientError::check(told.error_code, told.error_message.as_deref(), || "describing the cluster".into())?;
         let mut nodes = Vec::new();
@@ -62,8 +62,8 @@ impl Client {
             nodes.push(ClusterNode {
                 id,
                 name: broker.rack.as_deref().map(str::to_owned),
-                address: at(&broker.host, broker.port),
-                is_up: self.answers(id),
+                address: format_address(&broker.host, broker.port),
+                is_up: self.is_reachable(id),
                 leads: leaders.iter().filter(|leader| **leader == id).count(),
                 replicas: replicas().count(),
                 in_sync: replicas().filter(|(_, is_in_sync)| *is_in_sync).count(),
@@ -78,7 +78,7 @@ impl Client {
     /// nodes are recognized by their names, which they report as their rack.
     pub(super) fn check_cluster(&mut self) -> Result<(), ClientError> {
         if !self.is_cluster {
-            let answer = self.ask(None, &DescribeClusterRequest::default(), 0)?;
+            let answer = self.request(None, &DescribeClusterRequest::default(), 0)?;
             let told: DescribeClusterResponse<'_> = answer.read()?;
             ClientError::check(told.error_code, told.error_message.as_deref(), || "describing the cluster".into())?;
             self.is_cluster = told.brokers.iter().any(|broker| broker.rack.is_some());
@@ -100,10 +100,10 @@ impl Client {
     pub fn dismiss(&mut self, node: i32) -> Result<(), ClientError> {
         let others: BTreeMap<i32, String> =
             self.nodes.iter().filter(|(id, _)| **id != node).map(|(id, at)| (*id, at.clone())).collect();
-        if let Some((_, address)) = others.into_iter().find(|(id, _)| self.answers(*id)) {
+        if let Some((_, address)) = others.into_iter().find(|(id, _)| self.is_reachable(*id)) {
             self.seed = address;
         }
-        let answer = self.ask(None, &UnregisterBrokerRequest { broker_id: node, ..Default::default() }, 0)?;
+        let answer = self.request(None, &UnregisterBrokerRequest { broker_id: node, ..Default::default() }, 0)?;
         let told: UnregisterBrokerResponse<'_> = answer.read()?;
         ClientError::check(told.error_code, told.error_message.as_deref(), || format!("cannot remove node {node}"))
     }
@@ -113,15 +113,15 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn has_node(&mut self, node: i32) -> Result<bool, ClientError> {
-        self.look_up(Some(&[]))?;
+        self.refresh_metadata(Some(&[]))?;
         Ok(self.nodes.contains_key(&node))
     }
 
     /// Returns whether `node` responds to a probe.
-    pub(super) fn answers(&self, node: i32) -> bool {
+    pub(super) fn is_reachable(&self, node: i32) -> bool {
         // A standalone broker's advertised address may be unreachable from here, so use the bootstrap address.
         let address = self.nodes.get(&node).filter(|_| self.nodes.len() > 1);
-        self.check_there(address.unwrap_or(&self.seed)).is_ok()
+        self.probe(address.unwrap_or(&self.seed)).is_ok()
     }
 }
 

@@ -154,7 +154,7 @@ impl ClientError {
             return Ok(());
         }
         let said = reason.filter(|reason| !reason.is_empty()).map(Into::into);
-        let reason = said.or_else(|| words(code).map(Into::into));
+        let reason = said.or_else(|| default_message(code).map(Into::into));
         let code = ErrorCode(code);
         Err(Self::Refused {
             what: what(),
@@ -165,7 +165,7 @@ impl ClientError {
 }
 
 /// Returns a message for an error code that the broker sent without one.
-fn words(code: i16) -> Option<&'static str> {
+fn default_message(code: i16) -> Option<&'static str> {
     Some(match code {
         error_code::UNKNOWN_TOPIC_OR_PARTITION | error_code::UNKNOWN_TOPIC_ID => "there is no such topic or partition",
         error_code::OFFSET_OUT_OF_RANGE => "the offset is out of range",
@@ -180,7 +180,7 @@ fn words(code: i16) -> Option<&'static str> {
 }
 
 /// A blocking connection to one broker.
-pub(super) struct Link {
+pub(super) struct BrokerConnection {
     address: String,
     stream: Box<dyn Stream>,
     /// The correlation ID of the last request.
@@ -200,7 +200,7 @@ pub(super) enum Access {
     Until(Deadline),
 }
 
-impl Link {
+impl BrokerConnection {
     /// Wraps `stream` and requests the broker's API versions.
     ///
     /// # Errors
@@ -220,7 +220,11 @@ impl Link {
     ///
     /// # Errors
     /// [`ClientError::Io`], or [`ClientError::Strange`] if client and broker have no version of the API in common.
-    pub(super) fn ask<'a, Q: Message<'a>>(&mut self, request: &Q, highest: i16) -> Result<Answer, ClientError> {
+    pub(super) fn request<'a, Q: Message<'a>>(
+        &mut self,
+        request: &Q,
+        highest: i16,
+    ) -> Result<RawResponse, ClientError> {
         let theirs = self.versions.get(&Q::KEY);
         let common = theirs.map(|theirs| (highest.min(*theirs.end()), theirs));
         match common.filter(|(version, theirs)| theirs.contains(version) && Q::VERSIONS.contains(version)) {
@@ -236,12 +240,12 @@ impl Link {
         }
     }
 
-    fn exchange<'a, Q: Message<'a>>(&mut self, request: &Q, version: i16) -> Result<Answer, ClientError> {
+    fn exchange<'a, Q: Message<'a>>(&mut self, request: &Q, version: i16) -> Result<RawResponse, ClientError> {
         self.last = self.last.wrapping_add(1);
         let frame = request_frame(self.last, Some(CLIENT_ID), request, version);
         let sent = frame.iter().try_for_each(|piece| self.stream.write_all(piece)).and_then(|()| self.stream.flush());
         let bytes = sent.and_then(|()| self.receive()).map_err(|e| ClientError::io(&self.address, e))?;
-        Ok(Answer { address: self.address.clone(), to: self.last, version, bytes })
+        Ok(RawResponse { address: self.address.clone(), to: self.last, version, bytes })
     }
 
     fn receive(&mut self) -> io::Result<Vec<u8>> {
@@ -259,7 +263,7 @@ impl Link {
 }
 
 /// A response that has been received but not decoded.
-pub(super) struct Answer {
+pub(super) struct RawResponse {
     address: String,
     /// The correlation ID of the request.
     to: i32,
@@ -267,15 +271,19 @@ pub(super) struct Answer {
     bytes: Vec<u8>,
 }
 
-impl Answer {
+impl RawResponse {
     /// Decodes the response and checks its correlation ID.
     ///
     /// # Errors
     /// [`ClientError::Strange`].
     pub(super) fn read<'a, A: Message<'a>>(&'a self) -> Result<A, ClientError> {
         let (to, answer) =
-            read_response(&mut Reader::new(&self.bytes), self.version).map_err(|e| self.strange(e.to_string()))?;
-        if to == self.to { Ok(answer) } else { Err(self.strange(format!("correlation ID {to}, expected {}", self.to))) }
+            read_response(&mut Reader::new(&self.bytes), self.version).map_err(|e| self.unexpected(e.to_string()))?;
+        if to == self.to {
+            Ok(answer)
+        } else {
+            Err(self.unexpected(format!("correlation ID {to}, expected {}", self.to)))
+        }
     }
 
     /// Creates an error for a security mismatch with the broker that sent this response.
@@ -284,7 +292,7 @@ impl Answer {
     }
 
     /// Creates an error that describes a problem with this response.
-    pub(super) fn strange(&self, what: String) -> ClientError {
+    pub(super) fn unexpected(&self, what: String) -> ClientError {
         ClientError::Strange { address: self.address.clone(), what }
     }
 }

@@ -25,10 +25,11 @@ impl Client {
     pub fn groups(&mut self) -> Result<Vec<GroupListing>, ClientError> {
         let nodes: Vec<i32> = self.nodes.keys().copied().collect();
         // Skip unreachable nodes: they no longer coordinate any group.
-        let there: Vec<i32> = nodes.iter().copied().filter(|node| nodes.len() == 1 || self.answers(*node)).collect();
+        let there: Vec<i32> =
+            nodes.iter().copied().filter(|node| nodes.len() == 1 || self.is_reachable(*node)).collect();
         let mut listed = Vec::new();
         for node in there {
-            let answer = self.ask(Some(node), &ListGroupsRequest::default(), 5)?;
+            let answer = self.request(Some(node), &ListGroupsRequest::default(), 5)?;
             let response: ListGroupsResponse<'_> = answer.read()?;
             ClientError::check(response.error_code, None, || "listing groups".into())?;
             let names: Vec<String> = response.groups.into_iter().map(|group| group.group_id.into_owned()).collect();
@@ -59,7 +60,7 @@ impl Client {
             return Ok(Vec::new());
         }
         let groups = groups.iter().map(|group| group.as_str().into()).collect();
-        let answer = self.ask(Some(node), &DescribeGroupsRequest { groups, ..Default::default() }, 5)?;
+        let answer = self.request(Some(node), &DescribeGroupsRequest { groups, ..Default::default() }, 5)?;
         let response: DescribeGroupsResponse<'_> = answer.read()?;
         let mut described = Vec::new();
         for DescribedGroup { error_code, group_id, group_state, members, .. } in response.groups {
@@ -70,7 +71,7 @@ impl Client {
                 _ => GroupState::Rebalancing,
             };
             let members = members.iter().map(member).collect::<Result<_, _>>();
-            described.push((group_id.into_owned(), state, members.map_err(|e| answer.strange(e.to_string()))?));
+            described.push((group_id.into_owned(), state, members.map_err(|e| answer.unexpected(e.to_string()))?));
         }
         Ok(described)
     }
@@ -82,13 +83,13 @@ impl Client {
     pub fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, ClientError> {
         let node = self.coordinator(group)?;
         let groups = vec![OffsetFetchRequestGroup { group_id: group.into(), topics: None, ..Default::default() }];
-        let answer = self.ask(Some(node), &OffsetFetchRequest { groups, ..Default::default() }, 8)?;
+        let answer = self.request(Some(node), &OffsetFetchRequest { groups, ..Default::default() }, 8)?;
         let response: OffsetFetchResponse<'_> = answer.read()?;
         let mut committed = Vec::new();
         for found in response.groups {
             ClientError::check(found.error_code, None, || format!("group {group}"))?;
             for topic in found.topics {
-                let name = TopicName::new(&topic.name).map_err(|e| answer.strange(e.to_string()))?;
+                let name = TopicName::new(&topic.name).map_err(|e| answer.unexpected(e.to_string()))?;
                 for partition in topic.partitions {
                     let place =
                         TopicPartition { topic: name.clone(), partition: partition.partition_index.cast_unsigned() };
@@ -134,7 +135,7 @@ impl Client {
             topics: places.chunk_by(|(one, _), (next, _)| one.topic == next.topic).map(topic).collect(),
             ..Default::default()
         };
-        let answer = self.ask(Some(node), &request, 9)?;
+        let answer = self.request(Some(node), &request, 9)?;
         let response: OffsetCommitResponse<'_> = answer.read()?;
         for topic in response.topics {
             for partition in topic.partitions {
@@ -152,7 +153,7 @@ impl Client {
     pub fn delete_group(&mut self, group: &str) -> Result<(), ClientError> {
         let node = self.coordinator(group)?;
         let request = DeleteGroupsRequest { groups_names: vec![group.into()], ..Default::default() };
-        let answer = self.ask(Some(node), &request, 2)?;
+        let answer = self.request(Some(node), &request, 2)?;
         let response: DeleteGroupsResponse<'_> = answer.read()?;
         let gone = |result: &crate::kafka::protocol::messages::group_admin::DeletableGroupResult<'_>| {
             ClientError::check(result.error_code, None, || format!("group {group}"))
@@ -163,10 +164,10 @@ impl Client {
     /// Returns the node ID of a group's coordinator.
     pub(super) fn coordinator(&mut self, group: &str) -> Result<i32, ClientError> {
         let request = FindCoordinatorRequest { coordinator_keys: vec![group.into()], ..Default::default() };
-        let answer = self.ask(None, &request, 4)?;
+        let answer = self.request(None, &request, 4)?;
         let response: FindCoordinatorResponse<'_> = answer.read()?;
         let coordinator = response.coordinators.first();
-        let coordinator = coordinator.ok_or_else(|| answer.strange(format!("no coordinator for group {group}")))?;
+        let coordinator = coordinator.ok_or_else(|| answer.unexpected(format!("no coordinator for group {group}")))?;
         let reason = coordinator.error_message.as_deref();
         ClientError::check(coordinator.error_code, reason, || format!("group {group}"))?;
         Ok(coordinator.node_id)

@@ -23,7 +23,7 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn count_unreadable(&mut self, place: &TopicPartition, offset: Offset) -> Result<u64, ClientError> {
-        let leader = self.known(&place.topic)?.leaders.get(place.partition as usize).copied().unwrap_or(-1);
+        let leader = self.topic_metadata(&place.topic)?.leaders.get(place.partition as usize).copied().unwrap_or(-1);
         let max_bytes = LAG_SCAN_BYTES as i32;
         let partitions = vec![FetchPartition {
             partition: place.partition.cast_signed(),
@@ -34,7 +34,7 @@ impl Client {
         let topics = vec![FetchTopic { topic: place.topic.to_string().into(), partitions, ..Default::default() }];
         let isolation_level = wire_value(IsolationLevel::ReadCommitted);
         let request = FetchRequest { max_bytes, isolation_level, topics, ..Default::default() };
-        let answer = self.ask(Some(leader), &request, 12)?;
+        let answer = self.request(Some(leader), &request, 12)?;
         let response: FetchResponse<'_> = answer.read()?;
         let mut count = 0;
         for data in response.responses.iter().flat_map(|topic| &topic.partitions) {

@@ -29,7 +29,7 @@ pub struct Member {
     /// The partitions assigned to this member.
     owned: Vec<TopicPartition>,
     /// Whether the current assignment has been acknowledged to the coordinator.
-    is_told: bool,
+    is_acknowledged: bool,
     /// The heartbeat interval that the coordinator has set.
     interval: Duration,
 }
@@ -38,7 +38,7 @@ impl Member {
     /// Creates a member that joins the group with its first heartbeat.
     pub fn new(group: &str, topics: Vec<TopicName>) -> Self {
         let (id, owned, interval) = (String::new(), Vec::new(), Duration::ZERO);
-        Self { group: group.into(), topics, id, epoch: 0, owned, is_told: false, interval }
+        Self { group: group.into(), topics, id, epoch: 0, owned, is_acknowledged: false, interval }
     }
 
     /// Returns the maximum time to wait before the next heartbeat.
@@ -59,7 +59,7 @@ impl Client {
         let node = self.coordinator(&member.group)?;
         let mut names: BTreeMap<TopicId, TopicName> = BTreeMap::new();
         for topic in &member.topics {
-            names.insert(self.known(topic)?.id, topic.clone());
+            names.insert(self.topic_metadata(topic)?.id, topic.clone());
         }
         let joins = member.epoch == 0;
         let request = ConsumerGroupHeartbeatRequest {
@@ -68,10 +68,10 @@ impl Client {
             member_epoch: member.epoch,
             rebalance_timeout_ms: if joins { REBALANCE_MS } else { -1 },
             subscribed_topic_names: joins.then(|| member.topics.iter().map(|name| name.as_str().into()).collect()),
-            topic_partitions: (!member.is_told).then(|| by_topic(&member.owned, &names)),
+            topic_partitions: (!member.is_acknowledged).then(|| by_topic(&member.owned, &names)),
             ..Default::default()
         };
-        let answer = self.ask(Some(node), &request, 0)?;
+        let answer = self.request(Some(node), &request, 0)?;
         let response: ConsumerGroupHeartbeatResponse<'_> = answer.read()?;
         if !joins && matches!(response.error_code, error_code::UNKNOWN_MEMBER_ID | error_code::FENCED_MEMBER_EPOCH) {
             // The session timed out, or a new coordinator does not know this member. Rejoin.
@@ -80,7 +80,7 @@ impl Client {
         }
         let what = || format!("group {}", member.group);
         ClientError::check(response.error_code, response.error_message.as_deref(), what)?;
-        member.is_told = true;
+        member.is_acknowledged = true;
         member.epoch = response.member_epoch;
         member.interval = Duration::from_millis(response.heartbeat_interval_ms.max(1).unsigned_abs().into());
         if let Some(id) = response.member_id {
@@ -98,7 +98,7 @@ impl Client {
         if owned == member.owned {
             return Ok(None);
         }
-        (member.owned, member.is_told) = (owned.clone(), false);
+        (member.owned, member.is_acknowledged) = (owned.clone(), false);
         Ok(Some(owned))
     }
 
@@ -118,7 +118,7 @@ impl Client {
         let node = self.coordinator(&member.group)?;
         let (group_id, member_id) = (Cow::Borrowed(&*member.group), Cow::Borrowed(&*member.id));
         let request = ConsumerGroupHeartbeatRequest { group_id, member_id, member_epoch: LEAVES, ..Default::default() };
-        let answer = self.ask(Some(node), &request, 0)?;
+        let answer = self.request(Some(node), &request, 0)?;
         let response: ConsumerGroupHeartbeatResponse<'_> = answer.read()?;
         ClientError::check(response.error_code, response.error_message.as_deref(), || format!("group {}", member.group))
     }

@@ -29,9 +29,9 @@ pub use sasl::Login;
 pub use tls::ClientTls;
 
 use crate::common::types::TopicName;
-use crate::kafka::client::connection::{Answer, Link};
-use crate::kafka::client::records::Numbering;
-use crate::kafka::client::topics::Known;
+use crate::kafka::client::connection::{BrokerConnection, RawResponse};
+use crate::kafka::client::records::ProducerSequences;
+use crate::kafka::client::topics::CachedTopic;
 use crate::kafka::protocol::wire::Message;
 use crate::log::isolation::IsolationLevel;
 
@@ -39,9 +39,9 @@ use crate::log::isolation::IsolationLevel;
 pub type Dial = Box<dyn Fn(&str, Duration) -> io::Result<Box<dyn Stream>> + Send>;
 
 /// The response timeout. It is longer than the time for which a broker waits for other nodes.
-const ANSWER: Duration = Duration::from_secs(40);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The timeout for probing whether a broker is reachable.
-const SIGN: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A blocking client of one broker or cluster.
 pub struct Client {
@@ -54,11 +54,11 @@ pub struct Client {
     seed: String,
     /// The advertised address of each node, by node ID.
     nodes: BTreeMap<i32, String>,
-    links: BTreeMap<String, Link>,
-    topics: BTreeMap<TopicName, Known>,
+    links: BTreeMap<String, BrokerConnection>,
+    topics: BTreeMap<TopicName, CachedTopic>,
     /// The number of send calls so far. It rotates the partition for records without a key.
     sent: u32,
-    numbering: Option<Numbering>,
+    numbering: Option<ProducerSequences>,
     /// Whether the broker is known to be a node of a cluster.
     is_cluster: bool,
     isolation_level: IsolationLevel,
@@ -112,8 +112,8 @@ impl Client {
         for address in addresses {
             self.seed.clone_from(address);
             // With several addresses, probe with a short timeout so that a hung node does not delay the others.
-            let is_there = if addresses.len() > 1 { self.check_there(address) } else { Ok(()) };
-            match is_there.and_then(|()| self.look_up(Some(&[]))) {
+            let is_there = if addresses.len() > 1 { self.probe(address) } else { Ok(()) };
+            match is_there.and_then(|()| self.refresh_metadata(Some(&[]))) {
                 // A connection error is the least informative, so it never replaces another error.
                 Err(error @ ClientError::Io { .. }) => failure = failure.or(Some(error)),
                 // A node that is starting or stopping can look like a mismatch, so try the next address.
@@ -125,24 +125,29 @@ impl Client {
     }
 
     /// Checks that a broker responds at `address` within the probe timeout.
-    fn check_there(&self, address: &str) -> Result<(), ClientError> {
-        let stream = (self.dial)(address, SIGN).map_err(|error| ClientError::io(address, error))?;
-        Link::new(address, stream).map(drop)
+    fn probe(&self, address: &str) -> Result<(), ClientError> {
+        let stream = (self.dial)(address, PROBE_TIMEOUT).map_err(|error| ClientError::io(address, error))?;
+        BrokerConnection::new(address, stream).map(drop)
     }
 
     /// Sends a request to `node`, or to the bootstrap node if it is `None`. `highest` is the API version that the
     /// request was written for. An older broker gets the highest version that it supports.
-    fn ask<'a, Q: Message<'a>>(&mut self, node: Option<i32>, request: &Q, highest: i16) -> Result<Answer, ClientError> {
+    fn request<'a, Q: Message<'a>>(
+        &mut self,
+        node: Option<i32>,
+        request: &Q,
+        highest: i16,
+    ) -> Result<RawResponse, ClientError> {
         let node = node.filter(|_| self.nodes.len() > 1).and_then(|node| self.nodes.get(&node));
         let mut link = match self.links.entry(node.unwrap_or(&self.seed).clone()) {
             Entry::Occupied(link) => link,
             Entry::Vacant(free) => {
-                let stream = (self.dial)(free.key(), ANSWER).map_err(|e| ClientError::io(free.key(), e))?;
-                let link = Link::new(free.key(), stream)?;
+                let stream = (self.dial)(free.key(), RESPONSE_TIMEOUT).map_err(|e| ClientError::io(free.key(), e))?;
+                let link = BrokerConnection::new(free.key(), stream)?;
                 free.insert_entry(link)
             }
         };
-        let answer = link.get_mut().ask_as(self.login.as_ref(), request, highest);
+        let answer = link.get_mut().request_authenticated(self.login.as_ref(), request, highest);
         if matches!(answer, Err(ClientError::Io { .. } | ClientError::Mismatch { .. })) {
             link.remove(); // The next request reconnects.
         }

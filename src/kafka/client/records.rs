@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::Client;
-use super::connection::{Answer, ClientError};
+use super::connection::{ClientError, RawResponse};
 use super::isolation::{AbortedBatches, wire_value};
 use crate::batch::{BatchBuilder, BatchView, Compression, ProducerStamp, compression, encoded_len};
 use crate::clients::producer::{KeyPartitioner, Partitioner, RecordMetadata};
@@ -22,7 +22,7 @@ use crate::platform::time::Clock;
 /// Maximum size of a produced batch in bytes, even if the topic allows more.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The timeout of a Produce request, in milliseconds.
-const PATIENCE_MS: i32 = 30_000;
+const PRODUCE_TIMEOUT_MS: i32 = 30_000;
 /// Maximum size of a Fetch response in bytes. `PARTITION_BYTES` is the limit per partition.
 const FETCH_BYTES: i32 = 16 << 20;
 const PARTITION_BYTES: i32 = 1 << 20;
@@ -65,13 +65,13 @@ impl<'a> Sending<'a> {
 
 /// The idempotent producer's state: its ID, its epoch and the next sequence number of each partition.
 #[derive(Debug)]
-pub(super) struct Numbering {
+pub(super) struct ProducerSequences {
     id: i64,
     epoch: i16,
     next: BTreeMap<(TopicId, PartitionId), i32>,
 }
 
-impl Numbering {
+impl ProducerSequences {
     /// Returns the producer stamp for a partition's next batch, and advances the sequence number by `records`.
     fn stamp(&mut self, place: (TopicId, PartitionId), records: usize) -> ProducerStamp {
         let next = self.next.entry(place).or_default();
@@ -89,7 +89,7 @@ impl Client {
     /// [`ClientError`]; some records may have been stored. If the error is [retriable](ClientError::may_pass), pass the
     /// same [`Sending`] again, and each record is stored exactly once.
     pub fn send(&mut self, sending: &mut Sending<'_>) -> Result<(), ClientError> {
-        let sent = self.go_on(sending);
+        let sent = self.send_remaining(sending);
         if sent.as_ref().is_err_and(|error| !error.may_pass()) {
             // The rejected batch leaves a gap in the sequence numbers, so start again with a new producer ID.
             self.numbering = None;
@@ -97,7 +97,7 @@ impl Client {
         sent
     }
 
-    fn go_on(&mut self, sending: &mut Sending<'_>) -> Result<(), ClientError> {
+    fn send_remaining(&mut self, sending: &mut Sending<'_>) -> Result<(), ClientError> {
         let Sending { topic, records, .. } = *sending;
         if sending.acks == Acks::Replicated {
             self.check_cluster()?;
@@ -107,7 +107,7 @@ impl Client {
             sending.waiting = Some(self.spread(topic, records)?);
         }
         loop {
-            let id = self.known(topic)?.id;
+            let id = self.topic_metadata(topic)?.id;
             let numbering = self.numbering()?;
             // A request may have one batch for each partition.
             for (partition, queue) in sending.waiting.iter_mut().flatten() {
@@ -130,7 +130,7 @@ impl Client {
         topic: &TopicName,
         records: &[Record<'_>],
     ) -> Result<BTreeMap<PartitionId, VecDeque<usize>>, ClientError> {
-        let partitions = self.known(topic)?.leaders.len().max(1) as PartitionId;
+        let partitions = self.topic_metadata(topic)?.leaders.len().max(1) as PartitionId;
         let sticky = self.sent % partitions;
         self.sent = self.sent.wrapping_add(1);
         let mut spread: BTreeMap<PartitionId, VecDeque<usize>> = BTreeMap::new();
@@ -142,13 +142,14 @@ impl Client {
     }
 
     /// Returns the idempotent producer's state, requesting a producer ID on first use.
-    fn numbering(&mut self) -> Result<&mut Numbering, ClientError> {
+    fn numbering(&mut self) -> Result<&mut ProducerSequences, ClientError> {
         if self.numbering.is_none() {
             let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
-            let answer = self.ask(None, &request, 4)?;
+            let answer = self.request(None, &request, 4)?;
             let given: InitProducerIdResponse<'_> = answer.read()?;
             ClientError::check(given.error_code, None, || "requesting a producer ID".into())?;
-            let numbering = Numbering { id: given.producer_id, epoch: given.producer_epoch, next: BTreeMap::new() };
+            let numbering =
+                ProducerSequences { id: given.producer_id, epoch: given.producer_epoch, next: BTreeMap::new() };
             self.numbering = Some(numbering);
         }
         Ok(self.numbering.as_mut().expect("it was just set"))
@@ -157,7 +158,7 @@ impl Client {
     /// Sends each partition's batch to its leader, and records the offsets of the acknowledged batches.
     fn produce(&mut self, sending: &mut Sending<'_>) -> Result<(), ClientError> {
         let Sending { topic, acks, packed, sent, .. } = sending;
-        let leaders = &self.known(topic)?.leaders;
+        let leaders = &self.topic_metadata(topic)?.leaders;
         let mut by_leader: BTreeMap<i32, Vec<PartitionId>> = BTreeMap::new();
         for partition in packed.keys() {
             let leader = leaders.get(*partition as usize).copied().unwrap_or(-1);
@@ -173,7 +174,7 @@ impl Client {
             let partition_data = data.collect();
             let request = ProduceRequest {
                 acks: if *acks != Acks::Appended { -1 } else { 1 },
-                timeout_ms: PATIENCE_MS,
+                timeout_ms: PRODUCE_TIMEOUT_MS,
                 topic_data: vec![TopicProduceData {
                     name: topic.as_str().into(),
                     partition_data,
@@ -181,7 +182,7 @@ impl Client {
                 }],
                 ..Default::default()
             };
-            let answer = self.ask(Some(leader), &request, 9)?;
+            let answer = self.request(Some(leader), &request, 9)?;
             let response: ProduceResponse<'_> = answer.read()?;
             let mut refused = Ok(());
             for stored in response.responses.iter().flat_map(|topic| &topic.partition_responses) {
@@ -195,7 +196,7 @@ impl Client {
                 }
                 let batch = packed.remove(&partition);
                 let batch =
-                    batch.ok_or_else(|| answer.strange(format!("unrequested result for {topic}-{partition}")))?;
+                    batch.ok_or_else(|| answer.unexpected(format!("unrequested result for {topic}-{partition}")))?;
                 for (offset, record) in (stored.base_offset.cast_unsigned()..).zip(batch.records) {
                     sent[record] = RecordMetadata { partition, offset };
                 }
@@ -207,14 +208,14 @@ impl Client {
 
     /// Returns the maximum batch size for a topic, in bytes.
     fn batch_bytes(&mut self, topic: &TopicName) -> Result<usize, ClientError> {
-        if let Some(bytes) = self.known(topic)?.batch_bytes {
+        if let Some(bytes) = self.topic_metadata(topic)?.batch_bytes {
             return Ok(bytes);
         }
         let settings = self.settings(topic.as_str())?;
         let limit =
             settings.iter().find(|(name, _)| name == "max.message.bytes").and_then(|(_, bytes)| bytes.parse().ok());
         let bytes = BATCH_BYTES_MAX.min(limit.unwrap_or(BATCH_BYTES_MAX));
-        self.known(topic)?.batch_bytes = Some(bytes);
+        self.topic_metadata(topic)?.batch_bytes = Some(bytes);
         Ok(bytes)
     }
 
@@ -231,7 +232,8 @@ impl Client {
     ) -> Result<(), E> {
         let mut by_leader: BTreeMap<i32, Vec<(TopicPartition, Offset)>> = BTreeMap::new();
         for (place, offset) in &*positions {
-            let leader = self.known(&place.topic)?.leaders.get(place.partition as usize).copied().unwrap_or(-1);
+            let leader =
+                self.topic_metadata(&place.topic)?.leaders.get(place.partition as usize).copied().unwrap_or(-1);
             by_leader.entry(leader).or_default().push((place.clone(), *offset));
         }
         let wait = wait / u32::try_from(by_leader.len().max(1)).unwrap_or(u32::MAX);
@@ -246,16 +248,16 @@ impl Client {
                 topics,
                 ..Default::default()
             };
-            let answer = self.ask(Some(leader), &request, 12)?;
+            let answer = self.request(Some(leader), &request, 12)?;
             let response: FetchResponse<'_> = answer.read()?;
             ClientError::check(response.error_code, None, || "reading".into())?;
             for topic in response.responses {
-                let name = TopicName::new(&topic.topic).map_err(|e| answer.strange(e.to_string()))?;
+                let name = TopicName::new(&topic.topic).map_err(|e| answer.unexpected(e.to_string()))?;
                 for data in topic.partitions {
                     let place = TopicPartition { topic: name.clone(), partition: data.partition_index.cast_unsigned() };
                     let position = positions.get_mut(&place);
-                    let position = position.ok_or_else(|| answer.strange(format!("unrequested {place}")))?;
-                    show(&answer, &place, &data, position, see)?;
+                    let position = position.ok_or_else(|| answer.unexpected(format!("unrequested {place}")))?;
+                    visit_records(&answer, &place, &data, position, see)?;
                 }
             }
         }
@@ -296,8 +298,8 @@ fn topic_of(places: &[(TopicPartition, Offset)]) -> FetchTopic<'static> {
 }
 
 /// Calls `see` for each fetched record of one partition from `position` on, and advances `position`.
-fn show<E: From<ClientError>>(
-    answer: &Answer,
+fn visit_records<E: From<ClientError>>(
+    answer: &RawResponse,
     place: &TopicPartition,
     data: &PartitionData<'_>,
     position: &mut Offset,
@@ -309,7 +311,7 @@ fn show<E: From<ClientError>>(
     // The last batch may be truncated. The next fetch returns it again.
     while let Ok(batch) = BatchView::parse(rest) {
         rest = &rest[batch.bytes().len()..];
-        let strange = |error| answer.strange(format!("a batch of {place}: {error}"));
+        let strange = |error| answer.unexpected(format!("a batch of {place}: {error}"));
         batch.verify().map_err(strange)?;
         if aborted.contains(&batch) {
             *position = batch.header().end_offset().max(*position);

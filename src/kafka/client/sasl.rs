@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 
-use super::connection::{Access, Answer, ClientError, Link, Mismatch};
+use super::connection::{Access, BrokerConnection, ClientError, Mismatch, RawResponse};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::sasl::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
@@ -38,17 +38,17 @@ impl fmt::Debug for Login {
     }
 }
 
-impl Link {
+impl BrokerConnection {
     /// Sends a request like [`request`](Self::request), but first logs in or re-authenticates if that is due.
     ///
     /// # Errors
     /// [`ClientError`].
-    pub(super) fn ask_as<'a, Q: Message<'a>>(
+    pub(super) fn request_authenticated<'a, Q: Message<'a>>(
         &mut self,
         login: Option<&Login>,
         request: &Q,
         highest: i16,
-    ) -> Result<Answer, ClientError> {
+    ) -> Result<RawResponse, ClientError> {
         let is_in = match self.access {
             Access::Untried => false,
             Access::Answered => true,
@@ -57,7 +57,7 @@ impl Link {
         if let Some(login) = login.filter(|_| !is_in) {
             self.access = Access::Until(self.log_in(login)?);
         }
-        let answer = self.ask(request, highest);
+        let answer = self.request(request, highest);
         if matches!(self.access, Access::Untried) {
             self.access = Access::Answered;
             return answer.map_err(|error| error.or_mismatch(Mismatch::WantsLogin));
@@ -71,7 +71,7 @@ impl Link {
     /// [`ClientError`]. The connection is unusable afterwards.
     fn log_in(&mut self, login: &Login) -> Result<Deadline, ClientError> {
         let mechanism = login.mechanism.as_str();
-        let answer = self.ask(&SaslHandshakeRequest { mechanism: mechanism.into(), ..Default::default() }, 1)?;
+        let answer = self.request(&SaslHandshakeRequest { mechanism: mechanism.into(), ..Default::default() }, 1)?;
         let response: SaslHandshakeResponse<'_> = answer.read()?;
         match response.error_code {
             error_code::ILLEGAL_SASL_STATE => return Err(answer.mismatch(Mismatch::KnowsNoLogins)),
@@ -81,16 +81,16 @@ impl Link {
             code => ClientError::check(code, None, || format!("logging in with {mechanism}"))?,
         }
         let lifetime = match login.mechanism.scram_hash() {
-            None => self.say(login, &format!("\0{}\0{}", login.user, login.password))?.1,
+            None => self.send_token(login, &format!("\0{}\0{}", login.user, login.password))?.1,
             Some(hash) => {
-                let random = random::<NONCE_LEN>().map_err(|error| answer.strange(error.to_string()))?;
+                let random = random::<NONCE_LEN>().map_err(|error| answer.unexpected(error.to_string()))?;
                 let first = client::first(&login.user, &STANDARD_NO_PAD.encode(random));
-                let (theirs, _) = self.say(login, &first)?;
+                let (theirs, _) = self.send_token(login, &first)?;
                 let proof = client::last(hash, login.password.as_bytes(), &first, &theirs);
-                let proof = proof.ok_or_else(|| answer.strange(format!("invalid {mechanism} challenge")))?;
-                let (theirs, lifetime) = self.say(login, &proof.message)?;
+                let proof = proof.ok_or_else(|| answer.unexpected(format!("invalid {mechanism} challenge")))?;
+                let (theirs, lifetime) = self.send_token(login, &proof.message)?;
                 if theirs != proof.expected {
-                    return Err(answer.strange("invalid SCRAM server signature; the peer may be an impostor".into()));
+                    return Err(answer.unexpected("invalid SCRAM server signature; the peer may be an impostor".into()));
                 }
                 lifetime
             }
@@ -100,14 +100,15 @@ impl Link {
     }
 
     /// Sends one SASL token. Returns the broker's token, and the session lifetime if it is limited.
-    fn say(&mut self, login: &Login, token: &str) -> Result<(String, Option<Duration>), ClientError> {
+    fn send_token(&mut self, login: &Login, token: &str) -> Result<(String, Option<Duration>), ClientError> {
         let request = SaslAuthenticateRequest { auth_bytes: token.as_bytes().into(), ..Default::default() };
-        let answer = self.ask(&request, 2)?;
+        let answer = self.request(&request, 2)?;
         let response: SaslAuthenticateResponse<'_> = answer.read()?;
         let what = || format!("logging in as {}", login.user);
         ClientError::check(response.error_code, response.error_message.as_deref(), what)?;
         let lifetime = u64::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0);
-        let theirs = String::from_utf8(response.auth_bytes.into_owned()).map_err(|e| answer.strange(e.to_string()))?;
+        let theirs =
+            String::from_utf8(response.auth_bytes.into_owned()).map_err(|e| answer.unexpected(e.to_string()))?;
         Ok((theirs, lifetime.map(Duration::from_millis)))
     }
 }
@@ -129,7 +130,7 @@ mod tests {
         let port = broker.port().sasl(Sasl::scram()).allow_insecure().listen("127.0.0.1:0").expect("a port");
         let names = ["root", "shop"];
         names.iter().for_each(|name| broker.users().add(name, "open sesame").expect("added"));
-        broker.registry().home().guard.set_doubt(true);
+        broker.registry().home().guard.set_stale(true);
         let is_served = names.map(|name| {
             let dial = |address: &str, _| Ok(Box::new(TcpStream::connect(address)?) as _);
             let mechanism = SaslMechanism::ScramSha256;

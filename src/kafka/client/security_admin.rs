@@ -41,7 +41,7 @@ impl Client {
             permission_type: ANY,
             ..Default::default()
         };
-        let answer = self.ask(None, &request, 3)?;
+        let answer = self.request(None, &request, 3)?;
         let response: DescribeAclsResponse<'_> = answer.read()?;
         if response.error_code == error_code::SECURITY_DISABLED {
             return Ok(Vec::new()); // Authorization is disabled.
@@ -60,7 +60,7 @@ impl Client {
                     permission_type,
                     ..Default::default()
                 });
-                listed.push(acl.map_err(|refused| answer.strange(format!("invalid ACL: {}", refused.message)))?);
+                listed.push(acl.map_err(|refused| answer.unexpected(format!("invalid ACL: {}", refused.message)))?);
             }
         }
         Ok(listed)
@@ -72,7 +72,7 @@ impl Client {
     /// [`ClientError`]; some ACLs may have been added.
     pub fn add_acls(&mut self, new: &[Acl]) -> Result<(), ClientError> {
         let creations = new.iter().map(acls::creation).collect();
-        let answer = self.ask(None, &CreateAclsRequest { creations, ..Default::default() }, 3)?;
+        let answer = self.request(None, &CreateAclsRequest { creations, ..Default::default() }, 3)?;
         let response: CreateAclsResponse<'_> = answer.read()?;
         new.iter().zip(&response.results).try_for_each(|(acl, result)| {
             ClientError::check(result.error_code, result.error_message.as_deref(), || format!("the ACL \"{acl}\""))
@@ -98,7 +98,7 @@ impl Client {
             }
         };
         let request = DeleteAclsRequest { filters: old.iter().map(filter).collect(), ..Default::default() };
-        let answer = self.ask(None, &request, 3)?;
+        let answer = self.request(None, &request, 3)?;
         let response: DeleteAclsResponse<'_> = answer.read()?;
         old.iter().zip(&response.filter_results).try_for_each(|(acl, result)| {
             ClientError::check(result.error_code, result.error_message.as_deref(), || format!("the ACL \"{acl}\""))
@@ -110,7 +110,8 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn users(&mut self) -> Result<Vec<User>, ClientError> {
-        let answer = self.ask(None, &DescribeUserScramCredentialsRequest { users: None, ..Default::default() }, 0)?;
+        let answer =
+            self.request(None, &DescribeUserScramCredentialsRequest { users: None, ..Default::default() }, 0)?;
         let response: DescribeUserScramCredentialsResponse<'_> = answer.read()?;
         ClientError::check(response.error_code, response.error_message.as_deref(), || "listing users".into())?;
         let mut users = Vec::new();
@@ -164,7 +165,7 @@ impl Client {
     }
 
     fn alter_users(&mut self, request: &AlterUserScramCredentialsRequest<'_>) -> Result<(), ClientError> {
-        let answer = self.ask(None, request, 0)?;
+        let answer = self.request(None, request, 0)?;
         let response: AlterUserScramCredentialsResponse<'_> = answer.read()?;
         response.results.iter().try_for_each(|user| {
             ClientError::check(user.error_code, user.error_message.as_deref(), || format!("user {}", user.user))
@@ -176,7 +177,7 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn quotas(&mut self) -> Result<Vec<(QuotaEntity, Quota)>, ClientError> {
-        let answer = self.ask(None, &DescribeClientQuotasRequest::default(), 1)?;
+        let answer = self.request(None, &DescribeClientQuotasRequest::default(), 1)?;
         let response: DescribeClientQuotasResponse<'_> = answer.read()?;
         ClientError::check(response.error_code, response.error_message.as_deref(), || "listing quotas".into())?;
         let known = response.entries.iter().flatten().filter_map(|described| {
@@ -205,7 +206,7 @@ impl Client {
         let limits = quotas::limits(&quota).into_iter().zip(quotas::limits(&old));
         let ops = limits.filter(|(new, old)| new != old).map(|(new, _)| op(new)).collect();
         let entry = AlteredQuota { entity: quotas::data_of(entity), ops, ..Default::default() };
-        let answer = self.ask(None, &AlterClientQuotasRequest { entries: vec![entry], ..Default::default() }, 1)?;
+        let answer = self.request(None, &AlterClientQuotasRequest { entries: vec![entry], ..Default::default() }, 1)?;
         let response: AlterClientQuotasResponse<'_> = answer.read()?;
         response.entries.iter().try_for_each(|altered| {
             let what = || format!("the quota of {entity}");

@@ -11,7 +11,7 @@ use tokio_rustls::rustls::{
 
 use super::connection::{Mismatch, Stream};
 use crate::common::error::Result;
-use crate::net::security::tls::{Tls, stranger_config};
+use crate::net::security::tls::{Tls, anonymous_client_config};
 
 /// The TLS configuration of a client. Needs the feature `tls`.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ impl ClientTls {
     /// # Errors
     /// As [`Tls::pem`].
     pub fn new(authorities: &Path) -> Result<Self> {
-        Ok(Self(stranger_config(authorities)?))
+        Ok(Self(anonymous_client_config(authorities)?))
     }
 
     /// Creates a configuration that trusts the CAs in a PEM file and presents a client certificate.
@@ -50,7 +50,7 @@ impl ClientTls {
                 _ => explained(error),
             })?;
         }
-        Ok(Box::new(Secured { stream: StreamOwned::new(connection, stream), is_heard: false }))
+        Ok(Box::new(Secured { stream: StreamOwned::new(connection, stream), has_received: false }))
     }
 }
 
@@ -59,14 +59,14 @@ struct Secured<S: Stream> {
     stream: StreamOwned<ClientConnection, S>,
     /// Whether the broker has sent any data. In TLS 1.3 it checks the client's certificate after the client finishes
     /// the handshake.
-    is_heard: bool,
+    has_received: bool,
 }
 
 impl<S: Stream> Secured<S> {
     fn explained(&self, error: io::Error) -> io::Error {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
         match error.kind() {
-            BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof if !self.is_heard => {
+            BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof if !self.has_received => {
                 io::Error::other(Mismatch::WantsCertificate)
             }
             _ => explained(error),
@@ -77,9 +77,11 @@ impl<S: Stream> Secured<S> {
 impl<S: Stream> Read for Secured<S> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         match self.stream.read(bytes) {
-            Ok(0) if !self.is_heard && !bytes.is_empty() => Err(self.explained(io::ErrorKind::UnexpectedEof.into())),
+            Ok(0) if !self.has_received && !bytes.is_empty() => {
+                Err(self.explained(io::ErrorKind::UnexpectedEof.into()))
+            }
             Ok(count) => {
-                self.is_heard = true;
+                self.has_received = true;
                 Ok(count)
             }
             Err(error) => Err(self.explained(error)),

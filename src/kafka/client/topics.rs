@@ -25,11 +25,11 @@ use crate::kafka::protocol::messages::topics::{
 /// Kafka's resource type code for topics in the config APIs.
 const TOPIC: i8 = 2;
 /// The timeout of requests that create or delete topics and partitions, in milliseconds.
-const PATIENCE_MS: i32 = 30_000;
+const ADMIN_TIMEOUT_MS: i32 = 30_000;
 
 /// The cached metadata of a topic.
 #[derive(Clone, Debug)]
-pub(super) struct Known {
+pub(super) struct CachedTopic {
     pub(super) id: TopicId,
     /// The leader's node ID for each partition.
     pub(super) leaders: Vec<i32>,
@@ -46,7 +46,7 @@ impl Client {
     /// [`ClientError`].
     pub fn topics(&mut self) -> Result<Vec<TopicName>, ClientError> {
         self.topics.clear();
-        self.look_up(None)?;
+        self.refresh_metadata(None)?;
         Ok(self.topics.keys().cloned().collect())
     }
 
@@ -56,7 +56,7 @@ impl Client {
     /// [`ClientError`].
     pub fn partitions(&mut self, topic: &TopicName) -> Result<PartitionId, ClientError> {
         self.topics.remove(topic);
-        Ok(self.known(topic)?.leaders.len() as PartitionId)
+        Ok(self.topic_metadata(topic)?.leaders.len() as PartitionId)
     }
 
     /// Creates a topic. If `partitions` is `None`, the broker's default applies.
@@ -81,8 +81,8 @@ impl Client {
             configs: settings.iter().map(config).collect(),
             ..Default::default()
         };
-        let request = CreateTopicsRequest { topics: vec![wanted], timeout_ms: PATIENCE_MS, ..Default::default() };
-        let answer = self.ask(None, &request, 7)?;
+        let request = CreateTopicsRequest { topics: vec![wanted], timeout_ms: ADMIN_TIMEOUT_MS, ..Default::default() };
+        let answer = self.request(None, &request, 7)?;
         let response: CreateTopicsResponse<'_> = answer.read()?;
         response.topics.iter().try_for_each(|made| {
             ClientError::check(made.error_code, made.error_message.as_deref(), || {
@@ -97,8 +97,8 @@ impl Client {
     /// [`ClientError`].
     pub fn delete_topic(&mut self, topic: &str) -> Result<(), ClientError> {
         let request =
-            DeleteTopicsRequest { topic_names: vec![topic.into()], timeout_ms: PATIENCE_MS, ..Default::default() };
-        let answer = self.ask(None, &request, 5)?;
+            DeleteTopicsRequest { topic_names: vec![topic.into()], timeout_ms: ADMIN_TIMEOUT_MS, ..Default::default() };
+        let answer = self.request(None, &request, 5)?;
         let response: DeleteTopicsResponse<'_> = answer.read()?;
         response.responses.iter().try_for_each(|gone| {
             ClientError::check(gone.error_code, gone.error_message.as_deref(), || format!("topic {topic}"))
@@ -112,8 +112,8 @@ impl Client {
     pub fn add_partitions(&mut self, topic: &str, partitions: PartitionId) -> Result<(), ClientError> {
         let count = wire_count(partitions);
         let topics = vec![CreatePartitionsTopic { name: topic.into(), count, assignments: None, ..Default::default() }];
-        let request = CreatePartitionsRequest { topics, timeout_ms: PATIENCE_MS, ..Default::default() };
-        let answer = self.ask(None, &request, 3)?;
+        let request = CreatePartitionsRequest { topics, timeout_ms: ADMIN_TIMEOUT_MS, ..Default::default() };
+        let answer = self.request(None, &request, 3)?;
         let response: CreatePartitionsResponse<'_> = answer.read()?;
         response.results.iter().try_for_each(|grown| {
             ClientError::check(grown.error_code, grown.error_message.as_deref(), || format!("topic {topic}"))
@@ -132,7 +132,7 @@ impl Client {
             ..Default::default()
         };
         let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
-        let answer = self.ask(None, &request, 4)?;
+        let answer = self.request(None, &request, 4)?;
         let response: DescribeConfigsResponse<'_> = answer.read()?;
         let mut settings = Vec::new();
         for described in response.results {
@@ -164,7 +164,7 @@ impl Client {
             ..Default::default()
         };
         let request = IncrementalAlterConfigsRequest { resources: vec![resource], ..Default::default() };
-        let answer = self.ask(None, &request, 1)?;
+        let answer = self.request(None, &request, 1)?;
         let response: IncrementalAlterConfigsResponse<'_> = answer.read()?;
         response.responses.iter().try_for_each(|altered| {
             ClientError::check(altered.error_code, altered.error_message.as_deref(), || format!("topic {topic}"))
@@ -181,9 +181,9 @@ impl Client {
             Start::Latest => -1,
             Start::Earliest => -2,
             Start::Timestamp(time) => time.0.max(0),
-            Start::Offset(offset) => return Ok(vec![offset; self.known(topic)?.leaders.len()]),
+            Start::Offset(offset) => return Ok(vec![offset; self.topic_metadata(topic)?.leaders.len()]),
         };
-        let leaders = self.known(topic)?.leaders.clone();
+        let leaders = self.topic_metadata(topic)?.leaders.clone();
         let mut by_leader: BTreeMap<i32, Vec<ListOffsetsPartition<'_>>> = BTreeMap::new();
         for (partition_index, leader) in (0..).zip(&leaders) {
             let partition = ListOffsetsPartition { partition_index, timestamp: time, ..Default::default() };
@@ -194,13 +194,13 @@ impl Client {
             let topics = vec![ListOffsetsTopic { name: topic.as_str().into(), partitions, ..Default::default() }];
             let isolation_level = wire_value(self.isolation_level);
             let request = ListOffsetsRequest { replica_id: -1, isolation_level, topics, ..Default::default() };
-            let answer = self.ask(Some(leader), &request, 8)?;
+            let answer = self.request(Some(leader), &request, 8)?;
             let response: ListOffsetsResponse<'_> = answer.read()?;
             for partition in response.topics.iter().flat_map(|topic| &topic.partitions) {
                 let index = partition.partition_index;
                 ClientError::check(partition.error_code, None, || format!("{topic}-{index}"))?;
                 let slot = usize::try_from(index).ok().and_then(|index| found.get_mut(index));
-                let slot = slot.ok_or_else(|| answer.strange(format!("unrequested {topic}-{index}")))?;
+                let slot = slot.ok_or_else(|| answer.unexpected(format!("unrequested {topic}-{index}")))?;
                 *slot = Offset::try_from(partition.offset).ok();
             }
         }
@@ -212,9 +212,9 @@ impl Client {
     }
 
     /// Returns a topic's cached metadata, fetching it first if needed.
-    pub(super) fn known(&mut self, topic: &TopicName) -> Result<&mut Known, ClientError> {
+    pub(super) fn topic_metadata(&mut self, topic: &TopicName) -> Result<&mut CachedTopic, ClientError> {
         if !self.topics.contains_key(topic) {
-            self.look_up(Some(&[topic]))?;
+            self.refresh_metadata(Some(&[topic]))?;
         }
         let what = || format!("topic {topic}");
         self.topics.get_mut(topic).ok_or_else(|| {
@@ -224,34 +224,35 @@ impl Client {
     }
 
     /// Refreshes the cached nodes and the metadata of `topics`, or of all topics if it is `None`.
-    pub(super) fn look_up(&mut self, topics: Option<&[&TopicName]>) -> Result<(), ClientError> {
+    pub(super) fn refresh_metadata(&mut self, topics: Option<&[&TopicName]>) -> Result<(), ClientError> {
         let topic =
             |name: &&TopicName| MetadataRequestTopic { name: Some(name.to_string().into()), ..Default::default() };
         let topics = topics.map(|topics| topics.iter().map(topic).collect());
         let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
-        let answer = self.ask(None, &request, 12)?;
+        let answer = self.request(None, &request, 12)?;
         let response: MetadataResponse<'_> = answer.read()?;
-        self.nodes = response.brokers.iter().map(|broker| (broker.node_id, at(&broker.host, broker.port))).collect();
+        self.nodes =
+            response.brokers.iter().map(|broker| (broker.node_id, format_address(&broker.host, broker.port))).collect();
         for topic in response.topics.iter().filter(|topic| !topic.is_internal) {
             let name = topic.name.as_deref().unwrap_or_default();
             ClientError::check(topic.error_code, None, || format!("topic {name}"))?;
-            let name = TopicName::new(name).map_err(|e| answer.strange(e.to_string()))?;
+            let name = TopicName::new(name).map_err(|e| answer.unexpected(e.to_string()))?;
             let (mut leaders, mut replicas) = (vec![-1; topic.partitions.len()], Vec::new());
             for partition in &topic.partitions {
                 let slot = usize::try_from(partition.partition_index).ok().and_then(|index| leaders.get_mut(index));
-                *slot.ok_or_else(|| answer.strange(format!("{name} has gaps in its partition numbers")))? =
+                *slot.ok_or_else(|| answer.unexpected(format!("{name} has gaps in its partition numbers")))? =
                     partition.leader_id;
                 replicas.extend(partition.replica_nodes.iter().map(|node| (*node, partition.isr_nodes.contains(node))));
             }
             let id = TopicId(u128::from_be_bytes(topic.topic_id));
-            self.topics.insert(name, Known { id, leaders, replicas, batch_bytes: None });
+            self.topics.insert(name, CachedTopic { id, leaders, replicas, batch_bytes: None });
         }
         Ok(())
     }
 }
 
 /// Formats a host and port as an address, with brackets around an IPv6 host.
-pub(super) fn at(host: &str, port: i32) -> String {
+pub(super) fn format_address(host: &str, port: i32) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 

@@ -5,32 +5,32 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::broker::listener_stats::ClientSnapshot;
-use crate::net::security::auth_state::Standing;
+use crate::net::security::auth_state::AuthState;
 use crate::platform::sync::plain::Mutex;
 
 /// Per-connection state that lasts across requests.
 #[derive(Debug)]
-pub(crate) struct Peer {
+pub(crate) struct ConnectionState {
     pub(super) address: SocketAddr,
     /// The local host and port that the client connected to.
     pub(super) reached: (String, u16),
     /// The most recent `client.id`. This lock guards no other data.
     pub(super) client_id: Mutex<Arc<str>>,
     /// The authentication state. This lock guards no other data.
-    pub(super) standing: Mutex<Standing>,
+    pub(super) auth_state: Mutex<AuthState>,
     /// A value that one request has cached for the next.
     pub(super) kept: Mutex<Option<Box<dyn Any + Send>>>,
 }
 
-impl Peer {
-    pub(crate) fn new(address: SocketAddr, reached: SocketAddr, standing: Standing) -> Self {
+impl ConnectionState {
+    pub(crate) fn new(address: SocketAddr, reached: SocketAddr, standing: AuthState) -> Self {
         let reached = (reached.ip().to_canonical().to_string(), reached.port());
         let client_id = Mutex::new("".into());
-        Self { address, reached, client_id, standing: Mutex::new(standing), kept: Mutex::new(None) }
+        Self { address, reached, client_id, auth_state: Mutex::new(standing), kept: Mutex::new(None) }
     }
 
     /// Records the `client.id` of the latest request.
-    pub(crate) fn call(&self, client_id: &Arc<str>) {
+    pub(crate) fn set_client_id(&self, client_id: &Arc<str>) {
         let mut known = self.client_id.lock();
         if !Arc::ptr_eq(&known, client_id) {
             *known = Arc::clone(client_id);
@@ -38,26 +38,26 @@ impl Peer {
     }
 
     /// Returns the client's ID, principal and address for monitoring.
-    pub(crate) fn tell(&self) -> ClientSnapshot {
+    pub(crate) fn snapshot(&self) -> ClientSnapshot {
         ClientSnapshot {
             client_id: self.client_id.lock().to_string(),
-            principal: self.standing.lock().principal(),
+            principal: self.auth_state.lock().principal(),
             addr: self.address,
         }
     }
 
     /// Returns whether the client has authenticated.
     pub(crate) fn is_known(&self) -> bool {
-        self.standing.lock().is_known()
+        self.auth_state.lock().is_known()
     }
 
     /// Returns whether the next frame is a raw SASL token rather than a request.
     pub(crate) fn expects_token(&self) -> bool {
-        self.standing.lock().expects_token()
+        self.auth_state.lock().expects_token()
     }
 
     /// Drops the value cached for the next request. Called when the connection is idle.
-    pub(crate) fn rest(&self) {
+    pub(crate) fn drop_cached(&self) {
         let kept = self.kept.lock().take();
         // Drop the value outside the lock, because it may be large.
         drop(kept);

@@ -8,7 +8,7 @@ use std::time::Duration;
 pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The blocking threads and timers that request handlers use. The transport layer implements this trait.
-pub(crate) trait Host: Send + Sync {
+pub(crate) trait Executor: Send + Sync {
     /// Calls `work` once, on a thread where it can block without delaying other requests.
     fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
     /// Calls CPU-bound `work` once. An implementation runs only one such call at a time, however many are waiting.

@@ -25,18 +25,18 @@ use std::time::Duration;
 use crate::broker::Broker;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
-use crate::broker::auth::quota::{Measure, Meter, Payer};
-use crate::broker::group::Groups;
+use crate::broker::auth::quota::{Meter, QuotaKey, QuotaType};
+use crate::broker::group::GroupCoordinator;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
-use crate::kafka::cluster_view::{FIRST_SHARD, NODE_ID, Node, Nodes};
-use crate::kafka::context::connection_state::Peer;
-use crate::kafka::context::server_state::{Names, Served, cluster_id};
-use crate::kafka::context::settings::{Limits, PortSettings};
+use crate::kafka::cluster_view::{ClusterView, FIRST_SHARD, NODE_ID, Node};
+use crate::kafka::context::connection_state::ConnectionState;
+use crate::kafka::context::server_state::{Names, ServerState, cluster_id};
+use crate::kafka::context::settings::{Limits, ListenerSettings};
 use crate::kafka::leader_view::Leaders;
-use crate::net::security::auth_state::Standing;
+use crate::net::security::auth_state::AuthState;
 use crate::net::security::sasl::Sasl;
 use crate::platform::sync::plain::MutexGuard;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
@@ -45,10 +45,10 @@ use crate::platform::time::Clock;
 /// The context that a handler receives with each request. It lives for one request. Longer-lived state belongs in
 /// [`of_broker`](Self::of_broker), or is cached for the next request with [`keep`](Self::keep).
 #[derive(Debug)]
-pub(crate) struct Session {
-    served: Arc<Served>,
-    port: Arc<PortSettings>,
-    peer: Arc<Peer>,
+pub(crate) struct RequestContext {
+    served: Arc<ServerState>,
+    port: Arc<ListenerSettings>,
+    peer: Arc<ConnectionState>,
     caller: Caller,
     client_id: Arc<str>,
     is_last: AtomicBool,
@@ -56,10 +56,15 @@ pub(crate) struct Session {
     pause: AtomicU64,
 }
 
-impl Session {
-    pub(crate) fn new(served: Arc<Served>, port: Arc<PortSettings>, peer: Arc<Peer>, client_id: Arc<str>) -> Self {
+impl RequestContext {
+    pub(crate) fn new(
+        served: Arc<ServerState>,
+        port: Arc<ListenerSettings>,
+        peer: Arc<ConnectionState>,
+        client_id: Arc<str>,
+    ) -> Self {
         let guard = Arc::clone(&served.broker.registry().home().guard);
-        let caller = Caller::at(peer.standing.lock().principal(), peer.address.ip(), guard);
+        let caller = Caller::at(peer.auth_state.lock().principal(), peer.address.ip(), guard);
         Self { served, port, peer, caller, client_id, is_last: AtomicBool::new(false), pause: AtomicU64::new(0) }
     }
 
@@ -80,7 +85,7 @@ impl Session {
     }
 
     /// Returns the broker's group coordinator, which also holds the committed offsets.
-    pub(crate) fn groups(&self) -> &Arc<Groups> {
+    pub(crate) fn groups(&self) -> &Arc<GroupCoordinator> {
         self.served.broker.all_groups()
     }
 
@@ -128,20 +133,20 @@ impl Session {
     }
 
     /// Locks and returns the connection's authentication state.
-    pub(crate) fn standing(&self) -> MutexGuard<'_, Standing> {
-        self.peer.standing.lock()
+    pub(crate) fn auth_state(&self) -> MutexGuard<'_, AuthState> {
+        self.peer.auth_state.lock()
     }
 
     /// Returns whether the connection's authentication state allows requests of every API.
     pub(crate) fn is_served(&self) -> bool {
-        self.standing().is_served(self.clock().uptime())
+        self.auth_state().is_served(self.clock().uptime())
     }
 
     /// Returns whether this node's users and ACLs are too stale to authorize the client, because the node has been
     /// without a quorum for too long. Super users are exempt.
-    pub(crate) fn is_in_doubt(&self) -> bool {
+    pub(crate) fn is_auth_stale(&self) -> bool {
         let guard = &self.registry().home().guard;
-        guard.is_in_doubt() && !self.caller.principal().is_some_and(|principal| guard.is_super(principal))
+        guard.is_stale() && !self.caller.principal().is_some_and(|principal| guard.is_super(principal))
     }
 
     /// Returns the listener's SASL settings, or `None` if it does not require SASL.
@@ -150,8 +155,8 @@ impl Session {
     }
 
     /// Marks authentication as failed, and closes the connection after this request.
-    pub(crate) fn turn_away(&self) {
-        self.standing().turn_away();
+    pub(crate) fn reject_client(&self) {
+        self.auth_state().fail_login();
         self.hang_up();
     }
 
@@ -166,7 +171,7 @@ impl Session {
     }
 
     /// Returns the cluster view, or `None` on a standalone broker.
-    pub(crate) fn cluster(&self) -> Option<&dyn Nodes> {
+    pub(crate) fn cluster(&self) -> Option<&dyn ClusterView> {
         self.served.nodes.as_deref()
     }
 
@@ -236,8 +241,8 @@ impl Session {
     }
 
     /// Returns a meter that charges this client's usage to the given quota type.
-    pub(crate) fn meter(&self, measure: Measure, topic: Option<&TopicName>) -> Meter {
-        let payer = |who: &Principal| Payer { principal: who.clone(), client: Arc::clone(&self.client_id) };
+    pub(crate) fn meter(&self, measure: QuotaType, topic: Option<&TopicName>) -> Meter {
+        let payer = |who: &Principal| QuotaKey { principal: who.clone(), client: Arc::clone(&self.client_id) };
         let payer = self.caller.principal().map(payer);
         Meter::new(&self.registry().home().limiter, measure, payer, topic.cloned())
     }
@@ -245,9 +250,9 @@ impl Session {
     /// Charges `amount` to the client's quota, and throttles the client if the quota is exceeded.
     pub(crate) fn charge(&self, meter: &mut Meter, amount: usize) {
         // If the quota was set to zero during this request, rejection starts with the next request.
-        if meter.left().is_ok() {
+        if meter.throttle_time().is_ok() {
             meter.charge(amount);
-            self.throttle(meter.left_as_seen());
+            self.throttle(meter.cached_throttle_time());
         }
     }
 
@@ -284,7 +289,7 @@ impl Session {
     }
 
     /// Yields once to the executor, so that other requests can run on this thread.
-    pub(crate) async fn let_others(&self) {
+    pub(crate) async fn yield_now(&self) {
         let mut has_yielded = false;
         poll_fn(|cx| {
             if std::mem::replace(&mut has_yielded, true) {

@@ -11,21 +11,21 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use crate::broker::Broker;
 use crate::broker::extensions::Extensions;
 use crate::common::types::{TopicId, TopicName};
-use crate::kafka::cluster_view::{Membership, Nodes};
-use crate::kafka::context::executor::Host;
+use crate::kafka::cluster_view::{ClusterView, Membership};
+use crate::kafka::context::executor::Executor;
 use crate::kafka::leader_view::Leaders;
 use crate::platform::sync::plain::Mutex;
-use crate::platform::time::Watcher;
+use crate::platform::time::ClockObserver;
 use crate::ring::Notify;
 
 /// State shared by all listeners of a broker.
-pub(crate) struct Served {
+pub(crate) struct ServerState {
     pub(super) broker: Broker,
     /// The cluster view, or `None` on a standalone broker.
-    pub(super) nodes: Option<Arc<dyn Nodes>>,
+    pub(super) nodes: Option<Arc<dyn ClusterView>>,
     /// The cluster ID that a standalone broker reports.
     pub(super) cluster_id: String,
-    pub(super) host: Box<dyn Host>,
+    pub(super) host: Box<dyn Executor>,
     pub(super) names: Mutex<Names>,
     extensions: Extensions,
     pub(super) moves: Arc<Moves>,
@@ -36,8 +36,8 @@ pub(crate) struct Served {
 #[derive(Debug)]
 pub(super) struct Moves(pub(super) Notify);
 
-impl Watcher for Moves {
-    fn moved(&self) {
+impl ClockObserver for Moves {
+    fn on_advance(&self) {
         self.0.notify_all();
     }
 }
@@ -49,10 +49,10 @@ pub(super) struct Names {
     pub(super) by_id: HashMap<TopicId, TopicName>,
 }
 
-impl Served {
+impl ServerState {
     /// Creates the state, which holds a [detached](Broker::detached) handle of `broker`.
-    pub(crate) fn new(broker: &Broker, host: Box<dyn Host>) -> Self {
-        let nodes = broker.if_attached::<Membership>().map(|membership| Arc::clone(&membership.0));
+    pub(crate) fn new(broker: &Broker, host: Box<dyn Executor>) -> Self {
+        let nodes = broker.service_if_started::<Membership>().map(|membership| Arc::clone(&membership.0));
         let broker = broker.detached();
         let home = broker.registry().home();
         // If the data directory is not writable, use a random cluster ID for this run.
@@ -72,7 +72,7 @@ impl Served {
     }
 
     /// Returns the cluster view, or `None` on a standalone broker.
-    pub(crate) fn nodes(&self) -> Option<&Arc<dyn Nodes>> {
+    pub(crate) fn nodes(&self) -> Option<&Arc<dyn ClusterView>> {
         self.nodes.as_ref()
     }
 
@@ -89,7 +89,7 @@ impl Served {
     }
 }
 
-impl fmt::Debug for Served {
+impl fmt::Debug for ServerState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Served").field("broker", &self.broker).finish_non_exhaustive()
     }

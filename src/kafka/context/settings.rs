@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::net::http::endpoints::Pages;
+use crate::net::http::endpoints::HttpHandler;
 use crate::net::security::sasl::Sasl;
 
 /// The listener settings that request handlers need.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PortSettings {
+pub(crate) struct ListenerSettings {
     pub(crate) advertised: Option<(String, u16)>,
     pub(crate) sasl: Option<Sasl>,
     pub(crate) limits: Limits,
     /// The handler of an HTTP listener, or `None` for a Kafka listener.
-    pub(crate) pages: Option<Arc<dyn Pages>>,
+    pub(crate) pages: Option<Arc<dyn HttpHandler>>,
 }
 
 /// A listener's limits on requests.

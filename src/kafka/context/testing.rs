@@ -1,13 +1,13 @@
 //! Runs handlers in tests without sockets or threads. A timeout expires as soon as nothing else is ready.
 
 use super::*;
-use crate::kafka::context::executor::{Host, Task};
+use crate::kafka::context::executor::{Executor, Task};
 use std::pin::Pin;
 use std::task::{Context, Wake, Waker};
 
 struct Inline;
 
-impl Host for Inline {
+impl Executor for Inline {
     fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         work();
         Box::pin(std::future::ready(()))
@@ -22,9 +22,9 @@ impl Host for Inline {
     }
 }
 
-impl Session {
+impl RequestContext {
     /// Returns the state shared by the broker's listeners.
-    pub(crate) fn served(&self) -> &Served {
+    pub(crate) fn served(&self) -> &ServerState {
         &self.served
     }
 
@@ -40,7 +40,7 @@ impl Session {
 
     /// Drops the cached value, as if the connection had become idle.
     pub(crate) fn rest(&self) {
-        self.peer.rest();
+        self.peer.drop_cached();
     }
 
     /// Creates a test context with the given request limits.
@@ -54,11 +54,11 @@ impl Session {
     }
 
     fn at(broker: &Broker, limits: Limits, sasl: Option<Sasl>) -> Self {
-        let standing = if sasl.is_some() { Standing::default() } else { Standing::known(Principal::anonymous()) };
-        let port = PortSettings { advertised: None, limits, sasl, pages: None };
+        let standing = if sasl.is_some() { AuthState::default() } else { AuthState::known(Principal::anonymous()) };
+        let port = ListenerSettings { advertised: None, limits, sasl, pages: None };
         let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let peer = Peer::new(at(50_000), at(9092), standing);
-        let served = Served::new(broker, Box::new(Inline));
+        let peer = ConnectionState::new(at(50_000), at(9092), standing);
+        let served = ServerState::new(broker, Box::new(Inline));
         Self::new(Arc::new(served), Arc::new(port), Arc::new(peer), "test".into())
     }
 }

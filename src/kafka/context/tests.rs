@@ -8,7 +8,7 @@ use crate::kafka::context::server_state::cluster_id;
 fn context_resolves_topics_by_name_and_id() {
     let broker = Broker::in_memory().unwrap();
     let orders = broker.topic("orders").create().unwrap();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     assert_eq!(session.topic("orders").unwrap().id(), orders.id());
     assert_eq!(session.topic_by_id(orders.id()).unwrap().name(), orders.name());
     assert_eq!(session.topic_by_id(TopicId(0)).unwrap_err().kind(), "unknown_topic");
@@ -22,7 +22,7 @@ fn context_resolves_topics_by_name_and_id() {
 
 #[test]
 fn blocking_work_borrows_and_timeout_polls_once() {
-    let session = Session::for_test(&Broker::in_memory().unwrap());
+    let session = RequestContext::for_test(&Broker::in_memory().unwrap());
     let borrowed = String::from("orders");
     assert_eq!(run(session.blocking(|| borrowed.len())), 6);
     assert_eq!(run(session.timeout(Duration::ZERO, async { 7 })), Some(7));
@@ -31,9 +31,9 @@ fn blocking_work_borrows_and_timeout_polls_once() {
 
 #[test]
 fn of_broker_shares_one_instance_across_connections() {
-    let session = Session::for_test(&Broker::in_memory().unwrap());
-    let other = Session {
-        peer: Arc::new(Peer::new(session.peer(), session.peer(), Standing::default())),
+    let session = RequestContext::for_test(&Broker::in_memory().unwrap());
+    let other = RequestContext {
+        peer: Arc::new(ConnectionState::new(session.peer(), session.peer(), AuthState::default())),
         served: Arc::clone(&session.served),
         ..session
     };
@@ -46,7 +46,7 @@ fn cluster_id_persists_with_data_directory() {
     let id = |fs: &crate::platform::fs::Simulated| {
         let builder = Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0);
         let broker = builder.open().unwrap();
-        let id = Session::for_test(&broker).cluster_id().into_owned();
+        let id = RequestContext::for_test(&broker).cluster_id().into_owned();
         broker.topic("orders").open_or_create().unwrap();
         broker.close(Duration::from_secs(5)).unwrap();
         id

@@ -15,12 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::group::Groups;
-use crate::broker::group::active::Membership;
+use crate::broker::group::GroupCoordinator;
+use crate::broker::group::active::LocalMember;
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::membership_record::{ClassicMember, StoredGuest};
-use crate::broker::group::offsets::Note;
-use crate::broker::group::remote::member_messages::Arrival;
+use crate::broker::group::offsets::OffsetAndMetadata;
+use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::registry::Registry;
@@ -36,37 +36,37 @@ use crate::kafka::protocol::wire::{Field, Reader, WireError, Writer};
 
 /// Adapter that makes the classic-protocol clients of one group members of the broker's native group.
 #[derive(Debug)]
-pub(crate) struct Guests {
-    groups: Arc<Groups>,
+pub(crate) struct ClassicAdapter {
+    groups: Arc<GroupCoordinator>,
     registry: Arc<Registry>,
     group: String,
     /// The classic generation of the current or latest assignment.
     generation: i32,
     /// Deadline until which this generation's assignment waits for in-process consumers to release partitions.
-    patient_until: Duration,
+    release_deadline: Duration,
     /// The group version and the topic registry version at the last check for changes.
     seen: Option<(u64, u64)>,
     /// The members, by their [`Member::number`].
-    guests: BTreeMap<u64, Guest>,
+    guests: BTreeMap<u64, AdaptedMember>,
 }
 
 #[derive(Debug)]
-struct Guest {
-    membership: Arc<Membership>,
+struct AdaptedMember {
+    membership: Arc<LocalMember>,
     assignor: Assignor,
     topics: BTreeSet<String>,
     /// The partitions that the member owns and is not asked to revoke.
     share: BTreeSet<TopicIdPartition>,
     /// The assignment last sent to the client.
-    told: BTreeSet<TopicIdPartition>,
+    sent: BTreeSet<TopicIdPartition>,
     /// The partitions that the client may still be processing.
-    in_hand: BTreeSet<TopicIdPartition>,
+    in_use: BTreeSet<TopicIdPartition>,
     /// Revoked partitions, which are released once the client rejoins without them.
     leaving: BTreeSet<TopicIdPartition>,
 }
 
 /// Maximum time that an assignment waits for in-process consumers. Clients wait at least ten seconds for a response.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the broker-side assignor for a classic protocol name, or `None` if the broker does not implement it.
 pub(crate) fn assignor(protocol: &str) -> Option<Assignor> {
@@ -80,15 +80,15 @@ pub(crate) fn assignor(protocol: &str) -> Option<Assignor> {
     })
 }
 
-impl Guests {
+impl ClassicAdapter {
     /// Creates an adapter with no members.
-    pub(crate) fn new(groups: Arc<Groups>, registry: Arc<Registry>, group: &str) -> Self {
+    pub(crate) fn new(groups: Arc<GroupCoordinator>, registry: Arc<Registry>, group: &str) -> Self {
         Self {
             groups,
             registry,
             group: group.into(),
             generation: -1,
-            patient_until: Duration::ZERO,
+            release_deadline: Duration::ZERO,
             seen: None,
             guests: BTreeMap::new(),
         }
@@ -100,7 +100,7 @@ impl Guests {
         &mut self,
         classic: &Classic,
         stored: &BTreeMap<String, ClassicMember>,
-        owners: &mut BTreeMap<MemberId, Arc<Membership>>,
+        owners: &mut BTreeMap<MemberId, Arc<LocalMember>>,
     ) -> Vec<String> {
         let mut evicted = Vec::new();
         for (id, member) in classic.members() {
@@ -110,13 +110,13 @@ impl Guests {
                 evicted.push(id.to_owned());
                 continue;
             };
-            let mut guest = Guest {
+            let mut guest = AdaptedMember {
                 membership,
                 assignor: assignor(classic.protocol()).unwrap_or_default(),
                 topics: member.topics.clone(),
                 share: BTreeSet::new(),
-                told: assigned,
-                in_hand: in_use,
+                sent: assigned,
+                in_use,
                 leaving: BTreeSet::new(),
             };
             guest.apply(heard);
@@ -127,7 +127,7 @@ impl Guests {
 
     /// Returns what is stored about a member, if it has been part of an assignment.
     pub(crate) fn snapshot(&self, member: &Member) -> Option<StoredGuest> {
-        let Guest { membership, told, in_hand, .. } = self.guests.get(&member.number)?;
+        let AdaptedMember { membership, sent: told, in_use: in_hand, .. } = self.guests.get(&member.number)?;
         Some(StoredGuest { owner: membership.id(), assigned: told.clone(), in_use: in_hand.clone() })
     }
 
@@ -136,15 +136,15 @@ impl Guests {
     ///
     /// # Errors
     /// Fails if a queue has exclusive use of the group, or the committed offsets cannot be read.
-    pub(crate) fn share_out(&mut self, now: Duration, classic: &Classic) -> Result<Option<BTreeMap<String, Vec<u8>>>> {
+    pub(crate) fn assign(&mut self, now: Duration, classic: &Classic) -> Result<Option<BTreeMap<String, Vec<u8>>>> {
         if self.generation != classic.generation() {
-            self.seat(classic)?;
+            self.sync_members(classic)?;
             self.generation = classic.generation();
-            self.patient_until = now.saturating_add(PATIENCE);
+            self.release_deadline = now.saturating_add(RELEASE_TIMEOUT);
         }
         while self.listen()? {}
-        let waits = |guest: &Guest| guest.membership.waits_for_hosts();
-        if now < self.patient_until && self.guests.values().any(waits) {
+        let waits = |guest: &AdaptedMember| guest.membership.waits_for_native_members();
+        if now < self.release_deadline && self.guests.values().any(waits) {
             return Ok(None);
         }
         let names: BTreeMap<TopicId, String> =
@@ -152,10 +152,10 @@ impl Guests {
         let mut shares = BTreeMap::new();
         for (id, member) in classic.members() {
             let Some(guest) = self.guests.get_mut(&member.number) else { continue };
-            guest.told.clone_from(&guest.share);
-            guest.in_hand.extend(&guest.share);
+            guest.sent.clone_from(&guest.share);
+            guest.in_use.extend(&guest.share);
             let version = Subscription::version(member.metadata(classic.protocol()));
-            shares.insert(id.to_owned(), encode_share(&guest.share, &names, version));
+            shares.insert(id.to_owned(), encode_assignment(&guest.share, &names, version));
         }
         Ok(Some(shares))
     }
@@ -164,7 +164,7 @@ impl Guests {
     ///
     /// # Errors
     /// As [`assign`](Self::assign).
-    pub(crate) fn have_news(&mut self, classic: &Classic) -> Result<bool> {
+    pub(crate) fn needs_rebalance(&mut self, classic: &Classic) -> Result<bool> {
         if classic.members().len() < self.guests.len() {
             self.keep(classic);
         }
@@ -176,12 +176,12 @@ impl Guests {
         if self.seen.is_none_or(|(_, topics)| topics != seen.1) {
             let ids = self.ids();
             for guest in self.guests.values() {
-                guest.membership.wish(guest.wanted(&ids), guest.assignor)?;
+                guest.membership.subscribe_with_assignor(guest.wanted(&ids), guest.assignor)?;
             }
         }
         while self.listen()? {}
         self.seen = Some(seen);
-        Ok(self.guests.values().any(|guest| guest.share != guest.told))
+        Ok(self.guests.values().any(|guest| guest.share != guest.sent))
     }
 
     /// Evicts timed-out in-process consumers, even if no other consumer is polling.
@@ -194,10 +194,15 @@ impl Guests {
     ///
     /// # Errors
     /// Fails if the append fails.
-    pub(crate) fn note(&self, classic: &Classic, member: &str, notes: &[Note<'_>]) -> Result<(Offset, Vec<bool>)> {
+    pub(crate) fn note(
+        &self,
+        classic: &Classic,
+        member: &str,
+        notes: &[OffsetAndMetadata<'_>],
+    ) -> Result<(Offset, Vec<bool>)> {
         let number = classic.members().find(|(id, _)| *id == member).map(|(_, member)| member.number);
         match number.and_then(|number| self.guests.get(&number)) {
-            Some(guest) => guest.membership.note(notes),
+            Some(guest) => guest.membership.commit_for_kafka_client(notes),
             // The member owns no partitions yet.
             None => Ok((0, vec![false; notes.len()])),
         }
@@ -210,20 +215,20 @@ impl Guests {
     }
 
     /// Adds new clients to the native group, and releases the revoked partitions that clients have rejoined without.
-    fn seat(&mut self, classic: &Classic) -> Result<()> {
+    fn sync_members(&mut self, classic: &Classic) -> Result<()> {
         self.keep(classic);
         let ids = self.ids();
         let assignor = assignor(classic.protocol()).unwrap_or_default();
         for (_, member) in classic.members() {
-            let in_hand = in_hand(member, classic.protocol(), assignor, &ids);
+            let in_hand = owned_partitions(member, classic.protocol(), assignor, &ids);
             if let Some(guest) = self.guests.get_mut(&member.number) {
                 guest.topics.clone_from(&member.topics);
                 guest.assignor = assignor;
-                guest.in_hand = in_hand;
-                let (stays, given_up) = guest.leaving.iter().partition(|place| guest.in_hand.contains(place));
+                guest.in_use = in_hand;
+                let (stays, given_up) = guest.leaving.iter().partition(|place| guest.in_use.contains(place));
                 guest.leaving = stays;
                 guest.membership.release(&Vec::<TopicIdPartition>::from_iter::<BTreeSet<_>>(given_up));
-                guest.membership.wish(guest.wanted(&ids), assignor)?;
+                guest.membership.subscribe_with_assignor(guest.wanted(&ids), assignor)?;
             } else {
                 let guest = self.invite(member, assignor, in_hand, &ids)?;
                 self.guests.insert(member.number, guest);
@@ -238,7 +243,7 @@ impl Guests {
         assignor: Assignor,
         in_hand: BTreeSet<TopicIdPartition>,
         ids: &BTreeMap<String, TopicId>,
-    ) -> Result<Guest> {
+    ) -> Result<AdaptedMember> {
         // The classic state machine enforces the timeouts.
         let never = Duration::MAX;
         let spec = JoinSpec {
@@ -250,13 +255,13 @@ impl Guests {
             assignor,
             is_guest: true,
         };
-        Ok(Guest {
-            membership: self.groups.admit(&self.group, spec, Arrival::First)?,
+        Ok(AdaptedMember {
+            membership: self.groups.admit(&self.group, spec, JoinKind::First)?,
             assignor,
             topics: member.topics.clone(),
             share: BTreeSet::new(),
-            told: BTreeSet::new(),
-            in_hand,
+            sent: BTreeSet::new(),
+            in_use: in_hand,
             leaving: BTreeSet::new(),
         })
     }
@@ -275,7 +280,7 @@ impl Guests {
     }
 }
 
-impl Guest {
+impl AdaptedMember {
     fn listen(&mut self) -> Result<bool> {
         let heard = self.membership.sync()?;
         let is_news = !heard.assigned.is_empty() || !heard.revoke.is_empty();
@@ -288,7 +293,7 @@ impl Guest {
         let mut given_up = Vec::new();
         for place in heard.revoke {
             self.share.remove(&place);
-            if self.in_hand.contains(&place) {
+            if self.in_use.contains(&place) {
                 self.leaving.insert(place);
             } else {
                 given_up.push(place);
@@ -308,7 +313,7 @@ fn wanted(topics: &BTreeSet<String>, ids: &BTreeMap<String, TopicId>) -> BTreeSe
 }
 
 /// Returns the partitions that a client keeps processing during a rebalance: none with an eager assignor.
-fn in_hand(
+fn owned_partitions(
     member: &Member,
     protocol: &str,
     assignor: Assignor,
@@ -368,7 +373,7 @@ pub(crate) fn encode_topics<'a>(names: impl Iterator<Item = &'a String>) -> Vec<
 }
 
 /// Encodes an assignment in the format of the SyncGroup response.
-pub(crate) fn encode_share(
+pub(crate) fn encode_assignment(
     share: &BTreeSet<TopicIdPartition>,
     names: &BTreeMap<TopicId, String>,
     version: i16,

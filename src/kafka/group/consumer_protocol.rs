@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::group::Groups;
-use crate::broker::group::active::Membership;
+use crate::broker::group::GroupCoordinator;
+use crate::broker::group::active::LocalMember;
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::membership_record::ConsumerMember;
-use crate::broker::group::remote::member_messages::Arrival;
+use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::registry::Registry;
@@ -22,7 +22,7 @@ use super::classic::{Client, ENTRY_BYTES, MEMBERS_MAX};
 
 /// The KIP-848 members of one group, by member ID.
 #[derive(Debug, Default)]
-pub(crate) struct Modern {
+pub(crate) struct ConsumerProtocolGroup {
     members: BTreeMap<String, Member>,
     /// Whether the state to be stored may have changed since [`take_changed`](Self::take_changed).
     is_changed: bool,
@@ -31,7 +31,7 @@ pub(crate) struct Modern {
 /// A KIP-848 member and the assignment that it was last sent.
 #[derive(Debug)]
 pub(crate) struct Member {
-    pub(crate) membership: Arc<Membership>,
+    pub(crate) membership: Arc<LocalMember>,
     pub(crate) instance: Option<String>,
     pub(crate) client: Client,
     pub(crate) topics: BTreeSet<String>,
@@ -43,7 +43,7 @@ pub(crate) struct Member {
     /// The partitions that the member owns and is not asked to revoke.
     share: BTreeSet<TopicIdPartition>,
     /// The assignment last sent to the client, which may be processing these partitions.
-    told: BTreeSet<TopicIdPartition>,
+    sent: BTreeSet<TopicIdPartition>,
     /// Revoked partitions that the client has not released yet.
     leaving: BTreeSet<TopicIdPartition>,
     /// Whether the client may have missed its last assignment, which the next response then repeats.
@@ -52,7 +52,7 @@ pub(crate) struct Member {
 
 /// The contents of a ConsumerGroupHeartbeat request. A client may omit fields that have not changed.
 #[derive(Clone, Debug)]
-pub(crate) struct Beat {
+pub(crate) struct MemberHeartbeat {
     pub(crate) member: String,
     /// The member epoch, or 0 to join.
     pub(crate) epoch: i32,
@@ -66,7 +66,7 @@ pub(crate) struct Beat {
 
 /// The response to a member's heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Heard {
+pub(crate) struct HeartbeatResult {
     pub(crate) epoch: i32,
     /// The member's full assignment, or `None` if the client already has it.
     pub(crate) share: Option<BTreeSet<TopicIdPartition>>,
@@ -74,7 +74,7 @@ pub(crate) struct Heard {
 
 /// The reason for rejecting a KIP-848 member's request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Fence {
+pub(crate) enum MemberError {
     /// The member ID is unknown. The client must rejoin.
     UnknownMember,
     /// The member epoch is stale, or another client uses the member ID. The client must rejoin.
@@ -90,11 +90,11 @@ pub(crate) enum Fence {
 /// Kafka's `group.consumer.session.timeout.ms`.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 
-impl Modern {
+impl ConsumerProtocolGroup {
     /// Restores the stored members whose leases have not run out, and takes their `owners` out of the map.
     pub(crate) fn restore(
         stored: BTreeMap<String, ConsumerMember>,
-        owners: &mut BTreeMap<MemberId, Arc<Membership>>,
+        owners: &mut BTreeMap<MemberId, Arc<LocalMember>>,
     ) -> Self {
         let restore = |(id, stored): (String, ConsumerMember)| {
             let membership = owners.remove(&stored.owner)?;
@@ -108,7 +108,7 @@ impl Modern {
                 epoch: stored.epoch,
                 last_epoch: stored.previous_epoch,
                 share: BTreeSet::new(),
-                told: stored.in_use,
+                sent: stored.in_use,
                 leaving: BTreeSet::new(),
                 needs_assignment: true,
             };
@@ -128,7 +128,7 @@ impl Modern {
             topics: member.topics.clone(),
             epoch: member.epoch,
             previous_epoch: member.last_epoch,
-            in_use: &member.told | &member.leaving,
+            in_use: &member.sent | &member.leaving,
         };
         self.members.iter().map(|(id, member)| (id.clone(), snapshot(member))).collect()
     }
@@ -168,23 +168,23 @@ impl Modern {
     /// The outer error means that the group is unavailable to Kafka clients. The inner error rejects only this member.
     pub(crate) fn beat(
         &mut self,
-        groups: &Arc<Groups>,
+        groups: &Arc<GroupCoordinator>,
         registry: &Registry,
         group: &str,
-        beat: Beat,
-    ) -> Result<Result<Heard, Fence>> {
+        beat: MemberHeartbeat,
+    ) -> Result<Result<HeartbeatResult, MemberError>> {
         if !self.members.contains_key(&beat.member) {
             if beat.epoch != 0 {
-                return Ok(Err(Fence::UnknownMember));
+                return Ok(Err(MemberError::UnknownMember));
             }
             let (Some(topics), Some(rebalance_timeout)) = (beat.topics.clone(), beat.rebalance_timeout) else {
-                return Ok(Err(Fence::Incomplete));
+                return Ok(Err(MemberError::Incomplete));
             };
             if beat.instance.is_some() && self.members.values().any(|member| member.instance == beat.instance) {
-                return Ok(Err(Fence::InstanceInUse));
+                return Ok(Err(MemberError::InstanceInUse));
             }
             if self.members.len() >= MEMBERS_MAX {
-                return Ok(Err(Fence::Full));
+                return Ok(Err(MemberError::Full));
             }
             let spec = JoinSpec {
                 instance: beat.instance.clone(),
@@ -197,7 +197,7 @@ impl Modern {
                 is_guest: true,
             };
             let member = Member {
-                membership: groups.admit(group, spec, Arrival::First)?,
+                membership: groups.admit(group, spec, JoinKind::First)?,
                 instance: beat.instance.clone(),
                 client: beat.client.clone(),
                 topics,
@@ -205,7 +205,7 @@ impl Modern {
                 epoch: 0,
                 last_epoch: 0,
                 share: BTreeSet::new(),
-                told: BTreeSet::new(),
+                sent: BTreeSet::new(),
                 leaving: BTreeSet::new(),
                 needs_assignment: false,
             };
@@ -213,16 +213,16 @@ impl Modern {
         }
         let member = self.members.get_mut(&beat.member).expect("the member exists or was just inserted");
         if ![0, member.epoch, member.last_epoch].contains(&beat.epoch) {
-            return Ok(Err(Fence::Epoch));
+            return Ok(Err(MemberError::Epoch));
         }
         let (id, epoch, is_update) = (beat.member.clone(), beat.epoch, beat.is_update());
-        let heard = member.hear(registry, beat);
+        let heard = member.handle_heartbeat(registry, beat);
         self.is_changed |= is_update || !heard.as_ref().is_ok_and(|heard| heard.is_unchanged(epoch));
         match heard {
             Ok(heard) => Ok(Ok(heard)),
             Err(Error::Evicted { .. }) => {
                 self.members.remove(&id);
-                Ok(Err(Fence::UnknownMember))
+                Ok(Err(MemberError::UnknownMember))
             }
             Err(error) => Err(error),
         }
@@ -232,8 +232,8 @@ impl Modern {
     ///
     /// # Errors
     /// [`MemberError::UnknownMember`].
-    pub(crate) fn leave(&mut self, id: &str, is_for_good: bool) -> Result<(), Fence> {
-        let member = self.members.remove(id).ok_or(Fence::UnknownMember)?;
+    pub(crate) fn leave(&mut self, id: &str, is_for_good: bool) -> Result<(), MemberError> {
+        let member = self.members.remove(id).ok_or(MemberError::UnknownMember)?;
         self.is_changed = true;
         if is_for_good {
             member.membership.dismiss();
@@ -245,9 +245,9 @@ impl Modern {
     ///
     /// # Errors
     /// [`MemberError`] if the member is unknown or has another epoch.
-    pub(crate) fn check(&self, id: &str, epoch: i32) -> Result<&Member, Fence> {
-        let member = self.members.get(id).ok_or(Fence::UnknownMember)?;
-        if member.epoch == epoch { Ok(member) } else { Err(Fence::Epoch) }
+    pub(crate) fn check(&self, id: &str, epoch: i32) -> Result<&Member, MemberError> {
+        let member = self.members.get(id).ok_or(MemberError::UnknownMember)?;
+        if member.epoch == epoch { Ok(member) } else { Err(MemberError::Epoch) }
     }
 
     /// Evicts timed-out members, even if no member is polling.
@@ -261,14 +261,14 @@ impl Modern {
     }
 }
 
-impl Beat {
+impl MemberHeartbeat {
     /// Returns whether the heartbeat joins the group, or carries a subscription or owned partitions.
     pub(crate) fn is_update(&self) -> bool {
         self.epoch == 0 || self.topics.is_some() || self.owned.is_some()
     }
 }
 
-impl Heard {
+impl HeartbeatResult {
     /// Returns whether the response tells a member with this epoch nothing new.
     pub(crate) fn is_unchanged(&self, epoch: i32) -> bool {
         self.epoch == epoch && self.share.is_none()
@@ -277,7 +277,7 @@ impl Heard {
 
 impl Member {
     /// Applies a heartbeat to this member and builds the response.
-    fn hear(&mut self, registry: &Registry, beat: Beat) -> Result<Heard> {
+    fn handle_heartbeat(&mut self, registry: &Registry, beat: MemberHeartbeat) -> Result<HeartbeatResult> {
         let joins = beat.epoch == 0;
         // A client sends all fields after an error or a timeout, so it may have missed a response.
         let may_not_know = joins || beat.epoch != self.epoch || (beat.topics.is_some() && beat.owned.is_some());
@@ -289,7 +289,7 @@ impl Member {
             self.membership.release(&Vec::from_iter::<BTreeSet<TopicIdPartition>>(given_up));
         }
         if joins {
-            self.told.clear();
+            self.sent.clear();
         }
         let topics_version = Some(registry.version());
         if beat.topics.is_some() || self.topics_version != topics_version {
@@ -304,9 +304,9 @@ impl Member {
             // The client's own epoch stays valid, however many responses it misses.
             (self.last_epoch, self.epoch) = (if joins { self.epoch } else { beat.epoch }, epoch);
         }
-        let share = (may_not_know || self.told != self.share).then(|| self.share.clone());
-        self.told.clone_from(&self.share);
-        Ok(Heard { epoch, share })
+        let share = (may_not_know || self.sent != self.share).then(|| self.share.clone());
+        self.sent.clone_from(&self.share);
+        Ok(HeartbeatResult { epoch, share })
     }
 
     /// Applies the native group's assignment changes to this member, and returns the member's epoch.
@@ -323,7 +323,7 @@ impl Member {
     fn apply(&mut self, Heartbeat { assigned, revoke, .. }: Heartbeat) {
         self.share.extend(assigned);
         revoke.iter().for_each(|place| _ = self.share.remove(place));
-        let (in_hand, unheard_of): (Vec<_>, Vec<_>) = revoke.into_iter().partition(|place| self.told.contains(place));
+        let (in_hand, unheard_of): (Vec<_>, Vec<_>) = revoke.into_iter().partition(|place| self.sent.contains(place));
         self.leaving.extend(in_hand);
         self.membership.release(&unheard_of);
     }

@@ -13,37 +13,37 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::broker::group::Groups;
-use crate::broker::group::exclusive::Reserved;
+use crate::broker::group::GroupCoordinator;
+use crate::broker::group::exclusive::GroupReservation;
 use crate::broker::group::membership_record::Clients;
-use crate::broker::group::offsets::Note;
+use crate::broker::group::offsets::OffsetAndMetadata;
 use crate::broker::group::restored::RestoredClients;
 use crate::broker::group::store::{MEMBERS_TOPIC, MembershipStore, not_coordinator};
-use crate::broker::state_store::changelog::Journal;
+use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::alert::Alert;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
 use crate::platform::sync::{AtomicBool, Ordering};
-use crate::platform::time::{Clock, Deadline, Watcher};
+use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::platform::worker::Worker;
 use crate::ring::Notify;
 
-use super::classic::{Caller, Classic, ENTRY_BYTES, Joined, Joining, Leader, Phase, Refusal, Ticket};
-use super::classic_adapter::{Guests, assignor};
-use super::consumer_protocol::{Beat, Fence, Heard, Modern};
-use crate::kafka::context::Session;
-use crate::kafka::context::server_state::Served;
+use super::classic::{Caller, Classic, ENTRY_BYTES, GroupError, Joined, Joining, Leader, Phase, Ticket};
+use super::classic_adapter::{ClassicAdapter, assignor};
+use super::consumer_protocol::{ConsumerProtocolGroup, HeartbeatResult, MemberError, MemberHeartbeat};
+use crate::kafka::context::RequestContext;
+use crate::kafka::context::server_state::ServerState;
 use crate::kafka::protocol::error_code;
 
 /// All groups of a broker that have Kafka clients as members.
 #[derive(Debug)]
 pub(crate) struct ClientGroups {
-    groups: Arc<Groups>,
+    groups: Arc<GroupCoordinator>,
     registry: Arc<Registry>,
     clock: Clock,
-    hand: Worker<Weak<ClientGroups>>,
+    timer: Worker<Weak<ClientGroups>>,
     /// The groups by name. Lock order: this lock first, then a group's own lock.
     table: Mutex<Table>,
     /// Whether member metadata exceeded [`BYTES_MAX`] at the last tick.
@@ -66,13 +66,13 @@ const BYTES_MAX: usize = if cfg!(test) { 8 << 20 } else { 256 << 20 };
 
 impl ClientGroups {
     /// Returns the groups of the request's broker.
-    pub(crate) fn of(session: &Session) -> Arc<Self> {
+    pub(crate) fn of(session: &RequestContext) -> Arc<Self> {
         session.of_broker(|| Self::new(session.broker()))
     }
 
     /// Restores the stored members when a listener opens, so that their sessions can time out even if no request
     /// arrives. A cluster node restores them whenever it becomes the coordinator.
-    pub(crate) fn start(served: &Served) {
+    pub(crate) fn start(served: &ServerState) {
         let this = served.of_broker(|| Self::new(served.broker()));
         if this.is_node() {
             this.start_timer(&mut this.table.lock());
@@ -86,7 +86,7 @@ impl ClientGroups {
     ///
     /// # Errors
     /// As [`GroupCoordinator::offsets`].
-    pub(crate) async fn loaded(session: &Session) -> Result<Arc<Self>> {
+    pub(crate) async fn loaded(session: &RequestContext) -> Result<Arc<Self>> {
         let this = Self::of(session);
         if this.groups.store_if_loaded().is_none() {
             session.blocking(|| this.load()).await?;
@@ -96,7 +96,7 @@ impl ClientGroups {
 
     /// Loads and adopts the stored members, if there are any. May block.
     fn load(self: &Arc<Self>) -> Result<()> {
-        if Journal::exists(&self.registry, MEMBERS_TOPIC) {
+        if Changelog::exists(&self.registry, MEMBERS_TOPIC) {
             self.groups.offsets()?;
             drop(self.current_table());
         }
@@ -133,8 +133,8 @@ impl ClientGroups {
             groups: Arc::clone(broker.all_groups()),
             registry: Arc::clone(broker.registry()),
             clock: broker.registry().home().clock.clone(),
-            hand: Worker::new("headwater-clients", |groups: Weak<Self>| {
-                groups.upgrade().iter().for_each(Self::look_after);
+            timer: Worker::new("headwater-clients", |groups: Weak<Self>| {
+                groups.upgrade().iter().for_each(Self::run_maintenance);
             }),
             table: Mutex::default(),
             is_full: AtomicBool::new(false),
@@ -145,9 +145,9 @@ impl ClientGroups {
     ///
     /// # Errors
     /// [`GroupError::NoRoom`].
-    pub(crate) fn check_room(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_room(&self) -> Result<(), GroupError> {
         // Relaxed: the flag does not guard other data.
-        if self.is_full.load(Ordering::Relaxed) { Err(Refusal::NoRoom) } else { Ok(()) }
+        if self.is_full.load(Ordering::Relaxed) { Err(GroupError::NoRoom) } else { Ok(()) }
     }
 
     /// Creates the groups without a timer, so that the test controls the ticks.
@@ -177,7 +177,7 @@ impl ClientGroups {
 
     fn start_timer(self: &Arc<Self>, table: &mut Table) {
         if !table.is_ticking {
-            table.is_ticking = self.set_hand();
+            table.is_ticking = self.schedule_tick();
         }
         if !table.is_watching {
             let watcher: Weak<Self> = Arc::downgrade(self);
@@ -209,7 +209,7 @@ impl ClientGroups {
         self.table.lock().groups.retain(|_, group| is_of_use(group));
     }
 
-    fn look_after(self: &Arc<Self>) {
+    fn run_maintenance(self: &Arc<Self>) {
         if self.is_node() && self.groups.check_coordinates().is_ok() {
             // A failure is retried at the next tick.
             let _ = self.load();
@@ -217,17 +217,17 @@ impl ClientGroups {
         self.tick();
         let mut table = self.table.lock();
         let has_work = !table.groups.is_empty() || self.is_node();
-        table.is_ticking = has_work && self.registry.home().check_open().is_ok() && self.set_hand();
+        table.is_ticking = has_work && self.registry.home().check_open().is_ok() && self.schedule_tick();
     }
 
-    fn set_hand(self: &Arc<Self>) -> bool {
-        self.hand.submit_at(Deadline::after(TICK), Arc::downgrade(self)).is_ok()
+    fn schedule_tick(self: &Arc<Self>) -> bool {
+        self.timer.submit_at(Deadline::after(TICK), Arc::downgrade(self)).is_ok()
     }
 }
 
 /// Advancing a manual clock evicts timed-out members before their next heartbeat, so tests are deterministic.
-impl Watcher for ClientGroups {
-    fn moved(&self) {
+impl ClockObserver for ClientGroups {
+    fn on_advance(&self) {
         self.tick();
     }
 }
@@ -248,9 +248,9 @@ pub(crate) struct ClientGroup {
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) classic: Classic,
-    pub(crate) modern: Modern,
+    pub(crate) modern: ConsumerProtocolGroup,
     backing: Backing,
-    groups: Arc<Groups>,
+    groups: Arc<GroupCoordinator>,
     registry: Arc<Registry>,
     name: String,
     store: Arc<MembershipStore>,
@@ -262,9 +262,9 @@ pub(crate) struct State {
 enum Backing {
     Nobody,
     /// The broker computes the assignments.
-    Guests(Guests),
+    Guests(ClassicAdapter),
     /// The clients compute the assignments, and have exclusive use of the group.
-    Alone(#[allow(dead_code, reason = "dropping it releases the reservation")] Reserved),
+    Alone(#[allow(dead_code, reason = "dropping it releases the reservation")] GroupReservation),
 }
 
 impl ClientGroup {
@@ -273,7 +273,7 @@ impl ClientGroup {
         let stored = store.read(name, |stored| stored.clients.classic.clone()).unwrap_or_default();
         let state = State {
             classic: Classic::restore(Duration::ZERO, &stored, &BTreeMap::new()),
-            modern: Modern::default(),
+            modern: ConsumerProtocolGroup::default(),
             backing: Backing::Nobody,
             groups: Arc::clone(&all.groups),
             registry: Arc::clone(&all.registry),
@@ -290,9 +290,9 @@ impl ClientGroup {
         let result = {
             let mut state = self.state.lock();
             // Apply the changes of in-process consumers first, so that the response reflects them.
-            state.move_on(now);
+            state.reconcile(now);
             let result = act(&mut state, now);
-            state.move_on(now);
+            state.reconcile(now);
             result
         };
         self.news.notify_all();
@@ -326,7 +326,7 @@ impl ClientGroup {
     ///
     /// # Errors
     /// The outer error means that the group is unavailable to Kafka clients. The inner error rejects only this member.
-    pub(crate) async fn join(&self, mut joining: Joining) -> Result<Result<Joined, Refusal>> {
+    pub(crate) async fn join(&self, mut joining: Joining) -> Result<Result<Joined, GroupError>> {
         let ticket = self.request(|state, now| {
             state.prepare(&mut joining)?;
             Ok::<_, Error>(state.classic.join(now, joining))
@@ -340,8 +340,8 @@ impl ClientGroup {
     /// The outer error is that of [`persist`](Self::persist). The inner error rejects only this member.
     pub(crate) async fn sync(
         &self,
-        ask: impl FnOnce(&mut Classic, Duration) -> Result<Ticket, Refusal>,
-    ) -> Result<Result<Vec<u8>, Refusal>> {
+        ask: impl FnOnce(&mut Classic, Duration) -> Result<Ticket, GroupError>,
+    ) -> Result<Result<Vec<u8>, GroupError>> {
         let ticket = self.request(|state, now| ask(&mut state.classic, now))?;
         self.answer(ticket, Classic::synced).await
     }
@@ -351,14 +351,21 @@ impl ClientGroup {
     ///
     /// # Errors
     /// The outer error means that the append failed. The inner error is the Kafka code if the member may not commit.
-    pub(crate) fn commit(&self, caller: Caller<'_>, notes: &[Note<'_>]) -> Result<Result<(Offset, Vec<i16>), i16>> {
+    pub(crate) fn commit(
+        &self,
+        caller: Caller<'_>,
+        notes: &[OffsetAndMetadata<'_>],
+    ) -> Result<Result<(Offset, Vec<i16>), i16>> {
         let codes = |(end, noted): (Offset, Vec<bool>), refusal: i16| {
             Ok((end, noted.into_iter().map(|is_noted| if is_noted { 0 } else { refusal }).collect()))
         };
         // Commit under the group lock, so that the partitions cannot be reassigned in the meantime.
         self.request(|state, now| match state.modern.check(caller.member, caller.generation) {
-            Ok(member) => member.membership.note(notes).map(|noted| codes(noted, error_code::STALE_MEMBER_EPOCH)),
-            Err(Fence::UnknownMember) => match state.classic.may_commit(now, caller) {
+            Ok(member) => member
+                .membership
+                .commit_for_kafka_client(notes)
+                .map(|noted| codes(noted, error_code::STALE_MEMBER_EPOCH)),
+            Err(MemberError::UnknownMember) => match state.classic.may_commit(now, caller) {
                 Ok(()) => {
                     let noted = state.note(caller.member, notes)?;
                     Ok(codes(noted, error_code::REBALANCE_IN_PROGRESS))
@@ -373,7 +380,7 @@ impl ClientGroup {
     ///
     /// # Errors
     /// As [`ConsumerProtocolGroup::beat`].
-    pub(crate) fn beat(&self, beat: Beat) -> Result<Result<Heard, Fence>> {
+    pub(crate) fn beat(&self, beat: MemberHeartbeat) -> Result<Result<HeartbeatResult, MemberError>> {
         self.request(|State { modern, groups, registry, name, .. }, _| modern.beat(groups, registry, name, beat))?
     }
 
@@ -382,7 +389,7 @@ impl ClientGroup {
     ///
     /// # Errors
     /// As [`beat`](Self::beat) and [`persist`](Self::persist).
-    pub(crate) async fn beat_durably(&self, beat: Beat) -> Result<Result<Heard, Fence>> {
+    pub(crate) async fn beat_durably(&self, beat: MemberHeartbeat) -> Result<Result<HeartbeatResult, MemberError>> {
         let (member, epoch, is_update) = (beat.member.clone(), beat.epoch, beat.is_update());
         let heard = self.beat(beat)?;
         if heard.as_ref().is_ok_and(|heard| is_update || !heard.is_unchanged(epoch)) {
@@ -394,9 +401,9 @@ impl ClientGroup {
     /// Waits for the response to a ticket, and then until the state that it reports is durable.
     async fn answer<R>(
         &self,
-        ticket: Result<Ticket, Refusal>,
-        ask: impl Fn(&Classic, &Ticket) -> Option<Result<R, Refusal>>,
-    ) -> Result<Result<R, Refusal>> {
+        ticket: Result<Ticket, GroupError>,
+        ask: impl Fn(&Classic, &Ticket) -> Option<Result<R, GroupError>>,
+    ) -> Result<Result<R, GroupError>> {
         let response = match ticket {
             Ok(ticket) => self.news.until(|| ask(&self.state.lock().classic, &ticket)).await,
             Err(refusal) => Err(refusal),
@@ -411,14 +418,14 @@ impl ClientGroup {
 
 impl State {
     /// Takes over the group's restored clients.
-    fn restore(&mut self, now: Duration, restored: RestoredClients, reserved: Option<Reserved>) {
+    fn restore(&mut self, now: Duration, restored: RestoredClients, reserved: Option<GroupReservation>) {
         let stored = self.store.read(&self.name, |stored| stored.clients.clone()).unwrap_or_default();
         let mut owners = restored.members;
         self.classic = Classic::restore(now, &stored.classic, &stored.classic_members);
-        self.modern = Modern::restore(stored.consumer_members, &mut owners);
+        self.modern = ConsumerProtocolGroup::restore(stored.consumer_members, &mut owners);
         self.backing = reserved.map_or(Backing::Nobody, Backing::Alone);
         if !restored.is_client_led && !self.classic.is_deserted() {
-            let mut guests = Guests::new(Arc::clone(&self.groups), Arc::clone(&self.registry), &self.name);
+            let mut guests = ClassicAdapter::new(Arc::clone(&self.groups), Arc::clone(&self.registry), &self.name);
             for evicted in guests.restore(&self.classic, &stored.classic_members, &mut owners) {
                 self.classic.leave(now, &evicted, None).expect("the member was just restored");
             }
@@ -467,13 +474,13 @@ impl State {
             // Release the previous reservation first.
             self.backing = Backing::Nobody;
             self.backing = if joining.protocol_type == "consumer" && joining.protocols.iter().all(is_known) {
-                if self.groups.taken().contains(&self.name) {
+                if self.groups.reserved_groups().contains(&self.name) {
                     return Err(Error::GroupInUse { group: self.name.clone() });
                 }
-                self.classic.is_led_by(Leader::Server);
-                Backing::Guests(Guests::new(Arc::clone(&self.groups), Arc::clone(&self.registry), &self.name))
+                self.classic.set_leader_kind(Leader::Server);
+                Backing::Guests(ClassicAdapter::new(Arc::clone(&self.groups), Arc::clone(&self.registry), &self.name))
             } else {
-                self.classic.is_led_by(Leader::Member);
+                self.classic.set_leader_kind(Leader::Member);
                 Backing::Alone(self.groups.reserve(&self.name)?)
             };
         }
@@ -488,7 +495,7 @@ impl State {
         for member in self.classic.tick(now) {
             let reason = "it sent no heartbeat within session.timeout.ms, or no SyncGroup request in time";
             let group = self.name.clone();
-            self.registry.home().alerts.tell(Alert::MemberEvicted { group, member, reason });
+            self.registry.home().alerts.raise(Alert::MemberEvicted { group, member, reason });
         }
         self.modern.tick();
         if let Backing::Guests(guests) = &self.backing {
@@ -502,21 +509,21 @@ impl State {
     }
 
     /// Drives broker-side assignment: delivers a pending assignment, or starts a rebalance if the target has changed.
-    fn move_on(&mut self, now: Duration) {
+    fn reconcile(&mut self, now: Duration) {
         if self.store.check_open().is_err() {
             self.classic.dismiss_all();
-            self.modern = Modern::default();
+            self.modern = ConsumerProtocolGroup::default();
         }
         if self.classic.is_deserted() {
             self.backing = Backing::Nobody;
         }
         let Backing::Guests(guests) = &mut self.backing else { return };
         let moved = if self.classic.awaits_server() {
-            guests.share_out(now, &self.classic).map(|shares| {
-                shares.into_iter().for_each(|shares| self.classic.hand_out(now, shares));
+            guests.assign(now, &self.classic).map(|shares| {
+                shares.into_iter().for_each(|shares| self.classic.set_assignments(now, shares));
             })
         } else {
-            guests.have_news(&self.classic).map(|is_news| {
+            guests.needs_rebalance(&self.classic).map(|is_news| {
                 if is_news && self.classic.phase() == Phase::Stable {
                     self.classic.rebalance(now);
                 }
@@ -529,11 +536,11 @@ impl State {
         }
     }
 
-    fn note(&self, member: &str, notes: &[Note<'_>]) -> Result<(Offset, Vec<bool>)> {
+    fn note(&self, member: &str, notes: &[OffsetAndMetadata<'_>]) -> Result<(Offset, Vec<bool>)> {
         match &self.backing {
             Backing::Guests(guests) => guests.note(&self.classic, member, notes),
             Backing::Alone(_) | Backing::Nobody => {
-                Ok((self.groups.offsets_at_hand()?.note(&self.name, notes)?, vec![true; notes.len()]))
+                Ok((self.groups.cached_offsets()?.commit_with_metadata(&self.name, notes)?, vec![true; notes.len()]))
             }
         }
     }

@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 
 use crate::broker::auth::acl::{Acl, Permission};
-use crate::broker::auth::resource::{NameMatch, Operation, Resource, ResourceKind, ResourcePattern};
+use crate::broker::auth::resource::{Operation, PatternType, Resource, ResourceKind, ResourcePattern};
 use crate::common::error::Error;
 use crate::kafka::authorize::check;
-use crate::kafka::context::Session;
-use crate::kafka::handlers::configs::{Refused, denied, outcome};
+use crate::kafka::context::RequestContext;
+use crate::kafka::handlers::configs::{ApiError, denied, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::acls::{
     AclCreation, AclCreationResult, AclDescription, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilter,
@@ -24,7 +24,7 @@ const EVERYWHERE: &str = "*";
 
 /// Handles DescribeAcls, grouping the matching ACLs by resource pattern.
 pub(crate) async fn describe_acls(
-    session: &Session,
+    session: &RequestContext,
     request: DescribeAclsRequest<'_>,
     _version: i16,
 ) -> Option<DescribeAclsResponse<'static>> {
@@ -74,16 +74,16 @@ fn host_of(acl: &Acl) -> Cow<'static, str> {
 
 /// Handles CreateAcls. The valid ACLs are added together, and each invalid one gets its own error.
 pub(crate) async fn create_acls(
-    session: &Session,
+    session: &RequestContext,
     request: CreateAclsRequest<'_>,
     _version: i16,
 ) -> Option<CreateAclsResponse<'static>> {
     let allowed = check_allowed(session, Operation::Alter);
-    let wanted: Vec<Result<Acl, Refused>> =
+    let wanted: Vec<Result<Acl, ApiError>> =
         request.creations.iter().map(|creation| allowed.clone().and_then(|()| read(creation))).collect();
     let valid: Vec<Acl> = wanted.iter().flatten().cloned().collect();
     let added = session.blocking(|| session.broker().acls().add(valid)).await.map_err(refused);
-    let result = |wanted: Result<Acl, Refused>| {
+    let result = |wanted: Result<Acl, ApiError>| {
         let (error_code, error_message) = outcome(wanted.and_then(|_| added.clone()));
         AclCreationResult { error_code, error_message, ..Default::default() }
     };
@@ -94,11 +94,11 @@ pub(crate) async fn create_acls(
 ///
 /// # Errors
 /// Names the field that is invalid or unsupported.
-pub(crate) fn read(creation: &AclCreation<'_>) -> Result<Acl, Refused> {
+pub(crate) fn read(creation: &AclCreation<'_>) -> Result<Acl, ApiError> {
     let resource = ResourcePattern {
         kind: known(creation.resource_type, "resourceType", ResourceKind::from_code)?,
         name: creation.resource_name.to_string(),
-        matches: known(creation.resource_pattern_type, "patternType", NameMatch::from_code)?,
+        matches: known(creation.resource_pattern_type, "patternType", PatternType::from_code)?,
     };
     let host = match &*creation.host {
         EVERYWHERE => None,
@@ -112,7 +112,7 @@ pub(crate) fn read(creation: &AclCreation<'_>) -> Result<Acl, Refused> {
         permission: known(creation.permission_type, "permissionType", Permission::from_code)?,
     };
     let acl = match host {
-        Some(host) => acl.only_from(host),
+        Some(host) => acl.from_host(host),
         None => acl,
     };
     acl.check().map_err(refused)?;
@@ -137,7 +137,7 @@ pub(crate) fn creation(acl: &Acl) -> AclCreation<'static> {
 
 /// Handles DeleteAcls, returning the deleted ACLs for each filter.
 pub(crate) async fn delete_acls(
-    session: &Session,
+    session: &RequestContext,
     request: DeleteAclsRequest<'_>,
     _version: i16,
 ) -> Option<DeleteAclsResponse<'static>> {
@@ -154,7 +154,7 @@ pub(crate) async fn delete_acls(
         })?;
         session.broker().acls().remove(|acl| filter.fits(acl)).map_err(refused)
     };
-    let result = |deleted: Result<Vec<Acl>, Refused>| {
+    let result = |deleted: Result<Vec<Acl>, ApiError>| {
         let (acls, done) = deleted.map_or_else(|refused| (Vec::new(), Err(refused)), |acls| (acls, Ok(())));
         let (error_code, error_message) = outcome(done);
         let matching_acls = acls.iter().map(gone).collect();
@@ -179,29 +179,29 @@ fn gone(acl: &Acl) -> DeleteAclsMatchingAcl<'static> {
 }
 
 /// Authorizes an ACL request. While authorization is not enabled, only super users are allowed.
-fn check_allowed(session: &Session, operation: Operation) -> Result<(), Refused> {
+fn check_allowed(session: &RequestContext, operation: Operation) -> Result<(), ApiError> {
     check(session, operation, &Resource::CLUSTER).map_err(denied)?;
     let guard = &session.registry().home().guard;
-    if !session.caller().principal().is_some_and(|principal| guard.may_govern(principal)) {
+    if !session.caller().principal().is_some_and(|principal| guard.may_change_access(principal)) {
         let message = "No Authorizer is configured: the broker was not opened to deny by default, and has no ACLs yet.";
-        return Err(Refused::new(error_code::SECURITY_DISABLED, message));
+        return Err(ApiError::new(error_code::SECURITY_DISABLED, message));
     }
     Ok(())
 }
 
-fn refused(error: Error) -> Refused {
+fn refused(error: Error) -> ApiError {
     match &error {
         Error::InvalidConfig { .. } => invalid(error.to_string()),
-        Error::Unsupported { .. } => Refused::new(error_code::SECURITY_DISABLED, error.to_string()),
+        Error::Unsupported { .. } => ApiError::new(error_code::SECURITY_DISABLED, error.to_string()),
         _ => error.into(),
     }
 }
 
-fn invalid(message: String) -> Refused {
-    Refused::new(error_code::INVALID_REQUEST, message)
+fn invalid(message: String) -> ApiError {
+    ApiError::new(error_code::INVALID_REQUEST, message)
 }
 
-fn known<T>(code: i8, what: &str, find: impl Fn(u8) -> Option<T>) -> Result<T, Refused> {
+fn known<T>(code: i8, what: &str, find: impl Fn(u8) -> Option<T>) -> Result<T, ApiError> {
     u8::try_from(code).ok().and_then(find).ok_or_else(|| invalid(format!("Invalid {what} {code}")))
 }
 
@@ -232,18 +232,18 @@ enum Patterns {
     Named,
     /// Selects the patterns that apply to a resource with the filter's name.
     Fitting,
-    NamedSo(NameMatch),
+    NamedSo(PatternType),
 }
 
 impl<'a> Filter<'a> {
-    fn new(fields: Fields<'a>) -> Result<Self, Refused> {
-        fn unless_any<T>(code: i8, what: &str, find: impl Fn(u8) -> Option<T>) -> Result<Option<T>, Refused> {
+    fn new(fields: Fields<'a>) -> Result<Self, ApiError> {
+        fn unless_any<T>(code: i8, what: &str, find: impl Fn(u8) -> Option<T>) -> Result<Option<T>, ApiError> {
             if code == ANY { Ok(None) } else { known(code, what, find).map(Some) }
         }
         let patterns = match fields.pattern_type {
             ANY => Patterns::Named,
             MATCH => Patterns::Fitting,
-            code => Patterns::NamedSo(known(code, "patternType", NameMatch::from_code)?),
+            code => Patterns::NamedSo(known(code, "patternType", PatternType::from_code)?),
         };
         Ok(Self {
             kind: unless_any(fields.resource_type, "resourceType", ResourceKind::from_code)?,
@@ -262,7 +262,7 @@ impl<'a> Filter<'a> {
         let is_meant = match self.patterns {
             Patterns::Named => is_named,
             Patterns::NamedSo(wanted) => is_named && wanted == *matches,
-            Patterns::Fitting => self.name.is_none_or(|name| acl.resource.fits(&Resource::new(*kind, name))),
+            Patterns::Fitting => self.name.is_none_or(|name| acl.resource.matches(&Resource::new(*kind, name))),
         };
         is_meant
             && self.kind.is_none_or(|wanted| wanted == *kind)

@@ -9,8 +9,8 @@ use crate::common::error::{Error, Result};
 
 use crate::kafka::authorize::check;
 use crate::kafka::cluster_view::Node;
-use crate::kafka::context::Session;
-use crate::kafka::group::classic::{Caller, Client, Joined, Joining, Refusal};
+use crate::kafka::context::RequestContext;
+use crate::kafka::group::classic::{Caller, Client, GroupError, Joined, Joining};
 use crate::kafka::group::classic_adapter::Subscription;
 use crate::kafka::group::registry::{ClientGroup, ClientGroups};
 use crate::kafka::protocol::error_code;
@@ -22,7 +22,7 @@ use crate::kafka::protocol::messages::groups::{
 
 /// Handles FindCoordinator. A single node coordinates all groups and transactions.
 pub(crate) async fn find_coordinator(
-    session: &Session,
+    session: &RequestContext,
     request: FindCoordinatorRequest<'_>,
     version: i16,
 ) -> Option<FindCoordinatorResponse<'static>> {
@@ -65,7 +65,7 @@ pub(crate) async fn find_coordinator(
 
 /// Handles JoinGroup. The response is held until the other members have joined.
 pub(crate) async fn join_group(
-    session: &Session,
+    session: &RequestContext,
     request: JoinGroupRequest<'_>,
     version: i16,
 ) -> Option<JoinGroupResponse<'static>> {
@@ -93,7 +93,7 @@ pub(crate) async fn join_group(
         member: member_id.clone(),
         fresh: fresh_id(session, request.group_instance_id.as_deref()),
         instance: request.group_instance_id.map(Cow::into_owned),
-        asks_twice: version >= 4,
+        requires_member_id: version >= 4,
         client: client(session),
         session_timeout,
         rebalance_timeout: timeout(request.rebalance_timeout_ms).unwrap_or(session_timeout),
@@ -112,7 +112,7 @@ pub(crate) async fn join_group(
     }
     match async { groups.find_or_make(&request.group_id)?.join(joining).await }.await {
         Ok(Ok(joined)) => Some(joined.into()),
-        Ok(Err(Refusal::MemberIdRequired(fresh))) => refused(error_code::MEMBER_ID_REQUIRED, fresh),
+        Ok(Err(GroupError::MemberIdRequired(fresh))) => refused(error_code::MEMBER_ID_REQUIRED, fresh),
         Ok(Err(refusal)) => refused(refusal.code(), member_id),
         Err(error) => refused(code(&error), member_id),
     }
@@ -120,7 +120,7 @@ pub(crate) async fn join_group(
 
 /// Handles SyncGroup. The response is held until the leader has supplied the assignments.
 pub(crate) async fn sync_group(
-    session: &Session,
+    session: &RequestContext,
     request: SyncGroupRequest<'_>,
     _: i16,
 ) -> Option<SyncGroupResponse<'static>> {
@@ -156,7 +156,7 @@ pub(crate) async fn sync_group(
 
 /// Handles Heartbeat: extends the member's session, and reports whether the member must rejoin.
 pub(crate) async fn heartbeat(
-    session: &Session,
+    session: &RequestContext,
     request: HeartbeatRequest<'_>,
     _: i16,
 ) -> Option<HeartbeatResponse<'static>> {
@@ -175,7 +175,7 @@ pub(crate) async fn heartbeat(
 
 /// Handles LeaveGroup for one or more members.
 pub(crate) async fn leave_group(
-    session: &Session,
+    session: &RequestContext,
     request: LeaveGroupRequest<'_>,
     version: i16,
 ) -> Option<LeaveGroupResponse<'static>> {
@@ -212,7 +212,7 @@ pub(crate) async fn leave_group(
 }
 
 /// Finds the group that a member names, after loading the stored groups if need be.
-pub(crate) async fn find_group(session: &Session, name: &str) -> Result<Arc<ClientGroup>, i16> {
+pub(crate) async fn find_group(session: &RequestContext, name: &str) -> Result<Arc<ClientGroup>, i16> {
     let groups = ClientGroups::loaded(session).await.map_err(|error| code(&error))?;
     groups.find(name).ok_or(error_code::UNKNOWN_MEMBER_ID)
 }
@@ -227,13 +227,13 @@ fn timeout(ms: i32) -> Option<Duration> {
 }
 
 /// Returns the client ID and host to show in group descriptions.
-pub(crate) fn client(session: &Session) -> Client {
+pub(crate) fn client(session: &RequestContext) -> Client {
     // Kafka also prefixes the host with a slash.
     Client { id: short(session.client_id()).into(), host: format!("/{}", session.peer().ip()) }
 }
 
 /// Generates a unique member ID, prefixed with the instance ID or the client ID.
-pub(crate) fn fresh_id(session: &Session, instance: Option<&str>) -> String {
+pub(crate) fn fresh_id(session: &RequestContext, instance: Option<&str>) -> String {
     let fs = &session.registry().home().fs;
     let (high, low) = (fs.random(), fs.random());
     let (a, b, c, d, e) = (high >> 32, (high >> 16) & 0xffff, high & 0xffff, low >> 48, low & 0xffff_ffff_ffff);
@@ -250,11 +250,11 @@ pub(crate) fn code(error: &Error) -> i16 {
     error_code::coordinator_code(error)
 }
 
-fn outcome<T>(result: Result<Result<T, Refusal>>) -> Result<T, i16> {
+fn outcome<T>(result: Result<Result<T, GroupError>>) -> Result<T, i16> {
     result.map_err(|error| code(&error))?.map_err(|refusal| refusal.code())
 }
 
-impl Refusal {
+impl GroupError {
     /// Returns the Kafka error code for this error.
     pub(crate) fn code(&self) -> i16 {
         match self {
@@ -284,7 +284,7 @@ impl From<Joined> for JoinGroupResponse<'static> {
             protocol_name: Some(joined.protocol.into()),
             leader: joined.leader.into(),
             // Older clients lack this field and compute an assignment, which the broker ignores.
-            skip_assignment: joined.keeps_shares,
+            skip_assignment: joined.skip_assignment,
             member_id: joined.member.into(),
             members: members.collect(),
             ..Default::default()

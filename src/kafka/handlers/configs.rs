@@ -13,7 +13,7 @@ use crate::common::config::{SEGMENT_BYTES_MIN, TopicConfig};
 use crate::common::error::Error;
 use crate::common::types::TopicName;
 use crate::kafka::authorize::check;
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::configs::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, DescribeConfigsRequest,
@@ -39,26 +39,26 @@ const SUBTRACT: i8 = 3;
 
 /// The error code and message for a rejected request, or for one rejected item in a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Refused {
+pub(crate) struct ApiError {
     pub(crate) code: i16,
     pub(crate) message: String,
 }
 
-impl Refused {
+impl ApiError {
     pub(crate) fn new(code: i16, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }
 }
 
-impl From<Error> for Refused {
+impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         Self::new(error_code::code(&error), error.to_string())
     }
 }
 
 /// Builds the error for a failed authorization.
-pub(crate) fn denied(code: i16) -> Refused {
-    Refused::new(code, "Authorization failed.")
+pub(crate) fn denied(code: i16) -> ApiError {
+    ApiError::new(code, "Authorization failed.")
 }
 
 /// The type of a setting, with Kafka's wire code.
@@ -86,7 +86,7 @@ impl Kind {
 
 /// A Kafka topic setting that has no effect here. It is accepted because clients and test suites routinely send it.
 /// DescribeConfigs always reports the fixed value.
-struct Idle {
+struct IgnoredConfig {
     name: &'static str,
     kind: Kind,
     value: &'static str,
@@ -95,18 +95,18 @@ struct Idle {
     why: &'static str,
 }
 
-const fn idle(name: &'static str, kind: Kind, value: &'static str, why: &'static str) -> Idle {
-    Idle { name, kind, value, is_only_value: false, why }
+const fn idle(name: &'static str, kind: Kind, value: &'static str, why: &'static str) -> IgnoredConfig {
+    IgnoredConfig { name, kind, value, is_only_value: false, why }
 }
 
-const fn only(name: &'static str, kind: Kind, value: &'static str, why: &'static str) -> Idle {
-    Idle { name, kind, value, is_only_value: true, why }
+const fn only(name: &'static str, kind: Kind, value: &'static str, why: &'static str) -> IgnoredConfig {
+    IgnoredConfig { name, kind, value, is_only_value: true, why }
 }
 
 /// Kafka's value for "no limit" in some settings. Other settings use -1.
 const LONG_MAX: &str = "9223372036854775807";
 
-const IDLE: [Idle; 21] = [
+const IGNORED_CONFIGS: [IgnoredConfig; 21] = [
     idle("compression.type", Kind::Text, "producer", "Batches are stored as the producer compressed them."),
     idle("compression.gzip.level", Kind::Int, "-1", "Batches are stored as the producer compressed them."),
     idle("compression.lz4.level", Kind::Int, "9", "Batches are stored as the producer compressed them."),
@@ -187,7 +187,7 @@ pub(crate) enum Change {
 pub(crate) fn changed<'a>(
     before: &TopicConfig,
     changes: impl IntoIterator<Item = (&'a str, Change)>,
-) -> Result<TopicConfig, Refused> {
+) -> Result<TopicConfig, ApiError> {
     let mut config = before.clone();
     for (name, change) in changes {
         change_one(&mut config, name, change)?;
@@ -197,9 +197,9 @@ pub(crate) fn changed<'a>(
     Ok(config)
 }
 
-fn change_one(config: &mut TopicConfig, name: &str, change: Change) -> Result<(), Refused> {
-    let refuse = |message: String| Err(Refused::new(error_code::INVALID_CONFIG, message));
-    if let Some(idle) = IDLE.iter().find(|idle| idle.name == name) {
+fn change_one(config: &mut TopicConfig, name: &str, change: Change) -> Result<(), ApiError> {
+    let refuse = |message: String| Err(ApiError::new(error_code::INVALID_CONFIG, message));
+    if let Some(idle) = IGNORED_CONFIGS.iter().find(|idle| idle.name == name) {
         return match change {
             Change::Set(value) if idle.is_only_value && value != idle.value => refuse(format!(
                 "Invalid value {value} for configuration {name}: it can only be {}. {}",
@@ -253,7 +253,7 @@ pub(crate) fn created(config: &TopicConfig) -> Vec<CreatableTopicConfigs<'static
 }
 
 /// Converts a result to the error code and error message of a response.
-pub(crate) fn outcome(done: Result<(), Refused>) -> (i16, Option<Cow<'static, str>>) {
+pub(crate) fn outcome(done: Result<(), ApiError>) -> (i16, Option<Cow<'static, str>>) {
     match done {
         Ok(()) => (0, None),
         Err(refused) => (refused.code, Some(refused.message.into())),
@@ -262,7 +262,7 @@ pub(crate) fn outcome(done: Result<(), Refused>) -> (i16, Option<Cow<'static, st
 
 /// Handles DescribeConfigs.
 pub(crate) async fn describe_configs(
-    session: &Session,
+    session: &RequestContext,
     request: DescribeConfigsRequest<'_>,
     _version: i16,
 ) -> Option<DescribeConfigsResponse<'static>> {
@@ -301,7 +301,12 @@ pub(crate) async fn describe_configs(
 }
 
 /// Authorizes a config operation: against the topic for topic settings, and against the cluster for broker settings.
-fn check_allowed(session: &Session, operation: Operation, resource_type: i8, name: &str) -> Result<(), Refused> {
+fn check_allowed(
+    session: &RequestContext,
+    operation: Operation,
+    resource_type: i8,
+    name: &str,
+) -> Result<(), ApiError> {
     let resource = match resource_type {
         TOPIC => Resource::topic(name),
         _ => Resource::CLUSTER,
@@ -309,16 +314,16 @@ fn check_allowed(session: &Session, operation: Operation, resource_type: i8, nam
     check(session, operation, &resource).map_err(denied)
 }
 
-fn unsupported(resource_type: i8) -> Refused {
-    Refused::new(error_code::INVALID_REQUEST, format!("Unsupported resource type {resource_type}"))
+fn unsupported(resource_type: i8) -> ApiError {
+    ApiError::new(error_code::INVALID_REQUEST, format!("Unsupported resource type {resource_type}"))
 }
 
 /// Returns the current configuration of a topic.
-fn topic_config(registry: &Registry, name: &str) -> Result<Arc<TopicConfig>, Refused> {
+fn topic_config(registry: &Registry, name: &str) -> Result<Arc<TopicConfig>, ApiError> {
     let name =
-        TopicName::new(name).map_err(|error| Refused::new(error_code::INVALID_TOPIC_EXCEPTION, error.to_string()))?;
+        TopicName::new(name).map_err(|error| ApiError::new(error_code::INVALID_TOPIC_EXCEPTION, error.to_string()))?;
     let entry = registry.home().meta.find(&name);
-    let unknown = || Refused::new(error_code::UNKNOWN_TOPIC_OR_PARTITION, format!("Topic {name} does not exist."));
+    let unknown = || ApiError::new(error_code::UNKNOWN_TOPIC_OR_PARTITION, format!("Topic {name} does not exist."));
     entry.map(|entry| entry.config).ok_or_else(unknown)
 }
 
@@ -335,10 +340,10 @@ fn topic_entries(config: &TopicConfig) -> impl Iterator<Item = DescribeConfigsRe
             }
             entry
         });
-    settings.chain(IDLE.iter().map(describe_idle))
+    settings.chain(IGNORED_CONFIGS.iter().map(describe_idle))
 }
 
-fn describe_idle(idle: &Idle) -> DescribeConfigsResourceResult<'static> {
+fn describe_idle(idle: &IgnoredConfig) -> DescribeConfigsResourceResult<'static> {
     let mut entry = entry(idle.name, idle.value, DEFAULT, idle.kind);
     entry.read_only = true;
     entry.documentation = Some(format!("Has no effect here. {}", idle.why).into());
@@ -361,7 +366,10 @@ fn synonym(name: &'static str, value: &str, source: i8) -> DescribeConfigsSynony
 }
 
 /// Returns the broker settings that admin tools expect. They are read-only over the Kafka protocol.
-fn broker_entries(session: &Session, name: &str) -> Result<Vec<DescribeConfigsResourceResult<'static>>, Refused> {
+fn broker_entries(
+    session: &RequestContext,
+    name: &str,
+) -> Result<Vec<DescribeConfigsResourceResult<'static>>, ApiError> {
     let node = session.node_id().to_string();
     // An empty name selects the cluster-wide broker defaults, and there are none.
     if name.is_empty() {
@@ -369,7 +377,7 @@ fn broker_entries(session: &Session, name: &str) -> Result<Vec<DescribeConfigsRe
     }
     if name != node {
         let message = format!("Unexpected broker id, expected {node} or empty string, but received {name}");
-        return Err(Refused::new(error_code::INVALID_REQUEST, message));
+        return Err(ApiError::new(error_code::INVALID_REQUEST, message));
     }
     let registry = session.registry();
     let on_demand = &registry.policy().on_demand;
@@ -397,7 +405,7 @@ fn broker_entries(session: &Session, name: &str) -> Result<Vec<DescribeConfigsRe
 
 /// Handles AlterConfigs, which replaces a topic's configuration. Omitted settings are reset to their defaults.
 pub(crate) async fn alter_configs(
-    session: &Session,
+    session: &RequestContext,
     request: AlterConfigsRequest<'_>,
     _version: i16,
 ) -> Option<AlterConfigsResponse<'static>> {
@@ -415,14 +423,14 @@ pub(crate) async fn alter_configs(
 
 /// Handles IncrementalAlterConfigs, which changes only the listed settings.
 pub(crate) async fn incremental_alter_configs(
-    session: &Session,
+    session: &RequestContext,
     request: IncrementalAlterConfigsRequest<'_>,
     _version: i16,
 ) -> Option<IncrementalAlterConfigsResponse<'static>> {
     let mut responses = Vec::with_capacity(request.resources.len());
     for resource in request.resources {
         let changes = resource.configs.into_iter().map(|config| {
-            let invalid = |what| Refused::new(error_code::INVALID_REQUEST, format!("{what} for {}", config.name));
+            let invalid = |what| ApiError::new(error_code::INVALID_REQUEST, format!("{what} for {}", config.name));
             let value = config.value.map(Cow::into_owned);
             let value = || value.ok_or_else(|| invalid("Null value not supported"));
             let change = match config.config_operation {
@@ -442,19 +450,19 @@ pub(crate) async fn incremental_alter_configs(
 
 /// Changes the settings of one resource, or only validates the change.
 async fn alter(
-    session: &Session,
+    session: &RequestContext,
     (resource_type, resource_name): (i8, &str),
     is_anew: bool,
     is_trial: bool,
-    changes: Result<Vec<(Cow<'_, str>, Change)>, Refused>,
+    changes: Result<Vec<(Cow<'_, str>, Change)>, ApiError>,
 ) -> AlterConfigsResourceResponse<'static> {
-    let alter = || -> Result<(), Refused> {
+    let alter = || -> Result<(), ApiError> {
         check_allowed(session, Operation::AlterConfigs, resource_type, resource_name)?;
         match resource_type {
             TOPIC => {}
             BROKER => {
                 let message = "Broker settings cannot be altered at run time. Set them when the broker is started.";
-                return Err(Refused::new(error_code::INVALID_REQUEST, message));
+                return Err(ApiError::new(error_code::INVALID_REQUEST, message));
             }
             other => return Err(unsupported(other)),
         }
@@ -498,27 +506,27 @@ mod tests {
         IncrementalAlterableConfig,
     };
 
-    fn described(session: &Session, resource_type: i8, name: &str) -> DescribeConfigsResult<'static> {
+    fn described(session: &RequestContext, resource_type: i8, name: &str) -> DescribeConfigsResult<'static> {
         let resource_name = name.to_owned().into();
         let resource = DescribeConfigsResource { resource_type, resource_name, ..Default::default() };
         let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
         run(describe_configs(session, request, 4)).expect("an answer").results.remove(0)
     }
 
-    fn value(session: &Session, setting: &str) -> String {
+    fn value(session: &RequestContext, setting: &str) -> String {
         let configs = described(session, TOPIC, "a").configs;
         let entry = configs.into_iter().find(|entry| entry.name == setting).expect("it is described");
         entry.value.expect("it has a value").into_owned()
     }
 
-    fn session() -> Session {
+    fn session() -> RequestContext {
         let broker = Broker::in_memory().unwrap();
         broker.topic("a").partitions(3).create().unwrap();
-        Session::for_test(&broker)
+        RequestContext::for_test(&broker)
     }
 
     /// Replaces the whole configuration with AlterConfigs.
-    fn anew(session: &Session, configs: &[(&'static str, &'static str)], validate_only: bool) -> i16 {
+    fn replace_all(session: &RequestContext, configs: &[(&'static str, &'static str)], validate_only: bool) -> i16 {
         let config = |(name, value): &(&'static str, &'static str)| AlterableConfig {
             name: (*name).into(),
             value: Some((*value).into()),
@@ -532,7 +540,7 @@ mod tests {
     }
 
     /// Changes one setting.
-    fn one(session: &Session, name: &'static str, config_operation: i8, value: Option<&'static str>) -> i16 {
+    fn one(session: &RequestContext, name: &'static str, config_operation: i8, value: Option<&'static str>) -> i16 {
         let value = value.map(Into::into);
         let config = IncrementalAlterableConfig { name: name.into(), config_operation, value, ..Default::default() };
         let resource = IncrementalAlterConfigsResource {
@@ -614,7 +622,7 @@ mod tests {
     #[test]
     fn alter_resets_omitted_settings_but_incremental_keeps_them() {
         let session = session();
-        assert_eq!(anew(&session, &[("retention.ms", "1000"), ("cleanup.policy", "compact")], false), 0);
+        assert_eq!(replace_all(&session, &[("retention.ms", "1000"), ("cleanup.policy", "compact")], false), 0);
         assert_eq!(one(&session, "retention.bytes", SET, Some("5")), 0);
         assert_eq!((value(&session, "retention.ms"), value(&session, "retention.bytes")), ("1000".into(), "5".into()));
         assert_eq!(one(&session, "cleanup.policy", APPEND, Some("delete")), 0);
@@ -623,9 +631,9 @@ mod tests {
         assert_eq!(value(&session, "cleanup.policy"), "delete");
         assert_eq!(one(&session, "retention.bytes", DELETE, None), 0);
         assert_eq!(value(&session, "retention.bytes"), "-1");
-        assert_eq!(anew(&session, &[], true), 0);
+        assert_eq!(replace_all(&session, &[], true), 0);
         assert_eq!(value(&session, "retention.ms"), "1000", "validate_only changes nothing");
-        assert_eq!(anew(&session, &[], false), 0);
+        assert_eq!(replace_all(&session, &[], false), 0);
         assert_eq!(value(&session, "retention.ms"), "-1");
         assert_eq!(session.topic("a").unwrap().config().partitions, 3);
     }
@@ -640,7 +648,7 @@ mod tests {
         assert_eq!(one(&session, "retention.ms", 9, Some("1")), error_code::INVALID_REQUEST);
         assert_eq!(one(&session, "remote.storage.enable", SET, Some("true")), error_code::INVALID_CONFIG);
         assert_eq!(one(&session, "unclean.leader.election.enable", SET, Some("maybe")), error_code::INVALID_CONFIG);
-        assert_eq!(anew(&session, &[("retention.ms", "1"), ("banana", "1")], false), error_code::INVALID_CONFIG);
+        assert_eq!(replace_all(&session, &[("retention.ms", "1"), ("banana", "1")], false), error_code::INVALID_CONFIG);
         assert_eq!(session.topic("a").unwrap().config(), before);
     }
 

@@ -13,8 +13,8 @@ use crate::common::types::TopicId;
 use super::classic_group::{client, code, find_group, fresh_id};
 use super::metadata::{may_describe, names};
 use crate::kafka::authorize::{check, operations};
-use crate::kafka::context::Session;
-use crate::kafka::group::consumer_protocol::{Beat, Fence, Heard};
+use crate::kafka::context::RequestContext;
+use crate::kafka::group::consumer_protocol::{HeartbeatResult, MemberError, MemberHeartbeat};
 use crate::kafka::group::registry::ClientGroups;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::consumer_groups::{
@@ -26,7 +26,7 @@ use crate::kafka::protocol::messages::groups::{
 
 /// Handles ConsumerGroupHeartbeat, with which a member joins, stays in or leaves a group and receives its assignment.
 pub(crate) async fn consumer_group_heartbeat(
-    session: &Session,
+    session: &RequestContext,
     request: ConsumerGroupHeartbeatRequest<'_>,
     _: i16,
 ) -> Option<ConsumerGroupHeartbeatResponse<'static>> {
@@ -83,7 +83,7 @@ pub(crate) async fn consumer_group_heartbeat(
         "" => fresh_id(session, None),
         id => id.to_owned(),
     };
-    let beat = Beat {
+    let beat = MemberHeartbeat {
         member: member.clone(),
         epoch,
         instance: request.instance_id.map(Cow::into_owned),
@@ -103,20 +103,22 @@ pub(crate) async fn consumer_group_heartbeat(
         return refused(refusal.code(), "the memory limit for group members is reached; retry later");
     }
     match async { groups.find_or_make(&request.group_id)?.beat_durably(beat).await }.await {
-        Ok(Ok(Heard { epoch, share })) => Some(ConsumerGroupHeartbeatResponse {
+        Ok(Ok(HeartbeatResult { epoch, share })) => Some(ConsumerGroupHeartbeatResponse {
             member_id: Some(member.into()),
             member_epoch: epoch,
             heartbeat_interval_ms: INTERVAL_MS,
             assignment: share.map(|share| Assignment { topic_partitions: by_topic(&share), ..Default::default() }),
             ..Default::default()
         }),
-        Ok(Err(Fence::UnknownMember)) => refused(error_code::UNKNOWN_MEMBER_ID, "unknown member ID; rejoin the group"),
-        Ok(Err(Fence::Epoch)) => refused(error_code::FENCED_MEMBER_EPOCH, "stale member epoch; rejoin the group"),
-        Ok(Err(Fence::InstanceInUse)) => {
+        Ok(Err(MemberError::UnknownMember)) => {
+            refused(error_code::UNKNOWN_MEMBER_ID, "unknown member ID; rejoin the group")
+        }
+        Ok(Err(MemberError::Epoch)) => refused(error_code::FENCED_MEMBER_EPOCH, "stale member epoch; rejoin the group"),
+        Ok(Err(MemberError::InstanceInUse)) => {
             refused(error_code::UNRELEASED_INSTANCE_ID, "another member is still using this group.instance.id")
         }
-        Ok(Err(Fence::Full)) => refused(error_code::GROUP_MAX_SIZE_REACHED, "the group is at its maximum size"),
-        Ok(Err(Fence::Incomplete)) => {
+        Ok(Err(MemberError::Full)) => refused(error_code::GROUP_MAX_SIZE_REACHED, "the group is at its maximum size"),
+        Ok(Err(MemberError::Incomplete)) => {
             refused(error_code::INVALID_REQUEST, "a joining member must send its topics and a rebalance timeout")
         }
         Err(error) => refused(code(&error), &error.to_string()),
@@ -154,7 +156,7 @@ fn grouped<'a>(places: impl IntoIterator<Item = &'a TopicIdPartition>) -> BTreeM
 /// Handles ConsumerGroupDescribe for groups with a KIP-848 member. Clients fall back to DescribeGroups for other
 /// groups.
 pub(crate) async fn consumer_group_describe(
-    session: &Session,
+    session: &RequestContext,
     request: ConsumerGroupDescribeRequest<'_>,
     _: i16,
 ) -> Option<ConsumerGroupDescribeResponse<'static>> {
@@ -167,7 +169,7 @@ pub(crate) async fn consumer_group_describe(
     Some(ConsumerGroupDescribeResponse { groups: groups.collect(), ..Default::default() })
 }
 
-fn describe(session: &Session, load_error: Option<i16>, group_id: String) -> DescribedGroup<'static> {
+fn describe(session: &RequestContext, load_error: Option<i16>, group_id: String) -> DescribedGroup<'static> {
     if let Some(error_code) = check(session, Operation::Describe, &Resource::group(&*group_id)).err().or(load_error) {
         return DescribedGroup { error_code, group_id: group_id.into(), ..Default::default() };
     }

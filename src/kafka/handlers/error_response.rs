@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use crate::common::types::{TopicId, TopicName};
 
 use super::metadata;
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use crate::kafka::protocol::messages::consumer_groups::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup as DescribedConsumerGroup,
@@ -52,7 +52,7 @@ use crate::kafka::protocol::wire::Message;
 
 /// The topics that an injected fault applies to.
 #[derive(Debug)]
-pub(crate) enum Concerned<'a> {
+pub(crate) enum TopicFilter<'a> {
     All,
     /// A single topic. `id` is `None` if the topic does not exist.
     One {
@@ -61,8 +61,8 @@ pub(crate) enum Concerned<'a> {
     },
 }
 
-impl<'a> Concerned<'a> {
-    pub(crate) fn new(session: &Session, topic: Option<&'a str>) -> Self {
+impl<'a> TopicFilter<'a> {
+    pub(crate) fn new(session: &RequestContext, topic: Option<&'a str>) -> Self {
         let Some(name) = topic else { return Self::All };
         let known = TopicName::new_for_users(name).ok();
         let entry = known.and_then(|known| session.registry().home().meta.find(&known));
@@ -87,7 +87,7 @@ pub(crate) trait Refuse<'a>: Message<'a> {
     const NAMES_TOPICS: bool = false;
 
     /// Makes an implicit topic selection, such as "all topics", explicit.
-    fn spell_out(&mut self, _: &Session) {}
+    fn spell_out(&mut self, _: &RequestContext) {}
 
     /// Returns the topics in the request, each by name or by ID.
     fn topics(&self) -> Vec<(&str, [u8; 16])> {
@@ -95,12 +95,12 @@ pub(crate) trait Refuse<'a>: Message<'a> {
     }
 
     /// Returns whether the topic filter matches this request.
-    fn is_concerned(&self, concerned: &Concerned<'_>) -> bool {
-        matches!(concerned, Concerned::All) || self.topics().into_iter().any(|(name, id)| concerned.has(name, id))
+    fn is_concerned(&self, concerned: &TopicFilter<'_>) -> bool {
+        matches!(concerned, TopicFilter::All) || self.topics().into_iter().any(|(name, id)| concerned.has(name, id))
     }
 
     /// Removes the matching topics from the request, and returns the error response for them.
-    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response;
+    fn refuse(&mut self, concerned: &TopicFilter<'_>, error_code: i16) -> Self::Response;
 
     /// Returns whether part of the request remains to be handled after [`refuse`](Self::refuse).
     fn has_rest(&self) -> bool {
@@ -122,7 +122,7 @@ macro_rules! refused_as_a_whole {
         impl<'a> Refuse<'a> for $request<'a> {
             type Response = $response<'static>;
 
-            fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+            fn refuse(&mut self, _: &TopicFilter<'_>, error_code: i16) -> Self::Response {
                 $response { error_code, $($field: $value,)? ..Default::default() }
             }
         }
@@ -150,7 +150,7 @@ impl<'a> Refuse<'a> for ProduceRequest<'a> {
         self.topic_data.iter().map(|topic| (&*topic.name, topic.topic_id)).collect()
     }
 
-    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, concerned: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         let refused = self.topic_data.extract_if(.., |topic| concerned.has(&topic.name, topic.topic_id));
         let partition = |data: &PartitionProduceData<'_>| PartitionProduceResponse {
             index: data.index,
@@ -184,7 +184,7 @@ impl<'a> Refuse<'a> for FetchRequest<'a> {
         self.topics.iter().map(|topic| (&*topic.topic, topic.topic_id)).collect()
     }
 
-    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, concerned: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         // Return the error immediately instead of waiting for records of the other topics.
         self.max_wait_ms = 0;
         let refused = self.topics.extract_if(.., |topic| concerned.has(&topic.topic, topic.topic_id));
@@ -216,7 +216,7 @@ impl<'a> Refuse<'a> for ListOffsetsRequest<'a> {
         self.topics.iter().map(|topic| (&*topic.name, [0; 16])).collect()
     }
 
-    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, concerned: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         let refused = self.topics.extract_if(.., |topic| concerned.has(&topic.name, [0; 16]));
         let partition = |asked: &ListOffsetsPartition<'_>| ListOffsetsPartitionResponse {
             partition_index: asked.partition_index,
@@ -241,7 +241,7 @@ impl<'a> Refuse<'a> for MetadataRequest<'a> {
     const NAMES_TOPICS: bool = true;
 
     /// Replaces "all topics" with a list, because the response reports errors per topic.
-    fn spell_out(&mut self, session: &Session) {
+    fn spell_out(&mut self, session: &RequestContext) {
         if self.topics.is_none() {
             let named = |name: TopicName| MetadataRequestTopic {
                 name: Some(Cow::Owned(name.to_string())),
@@ -257,7 +257,7 @@ impl<'a> Refuse<'a> for MetadataRequest<'a> {
         topics.map(|topic| (topic.name.as_deref().unwrap_or_default(), topic.topic_id)).collect()
     }
 
-    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, concerned: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         let is_refused = |topic: &mut MetadataRequestTopic<'_>| {
             concerned.has(topic.name.as_deref().unwrap_or_default(), topic.topic_id)
         };
@@ -290,7 +290,7 @@ impl<'a> Refuse<'a> for CreateTopicsRequest<'a> {
         self.topics.iter().map(|topic| (&*topic.name, [0; 16])).collect()
     }
 
-    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, concerned: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         let refused = self.topics.extract_if(.., |topic| concerned.has(&topic.name, [0; 16]));
         let topics = refused.map(|topic| CreatableTopicResult {
             name: owned(topic.name),
@@ -314,7 +314,7 @@ impl<'a> Refuse<'a> for OffsetCommitRequest<'a> {
         self.topics.iter().map(|topic| (&*topic.name, topic.topic_id)).collect()
     }
 
-    fn refuse(&mut self, concerned: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, concerned: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         let refused = self.topics.extract_if(.., |topic| concerned.has(&topic.name, topic.topic_id));
         let partition = |commit: &OffsetCommitRequestPartition<'_>| OffsetCommitResponsePartition {
             partition_index: commit.partition_index,
@@ -339,7 +339,7 @@ impl<'a> Refuse<'a> for OffsetCommitRequest<'a> {
 impl<'a> Refuse<'a> for OffsetFetchRequest<'a> {
     type Response = OffsetFetchResponse<'static>;
 
-    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, _: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         let partition = |partition_index: &i32| OffsetFetchResponsePartition {
             partition_index: *partition_index,
             committed_offset: -1,
@@ -364,7 +364,7 @@ impl<'a> Refuse<'a> for OffsetFetchRequest<'a> {
 impl<'a> Refuse<'a> for FindCoordinatorRequest<'a> {
     type Response = FindCoordinatorResponse<'static>;
 
-    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, _: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         let coordinators = self.coordinator_keys.drain(..).map(|key| Coordinator {
             key: owned(key),
             node_id: -1,
@@ -381,7 +381,7 @@ impl<'a> Refuse<'a> for FindCoordinatorRequest<'a> {
 impl<'a> Refuse<'a> for AddPartitionsToTxnRequest<'a> {
     type Response = AddPartitionsToTxnResponse<'static>;
 
-    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, _: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         let partition = |partition_index: &i32| AddPartitionsToTxnPartitionResult {
             partition_index: *partition_index,
             partition_error_code: error_code,
@@ -409,7 +409,7 @@ impl<'a> Refuse<'a> for AddPartitionsToTxnRequest<'a> {
 impl<'a> Refuse<'a> for TxnOffsetCommitRequest<'a> {
     type Response = TxnOffsetCommitResponse<'static>;
 
-    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, _: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         let partition = |commit: &TxnOffsetCommitRequestPartition<'_>| TxnOffsetCommitResponsePartition {
             partition_index: commit.partition_index,
             error_code,
@@ -427,7 +427,7 @@ impl<'a> Refuse<'a> for TxnOffsetCommitRequest<'a> {
 impl<'a> Refuse<'a> for DescribeGroupsRequest<'a> {
     type Response = DescribeGroupsResponse<'static>;
 
-    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, _: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         let group = |group| DescribedGroup { error_code, group_id: owned(group), ..Default::default() };
         DescribeGroupsResponse { groups: self.groups.drain(..).map(group).collect(), ..Default::default() }
     }
@@ -436,7 +436,7 @@ impl<'a> Refuse<'a> for DescribeGroupsRequest<'a> {
 impl<'a> Refuse<'a> for ConsumerGroupDescribeRequest<'a> {
     type Response = ConsumerGroupDescribeResponse<'static>;
 
-    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, _: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         let group = |group| DescribedConsumerGroup { error_code, group_id: owned(group), ..Default::default() };
         ConsumerGroupDescribeResponse { groups: self.group_ids.drain(..).map(group).collect(), ..Default::default() }
     }
@@ -445,7 +445,7 @@ impl<'a> Refuse<'a> for ConsumerGroupDescribeRequest<'a> {
 impl<'a> Refuse<'a> for DeleteGroupsRequest<'a> {
     type Response = DeleteGroupsResponse<'static>;
 
-    fn refuse(&mut self, _: &Concerned<'_>, error_code: i16) -> Self::Response {
+    fn refuse(&mut self, _: &TopicFilter<'_>, error_code: i16) -> Self::Response {
         let group = |group| DeletableGroupResult { error_code, group_id: owned(group), ..Default::default() };
         DeleteGroupsResponse { results: self.groups_names.drain(..).map(group).collect(), ..Default::default() }
     }
@@ -466,7 +466,7 @@ mod tests {
         for version in R::VERSIONS {
             let frame = |code| {
                 let mut request = R::sample(&mut Entropy::new(bytes), version);
-                response_frame(0, &request.refuse(&Concerned::All, code), version).to_vec()
+                response_frame(0, &request.refuse(&TopicFilter::All, code), version).to_vec()
             };
             assert_ne!(frame(6), frame(0), "API {} version {version} loses the code", R::KEY);
         }

@@ -14,14 +14,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use crate::batch::Compression;
-use crate::broker::auth::quota::{Measure, Meter};
+use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::Operation;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::Result;
 use crate::common::types::Offset;
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::fetch::{
     AbortedTransaction, FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse, PartitionData,
@@ -40,7 +40,7 @@ const ZSTD_FROM: i16 = 10;
 
 /// Handles Fetch: reads batches, and waits for more if there is too little data.
 pub(crate) async fn fetch(
-    session: &Session,
+    session: &RequestContext,
     request: FetchRequest<'_>,
     version: i16,
 ) -> Option<FetchResponse<'static>> {
@@ -52,7 +52,7 @@ pub(crate) async fn fetch(
         () if request.session_id != 0 => Some(error_code::FETCH_SESSION_ID_NOT_FOUND),
         () => None,
     };
-    let mut room = Room {
+    let mut room = ResponseBudget {
         bytes: 0,
         batches: 0,
         bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(session.limits().fetch_bytes),
@@ -70,22 +70,23 @@ pub(crate) async fn fetch(
     let refusal = refusal.or(settled.err());
     let mut reader =
         Reader { transactions: transactions.clone(), knows_zstd: version >= ZSTD_FROM, named: HashSet::new() };
-    let mut topics: Vec<_> = request.topics.into_iter().map(|topic| Asked::new(session, topic, &mut reader)).collect();
-    if topics.iter().any(|topic| !topic.meter.left_as_seen().is_zero()) {
+    let mut topics: Vec<_> =
+        request.topics.into_iter().map(|topic| RequestedTopic::new(session, topic, &mut reader)).collect();
+    if topics.iter().any(|topic| !topic.meter.cached_throttle_time().is_zero()) {
         // As in Kafka, a throttled fetch gets an empty response with the throttle time.
-        topics.iter().for_each(|topic| session.throttle(topic.meter.left_as_seen()));
+        topics.iter().for_each(|topic| session.throttle(topic.meter.cached_throttle_time()));
         return Some(FetchResponse::default());
     }
     if refusal.is_none() {
         let wait = Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(session.limits().wait);
         // Stop waiting when a transaction times out, so that the next fetch can abort it.
-        let book = transactions.as_ref().and_then(|transactions| transactions.book().ok().flatten());
-        let patience = book.and_then(|book| book.patience(session.clock().now()));
-        let wait = patience.map_or(wait, |patience| wait.min(patience.max(PATIENCE_MIN)));
+        let book = transactions.as_ref().and_then(|transactions| transactions.coordinator().ok().flatten());
+        let patience = book.and_then(|book| book.next_timeout(session.clock().now()));
+        let wait = patience.map_or(wait, |patience| wait.min(patience.max(TXN_WAIT_MIN)));
         read(session, &mut topics, &mut room, wait).await;
         // Keep the segments open for the next request, which usually continues in them. Reopening, mapping and faulting
         // them in again would cost a third of the response time.
-        let lenders = topics.iter().flat_map(Asked::open).filter_map(|open| open.lender.clone());
+        let lenders = topics.iter().flat_map(RequestedTopic::open).filter_map(|open| open.lender.clone());
         session.keep(lenders.collect::<Vec<_>>());
         for topic in &mut topics {
             let bytes = topic.open().map(|open| open.records.len()).sum();
@@ -103,16 +104,17 @@ pub(crate) async fn fetch(
 
 /// Lower bound on a wait that is shortened by a transaction timeout. It keeps clients from busy-polling while a
 /// timed-out transaction cannot be aborted.
-const PATIENCE_MIN: Duration = Duration::from_secs(1);
+const TXN_WAIT_MIN: Duration = Duration::from_secs(1);
 
 /// Reads until the response has enough data or `wait` has passed.
-async fn read(session: &Session, topics: &mut [Asked], room: &mut Room, wait: Duration) {
+async fn read(session: &RequestContext, topics: &mut [RequestedTopic], room: &mut ResponseBudget, wait: Duration) {
     if read_on(topics, room) || wait.is_zero() {
         return;
     }
-    let partitions: Vec<_> = topics.iter().flat_map(Asked::open).map(|place| Arc::clone(&place.partition)).collect();
+    let partitions: Vec<_> =
+        topics.iter().flat_map(RequestedTopic::open).map(|place| Arc::clone(&place.partition)).collect();
     let mut waiting: Vec<Waiting<&Notify>> =
-        partitions.iter().map(|partition| Waiting::new(partition.news(VISIBILITY))).collect();
+        partitions.iter().map(|partition| Waiting::new(partition.visibility_notify(VISIBILITY))).collect();
     let enough = poll_fn(|cx| {
         arm_all(&mut waiting, cx.waker());
         if read_on(topics, room) { Poll::Ready(()) } else { Poll::Pending }
@@ -122,16 +124,16 @@ async fn read(session: &Session, topics: &mut [Asked], room: &mut Room, wait: Du
 }
 
 /// Reads newly available batches, and returns whether the response should be sent now.
-fn read_on(topics: &mut [Asked], room: &mut Room) -> bool {
+fn read_on(topics: &mut [RequestedTopic], room: &mut ResponseBudget) -> bool {
     let (mut is_wrong, mut is_open) = (false, false);
     for place in topics.iter_mut().flat_map(|topic| &mut topic.places) {
         match place {
-            Place::Open(open) => {
+            RequestedPartition::Open(open) => {
                 open.read_on(room);
                 is_wrong |= open.error.is_some();
                 is_open |= !open.is_full;
             }
-            Place::Refused { .. } => is_wrong = true,
+            RequestedPartition::Refused { .. } => is_wrong = true,
         }
     }
     is_wrong || !is_open || room.bytes >= room.bytes_min.min(room.bytes_max) || room.batches >= BATCHES_MAX
@@ -147,7 +149,7 @@ struct Reader {
 }
 
 /// The size limits of a response, and its current size.
-struct Room {
+struct ResponseBudget {
     bytes: usize,
     batches: usize,
     bytes_max: usize,
@@ -155,15 +157,15 @@ struct Room {
 }
 
 /// A topic in a Fetch request.
-struct Asked {
+struct RequestedTopic {
     name: String,
     id: [u8; 16],
     meter: Meter,
-    places: Vec<Place>,
+    places: Vec<RequestedPartition>,
 }
 
 /// A partition in a Fetch request, which is either being read or rejected.
-enum Place {
+enum RequestedPartition {
     Open(Box<Open>),
     Refused { index: i32, code: i16 },
 }
@@ -195,18 +197,21 @@ struct Open {
     error: Option<i16>,
 }
 
-impl Asked {
-    fn new(session: &Session, asked: FetchTopic<'_>, reader: &mut Reader) -> Self {
+impl RequestedTopic {
+    fn new(session: &RequestContext, asked: FetchTopic<'_>, reader: &mut Reader) -> Self {
         let topic = topic_of(session, Operation::Read, &asked.topic, asked.topic_id);
-        let mut meter = session.meter(Measure::Fetch, topic.as_ref().ok().map(Topic::name));
+        let mut meter = session.meter(QuotaType::Fetch, topic.as_ref().ok().map(Topic::name));
         // Report a zero quota with this code, because clients surface it to the application.
-        let allowed = meter.left().map_err(|_| error_code::TOPIC_AUTHORIZATION_FAILED);
+        let allowed = meter.throttle_time().map_err(|_| error_code::TOPIC_AUTHORIZATION_FAILED);
         let topic = topic.and_then(|topic| allowed.map(|_| topic));
         let place = |partition: FetchPartition<'_>| {
             let index = partition.partition;
             let opened =
                 topic.as_ref().map_err(|code| *code).and_then(|topic| Open::new(session, topic, &partition, reader));
-            opened.map_or_else(|code| Place::Refused { index, code }, |open| Place::Open(Box::new(open)))
+            opened.map_or_else(
+                |code| RequestedPartition::Refused { index, code },
+                |open| RequestedPartition::Open(Box::new(open)),
+            )
         };
         Self {
             name: asked.topic.into_owned(),
@@ -218,26 +223,29 @@ impl Asked {
 
     fn open(&self) -> impl Iterator<Item = &Open> {
         self.places.iter().filter_map(|place| match place {
-            Place::Open(open) => Some(&**open),
-            Place::Refused { .. } => None,
+            RequestedPartition::Open(open) => Some(&**open),
+            RequestedPartition::Refused { .. } => None,
         })
     }
 
     fn answer(self, is_committed: bool) -> FetchableTopicResponse<'static> {
         self.respond(|place| match place {
-            Place::Open(open) => open.answer(is_committed),
-            Place::Refused { index, code } => refused(index, code),
+            RequestedPartition::Open(open) => open.answer(is_committed),
+            RequestedPartition::Refused { index, code } => refused(index, code),
         })
     }
 
     fn refuse(self, code: i16) -> FetchableTopicResponse<'static> {
         self.respond(|place| match place {
-            Place::Open(open) => refused(open.index, code),
-            Place::Refused { index, .. } => refused(index, code),
+            RequestedPartition::Open(open) => refused(open.index, code),
+            RequestedPartition::Refused { index, .. } => refused(index, code),
         })
     }
 
-    fn respond(self, answer: impl FnMut(Place) -> PartitionData<'static>) -> FetchableTopicResponse<'static> {
+    fn respond(
+        self,
+        answer: impl FnMut(RequestedPartition) -> PartitionData<'static>,
+    ) -> FetchableTopicResponse<'static> {
         let partitions = self.places.into_iter().map(answer).collect();
         FetchableTopicResponse { topic: Cow::Owned(self.name), topic_id: self.id, partitions, ..Default::default() }
     }
@@ -249,9 +257,14 @@ fn refused(partition_index: i32, error_code: i16) -> PartitionData<'static> {
 }
 
 impl Open {
-    fn new(session: &Session, topic: &Topic, asked: &FetchPartition<'_>, reader: &mut Reader) -> Result<Self, i16> {
+    fn new(
+        session: &RequestContext,
+        topic: &Topic,
+        asked: &FetchPartition<'_>,
+        reader: &mut Reader,
+    ) -> Result<Self, i16> {
         let partition = topic.partition(asked.partition.cast_unsigned()).map_err(|error| error_code::code(&error))?;
-        if !reader.named.insert(partition.log().place()) {
+        if !reader.named.insert(partition.log().partition_key()) {
             return Err(error_code::INVALID_REQUEST);
         }
         check_leader(session, topic, asked.partition, asked.current_leader_epoch)?;
@@ -279,13 +292,13 @@ impl Open {
 
     /// Adds newly available whole batches to the response, up to the size limits. The first batch of a response is
     /// added whatever its size, or the consumer could never get past it.
-    fn read_on(&mut self, room: &mut Room) {
+    fn read_on(&mut self, room: &mut ResponseBudget) {
         if let Err(error) = self.topic.check_open() {
             self.error = Some(error_code::code(&error));
             return;
         }
         self.high_watermark = self.partition.log().visible_end(VISIBILITY);
-        let book = match self.transactions.as_ref().map_or(Ok(None), |transactions| transactions.book()) {
+        let book = match self.transactions.as_ref().map_or(Ok(None), |transactions| transactions.coordinator()) {
             Ok(book) => book,
             Err(error) => {
                 self.error = self.records.is_empty().then(|| error_code::code(&error));
@@ -293,7 +306,7 @@ impl Open {
                 return;
             }
         };
-        let (place, from) = (self.partition.log().place(), self.cursor.position());
+        let (place, from) = (self.partition.log().partition_key(), self.cursor.position());
         self.stable_end = book.as_ref().map_or(self.high_watermark, |book| book.stable_end(place, self.high_watermark));
         self.lend_all(room);
         // Use the same coordinator state as for the last stable offset: a reloaded one could be further behind.
@@ -308,7 +321,7 @@ impl Open {
         }
     }
 
-    fn lend_all(&mut self, room: &mut Room) {
+    fn lend_all(&mut self, room: &mut ResponseBudget) {
         while !self.is_full {
             let fetched = self.cursor.next(self.stable_end);
             let skipped = self.cursor.take_skipped();

@@ -9,9 +9,9 @@ use crate::common::error::Error;
 use super::classic_group::code;
 use super::metadata::names;
 use crate::kafka::authorize::{check, operations};
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::{Classic, Phase};
-use crate::kafka::group::classic_adapter::{encode_share, encode_topics};
+use crate::kafka::group::classic_adapter::{encode_assignment, encode_topics};
 use crate::kafka::group::registry::{ClientGroup, ClientGroups};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::group_admin::{
@@ -22,7 +22,7 @@ use crate::kafka::protocol::messages::group_admin::{
 /// Handles ListGroups, listing the groups that have members or committed offsets. Clients query every node of a
 /// cluster, and the coordinator has all the groups.
 pub(crate) async fn list_groups(
-    session: &Session,
+    session: &RequestContext,
     request: ListGroupsRequest<'_>,
     _: i16,
 ) -> Option<ListGroupsResponse<'static>> {
@@ -40,7 +40,7 @@ pub(crate) async fn list_groups(
     let clients = ClientGroups::of(session).all();
     let mut listed: BTreeMap<String, ListedGroup<'static>> = BTreeMap::new();
     for group in groups.into_iter().filter(|group| is_listed(&group.group)) {
-        let seen = Seen::new(clients.get(&group.group).map(|group| &**group), group.state);
+        let seen = GroupSummary::new(clients.get(&group.group).map(|group| &**group), group.state);
         listed.insert(group.group.clone(), seen.listed(group.group));
     }
     let is_asked_for = |filter: &[std::borrow::Cow<'_, str>], value: &str| {
@@ -54,13 +54,13 @@ pub(crate) async fn list_groups(
 }
 
 /// The summary of a group that admin requests report.
-struct Seen {
+struct GroupSummary {
     protocol_type: String,
     state: &'static str,
     kind: &'static str,
 }
 
-impl Seen {
+impl GroupSummary {
     fn new(clients: Option<&ClientGroup>, state: GroupState) -> Self {
         let by_classic = |classic: &Classic| (classic.members().len() > 0).then(|| classic.phase());
         let seen = clients.map(|group| {
@@ -96,7 +96,7 @@ impl Seen {
 
 /// Handles DescribeGroups, including the members of every protocol.
 pub(crate) async fn describe_groups(
-    session: &Session,
+    session: &RequestContext,
     request: DescribeGroupsRequest<'_>,
     version: i16,
 ) -> Option<DescribeGroupsResponse<'static>> {
@@ -111,7 +111,7 @@ pub(crate) async fn describe_groups(
     Some(DescribeGroupsResponse { groups: groups.collect(), ..Default::default() })
 }
 
-fn describe(session: &Session, group: String, version: i16) -> DescribedGroup<'static> {
+fn describe(session: &RequestContext, group: String, version: i16) -> DescribedGroup<'static> {
     if let Err(error_code) = check(session, Operation::Describe, &Resource::group(&*group)) {
         return DescribedGroup { error_code, group_id: group.into(), ..Default::default() };
     }
@@ -135,7 +135,7 @@ fn describe(session: &Session, group: String, version: i16) -> DescribedGroup<'s
         Err(error) => return DescribedGroup { error_code: code(&error), group_id: group.into(), ..Default::default() },
     };
     let clients = ClientGroups::of(session).find(&group);
-    let seen = Seen::new(clients.as_deref(), description.state);
+    let seen = GroupSummary::new(clients.as_deref(), description.state);
     let mut protocol = description.assignor.map(|assignor| assignor.to_string()).unwrap_or_default();
     let mut members = Vec::new();
     let mut modern = BTreeMap::new();
@@ -179,7 +179,8 @@ fn describe(session: &Session, group: String, version: i16) -> DescribedGroup<'s
             client_id: client.id.into(),
             client_host: client.host.into(),
             member_metadata: encode_topics(member.topics.iter().filter_map(|topic| names.get(topic))).into(),
-            member_assignment: encode_share(&member.owned.iter().copied().collect::<BTreeSet<_>>(), &names, 0).into(),
+            member_assignment: encode_assignment(&member.owned.iter().copied().collect::<BTreeSet<_>>(), &names, 0)
+                .into(),
             ..Default::default()
         }
     }));
@@ -195,7 +196,7 @@ fn describe(session: &Session, group: String, version: i16) -> DescribedGroup<'s
 
 /// Handles DeleteGroups. Only groups without members can be deleted.
 pub(crate) async fn delete_groups(
-    session: &Session,
+    session: &RequestContext,
     request: DeleteGroupsRequest<'_>,
     _: i16,
 ) -> Option<DeleteGroupsResponse<'static>> {

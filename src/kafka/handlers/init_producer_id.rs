@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use crate::broker::auth::resource::{Operation, Resource, ResourceKind};
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
 use crate::kafka::txn::coordinator::{Transactions, failed};
-use crate::kafka::txn::metadata::Claim;
+use crate::kafka::txn::metadata::ProducerIdAndEpoch;
 
 /// Maximum transaction timeout. Kafka's `transaction.max.timeout.ms`.
 const TRANSACTION_TIMEOUT_MAX: Duration = Duration::from_secs(15 * 60);
@@ -15,7 +15,7 @@ const TRANSACTION_TIMEOUT_MAX: Duration = Duration::from_secs(15 * 60);
 /// Handles InitProducerId. An idempotent producer gets an ID that was never used before. A transactional producer gets
 /// the producer ID of its transactional ID, with a new epoch.
 pub(crate) async fn init_producer_id(
-    session: &Session,
+    session: &RequestContext,
     request: InitProducerIdRequest<'_>,
     version: i16,
 ) -> Option<InitProducerIdResponse<'static>> {
@@ -38,7 +38,7 @@ pub(crate) async fn init_producer_id(
         if timeout.is_zero() || timeout > TRANSACTION_TIMEOUT_MAX {
             return refused(error_code::INVALID_TRANSACTION_TIMEOUT);
         }
-        let claim = Claim { name, id: request.producer_id, epoch: request.producer_epoch };
+        let claim = ProducerIdAndEpoch { name, id: request.producer_id, epoch: request.producer_epoch };
         let begun = session.blocking(|| {
             let book = Transactions::open(session.broker()).map_err(failed)?;
             book.begin(session.broker(), claim, timeout).map_err(|code| book.refuse(code))

@@ -7,7 +7,7 @@ use crate::broker::auth::resource::Operation;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::Result;
 use crate::common::types::{Offset, Timestamp};
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::leader_view::LEADER_EPOCH;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::offsets::{
@@ -34,7 +34,7 @@ const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
 /// Handles ListOffsets. A search by timestamp reads the log and may block on disk I/O.
 pub(crate) async fn list_offsets(
-    session: &Session,
+    session: &RequestContext,
     request: ListOffsetsRequest<'_>,
     _version: i16,
 ) -> Option<ListOffsetsResponse<'static>> {
@@ -83,7 +83,7 @@ pub(crate) async fn list_offsets(
 type Found = Option<(Offset, Option<Timestamp>)>;
 
 fn find(
-    session: &Session,
+    session: &RequestContext,
     topic: &Topic,
     asked: &ListOffsetsPartition<'_>,
     transactions: Option<&Transactions>,
@@ -93,8 +93,8 @@ fn find(
     let log = topic.partition(asked.partition_index.cast_unsigned()).map_err(code)?.log();
     check_leader(session, topic, asked.partition_index, asked.current_leader_epoch)?;
     let visible = log.visible_end(VISIBILITY);
-    let book = transactions.map_or(Ok(None), Transactions::book).map_err(code)?;
-    let visible = book.map_or(visible, |book| book.stable_end(log.place(), visible));
+    let book = transactions.map_or(Ok(None), Transactions::coordinator).map_err(code)?;
+    let visible = book.map_or(visible, |book| book.stable_end(log.partition_key(), visible));
     let with_time = |found: Option<(Offset, Timestamp)>| found.map(|(offset, time)| (offset, Some(time)));
     match asked.timestamp {
         LATEST => Ok(Some((visible, None))),
@@ -110,7 +110,7 @@ fn find(
 
 /// Handles OffsetForLeaderEpoch. All batches have [`LEADER_EPOCH`], so that epoch ends at the high watermark.
 pub(crate) async fn offset_for_leader_epoch(
-    session: &Session,
+    session: &RequestContext,
     request: OffsetForLeaderEpochRequest<'_>,
     _version: i16,
 ) -> Option<OffsetForLeaderEpochResponse<'static>> {
@@ -139,7 +139,11 @@ pub(crate) async fn offset_for_leader_epoch(
     Some(OffsetForLeaderEpochResponse { topics: topics.collect(), ..Default::default() })
 }
 
-fn epoch_end(session: &Session, topic: &Topic, asked: &OffsetForLeaderPartition<'_>) -> Result<Option<Offset>, i16> {
+fn epoch_end(
+    session: &RequestContext,
+    topic: &Topic,
+    asked: &OffsetForLeaderPartition<'_>,
+) -> Result<Option<Offset>, i16> {
     let code = |error| error_code::code(&error);
     topic.check_open().map_err(code)?;
     let log = topic.partition(asked.partition.cast_unsigned()).map_err(code)?.log();
@@ -154,7 +158,7 @@ const ALL: i64 = -1;
 
 /// Handles DeleteRecords, which durably advances log start offsets.
 pub(crate) async fn delete_records(
-    session: &Session,
+    session: &RequestContext,
     request: DeleteRecordsRequest<'_>,
     _version: i16,
 ) -> Option<DeleteRecordsResponse<'static>> {
@@ -174,7 +178,7 @@ pub(crate) async fn delete_records(
     Some(DeleteRecordsResponse { topics, ..Default::default() })
 }
 
-fn delete(session: &Session, topic: &Topic, asked: &DeleteRecordsPartition<'_>) -> Result<Offset, i16> {
+fn delete(session: &RequestContext, topic: &Topic, asked: &DeleteRecordsPartition<'_>) -> Result<Offset, i16> {
     let code = |error| error_code::code(&error);
     let partition = topic.partition(asked.partition_index.cast_unsigned()).map_err(code)?;
     check_leader(session, topic, asked.partition_index, -1)?;

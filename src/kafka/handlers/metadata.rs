@@ -13,7 +13,7 @@ use crate::common::types::{TopicId, TopicName};
 use super::APIS;
 use crate::kafka::authorize::operations;
 use crate::kafka::cluster_view::Leadership;
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 use crate::kafka::protocol::messages::header::response_frame;
@@ -30,7 +30,7 @@ const PARTITIONS_MAX: i32 = 2000;
 
 /// Handles ApiVersions, listing the supported APIs and their version ranges.
 pub(crate) async fn api_versions(
-    _: &Session,
+    _: &RequestContext,
     _: ApiVersionsRequest<'_>,
     _version: i16,
 ) -> Option<ApiVersionsResponse<'static>> {
@@ -58,7 +58,7 @@ fn api_keys() -> Vec<ApiVersion<'static>> {
 /// Handles Metadata. A missing topic is created if the client allows that and the broker was opened with
 /// `create_topics_on_demand`.
 pub(crate) async fn metadata(
-    session: &Session,
+    session: &RequestContext,
     request: MetadataRequest<'_>,
     version: i16,
 ) -> Option<MetadataResponse<'static>> {
@@ -97,32 +97,32 @@ pub(crate) async fn metadata(
 }
 
 /// Returns the `authorized_operations` field for a topic in a response.
-fn of_topic(session: &Session, is_asked: bool, error_code: i16, name: Option<&str>) -> i32 {
+fn of_topic(session: &RequestContext, is_asked: bool, error_code: i16, name: Option<&str>) -> i32 {
     let name = name.filter(|_| error_code == 0);
     operations(session, is_asked && name.is_some(), &Resource::topic(name.unwrap_or_default()))
 }
 
 /// Returns all non-internal topics that the client may describe.
-pub(crate) fn listed(session: &Session) -> Vec<(TopicName, Entry)> {
+pub(crate) fn listed(session: &RequestContext) -> Vec<(TopicName, Entry)> {
     let mut topics = session.registry().home().meta.topics();
     topics.retain(|(name, _)| !name.is_internal() && may_describe(session, name.as_str()));
     topics
 }
 
 /// Returns the names, by topic ID, of the topics that the client may describe.
-pub(crate) fn names(session: &Session) -> BTreeMap<TopicId, String> {
+pub(crate) fn names(session: &RequestContext) -> BTreeMap<TopicId, String> {
     let mut names = session.registry().names_with_ids();
     names.retain(|(name, _)| may_describe(session, name.as_str()));
     names.into_iter().map(|(name, id)| (id, name.to_string())).collect()
 }
 
-pub(crate) fn may_describe(session: &Session, name: &str) -> bool {
+pub(crate) fn may_describe(session: &RequestContext, name: &str) -> bool {
     session.caller().may(Operation::Describe, &Resource::topic(name))
 }
 
 /// Returns the metadata of the requested topics, with duplicates removed.
 fn asked_for(
-    session: &Session,
+    session: &RequestContext,
     asked: Vec<MetadataRequestTopic<'_>>,
     may_create: bool,
 ) -> Vec<MetadataResponseTopic<'static>> {
@@ -150,7 +150,7 @@ fn asked_for(
     topics
 }
 
-fn find(session: &Session, name: &str, may_create: bool) -> MetadataResponseTopic<'static> {
+fn find(session: &RequestContext, name: &str, may_create: bool) -> MetadataResponseTopic<'static> {
     let refused =
         |error_code| MetadataResponseTopic { error_code, name: Some(Cow::Owned(name.into())), ..Default::default() };
     // Authorize before the lookup, so that the error does not reveal whether the topic exists.
@@ -179,10 +179,11 @@ fn nameless() -> MetadataResponseTopic<'static> {
     MetadataResponseTopic { name: None, ..Default::default() }
 }
 
-fn found(session: &Session, name: &TopicName, entry: &Entry) -> MetadataResponseTopic<'static> {
+fn found(session: &RequestContext, name: &TopicName, entry: &Entry) -> MetadataResponseTopic<'static> {
     let partitions = partition_indices(entry).map(|partition_index| {
         let place = (entry.id, partition_index.cast_unsigned());
-        let Leadership { leader, epoch, replicas, in_sync } = session.leaders().tell(place, session.client_id());
+        let Leadership { leader, epoch, replicas, in_sync } =
+            session.leaders().leadership_for(place, session.client_id());
         MetadataResponsePartition {
             error_code: if leader.is_some() { error_code::NONE } else { error_code::LEADER_NOT_AVAILABLE },
             partition_index,
@@ -207,7 +208,7 @@ fn partition_indices(entry: &Entry) -> std::ops::Range<i32> {
 
 /// Handles DescribeCluster, listing the nodes.
 pub(crate) async fn describe_cluster(
-    session: &Session,
+    session: &RequestContext,
     request: DescribeClusterRequest<'_>,
     _version: i16,
 ) -> Option<DescribeClusterResponse<'static>> {
@@ -245,7 +246,7 @@ pub(crate) async fn describe_cluster(
 
 /// Handles DescribeTopicPartitions, paginated in topic name order. An empty topic list selects all topics.
 pub(crate) async fn describe_topic_partitions(
-    session: &Session,
+    session: &RequestContext,
     request: DescribeTopicPartitionsRequest<'_>,
     _version: i16,
 ) -> Option<DescribeTopicPartitionsResponse<'static>> {
@@ -325,7 +326,7 @@ mod tests {
 
     fn ask(broker: &Broker, topics: Option<Vec<MetadataRequestTopic<'_>>>, version: i16) -> MetadataResponse<'static> {
         let request = MetadataRequest { topics, ..Default::default() };
-        run(metadata(&Session::for_test(broker), request, version)).unwrap()
+        run(metadata(&RequestContext::for_test(broker), request, version)).unwrap()
     }
 
     fn names(response: &MetadataResponse<'_>) -> Vec<String> {
@@ -398,7 +399,7 @@ mod tests {
                     cursor,
                     ..Default::default()
                 };
-                let page = run(describe_topic_partitions(&Session::for_test(&broker), request, 0)).unwrap();
+                let page = run(describe_topic_partitions(&RequestContext::for_test(&broker), request, 0)).unwrap();
                 let before = told.len();
                 for topic in &page.topics {
                     let name = topic.name.as_deref().unwrap();
@@ -418,7 +419,7 @@ mod tests {
 
     #[test]
     fn standalone_broker_is_only_node_without_controller_endpoint() {
-        let session = Session::for_test(&broker(&[]));
+        let session = RequestContext::for_test(&broker(&[]));
         let ask = |endpoint_type| {
             let request = DescribeClusterRequest { endpoint_type, ..Default::default() };
             run(describe_cluster(&session, request, 1)).unwrap()
@@ -432,7 +433,7 @@ mod tests {
     /// Debian's kcat fails on any tagged field, and every client fails on an API that is listed twice.
     #[test]
     fn api_versions_response_matches_api_table() {
-        let session = Session::for_test(&broker(&[]));
+        let session = RequestContext::for_test(&broker(&[]));
         let response = run(api_versions(&session, ApiVersionsRequest::default(), 4)).unwrap();
         let keys: BTreeSet<i16> = response.api_keys.iter().map(|api| api.api_key).collect();
         assert_eq!((keys.len(), response.api_keys.len()), (APIS.len(), APIS.len()));

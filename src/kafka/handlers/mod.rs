@@ -34,7 +34,7 @@ pub(super) mod not_coordinator;
 
 use std::future::Future;
 
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::messages::header::{RequestHeader, read_request, response_frame};
 use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
 
@@ -63,7 +63,7 @@ macro_rules! apis {
         /// # Errors
         /// The API or version is unsupported, or the body is malformed. The caller must close the connection.
         pub(crate) async fn answer<'a>(
-            session: &'a Session,
+            session: &'a RequestContext,
             header: &RequestHeader<'_>,
             body: &mut Reader<'a>,
         ) -> Result<Option<Pieces>, WireError> {
@@ -166,14 +166,14 @@ pub(crate) const FETCH: i16 = 1;
 /// supports.
 const API_VERSIONS: i16 = 18;
 /// API keys allowed before authentication: ApiVersions, SaslHandshake and SaslAuthenticate.
-pub(crate) const FOR_STRANGERS: [i16; 3] = [API_VERSIONS, 17, 36];
+pub(crate) const UNAUTHENTICATED_APIS: [i16; 3] = [API_VERSIONS, 17, 36];
 
 /// Decodes the request, runs the handler, and encodes the response.
 async fn call<'a, const KEY: i16, Request, Response, Answer>(
-    session: &'a Session,
+    session: &'a RequestContext,
     header: &RequestHeader<'_>,
     body: &mut Reader<'a>,
-    handler: impl FnOnce(&'a Session, Request, i16) -> Answer,
+    handler: impl FnOnce(&'a RequestContext, Request, i16) -> Answer,
 ) -> Result<Option<Pieces>, WireError>
 where
     Request: Message<'a>,
@@ -188,7 +188,11 @@ where
 }
 
 /// Sets the throttle time in a response and encodes the response as a frame.
-pub(super) fn framed(session: &Session, header: &RequestHeader<'_>, mut response: impl Message<'static>) -> Pieces {
+pub(super) fn framed(
+    session: &RequestContext,
+    header: &RequestHeader<'_>,
+    mut response: impl Message<'static>,
+) -> Pieces {
     response.throttle(i32::try_from(session.pause().as_millis()).unwrap_or(i32::MAX));
     response_frame(header.correlation_id, &response, header.api_version)
 }

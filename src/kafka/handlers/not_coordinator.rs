@@ -3,8 +3,8 @@
 //! Such a node's copy of the state may be stale, so it responds with `NOT_COORDINATOR`, and the client looks up the
 //! coordinator again. If only some requests of an API need the coordinator, that API's handler does the check itself.
 
-use super::error_response::{Concerned, Refuse};
-use crate::kafka::context::Session;
+use super::error_response::{Refuse, TopicFilter};
+use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::consumer_groups::ConsumerGroupDescribeRequest;
 use crate::kafka::protocol::messages::group_admin::{DeleteGroupsRequest, DescribeGroupsRequest};
@@ -27,7 +27,7 @@ macro_rules! for_the_coordinator {
         /// # Errors
         /// The request is malformed. The caller must close the connection.
         pub(crate) fn refuse(
-            session: &Session,
+            session: &RequestContext,
             header: &RequestHeader<'_>,
             body: &mut Reader<'_>,
         ) -> Result<Option<Pieces>, WireError> {
@@ -35,7 +35,7 @@ macro_rules! for_the_coordinator {
             match header.api_key {
                 $($key if <$request as Message<'_>>::VERSIONS.contains(&version) && !session.coordinates() => {
                     let mut request: $request = read_request(body, version)?;
-                    let refused = request.refuse(&Concerned::All, error_code::NOT_COORDINATOR);
+                    let refused = request.refuse(&TopicFilter::All, error_code::NOT_COORDINATOR);
                     Ok(Some(response_frame(header.correlation_id, &refused, version)))
                 })*
                 _ => Ok(None),

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::offsets::{Commit, Committed, METADATA_BYTES_MAX, Note, Offsets};
+use crate::broker::group::offsets::{Commit, Committed, METADATA_BYTES_MAX, OffsetAndMetadata, Offsets};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::{Error, Result};
@@ -17,7 +17,7 @@ use crate::log::until_durable::until_durable;
 
 use super::classic_group::code;
 use crate::kafka::authorize;
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
 use crate::kafka::group::registry::ClientGroups;
 use crate::kafka::protocol::error_code;
@@ -31,28 +31,31 @@ use crate::kafka::protocol::messages::group_offsets::{
 use crate::kafka::txn::coordinator::Transactions;
 
 /// A validated offset commit, and its position in the response.
-struct Wanted<'a> {
+struct ValidatedCommit<'a> {
     at: (usize, usize),
-    note: Note<'a>,
+    note: OffsetAndMetadata<'a>,
     log: Arc<Log>,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> ValidatedCommit<'a> {
     /// Returns the commit to store. `until_consumed` retention may have moved the group's offset past transaction
     /// markers and deleted them. A client that then repeats its last commit must not put the group below the log start
     /// offset.
-    fn keep_in_range(&self, offsets: &Offsets, group: &str) -> Note<'a> {
+    fn keep_in_range(&self, offsets: &Offsets, group: &str) -> OffsetAndMetadata<'a> {
         let (Commit { topic, partition, offset }, start) = (self.note.commit, self.log.start());
         let was_moved = offset < start
             && self.log.settings().config().retention.until_consumed
             && offsets.committed(group, topic, partition) >= Some(start);
-        Note { commit: Commit { offset: if was_moved { start } else { offset }, ..self.note.commit }, ..self.note }
+        OffsetAndMetadata {
+            commit: Commit { offset: if was_moved { start } else { offset }, ..self.note.commit },
+            ..self.note
+        }
     }
 }
 
 /// Handles OffsetCommit.
 pub(crate) async fn offset_commit(
-    session: &Session,
+    session: &RequestContext,
     request: OffsetCommitRequest<'_>,
     version: i16,
 ) -> Option<OffsetCommitResponse<'static>> {
@@ -65,7 +68,7 @@ pub(crate) async fn offset_commit(
             let checked = topic.as_ref().map_err(|code| *code).and_then(|topic| check(topic, commit));
             let error_code = match checked {
                 Ok((note, log)) => {
-                    wanted.push(Wanted { at: (at, place), note, log });
+                    wanted.push(ValidatedCommit { at: (at, place), note, log });
                     0
                 }
                 Err(code) => code,
@@ -88,7 +91,7 @@ pub(crate) async fn offset_commit(
 }
 
 /// Authorizes reading a topic given by name or ID, and opens it.
-fn find(session: &Session, name: &str, id: [u8; 16], is_by_id: bool) -> Result<Topic, i16> {
+fn find(session: &RequestContext, name: &str, id: [u8; 16], is_by_id: bool) -> Result<Topic, i16> {
     let may_read = |name: &str| authorize::check(session, Operation::Read, &Resource::topic(name));
     if !is_by_id {
         may_read(name)?;
@@ -103,7 +106,10 @@ fn find(session: &Session, name: &str, id: [u8; 16], is_by_id: bool) -> Result<T
     Ok(found)
 }
 
-fn check<'a>(topic: &Topic, commit: &'a OffsetCommitRequestPartition<'_>) -> Result<(Note<'a>, Arc<Log>), i16> {
+fn check<'a>(
+    topic: &Topic,
+    commit: &'a OffsetCommitRequestPartition<'_>,
+) -> Result<(OffsetAndMetadata<'a>, Arc<Log>), i16> {
     let partition = u32::try_from(commit.partition_index).map_err(|_| error_code::UNKNOWN_TOPIC_OR_PARTITION)?;
     let open = topic.partition(partition).map_err(|_| error_code::UNKNOWN_TOPIC_OR_PARTITION)?;
     let offset = Offset::try_from(commit.committed_offset).map_err(|_| error_code::INVALID_REQUEST)?;
@@ -113,17 +119,21 @@ fn check<'a>(topic: &Topic, commit: &'a OffsetCommitRequestPartition<'_>) -> Res
     }
     let leader_epoch = Some(commit.committed_leader_epoch).filter(|epoch| *epoch >= 0);
     let commit = Commit { topic: topic.id(), partition, offset };
-    Ok((Note { commit, leader_epoch, metadata }, Arc::clone(open.log())))
+    Ok((OffsetAndMetadata { commit, leader_epoch, metadata }, Arc::clone(open.log())))
 }
 
 /// Stores the commits and waits until they are durable. Returns an error code per commit, or one error for all.
-async fn note(session: &Session, request: &OffsetCommitRequest<'_>, wanted: &[Wanted<'_>]) -> Result<Vec<i16>, i16> {
+async fn note(
+    session: &RequestContext,
+    request: &OffsetCommitRequest<'_>,
+    wanted: &[ValidatedCommit<'_>],
+) -> Result<Vec<i16>, i16> {
     authorize::check(session, Operation::Read, &Resource::group(&*request.group_id))?;
     if request.group_id.is_empty() {
         return Err(error_code::INVALID_GROUP_ID);
     }
     let failed = |error: Error| code(&error);
-    for Wanted { note, log, .. } in wanted {
+    for ValidatedCommit { note, log, .. } in wanted {
         // Clients may commit an offset beyond the end of the log.
         until_durable(log, note.commit.offset.min(log.end())).await.map_err(failed)?;
     }
@@ -142,11 +152,11 @@ async fn note(session: &Session, request: &OffsetCommitRequest<'_>, wanted: &[Wa
     });
     let offsets = opened.await.map_err(failed)?;
     let group = &*request.group_id;
-    let notes: Vec<Note<'_>> = wanted.iter().map(|wanted| wanted.keep_in_range(&offsets, group)).collect();
+    let notes: Vec<OffsetAndMetadata<'_>> = wanted.iter().map(|wanted| wanted.keep_in_range(&offsets, group)).collect();
     let epoch = request.generation_id_or_member_epoch;
     let (end, codes) = if epoch < 0 {
         // A consumer with manually assigned partitions may commit only while the group has no members.
-        let noted = session.groups().while_empty(group, || offsets.note(group, &notes));
+        let noted = session.groups().while_empty(group, || offsets.commit_with_metadata(group, &notes));
         let end = noted.map_err(|error| match error {
             Error::GroupNotEmpty { .. } => error_code::UNKNOWN_MEMBER_ID,
             error => code(&error),
@@ -158,14 +168,14 @@ async fn note(session: &Session, request: &OffsetCommitRequest<'_>, wanted: &[Wa
         let caller = Caller { member: &request.member_id, instance, generation: epoch };
         group.commit(caller, &notes).map_err(failed)??
     };
-    offsets.keep_short_soon();
+    offsets.schedule_rewrite_if_due();
     offsets.journal().until_synced(end).await.map_err(failed)?;
     Ok(codes)
 }
 
 /// Handles OffsetFetch. A partition without a committed offset gets offset -1 and no error.
 pub(crate) async fn offset_fetch(
-    session: &Session,
+    session: &RequestContext,
     request: OffsetFetchRequest<'_>,
     version: i16,
 ) -> Option<OffsetFetchResponse<'static>> {
@@ -232,7 +242,7 @@ impl Listed {
 
 /// Context shared by all groups in one OffsetFetch request.
 struct Reader<'a> {
-    session: &'a Session,
+    session: &'a RequestContext,
     listed: &'a Listed,
     unstable: &'a dyn Fn(&str) -> BTreeSet<TopicIdPartition>,
     is_by_id: bool,
@@ -251,7 +261,8 @@ impl Reader<'_> {
         }
         let may_describe = |name: &str| session.caller().may(Operation::Describe, &Resource::topic(name));
         let unstable = unstable(&group);
-        let committed = |place: TopicIdPartition| offsets.and_then(|offsets| offsets.note_of(&group, place));
+        let committed =
+            |place: TopicIdPartition| offsets.and_then(|offsets| offsets.committed_with_metadata(&group, place));
         let topics = match asked.topics {
             Some(topics) => topics
                 .into_iter()
@@ -345,7 +356,7 @@ impl From<OffsetFetchResponsePartitions<'static>> for OffsetFetchResponsePartiti
 
 /// Handles OffsetDelete, which deletes a group's offsets for partitions that the group is not consuming.
 pub(crate) async fn offset_delete(
-    session: &Session,
+    session: &RequestContext,
     request: OffsetDeleteRequest<'_>,
     _: i16,
 ) -> Option<OffsetDeleteResponse<'static>> {
@@ -356,14 +367,14 @@ pub(crate) async fn offset_delete(
 }
 
 fn delete(
-    session: &Session,
+    session: &RequestContext,
     request: &OffsetDeleteRequest<'_>,
 ) -> Result<Vec<OffsetDeleteResponseTopic<'static>>, i16> {
     let failed = |error: Error| code(&error);
     let group = &*request.group_id;
     authorize::check(session, Operation::Delete, &Resource::group(group))?;
     let live = session.groups().live(group).map(|live| live.describe());
-    let has_group_for_itself = session.groups().taken().contains(group);
+    let has_group_for_itself = session.groups().reserved_groups().contains(group);
     let offsets = session.groups().offsets_if_any().map_err(failed)?;
     let is_known = live.as_ref().is_some_and(|live| !live.members.is_empty())
         || offsets.as_ref().is_some_and(|offsets| !offsets.of_group(group).is_empty());
@@ -395,7 +406,7 @@ fn delete(
         topics.push(OffsetDeleteResponseTopic { name, partitions, ..Default::default() });
     }
     let removed = offsets.remove(group, &places).map_err(failed)?;
-    offsets.keep_short();
+    offsets.rewrite_if_due();
     offsets.journal().sync_to(removed.end).map_err(failed)?;
     Ok(topics)
 }

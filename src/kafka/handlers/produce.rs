@@ -8,29 +8,29 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::batch::validate::Checked;
+use crate::batch::validate::ValidatedBatch;
 use crate::batch::{BatchError, Compression, validate};
-use crate::broker::auth::quota::Measure;
+use crate::broker::auth::quota::QuotaType;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
-use crate::broker::partition::append_request::{Completion, Submission};
+use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::topic::handle::Topic;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
 use crate::common::types::Offset;
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::produce::{
     BatchIndexAndErrorMessage, PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse,
     TopicProduceData, TopicProduceResponse,
 };
 use crate::kafka::resolve::{check_leader, topic_of};
-use crate::kafka::txn::coordinator::{Book, Transactions};
-use crate::kafka::txn::metadata::Claim;
+use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
+use crate::kafka::txn::metadata::ProducerIdAndEpoch;
 use crate::log::config::Settings;
 use crate::log::until_durable::until_durable;
-use crate::log::writer::Appending;
+use crate::log::writer::EncodedBatch;
 
 /// An appended batch that must be synced before the response is sent.
 struct Unsynced {
@@ -43,22 +43,22 @@ struct Unsynced {
 type PlaceInResponse = (usize, usize);
 
 /// A batch that has been proposed to the cluster but is not committed yet.
-struct Undecided {
+struct ProposedBatch {
     partition: Arc<Partition>,
     count: u32,
     completion: Arc<Completion>,
 }
 
-impl Undecided {
+impl ProposedBatch {
     /// Waits asynchronously until a quorum has committed the batch, and returns its base offset.
-    async fn decided(&self) -> Result<Offset> {
+    async fn committed(&self) -> Result<Offset> {
         let end = self.completion.done().until(|| self.completion.end()).await?;
         Ok(end - u64::from(self.count))
     }
 }
 
 /// The reason for rejecting a batch.
-struct Refusal {
+struct ProduceError {
     code: i16,
     message: String,
     /// Zero-based indexes of the invalid records, or empty if the error concerns the whole batch. Clients use them to
@@ -66,7 +66,7 @@ struct Refusal {
     records: Vec<i32>,
 }
 
-impl Refusal {
+impl ProduceError {
     /// Creates an error that names no individual records.
     fn of_all(code: i16, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), records: Vec::new() }
@@ -76,7 +76,7 @@ impl Refusal {
 /// Maximum number of invalid records listed in one error.
 const RECORDS_NAMED_MAX: usize = 1000;
 
-impl From<Error> for Refusal {
+impl From<Error> for ProduceError {
     fn from(error: Error) -> Self {
         let code = match &error {
             // Kafka producers recover from this code with a new epoch, but treat PRODUCER_FENCED as fatal.
@@ -87,7 +87,7 @@ impl From<Error> for Refusal {
     }
 }
 
-impl From<BatchError> for Refusal {
+impl From<BatchError> for ProduceError {
     fn from(error: BatchError) -> Self {
         let code = match error {
             BatchError::CrcMismatch { .. } | BatchError::Truncated { .. } => error_code::CORRUPT_MESSAGE,
@@ -109,7 +109,7 @@ const UNPACKED_AT_ONCE: usize = 1 << 20;
 
 /// Handles Produce. With `acks=0` there is no response, so closing the connection is the only way to report a failure.
 pub(crate) async fn produce(
-    session: &Session,
+    session: &RequestContext,
     request: ProduceRequest<'_>,
     version: i16,
 ) -> Option<ProduceResponse<'static>> {
@@ -129,27 +129,29 @@ pub(crate) async fn produce(
     let mut responses = Vec::with_capacity(request.topic_data.len());
     for data in request.topic_data {
         let topic = topic_of(session, Operation::Write, &data.name, data.topic_id);
-        let mut meter = session.meter(Measure::Produce, topic.as_ref().ok().map(Topic::name));
+        let mut meter = session.meter(QuotaType::Produce, topic.as_ref().ok().map(Topic::name));
         let mut answers = Vec::with_capacity(data.partition_data.len());
         for PartitionProduceData { index, records, .. } in data.partition_data {
             let unpacked_left = storing.unpacked_left;
             let stored = match (&topic, acks) {
                 (_, Err(acks)) => {
                     let message = format!("invalid acks = {acks}; use 0, 1 or -1");
-                    Err(Refusal::of_all(error_code::INVALID_REQUIRED_ACKS, message))
+                    Err(ProduceError::of_all(error_code::INVALID_REQUIRED_ACKS, message))
                 }
                 (Err(code @ error_code::TOPIC_AUTHORIZATION_FAILED), _) => {
-                    Err(Refusal::of_all(*code, "the client may not write to this topic"))
+                    Err(ProduceError::of_all(*code, "the client may not write to this topic"))
                 }
-                (Err(code), _) => Err(Refusal::of_all(*code, "the topic does not exist or cannot be opened")),
+                (Err(code), _) => Err(ProduceError::of_all(*code, "the topic does not exist or cannot be opened")),
                 (Ok(topic), Ok(_)) => check_leader(session, topic, index, -1)
-                    .map_err(|code| Refusal::of_all(code, "this node is not the partition's leader; refresh metadata"))
+                    .map_err(|code| {
+                        ProduceError::of_all(code, "this node is not the partition's leader; refresh metadata")
+                    })
                     // Only a zero quota rejects the batch. An exceeded quota throttles the client afterwards.
-                    .and_then(|()| meter.left().map_err(Refusal::from))
+                    .and_then(|()| meter.throttle_time().map_err(ProduceError::from))
                     .and_then(|_| storing.store(topic, index, records.unwrap_or_default())),
             };
             if unpacked_left - storing.unpacked_left > UNPACKED_AT_ONCE {
-                session.let_others().await;
+                session.yield_now().await;
             }
             if stored.is_ok() {
                 session.charge(&mut meter, records.map_or(0, <[u8]>::len));
@@ -164,7 +166,10 @@ pub(crate) async fn produce(
                 Ok(Stored::Undecided(batch)) => {
                     undecided.push((place, batch));
                     // Placeholder, replaced below if the result arrives in time.
-                    refused(index, Refusal::of_all(error_code::REQUEST_TIMED_OUT, "timed out waiting for a quorum"))
+                    refused(
+                        index,
+                        ProduceError::of_all(error_code::REQUEST_TIMED_OUT, "timed out waiting for a quorum"),
+                    )
                 }
                 Err(refusal) => refused(index, refusal),
             });
@@ -192,7 +197,7 @@ pub(crate) async fn produce(
         let all_decided = async {
             for (place, batch) in &undecided {
                 let answer = &mut responses[place.0].partition_responses[place.1];
-                *answer = match batch.decided().await {
+                *answer = match batch.committed().await {
                     Ok(base_offset) => accepted(answer.index, &batch.partition, base_offset),
                     Err(error) => refused(answer.index, error.into()),
                 };
@@ -215,7 +220,7 @@ fn accepted(index: i32, partition: &Partition, base_offset: Offset) -> Partition
     PartitionProduceResponse { index, base_offset, log_start_offset, ..Default::default() }
 }
 
-fn refused(index: i32, Refusal { code, message, records }: Refusal) -> PartitionProduceResponse<'static> {
+fn refused(index: i32, ProduceError { code, message, records }: ProduceError) -> PartitionProduceResponse<'static> {
     let named = |batch_index| BatchIndexAndErrorMessage { batch_index, ..Default::default() };
     PartitionProduceResponse {
         index,
@@ -230,7 +235,7 @@ fn refused(index: i32, Refusal { code, message, records }: Refusal) -> Partition
 /// The state of an accepted batch: appended locally, or proposed to the cluster.
 enum Stored {
     Here { partition: Arc<Partition>, base_offset: Offset, end: Offset },
-    Undecided(Undecided),
+    Undecided(ProposedBatch),
 }
 
 /// State shared by the batches of one Produce request.
@@ -244,7 +249,7 @@ struct Storing<'a> {
 
 impl Storing<'_> {
     /// Validates the request's batch for one partition, and appends or proposes it.
-    fn store(&mut self, topic: &Topic, index: i32, records: &[u8]) -> Result<Stored, Refusal> {
+    fn store(&mut self, topic: &Topic, index: i32, records: &[u8]) -> Result<Stored, ProduceError> {
         let Self { writer, buffer, knows_zstd, unpacked_left } = self;
         topic.check_open()?;
         let partition = topic.partition(index.cast_unsigned())?;
@@ -260,7 +265,7 @@ impl Storing<'_> {
         let checked = validate::check(buffer, unpacked_left)?;
         if checked.compression == Compression::Zstd && !*knows_zstd {
             let message = "zstd compression requires Produce version 7 or later";
-            return Err(Refusal::of_all(error_code::UNSUPPORTED_COMPRESSION_TYPE, message));
+            return Err(ProduceError::of_all(error_code::UNSUPPORTED_COMPRESSION_TYPE, message));
         }
         check_records(topic, settings, buffer, &checked, unpacked_left)?;
         let (count, max_timestamp) = (checked.count, checked.max_timestamp);
@@ -271,17 +276,17 @@ impl Storing<'_> {
             let completion = Arc::new(Completion::new());
             let (bytes, theirs) = (std::mem::take(buffer), Arc::clone(&completion));
             // The partition's replicas check that the transaction is open.
-            partition.submit(Submission { bytes, count, max_timestamp, completion: theirs });
-            return Ok(Stored::Undecided(Undecided { partition: Arc::clone(partition), count, completion }));
+            partition.submit(AppendRequest { bytes, count, max_timestamp, completion: theirs });
+            return Ok(Stored::Undecided(ProposedBatch { partition: Arc::clone(partition), count, completion }));
         }
         // The guard keeps the transaction from ending until the batch is appended.
         let open = match checked.transaction {
             Some((id, epoch)) => Some(writer.may_write(id, epoch, partition)?),
             None => None,
         };
-        let appended = partition.append(Appending { bytes: buffer, count, max_timestamp });
+        let appended = partition.append(EncodedBatch { bytes: buffer, count, max_timestamp });
         drop(open);
-        partition.tell();
+        partition.notify_waiters();
         let base_offset = appended?;
         Ok(Stored::Here { partition: Arc::clone(partition), base_offset, end: base_offset + u64::from(count) })
     }
@@ -293,9 +298,9 @@ fn check_records(
     topic: &Topic,
     settings: &Settings,
     batch: &[u8],
-    checked: &Checked,
+    checked: &ValidatedBatch,
     unpacked_left: &mut usize,
-) -> Result<(), Refusal> {
+) -> Result<(), ProduceError> {
     let (window, needs_key) = (settings.timestamp_window(&topic.home().clock), settings.compacts());
     let check_timestamp = |timestamp| window.map_or(Ok(()), |window| window.check(timestamp, topic.name()));
     let error = match check_timestamp(checked.max_timestamp).and_then(|()| check_timestamp(checked.min_timestamp)) {
@@ -312,23 +317,23 @@ fn check_records(
     };
     // List no records if finding them would exceed the request's decompression budget.
     let records = validate::find_records(batch, unpacked_left, RECORDS_NAMED_MAX, is_invalid).unwrap_or_default();
-    Err(Refusal { records, ..error.into() })
+    Err(ProduceError { records, ..error.into() })
 }
 
 /// The transactional ID of a Produce request, if it has one, and the state needed to check it.
 struct Writer<'a> {
     name: Option<&'a str>,
-    book: Result<Option<Arc<Book>>, Error>,
+    book: Result<Option<Arc<TransactionCoordinator>>, Error>,
     /// Whether the client is authorized to use the transactional ID.
     is_allowed: bool,
 }
 
 impl<'a> Writer<'a> {
-    async fn of(session: &Session, name: Option<&'a str>) -> Self {
+    async fn of(session: &RequestContext, name: Option<&'a str>) -> Self {
         let is_allowed =
             name.is_none_or(|name| session.caller().may(Operation::Write, &Resource::transactional_id(name)));
         let transactions = Transactions::of(session.broker());
-        let known = || if transactions.is_old() { None } else { transactions.book().ok().flatten() };
+        let known = || if transactions.needs_reload() { None } else { transactions.coordinator().ok().flatten() };
         let book = match name.map(|_| known()) {
             // The transaction state may have to be loaded first.
             Some(None) => session.blocking(|| Transactions::if_any(session.broker())).await,
@@ -338,27 +343,29 @@ impl<'a> Writer<'a> {
     }
 
     /// Returns the transactional ID, after checking that it is authorized and matches producer `id`.
-    fn check(&self, id: i64) -> Result<&'a str, Refusal> {
+    fn check(&self, id: i64) -> Result<&'a str, ProduceError> {
         if !self.is_allowed {
             let message = "the client is not authorized to use this transactional ID";
-            return Err(Refusal::of_all(error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message));
+            return Err(ProduceError::of_all(error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message));
         }
         let name = self.name.ok_or_else(|| no_transaction(error_code::INVALID_TXN_STATE))?;
         let checked = self.book.iter().flatten().next().map_or(Ok(()), |book| book.check_name(name, id));
-        checked.map(|()| name).map_err(|code| Refusal::of_all(code, "the producer ID has another transactional ID"))
+        checked
+            .map(|()| name)
+            .map_err(|code| ProduceError::of_all(code, "the producer ID has another transactional ID"))
     }
 
-    fn may_write(&self, id: i64, epoch: i16, partition: &Partition) -> Result<impl Drop + '_, Refusal> {
+    fn may_write(&self, id: i64, epoch: i16, partition: &Partition) -> Result<impl Drop + '_, ProduceError> {
         let name = self.check(id)?;
         // If the transaction changelog cannot be read, the transaction may still be open, so the producer must retry.
         let book = self.book.as_ref().map_err(Error::clone)?;
         let book = book.as_ref().ok_or_else(|| no_transaction(error_code::INVALID_TXN_STATE))?;
-        book.writing(Claim { name, id, epoch }, partition.log().place()).map_err(no_transaction)
+        book.writing(ProducerIdAndEpoch { name, id, epoch }, partition.log().partition_key()).map_err(no_transaction)
     }
 }
 
-fn no_transaction(code: i16) -> Refusal {
-    Refusal::of_all(code, "the producer has no open transaction that includes this partition")
+fn no_transaction(code: i16) -> ProduceError {
+    ProduceError::of_all(code, "the producer has no open transaction that includes this partition")
 }
 
 /// Syncs all batches to disk, and returns the failures.

@@ -11,8 +11,8 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Error;
 use crate::common::types::TopicName;
 use crate::kafka::authorize::check;
-use crate::kafka::context::Session;
-use crate::kafka::handlers::configs::{Refused, denied, outcome};
+use crate::kafka::context::RequestContext;
+use crate::kafka::handlers::configs::{ApiError, denied, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredQuota, AlteredQuotaResult, DescribeClientQuotasRequest,
@@ -30,13 +30,13 @@ const REQUESTS: &str = "request_rate";
 /// The components of a quota entity, by entity type. A `None` name means the default entity of that type.
 type Parts<'a> = BTreeMap<Cow<'a, str>, Option<Cow<'a, str>>>;
 
-fn invalid(message: impl Into<String>) -> Refused {
-    Refused::new(error_code::INVALID_REQUEST, message)
+fn invalid(message: impl Into<String>) -> ApiError {
+    ApiError::new(error_code::INVALID_REQUEST, message)
 }
 
 /// Handles DescribeClientQuotas.
 pub(crate) async fn describe_client_quotas(
-    session: &Session,
+    session: &RequestContext,
     request: DescribeClientQuotasRequest<'_>,
     _version: i16,
 ) -> Option<DescribeClientQuotasResponse<'static>> {
@@ -47,16 +47,16 @@ pub(crate) async fn describe_client_quotas(
 }
 
 fn describe(
-    session: &Session,
+    session: &RequestContext,
     request: &DescribeClientQuotasRequest<'_>,
-) -> Result<Vec<DescribedQuota<'static>>, Refused> {
+) -> Result<Vec<DescribedQuota<'static>>, ApiError> {
     check(session, Operation::DescribeConfigs, &Resource::CLUSTER).map_err(denied)?;
     let mut wanted: BTreeMap<&str, Wanted<'_>> = BTreeMap::new();
     for component in &request.components {
         let kind = &*component.entity_type;
         if ![USER, CLIENT_ID, TOPIC].contains(&kind) {
             let message = format!("Unsupported entity type {kind}");
-            return Err(Refused::new(error_code::UNSUPPORTED_VERSION, message));
+            return Err(ApiError::new(error_code::UNSUPPORTED_VERSION, message));
         }
         let meant = match (component.match_type, component.match_name.as_deref()) {
             (0, Some(name)) => Wanted::Named(name),
@@ -143,7 +143,7 @@ fn values(quota: &Quota) -> Vec<ValueData<'static>> {
 
 /// Handles AlterClientQuotas. Each entity succeeds or fails independently.
 pub(crate) async fn alter_client_quotas(
-    session: &Session,
+    session: &RequestContext,
     request: AlterClientQuotasRequest<'_>,
     _version: i16,
 ) -> Option<AlterClientQuotasResponse<'static>> {
@@ -161,7 +161,7 @@ pub(crate) async fn alter_client_quotas(
     Some(AlterClientQuotasResponse { entries, ..Default::default() })
 }
 
-fn alter(session: &Session, asked: &AlteredQuota<'_>, is_trial: bool) -> Result<(), Refused> {
+fn alter(session: &RequestContext, asked: &AlteredQuota<'_>, is_trial: bool) -> Result<(), ApiError> {
     check(session, Operation::AlterConfigs, &Resource::CLUSTER).map_err(denied)?;
     let entity = entity(&asked.entity)?;
     let changes: Vec<Limit> = asked.ops.iter().map(Limit::new).collect::<Result<_, _>>()?;
@@ -179,12 +179,12 @@ fn alter(session: &Session, asked: &AlteredQuota<'_>, is_trial: bool) -> Result<
 ///
 /// # Errors
 /// Fails if a name is invalid, or the combination of entity types is unsupported.
-pub(crate) fn entity(parts: &[EntityData<'_>]) -> Result<QuotaEntity, Refused> {
+pub(crate) fn entity(parts: &[EntityData<'_>]) -> Result<QuotaEntity, ApiError> {
     let name = |part: &EntityData<'_>| match part.entity_name.as_deref() {
         Some("") => Err(invalid(format!("Empty {} not supported", part.entity_type))),
         name => Ok(name.map(str::to_owned)),
     };
-    let user = |part| Ok::<_, Refused>(name(part)?.map(|name| Principal::user(&name)));
+    let user = |part| Ok::<_, ApiError>(name(part)?.map(|name| Principal::user(&name)));
     let is = |part: &EntityData<'_>, kind: &str| part.entity_type == kind;
     match parts {
         [one] if is(one, USER) => Ok(QuotaEntity::Principal(user(one)?)),
@@ -210,7 +210,7 @@ struct Limit {
 }
 
 impl Limit {
-    fn new(asked: &OpData<'_>) -> Result<Self, Refused> {
+    fn new(asked: &OpData<'_>) -> Result<Self, ApiError> {
         let key = [PRODUCE, FETCH, REQUESTS].into_iter().find(|known| *known == asked.key);
         let key = key.ok_or_else(|| invalid(format!("Invalid configuration key {}", asked.key)))?;
         if asked.remove {

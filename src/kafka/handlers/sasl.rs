@@ -9,13 +9,13 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::sasl::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };
 use crate::kafka::protocol::wire::{Pieces, Writer};
-use crate::net::security::auth_state::Proof;
+use crate::net::security::auth_state::SaslExchange;
 use crate::net::security::random::random;
 use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::scram::{ClientFirst, Exchange};
@@ -28,7 +28,7 @@ const NONCE_LEN: usize = 24;
 
 /// Handles SaslHandshake: selects the client's mechanism, and lists the enabled ones.
 pub(crate) async fn sasl_handshake(
-    session: &Session,
+    session: &RequestContext,
     request: SaslHandshakeRequest<'_>,
     version: i16,
 ) -> Option<SaslHandshakeResponse<'static>> {
@@ -39,12 +39,12 @@ pub(crate) async fn sasl_handshake(
     let chosen = sasl.mechanisms.iter().find(|mechanism| mechanism.as_str() == request.mechanism);
     let error_code = match chosen {
         Some(mechanism) => {
-            let proof = Proof { mechanism: *mechanism, is_bare: version == 0, exchange: None };
-            session.standing().begin(proof);
+            let proof = SaslExchange { mechanism: *mechanism, is_bare: version == 0, exchange: None };
+            session.auth_state().begin(proof);
             error_code::NONE
         }
         None => {
-            session.turn_away();
+            session.reject_client();
             error_code::UNSUPPORTED_SASL_MECHANISM
         }
     };
@@ -53,17 +53,17 @@ pub(crate) async fn sasl_handshake(
 
 /// Handles SaslAuthenticate, which carries one step of the SASL exchange.
 pub(crate) async fn sasl_authenticate(
-    session: &Session,
+    session: &RequestContext,
     request: SaslAuthenticateRequest<'_>,
     _version: i16,
 ) -> Option<SaslAuthenticateResponse<'static>> {
     let refused = |error_code, message: &'static str| {
         Some(SaslAuthenticateResponse { error_code, error_message: Some(message.into()), ..Default::default() })
     };
-    let Some(proof) = session.standing().take_proof() else {
+    let Some(proof) = session.auth_state().take_exchange() else {
         // An already authenticated client keeps its connection.
-        if !session.standing().is_known() {
-            session.turn_away();
+        if !session.auth_state().is_known() {
+            session.reject_client();
         }
         return refused(error_code::ILLEGAL_SASL_STATE, "send SaslHandshake before SaslAuthenticate");
     };
@@ -78,8 +78,8 @@ pub(crate) async fn sasl_authenticate(
 
 /// Handles a raw SASL token, which clients send without a request header after SaslHandshake version 0. Returns `None`
 /// on failure; closing the connection is the only way to report that to such a client.
-pub(crate) async fn answer_token(session: &Session, token: &[u8]) -> Option<Pieces> {
-    let proof = session.standing().take_proof()?;
+pub(crate) async fn answer_token(session: &RequestContext, token: &[u8]) -> Option<Pieces> {
+    let proof = session.auth_state().take_exchange()?;
     let answer = step(session, proof, token).await?;
     let mut writer = Writer::new();
     writer.i32(0); // placeholder for the frame length
@@ -89,33 +89,33 @@ pub(crate) async fn answer_token(session: &Session, token: &[u8]) -> Option<Piec
 
 /// Authenticates a client of a non-Kafka protocol with the SASL PLAIN message `token`. Returns false, after the failure
 /// delay, if the credentials are invalid.
-pub(crate) async fn log_in_plainly(session: &Session, token: &[u8]) -> bool {
-    let proof = Proof { mechanism: SaslMechanism::Plain, is_bare: false, exchange: None };
+pub(crate) async fn log_in_plainly(session: &RequestContext, token: &[u8]) -> bool {
+    let proof = SaslExchange { mechanism: SaslMechanism::Plain, is_bare: false, exchange: None };
     step(session, proof, token).await.is_some()
 }
 
 /// Runs one step of the SASL exchange and returns the reply. Returns `None`, after the failure delay, if the login
 /// fails.
-async fn step(session: &Session, proof: Proof, token: &[u8]) -> Option<Vec<u8>> {
+async fn step(session: &RequestContext, proof: SaslExchange, token: &[u8]) -> Option<Vec<u8>> {
     let began = session.clock().uptime();
     let answer = judge(session, proof, token).await;
     if answer.is_none() {
-        session.turn_away();
+        session.reject_client();
         let took = session.clock().uptime().saturating_sub(began);
         session.timeout(FAILURE_TIME.saturating_sub(took), pending::<()>()).await;
     }
     answer
 }
 
-async fn judge(session: &Session, proof: Proof, token: &[u8]) -> Option<Vec<u8>> {
-    let ledger = users::ledger(session.broker()).ok()?;
+async fn judge(session: &RequestContext, proof: SaslExchange, token: &[u8]) -> Option<Vec<u8>> {
+    let ledger = users::credential_store(session.broker()).ok()?;
     let users = ledger.table();
     let mechanism = proof.mechanism;
     match (mechanism.scram_hash(), proof.exchange) {
         (None, _) => {
             let (user, password) = read_plain(token)?;
             let credential = users.any_credential(user);
-            let is_right = session.compute(|| credential.is_of(password)).await;
+            let is_right = session.compute(|| credential.matches_password(password)).await;
             is_right.then(|| let_in(session, user, mechanism))??;
             Some(Vec::new())
         }
@@ -123,7 +123,7 @@ async fn judge(session: &Session, proof: Proof, token: &[u8]) -> Option<Vec<u8>>
             let first = ClientFirst::read(token)?;
             let nonce = STANDARD_NO_PAD.encode(random::<NONCE_LEN>().ok()?);
             let (exchange, answer) = Exchange::begin(&first, users.credential(&first.user, hash), &nonce);
-            session.standing().begin(Proof { exchange: Some((first.user, exchange)), ..proof });
+            session.auth_state().begin(SaslExchange { exchange: Some((first.user, exchange)), ..proof });
             Some(answer.into())
         }
         (Some(_), Some((user, exchange))) => {
@@ -134,10 +134,10 @@ async fn judge(session: &Session, proof: Proof, token: &[u8]) -> Option<Vec<u8>>
     }
 }
 
-fn let_in(session: &Session, user: &str, mechanism: SaslMechanism) -> Option<()> {
+fn let_in(session: &RequestContext, user: &str, mechanism: SaslMechanism) -> Option<()> {
     let lifetime = session.sasl()?.session_lifetime;
     let until = lifetime.map(|lifetime| session.clock().uptime().saturating_add(lifetime));
-    session.standing().let_in(user, mechanism, until)
+    session.auth_state().complete_login(user, mechanism, until)
 }
 
 /// Parses the user name and password of a PLAIN message (RFC 4616). Rejects a request to act as another user.
@@ -169,23 +169,23 @@ mod tests {
         broker
     }
 
-    fn session(broker: &Broker) -> Session {
-        Session::with_sasl(broker, Sasl::scram().and_plain().session_lifetime(HOUR))
+    fn session(broker: &Broker) -> RequestContext {
+        RequestContext::with_sasl(broker, Sasl::scram().and_plain().session_lifetime(HOUR))
     }
 
-    fn shake(session: &Session, mechanism: &str, version: i16) -> i16 {
+    fn shake(session: &RequestContext, mechanism: &str, version: i16) -> i16 {
         let request = SaslHandshakeRequest { mechanism: mechanism.into(), ..Default::default() };
         run(sasl_handshake(session, request, version)).unwrap().error_code
     }
 
-    fn say(session: &Session, token: &str) -> SaslAuthenticateResponse<'static> {
+    fn say(session: &RequestContext, token: &str) -> SaslAuthenticateResponse<'static> {
         let request = SaslAuthenticateRequest { auth_bytes: token.as_bytes().into(), ..Default::default() };
         run(sasl_authenticate(session, request, 2)).unwrap()
     }
 
     /// Performs a login and returns its last response.
     fn log_in(
-        session: &Session,
+        session: &RequestContext,
         mechanism: SaslMechanism,
         user: &str,
         password: &str,
@@ -210,7 +210,7 @@ mod tests {
             let answer = log_in(&session, mechanism, "alice", "open sesame");
             assert_eq!((answer.error_code, answer.session_lifetime_ms), (0, 3_600_000), "{mechanism}");
             assert!(session.is_served() && !session.is_last());
-            assert_eq!(session.standing().principal(), Principal::user("alice"));
+            assert_eq!(session.auth_state().principal(), Principal::user("alice"));
         }
     }
 
@@ -236,12 +236,12 @@ mod tests {
         assert_eq!(say(&early, "\0alice\0open sesame").error_code, error_code::ILLEGAL_SASL_STATE);
         assert!(early.is_last() && !early.is_served());
 
-        let scram_only = Session::with_sasl(&broker, Sasl::scram());
+        let scram_only = RequestContext::with_sasl(&broker, Sasl::scram());
         assert_eq!(shake(&scram_only, "PLAIN", 1), error_code::UNSUPPORTED_SASL_MECHANISM);
         assert!(scram_only.is_last());
 
         // On a listener without SASL, a login attempt has no effect.
-        let open = Session::for_test(&broker);
+        let open = RequestContext::for_test(&broker);
         assert_eq!(shake(&open, "PLAIN", 1), error_code::ILLEGAL_SASL_STATE);
         assert_eq!(say(&open, "\0alice\0open sesame").error_code, error_code::ILLEGAL_SASL_STATE);
         assert!(open.is_served() && !open.is_last());
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn handshake_version_0_uses_raw_tokens() {
         let broker = broker(&Clock::system());
-        let say = |session: &Session, token: &str| run(answer_token(session, token.as_bytes()));
+        let say = |session: &RequestContext, token: &str| run(answer_token(session, token.as_bytes()));
         let session = session(&broker);
         assert_eq!(shake(&session, "SCRAM-SHA-512", 0), 0);
         let first = client::first("alice", "abc");

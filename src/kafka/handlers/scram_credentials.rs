@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Error;
-use crate::kafka::context::Session;
-use crate::kafka::handlers::configs::{Refused, outcome};
+use crate::kafka::context::RequestContext;
+use crate::kafka::handlers::configs::{ApiError, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::scram::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
@@ -22,12 +22,12 @@ const SALT_LEN_MAX: usize = 1024;
 
 /// Handles DescribeUserScramCredentials, listing each user's mechanisms and iteration counts.
 pub(crate) async fn describe_user_scram_credentials(
-    session: &Session,
+    session: &RequestContext,
     request: DescribeUserScramCredentialsRequest<'_>,
     _version: i16,
 ) -> Option<DescribeUserScramCredentialsResponse<'static>> {
     let known = session.caller().check(Operation::Describe, &Resource::CLUSTER);
-    let known = session.blocking(|| known.and_then(|()| users::ledger(session.broker()))).await;
+    let known = session.blocking(|| known.and_then(|()| users::credential_store(session.broker()))).await;
     let known: BTreeMap<String, Vec<Credential>> = match known {
         Ok(ledger) => ledger.table().list().into_iter().collect(),
         Err(error) => {
@@ -67,11 +67,11 @@ pub(crate) async fn describe_user_scram_credentials(
 
 /// Handles AlterUserScramCredentials. The client sends salted hashes, never the password itself.
 pub(crate) async fn alter_user_scram_credentials(
-    session: &Session,
+    session: &RequestContext,
     request: AlterUserScramCredentialsRequest<'_>,
     _version: i16,
 ) -> Option<AlterUserScramCredentialsResponse<'static>> {
-    let mut users: BTreeMap<String, Wishes> = BTreeMap::new();
+    let mut users: BTreeMap<String, CredentialChanges> = BTreeMap::new();
     for deletion in request.deletions {
         let wishes = users.entry(deletion.name.into_owned()).or_default();
         wishes.add(hash(deletion.mechanism), |hash, wishes| {
@@ -86,8 +86,8 @@ pub(crate) async fn alter_user_scram_credentials(
             Ok(())
         });
     }
-    let carry_out = |(name, wishes): (String, Wishes)| {
-        let (error_code, error_message) = outcome(wishes.carry_out(session, &name));
+    let carry_out = |(name, wishes): (String, CredentialChanges)| {
+        let (error_code, error_message) = outcome(wishes.apply(session, &name));
         AlterUserScramCredentialsResult { user: name.into(), error_code, error_message, ..Default::default() }
     };
     let results = session.blocking(|| users.into_iter().map(carry_out).collect()).await;
@@ -95,42 +95,42 @@ pub(crate) async fn alter_user_scram_credentials(
 }
 
 /// Converts an error to a Kafka error code and message.
-fn refused(error: &Error) -> Refused {
+fn refused(error: &Error) -> ApiError {
     let code = match error {
         Error::Denied { .. } => error_code::CLUSTER_AUTHORIZATION_FAILED,
         error => error_code::code(error),
     };
-    Refused::new(code, error.to_string())
+    ApiError::new(code, error.to_string())
 }
 
 /// The credential changes requested for one user. They are applied all or nothing.
 #[derive(Default)]
-struct Wishes {
+struct CredentialChanges {
     seen: BTreeSet<ScramHash>,
     gone: Vec<ScramHash>,
     new: Vec<Credential>,
-    refused: Option<Refused>,
+    refused: Option<ApiError>,
 }
 
-impl Wishes {
-    fn add(&mut self, hash: Option<ScramHash>, add: impl FnOnce(ScramHash, &mut Self) -> Result<(), Refused>) {
+impl CredentialChanges {
+    fn add(&mut self, hash: Option<ScramHash>, add: impl FnOnce(ScramHash, &mut Self) -> Result<(), ApiError>) {
         let added = match hash {
-            None => Err(Refused::new(error_code::UNSUPPORTED_SASL_MECHANISM, "unknown SCRAM mechanism")),
+            None => Err(ApiError::new(error_code::UNSUPPORTED_SASL_MECHANISM, "unknown SCRAM mechanism")),
             Some(hash) if !self.seen.insert(hash) => {
-                Err(Refused::new(error_code::DUPLICATE_RESOURCE, "the request alters a credential twice"))
+                Err(ApiError::new(error_code::DUPLICATE_RESOURCE, "the request alters a credential twice"))
             }
             Some(hash) => add(hash, self),
         };
         self.refused = self.refused.take().or(added.err());
     }
 
-    fn carry_out(self, session: &Session, name: &str) -> Result<(), Refused> {
+    fn apply(self, session: &RequestContext, name: &str) -> Result<(), ApiError> {
         if let Some(refused) = self.refused {
             return Err(refused);
         }
         if !users::is_name(name) {
             let reason = "a user name must have 1 to 249 bytes and no control characters";
-            return Err(Refused::new(error_code::UNACCEPTABLE_CREDENTIAL, reason));
+            return Err(ApiError::new(error_code::UNACCEPTABLE_CREDENTIAL, reason));
         }
         match session
             .caller()
@@ -138,14 +138,16 @@ impl Wishes {
             .and_then(|()| users::alter(session.broker(), name, &self.gone, self.new))
         {
             Ok(true) => Ok(()),
-            Ok(false) => Err(Refused::new(error_code::RESOURCE_NOT_FOUND, "the user has no such credential to delete")),
+            Ok(false) => {
+                Err(ApiError::new(error_code::RESOURCE_NOT_FOUND, "the user has no such credential to delete"))
+            }
             Err(error) => Err(refused(&error)),
         }
     }
 }
 
-fn credential(hash: ScramHash, upsertion: &ScramCredentialUpsertion<'_>) -> Result<Credential, Refused> {
-    let refuse = |reason: String| Err(Refused::new(error_code::UNACCEPTABLE_CREDENTIAL, reason));
+fn credential(hash: ScramHash, upsertion: &ScramCredentialUpsertion<'_>) -> Result<Credential, ApiError> {
+    let refuse = |reason: String| Err(ApiError::new(error_code::UNACCEPTABLE_CREDENTIAL, reason));
     let iterations = u32::try_from(upsertion.iterations).unwrap_or(0);
     if !(ITERATIONS_MIN..=ITERATIONS_MAX).contains(&iterations) {
         return refuse(format!("the iteration count must be {ITERATIONS_MIN} to {ITERATIONS_MAX}"));
@@ -190,7 +192,7 @@ mod tests {
     }
 
     fn alter(
-        session: &Session,
+        session: &RequestContext,
         deletions: Vec<(&'static str, i8)>,
         upsertions: Vec<ScramCredentialUpsertion<'static>>,
     ) -> Vec<(String, i16)> {
@@ -208,7 +210,7 @@ mod tests {
     /// A described user: the name, the error code, and each mechanism with its iteration count.
     type Described = (String, i16, Vec<(i8, i32)>);
 
-    fn describe(session: &Session, users: Option<&[&'static str]>) -> Vec<Described> {
+    fn describe(session: &RequestContext, users: Option<&[&'static str]>) -> Vec<Described> {
         let name = |name: &&'static str| UserName { name: (*name).into(), ..Default::default() };
         let users = users.map(|users| users.iter().map(name).collect());
         let request = DescribeUserScramCredentialsRequest { users, ..Default::default() };
@@ -222,11 +224,17 @@ mod tests {
     #[test]
     fn upserted_credential_is_described_and_verifies_password() {
         let broker = Broker::in_memory().unwrap();
-        let session = Session::for_test(&broker);
+        let session = RequestContext::for_test(&broker);
         assert_eq!(describe(&session, None), []);
         assert_eq!(alter(&session, vec![], vec![upsertion("alice", 1, 4096)]), [("alice".into(), 0)]);
         broker.users().add("bob", "hunter2").unwrap();
-        assert!(users::ledger(&broker).unwrap().table().credential("alice", ScramHash::Sha256).is_of(b"open sesame"));
+        assert!(
+            users::credential_store(&broker)
+                .unwrap()
+                .table()
+                .credential("alice", ScramHash::Sha256)
+                .matches_password(b"open sesame")
+        );
         let (alice, bob) = (("alice".into(), 0, vec![(1, 4096)]), ("bob".into(), 0, vec![(1, 4096), (2, 4096)]));
         assert_eq!(describe(&session, None), [alice.clone(), bob]);
         let (carol, dave) = (("carol".into(), 91, vec![]), ("dave".into(), 92, vec![]));
@@ -244,7 +252,7 @@ mod tests {
         };
         let alter_both = |broker: &Broker| {
             let upsertions = vec![upsertion("admin", 1, 4096), upsertion("bob", 1, 4096)];
-            let told = alter(&Session::for_test(broker), vec![], upsertions);
+            let told = alter(&RequestContext::for_test(broker), vec![], upsertions);
             told.into_iter().map(|(_, code)| code).collect::<Vec<_>>()
         };
         let broker = open(&["User:admin"]);
@@ -252,7 +260,7 @@ mod tests {
         let anonymous = Principal::anonymous();
         broker.acls().add([Acl::allow(anonymous, Operation::Alter, Resource::CLUSTER)]).unwrap();
         assert_eq!(alter_both(&broker), [31, 0]);
-        let removed = alter(&Session::for_test(&broker), vec![("admin", 1)], vec![]);
+        let removed = alter(&RequestContext::for_test(&broker), vec![("admin", 1)], vec![]);
         assert_eq!(removed, [("admin".into(), 31)]);
         assert_eq!(alter_both(&open(&["User:admin", "User:ANONYMOUS"])), [0, 0]);
     }
@@ -260,7 +268,7 @@ mod tests {
     #[test]
     fn invalid_credential_changes_are_not_applied() {
         let broker = Broker::in_memory().unwrap();
-        let session = Session::for_test(&broker);
+        let session = RequestContext::for_test(&broker);
         let short = ScramCredentialUpsertion { salted_password: b"short".into(), ..upsertion("short", 1, 4096) };
         let upsertions = vec![
             upsertion("few", 1, 4095),

@@ -5,12 +5,12 @@ use std::future::pending;
 use std::time::Duration;
 
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::common::config::{PARTITIONS_MAX, TopicConfig, Want};
+use crate::common::config::{OpenMode, PARTITIONS_MAX, TopicConfig};
 use crate::common::error::Error;
 use crate::common::types::{TopicId, TopicName};
 use crate::kafka::authorize::check;
-use crate::kafka::context::Session;
-use crate::kafka::handlers::configs::{self, Change, Refused, denied};
+use crate::kafka::context::RequestContext;
+use crate::kafka::handlers::configs::{self, ApiError, Change, denied};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::topics::{
     CreatableTopic, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic,
@@ -20,7 +20,7 @@ use crate::kafka::protocol::messages::topics::{
 
 /// Handles CreateTopics. Each topic succeeds or fails independently.
 pub(crate) async fn create_topics(
-    session: &Session,
+    session: &RequestContext,
     request: CreateTopicsRequest<'_>,
     _version: i16,
 ) -> Option<CreateTopicsResponse<'static>> {
@@ -55,7 +55,7 @@ pub(crate) async fn create_topics(
                 configs: Some(configs::created(&config)),
                 ..Default::default()
             },
-            Err(Refused { code, message }) => CreatableTopicResult {
+            Err(ApiError { code, message }) => CreatableTopicResult {
                 name,
                 error_code: code,
                 error_message: Some(message.into()),
@@ -68,14 +68,18 @@ pub(crate) async fn create_topics(
 }
 
 /// Creates one topic. If `is_trial` is set, only validates the request and returns no real topic ID.
-fn create(session: &Session, wanted: &CreatableTopic<'_>, is_trial: bool) -> Result<(TopicId, TopicConfig), Refused> {
+fn create(
+    session: &RequestContext,
+    wanted: &CreatableTopic<'_>,
+    is_trial: bool,
+) -> Result<(TopicId, TopicConfig), ApiError> {
     let registry = session.registry();
     if !session.caller().may(Operation::Create, &Resource::CLUSTER) {
         check(session, Operation::Create, &Resource::topic(&*wanted.name)).map_err(denied)?;
     }
     let name = TopicName::new_for_users(&wanted.name).map_err(Error::from)?;
     if registry.home().meta.find(&name).is_some() {
-        return Err(Refused::new(error_code::TOPIC_ALREADY_EXISTS, format!("Topic '{name}' already exists.")));
+        return Err(ApiError::new(error_code::TOPIC_ALREADY_EXISTS, format!("Topic '{name}' already exists.")));
     }
     let default = registry.policy().on_demand.clone().unwrap_or_default();
     let partitions = partitions(session, wanted, default.partitions)?;
@@ -87,13 +91,13 @@ fn create(session: &Session, wanted: &CreatableTopic<'_>, is_trial: bool) -> Res
     if is_trial {
         return Ok((TopicId(0), config));
     }
-    let topic = registry.topic(&name, Want::Create, &config)?;
+    let topic = registry.topic(&name, OpenMode::Create, &config)?;
     Ok((topic.id(), config))
 }
 
 /// Waits briefly if fewer than `nodes` nodes are known, because the client may have learned of a new node before this
 /// one.
-async fn until_known(session: &Session, nodes: i16) {
+async fn until_known(session: &RequestContext, nodes: i16) {
     const PAUSE: Duration = Duration::from_millis(20);
     const PAUSES: u32 = 25;
     for _ in 0..PAUSES {
@@ -106,7 +110,7 @@ async fn until_known(session: &Session, nodes: i16) {
 }
 
 /// Returns the partition count of a new topic, after checking the requested replication.
-fn partitions(session: &Session, wanted: &CreatableTopic<'_>, default: u32) -> Result<u32, Refused> {
+fn partitions(session: &RequestContext, wanted: &CreatableTopic<'_>, default: u32) -> Result<u32, ApiError> {
     if !wanted.assignments.is_empty() {
         return assigned(session, wanted);
     }
@@ -115,21 +119,21 @@ fn partitions(session: &Session, wanted: &CreatableTopic<'_>, default: u32) -> R
         -1 => Ok(default),
         ..=0 => {
             let message = "Number of partitions was set to an invalid non-positive value.";
-            Err(Refused::new(error_code::INVALID_PARTITIONS, message))
+            Err(ApiError::new(error_code::INVALID_PARTITIONS, message))
         }
         count => check_count(count),
     }
 }
 
-fn check_count(count: i32) -> Result<u32, Refused> {
+fn check_count(count: i32) -> Result<u32, ApiError> {
     let allowed = u32::try_from(count).ok().filter(|count| (1..=PARTITIONS_MAX).contains(count));
     let message = || format!("A topic has 1 to {PARTITIONS_MAX} partitions, not {count}.");
-    allowed.ok_or_else(|| Refused::new(error_code::INVALID_PARTITIONS, message()))
+    allowed.ok_or_else(|| ApiError::new(error_code::INVALID_PARTITIONS, message()))
 }
 
 /// Checks a requested replication factor. All topics have the same replica count, so a lower factor is raised to it.
 /// Tools often request 3 by default, so the listener can be configured to accept a higher factor too.
-fn check_replicas(session: &Session, factor: i16) -> Result<(), Refused> {
+fn check_replicas(session: &RequestContext, factor: i16) -> Result<(), ApiError> {
     let (nodes, replicas) = (session.nodes().len(), session.replicas());
     let message = match factor {
         -1 | 1 => return Ok(()),
@@ -141,18 +145,18 @@ fn check_replicas(session: &Session, factor: i16) -> Result<(), Refused> {
              reached because only {nodes} broker(s) are registered."
         ),
     };
-    Err(Refused::new(error_code::INVALID_REPLICATION_FACTOR, message))
+    Err(ApiError::new(error_code::INVALID_REPLICATION_FACTOR, message))
 }
 
 /// Validates a manual replica assignment, and returns its partition count.
-fn assigned(session: &Session, wanted: &CreatableTopic<'_>) -> Result<u32, Refused> {
-    let invalid = |message: String| Err(Refused::new(error_code::INVALID_REPLICA_ASSIGNMENT, message));
+fn assigned(session: &RequestContext, wanted: &CreatableTopic<'_>) -> Result<u32, ApiError> {
+    let invalid = |message: String| Err(ApiError::new(error_code::INVALID_REPLICA_ASSIGNMENT, message));
     for (what, number) in
         [("numPartitions", wanted.num_partitions), ("replicationFactor", i32::from(wanted.replication_factor))]
     {
         if number != -1 {
             let message = format!("A manual partition assignment was specified, but {what} was not set to -1.");
-            return Err(Refused::new(error_code::INVALID_REQUEST, message));
+            return Err(ApiError::new(error_code::INVALID_REQUEST, message));
         }
     }
     let mut numbers: Vec<i32> = wanted.assignments.iter().map(|partition| partition.partition_index).collect();
@@ -166,7 +170,7 @@ fn assigned(session: &Session, wanted: &CreatableTopic<'_>) -> Result<u32, Refus
     check_count(i32::try_from(numbers.len()).unwrap_or(i32::MAX))
 }
 
-fn check_brokers(session: &Session, brokers: &[i32]) -> Result<(), Refused> {
+fn check_brokers(session: &RequestContext, brokers: &[i32]) -> Result<(), ApiError> {
     let known: HashSet<i32> = session.nodes().iter().map(|node| node.id).collect();
     let is_known = |broker: &i32| known.contains(broker);
     let message = match brokers {
@@ -178,12 +182,12 @@ fn check_brokers(session: &Session, brokers: &[i32]) -> Result<(), Refused> {
             format!("The manual partition assignment includes broker {stranger}, but no such broker is registered.")
         }
     };
-    Err(Refused::new(error_code::INVALID_REPLICA_ASSIGNMENT, message))
+    Err(ApiError::new(error_code::INVALID_REPLICA_ASSIGNMENT, message))
 }
 
 /// Handles DeleteTopics, which names topics by name or, from version 6, also by ID.
 pub(crate) async fn delete_topics(
-    session: &Session,
+    session: &RequestContext,
     request: DeleteTopicsRequest<'_>,
     _version: i16,
 ) -> Option<DeleteTopicsResponse<'static>> {
@@ -207,7 +211,7 @@ pub(crate) async fn delete_topics(
                 topic_id: id.0.to_be_bytes(),
                 ..Default::default()
             },
-            Err(Refused { code, message }) => DeletableTopicResult {
+            Err(ApiError { code, message }) => DeletableTopicResult {
                 name: name.map(Into::into),
                 topic_id: id,
                 error_code: code,
@@ -224,21 +228,21 @@ fn identity<'a>(topic: &'a DeleteTopicState<'_>) -> (Option<&'a str>, [u8; 16]) 
     (topic.name.as_deref(), topic.topic_id)
 }
 
-fn delete(session: &Session, topic: &DeleteTopicState<'_>) -> Result<(TopicName, TopicId), Refused> {
+fn delete(session: &RequestContext, topic: &DeleteTopicState<'_>) -> Result<(TopicName, TopicId), ApiError> {
     let registry = session.registry();
     let id = TopicId(u128::from_be_bytes(topic.topic_id));
     let name = match (&topic.name, id) {
         (Some(name), TopicId(0)) => TopicName::new_for_users(name).map_err(Error::from)?,
         (Some(_), _) => {
             let message = "You may not specify both topic name and topic id.";
-            return Err(Refused::new(error_code::INVALID_REQUEST, message));
+            return Err(ApiError::new(error_code::INVALID_REQUEST, message));
         }
         (None, TopicId(0)) => {
             let message = "Neither topic name nor id were specified.";
-            return Err(Refused::new(error_code::INVALID_REQUEST, message));
+            return Err(ApiError::new(error_code::INVALID_REQUEST, message));
         }
         (None, id) => {
-            let unknown = |_| Refused::new(error_code::UNKNOWN_TOPIC_ID, "This server does not host this topic ID.");
+            let unknown = |_| ApiError::new(error_code::UNKNOWN_TOPIC_ID, "This server does not host this topic ID.");
             TopicName::new_for_users(session.name_of(id).map_err(unknown)?.as_str()).map_err(Error::from)?
         }
     };
@@ -246,7 +250,7 @@ fn delete(session: &Session, topic: &DeleteTopicState<'_>) -> Result<(TopicName,
     check(session, Operation::Delete, &Resource::topic(name.as_str())).map_err(denied)?;
     let unknown = || {
         let message = "This server does not host this topic-partition.";
-        Refused::new(error_code::UNKNOWN_TOPIC_OR_PARTITION, message)
+        ApiError::new(error_code::UNKNOWN_TOPIC_OR_PARTITION, message)
     };
     let entry = registry.home().meta.find(&name).ok_or_else(unknown)?;
     registry.delete(&name)?;
@@ -255,7 +259,7 @@ fn delete(session: &Session, topic: &DeleteTopicState<'_>) -> Result<(TopicName,
 
 /// Handles CreatePartitions, which increases a topic's partition count.
 pub(crate) async fn create_partitions(
-    session: &Session,
+    session: &RequestContext,
     request: CreatePartitionsRequest<'_>,
     _version: i16,
 ) -> Option<CreatePartitionsResponse<'static>> {
@@ -275,11 +279,11 @@ pub(crate) async fn create_partitions(
     Some(CreatePartitionsResponse { results, ..Default::default() })
 }
 
-fn grow(session: &Session, wanted: &CreatePartitionsTopic<'_>, is_trial: bool) -> Result<(), Refused> {
+fn grow(session: &RequestContext, wanted: &CreatePartitionsTopic<'_>, is_trial: bool) -> Result<(), ApiError> {
     check(session, Operation::Alter, &Resource::topic(&*wanted.name)).map_err(denied)?;
     let topic = session.topic(&wanted.name)?;
     let has = topic.config().partitions;
-    let invalid = |message| Err(Refused::new(error_code::INVALID_PARTITIONS, message));
+    let invalid = |message| Err(ApiError::new(error_code::INVALID_PARTITIONS, message));
     let count = check_count(wanted.count)?;
     if count == has {
         return invalid(format!("Topic already has {has} partition(s)."));
@@ -296,7 +300,7 @@ fn grow(session: &Session, wanted: &CreatePartitionsTopic<'_>, is_trial: bool) -
             let message = format!(
                 "Attempted to add {more} additional partition(s), but only {given} assignment(s) were specified."
             );
-            return Err(Refused::new(error_code::INVALID_REPLICA_ASSIGNMENT, message));
+            return Err(ApiError::new(error_code::INVALID_REPLICA_ASSIGNMENT, message));
         }
         for partition in assignments {
             check_brokers(session, &partition.broker_ids)?;
@@ -314,8 +318,8 @@ fn repeated<T: Eq + std::hash::Hash + Clone>(items: impl Iterator<Item = T>) -> 
     items.filter(|item| !seen.insert(item.clone())).collect()
 }
 
-fn duplicate(what: &str) -> Refused {
-    Refused::new(error_code::INVALID_REQUEST, format!("Duplicate {what}."))
+fn duplicate(what: &str) -> ApiError {
+    ApiError::new(error_code::INVALID_REQUEST, format!("Duplicate {what}."))
 }
 
 #[cfg(test)]
@@ -334,12 +338,12 @@ mod tests {
         CreatableTopic { name: name.into(), num_partitions: 1, replication_factor: 1, ..Default::default() }
     }
 
-    fn make(session: &Session, topics: Vec<CreatableTopic<'_>>) -> Vec<CreatableTopicResult<'static>> {
+    fn make(session: &RequestContext, topics: Vec<CreatableTopic<'_>>) -> Vec<CreatableTopicResult<'static>> {
         let request = CreateTopicsRequest { topics, ..Default::default() };
         run(create_topics(session, request, 7)).expect("an answer").topics
     }
 
-    fn make_one(session: &Session, topic: CreatableTopic<'_>) -> CreatableTopicResult<'static> {
+    fn make_one(session: &RequestContext, topic: CreatableTopic<'_>) -> CreatableTopicResult<'static> {
         make(session, vec![topic]).remove(0)
     }
 
@@ -349,7 +353,7 @@ mod tests {
         topic
     }
 
-    fn delete_all(session: &Session, topics: Vec<DeleteTopicState<'_>>) -> Vec<(i16, Option<String>)> {
+    fn delete_all(session: &RequestContext, topics: Vec<DeleteTopicState<'_>>) -> Vec<(i16, Option<String>)> {
         let request = DeleteTopicsRequest { topics, ..Default::default() };
         let responses = run(delete_topics(session, request, 6)).expect("an answer").responses;
         responses.into_iter().map(|topic| (topic.error_code, topic.name.map(Cow::into_owned))).collect()
@@ -358,7 +362,7 @@ mod tests {
     #[test]
     fn created_topic_matches_request_and_response() {
         let broker = Broker::in_memory().unwrap();
-        let session = Session::for_test(&broker);
+        let session = RequestContext::for_test(&broker);
         let orders = CreatableTopic { num_partitions: 3, ..with(wanted("orders"), "retention.ms", "60000") };
         let made = make_one(&session, orders);
         let topic = broker.topic("orders").open().unwrap();
@@ -372,7 +376,7 @@ mod tests {
 
     #[test]
     fn invalid_topic_gets_kafka_code_and_empty_configs() {
-        let session = Session::for_test(&Broker::in_memory().unwrap());
+        let session = RequestContext::for_test(&Broker::in_memory().unwrap());
         assert_eq!(make_one(&session, wanted("there")).error_code, 0);
         let cases = [
             (wanted("there"), error_code::TOPIC_ALREADY_EXISTS),
@@ -401,7 +405,7 @@ mod tests {
     #[test]
     fn excess_replication_factor_is_accepted_when_configured() {
         let limits = Limits { any_replication_factor: true, ..Limits::default() };
-        let session = Session::with_limits(&Broker::in_memory().unwrap(), limits);
+        let session = RequestContext::with_limits(&Broker::in_memory().unwrap(), limits);
         let made = make_one(&session, CreatableTopic { replication_factor: 3, ..wanted("a") });
         assert_eq!((made.error_code, made.replication_factor), (0, 1));
         let refused = make_one(&session, CreatableTopic { replication_factor: 0, ..wanted("b") });
@@ -410,7 +414,7 @@ mod tests {
 
     #[test]
     fn validate_only_and_duplicate_names_create_nothing() {
-        let session = Session::for_test(&Broker::in_memory().unwrap());
+        let session = RequestContext::for_test(&Broker::in_memory().unwrap());
         let request = CreateTopicsRequest { topics: vec![wanted("a")], validate_only: true, ..Default::default() };
         let tried = run(create_topics(&session, request, 7)).expect("an answer").topics.remove(0);
         assert_eq!((tried.error_code, tried.topic_id), (0, [0; 16]));
@@ -422,7 +426,7 @@ mod tests {
 
     #[test]
     fn manual_assignment_accepts_only_this_broker() {
-        let session = Session::for_test(&Broker::in_memory().unwrap());
+        let session = RequestContext::for_test(&Broker::in_memory().unwrap());
         let assigned = |name, partitions: &[(i32, i32)]| CreatableTopic {
             name,
             num_partitions: -1,
@@ -449,7 +453,7 @@ mod tests {
 
     #[test]
     fn topic_deletes_by_name_or_id_and_recreates_with_new_id() {
-        let session = Session::for_test(&Broker::in_memory().unwrap());
+        let session = RequestContext::for_test(&Broker::in_memory().unwrap());
         let by_name = |name| DeleteTopicState { name: Some(Cow::Borrowed(name)), ..Default::default() };
         let by_id = |topic_id| DeleteTopicState { topic_id, ..Default::default() };
         let first = make_one(&session, wanted("a")).topic_id;
@@ -472,7 +476,7 @@ mod tests {
 
     #[test]
     fn partition_count_grows_but_never_shrinks() {
-        let session = Session::for_test(&Broker::in_memory().unwrap());
+        let session = RequestContext::for_test(&Broker::in_memory().unwrap());
         make_one(&session, wanted("a"));
         let grow = |name: &'static str, count, assignments, validate_only| {
             let topic = CreatePartitionsTopic { name: name.into(), count, assignments, ..Default::default() };

@@ -9,7 +9,7 @@ use crate::broker::group::offsets::METADATA_BYTES_MAX;
 use crate::broker::partition::Partition;
 
 use crate::kafka::authorize::check;
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
 use crate::kafka::group::registry::ClientGroups;
 use crate::kafka::protocol::error_code;
@@ -20,15 +20,19 @@ use crate::kafka::protocol::messages::transactions::{
     TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
 };
 use crate::kafka::resolve::topic_of;
-use crate::kafka::txn::coordinator::{Book, Transactions, failed};
-use crate::kafka::txn::metadata::{Claim, PendingCommit};
+use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions, failed};
+use crate::kafka::txn::metadata::{PendingCommit, ProducerIdAndEpoch};
 
 /// Kafka's error code for a partition that was not added because another partition in the request failed.
 const OPERATION_NOT_ATTEMPTED: i16 = 55;
 
 /// Authorizes transactional ID `name` and runs `act`, which may block, on the coordinator. Returns the error code, or
 /// 0.
-async fn with(session: &Session, name: &str, act: impl FnOnce(&Book) -> Result<(), i16> + Send) -> i16 {
+async fn with(
+    session: &RequestContext,
+    name: &str,
+    act: impl FnOnce(&TransactionCoordinator) -> Result<(), i16> + Send,
+) -> i16 {
     if let Err(code) = check(session, Operation::Write, &Resource::transactional_id(name)) {
         return code;
     }
@@ -45,18 +49,18 @@ async fn with(session: &Session, name: &str, act: impl FnOnce(&Book) -> Result<(
 }
 
 /// Maps `PRODUCER_FENCED` to `INVALID_PRODUCER_EPOCH` for request versions before 2, whose clients do not know it.
-fn worded(code: i16, version: i16) -> i16 {
+fn code_for_version(code: i16, version: i16) -> i16 {
     if code == error_code::PRODUCER_FENCED && version < 2 { error_code::INVALID_PRODUCER_EPOCH } else { code }
 }
 
 /// Handles AddPartitionsToTxn. Either all partitions of a transaction are added, or none.
 pub(crate) async fn add_partitions_to_txn(
-    session: &Session,
+    session: &RequestContext,
     request: AddPartitionsToTxnRequest<'_>,
     version: i16,
 ) -> Option<AddPartitionsToTxnResponse<'static>> {
     if version < 4 {
-        let claim = Claim {
+        let claim = ProducerIdAndEpoch {
             name: &request.v3_and_below_transactional_id,
             id: request.v3_and_below_producer_id,
             epoch: request.v3_and_below_producer_epoch,
@@ -66,7 +70,8 @@ pub(crate) async fn add_partitions_to_txn(
     }
     let mut results_by_transaction = Vec::with_capacity(request.transactions.len());
     for asked in &request.transactions {
-        let claim = Claim { name: &asked.transactional_id, id: asked.producer_id, epoch: asked.producer_epoch };
+        let claim =
+            ProducerIdAndEpoch { name: &asked.transactional_id, id: asked.producer_id, epoch: asked.producer_epoch };
         let topic_results = add(session, claim, &asked.topics, version).await;
         let transactional_id = Cow::Owned(asked.transactional_id.to_string());
         results_by_transaction.push(AddPartitionsToTxnResult { transactional_id, topic_results, ..Default::default() });
@@ -75,8 +80,8 @@ pub(crate) async fn add_partitions_to_txn(
 }
 
 async fn add(
-    session: &Session,
-    claim: Claim<'_>,
+    session: &RequestContext,
+    claim: ProducerIdAndEpoch<'_>,
     topics: &[AddPartitionsToTxnTopic<'_>],
     version: i16,
 ) -> Vec<AddPartitionsToTxnTopicResult<'static>> {
@@ -105,7 +110,9 @@ async fn add(
         .collect();
     let all = || topics.iter().map(|topic| topic.partitions.len()).sum::<usize>();
     let code = match found.len() == all() {
-        true => worded(with(session, claim.name, |book| book.add(session.broker(), claim, &found)).await, version),
+        true => {
+            code_for_version(with(session, claim.name, |book| book.add(session.broker(), claim, &found)).await, version)
+        }
         false => OPERATION_NOT_ATTEMPTED,
     };
     for partition in results.iter_mut().flat_map(|topic| &mut topic.results_by_partition) {
@@ -118,25 +125,27 @@ async fn add(
 
 /// Handles AddOffsetsToTxn. It only starts the transaction if needed; the group requires no preparation.
 pub(crate) async fn add_offsets_to_txn(
-    session: &Session,
+    session: &RequestContext,
     request: AddOffsetsToTxnRequest<'_>,
     version: i16,
 ) -> Option<AddOffsetsToTxnResponse<'static>> {
-    let claim = Claim { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
+    let claim =
+        ProducerIdAndEpoch { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
     let code = match check(session, Operation::Read, &Resource::group(&*request.group_id)) {
         Ok(()) => with(session, claim.name, |book| book.add(session.broker(), claim, &[])).await,
         Err(code) => code,
     };
-    Some(AddOffsetsToTxnResponse { error_code: worded(code, version), ..Default::default() })
+    Some(AddOffsetsToTxnResponse { error_code: code_for_version(code, version), ..Default::default() })
 }
 
 /// Handles TxnOffsetCommit. The offsets take effect if the transaction commits.
 pub(crate) async fn txn_offset_commit(
-    session: &Session,
+    session: &RequestContext,
     request: TxnOffsetCommitRequest<'_>,
     version: i16,
 ) -> Option<TxnOffsetCommitResponse<'static>> {
-    let claim = Claim { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
+    let claim =
+        ProducerIdAndEpoch { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
     let mut commits = Vec::new();
     let mut topics: Vec<_> = request.topics.iter().map(|topic| note(session, topic, &mut commits)).collect();
     let code = match may_commit(session, &request).await {
@@ -148,14 +157,14 @@ pub(crate) async fn txn_offset_commit(
     };
     for partition in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
         if partition.error_code == 0 {
-            partition.error_code = worded(code, version);
+            partition.error_code = code_for_version(code, version);
         }
     }
     Some(TxnOffsetCommitResponse { topics, ..Default::default() })
 }
 
 fn note(
-    session: &Session,
+    session: &RequestContext,
     asked: &TxnOffsetCommitRequestTopic<'_>,
     commits: &mut Vec<((crate::common::types::TopicId, u32), PendingCommit)>,
 ) -> TxnOffsetCommitResponseTopic<'static> {
@@ -183,7 +192,7 @@ fn note(
 
 /// Checks that the client may commit for the group. Membership is checked only if the request names a member or
 /// generation.
-async fn may_commit(session: &Session, request: &TxnOffsetCommitRequest<'_>) -> Result<(), i16> {
+async fn may_commit(session: &RequestContext, request: &TxnOffsetCommitRequest<'_>) -> Result<(), i16> {
     check(session, Operation::Read, &Resource::group(&*request.group_id))?;
     if request.group_id.is_empty() {
         return Err(error_code::INVALID_GROUP_ID);
@@ -201,13 +210,19 @@ async fn may_commit(session: &Session, request: &TxnOffsetCommitRequest<'_>) -> 
 
 /// Handles EndTxn, which commits or aborts a transaction.
 pub(crate) async fn end_txn(
-    session: &Session,
+    session: &RequestContext,
     request: EndTxnRequest<'_>,
     version: i16,
 ) -> Option<EndTxnResponse<'static>> {
-    let claim = Claim { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
+    let claim =
+        ProducerIdAndEpoch { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
     let outcome = if request.committed { Outcome::Committed } else { Outcome::Aborted };
     let code = with(session, claim.name, |book| book.end(session.broker(), claim, outcome)).await;
     let (producer_id, producer_epoch) = (request.producer_id, request.producer_epoch);
-    Some(EndTxnResponse { error_code: worded(code, version), producer_id, producer_epoch, ..Default::default() })
+    Some(EndTxnResponse {
+        error_code: code_for_version(code, version),
+        producer_id,
+        producer_epoch,
+        ..Default::default()
+    })
 }

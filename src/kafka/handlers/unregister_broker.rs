@@ -2,16 +2,16 @@
 
 use crate::broker::auth::resource::{Operation, Resource};
 
-use super::configs::{Refused, denied, outcome};
+use super::configs::{ApiError, denied, outcome};
 use crate::kafka::authorize::check;
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::metadata::{UnregisterBrokerRequest, UnregisterBrokerResponse};
 
 /// Handles UnregisterBroker: moves a node's leaderships and replicas to other nodes, and removes it from the cluster.
 /// The node may already be down.
 pub(crate) async fn unregister_broker(
-    session: &Session,
+    session: &RequestContext,
     request: UnregisterBrokerRequest<'_>,
     _version: i16,
 ) -> Option<UnregisterBrokerResponse<'static>> {
@@ -20,16 +20,16 @@ pub(crate) async fn unregister_broker(
     Some(UnregisterBrokerResponse { error_code, error_message, ..Default::default() })
 }
 
-fn dismiss(session: &Session, node: i32) -> Result<(), Refused> {
+fn dismiss(session: &RequestContext, node: i32) -> Result<(), ApiError> {
     check(session, Operation::Alter, &Resource::CLUSTER).map_err(denied)?;
-    let alone = || Refused::new(error_code::INVALID_REQUEST, "this broker is not part of a cluster");
+    let alone = || ApiError::new(error_code::INVALID_REQUEST, "this broker is not part of a cluster");
     if session.cluster().ok_or_else(alone)?.dismiss(node)? {
         return Ok(());
     }
     Err(if session.nodes().iter().any(|known| known.id == node) {
         let message = "cannot remove the last node; to end the cluster, stop the node and delete its data directory";
-        Refused::new(error_code::INVALID_REQUEST, message)
+        ApiError::new(error_code::INVALID_REQUEST, message)
     } else {
-        Refused::new(error_code::BROKER_ID_NOT_REGISTERED, format!("node {node} is not a member of the cluster"))
+        ApiError::new(error_code::BROKER_ID_NOT_REGISTERED, format!("node {node} is not a member of the cluster"))
     })
 }

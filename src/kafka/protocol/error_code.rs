@@ -209,7 +209,7 @@ mod tests {
 
     use super::*;
     use crate::broker::auth::resource::Resource;
-    use crate::common::error::Damage;
+    use crate::common::error::Corruption;
     use crate::common::types::{TopicName, TopicPartition};
 
     /// The codes of Kafka's `Errors.java` whose exception extends `RetriableException`. The producer retries these.
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn every_client_retries_when_the_node_is_at_fault() {
         let source = || Arc::new(io::Error::other("EIO"));
-        let damage = Damage { partition: partition(), path: "f".into(), position: 0, from: 0, to: 1, reason: "" };
+        let damage = Corruption { partition: partition(), path: "f".into(), position: 0, from: 0, to: 1, reason: "" };
         let errors = [
             Error::io("write", "f", io::ErrorKind::StorageFull.into()),
             Error::Io { what: "write", path: "f".into(), source: source() },

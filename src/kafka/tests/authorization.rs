@@ -13,7 +13,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::config::{Start, TopicConfig};
 use crate::platform::fs::Simulated;
 
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::context::testing::run;
 use crate::kafka::handlers::{
     acls as acl_handlers, classic_group as group_handlers, configs as config_handlers,
@@ -68,7 +68,7 @@ fn broker(allowed: &[Need]) -> Broker {
 struct Case {
     name: &'static str,
     needs: Vec<Need>,
-    ask: fn(&Session) -> String,
+    ask: fn(&RequestContext) -> String,
 }
 
 /// Builds test cases from lines of the form `handler, Request { fields }, version, needs`.
@@ -273,12 +273,12 @@ fn denials(answer: &str) -> Vec<i16> {
 #[test]
 fn each_request_needs_exactly_its_permissions() {
     for Case { name, needs, ask } in cases() {
-        let answer = ask(&Session::for_test(&broker(&needs)));
+        let answer = ask(&RequestContext::for_test(&broker(&needs)));
         assert!(denials(&answer).is_empty(), "{name} with all that it needs: {answer}");
         for missing in 0..needs.len() {
             let mut some = needs.clone();
             let (operation, resource) = some.remove(missing);
-            let answer = ask(&Session::for_test(&broker(&some)));
+            let answer = ask(&RequestContext::for_test(&broker(&some)));
             assert!(!denials(&answer).is_empty(), "{name} without {operation} on {resource}: {answer}");
         }
     }
@@ -292,7 +292,7 @@ fn lists_omit_resources_without_describe_permission() {
         let offset = |topic: &str| broker.group(group).reset(Start::Earliest, [topic]).map(drop);
         offset("orders").and_then(|()| offset("salaries")).expect("ours");
     }
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let all = metadata::MetadataRequest { topics: None, ..Default::default() };
     let pages = metadata::DescribeTopicPartitionsRequest::default();
     let offsets = group_offsets::OffsetFetchRequest {
@@ -320,7 +320,7 @@ fn group_description_omits_unauthorized_topics() {
     for (allowed, is_told) in [(vec![], false), (vec![(Operation::Describe, topic())], true)] {
         let broker = broker(&[vec![(Operation::Describe, group())], allowed].concat());
         let _member = broker.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("ours");
-        let session = Session::for_test(&broker);
+        let session = RequestContext::for_test(&broker);
         let request = group_admin::DescribeGroupsRequest { groups: vec![text("billing")], ..Default::default() };
         let answer = run(admin_handlers::describe_groups(&session, request, 5)).expect("an answer");
         let member = &answer.groups[0].members[0];
@@ -335,7 +335,7 @@ fn denied_topic_does_not_reveal_its_existence() {
     let answer = |broker: &Broker| {
         let asked = metadata::MetadataRequestTopic { name: Some(text("orders")), ..Default::default() };
         let request = metadata::MetadataRequest { topics: Some(vec![asked]), ..Default::default() };
-        run(metadata_handlers::metadata(&Session::for_test(broker), request, 9)).expect("an answer").topics
+        run(metadata_handlers::metadata(&RequestContext::for_test(broker), request, 9)).expect("an answer").topics
     };
     let there = broker(&[]);
     let not_there = Broker::builder().in_memory().deny_by_default().create_topics_on_demand(TopicConfig::default());
@@ -353,7 +353,7 @@ fn authorized_operations_reflect_acls() {
         include_cluster_authorized_operations: true,
         ..Default::default()
     };
-    let told = run(metadata_handlers::metadata(&Session::for_test(&broker), request, 9)).expect("an answer");
+    let told = run(metadata_handlers::metadata(&RequestContext::for_test(&broker), request, 9)).expect("an answer");
     assert_eq!(told.topics[0].topic_authorized_operations, 1 << 3 | 1 << 8, "read, and so describe");
     assert_eq!(told.cluster_authorized_operations, 1 << 7 | 1 << 8, "alter, and so describe");
 }
@@ -371,7 +371,7 @@ fn creation(name: &str, host: &'static str) -> acls::AclCreation<'static> {
     }
 }
 
-fn create(session: &Session, creations: Vec<acls::AclCreation<'_>>) -> Vec<i16> {
+fn create(session: &RequestContext, creations: Vec<acls::AclCreation<'_>>) -> Vec<i16> {
     let request = acls::CreateAclsRequest { creations, ..Default::default() };
     let created = run(acl_handlers::create_acls(session, request, 3)).expect("an answer");
     created.results.iter().map(|result| result.error_code).collect()
@@ -380,7 +380,7 @@ fn create(session: &Session, creations: Vec<acls::AclCreation<'_>>) -> Vec<i16> 
 #[test]
 fn admin_clients_add_find_and_remove_acls() {
     let broker = broker(&[(Operation::Alter, Resource::CLUSTER)]);
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let unknown_operation = acls::AclCreation { operation: 99, ..creation("a", "*") };
     let no_principal = acls::AclCreation { principal: text("alice"), ..creation("a", "*") };
     let another_cluster = acls::AclCreation { resource_type: 4, ..creation("a", "*") };
@@ -437,9 +437,9 @@ fn admin_clients_add_find_and_remove_acls() {
 fn only_super_user_creates_first_acl_remotely() {
     // Otherwise the first client to connect could lock out all others.
     let broker = Broker::in_memory().expect("opens");
-    assert_eq!(create(&Session::for_test(&broker), vec![creation("orders", "*")]), [54]);
+    assert_eq!(create(&RequestContext::for_test(&broker), vec![creation("orders", "*")]), [54]);
     assert!(broker.acls().list().expect("ours").is_empty());
 
     let broker = Broker::builder().in_memory().super_users([Principal::anonymous()]).open().expect("opens");
-    assert_eq!(create(&Session::for_test(&broker), vec![creation("orders", "*")]), [0]);
+    assert_eq!(create(&RequestContext::for_test(&broker), vec![creation("orders", "*")]), [0]);
 }

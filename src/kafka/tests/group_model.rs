@@ -13,14 +13,14 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 use crate::broker::Broker;
-use crate::broker::group::offsets::{Commit, Note};
+use crate::broker::group::offsets::{Commit, OffsetAndMetadata};
 use crate::clients::consumer::Consumer;
 use crate::common::config::Start;
 use crate::common::types::{Timestamp, TopicId};
 use crate::platform::time::Clock;
 
-use crate::kafka::group::classic::{Caller, Client, Joining, Refusal, Ticket};
-use crate::kafka::group::consumer_protocol::{Beat, Fence};
+use crate::kafka::group::classic::{Caller, Client, GroupError, Joining, Ticket};
+use crate::kafka::group::consumer_protocol::{MemberError, MemberHeartbeat};
 use crate::kafka::group::registry::{ClientGroup, ClientGroups};
 use crate::kafka::protocol::messages::consumer_protocol::{
     ConsumerProtocolAssignment, ConsumerProtocolSubscription, TopicPartition as OfTopic,
@@ -119,7 +119,7 @@ impl Classic {
             member: self.id.clone(),
             fresh: format!("{}-{given}", self.name),
             instance: None,
-            asks_twice: true,
+            requires_member_id: true,
             client: Client::default(),
             session_timeout: SESSION,
             rebalance_timeout: REBALANCE,
@@ -134,13 +134,13 @@ impl Classic {
         });
         match joined {
             Ok(ticket) => self.at = At::Joining(ticket),
-            Err(Refusal::MemberIdRequired(id)) => self.id = id,
+            Err(GroupError::MemberIdRequired(id)) => self.id = id,
             Err(refusal) => self.refused(refusal),
         }
     }
 
-    fn refused(&mut self, refusal: Refusal) {
-        if refusal != Refusal::RebalanceInProgress {
+    fn refused(&mut self, refusal: GroupError) {
+        if refusal != GroupError::RebalanceInProgress {
             // The client has lost its partitions.
             self.owned.clear();
             self.id.clear();
@@ -150,7 +150,7 @@ impl Classic {
 
     fn leave(&mut self) {
         let _ = self.group.with(|state, now| state.classic.leave(now, &self.id, None));
-        self.refused(Refusal::UnknownMember);
+        self.refused(GroupError::UnknownMember);
     }
 
     /// Returns the partitions that the client validly owns. An evicted client may still believe that it owns some.
@@ -175,7 +175,7 @@ impl Modern {
         let joins = self.epoch == 0;
         let has_news = self.told.is_some();
         self.owned = self.told.take().unwrap_or_else(|| std::mem::take(&mut self.owned));
-        let beat = Beat {
+        let beat = MemberHeartbeat {
             member: self.id.clone(),
             epoch: self.epoch,
             instance: None,
@@ -189,7 +189,7 @@ impl Modern {
             Ok(heard) => {
                 (self.epoch, self.told) = (heard.epoch, heard.share);
             }
-            Err(Fence::UnknownMember | Fence::Epoch) => self.forget(),
+            Err(MemberError::UnknownMember | MemberError::Epoch) => self.forget(),
             Err(fence) => panic!("{fence:?}"),
         }
     }
@@ -307,7 +307,7 @@ impl World {
         let client = &self.classics[seat];
         let orders = self.broker.topic("orders").open().expect("it is there").id();
         let Some((_, partition)) = client.owned.iter().find(|(topic, _)| topic == "orders") else { return };
-        let notes = [Note::from(Commit { topic: orders, partition: *partition, offset: 0 })];
+        let notes = [OffsetAndMetadata::from(Commit { topic: orders, partition: *partition, offset: 0 })];
         let caller = Caller { member: &client.id, instance: None, generation: client.generation };
         let committed = client.group.commit(caller, &notes).expect("there is room");
         if client.owns().is_empty() {

@@ -7,7 +7,7 @@ use crate::broker::Broker;
 use crate::broker::group::membership_record::{ClassicGroup, Clients};
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::store::{MEMBERS_TOPIC, MembershipStore};
-use crate::broker::state_store::changelog::Journal;
+use crate::broker::state_store::changelog::Changelog;
 use crate::common::types::Timestamp;
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
@@ -45,7 +45,7 @@ fn log_stays_bounded_and_keeps_the_latest_state() {
     let (broker, store) = open(&fs.crash(0), &clock);
     assert_eq!((generation(&store, "quiet"), generation(&store, "busy")), (Some(3), Some(40)));
     let mut bytes = 0;
-    let journal = Journal::open(broker.registry(), MEMBERS_TOPIC, |_, value| {
+    let journal = Changelog::open(broker.registry(), MEMBERS_TOPIC, |_, value| {
         bytes += value.map_or(0, <[u8]>::len);
         Ok(())
     });

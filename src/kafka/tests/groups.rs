@@ -17,7 +17,7 @@ use crate::common::types::{Timestamp, TopicPartition};
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
 
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::MEMBERS_MAX;
 use crate::kafka::group::classic_adapter::encode_topics;
 use crate::kafka::group::registry::ClientGroups;
@@ -31,7 +31,7 @@ use crate::kafka::protocol::messages::header::{RequestHeader, read_response, req
 use crate::kafka::protocol::wire::{Message, Reader};
 
 /// Encodes a request, dispatches it, and decodes the response.
-async fn ask<Request, Response>(session: &Session, request: Request, version: i16) -> Response
+async fn ask<Request, Response>(session: &RequestContext, request: Request, version: i16) -> Response
 where
     Request: Message<'static>,
     Response: Message<'static>,
@@ -103,7 +103,7 @@ fn syncing(joined: &JoinGroupResponse<'static>) -> SyncGroupRequest<'static> {
     SyncGroupRequest { group_id: "billing".into(), generation_id, member_id, ..Default::default() }
 }
 
-fn beat(session: &Session, joined: &JoinGroupResponse<'static>) -> i16 {
+fn beat(session: &RequestContext, joined: &JoinGroupResponse<'static>) -> i16 {
     let (generation_id, member_id) = (joined.generation_id, joined.member_id.clone());
     let request = HeartbeatRequest { group_id: "billing".into(), generation_id, member_id, ..Default::default() };
     run(ask::<_, HeartbeatResponse<'_>>(session, request, 3)).error_code
@@ -126,13 +126,13 @@ fn commit(joined: Option<&JoinGroupResponse<'static>>, partition: i32, offset: i
     }
 }
 
-fn committed(session: &Session, request: OffsetCommitRequest<'static>) -> i16 {
+fn committed(session: &RequestContext, request: OffsetCommitRequest<'static>) -> i16 {
     let response: OffsetCommitResponse<'_> = run(ask(session, request, 8));
     response.topics[0].partitions[0].error_code
 }
 
 /// Fetches a committed offset with an old API version. Returns the offset, leader epoch, metadata and error code.
-fn fetched(session: &Session, group: &'static str, partition: i32) -> (i64, i32, String, i16) {
+fn fetched(session: &RequestContext, group: &'static str, partition: i32) -> (i64, i32, String, i16) {
     let topic =
         OffsetFetchRequestTopic { name: "orders".into(), partition_indexes: vec![partition], ..Default::default() };
     let request = OffsetFetchRequest { group_id: group.into(), topics: Some(vec![topic]), ..Default::default() };
@@ -150,7 +150,7 @@ fn consumer(broker: &Broker) -> Consumer {
 #[test]
 fn unknown_group_has_no_offsets_and_no_error() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     assert_eq!(fetched(&session, "unheard-of", 0), (-1, -1, String::new(), 0));
     let group = |version: i16| OffsetFetchRequestGroup {
         group_id: "unheard-of".into(),
@@ -175,7 +175,7 @@ fn unknown_group_has_no_offsets_and_no_error() {
 #[test]
 fn commit_metadata_round_trips_for_several_groups() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     assert_eq!(committed(&session, commit(None, 1, 1)), 0);
     assert_eq!(fetched(&session, "billing", 1), (1, 0, "note".into(), 0));
 
@@ -202,7 +202,7 @@ fn commit_metadata_round_trips_for_several_groups() {
 #[test]
 fn invalid_commit_is_rejected_per_partition() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     assert_eq!(committed(&session, commit(None, 2, 1)), code::UNKNOWN_TOPIC_OR_PARTITION);
     assert_eq!(committed(&session, commit(None, -1, 1)), code::UNKNOWN_TOPIC_OR_PARTITION);
     assert_eq!(committed(&session, commit(None, 0, -1)), code::INVALID_REQUEST);
@@ -217,7 +217,7 @@ fn invalid_commit_is_rejected_per_partition() {
 #[test]
 fn only_dynamic_members_need_member_id_first() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let named: JoinGroupResponse<'_> = run(ask(&session, joining("", "range"), 4));
     assert_eq!((named.error_code, named.member_id.starts_with("test-")), (code::MEMBER_ID_REQUIRED, true));
     let first: JoinGroupResponse<'_> = run(ask(&session, joining(&named.member_id, "range"), 4));
@@ -241,7 +241,7 @@ fn only_dynamic_members_need_member_id_first() {
 fn client_and_local_consumer_share_partitions_and_offsets() {
     for protocol in ["range", "RoundRobinAssigner", "cooperative-sticky"] {
         let (broker, _) = broker();
-        let session = Session::for_test(&broker);
+        let session = RequestContext::for_test(&broker);
         let client: JoinGroupResponse<'_> = run(ask(&session, joining("", protocol), 3));
         run(ask::<_, SyncGroupResponse<'_>>(&session, syncing(&client), 3));
         assert_eq!(committed(&session, commit(Some(&client), 0, 1)), 0);
@@ -275,7 +275,7 @@ fn client_and_local_consumer_share_partitions_and_offsets() {
 #[test]
 fn assignment_waits_for_local_consumer_to_release() {
     let (broker, clock) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let mut here = consumer(&broker);
     here.poll(Duration::ZERO).expect("a member");
     let client: JoinGroupResponse<'_> = run(ask(&session, joining("", "range"), 3));
@@ -299,7 +299,7 @@ fn assignment_waits_for_local_consumer_to_release() {
 fn local_consumer_does_not_wait_for_slow_rejoins() {
     let (broker, _) = broker();
     broker.topic("orders").open().and_then(|orders| orders.alter(|config| config.partitions = 3)).expect("one more");
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let first: JoinGroupResponse<'_> = run(ask(&session, joining("", "range"), 3));
     let mut second = Box::pin(ask::<_, JoinGroupResponse<'_>>(&session, joining("", "range"), 3));
     assert_eq!(poll(&mut second), None);
@@ -321,7 +321,7 @@ fn local_consumer_does_not_wait_for_slow_rejoins() {
 #[test]
 fn local_consumer_takes_over_from_dead_client() {
     let (broker, clock) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let client: JoinGroupResponse<'_> = run(ask(&session, joining("", "range"), 3));
     run(ask::<_, SyncGroupResponse<'_>>(&session, syncing(&client), 3));
     let mut here = consumer(&broker);
@@ -335,7 +335,7 @@ fn local_consumer_takes_over_from_dead_client() {
 #[test]
 fn client_side_assignor_reserves_group() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let connect = |member: &str| JoinGroupRequest { protocol_type: "connect".into(), ..joining(member, "sessioned") };
     let leader: JoinGroupResponse<'_> = run(ask(&session, connect(""), 3));
     assert_eq!((&leader.leader, leader.members.len()), (&leader.member_id, 1));
@@ -365,7 +365,7 @@ fn client_side_assignor_reserves_group() {
 #[test]
 fn pending_member_does_not_determine_assignment_mode() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let connect = |member: &str| JoinGroupRequest { protocol_type: "connect".into(), ..joining(member, "sessioned") };
     for (asked, joined, leads) in
         [(connect(""), joining("", "range"), false), (joining("", "range"), connect(""), true)]
@@ -390,7 +390,7 @@ fn pending_member_does_not_determine_assignment_mode() {
 #[test]
 fn broker_side_assignment_selects_only_known_assignors() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let two_ways = |member: &str| {
         let mut joining = joining(member, "range");
         let own = JoinGroupRequestProtocol { name: "my-own".into(), ..joining.protocols[0].clone() };
@@ -408,7 +408,7 @@ fn broker_side_assignment_selects_only_known_assignors() {
 #[test]
 fn join_fails_when_queue_holds_group() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let _queue = session.groups().take("billing").expect("the group is empty");
     let refused: JoinGroupResponse<'_> = run(ask(&session, joining("", "range"), 3));
     assert_eq!(refused.error_code, code::INCONSISTENT_GROUP_PROTOCOL);
@@ -417,8 +417,9 @@ fn join_fails_when_queue_holds_group() {
 #[test]
 fn client_takes_over_from_stalled_local_consumer() {
     let (broker, clock) = broker();
-    let session = Session::for_test(&broker);
-    let hangs = broker.consumer("billing", Start::Earliest).topics(["orders"]).poll_timeout(Duration::from_secs(20));
+    let session = RequestContext::for_test(&broker);
+    let hangs =
+        broker.consumer("billing", Start::Earliest).topics(["orders"]).max_poll_interval(Duration::from_secs(20));
     let mut hangs = hangs.build().expect("a member");
     hangs.poll(Duration::ZERO).expect("a member");
     let client: JoinGroupResponse<'_> = run(ask(&session, joining("", "range"), 3));
@@ -438,7 +439,7 @@ fn client_takes_over_from_stalled_local_consumer() {
 #[test]
 fn member_metadata_memory_is_bounded() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let mut long = joining("", "range");
     long.protocols[0].metadata = [&*long.protocols[0].metadata, &vec![0; 9 << 20]].concat().into();
     let long: JoinGroupResponse<'_> = run(ask(&session, long, 3));
@@ -463,7 +464,7 @@ fn member_metadata_memory_is_bounded() {
 #[test]
 fn commit_without_generation_succeeds_in_empty_group() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     // A former member that now assigns its partitions manually.
     let left = JoinGroupResponse { generation_id: -1, member_id: "left".into(), ..Default::default() };
     assert_eq!(committed(&session, commit(Some(&left), 0, 1)), 0);
@@ -474,7 +475,7 @@ fn commit_without_generation_succeeds_in_empty_group() {
 #[test]
 fn groups_are_listed_described_and_deleted() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let describe = |group: &'static str, version| {
         let request = DescribeGroupsRequest { groups: vec![group.into()], ..Default::default() };
         let response: DescribeGroupsResponse<'_> = run(ask(&session, request, version));
@@ -526,7 +527,7 @@ fn groups_are_listed_described_and_deleted() {
 #[test]
 fn consumer_protocol_member_reconciles_its_assignment() {
     let (broker, clock) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let beat = |member: &str, epoch: i32, owned: Option<Vec<i32>>| -> ConsumerGroupHeartbeatResponse<'static> {
         let topic_id = broker.topic("orders").open().expect("there").id().0.to_be_bytes();
         let owned = owned.map(|partitions| TopicPartitions { topic_id, partitions, ..Default::default() });
@@ -589,7 +590,7 @@ fn consumer_protocol_member_reconciles_its_assignment() {
 #[test]
 fn consumer_protocol_group_size_is_limited() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let join = |at: usize| {
         let request = ConsumerGroupHeartbeatRequest {
             group_id: "billing".into(),
@@ -609,7 +610,7 @@ fn consumer_protocol_group_size_is_limited() {
 #[test]
 fn every_coordinator_is_this_broker() {
     let (broker, _) = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     for version in [0, 3] {
         let request = FindCoordinatorRequest { key: "billing".into(), ..Default::default() };
         let found: FindCoordinatorResponse<'_> = run(ask(&session, request, version));

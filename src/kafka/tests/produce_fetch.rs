@@ -24,11 +24,11 @@ use crate::broker::auth::principal::Principal;
 use crate::common::config::{CleanupPolicy, Start, TopicConfig};
 use crate::common::record::Record;
 use crate::common::types::{Timestamp, TopicId};
-use crate::kafka::context::Session;
-use crate::kafka::context::connection_state::Peer;
-use crate::kafka::context::executor::{Host, Task};
-use crate::kafka::context::server_state::Served;
-use crate::kafka::context::settings::{Limits, PortSettings};
+use crate::kafka::context::RequestContext;
+use crate::kafka::context::connection_state::ConnectionState;
+use crate::kafka::context::executor::{Executor, Task};
+use crate::kafka::context::server_state::ServerState;
+use crate::kafka::context::settings::{Limits, ListenerSettings};
 use crate::kafka::context::testing::run;
 use crate::kafka::handlers::fetch::fetch;
 use crate::kafka::handlers::init_producer_id::init_producer_id;
@@ -48,7 +48,7 @@ use crate::kafka::protocol::messages::produce::{
 use crate::kafka::protocol::messages::producers::InitProducerIdRequest;
 use crate::kafka::protocol::wire::{Message, Writer};
 use crate::log::cursor::Committed;
-use crate::net::security::auth_state::Standing;
+use crate::net::security::auth_state::AuthState;
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
 
@@ -89,13 +89,13 @@ fn idempotent() -> InitProducerIdRequest<'static> {
 }
 
 /// Sends one batch to partition 0.
-fn send(session: &Session, topic: &str, records: &[u8]) -> PartitionProduceResponse<'static> {
+fn send(session: &RequestContext, topic: &str, records: &[u8]) -> PartitionProduceResponse<'static> {
     let response = run(produce(session, produce_to(topic, &[(0, records)]), 9)).expect("an answer");
     response.responses[0].partition_responses[0].clone()
 }
 
 /// Sends a batch, and returns its base offset or the error code.
-fn sent(session: &Session, topic: &str, records: &[u8]) -> Result<i64, i16> {
+fn sent(session: &RequestContext, topic: &str, records: &[u8]) -> Result<i64, i16> {
     let answer = send(session, topic, records);
     if answer.error_code == 0 { Ok(answer.base_offset) } else { Err(answer.error_code) }
 }
@@ -112,12 +112,12 @@ pub(crate) fn fetch_from<'a>(topic: &'a str, places: &[(i32, i64)]) -> FetchRequ
     FetchRequest { min_bytes: 1, max_wait_ms: 500, topics, ..Default::default() }
 }
 
-fn fetched(session: &Session, request: FetchRequest<'_>) -> Vec<PartitionData<'static>> {
+fn fetched(session: &RequestContext, request: FetchRequest<'_>) -> Vec<PartitionData<'static>> {
     let response = run(fetch(session, request, 12)).expect("an answer");
     response.responses.into_iter().flat_map(|topic| topic.partitions).collect()
 }
 
-fn fetched_from(session: &Session, offset: i64) -> PartitionData<'static> {
+fn fetched_from(session: &RequestContext, offset: i64) -> PartitionData<'static> {
     fetched(session, fetch_from("t", &[(0, offset)])).remove(0)
 }
 
@@ -126,7 +126,7 @@ fn fetched_from(session: &Session, offset: i64) -> PartitionData<'static> {
 #[test]
 fn fetched_batch_matches_produced_bytes() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let plain = batch(&["a", "b", "c"]);
     let mut all = Vec::new();
     for (base, codec) in (0..).step_by(3).zip(CODECS) {
@@ -145,7 +145,7 @@ fn fetched_batch_matches_produced_bytes() {
 fn multi_partition_produce_reports_each_partition_in_order() {
     let broker = Broker::in_memory().expect("opens");
     broker.topic("many").partitions(3).create().expect("created");
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let good = batch(&["a"]);
     let mut bad = good.clone();
     *bad.last_mut().expect("a byte") ^= 1;
@@ -166,7 +166,7 @@ fn multi_partition_produce_reports_each_partition_in_order() {
 #[test]
 fn acks_controls_response_and_invalid_acks_stores_nothing() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let records = batch(&["a"]);
     let with = |acks| ProduceRequest { acks, ..produce_to("t", &[(0, &records)]) };
     assert_eq!(run(produce(&session, with(0), 9)), None);
@@ -196,7 +196,7 @@ fn rejected_batch_names_invalid_records() {
     let broker = Broker::in_memory().expect("opens");
     let config = TopicConfig { cleanup_policy: CleanupPolicy::Compact, ..Default::default() };
     broker.topic("compact").config(config).create().expect("created");
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let mut mixed = BatchBuilder::new();
     for n in 0..7 {
         let record = Record::new("value");
@@ -216,7 +216,7 @@ fn records_outside_the_timestamp_limits_are_named_and_their_batch_is_rejected() 
     let broker = Broker::builder().in_memory().clock(Clock::manual(Timestamp(10_000))).open().expect("opens");
     let topic = broker.topic("t").timestamp_before_max(Duration::from_secs(2));
     let topic = topic.timestamp_after_max(Duration::from_secs(1)).create().expect("created");
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let cases: [(&[i64], &[i32]); 5] = [
         (&[8_000, -1, 11_000], &[]),
         (&[-1], &[]),
@@ -247,7 +247,7 @@ fn unstorable_batch_gets_specific_error_code() {
     broker.topic("small").max_message_bytes(1024).create().expect("created");
     let config = TopicConfig { cleanup_policy: CleanupPolicy::Compact, ..Default::default() };
     broker.topic("compact").config(config).create().expect("created");
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let mut keyless = BatchBuilder::new();
     keyless.push(&Record::new("a"), Timestamp(0)).expect("it fits");
     let mut old = batch(&["a"]);
@@ -270,7 +270,7 @@ fn unstorable_batch_gets_specific_error_code() {
 #[test]
 fn old_versions_neither_produce_nor_fetch_zstd() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let plain = batch(&["a"]);
     let zstd = pack(&plain, Compression::Zstd);
     let sent = |version, records| {
@@ -293,7 +293,7 @@ fn decompression_budget_spans_all_partitions() {
     let broker = Broker::in_memory().expect("opens");
     broker.topic("many").partitions(3).create().expect("created");
     let limits = Limits { unpacked_bytes: 150_000, ..Limits::default() };
-    let session = Session::with_limits(&broker, limits);
+    let session = RequestContext::with_limits(&broker, limits);
     let plain = batch(&["x".repeat(100_000).as_str()]);
     let packed = pack(&plain, Compression::Zstd);
     let request = produce_to("many", &[(0, &packed), (1, &packed), (2, &plain)]);
@@ -305,7 +305,7 @@ fn decompression_budget_spans_all_partitions() {
 #[test]
 fn duplicate_fetch_partition_is_read_once() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     assert_eq!(sent(&session, "t", &batch(&["a"])), Ok(0));
     let answers = fetched(&session, fetch_from("t", &[(0, 0), (0, 0)]));
     let answers: Vec<_> = answers.iter().map(|one| (one.error_code, one.records.iter().count())).collect();
@@ -318,13 +318,13 @@ fn idempotent_batch_is_deduplicated_across_restart() {
     let open = || Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open().expect("opens");
     let first = open();
     first.topic("t").create().expect("created");
-    let session = Session::for_test(&first);
+    let session = RequestContext::for_test(&first);
     let id = run(init_producer_id(&session, idempotent(), 0)).expect("an answer").producer_id;
     let by = |epoch, base_sequence| batch_by(ProducerStamp { id, epoch, base_sequence }, &["a", "b"]);
     for base in (0..12).step_by(2) {
         assert_eq!(sent(&session, "t", &by(0, base)), Ok(base.into()));
     }
-    let check = |session: &Session| {
+    let check = |session: &RequestContext| {
         // The last five batches are recognized as duplicates. Older ones are out of order.
         for base in (2..12).step_by(2) {
             assert_eq!(sent(session, "t", &by(0, base)), Ok(base.into()), "sent again");
@@ -337,7 +337,7 @@ fn idempotent_batch_is_deduplicated_across_restart() {
     first.close(Duration::from_secs(5)).expect("closed");
 
     let second = open();
-    let session = Session::for_test(&second);
+    let session = RequestContext::for_test(&second);
     check(&session);
     assert_eq!(sent(&session, "t", &by(1, 0)), Ok(12), "a new epoch begins at 0");
     assert_eq!(sent(&session, "t", &by(0, 12)), Err(error_code::INVALID_PRODUCER_EPOCH));
@@ -348,7 +348,7 @@ fn idempotent_batch_is_deduplicated_across_restart() {
 #[test]
 fn tombstones_and_duplicate_headers_are_preserved() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let mut batch = BatchBuilder::new();
     let many = Record::new("").key("").header("h", "2").header("a", "x").header("h", "1");
     for record in [Record::tombstone("k"), many, Record::tombstone("k").header("h", "x")] {
@@ -373,7 +373,7 @@ proptest! {
         is_summed: bool,
     ) {
         let broker = broker();
-        let session = Session::for_test(&broker);
+        let session = RequestContext::for_test(&broker);
         let mut bytes = batch(&["a", "bb"]);
         if let Some(codec) = CODECS.get(codec) {
             bytes = pack(&bytes, *codec);
@@ -409,7 +409,7 @@ proptest! {
 #[test]
 fn fetch_returns_whole_batches_and_oversized_first_batch() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     for _ in 0..3 {
         sent(&session, "t", &batch(&["a", "b", "c"])).expect("stored");
     }
@@ -429,7 +429,7 @@ fn fetch_returns_whole_batches_and_oversized_first_batch() {
 fn segment_stays_open_only_between_consecutive_fetches() {
     // Otherwise each fetch would reopen, map and fault in the segment that the previous one released.
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     assert_eq!(sent(&session, "t", &batch(&["a"])), Ok(0));
     let open = || session.kept::<Vec<Arc<Committed>>>().map_or(0, |segments| segments.len());
     drop(fetched_from(&session, 0));
@@ -445,7 +445,7 @@ fn segment_stays_open_only_between_consecutive_fetches() {
 fn large_batch_does_not_starve_other_partitions() {
     let broker = Broker::in_memory().expect("opens");
     broker.topic("t").partitions(2).create().expect("created");
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let (small, large) = (batch(&["a"]), batch(&["x".repeat(5000).as_str()]));
     run(produce(&session, produce_to("t", &[(0, &small), (1, &large)]), 9)).expect("an answer");
     let limited = |places: &[(i32, i64)]| FetchRequest { max_bytes: 1000, ..fetch_from("t", places) };
@@ -457,7 +457,7 @@ fn large_batch_does_not_starve_other_partitions() {
 #[test]
 fn empty_records_are_never_encoded_as_null() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     for version in 4..=11 {
         let response = run(fetch(&session, fetch_from("t", &[(0, 0)]), version)).expect("an answer");
         let mut writer = Writer::new();
@@ -482,7 +482,7 @@ fn empty_records_are_never_encoded_as_null() {
 #[test]
 fn fetch_sessions_and_follower_fetches_are_unsupported() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let asked = |session_id, session_epoch| FetchRequest { session_id, session_epoch, ..fetch_from("t", &[(0, 0)]) };
     let first = run(fetch(&session, asked(0, 0), 12)).expect("an answer");
     assert_eq!((first.session_id, first.error_code, first.responses.len()), (0, 0, 1));
@@ -502,7 +502,7 @@ fn fetch_sessions_and_follower_fetches_are_unsupported() {
 #[test]
 fn fetch_by_id_distinguishes_recreated_topic() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let by_id = |id: TopicId| {
         let mut request = fetch_from("", &[(0, 0)]);
         request.topics[0].topic_id = id.0.to_be_bytes();
@@ -523,7 +523,7 @@ struct Patient {
     is_busy: bool,
 }
 
-impl Host for Patient {
+impl Executor for Patient {
     fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         work();
         Box::pin(std::future::ready(()))
@@ -538,16 +538,16 @@ impl Host for Patient {
     }
 }
 
-pub(crate) fn patient(broker: &Broker) -> Session {
+pub(crate) fn patient(broker: &Broker) -> RequestContext {
     on(broker, Patient { is_busy: false })
 }
 
-fn on(broker: &Broker, machine: Patient) -> Session {
-    let port = PortSettings::default();
+fn on(broker: &Broker, machine: Patient) -> RequestContext {
+    let port = ListenerSettings::default();
     let local = |port| SocketAddr::from(([127, 0, 0, 1], port));
-    let peer = Peer::new(local(50_000), local(9092), Standing::known(Principal::anonymous()));
-    let served = Served::new(broker, Box::new(machine));
-    Session::new(Arc::new(served), Arc::new(port), Arc::new(peer), "test".into())
+    let peer = ConnectionState::new(local(50_000), local(9092), AuthState::known(Principal::anonymous()));
+    let served = ServerState::new(broker, Box::new(machine));
+    RequestContext::new(Arc::new(served), Arc::new(port), Arc::new(peer), "test".into())
 }
 
 #[derive(Default)]
@@ -631,7 +631,7 @@ fn fetch_fails_out_of_range_and_waits_at_log_end() {
 #[test]
 fn list_offsets_resolves_every_timestamp_kind() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let list = |timestamp: i64| {
         let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
         let topics = vec![ListOffsetsTopic { name: Cow::Borrowed("t"), partitions, ..Default::default() }];
@@ -659,7 +659,7 @@ fn list_offsets_resolves_every_timestamp_kind() {
 #[test]
 fn only_leader_epoch_ends_at_log_end() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     sent(&session, "t", &batch(&["a", "b"])).expect("stored");
     let end = |leader_epoch, current_leader_epoch| {
         let partitions = vec![OffsetForLeaderPartition { leader_epoch, current_leader_epoch, ..Default::default() }];
@@ -676,7 +676,7 @@ fn only_leader_epoch_ends_at_log_end() {
 #[test]
 fn delete_records_only_advances_log_start() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     sent(&session, "t", &batch(&["a", "b", "c"])).expect("stored");
     let delete = |offset| {
         let partitions = vec![DeleteRecordsPartition { offset, ..Default::default() }];
@@ -693,7 +693,7 @@ fn delete_records_only_advances_log_start() {
 #[test]
 fn init_producer_id_works_in_all_versions_and_checks_timeout() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let mut given: Vec<_> = (0..=5)
         .map(|version| {
             let answer = run(init_producer_id(&session, idempotent(), version)).expect("an answer");

@@ -11,7 +11,7 @@ use crate::common::types::Timestamp;
 use crate::platform::time::Clock;
 
 use super::produce_fetch::{batch_by, fetch_from, produce_to};
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::context::testing::run;
 use crate::kafka::handlers::fetch::fetch;
 use crate::kafka::handlers::produce::produce;
@@ -29,7 +29,7 @@ fn broker() -> (Clock, Broker) {
     (clock, broker)
 }
 
-fn produced(session: &Session, bytes: &[u8]) -> i16 {
+fn produced(session: &RequestContext, bytes: &[u8]) -> i16 {
     let answer = run(produce(session, produce_to("t", &[(0, bytes)]), 9)).expect("an answer");
     answer.responses[0].partition_responses[0].error_code
 }
@@ -41,13 +41,13 @@ fn producer_over_quota_is_served_then_throttled() {
     let quota = Quota { produce_bytes: Some(batch.len() as u64), ..Quota::default() };
     broker.quotas().set(QuotaEntity::Client(Some("test".into())), quota).expect("set");
     // Each request has its own context.
-    let first = Session::for_test(&broker);
+    let first = RequestContext::for_test(&broker);
     assert_eq!((produced(&first, &batch), first.pause()), (0, Duration::ZERO), "what a second allows");
-    let second = Session::for_test(&broker);
+    let second = RequestContext::for_test(&broker);
     assert_eq!((produced(&second, &batch), second.pause()), (0, Duration::from_secs(1)));
     clock.advance(Duration::from_secs(1));
     broker.quotas().set(QuotaEntity::Topic(None), Quota { produce_bytes: Some(0), ..quota }).expect("set");
-    assert_eq!(produced(&Session::for_test(&broker), &batch), error_code::POLICY_VIOLATION);
+    assert_eq!(produced(&RequestContext::for_test(&broker), &batch), error_code::POLICY_VIOLATION);
     assert_eq!(broker.topic("t").open().expect("there").offsets(0).expect("there"), 0..2);
 }
 
@@ -58,7 +58,7 @@ fn fetch_over_quota_returns_only_throttle_time() {
     let quota = Quota { fetch_bytes: Some(1), ..Quota::default() };
     broker.quotas().set(QuotaEntity::Principal(None), quota).expect("set");
     let ask = || -> (FetchResponse<'static>, Duration) {
-        let session = Session::for_test(&broker);
+        let session = RequestContext::for_test(&broker);
         let answer = run(fetch(&session, fetch_from("t", &[(0, 0)]), 11)).expect("an answer");
         (answer, session.pause())
     };
@@ -86,7 +86,7 @@ fn limit(key: &'static str, value: f64) -> OpData<'static> {
 fn alter(broker: &Broker, entity: Vec<EntityData<'static>>, ops: Vec<OpData<'static>>) -> i16 {
     let entries = vec![AlteredQuota { entity, ops, ..Default::default() }];
     let request = AlterClientQuotasRequest { entries, ..Default::default() };
-    run(alter_client_quotas(&Session::for_test(broker), request, 1)).expect("an answer").entries[0].error_code
+    run(alter_client_quotas(&RequestContext::for_test(broker), request, 1)).expect("an answer").entries[0].error_code
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn admin_clients_change_single_limits_and_find_them_again() {
         let match_name = name.map(Cow::Borrowed);
         let components = vec![ComponentData { entity_type, match_type, match_name, ..Default::default() }];
         let request = DescribeClientQuotasRequest { components, strict, ..Default::default() };
-        let answer = run(describe_client_quotas(&Session::for_test(&broker), request, 1)).expect("an answer");
+        let answer = run(describe_client_quotas(&RequestContext::for_test(&broker), request, 1)).expect("an answer");
         answer.entries.map(|entries| entries.iter().map(|entry| entry.values.len()).collect::<Vec<_>>())
     };
     assert_eq!(found(0, Some("alice"), false), Some(vec![2, 1]));

@@ -15,7 +15,7 @@ use std::time::Duration;
 use crate::batch::header::{ATTRIBUTES_AT, CRC_AT, TRANSACTIONAL_BIT, crc_of, put_field};
 use crate::batch::{BatchView, ProducerStamp};
 use crate::broker::Broker;
-use crate::common::config::{CleanupPolicy, Start, TopicConfig, Want};
+use crate::common::config::{CleanupPolicy, OpenMode, Start, TopicConfig};
 use crate::common::record::Record;
 use crate::common::types::{Timestamp, TopicId, TopicName};
 use crate::log::isolation::IsolationLevel;
@@ -24,7 +24,7 @@ use crate::platform::fs::simulated::{Fault, FaultKind};
 use crate::platform::time::Clock;
 
 use super::produce_fetch::{batch_by, broker, fetch_from, patient, produce_to};
-use crate::kafka::context::Session;
+use crate::kafka::context::RequestContext;
 use crate::kafka::context::testing::run;
 use crate::kafka::handlers::fetch::fetch;
 use crate::kafka::handlers::init_producer_id::init_producer_id;
@@ -43,7 +43,7 @@ use crate::kafka::protocol::messages::transactions::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
 use crate::kafka::txn::coordinator::Transactions;
-use crate::kafka::txn::metadata::Stage;
+use crate::kafka::txn::metadata::TransactionState;
 
 const NAME: &str = "loader";
 
@@ -59,7 +59,7 @@ fn name() -> Cow<'static, str> {
 }
 
 impl Loader {
-    fn begin(session: &Session) -> Self {
+    fn begin(session: &RequestContext) -> Self {
         let transactional_id = Some(name());
         let request = InitProducerIdRequest { transactional_id, transaction_timeout_ms: 60_000, ..Default::default() };
         let begun = run(init_producer_id(session, request, 4)).expect("an answer");
@@ -68,7 +68,7 @@ impl Loader {
     }
 
     /// Adds partition 0 to the transaction, and returns the error code.
-    fn add(&self, session: &Session) -> i16 {
+    fn add(&self, session: &RequestContext) -> i16 {
         let request = AddPartitionsToTxnRequest {
             v3_and_below_transactional_id: name(),
             v3_and_below_producer_id: self.id,
@@ -85,7 +85,7 @@ impl Loader {
     }
 
     /// Adds the offsets of group `g` to the transaction, and returns the error code.
-    fn add_offsets(&self, session: &Session) -> i16 {
+    fn add_offsets(&self, session: &RequestContext) -> i16 {
         let request = AddOffsetsToTxnRequest {
             transactional_id: name(),
             producer_id: self.id,
@@ -97,7 +97,7 @@ impl Loader {
     }
 
     /// Sends a batch, and returns the error code.
-    fn send(&mut self, session: &Session, values: &[&str]) -> i16 {
+    fn send(&mut self, session: &RequestContext, values: &[&str]) -> i16 {
         let stamp = ProducerStamp { id: self.id, epoch: self.epoch, base_sequence: self.sequence };
         let mut bytes = batch_by(stamp, values);
         put_field(&mut bytes, ATTRIBUTES_AT, TRANSACTIONAL_BIT.to_be_bytes());
@@ -112,7 +112,7 @@ impl Loader {
         code
     }
 
-    fn end(&self, session: &Session, committed: bool) -> i16 {
+    fn end(&self, session: &RequestContext, committed: bool) -> i16 {
         let (producer_id, producer_epoch) = (self.id, self.epoch);
         let request =
             EndTxnRequest { transactional_id: name(), producer_id, producer_epoch, committed, ..Default::default() };
@@ -120,13 +120,13 @@ impl Loader {
     }
 
     /// Runs a complete transaction with one batch.
-    fn load(&mut self, session: &Session, values: &[&str], committed: bool) {
+    fn load(&mut self, session: &RequestContext, values: &[&str], committed: bool) {
         assert_eq!((self.add(session), self.send(session, values), self.end(session, committed)), (0, 0, 0));
     }
 }
 
 /// Returns the values that a Kafka consumer with this isolation level would read.
-fn read(session: &Session, isolation_level: i8) -> Vec<String> {
+fn read(session: &RequestContext, isolation_level: i8) -> Vec<String> {
     let request = FetchRequest { isolation_level, ..fetch_from("t", &[(0, 0)]) };
     let mut response = run(fetch(session, request, 12)).expect("an answer");
     let answer = response.responses.remove(0).partitions.remove(0);
@@ -167,7 +167,7 @@ const COMMITTED: i8 = 1;
 #[test]
 fn read_committed_sees_committed_and_never_aborted_records() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let mut loader = Loader::begin(&session);
     loader.load(&session, &["a", "b"], true);
     loader.load(&session, &["no"], false);
@@ -204,7 +204,7 @@ impl AndSend for crate::broker::topic::builder::TopicBuilder {
     }
 }
 
-fn latest(session: &Session, isolation_level: i8) -> i64 {
+fn latest(session: &RequestContext, isolation_level: i8) -> i64 {
     let partitions = vec![ListOffsetsPartition { timestamp: -1, ..Default::default() }];
     let topics = vec![ListOffsetsTopic { name: Cow::Borrowed("t"), partitions, ..Default::default() }];
     let request = ListOffsetsRequest { isolation_level, topics, ..Default::default() };
@@ -214,7 +214,7 @@ fn latest(session: &Session, isolation_level: i8) -> i64 {
 #[test]
 fn transactional_write_outside_transaction_is_rejected() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let mut nobody = Loader { id: 5, epoch: 0, sequence: 0 };
     assert_eq!(nobody.add(&session), error_code::INVALID_PRODUCER_ID_MAPPING);
     assert_eq!(nobody.send(&session, &["x"]), error_code::INVALID_TXN_STATE);
@@ -242,7 +242,7 @@ fn open_transaction_is_aborted_on_timeout() {
     let broker = Broker::builder().fs(Simulated::memory()).data_dir("/data").min_free_bytes(0).clock(clock.clone());
     let broker = broker.open().expect("opens");
     broker.topic("t").create().expect("created");
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let mut loader = Loader::begin(&session);
     assert_eq!((loader.add(&session), loader.send(&session, &["lost"])), (0, 0));
     broker.topic("t").and_send("plain");
@@ -262,7 +262,7 @@ fn open_and_decided_transactions_survive_restart() {
     };
     let first = open(&machine);
     first.topic("t").create().expect("created");
-    let session = Session::for_test(&first);
+    let session = RequestContext::for_test(&first);
     let mut loader = Loader::begin(&session);
     loader.load(&session, &["no"], false);
     loader.load(&session, &["a"], true);
@@ -271,23 +271,23 @@ fn open_and_decided_transactions_survive_restart() {
     // Crash while the transaction is open.
     let machine = machine.crash(1);
     let second = open(&machine);
-    let session = Session::for_test(&second);
+    let session = RequestContext::for_test(&second);
     assert_eq!(read(&session, COMMITTED), ["a"]);
     assert_eq!((loader.send(&session, &["c"]), loader.end(&session, true)), (0, 0), "it goes on");
     assert_eq!(read(&session, COMMITTED), ["a", "b", "c"]);
 
     // Crash right after a decision, before any marker is written.
-    for (value, stage) in [("d", Stage::Committing), ("never", Stage::Aborting)] {
+    for (value, stage) in [("d", TransactionState::Committing), ("never", TransactionState::Aborting)] {
         assert_eq!((loader.add(&session), loader.send(&session, &[value])), (0, 0));
         Transactions::open(session.broker()).expect("they are").decide(NAME, stage);
-        if stage == Stage::Committing {
+        if stage == TransactionState::Committing {
             assert_eq!(loader.add(&session), error_code::CONCURRENT_TRANSACTIONS);
             assert_eq!(loader.end(&session, true), 0, "a retry completes the transaction");
         }
     }
     assert_eq!(read(&session, COMMITTED), ["a", "b", "c", "d"]);
     let third = open(&machine.crash(2));
-    let session = Session::for_test(&third);
+    let session = RequestContext::for_test(&third);
     assert_eq!(read(&session, COMMITTED), ["a", "b", "c", "d"]);
     loader.load(&session, &["e"], true);
     assert_eq!(read(&session, COMMITTED), ["a", "b", "c", "d", "e"]);
@@ -296,7 +296,7 @@ fn open_and_decided_transactions_survive_restart() {
 #[test]
 fn offsets_commit_atomically_with_transaction() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     broker.topic("t").and_send("read");
     let loader = Loader::begin(&session);
     let commit = |committed_offset| {
@@ -338,15 +338,15 @@ fn decided_transaction_is_completed_by_next_request() {
     let broker = Broker::builder().fs(Simulated::memory()).data_dir("/data").min_free_bytes(0).clock(clock.clone());
     let broker = broker.open().expect("opens");
     broker.topic("t").create().expect("created");
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let book = Transactions::open(session.broker()).expect("they are");
     let mut loader = Loader::begin(&session);
     assert_eq!((loader.add(&session), loader.send(&session, &["a"])), (0, 0));
-    book.decide(NAME, Stage::Committing);
+    book.decide(NAME, TransactionState::Committing);
     loader = Loader::begin(&session);
     assert_eq!(read(&session, COMMITTED), ["a"], "the next producer completed it");
     assert_eq!((loader.add(&session), loader.send(&session, &["b"])), (0, 0));
-    book.decide(NAME, Stage::Committing);
+    book.decide(NAME, TransactionState::Committing);
     assert_eq!(read(&session, COMMITTED), ["a"]);
     clock.advance(Duration::from_secs(60));
     assert_eq!(read(&session, COMMITTED), ["a", "b"], "a fetch completed it after the timeout");
@@ -358,7 +358,7 @@ fn changelog_rewrite_preserves_transaction_state() {
     let open = || Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open().expect("opens");
     let first = open();
     first.topic("t").create().expect("created");
-    let session = Session::for_test(&first);
+    let session = RequestContext::for_test(&first);
     let mut loader = Loader::begin(&session);
     loader.load(&session, &["a"], true);
     loader.load(&session, &["no"], false);
@@ -368,7 +368,7 @@ fn changelog_rewrite_preserves_transaction_state() {
     }
     let journal = first.registry().topic(
         &TopicName::new("__transaction_state").expect("a name"),
-        Want::Open,
+        OpenMode::Open,
         &TopicConfig::default(),
     );
     let held = journal.expect("it is there").offsets(0).expect("one partition");
@@ -376,7 +376,7 @@ fn changelog_rewrite_preserves_transaction_state() {
     drop(session);
     first.close(Duration::from_secs(5)).expect("closed");
     let second = open();
-    let session = Session::for_test(&second);
+    let session = RequestContext::for_test(&second);
     loader.load(&session, &["b"], true);
     assert_eq!(read(&session, COMMITTED), ["a", "b"]);
 }
@@ -384,7 +384,7 @@ fn changelog_rewrite_preserves_transaction_state() {
 #[test]
 fn deleted_topic_does_not_block_transaction_end() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let mut loader = Loader::begin(&session);
     assert_eq!((loader.add(&session), loader.send(&session, &["a"])), (0, 0));
     broker.delete_topic("t").expect("deleted");
@@ -420,7 +420,7 @@ fn transaction_stays_open_after_crash_shortens_log() {
     };
     let first = open(&machine);
     first.topic("t").create().expect("created");
-    let session = Session::for_test(&first);
+    let session = RequestContext::for_test(&first);
     for _ in 0..3 {
         let records = batch_by(ProducerStamp::NONE, &["not on the disk"]);
         let request = ProduceRequest { acks: 1, ..produce_to("t", &[(0, &records)]) };
@@ -433,7 +433,7 @@ fn transaction_stays_open_after_crash_shortens_log() {
     assert_eq!(loader.add(&session), 0);
 
     let second = open(&machine.crash(0));
-    let session = Session::for_test(&second);
+    let session = RequestContext::for_test(&second);
     assert_eq!(read(&session, ALL), [""; 0], "the cut took nothing");
     assert_eq!(loader.send(&session, &["no"]), 0, "it goes on");
     assert_eq!(read(&session, COMMITTED), [""; 0], "it is not committed yet");
@@ -449,10 +449,10 @@ fn transaction_completes_after_topic_becomes_available() {
     let open = || Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0).open().expect("opens");
     let first = open();
     let id = first.topic("t").create().expect("created").id();
-    let session = Session::for_test(&first);
+    let session = RequestContext::for_test(&first);
     let mut loader = Loader::begin(&session);
     assert_eq!((loader.add(&session), loader.send(&session, &["no"])), (0, 0));
-    Transactions::open(session.broker()).expect("they are").decide(NAME, Stage::Aborting);
+    Transactions::open(session.broker()).expect("they are").decide(NAME, TransactionState::Aborting);
     drop(session);
     first.close(Duration::from_secs(5)).expect("closed");
 
@@ -465,7 +465,7 @@ fn transaction_completes_after_topic_becomes_available() {
         }
     });
     let second = open();
-    let session = Session::for_test(&second);
+    let session = RequestContext::for_test(&second);
     Transactions::open(session.broker()).expect("the journal can be read");
     is_broken.store(false, Ordering::SeqCst); // SeqCst: a test's switch
     machine.heal();
@@ -478,7 +478,7 @@ fn transaction_completes_after_topic_becomes_available() {
 #[test]
 fn init_producer_id_retry_succeeds_only_for_same_producer() {
     let broker = broker();
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let renew = |Loader { id: producer_id, epoch: producer_epoch, .. }: &Loader| {
         let (producer_id, producer_epoch, transactional_id) = (*producer_id, *producer_epoch, Some(name()));
         let request = InitProducerIdRequest {
@@ -531,7 +531,7 @@ fn aborted_transaction_is_reported_only_with_its_data_and_pruned_with_its_marker
     };
     let topic = broker.topic("t").config(config).create().expect("created");
     let send = |key: &str| topic.producer().expect("a producer").send(Record::new(key).key(key)).expect("sent");
-    let session = Session::for_test(&broker);
+    let session = RequestContext::for_test(&broker);
     let mut loader = Loader::begin(&session);
     send("first");
     loader.load(&session, &["no"], false);

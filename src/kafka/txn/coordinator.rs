@@ -26,12 +26,12 @@ use std::time::Duration;
 
 use crate::batch::txn_marker::{Outcome, marker};
 use crate::broker::Broker;
-use crate::broker::group::offsets::{Commit, Note};
+use crate::broker::group::offsets::{Commit, OffsetAndMetadata};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
-use crate::broker::partition::append_request::{Completion, Submission};
+use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::replication;
-use crate::broker::state_store::changelog::{CaughtUp, Journal};
+use crate::broker::state_store::changelog::{Changelog, Replay};
 use crate::broker::state_store::writer_fence::catch_up;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Acks;
@@ -42,8 +42,8 @@ use crate::log::{Cursor, Log};
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::time::Deadline;
 
-use super::metadata::{Claim, PendingCommit, Producer, Stage};
-use super::state_store::{Line, Table, noted};
+use super::metadata::{PendingCommit, ProducerIdAndEpoch, TransactionMetadata, TransactionState};
+use super::state_store::{Table, TxnRecord, metadata_record};
 use crate::kafka::protocol::error_code;
 
 /// Lazily loaded holder of a broker's [`TransactionCoordinator`].
@@ -56,13 +56,13 @@ pub(crate) struct Transactions {
     /// The loaded coordinator. It is set before the first transaction can begin, so a reader that gets a log end offset
     /// and then finds `None` here has missed no transaction. It is replaced when this node gains or loses the
     /// coordinator role.
-    book: RwLock<Option<Arc<Book>>>,
+    coordinator: RwLock<Option<Arc<TransactionCoordinator>>>,
 }
 
 /// The state of all transactions, and the changelog that persists it.
 #[derive(Debug)]
-pub(crate) struct Book {
-    journal: Journal,
+pub(crate) struct TransactionCoordinator {
+    journal: Changelog,
     /// The term in which this node became coordinator: 0 on a standalone broker, `None` if another node coordinates.
     term: Option<u64>,
     /// Partitions whose local replica has caught up with the previous coordinator's writes. This lock guards no other
@@ -85,13 +85,13 @@ impl Transactions {
     ///
     /// # Errors
     /// Fails if the changelog cannot be read.
-    pub(crate) fn if_any(broker: &Broker) -> Result<Option<Arc<Book>>> {
+    pub(crate) fn if_any(broker: &Broker) -> Result<Option<Arc<TransactionCoordinator>>> {
         let this = Self::of(broker);
         if let Some(book) = this.current()? {
             return Ok(Some(book));
         }
         let mut are_none = this.are_none.lock();
-        if *are_none || !Journal::exists(broker.registry(), TOPIC) {
+        if *are_none || !Changelog::exists(broker.registry(), TOPIC) {
             *are_none = !is_shared(broker.registry());
             return Ok(None);
         }
@@ -102,7 +102,7 @@ impl Transactions {
     ///
     /// # Errors
     /// Fails if the changelog cannot be created or read.
-    pub(crate) fn open(broker: &Broker) -> Result<Arc<Book>> {
+    pub(crate) fn open(broker: &Broker) -> Result<Arc<TransactionCoordinator>> {
         let this = Self::of(broker);
         if let Some(book) = this.current()? {
             return Ok(book);
@@ -116,7 +116,7 @@ impl Transactions {
         broker.extension(|| Self {
             registry: Arc::downgrade(broker.registry()),
             are_none: Mutex::default(),
-            book: RwLock::default(),
+            coordinator: RwLock::default(),
         })
     }
 
@@ -125,11 +125,11 @@ impl Transactions {
     ///
     /// # Errors
     /// Fails if new changelog records cannot be read, in which case the cached state may be stale.
-    pub(crate) fn book(&self) -> Result<Option<Arc<Book>>> {
+    pub(crate) fn coordinator(&self) -> Result<Option<Arc<TransactionCoordinator>>> {
         let registry = self.registry.upgrade().ok_or(Error::Closed { what: "the broker" })?;
-        let known = self.book.read().clone();
+        let known = self.coordinator.read().clone();
         let book = match known {
-            Some(book) if book.tells(&registry) => Some(book),
+            Some(book) if book.is_readable(&registry) => Some(book),
             known if !is_shared(&registry) => known,
             _ => self.follow(&registry)?,
         };
@@ -139,39 +139,39 @@ impl Transactions {
 
     /// Loads the state as a follower of the changelog. Needed when another node becomes coordinator while a local
     /// reader is waiting for records.
-    fn follow(&self, registry: &Registry) -> Result<Option<Arc<Book>>> {
-        if !Journal::exists(registry, TOPIC) {
+    fn follow(&self, registry: &Registry) -> Result<Option<Arc<TransactionCoordinator>>> {
+        if !Changelog::exists(registry, TOPIC) {
             return Ok(None);
         }
-        let mut book = self.book.write();
-        if !book.as_ref().is_some_and(|known| known.tells(registry)) {
-            *book = Some(Book::follow(registry)?);
+        let mut book = self.coordinator.write();
+        if !book.as_ref().is_some_and(|known| known.is_readable(registry)) {
+            *book = Some(TransactionCoordinator::follow(registry)?);
         }
         Ok(book.clone())
     }
 
     /// Returns the loaded coordinator state, unless this node's coordinator role has changed since it was loaded.
-    fn current(&self) -> Result<Option<Arc<Book>>> {
+    fn current(&self) -> Result<Option<Arc<TransactionCoordinator>>> {
         let Some(registry) = self.registry.upgrade() else { return Ok(None) };
-        Ok(self.book()?.filter(|book| book.is_kept(&registry)))
+        Ok(self.coordinator()?.filter(|book| book.is_current_term(&registry)))
     }
 
     /// Returns whether the changelog must be replayed from the start, which blocks on disk I/O, because another node is
     /// now the coordinator.
-    pub(crate) fn is_old(&self) -> bool {
+    pub(crate) fn needs_reload(&self) -> bool {
         let Some(registry) = self.registry.upgrade().filter(|registry| is_shared(registry)) else { return false };
-        let tells = self.book.read().as_ref().is_some_and(|book| book.tells(&registry));
-        !tells && Journal::exists(&registry, TOPIC)
+        let tells = self.coordinator.read().as_ref().is_some_and(|book| book.is_readable(&registry));
+        !tells && Changelog::exists(&registry, TOPIC)
     }
 
     /// Returns whether the state is loaded and no transaction has timed out, so that a reader can proceed without disk
     /// I/O.
     pub(crate) fn are_settled(&self, now: Timestamp) -> bool {
-        if self.is_old() {
+        if self.needs_reload() {
             return false;
         }
-        match self.book() {
-            Ok(Some(book)) => book.patience(now) != Some(Duration::ZERO),
+        match self.coordinator() {
+            Ok(Some(book)) => book.next_timeout(now) != Some(Duration::ZERO),
             Ok(None) => {
                 let is_shared = self.registry.upgrade().is_some_and(|registry| is_shared(&registry));
                 is_shared || self.are_none.try_lock().is_some_and(|are_none| *are_none)
@@ -187,26 +187,26 @@ impl Transactions {
     pub(crate) fn settle(broker: &Broker) -> Result<()> {
         // In a cluster, catching up is enough: a task on the coordinator's node handles timeouts.
         if is_shared(broker.registry()) {
-            return Self::of(broker).book().map(drop);
+            return Self::of(broker).coordinator().map(drop);
         }
         Self::if_any(broker)?.iter().for_each(|book| book.expire(broker));
         Ok(())
     }
 
     /// Loads the state unless it is already current. The caller must hold the `are_none` lock.
-    fn read(&self, broker: &Broker) -> Result<Arc<Book>> {
+    fn read(&self, broker: &Broker) -> Result<Arc<TransactionCoordinator>> {
         if let Some(book) = self.current()? {
             return Ok(book);
         }
         let Some(term) = term(broker.registry()) else {
-            let book = Book::follow(broker.registry())?;
-            *self.book.write() = Some(Arc::clone(&book));
+            let book = TransactionCoordinator::follow(broker.registry())?;
+            *self.coordinator.write() = Some(Arc::clone(&book));
             return Ok(book);
         };
-        let book = Book::open(broker, term)?;
-        *self.book.write() = Some(Arc::clone(&book));
+        let book = TransactionCoordinator::open(broker, term)?;
+        *self.coordinator.write() = Some(Arc::clone(&book));
         if book.is_alone() {
-            book.carry_out_all(broker);
+            book.complete_all(broker);
             broker.registry().home().transaction_coordinator().inspect(|coordinator| coordinator.start_timer());
         }
         Ok(book)
@@ -214,34 +214,34 @@ impl Transactions {
 
     /// Runs the periodic work of a cluster's transaction coordinator: completes decided transactions, aborts timed-out
     /// ones, and removes expired state. Blocks on disk I/O and on other nodes.
-    pub(crate) fn look_after(broker: &Broker) {
+    pub(crate) fn run_maintenance(broker: &Broker) {
         // Failures are retried on the next run.
         if let Ok(Some(book)) = Self::if_any(broker) {
-            book.carry_out_all(broker);
-            book.give_up(broker);
+            book.complete_all(broker);
+            book.abort_timed_out(broker);
             book.clean_up(broker);
         }
     }
 
     /// Returns whether [`run_maintenance`](Self::run_maintenance) has anything to do.
-    pub(crate) fn is_work(&self) -> bool {
+    pub(crate) fn needs_maintenance(&self) -> bool {
         let Some(registry) = self.registry.upgrade().filter(|registry| term(registry).is_some()) else { return false };
-        let known = self.book.read().clone();
-        match known.filter(|book| book.is_kept(&registry)) {
+        let known = self.coordinator.read().clone();
+        match known.filter(|book| book.is_current_term(&registry)) {
             Some(book) => {
                 let now = registry.home().clock.now();
                 let table = book.table.read();
-                table.deadlines.iter().any(|(name, deadline)| *deadline <= now || table.is_left(name))
+                table.deadlines.iter().any(|(name, deadline)| *deadline <= now || table.awaits_completion(name))
                     || table.expired_ids(now).next().is_some()
             }
             // This node has become coordinator and has yet to load the state.
-            None => Journal::exists(&registry, TOPIC),
+            None => Changelog::exists(&registry, TOPIC),
         }
     }
 
     /// Returns whether the changelog has records that [`coordinator`](Self::coordinator) has not applied yet.
-    pub(crate) fn has_news(&self) -> bool {
-        self.is_old() || self.book.read().as_ref().is_some_and(|book| book.journal.is_behind())
+    pub(crate) fn is_behind(&self) -> bool {
+        self.needs_reload() || self.coordinator.read().as_ref().is_some_and(|book| book.journal.is_behind())
     }
 }
 
@@ -265,16 +265,16 @@ pub(crate) fn failed(error: Error) -> i16 {
     }
 }
 
-impl Book {
+impl TransactionCoordinator {
     fn open(broker: &Broker, term: u64) -> Result<Arc<Self>> {
         let registry = broker.registry();
         let mut table = Table::default();
-        let journal = Journal::open(registry, TOPIC, |key, value| {
-            table.apply(Line::decode(key, value)?);
+        let journal = Changelog::open(registry, TOPIC, |key, value| {
+            table.apply(TxnRecord::decode(key, value)?);
             Ok(())
         })?;
         let book = Self::new(journal, Some(term), table);
-        if !book.is_kept(registry) {
+        if !book.is_current_term(registry) {
             return Err(Error::NotCoordinator { what: "the transactions".into() });
         }
         book.table.write().forget(registry);
@@ -293,14 +293,14 @@ impl Book {
     /// Loads the state as a read-only follower of another node's changelog.
     fn follow(registry: &Registry) -> Result<Arc<Self>> {
         let mut table = Table::default();
-        let journal = Journal::follow(registry, TOPIC, |key, value| {
-            table.apply(Line::decode(key, value)?);
+        let journal = Changelog::follow(registry, TOPIC, |key, value| {
+            table.apply(TxnRecord::decode(key, value)?);
             Ok(())
         })?;
         Ok(Self::new(journal, None, table))
     }
 
-    fn new(journal: Journal, term: Option<u64>, table: Table) -> Arc<Self> {
+    fn new(journal: Changelog, term: Option<u64>, table: Table) -> Arc<Self> {
         Arc::new(Self { journal, term, level: Mutex::default(), table: RwLock::new(table) })
     }
 
@@ -309,13 +309,13 @@ impl Book {
     }
 
     /// Returns whether this node's coordinator role and term are unchanged since the state was loaded.
-    fn is_kept(&self, registry: &Registry) -> bool {
+    fn is_current_term(&self, registry: &Registry) -> bool {
         self.term == term(registry) && !self.journal.is_lost()
     }
 
     /// Returns whether this state is valid for readers: it follows the changelog, or this node is still its writer.
-    fn tells(&self, registry: &Registry) -> bool {
-        self.journal.follows() || self.is_kept(registry)
+    fn is_readable(&self, registry: &Registry) -> bool {
+        self.journal.follows() || self.is_current_term(registry)
     }
 
     /// Returns the error code to send for a rejected request. Before returning a fatal code, confirms that this node is
@@ -339,29 +339,32 @@ impl Book {
             let mut table = self.table.write();
             let mut lines = Vec::new();
             let caught_up = self.journal.catch_up(|key, value| {
-                lines.push(Line::decode(key, value)?);
+                lines.push(TxnRecord::decode(key, value)?);
                 Ok(())
             })?;
-            if caught_up == CaughtUp::Anew {
+            if caught_up == Replay::Full {
                 ended = table.open_places();
                 *table = Table::default();
             }
             ended.extend(lines.into_iter().flat_map(|line| table.apply(line)));
         }
         // The last stable offset has advanced, so wake `read_committed` readers.
-        ended.into_iter().filter_map(|place| registry.partition(place).ok()).for_each(|partition| partition.tell());
+        ended
+            .into_iter()
+            .filter_map(|place| registry.partition(place).ok())
+            .for_each(|partition| partition.notify_waiters());
         Ok(())
     }
 
     /// Completes every decided transaction that no other thread is completing.
-    fn carry_out_all(&self, broker: &Broker) {
+    fn complete_all(&self, broker: &Broker) {
         let left: Vec<_> = {
             let table = self.table.read();
-            table.deadlines.keys().filter(|name| table.is_left(name)).cloned().collect()
+            table.deadlines.keys().filter(|name| table.awaits_completion(name)).cloned().collect()
         };
         for name in left {
             // A failure is retried later; on a standalone broker, when the transaction times out.
-            let _ = self.carry_out(broker, &name);
+            let _ = self.complete(broker, &name);
         }
     }
 
@@ -372,7 +375,7 @@ impl Book {
         let end_of = |place: &TopicIdPartition| registry.partition(*place).ok().map(|partition| partition.log().end());
         let mut table = self.table.write();
         let mut changed = Vec::new();
-        for (name, producer) in table.producers.iter().filter(|(_, producer)| producer.is_under_way()) {
+        for (name, producer) in table.producers.iter().filter(|(_, producer)| producer.is_in_progress()) {
             let mut corrected = producer.clone();
             for (place, from) in &mut corrected.partitions {
                 *from = end_of(place).map_or(*from, |end| end.min(*from));
@@ -384,7 +387,7 @@ impl Book {
         if changed.is_empty() {
             return Ok(());
         }
-        let end = self.journal.append(changed.iter().map(|(name, producer)| noted(name, producer)))?;
+        let end = self.journal.append(changed.iter().map(|(name, producer)| metadata_record(name, producer)))?;
         changed.into_iter().for_each(|(name, producer)| table.put(&name, Some(producer)));
         drop(table);
         self.journal.sync_to(end)
@@ -395,11 +398,16 @@ impl Book {
     ///
     /// # Errors
     /// A Kafka error code, such as `PRODUCER_FENCED` or `CONCURRENT_TRANSACTIONS`.
-    pub(crate) fn begin(&self, broker: &Broker, claim: Claim<'_>, timeout: Duration) -> Result<(i64, i16), i16> {
+    pub(crate) fn begin(
+        &self,
+        broker: &Broker,
+        claim: ProducerIdAndEpoch<'_>,
+        timeout: Duration,
+    ) -> Result<(i64, i16), i16> {
         let fresh = broker.registry().home().producer_ids.unnamed().map_err(failed)?;
         // A producer that reinitializes sends its current ID and epoch.
         let before = (claim.id >= 0).then_some((claim.id, claim.epoch));
-        let check = |producer: &Producer| match before {
+        let check = |producer: &TransactionMetadata| match before {
             Some(before) if before != (producer.id, producer.epoch) && Some(before) != producer.before => {
                 Err(error_code::PRODUCER_FENCED)
             }
@@ -411,18 +419,16 @@ impl Book {
             let known = table.producers.get(claim.name);
             known.map_or(Ok(true), check)?;
             let (id, epoch) = match known {
-                Some(producer) if producer.is_under_way() => return Err(error_code::CONCURRENT_TRANSACTIONS),
+                Some(producer) if producer.is_in_progress() => return Err(error_code::CONCURRENT_TRANSACTIONS),
                 // A retry: the producer missed the previous response.
-                Some(Producer { id, epoch, stage: Stage::Fresh, before: Some(known), .. })
-                    if Some(*known) == before =>
-                {
-                    (*id, *epoch)
-                }
+                Some(TransactionMetadata {
+                    id, epoch, stage: TransactionState::Fresh, before: Some(known), ..
+                }) if Some(*known) == before => (*id, *epoch),
                 Some(producer) if producer.epoch < i16::MAX - 1 => (producer.id, producer.epoch + 1),
                 _ => (fresh, 0),
             };
             let began = broker.registry().home().clock.now();
-            let producer = Producer { began, before, ..Producer::new(id, epoch, timeout) };
+            let producer = TransactionMetadata { began, before, ..TransactionMetadata::new(id, epoch, timeout) };
             (self.note(&mut table, claim.name, producer).map_err(failed)?, id, epoch)
         };
         self.journal.sync_to(end).map_err(failed)?;
@@ -437,27 +443,28 @@ impl Book {
         broker: &Broker,
         name: &str,
         before: Option<(i64, i16)>,
-        wants: impl FnOnce(&Producer) -> Result<bool, i16>,
+        wants: impl FnOnce(&TransactionMetadata) -> Result<bool, i16>,
     ) -> Result<(), i16> {
         {
             let mut table = self.table.write();
             let Some(producer) = table.producers.get(name) else { return Ok(()) };
-            if !wants(producer)? || !producer.is_under_way() {
+            if !wants(producer)? || !producer.is_in_progress() {
                 return Ok(());
             }
-            if producer.stage == Stage::Open {
+            if producer.stage == TransactionState::Open {
                 let epoch = producer.epoch.saturating_add(1);
-                let fenced = Producer { stage: Stage::Aborting, epoch, before, ..producer.clone() };
+                let fenced =
+                    TransactionMetadata { stage: TransactionState::Aborting, epoch, before, ..producer.clone() };
                 self.note(&mut table, name, fenced).map_err(failed)?;
             }
         }
-        self.carry_out(broker, name).map(drop).map_err(failed)
+        self.complete(broker, name).map(drop).map_err(failed)
     }
 
     /// Writes a transactional ID's metadata to the changelog and the table, without fsync. Returns the offset to sync
     /// to.
-    fn note(&self, table: &mut Table, name: &str, producer: Producer) -> Result<Offset> {
-        let end = self.journal.append([noted(name, &producer)])?;
+    fn note(&self, table: &mut Table, name: &str, producer: TransactionMetadata) -> Result<Offset> {
+        let end = self.journal.append([metadata_record(name, &producer)])?;
         table.put(name, Some(producer));
         Ok(end)
     }
@@ -467,16 +474,23 @@ impl Book {
     /// # Errors
     /// A Kafka error code if the producer is unknown or fenced, its last transaction is still completing, or the write
     /// fails.
-    fn change(&self, broker: &Broker, claim: Claim<'_>, change: impl FnOnce(&mut Producer)) -> Result<(), i16> {
+    fn change(
+        &self,
+        broker: &Broker,
+        claim: ProducerIdAndEpoch<'_>,
+        change: impl FnOnce(&mut TransactionMetadata),
+    ) -> Result<(), i16> {
         let end = {
             let mut table = self.table.write();
             let known = table.find(claim)?;
             let mut producer = known.clone();
             match producer.stage {
-                Stage::Open => {}
-                Stage::Committing | Stage::Aborting => return Err(error_code::CONCURRENT_TRANSACTIONS),
-                Stage::Fresh | Stage::Committed | Stage::Aborted => {
-                    (producer.stage, producer.began) = (Stage::Open, broker.registry().home().clock.now());
+                TransactionState::Open => {}
+                TransactionState::Committing | TransactionState::Aborting => {
+                    return Err(error_code::CONCURRENT_TRANSACTIONS);
+                }
+                TransactionState::Fresh | TransactionState::Committed | TransactionState::Aborted => {
+                    (producer.stage, producer.began) = (TransactionState::Open, broker.registry().home().clock.now());
                     producer.before = None;
                 }
             }
@@ -497,13 +511,18 @@ impl Book {
     ///
     /// # Errors
     /// As [`change`](Self::change).
-    pub(crate) fn add(&self, broker: &Broker, claim: Claim<'_>, partitions: &[Arc<Partition>]) -> Result<(), i16> {
+    pub(crate) fn add(
+        &self,
+        broker: &Broker,
+        claim: ProducerIdAndEpoch<'_>,
+        partitions: &[Arc<Partition>],
+    ) -> Result<(), i16> {
         let replicated: Vec<_> = partitions.iter().filter(|partition| partition.is_replicated()).collect();
-        self.level_with(&replicated).map_err(failed)?;
+        self.catch_up_partitions(&replicated).map_err(failed)?;
         self.change(broker, claim, |producer| {
             for partition in partitions {
                 let log = partition.log();
-                producer.partitions.entry(log.place()).or_insert_with(|| log.known_end());
+                producer.partitions.entry(log.partition_key()).or_insert_with(|| log.known_end());
             }
         })?;
         if replicated.is_empty() { Ok(()) } else { self.admit(claim, &replicated) }
@@ -511,28 +530,28 @@ impl Book {
 
     /// Waits until the local replicas have caught up with the previous coordinator's writes. Otherwise a producer's
     /// last marker could land after the first offset recorded for its next transaction.
-    fn level_with(&self, partitions: &[&Arc<Partition>]) -> Result<()> {
-        let is_level = |partition: &Partition| self.level.lock().contains(&partition.log().place());
+    fn catch_up_partitions(&self, partitions: &[&Arc<Partition>]) -> Result<()> {
+        let is_level = |partition: &Partition| self.level.lock().contains(&partition.log().partition_key());
         let behind: Vec<_> = partitions.iter().copied().filter(|partition| !is_level(partition)).collect();
         catch_up(&behind)?;
-        self.level.lock().extend(behind.iter().map(|partition| partition.log().place()));
+        self.level.lock().extend(behind.iter().map(|partition| partition.log().partition_key()));
         Ok(())
     }
 
     /// Tells the partitions' replicas to accept the transaction's writes (TXN-3). A concurrent commit or abort waits,
     /// so that its markers follow the admission.
-    fn admit(&self, claim: Claim<'_>, partitions: &[&Arc<Partition>]) -> Result<(), i16> {
+    fn admit(&self, claim: ProducerIdAndEpoch<'_>, partitions: &[&Arc<Partition>]) -> Result<(), i16> {
         let ending = Arc::clone(&self.table.read().find(claim)?.ending);
         let _ending = ending.lock();
         for partition in partitions {
-            drop(self.writing(claim, partition.log().place())?);
+            drop(self.writing(claim, partition.log().partition_key())?);
         }
         let replicated: Vec<_> = partitions.iter().filter_map(|partition| partition.replicated()).collect();
-        replication::admit(&replicated, claim.id, claim.epoch, self.election()).map_err(failed)
+        replication::admit(&replicated, claim.id, claim.epoch, self.coordinator_epoch()).map_err(failed)
     }
 
     /// Returns the coordinator epoch, which partitions use to reject a deposed coordinator.
-    fn election(&self) -> i32 {
+    fn coordinator_epoch(&self) -> i32 {
         i32::try_from(self.term.unwrap_or(0)).unwrap_or(i32::MAX)
     }
 
@@ -543,7 +562,7 @@ impl Book {
     pub(crate) fn commit_later(
         &self,
         broker: &Broker,
-        claim: Claim<'_>,
+        claim: ProducerIdAndEpoch<'_>,
         group: &str,
         commits: Vec<(TopicIdPartition, PendingCommit)>,
     ) -> Result<(), i16> {
@@ -560,13 +579,17 @@ impl Book {
     ///
     /// # Errors
     /// A Kafka error code if the producer is unknown or fenced, or the partition is not in its open transaction.
-    pub(crate) fn writing(&self, claim: Claim<'_>, place: TopicIdPartition) -> Result<impl Drop + '_, i16> {
+    pub(crate) fn writing(
+        &self,
+        claim: ProducerIdAndEpoch<'_>,
+        place: TopicIdPartition,
+    ) -> Result<impl Drop + '_, i16> {
         let table = self.table.read();
         let producer = table.find(claim).map_err(|code| match code {
             error_code::PRODUCER_FENCED => error_code::INVALID_PRODUCER_EPOCH,
             code => code,
         })?;
-        if producer.stage != Stage::Open || !producer.partitions.contains_key(&place) {
+        if producer.stage != TransactionState::Open || !producer.partitions.contains_key(&place) {
             return Err(error_code::INVALID_TXN_STATE);
         }
         Ok(table)
@@ -590,23 +613,29 @@ impl Book {
     ///
     /// # Errors
     /// A Kafka error code if the producer is unknown or fenced, the outcome conflicts with the state, or a write fails.
-    pub(crate) fn end(&self, broker: &Broker, claim: Claim<'_>, outcome: Outcome) -> Result<(), i16> {
+    pub(crate) fn end(&self, broker: &Broker, claim: ProducerIdAndEpoch<'_>, outcome: Outcome) -> Result<(), i16> {
         let (stage, done) = match outcome {
-            Outcome::Committed => (Stage::Committing, Stage::Committed),
-            Outcome::Aborted => (Stage::Aborting, Stage::Aborted),
+            Outcome::Committed => (TransactionState::Committing, TransactionState::Committed),
+            Outcome::Aborted => (TransactionState::Aborting, TransactionState::Aborted),
         };
         {
             let mut table = self.table.write();
             let producer = table.find(claim)?.clone();
             match producer.stage {
-                Stage::Open => _ = self.note(&mut table, claim.name, Producer { stage, ..producer }).map_err(failed)?,
+                TransactionState::Open => {
+                    _ = self.note(&mut table, claim.name, TransactionMetadata { stage, ..producer }).map_err(failed)?
+                }
                 // A retry: an earlier attempt has finished, has failed midway, or is still running.
                 known if known == stage || known == done => {}
-                Stage::Committing | Stage::Aborting => return Err(error_code::CONCURRENT_TRANSACTIONS),
-                Stage::Fresh | Stage::Committed | Stage::Aborted => return Err(error_code::INVALID_TXN_STATE),
+                TransactionState::Committing | TransactionState::Aborting => {
+                    return Err(error_code::CONCURRENT_TRANSACTIONS);
+                }
+                TransactionState::Fresh | TransactionState::Committed | TransactionState::Aborted => {
+                    return Err(error_code::INVALID_TXN_STATE);
+                }
             }
         }
-        match self.carry_out(broker, claim.name).map_err(failed)? {
+        match self.complete(broker, claim.name).map_err(failed)? {
             Carried::Out => Ok(()),
             // The last transaction had this outcome, but a newer coordinator may know of a later one.
             Carried::Before => self.journal.confirm().map_err(failed),
@@ -621,16 +650,16 @@ impl Book {
 
     /// Persists a commit or abort decision without executing it, to simulate a crash at that point.
     #[cfg(test)]
-    pub(crate) fn decide(&self, name: &str, stage: Stage) {
+    pub(crate) fn decide(&self, name: &str, stage: TransactionState) {
         let mut table = self.table.write();
         let producer = table.producers.get(name).cloned().expect("the transactional ID exists");
-        let end = self.note(&mut table, name, Producer { stage, ..producer }).expect("append succeeds");
+        let end = self.note(&mut table, name, TransactionMetadata { stage, ..producer }).expect("append succeeds");
         drop(table); // CHANGELOG-5
         self.journal.sync_to(end).expect("synced");
     }
 
     /// Completes a decided transaction: commits its offsets, writes its markers, and persists the final state.
-    fn carry_out(&self, broker: &Broker, name: &str) -> Result<Carried> {
+    fn complete(&self, broker: &Broker, name: &str) -> Result<Carried> {
         let Some(ending) = self.table.read().producers.get(name).map(|producer| Arc::clone(&producer.ending)) else {
             return Ok(Carried::Before);
         };
@@ -641,43 +670,44 @@ impl Book {
             (producer, self.journal.end())
         };
         let (outcome, stage) = match producer.stage {
-            Stage::Committing => (Outcome::Committed, Stage::Committed),
-            Stage::Aborting => (Outcome::Aborted, Stage::Aborted),
+            TransactionState::Committing => (Outcome::Committed, TransactionState::Committed),
+            TransactionState::Aborting => (Outcome::Aborted, TransactionState::Aborted),
             // Another thread has completed the transaction.
             _ => return Ok(Carried::Before),
         };
         self.journal.sync_to(noted_to)?; // TXN-2
         self.commit(broker, name)?;
         let marked = self.mark(broker.registry(), &producer, outcome)?;
-        let ended = Producer { stage, partitions: BTreeMap::new(), commits: BTreeMap::new(), ..producer.clone() };
+        let ended =
+            TransactionMetadata { stage, partitions: BTreeMap::new(), commits: BTreeMap::new(), ..producer.clone() };
         let end = {
             let mut table = self.table.write();
             let mut changes = Vec::new();
             for (partition, offset) in marked.iter().filter(|_| outcome == Outcome::Aborted) {
-                let (place, start) = (partition.log().place(), partition.log().start());
+                let (place, start) = (partition.log().partition_key(), partition.log().start());
                 changes.extend(table.abort(place, *offset, (producer.id, producer.partitions[&place]), start));
             }
-            changes.push(noted(name, &ended));
+            changes.push(metadata_record(name, &ended));
             let end = self.journal.append(changes)?;
             table.put(name, Some(ended));
             end
         };
         self.journal.sync_to(end)?;
         // The last stable offset has advanced, so wake `read_committed` readers.
-        marked.iter().for_each(|(partition, _)| partition.tell());
-        self.keep_short(broker);
+        marked.iter().for_each(|(partition, _)| partition.notify_waiters());
+        self.compact_changelog(broker);
         Ok(Carried::Out)
     }
 
     /// Commits a transaction's pending group offsets, if the transaction is committing.
     fn commit(&self, broker: &Broker, name: &str) -> Result<()> {
         let Some(producer) = self.table.read().producers.get(name).cloned() else { return Ok(()) };
-        if producer.stage != Stage::Committing || producer.commits.is_empty() {
+        if producer.stage != TransactionState::Committing || producer.commits.is_empty() {
             return Ok(());
         }
         commit_offsets(broker, &producer)?;
         // Clear the offsets, so that a retry of the remaining steps cannot overwrite newer commits of the group.
-        let committed = Producer { commits: BTreeMap::new(), ..producer };
+        let committed = TransactionMetadata { commits: BTreeMap::new(), ..producer };
         self.note(&mut self.table.write(), name, committed).map(drop)
     }
 
@@ -686,7 +716,7 @@ impl Book {
     fn mark(
         &self,
         registry: &Registry,
-        producer: &Producer,
+        producer: &TransactionMetadata,
         outcome: Outcome,
     ) -> Result<Vec<(Arc<Partition>, Offset)>> {
         let is_gone = |error: &Error| matches!(error, Error::UnknownTopic { .. } | Error::TopicDeleted { .. });
@@ -697,11 +727,11 @@ impl Book {
                 // Fail and retry later. Skipping the marker would make aborted records visible in this partition.
                 partition => partition?,
             };
-            let bytes = marker(producer.id, producer.epoch, self.election(), outcome);
+            let bytes = marker(producer.id, producer.epoch, self.coordinator_epoch(), outcome);
             let (completion, max_timestamp) = (Arc::new(Completion::new()), Timestamp(-1));
             let theirs = Arc::clone(&completion);
-            partition.submit(Submission { bytes, count: 1, max_timestamp, completion: theirs });
-            partition.tell();
+            partition.submit(AppendRequest { bytes, count: 1, max_timestamp, completion: theirs });
+            partition.notify_waiters();
             asked.push((partition, completion));
         }
         let mut marked = Vec::new();
@@ -710,16 +740,16 @@ impl Book {
             if end.as_ref().is_err_and(is_gone) {
                 continue;
             }
-            let end = partition.when_here(end?, 0)?;
+            let end = partition.wait_until_applied(end?, 0)?;
             partition.wait_for(Acks::Synced, end)?;
             marked.push((partition, end - 1));
         }
         Ok(marked)
     }
 
-    fn keep_short(&self, broker: &Broker) {
+    fn compact_changelog(&self, broker: &Broker) {
         let live = self.table.read().len();
-        if self.journal.is_mostly_old(live) {
+        if self.journal.needs_rewrite(live) {
             // If the rewrite fails, the changelog is still valid, only longer.
             let _ = self.journal.rewrite(|| {
                 let mut table = self.table.write();
@@ -737,7 +767,7 @@ impl Book {
         let home = broker.registry().home();
         let obsolete = home.housekeeper.open().into_iter().filter_map(|partition| {
             let log = partition.log();
-            Some((log.place(), self.oldest_needed_marker(log)?))
+            Some((log.partition_key(), self.oldest_needed_marker(log)?))
         });
         let obsolete: Vec<_> = obsolete.collect();
         let end = {
@@ -751,7 +781,7 @@ impl Book {
         };
         // After a failure the entries return with the next restart, and are removed again.
         let _ = end.and_then(|end| self.journal.sync_to(end));
-        self.keep_short(broker);
+        self.compact_changelog(broker);
     }
 
     /// Returns the offset below which no abort marker is left in a log; `None` if the table has none for it.
@@ -759,7 +789,7 @@ impl Book {
     /// Compaction removes a marker only after the records of its transaction. In a cluster only the log start counts:
     /// each replica compacts on its own, and another may still have the records.
     fn oldest_needed_marker(&self, log: &Arc<Log>) -> Option<Offset> {
-        let next_marker = |from| self.table.read().next_abort_marker(log.place(), from);
+        let next_marker = |from| self.table.read().next_abort_marker(log.partition_key(), from);
         next_marker(0)?;
         let mut needed = log.start();
         while self.is_alone()
@@ -775,11 +805,11 @@ impl Book {
     /// [`Transactions::run_maintenance`] does this instead.
     pub(crate) fn expire(&self, broker: &Broker) {
         if self.is_alone() {
-            self.give_up(broker);
+            self.abort_timed_out(broker);
         }
     }
 
-    fn give_up(&self, broker: &Broker) {
+    fn abort_timed_out(&self, broker: &Broker) {
         let now = broker.registry().home().clock.now();
         let late: Vec<_> = {
             let table = self.table.read();
@@ -792,7 +822,7 @@ impl Book {
     }
 
     /// Returns the time until the next transaction times out. Returns `None` if none is in progress, or in a cluster.
-    pub(crate) fn patience(&self, now: Timestamp) -> Option<Duration> {
+    pub(crate) fn next_timeout(&self, now: Timestamp) -> Option<Duration> {
         let next = self.table.read().deadlines.values().min().copied().filter(|_| self.is_alone())?;
         Some(Duration::from_millis(u64::try_from(next.0.saturating_sub(now.0)).unwrap_or(0)))
     }
@@ -812,7 +842,7 @@ impl Book {
     /// Returns the partitions for which `group` has offset commits pending in an unfinished transaction.
     pub(crate) fn unstable(&self, group: &str) -> BTreeSet<TopicIdPartition> {
         let table = self.table.read();
-        let under_way = table.producers.values().filter(|producer| producer.is_under_way());
+        let under_way = table.producers.values().filter(|producer| producer.is_in_progress());
         let theirs = under_way.flat_map(|producer| producer.commits.keys()).filter(|(of, _)| of == group);
         theirs.map(|(_, place)| *place).collect()
     }
@@ -827,7 +857,7 @@ fn may_have_marker(log: &Arc<Log>, offset: Offset) -> bool {
     is_marker || !cursor.take_skipped().is_empty()
 }
 
-fn commit_offsets(broker: &Broker, producer: &Producer) -> Result<()> {
+fn commit_offsets(broker: &Broker, producer: &TransactionMetadata) -> Result<()> {
     let offsets = broker.all_groups().offsets()?;
     let groups: BTreeSet<_> = producer.commits.keys().map(|(group, _)| group).collect();
     let mut end = 0;
@@ -837,14 +867,14 @@ fn commit_offsets(broker: &Broker, producer: &Producer) -> Result<()> {
         let theirs: Vec<_> = theirs.map(note).collect();
         let notes: Vec<_> = theirs
             .iter()
-            .map(|((topic, partition), commit)| Note {
+            .map(|((topic, partition), commit)| OffsetAndMetadata {
                 commit: Commit { topic: *topic, partition: *partition, offset: commit.offset },
                 leader_epoch: commit.leader_epoch,
                 metadata: &commit.metadata,
             })
             .collect();
-        end = offsets.note(group, &notes)?;
+        end = offsets.commit_with_metadata(group, &notes)?;
     }
-    offsets.keep_short_soon();
+    offsets.schedule_rewrite_if_due();
     offsets.journal().sync_to(end)
 }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::group::topic_metadata::TopicIdPartition;
-use crate::broker::state_store::changelog::Strange;
+use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::common::byte_reader::ByteReader;
 use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId};
 use crate::platform::sync::plain::Mutex;
 
 /// The transactional ID, producer ID and epoch that a request presents.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Claim<'a> {
+pub(crate) struct ProducerIdAndEpoch<'a> {
     pub(crate) name: &'a str,
     pub(crate) id: i64,
     pub(crate) epoch: i16,
@@ -20,7 +20,7 @@ pub(crate) struct Claim<'a> {
 
 /// The state of a producer's latest transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Stage {
+pub(crate) enum TransactionState {
     /// The producer has not started a transaction since it was initialized.
     Fresh = 0,
     Open = 1,
@@ -41,11 +41,11 @@ pub(crate) struct PendingCommit {
 
 /// The coordinator's state for one transactional ID.
 #[derive(Clone, Debug)]
-pub(crate) struct Producer {
+pub(crate) struct TransactionMetadata {
     pub(crate) id: i64,
     pub(crate) epoch: i16,
     pub(crate) timeout: Duration,
-    pub(crate) stage: Stage,
+    pub(crate) stage: TransactionState,
     pub(crate) began: Timestamp,
     /// The transaction's partitions, each with a lower bound on the offsets that the transaction has written there.
     pub(crate) partitions: BTreeMap<TopicIdPartition, Offset>,
@@ -63,13 +63,13 @@ const VERSION: u16 = 2; // F-23
 const PLAIN_VERSION: u16 = 1; // F-23
 const NO_EPOCH: LeaderEpoch = -1;
 
-impl Producer {
+impl TransactionMetadata {
     pub(crate) fn new(id: i64, epoch: i16, timeout: Duration) -> Self {
         Self {
             id,
             epoch,
             timeout,
-            stage: Stage::Fresh,
+            stage: TransactionState::Fresh,
             began: Timestamp(0),
             partitions: BTreeMap::new(),
             commits: BTreeMap::new(),
@@ -79,8 +79,8 @@ impl Producer {
     }
 
     /// Returns whether a transaction is open, or decided but not yet complete.
-    pub(crate) fn is_under_way(&self) -> bool {
-        matches!(self.stage, Stage::Open | Stage::Committing | Stage::Aborting)
+    pub(crate) fn is_in_progress(&self) -> bool {
+        matches!(self.stage, TransactionState::Open | TransactionState::Committing | TransactionState::Aborting)
     }
 
     /// Returns the time at which the transaction times out.
@@ -122,12 +122,12 @@ impl Producer {
     ///
     /// # Errors
     /// [`RecordDecodeError`] if the value is malformed or has an unsupported version.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Strange> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, RecordDecodeError> {
         let mut reader = ByteReader::new(bytes);
-        let malformed = Strange::Malformed("the value is not valid transaction metadata");
+        let malformed = RecordDecodeError::Malformed("the value is not valid transaction metadata");
         match reader.u16().ok_or(malformed)? {
             version @ PLAIN_VERSION..=VERSION => decode_producer(reader, version).ok_or(malformed),
-            found => Err(Strange::Version { found, supported: VERSION }),
+            found => Err(RecordDecodeError::Version { found, supported: VERSION }),
         }
     }
 }
@@ -146,14 +146,21 @@ pub(super) fn decode_place(reader: &mut ByteReader<'_>) -> Option<TopicIdPartiti
     Some((TopicId(reader.u128()?), reader.u32()?))
 }
 
-fn decode_producer(mut reader: ByteReader<'_>, version: u16) -> Option<Producer> {
+fn decode_producer(mut reader: ByteReader<'_>, version: u16) -> Option<TransactionMetadata> {
     let (id, epoch) = (reader.i64()?, reader.i16()?);
     let timeout = Duration::from_millis(reader.u64()?);
     let stage = reader.u8()?;
-    let stages = [Stage::Fresh, Stage::Open, Stage::Committing, Stage::Aborting, Stage::Committed, Stage::Aborted];
+    let stages = [
+        TransactionState::Fresh,
+        TransactionState::Open,
+        TransactionState::Committing,
+        TransactionState::Aborting,
+        TransactionState::Committed,
+        TransactionState::Aborted,
+    ];
     let stage = *stages.get(usize::from(stage))?;
     let began = Timestamp(reader.i64()?);
-    let mut producer = Producer { stage, began, ..Producer::new(id, epoch, timeout) };
+    let mut producer = TransactionMetadata { stage, began, ..TransactionMetadata::new(id, epoch, timeout) };
     for _ in 0..reader.u32()? {
         producer.partitions.insert(decode_place(&mut reader)?, reader.u64()?);
     }
@@ -175,23 +182,23 @@ mod tests {
 
     #[test]
     fn metadata_round_trips_and_rejects_truncation() {
-        let mut producer = Producer::new(7, 3, Duration::from_secs(60));
-        (producer.stage, producer.began) = (Stage::Committing, Timestamp(-5));
+        let mut producer = TransactionMetadata::new(7, 3, Duration::from_secs(60));
+        (producer.stage, producer.began) = (TransactionState::Committing, Timestamp(-5));
         producer.partitions.insert((TopicId(9), 2), 77);
         let commit = PendingCommit { offset: 5, leader_epoch: Some(0), metadata: "m".into() };
         producer.commits.insert(("g".into(), (TopicId(8), 1)), commit);
         let bytes = producer.encode(); // F-23
-        let read = Producer::decode(&bytes).expect("valid encoding");
+        let read = TransactionMetadata::decode(&bytes).expect("valid encoding");
         assert_eq!(format!("{read:?}"), format!("{producer:?}"));
         assert_eq!(bytes[..12], [1, 0, 7, 0, 0, 0, 0, 0, 0, 0, 3, 0], "version, id, epoch");
-        let renewed = Producer { before: Some((6, i16::MAX)), ..producer };
+        let renewed = TransactionMetadata { before: Some((6, i16::MAX)), ..producer };
         let more = renewed.encode();
-        assert_eq!(Producer::decode(&more).expect("valid encoding").before, renewed.before);
+        assert_eq!(TransactionMetadata::decode(&more).expect("valid encoding").before, renewed.before);
         assert_eq!((more[0], more.len()), (2, bytes.len() + 10), "F-23");
         for whole in [bytes, more] {
-            (0..whole.len()).for_each(|len| _ = Producer::decode(&whole[..len]).expect_err("truncated"));
+            (0..whole.len()).for_each(|len| _ = TransactionMetadata::decode(&whole[..len]).expect_err("truncated"));
         }
-        let later = Producer::decode(&[3, 0]).expect_err("a later version");
-        assert_eq!(later, Strange::Version { found: 3, supported: 2 });
+        let later = TransactionMetadata::decode(&[3, 0]).expect_err("a later version");
+        assert_eq!(later, RecordDecodeError::Version { found: 3, supported: 2 });
     }
 }

@@ -5,12 +5,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::broker::group::topic_metadata::TopicIdPartition;
-use crate::broker::state_store::changelog::{Change, Strange};
+use crate::broker::state_store::changelog::{Change, RecordDecodeError};
 use crate::broker::topic::registry::Registry;
 use crate::common::byte_reader::ByteReader;
 use crate::common::types::{Offset, Timestamp};
 
-use super::metadata::{Claim, Producer, Stage, decode_place, put_place};
+use super::metadata::{ProducerIdAndEpoch, TransactionMetadata, TransactionState, decode_place, put_place};
 use crate::kafka::protocol::error_code;
 
 const PRODUCER_KEY: u16 = 1; // F-23
@@ -22,7 +22,7 @@ const EXPIRATION: Duration = Duration::from_secs(7 * 86_400);
 /// The metadata of every transactional ID, and the index of aborted transactions.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
-    pub(crate) producers: BTreeMap<String, Producer>,
+    pub(crate) producers: BTreeMap<String, TransactionMetadata>,
     /// First offset of each unfinished transaction, by partition and producer ID.
     open: BTreeMap<TopicIdPartition, BTreeMap<i64, Offset>>,
     /// Producer ID and first offset of each aborted transaction, by partition and marker offset.
@@ -34,26 +34,26 @@ pub(crate) struct Table {
 
 /// A decoded record of the transaction changelog. A `None` value is a tombstone.
 #[derive(Debug)]
-pub(crate) enum Line {
-    Producer(String, Option<Producer>),
+pub(crate) enum TxnRecord {
+    Producer(String, Option<TransactionMetadata>),
     Aborted(Aborted, Option<(i64, Offset)>),
 }
 
 /// Key of an aborted transaction: the partition and the offset of the abort marker.
 type Aborted = (TopicIdPartition, Offset);
 
-impl Line {
+impl TxnRecord {
     /// Decodes a changelog record.
     ///
     /// # Errors
     /// [`RecordDecodeError`] if the record is malformed or has an unsupported version.
-    pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, Strange> {
-        let malformed = Strange::Malformed("the record is not a valid transaction changelog entry");
+    pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, RecordDecodeError> {
+        let malformed = RecordDecodeError::Malformed("the record is not a valid transaction changelog entry");
         let mut rest = ByteReader::new(key);
         match rest.u16().ok_or(malformed)? {
             PRODUCER_KEY => {
                 let name = rest.rest_text().ok_or(malformed)?;
-                Ok(Self::Producer(name.into(), value.map(Producer::decode).transpose()?))
+                Ok(Self::Producer(name.into(), value.map(TransactionMetadata::decode).transpose()?))
             }
             ABORTED_KEY => {
                 let place = decode_place(&mut rest).ok_or(malformed)?;
@@ -64,23 +64,23 @@ impl Line {
                 };
                 Ok(Self::Aborted((place, last), value.map(|value| whose(value).ok_or(malformed)).transpose()?))
             }
-            found => Err(Strange::Version { found, supported: ABORTED_KEY }),
+            found => Err(RecordDecodeError::Version { found, supported: ABORTED_KEY }),
         }
     }
 }
 
 impl Table {
     /// Applies a changelog record. If the record ends a transaction, returns that transaction's partitions.
-    pub(crate) fn apply(&mut self, line: Line) -> Vec<TopicIdPartition> {
+    pub(crate) fn apply(&mut self, line: TxnRecord) -> Vec<TopicIdPartition> {
         match line {
-            Line::Producer(name, producer) => {
-                let is_over = producer.as_ref().is_none_or(|producer| !producer.is_under_way());
-                let known = self.producers.get(&name).filter(|known| is_over && known.is_under_way());
+            TxnRecord::Producer(name, producer) => {
+                let is_over = producer.as_ref().is_none_or(|producer| !producer.is_in_progress());
+                let known = self.producers.get(&name).filter(|known| is_over && known.is_in_progress());
                 let ended = known.map(|known| known.partitions.keys().copied().collect()).unwrap_or_default();
                 self.put(&name, producer);
                 ended
             }
-            Line::Aborted((place, last), whose) => {
+            TxnRecord::Aborted((place, last), whose) => {
                 match whose {
                     Some(whose) => _ = self.aborted.entry(place).or_default().insert(last, whose),
                     None => _ = self.aborted.get_mut(&place).and_then(|aborted| aborted.remove(&last)),
@@ -91,7 +91,7 @@ impl Table {
     }
 
     /// Replaces or removes the metadata of a transactional ID, and updates the indexes.
-    pub(crate) fn put(&mut self, name: &str, producer: Option<Producer>) {
+    pub(crate) fn put(&mut self, name: &str, producer: Option<TransactionMetadata>) {
         if let Some(old) = self.producers.remove(name) {
             for place in old.partitions.keys() {
                 if let Some(open) = self.open.get_mut(place) {
@@ -104,7 +104,7 @@ impl Table {
         }
         self.deadlines.remove(name);
         let Some(producer) = producer else { return };
-        if producer.is_under_way() {
+        if producer.is_in_progress() {
             for (place, from) in &producer.partitions {
                 self.open.entry(*place).or_default().insert(producer.id, *from);
             }
@@ -117,7 +117,7 @@ impl Table {
     ///
     /// # Errors
     /// `INVALID_PRODUCER_ID_MAPPING` or `PRODUCER_FENCED`.
-    pub(crate) fn find(&self, claim: Claim<'_>) -> Result<&Producer, i16> {
+    pub(crate) fn find(&self, claim: ProducerIdAndEpoch<'_>) -> Result<&TransactionMetadata, i16> {
         match self.producers.get(claim.name) {
             Some(producer) if producer.id != claim.id => Err(error_code::INVALID_PRODUCER_ID_MAPPING),
             Some(producer) if producer.epoch != claim.epoch => Err(error_code::PRODUCER_FENCED),
@@ -157,7 +157,7 @@ impl Table {
     ) -> Vec<Change> {
         let mut changes = self.prune_aborted(place, start);
         self.aborted.entry(place).or_default().insert(last, whose);
-        changes.push(noted_aborted(place, last, Some(whose)));
+        changes.push(aborted_record(place, last, Some(whose)));
         changes
     }
 
@@ -165,13 +165,13 @@ impl Table {
     pub(crate) fn prune_aborted(&mut self, place: TopicIdPartition, offset: Offset) -> Vec<Change> {
         let Some(aborted) = self.aborted.get_mut(&place) else { return Vec::new() };
         let kept = aborted.split_off(&offset);
-        std::mem::replace(aborted, kept).into_keys().map(|last| noted_aborted(place, last, None)).collect()
+        std::mem::replace(aborted, kept).into_keys().map(|last| aborted_record(place, last, None)).collect()
     }
 
     /// Returns the transactional ids that have begun no transaction for [`EXPIRATION`].
     pub(crate) fn expired_ids(&self, now: Timestamp) -> impl Iterator<Item = &String> {
         let limit = now.0.saturating_sub(EXPIRATION.as_millis() as i64);
-        let expired = self.producers.iter().filter(move |(_, it)| !it.is_under_way() && it.began.0 < limit);
+        let expired = self.producers.iter().filter(move |(_, it)| !it.is_in_progress() && it.began.0 < limit);
         expired.map(|(name, _)| name)
     }
 
@@ -191,8 +191,10 @@ impl Table {
     }
 
     /// Returns whether the transaction of `name` is decided but no thread is completing it.
-    pub(crate) fn is_left(&self, name: &str) -> bool {
-        let is_decided = |producer: &&Producer| matches!(producer.stage, Stage::Committing | Stage::Aborting);
+    pub(crate) fn awaits_completion(&self, name: &str) -> bool {
+        let is_decided = |producer: &&TransactionMetadata| {
+            matches!(producer.stage, TransactionState::Committing | TransactionState::Aborting)
+        };
         let decided = self.producers.get(name).filter(is_decided);
         decided.is_some_and(|producer| producer.ending.try_lock().is_some())
     }
@@ -204,9 +206,9 @@ impl Table {
 
     /// Returns the whole table as changelog records.
     pub(crate) fn changes(&self) -> Vec<Change> {
-        let producers = self.producers.iter().map(|(name, producer)| noted(name, producer));
+        let producers = self.producers.iter().map(|(name, producer)| metadata_record(name, producer));
         let aborted = self.aborted.iter().flat_map(|(place, aborted)| {
-            aborted.iter().map(|(last, whose)| noted_aborted(*place, *last, Some(*whose)))
+            aborted.iter().map(|(last, whose)| aborted_record(*place, *last, Some(*whose)))
         });
         producers.chain(aborted).collect()
     }
@@ -218,7 +220,7 @@ impl Table {
 }
 
 /// Encodes a transactional ID's metadata as a changelog record.
-pub(crate) fn noted(name: &str, producer: &Producer) -> Change {
+pub(crate) fn metadata_record(name: &str, producer: &TransactionMetadata) -> Change {
     Change { key: producer_key(name), value: Some(producer.encode()) }
 }
 
@@ -226,7 +228,7 @@ fn producer_key(name: &str) -> Vec<u8> {
     [&PRODUCER_KEY.to_le_bytes()[..], name.as_bytes()].concat()
 }
 
-fn noted_aborted(place: TopicIdPartition, last: Offset, whose: Option<(i64, Offset)>) -> Change {
+fn aborted_record(place: TopicIdPartition, last: Offset, whose: Option<(i64, Offset)>) -> Change {
     let mut key = ABORTED_KEY.to_le_bytes().to_vec();
     put_place(&mut key, place);
     key.extend(last.to_le_bytes());

@@ -7,15 +7,15 @@ use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::broker::extensions::Attached;
+use crate::broker::extensions::BrokerService;
 use crate::broker::group::topic_metadata::TopicIdPartition;
-use crate::broker::state_store::changelog::Journal;
-use crate::broker::topic::context::Home;
+use crate::broker::state_store::changelog::Changelog;
+use crate::broker::topic::context::BrokerContext;
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::log::isolation::{TRANSACTION_TOPIC, TransactionCoordinator};
 use crate::platform::sync::plain::Mutex;
-use crate::platform::time::{Deadline, Watcher};
+use crate::platform::time::{ClockObserver, Deadline};
 use crate::platform::worker::Worker;
 
 use super::coordinator::Transactions;
@@ -30,7 +30,7 @@ impl Broker {
     /// were decided or timed out before the restart, and starts the timer.
     pub(crate) fn start_transaction_coordinator(&self, is_node: bool) {
         let home = self.registry().home();
-        let timer = self.attached(|| TransactionTimer {
+        let timer = self.service(|| TransactionTimer {
             ticker: Arc::new(Ticker {
                 state: Mutex::new(Some(TickState { broker: self.detached(), cleanup_at: Duration::ZERO })),
                 worker: Worker::new("headwater-transactions", Ticker::run),
@@ -40,7 +40,7 @@ impl Broker {
             started: Once::new(),
         });
         home.transaction_coordinator.get_or_init(|| Arc::<TransactionTimer>::downgrade(&timer));
-        if !is_node && Journal::exists(self.registry(), TRANSACTION_TOPIC) {
+        if !is_node && Changelog::exists(self.registry(), TRANSACTION_TOPIC) {
             timer.ticker.tick();
             // Also if the transaction log could not be read: the next tick tries again.
             timer.start_timer();
@@ -52,7 +52,7 @@ impl Broker {
 struct TransactionTimer {
     ticker: Arc<Ticker>,
     transactions: Arc<Transactions>,
-    home: Arc<Home>,
+    home: Arc<BrokerContext>,
     started: Once,
 }
 
@@ -76,7 +76,7 @@ impl Ticker {
         let Some(ticker) = this.upgrade() else { return };
         match ticker.tick() {
             Some(sleep) => _ = ticker.worker.submit_at(Deadline::after(sleep), this),
-            None => ticker.worker.end(),
+            None => ticker.worker.stop(),
         }
     }
 
@@ -95,13 +95,13 @@ impl Ticker {
             book.clean_up(broker);
         }
         // A deadline in the past belongs to a failed abort, which is retried after `TICK_MAX`.
-        let next = book.patience(home.clock.now()).filter(|next| !next.is_zero());
+        let next = book.next_timeout(home.clock.now()).filter(|next| !next.is_zero());
         Some(next.map_or(TICK_MAX, |next| next.min(TICK_MAX)))
     }
 }
 
-impl Watcher for Ticker {
-    fn moved(&self) {
+impl ClockObserver for Ticker {
+    fn on_advance(&self) {
         self.tick();
     }
 }
@@ -109,10 +109,10 @@ impl Watcher for Ticker {
 impl TransactionCoordinator for TransactionTimer {
     fn last_stable_offset(&self, partition: TopicIdPartition, end: Offset) -> Result<Offset> {
         // A broker that is only connected to a cluster cannot read its internal topics.
-        if self.home.check_keeps().is_err() {
+        if self.home.check_not_cluster_client().is_err() {
             return Ok(end);
         }
-        Ok(self.transactions.book()?.map_or(end, |book| book.stable_end(partition, end)))
+        Ok(self.transactions.coordinator()?.map_or(end, |book| book.stable_end(partition, end)))
     }
 
     fn start_timer(&self) {
@@ -128,7 +128,7 @@ impl TransactionCoordinator for TransactionTimer {
     }
 }
 
-impl Attached for TransactionTimer {
+impl BrokerService for TransactionTimer {
     fn end(&self) {}
 
     fn wait_ended(&self) {

@@ -31,15 +31,17 @@ use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::compaction::transactions::TransactionScan;
-use crate::log::segments::Piece;
+use crate::log::segments::SegmentEntry;
 use crate::log::{Log, LogSpec};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering, yield_now};
-use crate::storage::compaction::{Judge, Output, Scratch, Uncommitted, Unreadable, Verdict, judgeable};
+use crate::storage::compaction::{
+    BatchRetention, Output, RecordFilter, Scratch, Uncommitted, Unreadable, decompressed,
+};
 use crate::storage::file_name::FileName;
 use crate::storage::frame::HEAD_LEN;
 use crate::storage::offset_map::OffsetMap;
-use crate::storage::segment::{self, FIRST_FRAME, Found, Segment};
+use crate::storage::segment::{self, FIRST_FRAME, FrameRead, Segment};
 
 /// The number of bytes after which compaction yields the CPU. On a machine with few cores, the preallocation and flush
 /// threads would otherwise have to preempt the producer.
@@ -101,7 +103,7 @@ pub(crate) struct Compactor {
     names: Mutex<()>,
     /// The state kept between compactions. A running compaction holds the lock throughout, and competing compactions
     /// and repairs only try to take it.
-    memory: Mutex<Memory>,
+    memory: Mutex<CompactorState>,
 }
 
 impl Compactor {
@@ -124,9 +126,9 @@ impl Compactor {
 }
 
 #[derive(Debug, Default)]
-struct Memory {
+struct CompactorState {
     /// Cached statistics by base offset, so that each segment header is read only once after opening.
-    known: BTreeMap<Offset, Known>,
+    known: BTreeMap<Offset, SegmentStats>,
     /// The base offset of each producer ID's last batch. `None` until the clean segments have been scanned.
     producers: Option<HashMap<i64, Offset>>,
     transactions: TransactionScan,
@@ -161,7 +163,7 @@ impl Paused {
         let mut memory = self.0.compactor.memory.lock();
         // The repaired segment may have the markers that were missing.
         memory.transactions = TransactionScan::default();
-        memory.known.retain(|_, known| !known.is_left_alone);
+        memory.known.retain(|_, known| !known.is_skipped);
         Ok(self.0.swap(&mut memory, bases, Arc::new(segment))?.is_some())
     }
 }
@@ -174,13 +176,13 @@ impl Drop for Paused {
 
 /// Cached facts about a sealed segment.
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct SegmentStats {
     /// The compaction metadata from the segment's header, if it has been compacted.
     compacted: Option<segment::header::Compacted>,
     /// The file's size on disk in bytes.
     bytes: u64,
     /// Whether compaction skips the segment because it is corrupt or this build cannot read it.
-    is_left_alone: bool,
+    is_skipped: bool,
     /// The timestamp of the segment's first batch of records, or [`AGE_UNKNOWN`].
     first_time: Timestamp,
 }
@@ -191,12 +193,12 @@ const AGE_UNKNOWN: Timestamp = Timestamp(i64::MIN);
 
 /// A sealed segment that may be compacted.
 #[derive(Clone, Debug)]
-struct Source {
+struct InputSegment {
     offsets: Range<Offset>,
-    known: Known,
+    known: SegmentStats,
 }
 
-impl Source {
+impl InputSegment {
     /// Returns the offset up to which the segment is clean. A stub is a superseded record, so a segment that may have
     /// one is dirty from its start.
     fn clean_to(&self) -> Offset {
@@ -214,13 +216,13 @@ impl Source {
     }
 
     fn is_dirty(&self) -> bool {
-        !self.known.is_left_alone && self.clean_to() < self.offsets.end
+        !self.known.is_skipped && self.clean_to() < self.offsets.end
     }
 
     /// Returns the time at which the segment's first tombstone or transaction marker expires.
-    fn tombstones_go(&self) -> Timestamp {
+    fn first_expiry(&self) -> Timestamp {
         match self.known.compacted {
-            Some(compacted) if !self.known.is_left_alone => compacted.tombstones_go,
+            Some(compacted) if !self.known.is_skipped => compacted.earliest_delete_horizon,
             _ => segment::header::NEVER,
         }
     }
@@ -262,11 +264,11 @@ impl Log {
         if let Some(failure) = &memory.failure {
             return Err(failure.clone());
         }
-        if memory.is_paused || self.compactor.is_abandoned() || self.fence().is_some() {
+        if memory.is_paused || self.compactor.is_abandoned() || self.failure().is_some() {
             return Ok(None);
         }
         // After a crash the recovery point would otherwise wait for the next append, which may never come.
-        self.flush.pass_sealed(self)?;
+        self.flush.checkpoint_past_sealed(self)?;
         let Some(limit) = self.flush.recovery_segment() else { return Ok(None) };
         let mut run = Run::new(self, policy, now, limit, &mut memory);
         let sources = run.due_sources()?;
@@ -275,7 +277,7 @@ impl Log {
         }
         let _compacting = span!(target: "headwater::log::compaction", "compact", partition = self.partition());
         // The recovery point is a byte position in a file, so it must be durably past every segment that is rewritten.
-        self.flush.hold_recovery_point(self)?;
+        self.flush.persist_recovery_point(self)?;
         run.all_passes(sources)?;
         event!(target: "headwater::log::compaction", INFO, "a partition was compacted", partition = self.partition(), records = run.done.records_removed);
         Ok((run.done.segments_before > 0).then_some(run.done))
@@ -289,7 +291,7 @@ struct Run<'a> {
     now: Timestamp,
     /// The offset up to which segments are sealed and fsynced, and may be compacted.
     limit: Offset,
-    memory: &'a mut Memory,
+    memory: &'a mut CompactorState,
     done: Compacted,
     /// The fraction of bytes that survived in the last rewritten dirty segment. It is used to estimate output sizes.
     kept: f64,
@@ -303,14 +305,14 @@ struct Run<'a> {
 }
 
 /// The result of a pass's key scan: the last offset of each key.
-struct Lesson {
+struct KeyScan {
     last: OffsetMap,
     /// The offset up to which keys were scanned.
     known_to: Offset,
 }
 
 /// An output file in progress, and the consecutive segments that it will replace.
-struct Group {
+struct SegmentGroup {
     output: Output,
     bases: Vec<Offset>,
     end: Offset,
@@ -321,7 +323,13 @@ struct Group {
 }
 
 impl<'a> Run<'a> {
-    fn new(log: &'a Arc<Log>, policy: &'a Compaction, now: Timestamp, limit: Offset, memory: &'a mut Memory) -> Self {
+    fn new(
+        log: &'a Arc<Log>,
+        policy: &'a Compaction,
+        now: Timestamp,
+        limit: Offset,
+        memory: &'a mut CompactorState,
+    ) -> Self {
         Self {
             log,
             policy,
@@ -337,8 +345,8 @@ impl<'a> Run<'a> {
     }
 
     /// Returns the segments that are eligible for compaction now.
-    fn sources(&mut self) -> Result<Vec<Source>> {
-        let pieces = self.log.segments.pieces();
+    fn sources(&mut self) -> Result<Vec<InputSegment>> {
+        let pieces = self.log.segments.entries();
         self.memory.known.retain(|base, _| pieces.binary_search_by_key(base, |piece| piece.base).is_ok());
         let mut sources = Vec::new();
         let limit = self.limit;
@@ -346,9 +354,9 @@ impl<'a> Run<'a> {
             self.log.compactor.check()?;
             let known = match self.memory.known.get(&piece.base) {
                 Some(known) => *known,
-                None => self.look_at(piece)?,
+                None => self.load_stats(piece)?,
             };
-            let source = Source { offsets: piece.base..piece.end, known };
+            let source = InputSegment { offsets: piece.base..piece.end, known };
             if source.is_dirty() && self.is_too_young(&source)? {
                 break;
             }
@@ -357,16 +365,18 @@ impl<'a> Run<'a> {
         Ok(sources)
     }
 
-    fn look_at(&mut self, piece: &Piece) -> Result<Known> {
+    fn load_stats(&mut self, piece: &SegmentEntry) -> Result<SegmentStats> {
         let base = piece.base;
         let known = match self.log.segments.open(self.log, base) {
-            Ok(segment) => Known {
+            Ok(segment) => SegmentStats {
                 compacted: segment.compacted().copied(),
                 bytes: self.log.segments.bytes_of(self.log, piece),
-                is_left_alone: false,
+                is_skipped: false,
                 first_time: self.first_time(&segment),
             },
-            Err(Error::Damaged(_)) => Known { compacted: None, bytes: 0, is_left_alone: true, first_time: AGE_UNKNOWN },
+            Err(Error::Damaged(_)) => {
+                SegmentStats { compacted: None, bytes: 0, is_skipped: true, first_time: AGE_UNKNOWN }
+            }
             Err(error) => return Err(error),
         };
         self.memory.known.insert(base, known);
@@ -376,7 +386,7 @@ impl<'a> Run<'a> {
     /// Returns the timestamp of the first batch of records in a segment.
     fn first_time(&self, segment: &Segment) -> Timestamp {
         let mut position = FIRST_FRAME;
-        while let Found::Batch { batch, end } = segment.at(position) {
+        while let FrameRead::Batch { batch, end } = segment.at(position) {
             let header = batch.header();
             if !header.is_control() && header.records_count > 0 {
                 let time = header.max_timestamp;
@@ -387,7 +397,7 @@ impl<'a> Run<'a> {
         AGE_UNKNOWN
     }
 
-    fn is_too_young(&self, source: &Source) -> Result<bool> {
+    fn is_too_young(&self, source: &InputSegment) -> Result<bool> {
         if self.policy.min_lag.is_zero() {
             return Ok(false);
         }
@@ -405,9 +415,9 @@ impl<'a> Run<'a> {
     }
 
     /// Returns the segments to compact now; none if nothing is due.
-    fn due_sources(&mut self) -> Result<Vec<Source>> {
+    fn due_sources(&mut self) -> Result<Vec<InputSegment>> {
         let mut sources = self.sources()?;
-        let clean = sources.iter().position(Source::is_dirty).unwrap_or(sources.len());
+        let clean = sources.iter().position(InputSegment::is_dirty).unwrap_or(sources.len());
         if self.is_dirty_part_due(&sources, clean) {
             let dirty = sources[clean].offsets.start..sources[sources.len() - 1].offsets.end;
             let stable_end = self.memory.transactions.stable_end(self.log, dirty)?;
@@ -423,13 +433,13 @@ impl<'a> Run<'a> {
     }
 
     /// Returns whether the segments after the first `clean` ones are due for compaction.
-    fn is_dirty_part_due(&self, sources: &[Source], clean: usize) -> bool {
+    fn is_dirty_part_due(&self, sources: &[InputSegment], clean: usize) -> bool {
         let bytes = |dirty: bool| -> u64 {
             sources.iter().filter(|source| source.is_dirty() == dirty).map(|source| source.known.bytes).sum()
         };
         let (dirty, all) = (bytes(true), bytes(true) + bytes(false));
         let percent = u64::from(self.policy.min_dirty_percent);
-        let is_overdue = |source: &Source| {
+        let is_overdue = |source: &InputSegment| {
             source.may_have_stubs() || self.policy.max_lag.is_some_and(|lag| source.known.first_time <= self.ago(lag))
         };
         dirty > 0 && dirty.saturating_mul(100) >= percent.saturating_mul(all)
@@ -437,15 +447,15 @@ impl<'a> Run<'a> {
             || self.has_expired(&sources[clean..])
     }
 
-    fn has_expired(&self, sources: &[Source]) -> bool {
-        sources.iter().any(|source| source.tombstones_go() <= self.due_date())
+    fn has_expired(&self, sources: &[InputSegment]) -> bool {
+        sources.iter().any(|source| source.first_expiry() <= self.due_date())
     }
 
-    fn all_passes(&mut self, mut sources: Vec<Source>) -> Result<()> {
+    fn all_passes(&mut self, mut sources: Vec<InputSegment>) -> Result<()> {
         let end = sources.last().map_or(0, |last| last.offsets.end);
-        let mut from = sources.iter().find(|source| source.is_dirty()).map_or(end, Source::clean_to);
+        let mut from = sources.iter().find(|source| source.is_dirty()).map_or(end, InputSegment::clean_to);
         loop {
-            let lesson = self.learn(&sources, from..end)?;
+            let lesson = self.scan_keys(&sources, from..end)?;
             self.rewrite(&sources, &lesson)?;
             if lesson.known_to >= end || self.is_overtaken {
                 return Ok(());
@@ -457,33 +467,33 @@ impl<'a> Run<'a> {
     }
 
     /// Scans `offsets` for the last offset of each key, until the offset map is full.
-    fn learn(&mut self, sources: &[Source], offsets: Range<Offset>) -> Result<Lesson> {
+    fn scan_keys(&mut self, sources: &[InputSegment], offsets: Range<Offset>) -> Result<KeyScan> {
         let mut producers = match self.memory.producers.take() {
             Some(producers) => producers,
-            None => self.ask_for_producers(sources)?,
+            None => self.scan_producers(sources)?,
         };
         let Range { start: from, end: known_to } = offsets;
         let dirty = &sources[sources.partition_point(|source| source.offsets.end <= from)..];
         let fs = &self.log.spec.fs;
         let last = OffsetMap::new(known_to - from, self.policy.memory_bytes, [fs.random(), fs.random()]);
-        let mut lesson = Lesson { last, known_to };
+        let mut lesson = KeyScan { last, known_to };
         let mut hashed = Vec::new();
-        for source in dirty.iter().filter(|source| !source.known.is_left_alone) {
-            let walked = self.walk(source, |batch, _| {
+        for source in dirty.iter().filter(|source| !source.known.is_skipped) {
+            let walked = self.scan_batches(source, |batch, _| {
                 note_producer(&mut producers, batch);
                 if self.memory.transactions.uncommitted.is_aborted(batch.header())? {
                     return Ok(());
                 }
-                let bytes = judgeable(batch)?;
+                let bytes = decompressed(batch)?;
                 let batch = BatchView::parse(&bytes).map_err(|_| Unreadable)?;
                 hashed.clear();
                 for record in batch.records_from(from) {
                     let record = record.map_err(|_| Unreadable)?;
                     hashed.extend(record.key.map(|key| (lesson.last.hash(key), record.offset)));
                 }
-                lesson.last.bring_near(hashed.iter().map(|(hash, _)| *hash));
+                lesson.last.prefetch(hashed.iter().map(|(hash, _)| *hash));
                 for (hash, offset) in &hashed {
-                    if !lesson.last.note(*hash, *offset) {
+                    if !lesson.last.insert(*hash, *offset) {
                         lesson.known_to = *offset;
                         return Err(Stop::Enough);
                     }
@@ -493,7 +503,7 @@ impl<'a> Run<'a> {
             match walked {
                 Ok(()) => {}
                 Err(Stop::Enough) => break,
-                Err(Stop::Unreadable) => self.leave_alone(source),
+                Err(Stop::Unreadable) => self.mark_skipped(source),
                 Err(Stop::Failed(error)) => return Err(error),
             }
         }
@@ -502,10 +512,10 @@ impl<'a> Run<'a> {
     }
 
     /// Scans the clean segments for the last batch of each producer ID. This runs once after the log is opened.
-    fn ask_for_producers(&self, sources: &[Source]) -> Result<HashMap<i64, Offset>> {
+    fn scan_producers(&self, sources: &[InputSegment]) -> Result<HashMap<i64, Offset>> {
         let mut producers = HashMap::new();
         for source in sources.iter().filter(|source| source.has_producers()) {
-            let walked = self.walk(source, |batch, _| {
+            let walked = self.scan_batches(source, |batch, _| {
                 note_producer(&mut producers, batch);
                 Ok(())
             });
@@ -516,19 +526,19 @@ impl<'a> Run<'a> {
         Ok(producers)
     }
 
-    fn leave_alone(&mut self, source: &Source) {
-        let known = Known { is_left_alone: true, ..source.known };
+    fn mark_skipped(&mut self, source: &InputSegment) {
+        let known = SegmentStats { is_skipped: true, ..source.known };
         self.memory.known.insert(source.offsets.start, known);
     }
 
-    fn is_left_alone(&self, source: &Source) -> bool {
-        self.memory.known.get(&source.offsets.start).is_none_or(|known| known.is_left_alone)
+    fn is_skipped(&self, source: &InputSegment) -> bool {
+        self.memory.known.get(&source.offsets.start).is_none_or(|known| known.is_skipped)
     }
 
     /// Calls `visit` with every batch of a segment and its bytes. Any corruption ends the scan with `Stop::Unreadable`.
-    fn walk(
+    fn scan_batches(
         &self,
-        source: &Source,
+        source: &InputSegment,
         mut visit: impl FnMut(&BatchView<'_>, &[u8]) -> Result<(), Stop>,
     ) -> Result<(), Stop> {
         let segment = match self.log.segments.open(self.log, source.offsets.start) {
@@ -536,7 +546,7 @@ impl<'a> Run<'a> {
             opened => opened?,
         };
         let damaged = || {
-            self.log.report_damage(source.offsets.start);
+            self.log.report_corruption(source.offsets.start);
             Err(Stop::Unreadable)
         };
         let may_have_gaps = segment.compacted().is_some();
@@ -549,7 +559,7 @@ impl<'a> Run<'a> {
                 yield_now();
             }
             match segment.at(position) {
-                Found::Batch { batch, end } => {
+                FrameRead::Batch { batch, end } => {
                     let header = batch.header();
                     if header.base_offset != next && !(may_have_gaps && header.base_offset > next) {
                         return damaged();
@@ -558,8 +568,8 @@ impl<'a> Run<'a> {
                     visit(&batch, segment.bytes(start..start + header.batch_len as u64))?;
                     (position, next) = (end, header.end_offset());
                 }
-                Found::End => break,
-                Found::Hole(_) => return damaged(),
+                FrameRead::End => break,
+                FrameRead::Hole(_) => return damaged(),
             }
         }
         segment.release_pages();
@@ -569,7 +579,7 @@ impl<'a> Run<'a> {
     }
 
     /// Rewrites the segments that change as a result of the key scan.
-    fn rewrite(&mut self, sources: &[Source], lesson: &Lesson) -> Result<()> {
+    fn rewrite(&mut self, sources: &[InputSegment], lesson: &KeyScan) -> Result<()> {
         let producers = self.memory.producers.take().unwrap_or_default();
         let transactions = std::mem::take(&mut self.memory.transactions);
         let rewritten = self.rewrite_with(sources, lesson, &producers, &transactions.uncommitted);
@@ -579,19 +589,19 @@ impl<'a> Run<'a> {
 
     fn rewrite_with(
         &mut self,
-        sources: &[Source],
-        lesson: &Lesson,
+        sources: &[InputSegment],
+        lesson: &KeyScan,
         producers: &HashMap<i64, Offset>,
         uncommitted: &Uncommitted,
     ) -> Result<()> {
         let retention = i64::try_from(self.policy.delete_retention.as_millis()).unwrap_or(i64::MAX);
-        let mut judge = Judge {
+        let mut judge = RecordFilter {
             last: &lesson.last,
             known_to: lesson.known_to,
             producers,
             uncommitted,
             now: self.due_date(),
-            date: Some(Timestamp(self.now.0.saturating_add(retention))),
+            delete_horizon: Some(Timestamp(self.now.0.saturating_add(retention))),
         };
         self.awaiting_behind.clear();
         let mut group = None;
@@ -600,7 +610,7 @@ impl<'a> Run<'a> {
                 break;
             }
             self.awaiting_before.clone_from(&self.awaiting_behind);
-            let changes = if self.is_left_alone(source) { Err(Stop::Unreadable) } else { self.changes(source, &judge) };
+            let changes = if self.is_skipped(source) { Err(Stop::Unreadable) } else { self.changes(source, &judge) };
             let taken = match changes {
                 Ok(true) => self.take(&mut group, source, &judge),
                 Ok(false) if self.joins(group.as_ref(), source, sources.get(at + 1)) => {
@@ -616,9 +626,9 @@ impl<'a> Run<'a> {
                     return Err(error);
                 }
                 Err(Stop::Unreadable | Stop::Enough) => {
-                    self.leave_alone(source);
+                    self.mark_skipped(source);
                     self.finish(group.take(), lesson)?;
-                    judge.date = None;
+                    judge.delete_horizon = None;
                 }
             }
         }
@@ -627,19 +637,19 @@ impl<'a> Run<'a> {
 
     /// Returns whether a segment has to be rewritten. A clean segment is scanned up to the first record that would be
     /// removed.
-    fn changes(&mut self, source: &Source, judge: &Judge<'_>) -> Result<bool, Stop> {
+    fn changes(&mut self, source: &InputSegment, judge: &RecordFilter<'_>) -> Result<bool, Stop> {
         if source.is_dirty() {
             return Ok(true);
         }
         // A marker may need an expiry time because an earlier segment has lost its transaction's records.
-        if judge.last.is_empty() && source.tombstones_go() > self.due_date() && !source.has_producers() {
+        if judge.last.is_empty() && source.first_expiry() > self.due_date() && !source.has_producers() {
             return Ok(false);
         }
         let mut scratch = Scratch::after(&self.awaiting_before);
-        let walked = self.walk(source, |batch, _| match judge.judge(batch, &mut scratch)? {
+        let walked = self.scan_batches(source, |batch, _| match judge.judge(batch, &mut scratch)? {
             // Dropping an empty batch does not justify a rewrite.
-            Verdict::Same | Verdict::Gone { removed: 0 } => Ok(()),
-            Verdict::Changed { .. } | Verdict::Gone { .. } => Err(Stop::Enough),
+            BatchRetention::Same | BatchRetention::Gone { removed: 0 } => Ok(()),
+            BatchRetention::Changed { .. } | BatchRetention::Gone { .. } => Err(Stop::Enough),
         });
         match walked {
             Ok(()) => {
@@ -652,12 +662,12 @@ impl<'a> Run<'a> {
     }
 
     /// Returns whether an unchanged segment should be merged with its neighbours to reduce the number of segments.
-    fn joins(&self, group: Option<&Group>, source: &Source, next: Option<&Source>) -> bool {
+    fn joins(&self, group: Option<&SegmentGroup>, source: &InputSegment, next: Option<&InputSegment>) -> bool {
         let limit = self.log.settings().segment_bytes();
         match (group, next) {
             (Some(group), _) => group.output.len() + self.expected(source) <= limit,
             // Do not copy a large segment repeatedly just to absorb the small ones that follow it.
-            (None, Some(next)) if source.known.bytes <= limit / 2 && !self.is_left_alone(next) => {
+            (None, Some(next)) if source.known.bytes <= limit / 2 && !self.is_skipped(next) => {
                 self.expected(source) + self.expected(next) <= limit
             }
             (None, _) => false,
@@ -665,13 +675,18 @@ impl<'a> Run<'a> {
     }
 
     /// Estimates how many bytes of a segment will survive the compaction.
-    fn expected(&self, source: &Source) -> u64 {
+    fn expected(&self, source: &InputSegment) -> u64 {
         let bytes = source.known.bytes;
         if source.is_dirty() { (bytes as f64 * self.kept) as u64 } else { bytes }
     }
 
     /// Adds a segment's surviving records to the current group, or to a new group if they do not fit.
-    fn take(&mut self, group: &mut Option<Group>, source: &Source, judge: &Judge<'_>) -> Result<(), Stop> {
+    fn take(
+        &mut self,
+        group: &mut Option<SegmentGroup>,
+        source: &InputSegment,
+        judge: &RecordFilter<'_>,
+    ) -> Result<(), Stop> {
         if let Some(open) = group {
             let limit = self.log.settings().segment_bytes();
             if open.output.len() + self.expected(source) <= limit && self.add(open, source, judge, Some(limit))? {
@@ -689,7 +704,7 @@ impl<'a> Run<'a> {
         added.map(drop)
     }
 
-    fn begin(&mut self, source: &Source) -> Result<Group> {
+    fn begin(&mut self, source: &InputSegment) -> Result<SegmentGroup> {
         let LogSpec { fs, dir, owner, .. } = &self.log.spec;
         let base = source.offsets.start;
         let needed = self.expected(source);
@@ -698,24 +713,30 @@ impl<'a> Run<'a> {
         let output = self.log.with_names(|| Output::begin(&**fs, dir, base, *owner))?;
         let output =
             output.map_err(|e| self.log.space_error("create", &FileName::Cleaned(base).path(dir), e, needed))?;
-        Ok(Group { output, bases: Vec::new(), end: base, bytes_in: 0, removed: 0, is_worth_it: false })
+        Ok(SegmentGroup { output, bases: Vec::new(), end: base, bytes_in: 0, removed: 0, is_worth_it: false })
     }
 
     /// Adds a segment's surviving records to `group`. Returns `false` if that would make the file longer than `limit`.
     /// In that case, and if the segment is unreadable, the group is rolled back.
-    fn add(&mut self, group: &mut Group, source: &Source, judge: &Judge<'_>, limit: Option<u64>) -> Result<bool, Stop> {
+    fn add(
+        &mut self,
+        group: &mut SegmentGroup,
+        source: &InputSegment,
+        judge: &RecordFilter<'_>,
+        limit: Option<u64>,
+    ) -> Result<bool, Stop> {
         let (mark, before) = (group.output.mark(), group.output.len());
         let path = group.output.path().to_path_buf();
         let write_error = |e: io::Error| self.log.space_error("write", &path, e, source.known.bytes);
         let (mut scratch, mut removed, mut changed) = (Scratch::after(&self.awaiting_before), 0, source.is_dirty());
-        let walked = self.walk(source, |batch, bytes| {
+        let walked = self.scan_batches(source, |batch, bytes| {
             let put = match judge.judge(batch, &mut scratch)? {
-                Verdict::Same => group.output.put(bytes),
-                Verdict::Changed { removed: gone } => {
+                BatchRetention::Same => group.output.put(bytes),
+                BatchRetention::Changed { removed: gone } => {
                     (removed, changed) = (removed + u64::from(gone), true);
                     group.output.put(&scratch.out)
                 }
-                Verdict::Gone { removed: gone } => {
+                BatchRetention::Gone { removed: gone } => {
                     (removed, changed) = (removed + u64::from(gone), true);
                     Ok(())
                 }
@@ -738,30 +759,30 @@ impl<'a> Run<'a> {
                 Ok(true)
             }
             Err(stop @ (Stop::Enough | Stop::Unreadable)) => {
-                group.output.go_back_to(mark).map_err(write_error)?;
+                group.output.rollback_to(mark).map_err(write_error)?;
                 if matches!(stop, Stop::Enough) { Ok(false) } else { Err(stop) }
             }
             Err(stop) => Err(stop),
         }
     }
 
-    fn finish(&mut self, group: Option<Group>, lesson: &Lesson) -> Result<()> {
+    fn finish(&mut self, group: Option<SegmentGroup>, lesson: &KeyScan) -> Result<()> {
         self.finish_up_to(group, lesson.known_to)
     }
 
     /// Finishes the group's output file and swaps it in for its input segments.
-    fn finish_up_to(&mut self, group: Option<Group>, known_to: Offset) -> Result<()> {
+    fn finish_up_to(&mut self, group: Option<SegmentGroup>, known_to: Offset) -> Result<()> {
         let Some(group) = group else { return Ok(()) };
         if !group.is_worth_it || self.is_overtaken {
             self.discard(Some(group));
             return Ok(());
         }
-        let Group { output, bases, end, bytes_in, removed, .. } = group;
+        let SegmentGroup { output, bases, end, bytes_in, removed, .. } = group;
         let (path, needed) = (output.path().to_path_buf(), output.len());
         let finished = output.finish(end, known_to.min(end));
         let swapped = finished
             .map_err(|e| self.log.space_error("write", &path, e, needed))
-            .and_then(|segment| self.log.before_losing(end).map(|()| segment))
+            .and_then(|segment| self.log.before_truncation(end).map(|()| segment))
             .and_then(|segment| self.log.swap(self.memory, &bases, Arc::new(segment)));
         match swapped {
             Ok(Some(bytes_out)) => {
@@ -785,7 +806,7 @@ impl<'a> Run<'a> {
     }
 
     /// Deletes the group's unfinished output file.
-    fn discard(&self, group: Option<Group>) {
+    fn discard(&self, group: Option<SegmentGroup>) {
         if let Some(group) = group {
             let LogSpec { fs, .. } = &self.log.spec;
             // If this fails, the next open removes the file.
@@ -803,11 +824,11 @@ impl Log {
 
     /// Replaces the segments with base offsets `bases` by the finished `segment`. Returns the new segment's size, or
     /// `None` if the old segments no longer exist.
-    fn swap(&self, memory: &mut Memory, bases: &[Offset], segment: Arc<Segment>) -> Result<Option<u64>> {
+    fn swap(&self, memory: &mut CompactorState, bases: &[Offset], segment: Arc<Segment>) -> Result<Option<u64>> {
         let segments = &self.segments;
         let base = segment.base_offset();
-        let _arranging = segments.arrange();
-        if !segments.are_there(bases) || bases.is_empty() && segment.end_offset() <= self.start() {
+        let _arranging = segments.lock_for_edit();
+        if !segments.contains_run(bases) || bases.is_empty() && segment.end_offset() <= self.start() {
             self.remove_output(base);
             return Ok(None);
         }
@@ -818,10 +839,10 @@ impl Log {
             memory.failure = Some(error.clone());
             return Err(error);
         }
-        let known = Known {
+        let known = SegmentStats {
             compacted: segment.compacted().copied(),
             bytes: segment.size(),
-            is_left_alone: false,
+            is_skipped: false,
             first_time: AGE_UNKNOWN,
         };
         memory.known.retain(|base, _| !bases.contains(base));

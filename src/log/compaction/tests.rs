@@ -4,7 +4,7 @@ use super::*;
 use crate::batch::BatchBuilder;
 use crate::common::record::Record;
 use crate::log::cursor::Cursor;
-use crate::log::writer::Appending;
+use crate::log::writer::EncodedBatch;
 
 #[test]
 fn cursor_stops_at_high_watermark_inside_compaction_gap() {
@@ -13,7 +13,7 @@ fn cursor_stops_at_high_watermark_inside_compaction_gap() {
     for _ in 0..3 {
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new("v").key("k"), now).expect("it fits");
-        writer.append(Appending { bytes: batch.seal(), count: 1, max_timestamp: now }).expect("appended");
+        writer.append(EncodedBatch { bytes: batch.seal(), count: 1, max_timestamp: now }).expect("appended");
     }
     assert!(writer.roll_if_old(now, Some(Offset::MAX)).expect("rolled"));
     let compacted = log.compact(&Compaction::of(&config, 0), now).expect("compacted");

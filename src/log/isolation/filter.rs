@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::common::error::{Damage, Error, Result};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::cursor::{Cursor, Fetched};
@@ -27,7 +27,7 @@ pub(crate) struct ReadCommittedFilter {
     scan: Option<TransactionScan>,
     /// The end offset of the batch at which the cursor waits for a transaction marker.
     blocked: Option<Offset>,
-    skipped: Vec<Damage>,
+    skipped: Vec<Corruption>,
 }
 
 impl ReadCommittedFilter {
@@ -52,20 +52,20 @@ impl ReadCommittedFilter {
 
     /// Returns `None` if the reader is not waiting for a transaction marker. Otherwise returns whether the log has new
     /// batches to scan for the marker.
-    pub(crate) fn blocked_has_news(&self, log: &Log, cursor: &Cursor) -> Option<bool> {
+    pub(crate) fn can_unblock(&self, log: &Log, cursor: &Cursor) -> Option<bool> {
         let is_blocked = self.blocked.is_some() && self.position == Some(cursor.position());
         self.scan.as_ref().filter(|_| is_blocked).map(|scan| scan.can_advance(log))
     }
 
     /// Returns the batches that were skipped since the last call because their outcome is unknown.
-    pub(crate) fn take_skipped(&mut self) -> Vec<Damage> {
+    pub(crate) fn take_skipped(&mut self) -> Vec<Corruption> {
         std::mem::take(&mut self.skipped)
     }
 
     fn restart(&mut self, log: &Log, position: Offset) {
         // If the coordinator does not respond, the reader may pass a transaction that began before `position`. It still
         // gets none of that transaction's records before the marker.
-        let stable = self.coordinator.as_ref().and_then(|it| it.last_stable_offset(log.place(), position).ok());
+        let stable = self.coordinator.as_ref().and_then(|it| it.last_stable_offset(log.partition_key(), position).ok());
         let stable = stable.map(|stable| stable.max(log.start())).filter(|stable| *stable < position);
         (self.start, self.scan, self.blocked) = (position, stable.map(TransactionScan::new), None);
     }
@@ -81,7 +81,7 @@ impl ReadCommittedFilter {
             let position = cursor.position();
             let Some(fetched) = cursor.next_when_repaired(visible)? else { return Ok(None) };
             let position = position.max(fetched.base_offset());
-            match self.judge(log, &fetched, position) {
+            match self.classify(log, &fetched, position) {
                 Ok(Verdict::Deliver) => return Ok(Some(fetched)),
                 Ok(Verdict::Drop) => {}
                 waits_or_failed => {
@@ -93,7 +93,7 @@ impl ReadCommittedFilter {
     }
 
     /// Decides whether to deliver, drop or wait for a batch that is read from `position` on.
-    fn judge(&mut self, log: &Arc<Log>, fetched: &Fetched, position: Offset) -> Result<Verdict> {
+    fn classify(&mut self, log: &Arc<Log>, fetched: &Fetched, position: Offset) -> Result<Verdict> {
         let has_outcome = is_transactional_data(fetched)?;
         let is_passed = |scan: &mut TransactionScan| {
             let is_behind = scan.next < position || scan.next == position && !has_outcome;
@@ -115,7 +115,8 @@ impl ReadCommittedFilter {
         }
         if let Some(doubt) = scan.in_doubt.iter().find(|doubt| doubt.offsets.contains(&position)) {
             let reason = "the marker of their transaction may be among the corrupt batches at that byte";
-            let damage = Damage { from: position, to: fetched.end_offset(), reason, ..Damage::clone(&doubt.damage) };
+            let damage =
+                Corruption { from: position, to: fetched.end_offset(), reason, ..Corruption::clone(&doubt.damage) };
             if !doubt.may_skip {
                 return Err(Error::Damaged(Arc::new(damage)));
             }

@@ -69,7 +69,7 @@ impl TransactionIndex {
     pub(crate) fn lag(&self, log: &Arc<Log>, offsets: Range<Offset>, counted: Counted) -> u64 {
         let offsets = self.skip_released(offsets.start)..offsets.end;
         let count = |scan: &mut TransactionScan| {
-            let scan_end = self.end().min(log.visible_end(Visibility::Committed));
+            let scan_end = self.end().min(log.visible_end(Visibility::APPENDED));
             let mut steps = 0..LAG_SCAN_BYTES / STEP_BYTES;
             while scan.next < scan_end && scan.len() < RANGES_MAX && steps.next().is_some() && step(scan, log) {}
             let first_open = scan.first_open().filter(|_| counted == Counted::Committed && scan.next >= scan_end);

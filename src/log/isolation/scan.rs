@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::batch::BatchView;
 use crate::batch::txn_marker::{Outcome, outcome_of};
 use crate::common::config::Visibility;
-use crate::common::error::{Damage, Error, Result};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::cursor::Cursor;
@@ -50,7 +50,7 @@ impl OffsetRanges {
 #[derive(Debug)]
 pub(super) struct InDoubt {
     pub(super) offsets: Range<Offset>,
-    pub(super) damage: Arc<Damage>,
+    pub(super) damage: Arc<Corruption>,
     /// Whether the broker's policy is to skip corruption.
     pub(super) may_skip: bool,
 }
@@ -105,7 +105,7 @@ impl TransactionScan {
         match &self.cursor {
             Some(cursor) if cursor.awaits_repair() => false,
             cursor if log.remote().is_some() => cursor.as_ref().is_none_or(Cursor::has_received),
-            _ => self.next < log.visible_end(Visibility::Committed),
+            _ => self.next < log.visible_end(Visibility::APPENDED),
         }
     }
 
@@ -120,10 +120,10 @@ impl TransactionScan {
             *self = Self::new(log.start());
         }
         let mut cursor = self.cursor.take().unwrap_or_else(|| Cursor::new(Arc::clone(log), self.next));
-        let (end, mut read) = (log.visible_end(Visibility::Committed), 0);
+        let (end, mut read) = (log.visible_end(Visibility::APPENDED), 0);
         while read < bytes {
             let fetched = cursor.next_when_repaired(end);
-            cursor.take_skipped().into_iter().for_each(|damage| self.pass_corruption(&Arc::new(damage), true));
+            cursor.take_skipped().into_iter().for_each(|damage| self.skip_corruption(&Arc::new(damage), true));
             match fetched {
                 Ok(Some(fetched)) => {
                     self.add(&fetched.batch()?);
@@ -135,7 +135,7 @@ impl TransactionScan {
                     break;
                 }
                 Err(Error::Damaged(damage)) if !log.is_replica() && damage.to > self.next => {
-                    self.pass_corruption(&damage, false);
+                    self.skip_corruption(&damage, false);
                     cursor.seek(self.next);
                 }
                 Err(error) => return Err(error),
@@ -172,7 +172,7 @@ impl TransactionScan {
 
     /// Skips a corrupt range and marks all open transactions as in doubt, because the next marker of their producers
     /// may belong to a later transaction.
-    fn pass_corruption(&mut self, damage: &Arc<Damage>, may_skip: bool) {
+    fn skip_corruption(&mut self, damage: &Arc<Corruption>, may_skip: bool) {
         let batches = std::mem::take(&mut self.open).into_values().flatten();
         self.in_doubt.extend(batches.map(|offsets| InDoubt { offsets, damage: Arc::clone(damage), may_skip }));
         self.next = self.next.max(damage.to);

@@ -5,15 +5,15 @@
 
 use std::net::IpAddr;
 
-use crate::net::http::{Page, Request};
+use crate::net::http::{Request, Response};
 
 /// The accepted `Host` names: any IP address, `localhost`, and the listener's advertised host.
 #[derive(Debug)]
-pub(crate) struct Names {
+pub(crate) struct AllowedHosts {
     advertised: Option<String>,
 }
 
-impl Names {
+impl AllowedHosts {
     pub(crate) fn new(advertised: Option<&(String, u16)>) -> Self {
         Self { advertised: advertised.map(|(host, _)| host.clone()) }
     }
@@ -22,12 +22,12 @@ impl Names {
     ///
     /// # Errors
     /// The 421 response to send if the host is not allowed.
-    pub(crate) fn check(&self, request: &Request) -> Result<(), Page> {
+    pub(crate) fn check(&self, request: &Request) -> Result<(), Response> {
         if request.header("host").all(|host| self.has(name_of(host))) {
             return Ok(());
         }
         let words = "host not allowed; use an IP address or localhost, or set the listener's advertised host\n";
-        Err(Page::failure("421 Misdirected Request", words))
+        Err(Response::failure("421 Misdirected Request", words))
     }
 
     fn has(&self, name: &str) -> bool {

@@ -45,28 +45,28 @@ impl Request {
 
 /// An HTTP response.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Page {
+pub(crate) struct Response {
     status: &'static str,
-    kind: &'static str,
+    content_type: &'static str,
     /// Extra header lines, each ending in CRLF.
     headers: Vec<&'static str>,
     body: Cow<'static, [u8]>,
 }
 
-impl Page {
+impl Response {
     /// Creates a 200 response with a text body and the content type `kind`.
     pub(crate) fn text(kind: &'static str, body: impl Into<Cow<'static, str>>) -> Self {
         let body = match body.into() {
             Cow::Borrowed(text) => Cow::Borrowed(text.as_bytes()),
             Cow::Owned(text) => Cow::Owned(text.into_bytes()),
         };
-        Self { status: "200 OK", kind, headers: Vec::new(), body }
+        Self { status: "200 OK", content_type: kind, headers: Vec::new(), body }
     }
 
     /// Creates a 200 response with a binary body and the content type `kind`.
     #[cfg(feature = "dashboard")]
     pub(crate) fn bytes(kind: &'static str, bytes: Vec<u8>) -> Self {
-        Self { status: "200 OK", kind, headers: Vec::new(), body: bytes.into() }
+        Self { status: "200 OK", content_type: kind, headers: Vec::new(), body: bytes.into() }
     }
 
     /// Creates an error response with a plain-text message.
@@ -87,7 +87,7 @@ impl Page {
 
     /// Serializes the response. Omits the body if `request` is a HEAD request.
     pub(crate) fn to_bytes(&self, request: Option<&Request>) -> Vec<u8> {
-        let Self { status, kind, headers, body } = self;
+        let Self { status, content_type: kind, headers, body } = self;
         let mut answer = format!("HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\n", body.len());
         if status.starts_with("405") {
             answer.push_str("Allow: GET, HEAD\r\n");
@@ -106,21 +106,24 @@ impl Page {
 ///
 /// # Errors
 /// The error response to send if the request is malformed, too large, or neither GET nor HEAD.
-pub(crate) fn read(come: &[u8]) -> Result<Option<Request>, Page> {
+pub(crate) fn read(received: &[u8]) -> Result<Option<Request>, Response> {
     let mut headers = [EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
-    match request.parse(come) {
-        Ok(Status::Partial) if come.len() < HEAD_BYTES_MAX => return Ok(None),
+    match request.parse(received) {
+        Ok(Status::Partial) if received.len() < HEAD_BYTES_MAX => return Ok(None),
         Ok(Status::Complete(length)) if length <= HEAD_BYTES_MAX => {}
         Ok(_) | Err(httparse::Error::TooManyHeaders) => {
-            return Err(Page::failure("431 Request Header Fields Too Large", "the request headers are too large\n"));
+            return Err(Response::failure(
+                "431 Request Header Fields Too Large",
+                "the request headers are too large\n",
+            ));
         }
-        Err(error) => return Err(Page::failure("400 Bad Request", format!("invalid HTTP request: {error}\n"))),
+        Err(error) => return Err(Response::failure("400 Bad Request", format!("invalid HTTP request: {error}\n"))),
     }
     let has_body = match request.method {
         Some("GET") => true,
         Some("HEAD") => false,
-        _ => return Err(Page::failure("405 Method Not Allowed", "only GET and HEAD are supported\n")),
+        _ => return Err(Response::failure("405 Method Not Allowed", "only GET and HEAD are supported\n")),
     };
     let target = request.path.unwrap_or_default();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
@@ -148,7 +151,7 @@ mod tests {
         let request = read(whole).expect("a request").expect("all of it");
         assert_eq!((&*request.path, &*request.query), ("/metrics", "x=1"));
         assert_eq!(request.header("host").collect::<Vec<_>>(), ["a"]);
-        let page = Page::text("text/plain", "a page");
+        let page = Response::text("text/plain", "a page");
         assert!(
             page.to_bytes(Some(&request))
                 .ends_with(b"Content-Length: 6\r\nConnection: close\r\nX-Content-Type-Options: nosniff\r\n\r\na page")

@@ -9,9 +9,9 @@ use crate::net::security::scram::Exchange;
 /// The authentication state of one connection. Until the client authenticates, only the requests needed to log in are
 /// served.
 #[derive(Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct AuthState {
     login: Option<Login>,
-    proof: Option<Proof>,
+    proof: Option<SaslExchange>,
 }
 
 /// The identity with which a client has authenticated.
@@ -26,7 +26,7 @@ struct Login {
 
 /// A SASL exchange in progress.
 #[derive(Debug)]
-pub(crate) struct Proof {
+pub(crate) struct SaslExchange {
     pub(crate) mechanism: SaslMechanism,
     /// Whether tokens arrive without Kafka request headers, as in clients that predate the SaslAuthenticate API.
     pub(crate) is_bare: bool,
@@ -34,7 +34,7 @@ pub(crate) struct Proof {
     pub(crate) exchange: Option<(String, Exchange)>,
 }
 
-impl Standing {
+impl AuthState {
     /// Creates the state for a client that needs no SASL login.
     pub(crate) fn known(principal: Principal) -> Self {
         Self { login: Some(Login { principal, mechanism: None, until: None }), proof: None }
@@ -63,25 +63,30 @@ impl Standing {
     }
 
     /// Stores the SASL exchange that the client's next token continues.
-    pub(crate) fn begin(&mut self, proof: Proof) {
+    pub(crate) fn begin(&mut self, proof: SaslExchange) {
         self.proof = Some(proof);
     }
 
     /// Takes the SASL exchange in progress, to process its next token.
-    pub(crate) fn take_proof(&mut self) -> Option<Proof> {
+    pub(crate) fn take_exchange(&mut self) -> Option<SaslExchange> {
         self.proof.take()
     }
 
     /// Records a successful login. Returns `None` if a re-authentication changes the user or mechanism, because work
     /// begun as one principal must not continue as another.
-    pub(crate) fn let_in(&mut self, user: &str, mechanism: SaslMechanism, until: Option<Duration>) -> Option<()> {
+    pub(crate) fn complete_login(
+        &mut self,
+        user: &str,
+        mechanism: SaslMechanism,
+        until: Option<Duration>,
+    ) -> Option<()> {
         let login = Login { principal: Principal::user(user), mechanism: Some(mechanism), until };
         let is_same = |old: &Login| (&old.principal, old.mechanism) == (&login.principal, login.mechanism);
         self.login.as_ref().is_none_or(is_same).then(|| self.login = Some(login))
     }
 
     /// Records a failed login. The connection becomes unauthenticated, even if it was authenticated before.
-    pub(crate) fn turn_away(&mut self) {
+    pub(crate) fn fail_login(&mut self) {
         *self = Self::default();
     }
 }

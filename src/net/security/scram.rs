@@ -105,7 +105,7 @@ impl Credential {
     }
 
     /// Returns whether `password` matches this credential. It runs PBKDF2, and takes the same time for either result.
-    pub(crate) fn is_of(&self, password: &[u8]) -> bool {
+    pub(crate) fn matches_password(&self, password: &[u8]) -> bool {
         let offered = Self::new(self.hash, password, self.salt.clone(), self.iterations);
         offered.stored_key.ct_eq(&self.stored_key).into()
     }
@@ -174,7 +174,7 @@ pub(crate) struct Exchange {
     /// The client's GS2 header in base64, which its final message must repeat.
     header: String,
     /// The first messages of client and server, which both signatures cover.
-    said: String,
+    transcript: String,
 }
 
 impl Exchange {
@@ -183,7 +183,7 @@ impl Exchange {
         let nonce = format!("{}{nonce}", first.nonce);
         let answer = format!("r={nonce},s={},i={}", STANDARD.encode(&credential.salt), credential.iterations);
         let said = format!("{},{answer}", first.rest);
-        (Self { credential, nonce, header: STANDARD.encode(first.header), said }, answer)
+        (Self { credential, nonce, header: STANDARD.encode(first.header), transcript: said }, answer)
     }
 
     /// Verifies the client's proof and returns the server's final message, or `None` if the proof is invalid.
@@ -196,7 +196,7 @@ impl Exchange {
             return None;
         }
         let Credential { hash, stored_key, server_key, .. } = &self.credential;
-        let said = [self.said.as_bytes(), b",", rest.as_bytes()];
+        let said = [self.transcript.as_bytes(), b",", rest.as_bytes()];
         let proof = STANDARD.decode(proof).ok().filter(|proof| proof.len() == hash.len())?;
         let signature = hash.mac(stored_key, &said);
         let client_key: Vec<u8> = proof.iter().zip(signature).map(|(proof, signature)| proof ^ signature).collect();
@@ -318,7 +318,11 @@ mod tests {
     fn credential_matches_password_and_debug_hides_keys() {
         for hash in ScramHash::ALL {
             let credential = Credential::new(hash, b"pencil", b"salt".to_vec(), 2);
-            assert!(credential.is_of(b"pencil") && !credential.is_of(b"Pencil") && !credential.is_of(b""));
+            assert!(
+                credential.matches_password(b"pencil")
+                    && !credential.matches_password(b"Pencil")
+                    && !credential.matches_password(b"")
+            );
             assert_eq!((credential.stored_key.len(), credential.server_key.len()), (hash.len(), hash.len()));
             assert!(!format!("{credential:?}").contains("key"));
         }

@@ -54,7 +54,7 @@ impl Authority {
     }
 
     /// Returns the configuration for a client that trusts this CA and has no certificate.
-    pub(crate) fn stranger(&self) -> Arc<ClientConfig> {
+    pub(crate) fn anonymous_client(&self) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots
             .add(CertificateDer::from_pem_slice(self.certificate.as_bytes()).expect("made for a test"))

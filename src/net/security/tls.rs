@@ -183,7 +183,7 @@ impl Identity {
 /// # Errors
 /// As [`Tls::pem`].
 #[cfg(feature = "cli")]
-pub(crate) fn stranger_config(authorities: &Path) -> Result<Arc<ClientConfig>> {
+pub(crate) fn anonymous_client_config(authorities: &Path) -> Result<Arc<ClientConfig>> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.expect("ring supports the default TLS versions");
     let roots = roots(&Pem::File(authorities.into()))?;
@@ -283,12 +283,12 @@ mod tests {
         let node = authority.tls("node-a");
         for clients in [ClientAuth::Required, ClientAuth::Requested, ClientAuth::None] {
             shake(node.client_config(), node.server_config(clients)).unwrap();
-            let stranger = shake(authority.stranger(), node.server_config(clients));
+            let stranger = shake(authority.anonymous_client(), node.server_config(clients));
             let refused = stranger == Err(rustls::Error::NoCertificatesPresented);
             assert_eq!(refused, clients == ClientAuth::Required, "{clients:?}: {stranger:?}");
         }
         let other = Authority::new("another").tls("node-a");
-        shake(authority.stranger(), other.server_config(ClientAuth::None)).unwrap_err();
+        shake(authority.anonymous_client(), other.server_config(ClientAuth::None)).unwrap_err();
         shake(authority.tls("node-b").client_config(), authority.tls("node-b").server_config(ClientAuth::Required))
             .unwrap_err();
     }
@@ -307,12 +307,12 @@ mod tests {
         write(&old);
         let tls = Tls::pem(path("node.pem"), path("node.key"), path("ca.pem")).unwrap();
         write(&new);
-        shake(old.stranger(), tls.server_config(ClientAuth::None)).unwrap();
+        shake(old.anonymous_client(), tls.server_config(ClientAuth::None)).unwrap();
         tls.reload().unwrap();
-        shake(new.stranger(), tls.server_config(ClientAuth::None)).unwrap();
+        shake(new.anonymous_client(), tls.server_config(ClientAuth::None)).unwrap();
         std::fs::write(path("node.key"), "half a fi").unwrap();
         tls.reload().unwrap_err();
-        shake(new.stranger(), tls.server_config(ClientAuth::None)).unwrap();
+        shake(new.anonymous_client(), tls.server_config(ClientAuth::None)).unwrap();
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::state_store::changelog::{Change, Strange, after_version};
-use crate::broker::state_store::table::{Ledger, Table};
+use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_version};
+use crate::broker::state_store::table::{StateStore, Table};
 use crate::common::byte_reader::ByteReader;
 use crate::common::error::{Error, Result};
 use crate::net::security::random::random;
@@ -18,7 +18,7 @@ const KEY_CREDENTIAL: u16 = 1; // F-26
 const KEY_SECRET: u16 = 2; // F-26
 const VALUE: u16 = 1; // F-26
 
-const MALFORMED: Strange = Strange::Malformed("it is not a valid SCRAM credential record");
+const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("it is not a valid SCRAM credential record");
 
 /// Maximum length of a user name in bytes. Kafka has no limit, but real names are far shorter.
 const NAME_LEN_MAX: usize = 249;
@@ -115,7 +115,7 @@ impl Users {
             name,
             mechanisms: credentials.iter().map(|credential| credential.hash.into()).collect(),
         };
-        Ok(ledger(&self.broker)?.table().list().into_iter().map(user).collect())
+        Ok(credential_store(&self.broker)?.table().list().into_iter().map(user).collect())
     }
 }
 
@@ -127,20 +127,20 @@ pub(crate) fn is_name(name: &str) -> bool {
 
 /// The broker's credential store, opened on first use.
 #[derive(Default)]
-struct Opened(Mutex<Option<Arc<Ledger<Credentials>>>>);
+struct Opened(Mutex<Option<Arc<StateStore<Credentials>>>>);
 
 /// Returns the broker's credential store. Its topic is not created until the first write.
 ///
 /// # Errors
 /// As [`StateStore::open`]; [`Error::Closed`].
-pub(crate) fn ledger(broker: &Broker) -> Result<Arc<Ledger<Credentials>>> {
+pub(crate) fn credential_store(broker: &Broker) -> Result<Arc<StateStore<Credentials>>> {
     broker.registry().home().check_open()?;
     let opened = broker.extension(Opened::default);
     let mut opened = opened.0.lock();
     if let Some(ledger) = &*opened {
         return Ok(Arc::clone(ledger));
     }
-    let ledger = Ledger::open(Arc::clone(broker.registry()), Credentials::new(random()?))?;
+    let ledger = StateStore::open(Arc::clone(broker.registry()), Credentials::new(random()?))?;
     Ok(Arc::clone(opened.insert(Arc::new(ledger))))
 }
 
@@ -151,45 +151,45 @@ pub(crate) fn ledger(broker: &Broker) -> Result<Arc<Ledger<Credentials>>> {
 /// As [`StateStore::change`].
 pub(crate) fn alter(broker: &Broker, name: &str, gone: &[ScramHash], new: Vec<Credential>) -> Result<bool> {
     let mut is_done = true;
-    ledger(broker)?.change(|credentials| {
+    credential_store(broker)?.change(|credentials| {
         let there: Vec<_> = gone.iter().filter(|hash| credentials.has(name, **hash)).collect();
         is_done = gone.is_empty() || !there.is_empty();
         if !is_done {
             return Ok(Vec::new());
         }
-        let gone = there.into_iter().map(|hash| Entry::Gone(name.into(), *hash));
-        let new = new.iter().map(|credential| Entry::Holds(name.into(), credential.clone()));
-        Ok(credentials.unnoted_secret().into_iter().chain(gone).chain(new).collect())
+        let gone = there.into_iter().map(|hash| Entry::Delete(name.into(), *hash));
+        let new = new.iter().map(|credential| Entry::Put(name.into(), credential.clone()));
+        Ok(credentials.unpersisted_secret().into_iter().chain(gone).chain(new).collect())
     })?;
     Ok(is_done)
 }
 
 /// The SCRAM credentials of all users.
 #[derive(Debug)]
-pub(crate) struct Credentials(Mutex<Kept>);
+pub(crate) struct Credentials(Mutex<CredentialsInner>);
 
 /// The data behind the credentials' lock, which is a leaf lock.
 #[derive(Debug)]
-struct Kept {
+struct CredentialsInner {
     by_name: BTreeMap<(String, ScramHash), Credential>,
     /// The key from which fake credentials for unknown users are derived.
     secret: Secret,
-    is_secret_noted: bool,
+    is_secret_persisted: bool,
 }
 
 type Secret = [u8; 32];
 
 /// One changelog entry: a stored credential, a deleted credential, or the secret.
 pub(crate) enum Entry {
-    Holds(String, Credential),
-    Gone(String, ScramHash),
+    Put(String, Credential),
+    Delete(String, ScramHash),
     Secret(Secret),
 }
 
 impl Credentials {
     /// Creates an empty table. Replaying the changelog replaces `secret` with the persisted one, if there is one.
     fn new(secret: Secret) -> Self {
-        Self(Mutex::new(Kept { by_name: BTreeMap::new(), secret, is_secret_noted: false }))
+        Self(Mutex::new(CredentialsInner { by_name: BTreeMap::new(), secret, is_secret_persisted: false }))
     }
 
     /// Returns a user's credential. For an unknown user it returns a stable fake that matches no password and takes as
@@ -228,9 +228,9 @@ impl Credentials {
 
     /// Returns the secret's entry if it is not persisted yet. It is written with the first user, so fake credentials
     /// survive restarts.
-    fn unnoted_secret(&self) -> Option<Entry> {
+    fn unpersisted_secret(&self) -> Option<Entry> {
         let kept = self.0.lock();
-        (!kept.is_secret_noted).then_some(Entry::Secret(kept.secret))
+        (!kept.is_secret_persisted).then_some(Entry::Secret(kept.secret))
     }
 }
 
@@ -240,27 +240,27 @@ impl Table for Credentials {
 
     fn encode(entry: &Entry) -> Change {
         match entry {
-            Entry::Holds(name, Credential { hash, iterations, salt, stored_key, server_key }) => {
+            Entry::Put(name, Credential { hash, iterations, salt, stored_key, server_key }) => {
                 let value = [&VALUE.to_le_bytes()[..], &iterations.to_le_bytes(), stored_key, server_key, salt];
                 Change { key: encode_key(name, *hash), value: Some(value.concat()) }
             }
-            Entry::Gone(name, hash) => Change { key: encode_key(name, *hash), value: None },
+            Entry::Delete(name, hash) => Change { key: encode_key(name, *hash), value: None },
             Entry::Secret(secret) => Change { key: KEY_SECRET.to_le_bytes().into(), value: Some(secret.to_vec()) },
         }
     }
 
-    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Entry, Strange> {
+    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Entry, RecordDecodeError> {
         let mut key = ByteReader::new(key);
         match (key.u16().ok_or(MALFORMED)?, value) {
             (KEY_SECRET, Some(secret)) => Ok(Entry::Secret(secret.try_into().map_err(|_| MALFORMED)?)),
             (KEY_CREDENTIAL, value) => {
                 let hash = key.u8().and_then(ScramHash::from_number).ok_or(MALFORMED)?;
                 let name = key.rest_text().ok_or(MALFORMED)?.to_owned();
-                let Some(value) = value else { return Ok(Entry::Gone(name, hash)) };
-                Ok(Entry::Holds(name, decode_credential(hash, value)?))
+                let Some(value) = value else { return Ok(Entry::Delete(name, hash)) };
+                Ok(Entry::Put(name, decode_credential(hash, value)?))
             }
             (KEY_SECRET, None) => Err(MALFORMED),
-            (found, _) => Err(Strange::Version { found, supported: KEY_SECRET }),
+            (found, _) => Err(RecordDecodeError::Version { found, supported: KEY_SECRET }),
         }
     }
 
@@ -268,9 +268,9 @@ impl Table for Credentials {
         let mut kept = self.0.lock();
         for entry in entries {
             match entry {
-                Entry::Holds(name, credential) => drop(kept.by_name.insert((name, credential.hash), credential)),
-                Entry::Gone(name, hash) => drop(kept.by_name.remove(&(name, hash))),
-                Entry::Secret(secret) => (kept.secret, kept.is_secret_noted) = (secret, true),
+                Entry::Put(name, credential) => drop(kept.by_name.insert((name, credential.hash), credential)),
+                Entry::Delete(name, hash) => drop(kept.by_name.remove(&(name, hash))),
+                Entry::Secret(secret) => (kept.secret, kept.is_secret_persisted) = (secret, true),
             }
         }
     }
@@ -278,7 +278,7 @@ impl Table for Credentials {
     fn entries(&self) -> Vec<Entry> {
         let kept = self.0.lock();
         let credentials = kept.by_name.iter().map(|((name, _), credential)| (name.clone(), credential.clone()));
-        let credentials = credentials.map(|(name, credential)| Entry::Holds(name, credential));
+        let credentials = credentials.map(|(name, credential)| Entry::Put(name, credential));
         credentials.chain([Entry::Secret(kept.secret)]).collect()
     }
 
@@ -291,7 +291,7 @@ fn encode_key(name: &str, hash: ScramHash) -> Vec<u8> {
     [&KEY_CREDENTIAL.to_le_bytes()[..], &[hash.number()], name.as_bytes()].concat()
 }
 
-fn decode_credential(hash: ScramHash, value: &[u8]) -> Result<Credential, Strange> {
+fn decode_credential(hash: ScramHash, value: &[u8]) -> Result<Credential, RecordDecodeError> {
     let mut reader = after_version(value, VALUE, MALFORMED)?;
     let iterations = reader.u32().ok_or(MALFORMED)?;
     let (stored_key, server_key) = reader.bytes(hash.len()).zip(reader.bytes(hash.len())).ok_or(MALFORMED)?;
@@ -318,16 +318,19 @@ mod tests {
     #[test]
     fn credential_encoding_matches_documented_format() {
         let credential = Credential::new(ScramHash::Sha256, b"pencil", b"salt".to_vec(), 4096);
-        let Change { key, value } = Credentials::encode(&Entry::Holds("user".into(), credential.clone()));
+        let Change { key, value } = Credentials::encode(&Entry::Put("user".into(), credential.clone()));
         assert_eq!(key, b"\x01\0\x01user");
         let value = value.unwrap();
         assert_eq!((&value[..6], value.len(), &value[70..]), (&b"\x01\0\0\x10\0\0"[..], 74, &b"salt"[..]));
-        assert!(matches!(Credentials::decode(&key, Some(&value)), Ok(Entry::Holds(_, same)) if same == credential));
-        assert!(matches!(Credentials::decode(b"\x09\0", None), Err(Strange::Version { found: 9, .. })));
+        assert!(matches!(Credentials::decode(&key, Some(&value)), Ok(Entry::Put(_, same)) if same == credential));
+        assert!(matches!(Credentials::decode(b"\x09\0", None), Err(RecordDecodeError::Version { found: 9, .. })));
         for strange in [&b""[..], b"\x01\0", b"\x01\0\x03user", b"\x01\0\x01\xff"] {
-            assert!(matches!(Credentials::decode(strange, Some(&value)), Err(Strange::Malformed(_))), "{strange:?}");
+            assert!(
+                matches!(Credentials::decode(strange, Some(&value)), Err(RecordDecodeError::Malformed(_))),
+                "{strange:?}"
+            );
         }
-        assert!(matches!(Credentials::decode(&key, Some(&value[..69])), Err(Strange::Malformed(_))));
+        assert!(matches!(Credentials::decode(&key, Some(&value[..69])), Err(RecordDecodeError::Malformed(_))));
     }
 
     #[test]
@@ -348,11 +351,11 @@ mod tests {
         let broker = open(&machine.crash(0));
         let mechanisms = vec![SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
         assert_eq!(broker.users().list().unwrap(), [User { name: "alice".into(), mechanisms }]);
-        let ledger = ledger(&broker).unwrap();
+        let ledger = credential_store(&broker).unwrap();
         for hash in ScramHash::ALL {
-            assert!(ledger.table().credential("alice", hash).is_of(b"better"));
-            assert!(!ledger.table().credential("alice", hash).is_of(b"open sesame"));
-            assert!(!ledger.table().credential("bob", hash).is_of(b"hunter2"));
+            assert!(ledger.table().credential("alice", hash).matches_password(b"better"));
+            assert!(!ledger.table().credential("alice", hash).matches_password(b"open sesame"));
+            assert!(!ledger.table().credential("bob", hash).matches_password(b"hunter2"));
         }
     }
 
@@ -361,7 +364,7 @@ mod tests {
     fn unknown_users_get_distinct_stable_salts() {
         let machine = Simulated::new(2);
         let broker = open(&machine);
-        let ask = |broker: &Broker, name| ledger(broker).unwrap().table().any_credential(name);
+        let ask = |broker: &Broker, name| credential_store(broker).unwrap().table().any_credential(name);
         let early = ask(&broker, "nobody");
         broker.users().add("alice", "better").unwrap();
         let asked = |broker: &Broker| ["alice", "nobody", "none"].map(|name| ask(broker, name));

@@ -17,7 +17,7 @@ use crate::platform::fs::{File, Fs, Region};
 
 /// The mode of new directories. Only the owner may enter them, which also protects the files inside.
 #[cfg(unix)]
-const OWNERS: u32 = 0o700;
+const OWNER_ONLY_MODE: u32 = 0o700;
 
 /// The operating system's file system.
 #[derive(Clone, Copy, Default, Debug)]
@@ -54,7 +54,7 @@ impl Fs for Disk {
         check_not_inherited(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })?;
         let mut builder = std::fs::DirBuilder::new();
         #[cfg(unix)]
-        std::os::unix::fs::DirBuilderExt::mode(&mut builder, OWNERS);
+        std::os::unix::fs::DirBuilderExt::mode(&mut builder, OWNER_ONLY_MODE);
         builder.recursive(true).create(path)
     }
 
@@ -120,7 +120,7 @@ impl Fs for Disk {
     }
 
     fn random(&self) -> u64 {
-        unguessable()
+        random_u64()
     }
 
     fn has_unified_cache(&self) -> bool {
@@ -209,7 +209,7 @@ impl File for DiskFile {
             return Ok(());
         }
         // Allocate the blocks before extending the file, so that a full disk leaves the length unchanged.
-        let has_blocks = has_allocated(&self.file, &range)?;
+        let has_blocks = try_allocate(&self.file, &range)?;
         let len = self.len()?;
         if len < range.end {
             self.set_len(range.end)?;
@@ -397,12 +397,12 @@ const BLOCK_BYTES: usize = 4096;
 /// Allocates blocks without changing the file's length. Returns false if the platform or file system does not support
 /// it.
 #[cfg(target_os = "linux")]
-fn has_allocated(file: &std::fs::File, range: &Range<u64>) -> io::Result<bool> {
+fn try_allocate(file: &std::fs::File, range: &Range<u64>) -> io::Result<bool> {
     fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, range)
 }
 
 #[cfg(not(target_os = "linux"))]
-fn has_allocated(_: &std::fs::File, _: &Range<u64>) -> io::Result<bool> {
+fn try_allocate(_: &std::fs::File, _: &Range<u64>) -> io::Result<bool> {
     Ok(false)
 }
 
@@ -518,7 +518,7 @@ fn boot_id() -> u128 {
     static OF_THE_KERNEL: OnceLock<u128> = OnceLock::new();
     let kernel = OF_THE_KERNEL.get().copied().or_else(|| kernel_boot_id().map(|id| *OF_THE_KERNEL.get_or_init(|| id)));
     kernel.unwrap_or_else(|| {
-        *OF_THIS_PROCESS.get_or_init(|| u128::from(unguessable()) << 64 | u128::from(unguessable()) | 1)
+        *OF_THIS_PROCESS.get_or_init(|| u128::from(random_u64()) << 64 | u128::from(random_u64()) | 1)
     })
 }
 
@@ -544,7 +544,7 @@ fn parse_boot_id(text: &str) -> Option<u128> {
 
 /// Returns an unpredictable number, derived from the random keys of std's hash maps. Each call uses new keys, and
 /// SipHash does not reveal them.
-pub(super) fn unguessable() -> u64 {
+pub(super) fn random_u64() -> u64 {
     std::hash::RandomState::new().hash_one(std::process::id())
 }
 

@@ -11,17 +11,17 @@ use crate::platform::fs::{File, Fs, Region};
 
 /// Runs the basic conformance checks in `root`, which must be an existing empty directory.
 pub(super) fn check(fs: &dyn Fs, root: &Path) {
-    names_are_taken_given_and_listed(fs, root);
-    directories_are_made_and_removed_whole(fs, root);
-    bytes_are_read_as_written(fs, root);
-    lengths_move_both_ways_and_new_bytes_are_zeros(fs, root);
-    allocation_keeps_what_is_there(fs, root);
-    zeroing_stays_within_its_range_and_the_file(fs, root);
-    maps_lie_within_their_file_and_see_writes(fs, root);
-    a_file_opened_for_reading_refuses_writes(fs, root);
-    a_removed_file_lives_on_for_those_who_hold_it(fs, root);
-    a_lock_has_one_holder_until_it_is_dropped(fs, root);
-    the_rest_answers(fs, root);
+    check_create_rename_and_list(fs, root);
+    check_recursive_directories(fs, root);
+    check_read_and_write(fs, root);
+    check_set_len(fs, root);
+    check_allocate_keeps_data(fs, root);
+    check_zero_range(fs, root);
+    check_memory_maps(fs, root);
+    check_read_only_file(fs, root);
+    check_removed_file_stays_open(fs, root);
+    check_exclusive_lock(fs, root);
+    check_free_space_and_ids(fs, root);
     assert_eq!(names(fs, root), [""; 0], "a check left something behind");
 }
 
@@ -33,7 +33,7 @@ pub(super) fn check_unified_cache(fs: &dyn Fs, root: &Path) {
     let region = file.map(4096).expect("map");
     file.write_at(b"written", 80).expect("write_at");
     assert_word(&region, 10, *b"written\0", "a map does not see a write");
-    if has_stored(&region, 11, *b"through ") {
+    if try_store_word(&region, 11, *b"through ") {
         assert_eq!(content(&*file)[88..96], *b"through ", "a read does not see a store through the map");
         assert_eq!(content(&*file)[80..88], *b"written\0", "a store through the map undid a write");
     }
@@ -93,7 +93,7 @@ pub(super) fn check_descriptor_limit(fs: &dyn Fs, root: &Path) {
     fs.remove(&other).expect("remove");
 }
 
-fn names_are_taken_given_and_listed(fs: &dyn Fs, root: &Path) {
+fn check_create_rename_and_list(fs: &dyn Fs, root: &Path) {
     let (a, b) = (root.join("a"), root.join("b"));
     assert_eq!(fs.open(&a).expect_err("nothing is there").kind(), ErrorKind::NotFound);
     assert_eq!(fs.open_read(&a).expect_err("nothing is there").kind(), ErrorKind::NotFound);
@@ -118,7 +118,7 @@ fn names_are_taken_given_and_listed(fs: &dyn Fs, root: &Path) {
     assert_eq!(fs.remove_dir(&a).expect_err("no such directory").kind(), ErrorKind::NotFound);
 }
 
-fn directories_are_made_and_removed_whole(fs: &dyn Fs, root: &Path) {
+fn check_recursive_directories(fs: &dyn Fs, root: &Path) {
     let (top, deep) = (root.join("top"), root.join("top/middle/deep"));
     fs.create_dir(&deep).expect("create_dir creates the parents");
     fs.create_dir(&deep).expect("create_dir accepts an existing directory");
@@ -134,7 +134,7 @@ fn directories_are_made_and_removed_whole(fs: &dyn Fs, root: &Path) {
     assert_eq!(fs.open(&deep.join("file")).expect_err("it was removed").kind(), ErrorKind::NotFound);
 }
 
-fn bytes_are_read_as_written(fs: &dyn Fs, root: &Path) {
+fn check_read_and_write(fs: &dyn Fs, root: &Path) {
     let path = root.join("bytes");
     let file = fs.create(&path).expect("create");
     assert_eq!(file.len().expect("len"), 0);
@@ -161,7 +161,7 @@ fn bytes_are_read_as_written(fs: &dyn Fs, root: &Path) {
     fs.remove(&path).expect("remove");
 }
 
-fn lengths_move_both_ways_and_new_bytes_are_zeros(fs: &dyn Fs, root: &Path) {
+fn check_set_len(fs: &dyn Fs, root: &Path) {
     let path = root.join("length");
     let file = fs.create(&path).expect("create");
     let mut model = vec![7; 9_000];
@@ -175,7 +175,7 @@ fn lengths_move_both_ways_and_new_bytes_are_zeros(fs: &dyn Fs, root: &Path) {
     fs.remove(&path).expect("remove");
 }
 
-fn allocation_keeps_what_is_there(fs: &dyn Fs, root: &Path) {
+fn check_allocate_keeps_data(fs: &dyn Fs, root: &Path) {
     let path = root.join("allocate");
     let file = fs.create(&path).expect("create");
     file.set_len(10_000).expect("set_len");
@@ -189,7 +189,7 @@ fn allocation_keeps_what_is_there(fs: &dyn Fs, root: &Path) {
     fs.remove(&path).expect("remove");
 }
 
-fn zeroing_stays_within_its_range_and_the_file(fs: &dyn Fs, root: &Path) {
+fn check_zero_range(fs: &dyn Fs, root: &Path) {
     let path = root.join("zero");
     let file = fs.create(&path).expect("create");
     let mut expected = vec![9; 20_000];
@@ -203,7 +203,7 @@ fn zeroing_stays_within_its_range_and_the_file(fs: &dyn Fs, root: &Path) {
     fs.remove(&path).expect("remove");
 }
 
-fn maps_lie_within_their_file_and_see_writes(fs: &dyn Fs, root: &Path) {
+fn check_memory_maps(fs: &dyn Fs, root: &Path) {
     let path = root.join("map");
     let file = fs.create(&path).expect("create");
     assert!(file.map(0).expect("an empty map").is_empty());
@@ -221,7 +221,7 @@ fn maps_lie_within_their_file_and_see_writes(fs: &dyn Fs, root: &Path) {
     fs.remove(&path).expect("remove");
 }
 
-fn a_file_opened_for_reading_refuses_writes(fs: &dyn Fs, root: &Path) {
+fn check_read_only_file(fs: &dyn Fs, root: &Path) {
     let path = root.join("reading");
     fs.create(&path).expect("create").write_at(b"same", 0).expect("write_at");
     let file = fs.open_read(&path).expect("open_read");
@@ -233,7 +233,7 @@ fn a_file_opened_for_reading_refuses_writes(fs: &dyn Fs, root: &Path) {
     fs.remove(&path).expect("remove");
 }
 
-fn a_removed_file_lives_on_for_those_who_hold_it(fs: &dyn Fs, root: &Path) {
+fn check_removed_file_stays_open(fs: &dyn Fs, root: &Path) {
     if cfg!(windows) {
         return;
     }
@@ -251,7 +251,7 @@ fn a_removed_file_lives_on_for_those_who_hold_it(fs: &dyn Fs, root: &Path) {
     fs.remove(&path).expect("remove");
 }
 
-fn a_lock_has_one_holder_until_it_is_dropped(fs: &dyn Fs, root: &Path) {
+fn check_exclusive_lock(fs: &dyn Fs, root: &Path) {
     let path = root.join("LOCK");
     let held = fs.lock(&path).expect("lock makes the file");
     held.write_at(b"holder", 0).expect("write_at");
@@ -264,7 +264,7 @@ fn a_lock_has_one_holder_until_it_is_dropped(fs: &dyn Fs, root: &Path) {
     fs.remove(&path).expect("remove");
 }
 
-fn the_rest_answers(fs: &dyn Fs, root: &Path) {
+fn check_free_space_and_ids(fs: &dyn Fs, root: &Path) {
     assert!(fs.free_space(root).expect("free_space") > 0);
     assert_ne!(fs.boot_id().expect("boot_id"), 0);
     assert_eq!(fs.boot_id().expect("boot_id"), fs.boot_id().expect("boot_id"));
@@ -303,7 +303,7 @@ fn assert_word(region: &Region, index: usize, expected: [u8; 8], otherwise: &str
 }
 
 /// Writes a word through the region. Returns false if this platform gives the test no way to do so.
-fn has_stored(region: &Region, index: usize, value: [u8; 8]) -> bool {
+fn try_store_word(region: &Region, index: usize, value: [u8; 8]) -> bool {
     match region {
         // Relaxed: one thread.
         Region::Memory(words, _) => words[index].store(u64::from_ne_bytes(value), Ordering::Relaxed),

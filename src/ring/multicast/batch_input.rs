@@ -6,7 +6,7 @@ use std::ptr;
 use crate::ring::multicast::ring::Ring;
 
 /// A sequence of values that a writer puts into a ring, in order.
-pub(crate) trait Source<T> {
+pub(crate) trait BatchInput<T> {
     /// Returns the number of remaining values.
     fn len(&self) -> usize;
 
@@ -29,13 +29,13 @@ pub(crate) trait Source<T> {
 /// once.
 ///
 /// While it exists, the `Vec` has length 0, and this struct owns the initialized elements `taken..len` of its buffer.
-pub(crate) struct Front<'a, T> {
+pub(crate) struct VecInput<'a, T> {
     values: &'a mut Vec<T>,
     taken: usize,
     len: usize,
 }
 
-impl<'a, T> Front<'a, T> {
+impl<'a, T> VecInput<'a, T> {
     pub(crate) fn new(values: &'a mut Vec<T>) -> Self {
         let len = values.len();
         // SAFETY: a length of 0 is always valid, because it requires no initialized elements.
@@ -64,7 +64,7 @@ impl<'a, T> Front<'a, T> {
     }
 }
 
-impl<T> Source<T> for Front<'_, T> {
+impl<T> BatchInput<T> for VecInput<'_, T> {
     #[inline]
     fn len(&self) -> usize {
         self.len - self.taken
@@ -88,18 +88,18 @@ impl<T> Source<T> for Front<'_, T> {
 }
 
 /// Batch input that copies values from a slice. It advances the caller's `rest` past the values that were written.
-pub(crate) struct Copies<'a, 's, T> {
+pub(crate) struct SliceInput<'a, 's, T> {
     all: &'s [T],
     rest: &'a mut &'s [T],
 }
 
-impl<'a, 's, T> Copies<'a, 's, T> {
+impl<'a, 's, T> SliceInput<'a, 's, T> {
     pub(crate) fn new(rest: &'a mut &'s [T]) -> Self {
         Self { all: rest, rest }
     }
 }
 
-impl<T: Copy> Source<T> for Copies<'_, '_, T> {
+impl<T: Copy> BatchInput<T> for SliceInput<'_, '_, T> {
     #[inline]
     fn len(&self) -> usize {
         self.rest.len()
@@ -121,7 +121,7 @@ impl<T: Copy> Source<T> for Copies<'_, '_, T> {
     }
 }
 
-impl<T> Drop for Front<'_, T> {
+impl<T> Drop for VecInput<'_, T> {
     fn drop(&mut self) {
         let start = self.values.as_mut_ptr();
         // SAFETY: `taken <= len`, so the pointer is within the buffer or one past its end.

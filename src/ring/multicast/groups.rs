@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crossbeam::utils::CachePadded;
 
 use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Barrier, Ordering};
-use crate::ring::multicast::config::Keeping;
-use crate::ring::multicast::prefetch::{Hold, IDLE};
+use crate::ring::multicast::config::DropPolicy;
+use crate::ring::multicast::prefetch::{IDLE, Prefetch};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// The position at which a new group starts.
@@ -21,7 +21,7 @@ pub(crate) enum Start {
 
 /// Options for adding a reader to a ring.
 #[derive(Clone, Debug)]
-pub(crate) struct Joining {
+pub(crate) struct JoinOptions {
     /// The name of the group to join. With `None`, the reader forms its own group and sees every value.
     pub(crate) group: Option<Arc<str>>,
     pub(crate) start: Start,
@@ -65,7 +65,7 @@ struct Entry {
     name: Option<Arc<str>>,
     /// Whether the group continues to exist without members, as a queue's group does.
     is_permanent: bool,
-    holds: Vec<Arc<CachePadded<Hold>>>,
+    prefetches: Vec<Arc<CachePadded<Prefetch>>>,
     /// Unread runs that members returned because they left or because of a recall.
     returned: Vec<Range<u64>>,
     /// Ranges that were dropped unread and have not yet been reported to a member.
@@ -117,9 +117,9 @@ impl Group {
 }
 
 impl Groups {
-    pub(super) fn new(keeping: Keeping, misses_oldest: bool) -> Self {
+    pub(super) fn new(keeping: DropPolicy, misses_oldest: bool) -> Self {
         let mut groups = Self { entries: Vec::new(), writers: 0 };
-        if keeping == Keeping::UntilTaken {
+        if keeping == DropPolicy::UntilTaken {
             groups.entries.push(Entry::new(Group::new(0, true, misses_oldest), None, true));
         }
         groups
@@ -172,10 +172,10 @@ impl Groups {
     /// Adds a member to a group. If the group does not exist, it is created at the position that `begin` returns.
     pub(super) fn join(
         &mut self,
-        joining: &Joining,
+        joining: &JoinOptions,
         misses_oldest: bool,
         begin: impl FnOnce(&Self) -> u64,
-    ) -> (Arc<Group>, Arc<CachePadded<Hold>>) {
+    ) -> (Arc<Group>, Arc<CachePadded<Prefetch>>) {
         let found = self
             .entries
             .iter()
@@ -187,24 +187,24 @@ impl Groups {
             self.entries.len() - 1
         });
         let entry = &mut self.entries[index];
-        let hold = Arc::new(CachePadded::new(Hold::new()));
-        entry.holds.push(Arc::clone(&hold));
-        entry.count_members();
+        let hold = Arc::new(CachePadded::new(Prefetch::new()));
+        entry.prefetches.push(Arc::clone(&hold));
+        entry.update_member_count();
         (Arc::clone(&entry.group), hold)
     }
 
     /// Removes a member and returns its unread `run` to the group. Removing the last member also removes the group,
     /// unless the group is permanent.
-    pub(super) fn leave(&mut self, group: &Arc<Group>, hold: &Arc<CachePadded<Hold>>, run: Range<u64>) {
+    pub(super) fn leave(&mut self, group: &Arc<Group>, hold: &Arc<CachePadded<Prefetch>>, run: Range<u64>) {
         let index = self.index_of(group);
         let entry = &mut self.entries[index];
-        entry.holds.retain(|other| !Arc::ptr_eq(other, hold));
-        entry.count_members();
-        if entry.holds.is_empty() && !entry.is_permanent {
+        entry.prefetches.retain(|other| !Arc::ptr_eq(other, hold));
+        entry.update_member_count();
+        if entry.prefetches.is_empty() && !entry.is_permanent {
             self.entries.swap_remove(index);
         } else if group.is_claimed && !is_seeded(Bug::RingLeavesWithRun) {
             // A member that misses the returned run is woken after the caller releases the lock.
-            entry.give_back(run.start..run.end.min(hold.end()));
+            entry.return_run(run.start..run.end.min(hold.end()));
         }
     }
 
@@ -219,18 +219,18 @@ impl Groups {
             barrier.heavy();
         }
         let entry = &mut self.entries[index];
-        let recalled: Vec<_> = entry.holds.iter().filter_map(|hold| hold.recall()).collect();
-        recalled.into_iter().for_each(|run| entry.give_back(run));
+        let recalled: Vec<_> = entry.prefetches.iter().filter_map(|hold| hold.recall()).collect();
+        recalled.into_iter().for_each(|run| entry.return_run(run));
     }
 
     /// Returns a member's unread run to its group, in response to a recall.
-    pub(super) fn give_back(&mut self, group: &Arc<Group>, run: Range<u64>) {
+    pub(super) fn return_run(&mut self, group: &Arc<Group>, run: Range<u64>) {
         let index = self.index_of(group);
-        self.entries[index].give_back(run);
+        self.entries[index].return_run(run);
     }
 
     /// Assigns up to `max` of the group's returned values to a member, lowest positions first.
-    pub(super) fn take_returned(&mut self, group: &Arc<Group>, hold: &Hold, max: u64) -> Option<Range<u64>> {
+    pub(super) fn take_returned(&mut self, group: &Arc<Group>, hold: &Prefetch, max: u64) -> Option<Range<u64>> {
         let index = self.index_of(group);
         let entry = &mut self.entries[index];
         let lowest = (0..entry.returned.len()).min_by_key(|index| entry.returned[*index].start)?;
@@ -242,7 +242,7 @@ impl Groups {
             entry.returned.swap_remove(lowest);
         }
         hold.begin(&taken);
-        entry.note_returned();
+        entry.update_has_returned();
         Some(taken)
     }
 
@@ -268,7 +268,7 @@ impl Groups {
     pub(super) fn states(&self, sent: u64) -> Vec<GroupState> {
         let state = |entry: &Entry| GroupState {
             name: entry.name.clone(),
-            members: entry.holds.len(),
+            members: entry.prefetches.len(),
             lag: entry.lag(sent),
             dropped: entry.group.dropped(),
             is_lossy: entry.group.is_lossy,
@@ -290,7 +290,7 @@ impl Groups {
 
     /// Returns whether any member of the group holds claimed values.
     pub(super) fn is_being_read(&self, group: &Arc<Group>) -> bool {
-        self.entries[self.index_of(group)].holds.iter().any(|hold| hold.is_held())
+        self.entries[self.index_of(group)].prefetches.iter().any(|hold| hold.is_held())
     }
 
     fn index_of(&self, group: &Arc<Group>) -> usize {
@@ -304,18 +304,18 @@ impl Groups {
 impl Entry {
     fn new(group: Group, name: Option<Arc<str>>, is_permanent: bool) -> Self {
         let (holds, returned, gaps) = (Vec::new(), Vec::new(), Vec::new());
-        Self { group: Arc::new(group), name, is_permanent, holds, returned, gaps }
+        Self { group: Arc::new(group), name, is_permanent, prefetches: holds, returned, gaps }
     }
 
     fn lag(&self, sent: u64) -> u64 {
-        let held: u64 = self.holds.iter().map(|hold| hold.unread()).sum();
+        let held: u64 = self.prefetches.iter().map(|hold| hold.unread()).sum();
         let returned: u64 = self.returned.iter().map(|range| range.end - range.start).sum();
         held + returned + sent.saturating_sub(self.group.position())
     }
 
     /// Returns the lowest position that any member holds, or `IDLE`.
     fn marked(&self) -> u64 {
-        self.holds.iter().map(|hold| hold.lowest()).min().unwrap_or(IDLE)
+        self.prefetches.iter().map(|hold| hold.lowest()).min().unwrap_or(IDLE)
     }
 
     fn lowest(&self) -> u64 {
@@ -345,17 +345,17 @@ impl Entry {
             }
         }
         self.returned.retain(|range| !range.is_empty());
-        self.note_returned();
+        self.update_has_returned();
     }
 
-    fn give_back(&mut self, run: Range<u64>) {
+    fn return_run(&mut self, run: Range<u64>) {
         if !run.is_empty() {
             self.returned.push(run);
-            self.note_returned();
+            self.update_has_returned();
         }
     }
 
-    fn note_returned(&self) {
+    fn update_has_returned(&self) {
         // Relaxed: only a hint. A member that acts on it takes the lock.
         self.group.has_returned.store(!self.returned.is_empty(), Ordering::Relaxed);
     }
@@ -367,8 +367,8 @@ impl Entry {
         }
     }
 
-    fn count_members(&self) {
+    fn update_member_count(&self) {
         // Relaxed: only a hint for how many values a member should leave for the others.
-        self.group.members.store(self.holds.len(), Ordering::Relaxed);
+        self.group.members.store(self.prefetches.len(), Ordering::Relaxed);
     }
 }

@@ -70,10 +70,10 @@ mod reader;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use batch_input::{Copies, Front, Source};
-pub(crate) use config::{Keeping, Policy};
-pub(crate) use groups::{Joining, Start};
-pub(crate) use reader::{Reader, Stop};
+pub(crate) use batch_input::{BatchInput, SliceInput, VecInput};
+pub(crate) use config::{DropPolicy, RingConfig};
+pub(crate) use groups::{JoinOptions, Start};
+pub(crate) use reader::{ReadError, Reader};
 pub(crate) use ring::Ring;
 pub(crate) use slots::Layout;
-pub(crate) use writer::{Refusal, Writer};
+pub(crate) use writer::{PushError, Writer};

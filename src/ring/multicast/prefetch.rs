@@ -21,7 +21,7 @@ use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// The run of positions that one group member has claimed. The member writes it, and so does a thread that recalls it.
 #[derive(Debug)]
-pub(super) struct Hold {
+pub(super) struct Prefetch {
     /// The lowest position that the member holds, or `IDLE`. The `PAUSED` bit is set while the member is not reading.
     mark: AtomicU64,
     /// The end of the claimed run. The member stores it before the mark. A recall lowers it under the groups lock.
@@ -31,9 +31,9 @@ pub(super) struct Hold {
 /// The mark of a member that holds no values.
 pub(super) const IDLE: u64 = u64::MAX;
 /// The bit that is set in a paused member's mark. Positions never grow large enough to use it.
-const RESTING: u64 = 1 << 63;
+const PAUSED: u64 = 1 << 63;
 
-impl Hold {
+impl Prefetch {
     pub(super) fn new() -> Self {
         Self { mark: AtomicU64::new(IDLE), end: AtomicU64::new(0) }
     }
@@ -64,8 +64,8 @@ impl Hold {
     /// Marks the member as paused, with everything before `next` read. The caller must then run a light barrier and
     /// check the group's `recalls`.
     #[inline]
-    pub(super) fn rest(&self, next: u64, done: Ordering) {
-        self.mark.store(next | RESTING, done);
+    pub(super) fn pause(&self, next: u64, done: Ordering) {
+        self.mark.store(next | PAUSED, done);
     }
 
     /// Clears the mark, after the member has read or returned its whole run.
@@ -85,7 +85,7 @@ impl Hold {
     pub(super) fn lowest(&self) -> u64 {
         match self.load() {
             IDLE => IDLE,
-            mark => mark & !RESTING,
+            mark => mark & !PAUSED,
         }
     }
 
@@ -93,7 +93,7 @@ impl Hold {
     pub(super) fn unread(&self) -> u64 {
         match self.load() {
             IDLE => 0,
-            mark => self.end().saturating_sub(mark & !RESTING),
+            mark => self.end().saturating_sub(mark & !PAUSED),
         }
     }
 
@@ -104,10 +104,10 @@ impl Hold {
     /// Takes the unread part of a paused member's run. Returns `None` if the member is busy or holds nothing.
     pub(super) fn recall(&self) -> Option<Range<u64>> {
         let mark = self.load();
-        if mark == IDLE || mark & RESTING == 0 {
+        if mark == IDLE || mark & PAUSED == 0 {
             return None;
         }
-        let (next, end) = (mark & !RESTING, self.end());
+        let (next, end) = (mark & !PAUSED, self.end());
         // Relaxed (both): other threads load marks under the groups lock, which the caller holds. The member also takes
         // that lock once it sees the recall.
         self.end.store(next, Ordering::Relaxed);

@@ -10,25 +10,25 @@ use crossbeam::utils::CachePadded;
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::sync::{IS_MODEL, Ordering, spin_loop};
 use crate::platform::time::Deadline;
-use crate::ring::multicast::config::Keeping;
-use crate::ring::multicast::groups::{Group, Groups, Joining, Start};
-use crate::ring::multicast::prefetch::Hold;
+use crate::ring::multicast::config::DropPolicy;
+use crate::ring::multicast::groups::{Group, Groups, JoinOptions, Start};
+use crate::ring::multicast::prefetch::Prefetch;
 use crate::ring::multicast::ring::Ring;
-use crate::ring::notify::{Notify, Patience, Waiting};
-use crate::ring::seeded_bugs::{Bug, is_light_half_left_out, is_seeded};
+use crate::ring::notify::{Notify, SpinBackoff, Waiting};
+use crate::ring::seeded_bugs::{Bug, is_light_barrier_skipped, is_seeded};
 
 /// A handle that reads values from a ring as a member of a group.
 pub(crate) struct Reader<T> {
     ring: Arc<Ring<T>>,
     run: Run,
-    patience: Patience,
+    backoff: SpinBackoff,
     /// The waker registration that `poll_ready` keeps between polls.
-    polled: Option<Waiting<Readers<T>>>,
+    polled: Option<Waiting<ReaderNotify<T>>>,
 }
 
 /// The reason why a reader cannot return the next value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Stop {
+pub(crate) enum ReadError {
     /// The group missed this many values at this point. The next read continues after the gap.
     Lagged(u64),
     /// The ring is closed, and the group has read all of its values.
@@ -39,7 +39,7 @@ pub(crate) enum Stop {
 /// only seen that they are published.
 struct Run {
     group: Arc<Group>,
-    hold: Arc<CachePadded<Hold>>,
+    prefetch: Arc<CachePadded<Prefetch>>,
     /// A cached copy of the group's `is_claimed`.
     is_claimed: bool,
     next: u64,
@@ -49,25 +49,25 @@ struct Run {
     /// The group's `drops` as of the last check that left no unreported gap.
     drops_seen: u64,
     /// Whether the last run was short, which means that this reader is close behind the writers.
-    is_close: bool,
+    is_near_tail: bool,
 }
 
 /// Maximum length of a run. The flags of that many slots occupy only a few cache lines.
 const RUN_MAX: u64 = 256;
 /// A run with fewer values than this counts as short.
-const SHORT: u64 = 16;
+const SHORT_RUN: u64 = 16;
 /// Number of spin-loop hints after a short run. The pause keeps a cache line from bouncing between reader and writer
 /// for every value.
-const POLITE_PAUSES: u32 = 4;
+const SHORT_RUN_SPINS: u32 = 4;
 /// Number of spin-loop hints after losing the race for a claim.
-const LOST_PAUSES: u32 = 8;
+const LOST_CLAIM_SPINS: u32 = 8;
 /// `Reader::visit` publishes its progress at least once per `capacity / VISIT_DIVISOR` values.
-const VISIT_SHARE: u64 = 8;
+const VISIT_DIVISOR: u64 = 8;
 
 impl<T> Ring<T> {
     /// Adds a reader.
-    pub(crate) fn reader(self: &Arc<Self>, joining: &Joining, strategy: WaitStrategy) -> Reader<T> {
-        let misses_oldest = self.policy.on_full == OnFull::DropOldest;
+    pub(crate) fn reader(self: &Arc<Self>, joining: &JoinOptions, strategy: WaitStrategy) -> Reader<T> {
+        let misses_oldest = self.config.on_full == OnFull::DropOldest;
         let run = {
             let mut groups = self.groups();
             let (group, hold) = groups.join(joining, misses_oldest, |groups| match joining.start {
@@ -84,8 +84,8 @@ impl<T> Ring<T> {
                     }
                 }
             });
-            self.note_groups(&groups);
-            if self.policy.keeping == Keeping::UntilTaken {
+            self.update_may_drop(&groups);
+            if self.config.drop_policy == DropPolicy::UntilTaken {
                 // A queue's only member prefetches long runs. Recall them, so that the new member gets some values.
                 groups.recall(&group, self.barrier);
             }
@@ -94,7 +94,7 @@ impl<T> Ring<T> {
         // Wake blocked writers. The new group may start past the gate that they are waiting for, and publications may
         // no longer notify them.
         self.writers.notify_all();
-        Reader { ring: Arc::clone(self), run, patience: Patience::new(strategy), polled: None }
+        Reader { ring: Arc::clone(self), run, backoff: SpinBackoff::new(strategy), polled: None }
     }
 }
 
@@ -102,21 +102,21 @@ impl<T> Reader<T> {
     /// Checks for a next value without blocking. Returns `None` if there is none yet. A member that has no run claims
     /// up to `max` values from its group, or more if it is a queue's only member.
     #[inline(always)]
-    pub(crate) fn ready(&mut self, max: u64) -> Option<Result<(), Stop>> {
+    pub(crate) fn ready(&mut self, max: u64) -> Option<Result<(), ReadError>> {
         if self.run.has_next(&self.ring) { Some(Ok(())) } else { self.run.refill(&self.ring, max) }
     }
 
     /// Blocks until a next value is ready. Returns `None` if the deadline passes first.
     #[inline(always)]
-    pub(crate) fn wait(&mut self, max: u64, deadline: Deadline) -> Option<Result<(), Stop>> {
+    pub(crate) fn wait(&mut self, max: u64, deadline: Deadline) -> Option<Result<(), ReadError>> {
         if self.run.has_next(&self.ring) { Some(Ok(())) } else { self.wait_for(max, deadline) }
     }
 
     #[inline(never)]
-    fn wait_for(&mut self, max: u64, deadline: Deadline) -> Option<Result<(), Stop>> {
-        let Self { ring, run, patience, .. } = self;
-        if run.is_close && !IS_MODEL {
-            (0..POLITE_PAUSES).for_each(|_| spin_loop());
+    fn wait_for(&mut self, max: u64, deadline: Deadline) -> Option<Result<(), ReadError>> {
+        let Self { ring, run, backoff: patience, .. } = self;
+        if run.is_near_tail && !IS_MODEL {
+            (0..SHORT_RUN_SPINS).for_each(|_| spin_loop());
         }
         if let Some(answer) = run.refill(ring, max) {
             return Some(answer);
@@ -125,7 +125,7 @@ impl<T> Reader<T> {
     }
 
     /// Waits asynchronously until a next value is ready.
-    pub(crate) async fn wait_async(&mut self, max: u64) -> Result<(), Stop> {
+    pub(crate) async fn wait_async(&mut self, max: u64) -> Result<(), ReadError> {
         let Self { ring, run, .. } = self;
         if run.has_next(ring) {
             return Ok(());
@@ -134,12 +134,12 @@ impl<T> Reader<T> {
     }
 
     /// Polls for a next value. The task's waker stays registered until a poll is ready or the reader is dropped.
-    pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>, max: u64) -> Poll<Result<(), Stop>> {
+    pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>, max: u64) -> Poll<Result<(), ReadError>> {
         let Self { ring, run, polled, .. } = self;
         if run.has_next(ring) {
             return Poll::Ready(Ok(()));
         }
-        let waiting = polled.get_or_insert_with(|| Waiting::new(Readers(Arc::clone(ring))));
+        let waiting = polled.get_or_insert_with(|| Waiting::new(ReaderNotify(Arc::clone(ring))));
         waiting.poll_ready(cx, || run.refill(ring, max))
     }
 
@@ -147,7 +147,7 @@ impl<T> Reader<T> {
     /// first.
     pub(crate) fn position(&self) -> u64 {
         // A paused member's run may have been recalled.
-        let end = if self.run.is_claimed { self.run.end.min(self.run.hold.end()) } else { self.run.end };
+        let end = if self.run.is_claimed { self.run.end.min(self.run.prefetch.end()) } else { self.run.end };
         if self.run.next < end { self.run.next } else { self.run.group.position() }
     }
 
@@ -168,7 +168,7 @@ impl<T> Reader<T> {
 
     /// Returns the number of unread values in this reader's current run.
     #[cfg(all(test, not(shuttle)))]
-    pub(crate) fn in_hand(&self) -> u64 {
+    pub(crate) fn run_len(&self) -> u64 {
         self.run.end - self.run.next
     }
 
@@ -178,7 +178,7 @@ impl<T> Reader<T> {
     /// If the reader is not ready, or if the ring is not a queue (`DropPolicy::UntilTaken`).
     #[inline(always)]
     pub(crate) fn take(&mut self) -> T {
-        assert!(self.ring.policy.keeping == Keeping::UntilTaken, "only a queue allows taking values");
+        assert!(self.ring.config.drop_policy == DropPolicy::UntilTaken, "only a queue allows taking values");
         let position = self.run.next;
         assert!(position < self.run.end, "no value is ready; call `ready` or `wait` first");
         // SAFETY: only this member has claimed the position, and it is busy, so the run cannot be recalled (RING-5).
@@ -193,7 +193,7 @@ impl<T> Reader<T> {
     /// # Panics
     /// If the reader is not ready, or if the ring is not a queue (`DropPolicy::UntilTaken`).
     pub(crate) fn take_many(&mut self, max: u64, values: &mut Vec<T>) -> usize {
-        assert!(self.ring.policy.keeping == Keeping::UntilTaken, "only a queue allows taking values");
+        assert!(self.ring.config.drop_policy == DropPolicy::UntilTaken, "only a queue allows taking values");
         let start = self.run.next;
         assert!(start < self.run.end, "no value is ready; call `ready` or `wait` first");
         let end = self.run.end.min(start.saturating_add(max));
@@ -219,10 +219,10 @@ impl<T: Sync> Reader<T> {
     /// would never be dropped.
     #[inline(always)]
     pub(crate) fn read<R>(&mut self, f: impl FnOnce(&T) -> R) -> R {
-        debug_assert!(self.ring.policy.keeping != Keeping::UntilTaken, "a queue's values cannot be borrowed");
+        debug_assert!(self.ring.config.drop_policy != DropPolicy::UntilTaken, "a queue's values cannot be borrowed");
         let position = self.run.next;
         assert!(position < self.run.end, "no value is ready; call `ready` or `wait` first");
-        let progress = Progress { ring: &self.ring, next: position + 1, run: &mut self.run };
+        let progress = AdvanceGuard { ring: &self.ring, next: position + 1, run: &mut self.run };
         // SAFETY: the value is published (RING-3), and this reader's head or mark protects it until `progress` is
         // dropped (RING-5). That also holds in a queue, where only the member that claimed a value may take it.
         let answer = unsafe { progress.ring.slots.read(position, f) };
@@ -236,15 +236,15 @@ impl<T: Sync> Reader<T> {
     /// # Panics
     /// In debug builds, if the ring is a queue.
     pub(crate) fn visit(&mut self, max: u64, mut f: impl FnMut(&T)) -> u64 {
-        debug_assert!(self.ring.policy.keeping != Keeping::UntilTaken, "a queue's values cannot be borrowed");
+        debug_assert!(self.ring.config.drop_policy != DropPolicy::UntilTaken, "a queue's values cannot be borrowed");
         let start = self.run.next;
         let end = self.run.end.min(start.saturating_add(max));
-        let stride = (self.ring.capacity() / VISIT_SHARE).max(1);
+        let stride = (self.ring.capacity() / VISIT_DIVISOR).max(1);
         // The rest of the run can be recalled between two strides.
         while self.run.next < end && self.run.has_next(&self.ring) {
             let from = self.run.next;
             let until = end.min(from + stride);
-            let mut progress = Progress { ring: &self.ring, next: from, run: &mut self.run };
+            let mut progress = AdvanceGuard { ring: &self.ring, next: from, run: &mut self.run };
             for position in from..until {
                 progress.next = position + 1;
                 // SAFETY: the value is published (RING-3), and this reader's head or mark protects it until `progress`
@@ -257,13 +257,13 @@ impl<T: Sync> Reader<T> {
 }
 
 /// A guard that advances the run to `next` when the read callback returns or panics.
-struct Progress<'a, T> {
+struct AdvanceGuard<'a, T> {
     ring: &'a Ring<T>,
     run: &'a mut Run,
     next: u64,
 }
 
-impl<T> Drop for Progress<'_, T> {
+impl<T> Drop for AdvanceGuard<'_, T> {
     #[inline(always)]
     fn drop(&mut self) {
         self.run.advance(self.ring, self.next);
@@ -272,11 +272,20 @@ impl<T> Drop for Progress<'_, T> {
 
 impl Run {
     /// Creates the empty run of a new member. The caller must hold the groups lock.
-    fn new(group: Arc<Group>, hold: Arc<CachePadded<Hold>>) -> Self {
+    fn new(group: Arc<Group>, hold: Arc<CachePadded<Prefetch>>) -> Self {
         let (position, is_claimed) = (group.position(), group.is_claimed);
         // Relaxed: only stored under the lock.
         let recalls_seen = group.recalls.load(Ordering::Relaxed);
-        Self { group, hold, is_claimed, next: position, end: position, recalls_seen, drops_seen: 0, is_close: false }
+        Self {
+            group,
+            prefetch: hold,
+            is_claimed,
+            next: position,
+            end: position,
+            recalls_seen,
+            drops_seen: 0,
+            is_near_tail: false,
+        }
     }
 
     /// Returns whether the run has an unread value. If it does, a paused member becomes busy again.
@@ -290,13 +299,13 @@ impl Run {
     #[cold]
     #[inline(never)]
     fn resume<T>(&mut self, ring: &Ring<T>) -> bool {
-        self.hold.resume(self.next);
+        self.prefetch.resume(self.next);
         // Order the busy mark before the check for a recall. This pairs with the heavy barrier in `Groups::recall`.
-        if !is_light_half_left_out() {
+        if !is_light_barrier_skipped() {
             ring.barrier.light();
         }
         if self.is_recalled() && !is_seeded(Bug::RingResumesUnasked) {
-            self.look_after_recall(ring);
+            self.handle_recall(ring);
         }
         self.next < self.end
     }
@@ -311,51 +320,51 @@ impl Run {
 
     /// Checks under the groups lock whether a recall took this member's run while it was paused.
     #[cold]
-    fn look_after_recall<T>(&mut self, ring: &Ring<T>) {
+    fn handle_recall<T>(&mut self, ring: &Ring<T>) {
         {
             let _recalled = ring.groups();
-            self.end = self.hold.end();
+            self.end = self.prefetch.end();
             if self.next < self.end {
                 // The recall found this member busy and left the run alone. The member returns it when it next pauses.
                 return;
             }
             // Relaxed: only stored under the lock.
             self.recalls_seen = self.group.recalls.load(Ordering::Relaxed);
-            self.hold.release(Ordering::Release); // Release: pairs with `Prefetch::load`.
+            self.prefetch.release(Ordering::Release); // Release: pairs with `Prefetch::load`.
         }
         // A writer may have gone to sleep after seeing this member's mark, which was below every position still held.
         ring.writers.notify_all();
-        self.tell_end(ring);
+        self.notify_if_closed(ring);
     }
 
     /// Returns the unread part of this member's run to the group, in response to a recall.
     #[cold]
-    fn give_back<T>(&mut self, ring: &Ring<T>) {
+    fn return_run<T>(&mut self, ring: &Ring<T>) {
         {
             let mut groups = ring.groups();
             // Relaxed: only stored under the lock.
             self.recalls_seen = self.group.recalls.load(Ordering::Relaxed);
-            groups.give_back(&self.group, self.next..self.hold.end());
-            self.hold.release(Ordering::Release); // Release: pairs with `Prefetch::load`.
+            groups.return_run(&self.group, self.next..self.prefetch.end());
+            self.prefetch.release(Ordering::Release); // Release: pairs with `Prefetch::load`.
         }
         self.end = self.next;
         ring.readers.notify_all();
     }
 
     /// Finds the next run of values to read. Returns `None` if there is none yet.
-    fn refill<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), Stop>> {
+    fn refill<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), ReadError>> {
         debug_assert!(self.next == self.end, "run refilled at position {}, before its end {}", self.next, self.end);
-        if self.is_claimed { self.claim(ring, max) } else { self.look(ring) }
+        if self.is_claimed { self.claim(ring, max) } else { self.extend_unclaimed(ring) }
     }
 
     /// Extends the run of a single lossless reader. No claim is needed, because the gate cannot pass this reader's
     /// head.
     #[inline]
-    fn look<T>(&mut self, ring: &Ring<T>) -> Option<Result<(), Stop>> {
+    fn extend_unclaimed<T>(&mut self, ring: &Ring<T>) -> Option<Result<(), ReadError>> {
         match self.visible_end(ring, self.next, RUN_MAX) {
             Ok(end) if end == self.next => None,
             Ok(end) => {
-                self.is_close = end - self.next < SHORT;
+                self.is_near_tail = end - self.next < SHORT_RUN;
                 self.end = end;
                 Some(Ok(()))
             }
@@ -365,11 +374,11 @@ impl Run {
 
     /// Claims a share of the published values by advancing the group's head. Values that other members returned come
     /// first.
-    fn claim<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), Stop>> {
+    fn claim<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), ReadError>> {
         // Load this before the member count. Acquire: pairs with the Release in `Groups::recall`, so a member whose
         // join caused a recall is included in that count.
         self.recalls_seen = self.group.recalls.load(Ordering::Acquire);
-        let max = self.most(ring, max);
+        let max = self.claim_limit(ring, max);
         // Relaxed: only a hint. The thread that returns values wakes the members that miss it.
         if self.group.has_returned.load(Ordering::Relaxed) && self.take_returned(&mut ring.groups(), max) {
             return Some(Ok(()));
@@ -377,8 +386,8 @@ impl Run {
         loop {
             let head = self.group.position();
             // Report gaps before claiming, so that a member that gets `Lagged` holds no values.
-            if let Some(missed) = self.tell_gaps(ring, head) {
-                return Some(Err(Stop::Lagged(missed)));
+            if let Some(missed) = self.take_missed(ring, head) {
+                return Some(Err(ReadError::Lagged(missed)));
             }
             // Relaxed: only a hint for how many members share the values.
             let members = self.group.members.load(Ordering::Relaxed).max(1) as u64;
@@ -388,24 +397,24 @@ impl Run {
                 Ok(end) => end,
                 Err(_) => return self.claim_leftovers(ring, max),
             };
-            self.is_close = end - head < SHORT.min(wanted);
+            self.is_near_tail = end - head < SHORT_RUN.min(wanted);
             let count = ((end - head) / members).clamp(1, max);
-            self.hold.begin(&(head..head + count));
+            self.prefetch.begin(&(head..head + count));
             // AcqRel: pairs with the Acquire in `Group::position`. Relaxed on failure: the head is loaded again.
             let claimed = self.group.head.compare_exchange(head, head + count, Ordering::AcqRel, Ordering::Relaxed);
             if claimed.is_err() {
                 // Release: pairs with the Acquire in `Prefetch::load`. No value of this run was read.
-                self.hold.release(Ordering::Release);
+                self.prefetch.release(Ordering::Release);
                 if !is_seeded(Bug::RingLosesClaimsSilently) {
                     // A writer may have gone to sleep after seeing this mark, which is below the other members'
                     // progress.
                     ring.writers.notify_all();
                 }
-                self.tell_end(ring);
+                self.notify_if_closed(ring);
                 if !IS_MODEL {
                     // Back off. The winner owns the head's cache line, and retrying at once would only take it away
                     // again.
-                    (0..LOST_PAUSES).for_each(|_| spin_loop());
+                    (0..LOST_CLAIM_SPINS).for_each(|_| spin_loop());
                 }
                 continue;
             }
@@ -416,7 +425,7 @@ impl Run {
 
     /// Returns the maximum number of values that this member claims at once when the caller asks for `max`.
     #[inline]
-    fn most<T>(&self, ring: &Ring<T>, max: u64) -> u64 {
+    fn claim_limit<T>(&self, ring: &Ring<T>, max: u64) -> u64 {
         if self.group.is_lossy {
             return 1; // Writers cannot drop values that a member holds.
         }
@@ -424,12 +433,12 @@ impl Run {
         // during which its run cannot be recalled.
         // Relaxed: a member that joins after `recalls` was loaded recalls the run that this member claims.
         let is_alone = self.group.members.load(Ordering::Relaxed) == 1;
-        if is_alone && ring.policy.keeping == Keeping::UntilTaken { RUN_MAX } else { max }
+        if is_alone && ring.config.drop_policy == DropPolicy::UntilTaken { RUN_MAX } else { max }
     }
 
     /// Takes over up to `max` values that another member returned. Returns whether there were any.
     fn take_returned(&mut self, groups: &mut Groups, max: u64) -> bool {
-        let Some(returned) = groups.take_returned(&self.group, &self.hold, max) else { return false };
+        let Some(returned) = groups.take_returned(&self.group, &self.prefetch, max) else { return false };
         (self.next, self.end) = (returned.start, returned.end);
         true
     }
@@ -438,7 +447,7 @@ impl Run {
     /// have paused on, then reports any remaining gaps, and finally returns `Closed`. Returns `None` while another
     /// member is busy, because that member may still return values.
     #[cold]
-    fn claim_leftovers<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), Stop>> {
+    fn claim_leftovers<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), ReadError>> {
         let mut groups = ring.groups();
         if groups.is_being_read(&self.group) {
             groups.recall(&self.group, ring.barrier);
@@ -448,8 +457,8 @@ impl Run {
         }
         match groups.take_gaps(&self.group, u64::MAX).missed {
             0 if groups.is_being_read(&self.group) => None,
-            0 => Some(Err(Stop::Closed)),
-            missed => Some(Err(Stop::Lagged(missed))),
+            0 => Some(Err(ReadError::Closed)),
+            missed => Some(Err(ReadError::Lagged(missed))),
         }
     }
 
@@ -458,7 +467,7 @@ impl Run {
     /// Call this after storing the mark and notifying the writers. That notification runs the light barrier that pairs
     /// with the heavy barrier in `Ring::close_locked`.
     #[inline]
-    fn tell_end<T>(&self, ring: &Ring<T>) {
+    fn notify_if_closed<T>(&self, ring: &Ring<T>) {
         if ring.is_closed() && !is_seeded(Bug::RingEndsSilently) {
             ring.readers.notify_all();
         }
@@ -467,15 +476,15 @@ impl Run {
     /// Returns the end of the published values from `from` on, at most `max` positions further. Returns `Closed` if
     /// `from` is at or past the end of a closed ring.
     #[inline]
-    fn visible_end<T>(&self, ring: &Ring<T>, from: u64, max: u64) -> Result<u64, Stop> {
+    fn visible_end<T>(&self, ring: &Ring<T>, from: u64, max: u64) -> Result<u64, ReadError> {
         let end = ring.slots.visible_end(&ring.tail, from, from.saturating_add(max));
         // Order the loads above before the check for closing. This pairs with the heavy barrier in
         // `Ring::close_locked`.
-        if !is_light_half_left_out() {
+        if !is_light_barrier_skipped() {
             ring.barrier.light();
         }
         match ring.end() {
-            Some(closed_at) if from >= closed_at => Err(Stop::Closed),
+            Some(closed_at) if from >= closed_at => Err(ReadError::Closed),
             Some(closed_at) => Ok(end.min(closed_at)),
             None => Ok(end),
         }
@@ -484,7 +493,7 @@ impl Run {
     /// Returns the number of dropped values below `position`, the group's head, that have not been reported yet.
     /// Returns `None` if there are none.
     #[inline]
-    fn tell_gaps<T>(&mut self, ring: &Ring<T>, position: u64) -> Option<u64> {
+    fn take_missed<T>(&mut self, ring: &Ring<T>, position: u64) -> Option<u64> {
         // Relaxed: `drops` is stored before the head passes a gap, and this thread has seen the head past the gap.
         let drops = self.group.drops.load(Ordering::Relaxed);
         if drops == self.drops_seen {
@@ -504,13 +513,13 @@ impl Run {
     fn advance<T>(&mut self, ring: &Ring<T>, next: u64) {
         self.next = next;
         if self.is_claimed {
-            self.advance_apart(ring);
+            self.advance_member_cold(ring);
         } else {
-            self.group.head.store(next, Self::done());
-            Self::tell_writers(ring);
+            self.group.head.store(next, Self::progress_ordering());
+            Self::notify_writers(ring);
         }
         // Do this last, because a value's destructor may panic. A writer may also reclaim the values first.
-        if ring.policy.keeping == Keeping::UntilConsumed {
+        if ring.config.drop_policy == DropPolicy::UntilConsumed {
             ring.reclaim();
         }
     }
@@ -525,35 +534,35 @@ impl Run {
     /// Calls `advance_member` out of line. It is marked cold to keep the fast path of a single reader short.
     #[cold]
     #[inline(never)]
-    fn advance_apart<T>(&mut self, ring: &Ring<T>) {
+    fn advance_member_cold<T>(&mut self, ring: &Ring<T>) {
         self.advance_member(ring);
     }
 
     #[inline(always)]
     fn advance_member<T>(&mut self, ring: &Ring<T>) {
         if self.next < self.end {
-            self.hold.rest(self.next, Self::done());
+            self.prefetch.pause(self.next, Self::progress_ordering());
         } else {
-            self.hold.release(Self::done());
+            self.prefetch.release(Self::progress_ordering());
         }
         // This also runs the light barrier that orders the checks below after the store of the mark.
-        Self::tell_writers(ring);
+        Self::notify_writers(ring);
         if self.next == self.end {
-            self.tell_end(ring);
+            self.notify_if_closed(ring);
         } else if self.is_recalled() && !is_seeded(Bug::RingRestsUnasked) {
-            self.give_back(ring);
+            self.return_run(ring);
         }
     }
 
     /// Returns the memory ordering for a store that publishes this reader's progress.
     #[inline(always)]
-    fn done() -> Ordering {
+    fn progress_ordering() -> Ordering {
         // Release: pairs with the Acquire in `Group::position` and `Prefetch::load`. Relaxed is a seeded bug.
         if is_seeded(Bug::RingReadsOn) { Ordering::Relaxed } else { Ordering::Release }
     }
 
     #[inline(always)]
-    fn tell_writers<T>(ring: &Ring<T>) {
+    fn notify_writers<T>(ring: &Ring<T>) {
         if !is_seeded(Bug::RingReadsSilently) {
             ring.writers.notify_all();
         }
@@ -565,23 +574,23 @@ impl<T> Drop for Reader<T> {
         let run = self.run.next..self.run.end;
         {
             let mut groups = self.ring.groups();
-            groups.leave(&self.run.group, &self.run.hold, run);
-            self.ring.note_groups(&groups);
+            groups.leave(&self.run.group, &self.run.prefetch, run);
+            self.ring.update_may_drop(&groups);
         }
         // The gate may now be able to move, and other members can read the returned values.
         self.ring.writers.notify_all();
         self.ring.readers.notify_all();
         // Do this last, because a value's destructor may panic.
-        if self.ring.policy.keeping == Keeping::UntilConsumed {
+        if self.ring.config.drop_policy == DropPolicy::UntilConsumed {
             self.ring.reclaim();
         }
     }
 }
 
 /// An owning pointer to the `Notify` that wakes a ring's readers.
-struct Readers<T>(Arc<Ring<T>>);
+struct ReaderNotify<T>(Arc<Ring<T>>);
 
-impl<T> Deref for Readers<T> {
+impl<T> Deref for ReaderNotify<T> {
     type Target = Notify;
 
     fn deref(&self) -> &Notify {

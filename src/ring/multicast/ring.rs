@@ -9,7 +9,7 @@ use crate::common::config::OnFull;
 use crate::platform::counter::Counter;
 use crate::platform::sync::{AtomicBool, AtomicU64, Barrier, Mutex, MutexGuard, Ordering};
 use crate::ring::first_panic::FirstPanic;
-use crate::ring::multicast::config::{Keeping, Policy};
+use crate::ring::multicast::config::{DropPolicy, RingConfig};
 use crate::ring::multicast::groups::{GroupState, Groups};
 use crate::ring::multicast::slots::Slots;
 use crate::ring::notify::Notify;
@@ -18,7 +18,7 @@ use crate::ring::seeded_bugs::{Bug, is_seeded};
 /// A bounded multicast ring. The parent module describes the algorithm and the invariants RING-1 to RING-6.
 pub(crate) struct Ring<T> {
     pub(super) slots: Slots<T>,
-    pub(super) policy: Policy,
+    pub(super) config: RingConfig,
     pub(super) barrier: Barrier,
     /// The position at which the ring was closed, or `OPEN`. It is `CLOSING` while a thread that holds the groups lock
     /// determines that position.
@@ -33,13 +33,13 @@ pub(crate) struct Ring<T> {
     /// Total time that writers have waited for a free slot, in nanoseconds.
     pub(super) blocked_ns: Counter,
     pub(super) tail: CachePadded<AtomicU64>,
-    room: CachePadded<Room>,
+    credit: CachePadded<CreditState>,
     /// The groups lock, taken to join, leave, refresh the gate and close. No user code runs while it is held.
     groups: Mutex<Groups>,
 }
 
 /// The counters that a writer reads when it runs out of credit.
-struct Room {
+struct CreditState {
     granted: AtomicU64,
     /// A lower bound on the positions that readers may still read. Only stored under the groups lock.
     gate: AtomicU64,
@@ -60,12 +60,12 @@ impl<T> Ring<T> {
     ///
     /// # Panics
     /// If the capacity is not a power of two of at least 2.
-    pub(crate) fn new(policy: Policy) -> Option<Self> {
+    pub(crate) fn new(policy: RingConfig) -> Option<Self> {
         let slots = Slots::new(policy.capacity, policy.layout)?;
-        let groups = Groups::new(policy.keeping, policy.on_full == OnFull::DropOldest);
+        let groups = Groups::new(policy.drop_policy, policy.on_full == OnFull::DropOldest);
         Some(Self {
             slots,
-            policy,
+            config: policy,
             barrier: Barrier::new(),
             closed_at: AtomicU64::new(OPEN),
             readers: Notify::new(),
@@ -73,14 +73,14 @@ impl<T> Ring<T> {
             may_drop: AtomicBool::new(groups.may_drop()),
             blocked_ns: Counter::new(),
             tail: CachePadded::new(AtomicU64::new(0)),
-            room: CachePadded::new(Room { granted: AtomicU64::new(0), gate: AtomicU64::new(0) }),
+            credit: CachePadded::new(CreditState { granted: AtomicU64::new(0), gate: AtomicU64::new(0) }),
             groups: Mutex::new(groups),
         })
     }
 
     /// Updates `may_drop` after a group was added or removed. Call this under the groups lock, and notify the writers
     /// afterwards.
-    pub(super) fn note_groups(&self, groups: &Groups) {
+    pub(super) fn update_may_drop(&self, groups: &Groups) {
         // Relaxed: a writer that misses this store has published before the notification that follows the store, so the
         // woken writers see its value.
         self.may_drop.store(groups.may_drop(), Ordering::Relaxed);
@@ -89,7 +89,7 @@ impl<T> Ring<T> {
     /// Wakes the threads that are waiting for a value to be published. Runs a light barrier first, to order the
     /// publication before the check for waiters.
     #[inline]
-    pub(super) fn tell_published(&self) {
+    pub(super) fn notify_published(&self) {
         self.readers.notify_all();
         // Relaxed: ordered by the light barrier in `notify_all`. A single writer cannot be waiting while it publishes.
         if !self.slots.is_cursor() && self.may_drop.load(Ordering::Relaxed) && !is_seeded(Bug::RingPublishesSilently) {
@@ -103,7 +103,7 @@ impl<T> Ring<T> {
     }
 
     pub(crate) fn on_full(&self) -> OnFull {
-        self.policy.on_full
+        self.config.on_full
     }
 
     pub(super) fn groups(&self) -> MutexGuard<'_, Groups> {
@@ -114,7 +114,7 @@ impl<T> Ring<T> {
     /// holds the groups lock.
     pub(super) fn gate(&self) -> u64 {
         // Acquire: pairs with the Release in `refresh_gate`, so all reads below the gate have finished.
-        self.room.gate.load(Ordering::Acquire)
+        self.credit.gate.load(Ordering::Acquire)
     }
 
     // ── Credit ──
@@ -128,7 +128,7 @@ impl<T> Ring<T> {
     fn grant_within_gate(&self, need: u64, ask: u64) -> Option<u64> {
         // Acquire: orders the load of the gate after this load, so the gate is at least as high as the one that the
         // last grant saw.
-        let mut granted = self.room.granted.load(Ordering::Acquire);
+        let mut granted = self.credit.granted.load(Ordering::Acquire);
         loop {
             let room = (self.gate() + self.capacity()).saturating_sub(granted);
             if room < need && !is_seeded(Bug::RingGrantsWithoutRoom) {
@@ -137,8 +137,12 @@ impl<T> Ring<T> {
             let credit = room.min(ask).max(need);
             // AcqRel: pairs with the same operation in the next grant, which thereby sees the gate that this grant saw.
             // Acquire on failure: orders the next load of the gate, like the load above.
-            let outcome =
-                self.room.granted.compare_exchange_weak(granted, granted + credit, Ordering::AcqRel, Ordering::Acquire);
+            let outcome = self.credit.granted.compare_exchange_weak(
+                granted,
+                granted + credit,
+                Ordering::AcqRel,
+                Ordering::Acquire,
+            );
             match outcome {
                 Ok(_) => return Some(credit),
                 Err(moved_to) => granted = moved_to,
@@ -148,7 +152,7 @@ impl<T> Ring<T> {
 
     #[cold]
     fn grant_after_refresh(&self, need: u64, ask: u64) -> Option<u64> {
-        let mut spoils = Vec::new();
+        let mut removed = Vec::new();
         let credit = {
             let mut groups = self.groups();
             loop {
@@ -156,8 +160,8 @@ impl<T> Ring<T> {
                     break None;
                 }
                 // Relaxed: this only estimates how far the gate must move. The grant itself checks the exact value.
-                let want = (self.room.granted.load(Ordering::Relaxed) + need).saturating_sub(self.capacity());
-                self.refresh(&mut groups, want, &mut spoils);
+                let want = (self.credit.granted.load(Ordering::Relaxed) + need).saturating_sub(self.capacity());
+                self.refresh_gate(&mut groups, want, &mut removed);
                 let credit = self.grant_within_gate(need, ask);
                 if credit.is_some() || self.gate() < want {
                     break credit;
@@ -166,36 +170,36 @@ impl<T> Ring<T> {
             }
         };
         let mut panics = FirstPanic::default();
-        let is_dropped = panics.run(|| drop_all(spoils)).is_some();
+        let is_dropped = panics.run(|| drop_all(removed)).is_some();
         if !is_dropped {
             // The caller gets the panic instead of the credit, so the credit must be returned here.
-            self.give_back(credit.unwrap_or(0));
+            self.return_credit(credit.unwrap_or(0));
         }
         panics.resume();
         credit.filter(|_| is_dropped)
     }
 
     /// Returns unused credit to the ring and wakes waiting writers.
-    pub(super) fn give_back(&self, credit: u64) {
+    pub(super) fn return_credit(&self, credit: u64) {
         if credit > 0 {
             // AcqRel: pairs with the compare-exchange in `grant_within_gate`, so the chain of grants stays ordered.
-            self.room.granted.fetch_sub(credit, Ordering::AcqRel);
+            self.credit.granted.fetch_sub(credit, Ordering::AcqRel);
             self.writers.notify_all();
         }
     }
 
     /// Moves the gate to `want` or further, as far as the readers allow. Lossy groups skip values if that is necessary.
     /// Values that must be dropped are pushed to `removed`, so that the caller can drop them after unlocking.
-    fn refresh(&self, groups: &mut Groups, want: u64, spoils: &mut Vec<T>) {
+    fn refresh_gate(&self, groups: &mut Groups, want: u64, removed: &mut Vec<T>) {
         // Relaxed: the gate is only stored under the groups lock, which the caller holds.
-        let gate = self.room.gate.load(Ordering::Relaxed);
-        if gate >= want && self.policy.keeping != Keeping::UntilConsumed {
+        let gate = self.credit.gate.load(Ordering::Relaxed);
+        if gate >= want && self.config.drop_policy != DropPolicy::UntilConsumed {
             return;
         }
         let mut lowest = groups.lowest();
         if gate < want && lowest.is_none_or(|lowest| lowest < want) && !self.is_closed() {
             // Skip more values than needed, so that this slow path does not run for every send.
-            let end = want + self.capacity() / DROP_SHARE;
+            let end = want + self.capacity() / DROP_DIVISOR;
             let visible_end = |from| self.slots.visible_end(&self.tail, from, end);
             match lowest {
                 None => lowest = Some(visible_end(gate)),
@@ -203,12 +207,12 @@ impl<T> Ring<T> {
                 Some(_) if groups.lowest_held() < want => {}
                 Some(_) => {
                     groups.drop_oldest(want, visible_end, |position| {
-                        if self.policy.keeping == Keeping::UntilTaken {
+                        if self.config.drop_policy == DropPolicy::UntilTaken {
                             // SAFETY: either this thread's compare-exchange has just moved the group's head past the
                             // position, or a member returned the position under this lock. So no reader takes the
                             // value. No writer accesses the slot either, because the gate has not passed it (RING-1,
                             // RING-5).
-                            spoils.push(unsafe { self.slots.take(position) });
+                            removed.push(unsafe { self.slots.take(position) });
                         }
                     });
                     lowest = groups.lowest();
@@ -216,28 +220,28 @@ impl<T> Ring<T> {
             }
         }
         // Do not move the gate further than is useful: a group that joins later can still read values above it.
-        let enough = match self.policy.keeping {
-            Keeping::UntilOverwritten => want.max(gate + (self.capacity() / GATE_SHARE).max(1)),
-            Keeping::UntilConsumed | Keeping::UntilTaken => u64::MAX,
+        let enough = match self.config.drop_policy {
+            DropPolicy::UntilOverwritten => want.max(gate + (self.capacity() / GATE_DIVISOR).max(1)),
+            DropPolicy::UntilConsumed | DropPolicy::UntilTaken => u64::MAX,
         };
         let moved_to = lowest.unwrap_or(gate).min(enough);
         if moved_to <= gate {
             return;
         }
-        if self.policy.keeping == Keeping::UntilConsumed {
+        if self.config.drop_policy == DropPolicy::UntilConsumed {
             // SAFETY: every group has read these values (RING-5), and no writer can claim their slots until the new
             // gate is stored (RING-1).
-            spoils.extend((gate..moved_to).map(|position| unsafe { self.slots.take(position) }));
+            removed.extend((gate..moved_to).map(|position| unsafe { self.slots.take(position) }));
         }
         // Release: pairs with the Acquire in `gate`, so all reads and takes below the gate precede the slots' reuse.
-        self.room.gate.store(moved_to, Ordering::Release);
+        self.credit.gate.store(moved_to, Ordering::Release);
     }
 
     /// Drops the values that every group has read. Used with `DropPolicy::UntilConsumed`.
     pub(super) fn reclaim(&self) {
-        let mut spoils = Vec::new();
-        self.refresh(&mut self.groups(), 0, &mut spoils);
-        drop_all(spoils);
+        let mut removed = Vec::new();
+        self.refresh_gate(&mut self.groups(), 0, &mut removed);
+        drop_all(removed);
     }
 
     // ── Slots ──
@@ -245,7 +249,9 @@ impl<T> Ring<T> {
     /// Returns whether the slot of `position` still holds a value from the previous lap that the writer must drop.
     #[inline]
     pub(super) fn overwrites(&self, position: u64) -> bool {
-        std::mem::needs_drop::<T>() && position >= self.capacity() && self.policy.keeping == Keeping::UntilOverwritten
+        std::mem::needs_drop::<T>()
+            && position >= self.capacity()
+            && self.config.drop_policy == DropPolicy::UntilOverwritten
     }
 
     /// Writes the value of `position`. Returns the overwritten value if it needs to be dropped.
@@ -271,15 +277,15 @@ impl<T> Ring<T> {
 
     /// Closes the ring. Readers can still read the values in it, but writers cannot add any.
     pub(crate) fn close(&self) {
-        let is_first = self.find_end(&self.groups());
+        let is_first = self.close_locked(&self.groups());
         if is_first {
-            self.tell_closed();
+            self.notify_closed();
         }
     }
 
     /// Fixes the position at which the ring ends, and returns whether the ring was open. If it was, the caller must
     /// call [`notify_closed`](Self::notify_closed) after releasing the groups lock.
-    pub(super) fn find_end(&self, _locked: &Groups) -> bool {
+    pub(super) fn close_locked(&self, _locked: &Groups) -> bool {
         if self.is_closed() {
             return false;
         }
@@ -296,7 +302,7 @@ impl<T> Ring<T> {
         true
     }
 
-    pub(super) fn tell_closed(&self) {
+    pub(super) fn notify_closed(&self) {
         self.readers.notify_all();
         self.writers.notify_all();
     }
@@ -361,9 +367,9 @@ impl<T> Ring<T> {
 }
 
 /// A lossy group that blocks a full ring loses an extra `capacity / DROP_DIVISOR` values at a time.
-const DROP_SHARE: u64 = 16;
+const DROP_DIVISOR: u64 = 16;
 /// The gate advances in steps of `capacity / GATE_DIVISOR`, so that a group that joins later can still read the rest.
-const GATE_SHARE: u64 = 4;
+const GATE_DIVISOR: u64 = 4;
 
 /// Drops every value, even if a destructor panics, and then resumes the first panic.
 pub(super) fn drop_all<T>(values: impl IntoIterator<Item = T>) {
@@ -381,17 +387,17 @@ impl<T> Drop for Ring<T> {
         }
         // Relaxed (all three loads): `&mut self` guarantees exclusive access.
         let load = |position: &AtomicU64| position.load(Ordering::Relaxed);
-        let (tail, gate) = (load(&self.tail), load(&self.room.gate));
+        let (tail, gate) = (load(&self.tail), load(&self.credit.gate));
         let end = tail.min(load(&self.closed_at));
         // Claims past the end of a closed ring have already emptied the slots of the values one lap before them.
-        let start = match self.policy.keeping {
-            Keeping::UntilOverwritten => tail.saturating_sub(self.capacity()),
-            Keeping::UntilConsumed => gate,
-            Keeping::UntilTaken => end,
+        let start = match self.config.drop_policy {
+            DropPolicy::UntilOverwritten => tail.saturating_sub(self.capacity()),
+            DropPolicy::UntilConsumed => gate,
+            DropPolicy::UntilTaken => end,
         };
-        let untaken = match self.policy.keeping {
-            Keeping::UntilOverwritten | Keeping::UntilConsumed => Vec::new(),
-            Keeping::UntilTaken => self.groups().untaken(end),
+        let untaken = match self.config.drop_policy {
+            DropPolicy::UntilOverwritten | DropPolicy::UntilConsumed => Vec::new(),
+            DropPolicy::UntilTaken => self.groups().untaken(end),
         };
         let mut panics = FirstPanic::default();
         for position in (start..end).chain(untaken.into_iter().flatten()) {
@@ -406,6 +412,6 @@ impl<T> Drop for Ring<T> {
 
 impl<T> fmt::Debug for Ring<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Ring").field("policy", &self.policy).field("sent", &self.sent()).finish_non_exhaustive()
+        f.debug_struct("Ring").field("policy", &self.config).field("sent", &self.sent()).finish_non_exhaustive()
     }
 }

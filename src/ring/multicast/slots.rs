@@ -28,17 +28,17 @@ pub(super) struct Slots<T> {
     shift: u32,
 }
 
-type Place<T> = UnsafeCell<MaybeUninit<T>>;
+type ValueCell<T> = UnsafeCell<MaybeUninit<T>>;
 
 enum Cells<T> {
-    Cursor(Box<[Place<T>]>),
-    Flags { values: Box<[Place<T>]>, marks: Box<[AtomicU8]> },
+    Cursor(Box<[ValueCell<T>]>),
+    Flags { values: Box<[ValueCell<T>]>, flags: Box<[AtomicU8]> },
     Stamped(Box<[Stamped<T>]>),
 }
 
 struct Stamped<T> {
-    mark: AtomicU8,
-    value: Place<T>,
+    flag: AtomicU8,
+    value: ValueCell<T>,
 }
 
 impl<T> Slots<T> {
@@ -51,9 +51,11 @@ impl<T> Slots<T> {
         let place = || UnsafeCell::new(MaybeUninit::uninit());
         let mark = || AtomicU8::new(0);
         let cells = match layout {
-            Layout::Cursor => Cells::Cursor(row(capacity, place)?),
-            Layout::Flags => Cells::Flags { values: row(capacity, place)?, marks: row(capacity, mark)? },
-            Layout::Stamped => Cells::Stamped(row(capacity, || Stamped { mark: mark(), value: place() })?),
+            Layout::Cursor => Cells::Cursor(try_boxed_slice(capacity, place)?),
+            Layout::Flags => {
+                Cells::Flags { values: try_boxed_slice(capacity, place)?, flags: try_boxed_slice(capacity, mark)? }
+            }
+            Layout::Stamped => Cells::Stamped(try_boxed_slice(capacity, || Stamped { flag: mark(), value: place() })?),
         };
         Some(Self { cells, mask: capacity as u64 - 1, shift: capacity.trailing_zeros() })
     }
@@ -76,7 +78,7 @@ impl<T> Slots<T> {
     }
 
     #[inline]
-    fn place(&self, position: u64) -> &Place<T> {
+    fn cell(&self, position: u64) -> &ValueCell<T> {
         let index = self.index(position);
         match &self.cells {
             // SAFETY: a masked index is less than the capacity, which is the length of every slice in `cells`.
@@ -99,17 +101,17 @@ impl<T> Slots<T> {
     #[inline]
     pub(super) fn publish(&self, start: u64, end: u64) {
         // Release: pairs with the Acquire in `visible_end`, so readers see the value. Relaxed is a seeded bug.
-        let hand_over = if is_seeded(Bug::RingPublishesRelaxed) { Ordering::Relaxed } else { Ordering::Release };
+        let ordering = if is_seeded(Bug::RingPublishesRelaxed) { Ordering::Relaxed } else { Ordering::Release };
         match &self.cells {
             Cells::Cursor(_) => {}
-            Cells::Flags { marks, .. } => {
+            Cells::Flags { flags: marks, .. } => {
                 for position in start..end {
-                    marks[self.index(position)].store(self.lap(position), hand_over);
+                    marks[self.index(position)].store(self.lap(position), ordering);
                 }
             }
             Cells::Stamped(cells) => {
                 for position in start..end {
-                    cells[self.index(position)].mark.store(self.lap(position), hand_over);
+                    cells[self.index(position)].flag.store(self.lap(position), ordering);
                 }
             }
         }
@@ -126,7 +128,7 @@ impl<T> Slots<T> {
                 // Acquire: pairs with the Release in `Ring::move_tail`, so the caller sees the values below the tail.
                 tail.load(Ordering::Acquire).min(limit).max(from)
             }
-            Cells::Flags { marks, .. } => {
+            Cells::Flags { flags: marks, .. } => {
                 let mut end = from;
                 // Acquire: pairs with the Release in `publish`.
                 while end < limit && marks[self.index(end)].load(Ordering::Acquire) == self.lap(end) {
@@ -137,7 +139,7 @@ impl<T> Slots<T> {
             Cells::Stamped(cells) => {
                 let mut end = from;
                 // Acquire: pairs with the Release in `publish`.
-                while end < limit && cells[self.index(end)].mark.load(Ordering::Acquire) == self.lap(end) {
+                while end < limit && cells[self.index(end)].flag.load(Ordering::Acquire) == self.lap(end) {
                     end += 1;
                 }
                 end
@@ -152,7 +154,7 @@ impl<T> Slots<T> {
     /// needs no drop.
     #[inline]
     pub(super) unsafe fn write(&self, position: u64, value: T) {
-        self.place(position).with_mut(|place| {
+        self.cell(position).with_mut(|place| {
             // SAFETY: the claim gives this thread exclusive access (RING-2). The caller guarantees that the slot holds
             // nothing that needs dropping, so nothing leaks.
             unsafe { place.cast::<T>().write(value) };
@@ -166,7 +168,7 @@ impl<T> Slots<T> {
     /// must not be taken again.
     #[inline]
     pub(super) unsafe fn take(&self, position: u64) -> T {
-        self.place(position).with_mut(|place| {
+        self.cell(position).with_mut(|place| {
             // SAFETY: the caller guarantees that the value is initialized and that this thread has exclusive access.
             unsafe { place.cast::<T>().read() }
         })
@@ -179,7 +181,7 @@ impl<T> Slots<T> {
     /// returns.
     #[inline]
     pub(super) unsafe fn read<R>(&self, position: u64, f: impl FnOnce(&T) -> R) -> R {
-        self.place(position).with(|place| {
+        self.cell(position).with(|place| {
             // SAFETY: the value is published (RING-3), and no writer overwrites it while the gate is held back
             // (RING-1).
             f(unsafe { &*place.cast::<T>() })
@@ -188,7 +190,7 @@ impl<T> Slots<T> {
 }
 
 /// Allocates a slice of `count` elements built by `make`. Returns `None` if the allocation fails.
-fn row<P>(count: usize, make: impl FnMut() -> P) -> Option<Box<[P]>> {
+fn try_boxed_slice<P>(count: usize, make: impl FnMut() -> P) -> Option<Box<[P]>> {
     let mut row = Vec::new();
     row.try_reserve_exact(count).ok()?;
     row.extend(std::iter::repeat_with(make).take(count));

@@ -8,9 +8,9 @@ use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::counter::Counter;
 use crate::platform::sync::{IS_MODEL, Ordering, spin_loop};
 use crate::platform::time::{Deadline, Stopwatch};
-use crate::ring::multicast::batch_input::Source;
+use crate::ring::multicast::batch_input::BatchInput;
 use crate::ring::multicast::ring::{Ring, drop_all};
-use crate::ring::notify::{Patience, Waiting};
+use crate::ring::notify::{SpinBackoff, Waiting};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// A handle that writes values to a ring.
@@ -21,15 +21,15 @@ pub(crate) struct Writer<T> {
     /// The next position to write. Only used in a single-writer ring.
     next: u64,
     /// The amount of credit that this writer requests at a time.
-    share: u64,
-    patience: Patience,
+    credit_batch: u64,
+    backoff: SpinBackoff,
     /// Overwritten values, which are dropped after the batch that replaced them is published.
-    old: Vec<T>,
+    overwritten: Vec<T>,
 }
 
 /// The reason why a ring rejected a value or a new writer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Refusal {
+pub(crate) enum PushError {
     Full,
     Closed,
 }
@@ -40,40 +40,40 @@ impl<T> Ring<T> {
     /// # Errors
     /// [`PushError::Full`] if a single-writer ring already has a writer, or [`PushError::Closed`] if the ring is
     /// closed.
-    pub(crate) fn writer(self: &Arc<Self>, strategy: WaitStrategy) -> Result<Writer<T>, Refusal> {
+    pub(crate) fn writer(self: &Arc<Self>, strategy: WaitStrategy) -> Result<Writer<T>, PushError> {
         let writers = {
             let mut groups = self.groups();
             if self.is_closed() {
-                return Err(Refusal::Closed);
+                return Err(PushError::Closed);
             }
             if self.slots.is_cursor() && groups.writers > 0 {
-                return Err(Refusal::Full);
+                return Err(PushError::Full);
             }
             groups.writers += 1;
             groups.writers as u64
         };
         // Acquire: pairs with the Release of the previous writer's last publication.
         let next = self.tail.load(Ordering::Acquire);
-        let share = self.share(writers);
-        let (ring, patience) = (Arc::clone(self), Patience::new(strategy));
-        Ok(Writer { ring, credit: 0, next, share, patience, old: Vec::new() })
+        let share = self.credit_batch(writers);
+        let (ring, patience) = (Arc::clone(self), SpinBackoff::new(strategy));
+        Ok(Writer { ring, credit: 0, next, credit_batch: share, backoff: patience, overwritten: Vec::new() })
     }
 
     /// Returns how much credit a new writer requests at a time. Larger batches amortize the cost of a grant, but other
     /// writers cannot use idle credit. The result keeps the total idle credit well below the ring's capacity.
-    fn share(&self, writers: u64) -> u64 {
+    fn credit_batch(&self, writers: u64) -> u64 {
         if self.slots.is_cursor() {
             return self.capacity();
         }
-        match self.policy.on_full {
+        match self.config.on_full {
             OnFull::Reject => 1, // No idle credit, so "full" is exact.
-            OnFull::Block | OnFull::DropOldest => (self.capacity() / CREDIT_SHARE / writers).clamp(1, CREDIT_MAX),
+            OnFull::Block | OnFull::DropOldest => (self.capacity() / CREDIT_DIVISOR / writers).clamp(1, CREDIT_MAX),
         }
     }
 }
 
 /// Writers hold roughly `capacity / CREDIT_DIVISOR` of idle credit in total.
-const CREDIT_SHARE: u64 = 16;
+const CREDIT_DIVISOR: u64 = 16;
 const CREDIT_MAX: u64 = 64;
 
 impl<T> Writer<T> {
@@ -85,30 +85,30 @@ impl<T> Writer<T> {
 
     /// Makes sure that this writer has credit for one value, without blocking.
     #[inline]
-    pub(crate) fn try_reserve(&mut self) -> Result<(), Refusal> {
+    pub(crate) fn try_reserve(&mut self) -> Result<(), PushError> {
         if self.credit > 0 { Ok(()) } else { self.take_credit(1, 1) }
     }
 
     /// Makes sure that this writer has credit for one value, blocking until `deadline` if the ring is full.
     #[inline]
-    pub(crate) fn reserve(&mut self, deadline: Deadline) -> Result<(), Refusal> {
-        if self.credit > 0 { Ok(()) } else { self.reserve_slowly(1, deadline) }
+    pub(crate) fn reserve(&mut self, deadline: Deadline) -> Result<(), PushError> {
+        if self.credit > 0 { Ok(()) } else { self.reserve_slow(1, deadline) }
     }
 
     /// Waits asynchronously until this writer has credit. If it has none, it requests credit for `ask` values and
     /// accepts less.
-    pub(crate) async fn reserve_async(&mut self, ask: u64) -> Result<(), Refusal> {
+    pub(crate) async fn reserve_async(&mut self, ask: u64) -> Result<(), PushError> {
         if self.credit > 0 {
             return Ok(());
         }
-        if let Some(settled) = self.settle_credit(1, ask) {
+        if let Some(settled) = self.poll_credit(1, ask) {
             return settled;
         }
         let ring = Arc::clone(&self.ring);
-        let _blocked = Blocked { ns: &ring.blocked_ns, since: Stopwatch::start() };
+        let _blocked = BlockedTimer { ns: &ring.blocked_ns, since: Stopwatch::start() };
         let mut waiting = Waiting::new(&ring.writers);
-        std::future::poll_fn(|cx: &mut Context<'_>| -> Poll<Result<(), Refusal>> {
-            waiting.poll_ready(cx, || self.settle_credit(1, ask))
+        std::future::poll_fn(|cx: &mut Context<'_>| -> Poll<Result<(), PushError>> {
+            waiting.poll_ready(cx, || self.poll_credit(1, ask))
         })
         .await
     }
@@ -116,56 +116,56 @@ impl<T> Writer<T> {
     /// Returns credit that was reserved for a value that was never sent. A writer that takes credit in batches keeps
     /// it.
     #[inline]
-    pub(crate) fn give_back_lone_credit(&mut self) {
-        if self.share == 1 && self.credit > 0 {
-            self.ring.give_back(std::mem::take(&mut self.credit));
+    pub(crate) fn return_unused_credit(&mut self) {
+        if self.credit_batch == 1 && self.credit > 0 {
+            self.ring.return_credit(std::mem::take(&mut self.credit));
         }
     }
 
     /// Takes credit for at least `need` values, and for `ask` or a whole credit batch if that much is available.
-    fn take_credit(&mut self, need: u64, ask: u64) -> Result<(), Refusal> {
-        let ask = ask.max(self.share);
+    fn take_credit(&mut self, need: u64, ask: u64) -> Result<(), PushError> {
+        let ask = ask.max(self.credit_batch);
         match self.ring.grant(need, ask) {
             Some(credit) => {
                 self.credit += credit;
                 Ok(())
             }
-            None if self.ring.is_closed() => Err(Refusal::Closed),
-            None => Err(Refusal::Full),
+            None if self.ring.is_closed() => Err(PushError::Closed),
+            None => Err(PushError::Full),
         }
     }
 
     /// Tries to take credit, as the condition of a wait loop. Returns `None` if the ring is full.
-    fn settle_credit(&mut self, need: u64, ask: u64) -> Option<Result<(), Refusal>> {
+    fn poll_credit(&mut self, need: u64, ask: u64) -> Option<Result<(), PushError>> {
         match self.take_credit(need, ask) {
-            Err(Refusal::Full) => None,
+            Err(PushError::Full) => None,
             settled => Some(settled),
         }
     }
 
     #[cold]
     #[inline(never)]
-    fn reserve_slowly(&mut self, ask: u64, deadline: Deadline) -> Result<(), Refusal> {
-        if let Some(settled) = self.settle_credit(1, ask) {
+    fn reserve_slow(&mut self, ask: u64, deadline: Deadline) -> Result<(), PushError> {
+        if let Some(settled) = self.poll_credit(1, ask) {
             return settled;
         }
         let ring = Arc::clone(&self.ring);
-        let _blocked = Blocked { ns: &ring.blocked_ns, since: Stopwatch::start() };
-        let mut patience = self.patience.clone();
+        let _blocked = BlockedTimer { ns: &ring.blocked_ns, since: Stopwatch::start() };
+        let mut backoff = self.backoff.clone();
         // First spin for several free slots, so that the writer does not return here for every slot that a reader
         // frees. Accept a single slot before parking. Otherwise the writer could sleep although a slot is free, while
         // the readers wait for its next value.
-        let some = ask.max(self.share).min(ring.capacity() / SOME_SHARE).max(1);
-        let settled = (0..if some > 1 { SOME_QUESTIONS } else { 0 })
+        let preferred = ask.max(self.credit_batch).min(ring.capacity() / PREFERRED_DIVISOR).max(1);
+        let settled = (0..if preferred > 1 { PREFERRED_ATTEMPTS } else { 0 })
             .find_map(|_| {
                 if !IS_MODEL {
                     spin_loop();
                 }
-                self.settle_credit(some, ask)
+                self.poll_credit(preferred, ask)
             })
-            .or_else(|| ring.writers.wait_with(&mut patience, deadline, || self.settle_credit(1, ask)));
-        self.patience = patience;
-        settled.unwrap_or(Err(Refusal::Full))
+            .or_else(|| ring.writers.wait_with(&mut backoff, deadline, || self.poll_credit(1, ask)));
+        self.backoff = backoff;
+        settled.unwrap_or(Err(PushError::Full))
     }
 
     /// Writes and publishes a value, spending one credit.
@@ -218,7 +218,7 @@ impl<T> Writer<T> {
         // SAFETY: this writer has just claimed `position` (RING-2).
         let old = unsafe { ring.replace(position, value) };
         ring.slots.publish(position, position + 1);
-        ring.tell_published();
+        ring.notify_published();
         (position, old)
     }
 
@@ -226,15 +226,15 @@ impl<T> Writer<T> {
     ///
     /// # Errors
     /// [`PushError::Closed`] if the ring is closed. All unsent values are still in `values`.
-    fn put_some(&mut self, values: &mut impl Source<T>) -> Result<usize, Refusal> {
+    fn put_some(&mut self, values: &mut impl BatchInput<T>) -> Result<usize, PushError> {
         let count = self.credit.min(values.len() as u64);
         // Reserve before claiming, so that nothing allocates between the claim and the publication. The cast cannot
         // truncate: that many values are in memory.
-        self.old.reserve(if self.ring.overwrites(u64::MAX) { count as usize } else { 0 });
+        self.overwritten.reserve(if self.ring.overwrites(u64::MAX) { count as usize } else { 0 });
         let (start, end) = self.claim(count);
         // SAFETY: this writer has just claimed the positions, or they are the single writer's next ones (RING-2).
         // `count` is at most the number of remaining values.
-        unsafe { values.fill(&self.ring, start..end, &mut self.old) };
+        unsafe { values.fill(&self.ring, start..end, &mut self.overwritten) };
         let late = self.publish(start, end);
         let is_closed = !late.is_empty();
         // The cast cannot truncate: the difference is at most `count`.
@@ -244,8 +244,8 @@ impl<T> Writer<T> {
             // for the positions one lap later.
             unsafe { values.take_back(&self.ring, late) };
         }
-        drop_all(self.old.drain(..));
-        if is_closed { Err(Refusal::Closed) } else { Ok(sent) }
+        drop_all(self.overwritten.drain(..));
+        if is_closed { Err(PushError::Closed) } else { Ok(sent) }
     }
 
     /// Writes as many values as fit without blocking, and returns their number.
@@ -253,13 +253,13 @@ impl<T> Writer<T> {
     /// # Errors
     /// [`PushError::Full`] if no value fit, or [`PushError::Closed`] if the ring is closed. All unsent values are still
     /// in `values`.
-    pub(crate) fn try_put_all(&mut self, values: &mut impl Source<T>) -> Result<usize, Refusal> {
+    pub(crate) fn try_put_all(&mut self, values: &mut impl BatchInput<T>) -> Result<usize, PushError> {
         let mut sent = 0;
         while values.len() > 0 {
             if self.credit == 0 {
                 match self.take_credit(1, values.len() as u64) {
                     Ok(()) => {}
-                    Err(Refusal::Full) if sent > 0 => break,
+                    Err(PushError::Full) if sent > 0 => break,
                     Err(refusal) => return Err(refusal),
                 }
             }
@@ -273,10 +273,10 @@ impl<T> Writer<T> {
     /// # Errors
     /// [`PushError::Full`] if the deadline passes, or [`PushError::Closed`] if the ring is closed. All unsent values
     /// are still in `values`.
-    pub(crate) fn put_all(&mut self, values: &mut impl Source<T>, deadline: Deadline) -> Result<(), Refusal> {
+    pub(crate) fn put_all(&mut self, values: &mut impl BatchInput<T>, deadline: Deadline) -> Result<(), PushError> {
         while values.len() > 0 {
             if self.credit == 0 {
-                self.reserve_slowly(values.len() as u64, deadline)?;
+                self.reserve_slow(values.len() as u64, deadline)?;
             }
             self.put_some(values)?;
         }
@@ -285,7 +285,7 @@ impl<T> Writer<T> {
 
     /// Writes all values, waiting asynchronously while the ring is full. This is cancel-safe: at every await point,
     /// each value is either published or still in `values`.
-    pub(crate) async fn put_all_async(&mut self, values: &mut impl Source<T>) -> Result<(), Refusal> {
+    pub(crate) async fn put_all_async(&mut self, values: &mut impl BatchInput<T>) -> Result<(), PushError> {
         while values.len() > 0 {
             self.reserve_async(values.len() as u64).await?;
             self.put_some(values)?;
@@ -312,7 +312,7 @@ impl<T> Writer<T> {
     #[inline]
     fn publish(&self, start: u64, end: u64) -> std::ops::Range<u64> {
         self.ring.publish(start, end);
-        self.ring.tell_published();
+        self.ring.notify_published();
         match self.ring.end() {
             Some(closed_at) if !is_seeded(Bug::RingKeepsLateValues) => closed_at.clamp(start, end)..end,
             _ => end..end,
@@ -322,17 +322,17 @@ impl<T> Writer<T> {
 
 /// A blocked writer first spins for `capacity / PREFERRED_DIVISOR` free slots, or for the number that it wants if that
 /// is smaller.
-const SOME_SHARE: u64 = 8;
+const PREFERRED_DIVISOR: u64 = 8;
 /// Number of attempts to get the preferred amount of credit before a writer accepts a single slot.
-const SOME_QUESTIONS: u32 = if IS_MODEL { 1 } else { 24 };
+const PREFERRED_ATTEMPTS: u32 = if IS_MODEL { 1 } else { 24 };
 
 impl<T> Ring<T> {
     /// Publishes all positions below `end` in a single-writer ring.
     #[inline(always)]
     fn move_tail(&self, end: u64) {
         // Release: pairs with the Acquire in `Slots::visible_end`. Relaxed is a seeded bug.
-        let hand_over = if is_seeded(Bug::RingPublishesRelaxed) { Ordering::Relaxed } else { Ordering::Release };
-        self.tail.store(end, hand_over);
+        let ordering = if is_seeded(Bug::RingPublishesRelaxed) { Ordering::Relaxed } else { Ordering::Release };
+        self.tail.store(end, ordering);
     }
 
     #[inline]
@@ -342,12 +342,12 @@ impl<T> Ring<T> {
 }
 
 /// A guard that adds a writer's waiting time to a counter when dropped, so cancelled waits are counted too.
-struct Blocked<'a> {
+struct BlockedTimer<'a> {
     ns: &'a Counter,
     since: Stopwatch,
 }
 
-impl Drop for Blocked<'_> {
+impl Drop for BlockedTimer<'_> {
     fn drop(&mut self) {
         self.ns.add(self.since.elapsed_ns());
     }
@@ -355,16 +355,16 @@ impl Drop for Blocked<'_> {
 
 impl<T> Drop for Writer<T> {
     fn drop(&mut self) {
-        self.ring.give_back(self.credit);
+        self.ring.return_credit(self.credit);
         let closes = {
             let mut groups = self.ring.groups();
             groups.writers -= 1;
-            let closes = groups.writers == 0 && self.ring.policy.closes_after_writers;
+            let closes = groups.writers == 0 && self.ring.config.closes_after_writers;
             // Close under the groups lock, so that a new writer cannot be added in between.
-            closes && self.ring.find_end(&groups)
+            closes && self.ring.close_locked(&groups)
         };
         if closes {
-            self.ring.tell_closed();
+            self.ring.notify_closed();
         }
     }
 }

@@ -41,7 +41,7 @@ pub(crate) struct Compacted {
     /// The offset up to which the log is fully compacted: no record below it is superseded by another record below it.
     pub(crate) clean_to: Offset,
     /// The earliest delete horizon of the segment's tombstones and transaction markers, or [`NEVER`] if none has one.
-    pub(crate) tombstones_go: Timestamp,
+    pub(crate) earliest_delete_horizon: Timestamp,
     /// Whether the segment contains batches with a producer ID.
     pub(crate) has_producers: bool,
     /// Whether the segment may contain stubs: superseded records without their value, which an earlier release left in
@@ -54,7 +54,7 @@ pub(crate) const NEVER: Timestamp = Timestamp(i64::MAX);
 
 /// The reason why a file is not a valid segment of this partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum NoHeader {
+pub(crate) enum HeaderError {
     /// The file has an unsupported format version, written by a later release.
     Version(u32),
     /// The header is corrupt or belongs to another segment.
@@ -82,26 +82,26 @@ impl Header {
     }
 
     /// Reads the header of the segment that should begin at `base_offset`.
-    pub(crate) fn read(file: &dyn File, base_offset: Offset, owner: Owner) -> io::Result<Result<Self, NoHeader>> {
+    pub(crate) fn read(file: &dyn File, base_offset: Offset, owner: Owner) -> io::Result<Result<Self, HeaderError>> {
         let mut bytes = [0; COMPACTED_USED];
         let read = file.read_at(&mut bytes, 0)?;
         Ok(Self::decode(&bytes[..read], base_offset, owner))
     }
 
-    pub(super) fn decode(bytes: &[u8], base_offset: Offset, owner: Owner) -> Result<Self, NoHeader> {
+    pub(super) fn decode(bytes: &[u8], base_offset: Offset, owner: Owner) -> Result<Self, HeaderError> {
         if bytes.len() < COMPACTED_USED {
-            return Err(NoHeader::Damaged("the segment header is truncated"));
+            return Err(HeaderError::Damaged("the segment header is truncated"));
         }
         if &bytes[..8] != MAGIC {
-            return Err(NoHeader::Damaged("the segment header has an invalid magic number"));
+            return Err(HeaderError::Damaged("the segment header has an invalid magic number"));
         }
         if small(bytes, CRC_AT) != crc32fast::hash(&bytes[..CRC_AT]) {
-            return Err(NoHeader::Damaged("segment header checksum mismatch"));
+            return Err(HeaderError::Damaged("segment header checksum mismatch"));
         }
         let compacted = match small(bytes, 8) {
             VERSION_PLAIN => None,
-            VERSION_COMPACTED => Some(Compacted::decode(bytes).map_err(NoHeader::Damaged)?),
-            version => return Err(NoHeader::Version(version)),
+            VERSION_COMPACTED => Some(Compacted::decode(bytes).map_err(HeaderError::Damaged)?),
+            version => return Err(HeaderError::Version(version)),
         };
         let topic = TopicId(u128::from_le_bytes(bytes[40..56].try_into().expect("16 bytes")));
         let header = Self {
@@ -112,10 +112,10 @@ impl Header {
             compacted,
         };
         if header.owner != owner {
-            return Err(NoHeader::Damaged("the segment belongs to another partition"));
+            return Err(HeaderError::Damaged("the segment belongs to another partition"));
         }
         if header.base_offset != base_offset {
-            return Err(NoHeader::Damaged("the base offset in the header does not match the file name"));
+            return Err(HeaderError::Damaged("the base offset in the header does not match the file name"));
         }
         Ok(header)
     }
@@ -127,7 +127,7 @@ impl Compacted {
         bytes[68..72].copy_from_slice(&flags.to_le_bytes());
         bytes[72..80].copy_from_slice(&self.end_offset.to_le_bytes());
         bytes[80..88].copy_from_slice(&self.clean_to.to_le_bytes());
-        bytes[88..96].copy_from_slice(&self.tombstones_go.0.to_le_bytes());
+        bytes[88..96].copy_from_slice(&self.earliest_delete_horizon.0.to_le_bytes());
         let crc = crc32fast::hash(&bytes[..COMPACTED_CRC_AT]);
         bytes[COMPACTED_CRC_AT..].copy_from_slice(&crc.to_le_bytes());
     }
@@ -139,7 +139,7 @@ impl Compacted {
         Ok(Self {
             end_offset: number(bytes, 72),
             clean_to: number(bytes, 80),
-            tombstones_go: Timestamp(number(bytes, 88).cast_signed()),
+            earliest_delete_horizon: Timestamp(number(bytes, 88).cast_signed()),
             has_producers: small(bytes, 68) & 1 != 0,
             may_have_stubs: small(bytes, 68) & 0b11 == 1,
         })

@@ -21,10 +21,10 @@ use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::storage::control_file::Owner;
 use crate::storage::file_name::FileName;
-use crate::storage::frame::{self, Frame, HEAD_LEN, Place};
+use crate::storage::frame::{self, Frame, FrameLocation, HEAD_LEN};
 use crate::storage::index::{self, Entry, Index};
 use crate::storage::mmap::Map;
-use crate::storage::segment::header::{Compacted, Header, NoHeader};
+use crate::storage::segment::header::{Compacted, Header, HeaderError};
 use crate::storage::segment::preallocated::{parent, warm};
 
 /// The assumed page size in bytes. On machines with larger pages, paging hints cover less of the map.
@@ -43,7 +43,7 @@ pub(crate) struct Segment {
     file: Mutex<Option<Arc<dyn File>>>,
     /// The end of the bytes that the next fsync must rewrite, because the page cache may wrongly consider them written.
     /// The mutex is also held during that rewrite.
-    doubtful: Mutex<u64>,
+    rewrite_end: Mutex<u64>,
     /// The byte position up to which pages have been unmapped. The mutex protects only this field.
     released: Mutex<u64>,
     /// The byte position up to which pages should be prefaulted ahead of the appender.
@@ -63,7 +63,7 @@ pub(crate) struct Segment {
 
 /// A corrupt byte range in a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Hole {
+pub(crate) struct CorruptRange {
     /// The byte position of the first invalid frame.
     pub(crate) position: u64,
     /// The byte position of the next valid frame, or the end of the segment.
@@ -76,13 +76,13 @@ pub(crate) struct Hole {
 
 /// The result of reading at a position in a segment.
 #[derive(Debug)]
-pub(crate) enum Found<'a> {
+pub(crate) enum FrameRead<'a> {
     /// A valid batch and the byte position after it.
     Batch { batch: BatchView<'a>, end: u64 },
     /// The end of the segment's data.
     End,
     /// A corrupt range.
-    Hole(Hole),
+    Hole(CorruptRange),
 }
 
 impl Segment {
@@ -99,7 +99,7 @@ impl Segment {
             path,
             map,
             file: Mutex::new(file),
-            doubtful: Mutex::new(0),
+            rewrite_end: Mutex::new(0),
             released: Mutex::new(0),
             wanted: AtomicU64::new(0),
             is_synced_often: AtomicBool::new(false),
@@ -129,7 +129,7 @@ impl Segment {
         range: Range<Offset>,
         owner: Owner,
         is_durable: bool,
-    ) -> io::Result<Result<Self, NoHeader>> {
+    ) -> io::Result<Result<Self, HeaderError>> {
         let Range { start: base_offset, end: end_offset } = range;
         let path = FileName::Segment(base_offset).path(dir);
         let file = if is_durable { fs.open_read(&path)? } else { fs.open(&path)? };
@@ -181,45 +181,45 @@ impl Segment {
     }
 
     /// Reads and validates the frame at `position`. A corrupt frame is never returned as a batch.
-    pub(crate) fn at(&self, position: u64) -> Found<'_> {
+    pub(crate) fn at(&self, position: u64) -> FrameRead<'_> {
         let committed = self.map.committed();
         match self.frame_at(position, committed) {
             Ok(found) => found,
-            Err(reason) => Found::Hole(self.hole(position, committed, reason)),
+            Err(reason) => FrameRead::Hole(self.hole(position, committed, reason)),
         }
     }
 
-    fn frame_at(&self, position: u64, committed: u64) -> Result<Found<'_>, &'static str> {
+    fn frame_at(&self, position: u64, committed: u64) -> Result<FrameRead<'_>, &'static str> {
         if position + HEAD_LEN > committed {
-            let ends_early = self.is_cut() && position + HEAD_LEN <= self.header.bytes;
-            return if ends_early { Err("the file has been truncated") } else { Ok(Found::End) };
+            let ends_early = self.is_truncated() && position + HEAD_LEN <= self.header.bytes;
+            return if ends_early { Err("the file has been truncated") } else { Ok(FrameRead::End) };
         }
-        let place = Place { generation: self.header.generation, position };
+        let place = FrameLocation { generation: self.header.generation, position };
         Ok(match frame::decode(place, self.map.slice(position..committed))? {
-            Frame::Pad => Found::End,
-            Frame::Batch { batch, end } => Found::Batch { batch, end },
+            Frame::Pad => FrameRead::End,
+            Frame::Batch { batch, end } => FrameRead::Batch { batch, end },
         })
     }
 
     /// Returns whether the file was shorter than its header's size when it was mapped.
-    fn is_cut(&self) -> bool {
+    fn is_truncated(&self) -> bool {
         self.map.len() < self.header.bytes
     }
 
     /// Searches for the next valid frame after the invalid one at `position`, and returns the corrupt range.
-    fn hole(&self, position: u64, committed: u64, reason: &'static str) -> Hole {
+    fn hole(&self, position: u64, committed: u64, reason: &'static str) -> CorruptRange {
         let mut resume = position + frame::ALIGN;
         while resume + HEAD_LEN <= committed {
             match self.frame_at(resume, committed) {
-                Ok(Found::Batch { batch, .. }) => {
+                Ok(FrameRead::Batch { batch, .. }) => {
                     let resume_offset = Some(batch.header().base_offset);
-                    return Hole { position, resume, resume_offset, reason };
+                    return CorruptRange { position, resume, resume_offset, reason };
                 }
-                Ok(Found::End) => break,
+                Ok(FrameRead::End) => break,
                 _ => resume += frame::ALIGN,
             }
         }
-        Hole { position, resume: committed.max(position), resume_offset: None, reason }
+        CorruptRange { position, resume: committed.max(position), resume_offset: None, reason }
     }
 
     /// Returns the byte position from which to scan for `offset`.
@@ -249,14 +249,16 @@ impl Segment {
         let mut position = self.position_before(offset);
         loop {
             match self.at(position) {
-                Found::Batch { batch, end } if batch.header().base_offset < offset => position = end,
-                Found::Batch { batch, .. } => return (batch.header().base_offset == offset).then_some(position),
-                Found::End => return (self.end_offset() == offset).then_some(position),
+                FrameRead::Batch { batch, end } if batch.header().base_offset < offset => position = end,
+                FrameRead::Batch { batch, .. } => return (batch.header().base_offset == offset).then_some(position),
+                FrameRead::End => return (self.end_offset() == offset).then_some(position),
                 // Skip a corrupt range that ends at or before `offset`.
-                Found::Hole(hole) if hole.resume_offset.is_some_and(|found| found <= offset) => position = hole.resume,
+                FrameRead::Hole(hole) if hole.resume_offset.is_some_and(|found| found <= offset) => {
+                    position = hole.resume
+                }
                 // If the corruption extends to the end, `offset` follows it only if no append happened during this
                 // scan.
-                Found::Hole(hole) => {
+                FrameRead::Hole(hole) => {
                     let is_end = hole.resume_offset.is_none() && self.end_offset() == offset;
                     return (is_end && self.committed() == hole.resume).then_some(hole.resume);
                 }
@@ -290,7 +292,7 @@ impl Segment {
         let aligned = entry.position >= FIRST_FRAME && entry.position.is_multiple_of(frame::ALIGN);
         aligned
             && matches!(self.frame_at(entry.position, self.committed()),
-                Ok(Found::Batch { batch, .. }) if batch.header().base_offset == entry.offset)
+                Ok(FrameRead::Batch { batch, .. }) if batch.header().base_offset == entry.offset)
     }
 
     /// Adds the frames that are not yet indexed to `index`.
@@ -298,12 +300,12 @@ impl Segment {
         let mut position = index.end().max(FIRST_FRAME);
         loop {
             match self.at(position) {
-                Found::Batch { batch, end } => {
-                    index.note(index_frame(position, end, Span::of(&batch)));
+                FrameRead::Batch { batch, end } => {
+                    index.add_frame(index_frame(position, end, Span::of(&batch)));
                     position = end;
                 }
-                Found::Hole(hole) if hole.resume_offset.is_some() => position = hole.resume,
-                Found::Hole(_) | Found::End => return,
+                FrameRead::Hole(hole) if hole.resume_offset.is_some() => position = hole.resume,
+                FrameRead::Hole(_) | FrameRead::End => return,
             }
         }
     }
@@ -312,7 +314,7 @@ impl Segment {
     pub(crate) fn sync(&self) -> io::Result<()> {
         let Some(file) = self.file.lock().clone() else { return Ok(()) };
         self.release_behind();
-        let mut doubtful = self.doubtful.lock();
+        let mut doubtful = self.rewrite_end.lock();
         file.write_again(0..*doubtful)?;
         *doubtful = 0;
         drop(doubtful);
@@ -326,8 +328,8 @@ impl Segment {
 
     /// Makes the next fsync rewrite all bytes appended so far. A crashed process may have had a failed fsync, after
     /// which the kernel treats unwritten pages as clean.
-    pub(crate) fn doubt(&self) {
-        *self.doubtful.lock() = self.map.committed();
+    pub(crate) fn rewrite_on_next_sync(&self) {
+        *self.rewrite_end.lock() = self.map.committed();
     }
 
     /// Unmaps the fully written pages once enough have accumulated. Mapped pages make an fsync slower; see [`warm`].

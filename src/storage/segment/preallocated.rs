@@ -14,16 +14,16 @@ use crate::storage::segment::header::Header;
 
 /// A preallocated segment file. It has its final size and at least its first blocks, but is not yet part of the log.
 #[derive(Debug)]
-pub(crate) struct Spare {
+pub(crate) struct PreallocatedSegment {
     pub(super) path: PathBuf,
     pub(super) file: Arc<dyn File>,
     pub(super) map: Arc<Map>,
     pub(super) allocated: u64,
 }
 
-impl Spare {
+impl PreallocatedSegment {
     /// Writes the segment header to the file.
-    pub(crate) fn label(&self, header: &Header) -> io::Result<()> {
+    pub(crate) fn write_header(&self, header: &Header) -> io::Result<()> {
         self.file.write_at(&header.encode(), 0)
     }
 
@@ -55,7 +55,7 @@ impl Spare {
     }
 
     /// Allocates blocks for the whole file, so that no append to it can fail on a full disk.
-    pub(crate) fn fill_up(&mut self) -> io::Result<()> {
+    pub(crate) fn allocate_all(&mut self) -> io::Result<()> {
         let len = self.map.len();
         self.file.allocate(self.allocated..len.max(self.allocated))?;
         self.allocated = len;

@@ -10,11 +10,11 @@ use crate::platform::fs::fork::Process;
 use crate::platform::fs::{File, Fs};
 use crate::platform::sync::Ordering;
 use crate::storage::file_name::FileName;
-use crate::storage::frame::{self, HEAD_LEN, Head, Kind, Place};
+use crate::storage::frame::{self, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::index::Index;
 use crate::storage::mmap::{Map, MapWriter};
 use crate::storage::segment::header::Header;
-use crate::storage::segment::preallocated::{Spare, parent};
+use crate::storage::segment::preallocated::{PreallocatedSegment, parent};
 use crate::storage::segment::{FIRST_FRAME, Segment, Span, index_frame};
 
 /// How far ahead of streaming appends pages are prefaulted, in bytes.
@@ -70,12 +70,16 @@ impl SegmentWriter {
     ///
     /// The header must already have been [written](PreallocatedSegment::write_header) to the file. If the rename fails,
     /// the preallocated file is returned with the error.
-    pub(crate) fn create(fs: &dyn Fs, spare: Spare, header: Header) -> Result<Self, (Spare, io::Error)> {
+    pub(crate) fn create(
+        fs: &dyn Fs,
+        spare: PreallocatedSegment,
+        header: Header,
+    ) -> Result<Self, (PreallocatedSegment, io::Error)> {
         let segment_path = FileName::Segment(header.base_offset).path(parent(&spare.path));
         if let Err(error) = fs.rename(&spare.path, &segment_path) {
             return Err((spare, error));
         }
-        let Spare { file, map, allocated, .. } = spare;
+        let PreallocatedSegment { file, map, allocated, .. } = spare;
         let mut writer = map.writer();
         writer.commit(FIRST_FRAME);
         let segment = Arc::new(Segment::new(
@@ -140,22 +144,22 @@ impl SegmentWriter {
 
     /// Returns whether more pages should be prefaulted after a batch of `len` bytes, and if so, records the new target.
     /// Returns `true` about once every [`AHEAD`] / 2 bytes.
-    pub(crate) fn wants_pages(&mut self, pace: Pace, len: usize) -> bool {
+    pub(crate) fn wants_pages(&mut self, pace: WritePattern, len: usize) -> bool {
         // A large batch is written with `pwrite`, which allocates its own pages. Zeroing them in advance on another
         // thread took up to a third of the total CPU time, which network clients need.
-        if pace == Pace::Stream && len >= WRITE_FROM {
+        if pace == WritePattern::Stream && len >= WRITE_FROM {
             return false;
         }
         let ahead = match pace {
-            Pace::Stream => AHEAD,
-            Pace::Synced => AHEAD_SYNCED,
+            WritePattern::Stream => AHEAD,
+            WritePattern::Synced => AHEAD_SYNCED,
         };
         if self.store_unit.is_none() || self.position + ahead / 2 < self.wanted || self.wanted == self.allocated {
             return false;
         }
         self.wanted = (self.position + ahead).min(self.allocated);
         // Relaxed: a hint.
-        self.segment.is_synced_often.store(pace == Pace::Synced, Ordering::Relaxed);
+        self.segment.is_synced_often.store(pace == WritePattern::Synced, Ordering::Relaxed);
         // Relaxed: a hint.
         self.segment.wanted.store(self.wanted, Ordering::Relaxed);
         true
@@ -170,7 +174,7 @@ impl SegmentWriter {
     /// Returns the range to [reserve](Self::reserve) before a batch of `len` bytes and a following pad frame can be
     /// stored, or `None` if enough is allocated. The step size doubles, so a small topic uses little disk space and a
     /// busy one rarely allocates.
-    pub(crate) fn lacks(&self, len: usize) -> Option<Range<u64>> {
+    pub(crate) fn range_to_reserve(&self, len: usize) -> Option<Range<u64>> {
         const STEP_MIN: u64 = 256 << 10;
         const STEP_MAX: u64 = 8 << 20;
         let bytes = self.segment.header.bytes;
@@ -192,13 +196,13 @@ impl SegmentWriter {
     ///
     /// Small streaming batches are stored through the map. A batch that is about to be fsynced uses `write_at`, because
     /// an fsync write-protects mapped pages and the next store would cause a page fault.
-    pub(crate) fn append(&mut self, batch: &[u8], span: Span, pace: Pace) -> io::Result<()> {
-        let place = Place { generation: self.segment.header.generation, position: self.position };
+    pub(crate) fn append(&mut self, batch: &[u8], span: Span, pace: WritePattern) -> io::Result<()> {
+        let place = FrameLocation { generation: self.segment.header.generation, position: self.position };
         let len = u32::try_from(batch.len()).expect("batches are limited to a quarter of a segment");
         let head = Head::new(place, Kind::Batch, len, batch);
         let end = head.end(self.position);
         assert!(end <= self.allocated, "a frame to {end} where blocks end at {}", self.allocated);
-        if pace == Pace::Stream && batch.len() < WRITE_FROM && self.can_store(end) {
+        if pace == WritePattern::Stream && batch.len() < WRITE_FROM && self.can_store(end) {
             self.map.store(self.position + HEAD_LEN, batch);
             self.store_head(place, head);
         } else if batch.len() > WRITE_WHOLE {
@@ -212,7 +216,7 @@ impl SegmentWriter {
         }
         self.map.commit(end);
         if let Some(index) = &mut *self.segment.index.write() {
-            index.note(index_frame(self.position, end, span));
+            index.add_frame(index_frame(self.position, end, span));
         }
         self.position = end;
         // Release: pairs with the Acquire in `Segment::end_offset`.
@@ -249,7 +253,7 @@ impl SegmentWriter {
     pub(crate) fn seal(&mut self) -> io::Result<()> {
         let bytes = self.segment.header.bytes;
         if let Some(rest) = (bytes - self.position).checked_sub(HEAD_LEN) {
-            let place = Place { generation: self.segment.header.generation, position: self.position };
+            let place = FrameLocation { generation: self.segment.header.generation, position: self.position };
             let len = u32::try_from(rest).expect("a segment is at most 1 GiB");
             self.write_head(place, Head::new(place, Kind::Pad, len, &[]))?;
         }
@@ -259,12 +263,12 @@ impl SegmentWriter {
     }
 
     /// Stores a frame's head after its payload has been stored: the CRC first and the commit word last.
-    fn store_head(&mut self, place: Place, head: Head) {
+    fn store_head(&mut self, place: FrameLocation, head: Head) {
         self.map.store(place.position + frame::CRC_AT as u64, &head.tail());
         self.map.store_word(place.position, head.word(place));
     }
 
-    fn write_head(&mut self, place: Place, head: Head) -> io::Result<()> {
+    fn write_head(&mut self, place: FrameLocation, head: Head) -> io::Result<()> {
         self.file.write_at(&head.encode(place), place.position)
     }
 }
@@ -276,7 +280,7 @@ fn store_unit(fs: &dyn Fs, file: &dyn File) -> Option<u64> {
 
 /// The current pattern of appends, which determines how batches are written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Pace {
+pub(crate) enum WritePattern {
     /// Continuous appends, with no producer waiting for an fsync.
     Stream,
     /// Appends separated by fsyncs that producers wait for.

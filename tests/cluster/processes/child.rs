@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use headwater::fs::{Disk, File, Fs};
-use headwater::{Broker, Cluster, Record, Start, Topic};
+use headwater::{Broker, ClusterConfig, Record, Start, Topic};
 
 use crate::simulation::history::{Client, Value};
 
@@ -18,34 +18,34 @@ pub(crate) const PARTITIONS: u32 = 4;
 const WRITERS: u8 = 2;
 
 /// If this process is a child, runs a node until stdin closes and then exits. Returns immediately in the parent.
-pub(crate) fn live_if_child() {
+pub(crate) fn run_if_child() {
     let Ok(role) = std::env::var(ROLE) else { return };
-    live(&role.split(' ').collect::<Vec<_>>());
+    run_node(&role.split(' ').collect::<Vec<_>>());
     std::process::exit(0);
 }
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     let _ = writeln!(io::stdout(), "{line}");
 }
 
-fn live(role: &[&str]) {
+fn run_node(role: &[&str]) {
     let [host, start, name, address, listen, dir, seeds] = role else {
         panic!("expected seven fields in the role: {role:?}")
     };
     let (host, start) = (host.parse().expect("a number"), start.parse().expect("a number"));
     let seeds: Vec<&str> = seeds.split(',').collect();
-    let cluster = Cluster::new(*name, *address).listen(*listen).seeds(seeds.clone()).insecure();
+    let cluster = ClusterConfig::new(*name, *address).listen(*listen).seeds(seeds.clone()).insecure();
     let cluster = cluster
         .bootstrap_expect(seeds.len() as u32)
         .request_timeout(Duration::from_secs(60))
         .log_segment_bytes(1 << 20);
-    let disk = Crowded::default();
+    let disk = FillableDisk::default();
     let broker = Broker::builder().fs(disk.clone()).data_dir(dir).min_free_bytes(1).cluster(cluster).open();
     let broker = broker.expect("a node");
     let topic = || broker.topic("check").partitions(PARTITIONS).segment_bytes(64 << 10).open_or_create();
     // Retry, because another node may have created the topic without this node knowing it yet.
     let topic = std::iter::repeat_with(topic).find_map(Result::ok).expect("the iterator is infinite");
-    say("ready");
+    print_line("ready");
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writer = |number| {
@@ -57,7 +57,7 @@ fn live(role: &[&str]) {
             match &*line.expect("stdin is UTF-8") {
                 "leader" => {
                     let leader = broker.cluster().expect("a cluster").status().leader_of(&topic, 0);
-                    say(&format!("leader {}", leader.unwrap_or(0)));
+                    print_line(&format!("leader {}", leader.unwrap_or(0)));
                 }
                 "full" => {
                     disk.is_full.store(true, Ordering::Relaxed);
@@ -66,14 +66,16 @@ fn live(role: &[&str]) {
                     let ballast = broker.topic(&format!("ballast-{}", broker.topics().len())).segment_bytes(64 << 10);
                     scope.spawn(|| ballast.open_or_create().ok()?.producer().ok()?.send(Record::new("ballast")).ok());
                 }
-                "short" => say(&format!("short {}", broker.cluster().expect("a cluster").status().is_short_of_space)),
+                "short" => {
+                    print_line(&format!("short {}", broker.cluster().expect("a cluster").status().is_short_of_space))
+                }
                 "empty" => disk.is_full.store(false, Ordering::Relaxed),
                 "stop" => {
                     is_over.store(true, Ordering::Relaxed);
                     writers.drain(..).for_each(|writer| writer.join().expect("the writer did not panic"));
-                    say("stopped");
+                    print_line("stopped");
                 }
-                "ends" => say(&format!("ends {:?}", ends(&topic))),
+                "ends" => print_line(&format!("ends {:?}", ends(&topic))),
                 "dump" => dump(&topic),
                 other => panic!("unknown command {other}"),
             }
@@ -89,14 +91,14 @@ fn write(topic: &Topic, by: Client, is_over: &AtomicBool) {
             return;
         }
         let Client { host, start, number } = by;
-        say(&format!("sent {number} {count}"));
+        print_line(&format!("sent {number} {count}"));
         match producer
             .send(Record::new(format!("{host} {start} {number} {count}").as_bytes()).key(&count.to_be_bytes()))
         {
-            Ok(at) => say(&format!("acked {number} {count} {} {}", at.partition, at.offset)),
+            Ok(at) => print_line(&format!("acked {number} {count} {} {}", at.partition, at.offset)),
             // The outcome is unknown: the record may be stored, now or later.
             Err(refused) if refused.error.is_retriable() => {}
-            Err(refused) => return say(&format!("trouble {refused}")),
+            Err(refused) => return print_line(&format!("trouble {refused}")),
         }
     }
 }
@@ -113,10 +115,10 @@ fn dump(topic: &Topic) {
         missing -= batch.len() as u64;
         for record in &batch {
             let value = std::str::from_utf8(record.value()).expect("the value is UTF-8");
-            say(&format!("polled {} {} {value}", record.partition(), record.offset()));
+            print_line(&format!("polled {} {} {value}", record.partition(), record.offset()));
         }
     }
-    say("dumped");
+    print_line("dumped");
 }
 
 /// Parses the words of a record's value into the identity of the record.
@@ -128,11 +130,11 @@ pub(crate) fn value(words: &[&str]) -> Option<Value> {
 
 /// The real file system, with a switch that makes it report no free space.
 #[derive(Clone, Default, Debug)]
-struct Crowded {
+struct FillableDisk {
     is_full: Arc<AtomicBool>,
 }
 
-impl Fs for Crowded {
+impl Fs for FillableDisk {
     fn free_space(&self, path: &Path) -> io::Result<u64> {
         if self.is_full.load(Ordering::Relaxed) { Ok(0) } else { Disk.free_space(path) }
     }

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::links::{Links, Trouble};
+use crate::links::{LinkFault, Links};
 use crate::random::Random;
 use crate::report::setting;
 use crate::simulation::history::{Client, Event, Value, violations};
@@ -37,7 +37,7 @@ const TEST: &str = "processes::leaders_are_killed_without_loss_or_duplicates";
 /// Interval between two leader kills.
 const ROUND: Duration = Duration::from_secs(5);
 /// Maximum time to wait for a child's response.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 /// Client number of the reader that dumps a node's records at the end.
 const READER: u8 = 99;
 
@@ -48,26 +48,27 @@ enum Fault {
     Pause,
     Isolation,
     /// All traffic to the node is held back.
-    Deaf,
+    InboundCut,
     /// All traffic from the node is held back.
-    Mute,
+    OutboundCut,
     Slow,
     FullDisk,
 }
 
 /// The faults. They are first injected in this order, so that even a short run has a disk fault, a signal and a link
 /// fault. After that they are chosen at random.
-const FAULTS: [Fault; 6] = [Fault::FullDisk, Fault::Pause, Fault::Isolation, Fault::Deaf, Fault::Mute, Fault::Slow];
+const FAULTS: [Fault; 6] =
+    [Fault::FullDisk, Fault::Pause, Fault::Isolation, Fault::InboundCut, Fault::OutboundCut, Fault::Slow];
 
 /// The events reported by all child processes.
 #[derive(Default)]
-struct Heard {
+struct ChildReports {
     sent: Vec<Event>,
     acked: Vec<Event>,
     polled: Vec<Event>,
     /// Times of the acknowledgements in partition 0, whose leader is the one killed.
-    pulse: Vec<Instant>,
-    troubles: Vec<String>,
+    ack_times: Vec<Instant>,
+    errors: Vec<String>,
 }
 
 struct Node {
@@ -85,13 +86,13 @@ struct Process {
     listening: JoinHandle<()>,
 }
 
-fn held(heard: &Mutex<Heard>) -> MutexGuard<'_, Heard> {
+fn lock(heard: &Mutex<ChildReports>) -> MutexGuard<'_, ChildReports> {
     heard.lock().expect("the lock is not poisoned")
 }
 
 #[test]
 fn leaders_are_killed_without_loss_or_duplicates() {
-    child::live_if_child();
+    child::run_if_child();
     for count in setting("HEADWATER_CLUSTER_NODES").map_or(vec![3, 5], |count| vec![count as usize]) {
         kill_leaders(count);
     }
@@ -105,10 +106,10 @@ fn kill_leaders(count: usize) {
     println!("HEADWATER_SEED={seed} HEADWATER_CLUSTER_NODES={count} HEADWATER_CLUSTER_SECONDS={}", lasts.as_secs());
     let dir = tempfile::tempdir().expect("a directory");
     let (links, heard, mut random) = (Arc::new(Links::default()), Arc::default(), Random::new(seed));
-    let mut nodes = found(count, dir.path(), &links);
+    let mut nodes = prepare_nodes(count, dir.path(), &links);
     nodes.iter_mut().for_each(|node| node.start(&heard));
-    nodes.iter_mut().for_each(|node| drop(node.hear("ready")));
-    links.mend();
+    nodes.iter_mut().for_each(|node| drop(node.wait_for_line("ready")));
+    links.heal();
 
     let (since, mut kills) = (Instant::now(), 0);
     while since.elapsed() < lasts || kills < 3 {
@@ -131,25 +132,25 @@ fn kill_leaders(count: usize) {
             nodes[leader].role[0],
             nodes[one].role[0]
         );
-        nodes[one].strike(fault, count, &links);
+        nodes[one].inject(fault, count, &links);
         sleep(2 * ROUND / 5);
         if matches!(fault, Fault::FullDisk) {
-            until("the node to detect the full disk", || nodes[one].ask("short") == "short true");
+            until("the node to detect the full disk", || nodes[one].request("short") == "short true");
         }
         nodes[one].recover();
-        links.mend();
+        links.heal();
         sleep(ROUND.saturating_sub(round.elapsed()));
     }
 
-    nodes.iter_mut().for_each(|node| drop(node.ask("stop")));
+    nodes.iter_mut().for_each(|node| drop(node.request("stop")));
     until("all nodes to have the same end offsets", || {
-        let ends: Vec<String> = nodes.iter_mut().map(|node| node.ask("ends")).collect();
+        let ends: Vec<String> = nodes.iter_mut().map(|node| node.request("ends")).collect();
         ends.iter().all(|end| *end == ends[0])
     });
-    nodes.iter_mut().for_each(|node| drop(node.ask("dump")));
+    nodes.iter_mut().for_each(|node| drop(node.request("dump")));
     nodes.iter_mut().for_each(Node::kill);
 
-    let heard = held(&heard);
+    let heard = lock(&heard);
     let readers = nodes.iter().map(|node| Event::Ended(node.client(READER)));
     let history =
         [&heard.sent[..], &heard.acked, &heard.polled].concat().into_iter().chain(readers).collect::<Vec<_>>();
@@ -163,7 +164,7 @@ fn kill_leaders(count: usize) {
         kills,
         found.len(),
     );
-    assert_eq!(heard.troubles, [""; 0]);
+    assert_eq!(heard.errors, [""; 0]);
     assert_eq!(&found[..found.len().min(10)], []);
     assert!(!heard.acked.is_empty());
 }
@@ -173,10 +174,10 @@ fn kill_leaders(count: usize) {
 fn writes_resume_after_leader_kill_while_quorum_remains() {
     let dir = tempfile::tempdir().expect("a directory");
     let (links, heard) = (Arc::new(Links::default()), Arc::default());
-    let mut nodes = found(3, dir.path(), &links);
+    let mut nodes = prepare_nodes(3, dir.path(), &links);
     nodes.iter_mut().for_each(|node| node.start(&heard));
-    nodes.iter_mut().for_each(|node| drop(node.hear("ready")));
-    links.mend();
+    nodes.iter_mut().for_each(|node| drop(node.wait_for_line("ready")));
+    links.heal();
     let mut kills = Vec::new();
     for _ in 0..setting("HEADWATER_CLUSTER_KILLS").unwrap_or(2) {
         sleep(ROUND / 2);
@@ -185,20 +186,21 @@ fn writes_resume_after_leader_kill_while_quorum_remains() {
         kills.push(Instant::now());
         nodes[leader].kill();
         let killed = Instant::now();
-        until("writes to resume", || held(&heard).pulse.last().is_some_and(|last| *last > killed + ROUND / 2));
+        until("writes to resume", || lock(&heard).ack_times.last().is_some_and(|last| *last > killed + ROUND / 2));
         nodes[leader].start(&heard);
-        nodes[leader].hear("ready");
+        nodes[leader].wait_for_line("ready");
     }
     println!(
         "after a leader was killed, the partition accepted records again within {:?}",
-        pauses(&kills, &held(&heard).pulse)
+        pauses(&kills, &lock(&heard).ack_times)
     );
 }
 
 /// Prepares `count` nodes without starting them. Each node is reached through a relay in `links`.
-fn found(count: usize, dir: &std::path::Path, links: &Arc<Links>) -> Vec<Node> {
-    let doors: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
-    let seeds: Vec<String> = doors.iter().map(|door| door.local_addr().expect("a local address").to_string()).collect();
+fn prepare_nodes(count: usize, dir: &std::path::Path, links: &Arc<Links>) -> Vec<Node> {
+    let listeners: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
+    let seeds: Vec<String> =
+        listeners.iter().map(|door| door.local_addr().expect("a local address").to_string()).collect();
     let behind = addresses(count);
     let node = |(at, door): (usize, TcpListener)| {
         links.relay(door, at as u64 + 1, behind[at].clone());
@@ -207,7 +209,7 @@ fn found(count: usize, dir: &std::path::Path, links: &Arc<Links>) -> Vec<Node> {
         let role = [name, seeds[at].clone(), behind[at].clone(), dir, seeds.join(",")];
         Node { host: at as u8, starts: 0, role, process: None }
     };
-    doors.into_iter().enumerate().map(node).collect()
+    listeners.into_iter().enumerate().map(node).collect()
 }
 
 /// Returns the longest gap between acknowledgements around each kill, in ascending order.
@@ -226,7 +228,7 @@ impl Node {
         Client { host: self.host, start: self.starts, number }
     }
 
-    fn start(&mut self, heard: &Arc<Mutex<Heard>>) {
+    fn start(&mut self, heard: &Arc<Mutex<ChildReports>>) {
         self.starts += 1;
         let mut child = Command::new(std::env::current_exe().expect("this program"))
             .args(["--exact", TEST, "--nocapture"])
@@ -251,15 +253,15 @@ impl Node {
         listening.join().expect("the output thread did not panic");
     }
 
-    fn tell(&mut self, what: &str) {
+    fn send_command(&mut self, what: &str) {
         let process = self.process.as_mut().expect("running");
         writeln!(process.stdin, "{what}").expect("write to the child");
     }
 
     /// Sends a command to the child and waits for its response. For `dump`, that is the last of many lines.
-    fn ask(&mut self, what: &str) -> String {
-        self.tell(what);
-        self.hear(match what {
+    fn request(&mut self, what: &str) -> String {
+        self.send_command(what);
+        self.wait_for_line(match what {
             "stop" => "stopped",
             "dump" => "dumped",
             other => other,
@@ -268,15 +270,15 @@ impl Node {
 
     /// Returns the index of the node that leads partition 0, in this node's view.
     fn leader(&mut self) -> Option<usize> {
-        let leader: usize = self.ask("leader").strip_prefix("leader ")?.parse().ok()?;
+        let leader: usize = self.request("leader").strip_prefix("leader ")?.parse().ok()?;
         leader.checked_sub(1)
     }
 
-    fn hear(&mut self, word: &str) -> String {
+    fn wait_for_line(&mut self, word: &str) -> String {
         let process = self.process.as_ref().expect("running");
         let (since, name) = (Instant::now(), &self.role[0]);
         loop {
-            let left = PATIENCE.saturating_sub(since.elapsed());
+            let left = TIMEOUT.saturating_sub(since.elapsed());
             let answer = process.answers.recv_timeout(left);
             let answer = answer.unwrap_or_else(|error| panic!("{name} did not respond with {word:?}: {error}"));
             if answer.starts_with(word) {
@@ -290,20 +292,20 @@ impl Node {
         kill_process(Pid::from_child(&process.child), signal).expect("signal the child");
     }
 
-    fn strike(&mut self, fault: Fault, count: usize, links: &Links) {
+    fn inject(&mut self, fault: Fault, count: usize, links: &Links) {
         let here = u64::from(self.host) + 1;
         let others = (1..=count as u64).filter(|id| *id != here);
-        let slow = Trouble::Slow(Duration::from_millis(100));
+        let slow = LinkFault::Slow(Duration::from_millis(100));
         match fault {
             Fault::Pause => self.signal(Signal::STOP),
-            Fault::FullDisk => self.tell("full"),
-            Fault::Deaf => others.for_each(|other| links.trouble(other, here, Trouble::Cut)),
-            Fault::Mute => others.for_each(|other| links.trouble(here, other, Trouble::Cut)),
+            Fault::FullDisk => self.send_command("full"),
+            Fault::InboundCut => others.for_each(|other| links.inject(other, here, LinkFault::Cut)),
+            Fault::OutboundCut => others.for_each(|other| links.inject(here, other, LinkFault::Cut)),
             Fault::Isolation | Fault::Slow => {
-                let trouble = if matches!(fault, Fault::Slow) { slow } else { Trouble::Cut };
+                let trouble = if matches!(fault, Fault::Slow) { slow } else { LinkFault::Cut };
                 for other in others {
-                    links.trouble(here, other, trouble);
-                    links.trouble(other, here, trouble);
+                    links.inject(here, other, trouble);
+                    links.inject(other, here, trouble);
                 }
             }
         }
@@ -311,7 +313,7 @@ impl Node {
 
     fn recover(&mut self) {
         self.signal(Signal::CONT);
-        self.tell("empty");
+        self.send_command("empty");
     }
 }
 
@@ -326,7 +328,7 @@ impl Drop for Node {
 }
 
 /// Records a child's output. A last line without a newline was cut short by a kill, and is ignored.
-fn listen(mut lines: impl BufRead, reader: Client, heard: &Mutex<Heard>, answer: &Sender<String>) {
+fn listen(mut lines: impl BufRead, reader: Client, heard: &Mutex<ChildReports>, answer: &Sender<String>) {
     let mut line = String::new();
     while lines.read_line(&mut line).is_ok_and(|len| len > 0) && line.ends_with('\n') {
         let words: Vec<&str> = line.trim_end().split(' ').collect();
@@ -336,20 +338,20 @@ fn listen(mut lines: impl BufRead, reader: Client, heard: &Mutex<Heard>, answer:
         };
         let place = |partition: &str, offset: &str| Some((partition.parse().ok()?, offset.parse().ok()?));
         match &words[..] {
-            ["sent", number, count] => held(heard).sent.extend(of(number, count).map(Event::Sent)),
+            ["sent", number, count] => lock(heard).sent.extend(of(number, count).map(Event::Sent)),
             ["acked", number, count, partition, offset] => {
-                let mut heard = held(heard);
+                let mut heard = lock(heard);
                 let event = of(number, count).zip(place(partition, offset));
                 heard.acked.extend(event.map(|(value, place)| Event::Acked(value, place)));
                 if *partition == "0" {
-                    heard.pulse.push(Instant::now());
+                    heard.ack_times.push(Instant::now());
                 }
             }
             ["polled", partition, offset, value @ ..] => {
                 let event = place(partition, offset).zip(child::value(value));
-                held(heard).polled.extend(event.map(|(place, value)| Event::Polled(reader, place, value)));
+                lock(heard).polled.extend(event.map(|(place, value)| Event::Polled(reader, place, value)));
             }
-            ["trouble", ..] => held(heard).troubles.push(line.trim_end().into()),
+            ["trouble", ..] => lock(heard).errors.push(line.trim_end().into()),
             // Any other line is a response to a command, or output of the test harness.
             _ => drop(answer.send(line.trim_end().into())),
         }

@@ -23,16 +23,16 @@ pub(crate) struct Value {
 }
 
 /// A partition and an offset in it.
-pub(crate) type Place = (u32, u64);
+pub(crate) type PartitionOffset = (u32, u64);
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Event {
     /// The value was sent. From now on it may appear at most once, at any offset.
     Sent(Value),
     /// The send was acknowledged as durable at this position.
-    Acked(Value, Place),
+    Acked(Value, PartitionOffset),
     /// A reader that started from the first offset received the value at this position.
-    Polled(Client, Place, Value),
+    Polled(Client, PartitionOffset, Value),
     /// The reader has finished, after writes stopped and all hosts recovered. It must have seen every record.
     Ended(Client),
 }
@@ -41,21 +41,21 @@ pub(crate) enum Event {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Violation {
     /// The value was acknowledged, but no reader received it.
-    Lost(Value, Place),
+    Lost(Value, PartitionOffset),
     /// The value was sent once, but appears at two positions.
-    Duplicated(Value, [Place; 2]),
+    Duplicated(Value, [PartitionOffset; 2]),
     /// Two different values were seen at the same position.
-    Divergent(Place, [Value; 2]),
+    Divergent(PartitionOffset, [Value; 2]),
     /// The value was seen, but never sent.
-    Invented(Value, Place),
+    Invented(Value, PartitionOffset),
     /// A reader skipped this offset.
-    Skipped(Client, Place),
+    Skipped(Client, PartitionOffset),
     /// A reader received this offset again.
-    WentBack(Client, Place),
+    WentBack(Client, PartitionOffset),
     /// A writer's later record was stored before an earlier one.
-    OutOfOrder(Value, Place),
+    OutOfOrder(Value, PartitionOffset),
     /// A reader stopped at this offset, before the end of the partition.
-    Unseen(Client, Place),
+    Unseen(Client, PartitionOffset),
 }
 
 impl fmt::Display for Client {
@@ -68,10 +68,10 @@ impl fmt::Display for Client {
 pub(crate) fn violations(events: &[Event]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut sent: BTreeSet<Value> = BTreeSet::new();
-    let mut acked: BTreeMap<Value, Place> = BTreeMap::new();
+    let mut acked: BTreeMap<Value, PartitionOffset> = BTreeMap::new();
     // The combined observations of all clients.
-    let mut at: BTreeMap<Place, Value> = BTreeMap::new();
-    let mut places: BTreeMap<Value, Place> = BTreeMap::new();
+    let mut at: BTreeMap<PartitionOffset, Value> = BTreeMap::new();
+    let mut places: BTreeMap<Value, PartitionOffset> = BTreeMap::new();
     let mut polled: BTreeSet<Value> = BTreeSet::new();
     // For each partition: the next offset of each reader, and the last acknowledged offset of each writer.
     let mut next: BTreeMap<(Client, u32), u64> = BTreeMap::new();

@@ -11,11 +11,11 @@ use headwater::simulation::{
     alter_topic, create_topic, delay_syncs, delete_records_before, delete_topic, open, remove, start,
 };
 use headwater::time::Clock;
-use headwater::{Broker, Cluster, ClusterHandle, Error, Record, Start, Topic, TopicConfig, TopicId};
+use headwater::{Broker, ClusterConfig, ClusterHandle, Error, Record, Start, Topic, TopicConfig, TopicId};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use super::history::{Client, Event, Place, Value};
+use super::history::{Client, Event, PartitionOffset, Value};
 use super::turmoil::TurmoilNet;
 use crate::placement::is_placed;
 use crate::random::Random;
@@ -30,7 +30,7 @@ const VALUE_BYTES_MAX: u64 = 3000;
 const WRITERS: u8 = 2;
 const READER: u8 = 9;
 /// Number of nodes that bootstrap the cluster. The others join later.
-pub(crate) const FOUNDERS: usize = 3;
+pub(crate) const INITIAL_MEMBERS: usize = 3;
 pub(crate) const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 /// State shared by all hosts of a simulation.
@@ -40,7 +40,7 @@ pub(crate) struct World {
     /// For each partition, the offset after the last one that any client has seen.
     pub(crate) ends: RefCell<BTreeMap<u32, u64>>,
     /// Failures that are not part of the history, such as errors, panics and hangs.
-    pub(crate) troubles: RefCell<Vec<String>>,
+    pub(crate) failures: RefCell<Vec<String>>,
     pub(crate) is_writing: Cell<bool>,
 }
 
@@ -50,7 +50,7 @@ impl World {
         !self.seed.is_multiple_of(2)
     }
 
-    pub(crate) fn note(&self, event: Event) {
+    pub(crate) fn record(&self, event: Event) {
         if let Event::Acked(_, (partition, offset)) | Event::Polled(_, (partition, offset), _) = event {
             let mut ends = self.ends.borrow_mut();
             let end = ends.entry(partition).or_default();
@@ -59,8 +59,8 @@ impl World {
         self.history.borrow_mut().push(event);
     }
 
-    pub(crate) fn trouble(&self, what: String) {
-        self.troubles.borrow_mut().push(what);
+    pub(crate) fn fail(&self, what: String) {
+        self.failures.borrow_mut().push(what);
     }
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct Host {
     pub(crate) seen: RefCell<BTreeMap<u32, u64>>,
     pub(crate) writers: Cell<u8>,
     /// The name of a member that this host must remove from the cluster.
-    pub(crate) dismisses: Cell<Option<&'static str>>,
+    pub(crate) member_to_remove: Cell<Option<&'static str>>,
     /// True if one of the host's files has ever been corrupted.
     pub(crate) is_corrupted: Cell<bool>,
     /// Set to make the host start a new reader from offset 0.
@@ -103,14 +103,14 @@ impl Host {
             reader: Cell::new(None),
             seen: RefCell::default(),
             writers: Cell::new(0),
-            dismisses: Cell::new(None),
+            member_to_remove: Cell::new(None),
             is_corrupted: Cell::new(false),
             rereads: Cell::new(false),
         }
     }
 
     /// Runs the host's node and clients, from one start until the host is stopped.
-    pub(crate) async fn live(self: Rc<Self>) -> turmoil::Result {
+    pub(crate) async fn run(self: Rc<Self>) -> turmoil::Result {
         if !self.is_on.get() {
             return Ok(());
         }
@@ -119,7 +119,7 @@ impl Host {
         self.seen.borrow_mut().clear();
         self.writers.set(0);
         if let Err(error) = Rc::clone(&self).serve().await {
-            self.world.trouble(format!("host {}, start {}: {error}", self.name, self.starts.get()));
+            self.world.fail(format!("host {}, start {}: {error}", self.name, self.starts.get()));
         }
         Ok(())
     }
@@ -134,7 +134,7 @@ impl Host {
         let dismissing = broker.clone();
         spawn_local(async move {
             loop {
-                if let Some(name) = host.dismisses.take() {
+                if let Some(name) = host.member_to_remove.take() {
                     // The member may already be removed, or there may be no quorum.
                     let _ = remove(&dismissing, name).await;
                 }
@@ -148,7 +148,7 @@ impl Host {
             let (host, topic) = (Rc::clone(&self), topic.clone());
             spawn_local(async move {
                 if let Err(error) = host.write(&topic, host.client(number)).await {
-                    host.world.trouble(format!("writer {}: {error}", host.client(number)));
+                    host.world.fail(format!("writer {}: {error}", host.client(number)));
                 }
                 host.writers.set(host.writers.get() - 1);
             });
@@ -159,11 +159,11 @@ impl Host {
         Ok(())
     }
 
-    fn settings(&self) -> Cluster {
+    fn settings(&self) -> ClusterConfig {
         let address = |name: &str| format!("{name}:7400");
-        Cluster::new(self.name, address(self.name))
-            .seeds(NAMES[..FOUNDERS].iter().map(|name| address(name)))
-            .bootstrap_expect(FOUNDERS as u32)
+        ClusterConfig::new(self.name, address(self.name))
+            .seeds(NAMES[..INITIAL_MEMBERS].iter().map(|name| address(name)))
+            .bootstrap_expect(INITIAL_MEMBERS as u32)
             .shards(if self.world.shards_move() { 3 } else { 2 })
             .replication_factor(if self.world.shards_move() { 3 } else { 5 })
             .request_timeout(Duration::from_secs(10))
@@ -223,7 +223,7 @@ impl Host {
             for _ in 0..=random.below(4) {
                 let value = Value { by: client, count };
                 count += 1;
-                self.world.note(Event::Sent(value));
+                self.world.record(Event::Sent(value));
                 let bytes = encode(value, random.below(VALUE_BYTES_MAX) as usize);
                 let record = Record::new(&bytes).partition(random.below(PARTITIONS.into()) as u32);
                 match producer.send_nowait(record) {
@@ -235,7 +235,7 @@ impl Host {
                 let partition = ticket.partition();
                 // Without an acknowledgement, the record may or may not be stored.
                 if let Ok(offset) = ticket.await {
-                    self.world.note(Event::Acked(value, (partition, offset)));
+                    self.world.record(Event::Acked(value, (partition, offset)));
                 }
             }
             // Vary the load by seed, so that faults hit both busy and idle shards.
@@ -262,10 +262,10 @@ impl Host {
                 polled => polled?,
             };
             for record in batch.iter() {
-                let place: Place = (record.partition(), record.offset());
+                let place: PartitionOffset = (record.partition(), record.offset());
                 match decode(record.value()) {
-                    Some(value) => self.world.note(Event::Polled(reader, place, value)),
-                    None => self.world.trouble(format!("{reader} received bytes at {place:?} that were never sent")),
+                    Some(value) => self.world.record(Event::Polled(reader, place, value)),
+                    None => self.world.fail(format!("{reader} received bytes at {place:?} that were never sent")),
                 }
                 self.seen.borrow_mut().insert(place.0, place.1 + 1);
             }
@@ -275,7 +275,7 @@ impl Host {
 
     /// Returns whether the host is off, or has settled: its writers have finished, its reader has seen every known
     /// record, and no shard is moving.
-    pub(crate) fn is_through(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         !self.is_on.get()
             || self.writers.get() == 0
                 && self.reader.get().is_some()
@@ -289,11 +289,11 @@ impl Host {
     }
 
     /// Reports the host as hanging, with its reader's progress and the cluster status.
-    pub(crate) fn complain(&self) {
+    pub(crate) fn report_hang(&self) {
         let (seen, ends) = (self.seen.borrow(), self.world.ends.borrow());
         let status = self.cluster().as_ref().map(ClusterHandle::status);
         let writers = self.writers.get();
-        self.world.trouble(format!(
+        self.world.fail(format!(
             "host {} hangs: {writers} writers are waiting, its reader has seen {seen:?} of {ends:?}; {status:?}",
             self.name
         ));

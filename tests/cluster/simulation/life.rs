@@ -14,16 +14,16 @@ use headwater::time::Clock;
 use turmoil::Sim;
 
 use super::history::{Event, violations};
-use super::host::{FOUNDERS, Host, NAMES, World};
+use super::host::{Host, INITIAL_MEMBERS, NAMES, World};
 use crate::random::Random;
 
 /// The step by which simulated time advances.
 const TICK: Duration = Duration::from_millis(5);
 /// Duration of the fault phase. After it, the cluster has time to recover and the clients to catch up.
-const TROUBLED: Duration = Duration::from_secs(53);
+const FAULT_PHASE: Duration = Duration::from_secs(53);
 const WRITING_ON: Duration = Duration::from_secs(5);
 /// Time for which all hosts must stay settled before the run ends.
-const STILL: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// Time after which a cluster that has not recovered is reported as hanging.
 const RECOVERY_MAX: Duration = Duration::from_secs(90);
 const LATENCY_MAX: Duration = Duration::from_millis(20);
@@ -101,12 +101,12 @@ enum Step {
     Start(usize),
     /// Restarts the host with an empty disk.
     Renew(usize),
-    CalmLinks,
-    CalmDisk(usize),
+    HealLinks,
+    HealDisk(usize),
     CutPower(usize),
 }
 
-struct Life {
+struct Simulation {
     sim: Sim<'static>,
     random: Random,
     world: Rc<World>,
@@ -114,7 +114,7 @@ struct Life {
     /// Scheduled steps, keyed by simulated time.
     agenda: BTreeMap<Duration, Vec<Step>>,
     faults: Vec<(Duration, Fault)>,
-    are_links_troubled: bool,
+    has_link_fault: bool,
     /// True once a member has been lost. This happens at most once, because records are safe only while a majority of
     /// their copies survive.
     has_lost_a_member: bool,
@@ -123,31 +123,31 @@ struct Life {
 }
 
 /// Runs a cluster for about one minute of simulated time.
-pub(crate) fn live(seed: u64) -> Report {
+pub(crate) fn run_seed(seed: u64) -> Report {
     watch_for_panics();
     load_dice(seed);
-    let mut life = Life::new(seed);
+    let mut life = Simulation::new(seed);
     // Enable a random subset of the faults, so that some seeds have few kinds, and more of each.
     let mut some: Vec<Fault> = Fault::ALL.iter().map(|(fault, _)| *fault).filter(|_| life.random.one_in(2)).collect();
     some.extend(life.world.shards_move().then_some(Fault::Join));
     let mut next = Duration::from_secs(if life.random.one_in(4) { 0 } else { 4 });
-    while life.sim.elapsed() < TROUBLED && life.problems().is_empty() {
+    while life.sim.elapsed() < FAULT_PHASE && life.problems().is_empty() {
         if life.sim.elapsed() >= next {
             next += Duration::from_millis(300 + life.random.below(5000));
             if !some.is_empty() {
                 let fault = life.random.pick(&some);
-                life.strike(fault);
+                life.inject(fault);
             }
         }
-        life.pass();
+        life.tick();
     }
     life.recover();
-    let Life { sim, world, faults, .. } = life;
-    let problems = world.troubles.take();
+    let Simulation { sim, world, faults, .. } = life;
+    let problems = world.failures.take();
     Report { lasted: sim.elapsed(), faults, events: world.history.take(), problems }
 }
 
-impl Life {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let mut builder = turmoil::Builder::new();
@@ -167,7 +167,7 @@ impl Life {
             seed,
             history: RefCell::default(),
             ends: RefCell::default(),
-            troubles: RefCell::default(),
+            failures: RefCell::default(),
             is_writing: Cell::new(true),
         });
         let host = |(at, name): (usize, &&'static str)| {
@@ -177,9 +177,9 @@ impl Life {
         };
         let hosts: Vec<Rc<Host>> = NAMES.iter().enumerate().map(host).collect();
         for (at, host) in hosts.iter().enumerate() {
-            host.is_on.set(at < FOUNDERS);
+            host.is_on.set(at < INITIAL_MEMBERS);
             let theirs = Rc::clone(host);
-            sim.host(host.name, move || Rc::clone(&theirs).live());
+            sim.host(host.name, move || Rc::clone(&theirs).run());
         }
         let (agenda, faults) = Default::default();
         Self {
@@ -189,28 +189,28 @@ impl Life {
             hosts,
             agenda,
             faults,
-            are_links_troubled: false,
+            has_link_fault: false,
             has_lost_a_member: false,
             unlucky: None,
         }
     }
 
     fn problems(&self) -> std::cell::Ref<'_, Vec<String>> {
-        self.world.troubles.borrow()
+        self.world.failures.borrow()
     }
 
     /// Runs the steps that are due, and advances the simulation by one tick.
-    fn pass(&mut self) {
+    fn tick(&mut self) {
         while let Some(entry) = self.agenda.first_entry()
             && *entry.key() <= self.sim.elapsed()
         {
             entry.remove().into_iter().for_each(|step| self.take(step));
         }
         if let Err(error) = self.sim.step() {
-            self.world.trouble(format!("a host failed: {error}"));
+            self.world.fail(format!("a host failed: {error}"));
         }
         self.hosts.iter().for_each(|host| host.clock.advance(TICK));
-        PANICS.with_borrow_mut(|panics| panics.drain(..).for_each(|panic| self.world.trouble(panic)));
+        PANICS.with_borrow_mut(|panics| panics.drain(..).for_each(|panic| self.world.fail(panic)));
     }
 
     fn take(&mut self, step: Step) {
@@ -221,8 +221,8 @@ impl Life {
                 *self.hosts[at].machine.borrow_mut() = Simulated::new(self.random.next());
                 self.start(at);
             }
-            Step::CalmLinks => self.calm_links(),
-            Step::CalmDisk(at) => self.hosts[at].delay_syncs(Duration::ZERO),
+            Step::HealLinks => self.heal_links(),
+            Step::HealDisk(at) => self.hosts[at].delay_syncs(Duration::ZERO),
             Step::CutPower(at) => self.cut_power(at),
         }
     }
@@ -263,7 +263,7 @@ impl Life {
     }
 
     /// Injects `fault`, unless the current state of the cluster rules it out.
-    fn strike(&mut self, fault: Fault) {
+    fn inject(&mut self, fault: Fault) {
         const SOON: Duration = Duration::from_secs(5);
         let on: Vec<usize> = (0..self.hosts.len()).filter(|at| self.hosts[*at].is_on.get()).collect();
         if on.is_empty() {
@@ -292,7 +292,7 @@ impl Life {
             }
             Fault::SlowDisk => {
                 self.hosts[one].delay_syncs(Duration::from_millis(self.random.below(1000)));
-                self.later(2 * SOON, Step::CalmDisk(one));
+                self.later(2 * SOON, Step::HealDisk(one));
             }
             Fault::Brownout => {
                 let time = Duration::from_millis(100 + self.random.below(900));
@@ -307,17 +307,19 @@ impl Life {
                 clock.jump(Timestamp(clock.now().0 + self.random.below(7_200_000) as i64 - 3_600_000));
             }
             Fault::Join => {
-                let Some(new) = (FOUNDERS..NAMES.len()).find(|at| self.hosts[*at].starts.get() == 0) else { return };
+                let Some(new) = (INITIAL_MEMBERS..NAMES.len()).find(|at| self.hosts[*at].starts.get() == 0) else {
+                    return;
+                };
                 self.start(new);
             }
             Fault::Leave | Fault::DiskLoss => {
-                let is_settled = self.sim.elapsed() > Duration::from_secs(15) && on.len() >= FOUNDERS;
+                let is_settled = self.sim.elapsed() > Duration::from_secs(15) && on.len() >= INITIAL_MEMBERS;
                 if self.has_lost_a_member || !is_settled {
                     return;
                 }
                 self.has_lost_a_member = true;
                 if fault == Fault::Leave {
-                    self.hosts[others[0]].dismisses.set(Some(NAMES[one]));
+                    self.hosts[others[0]].member_to_remove.set(Some(NAMES[one]));
                 }
                 self.later(SOON, Step::Renew(one));
             }
@@ -326,11 +328,11 @@ impl Life {
                     return;
                 }
             }
-            _ if self.are_links_troubled => return,
+            _ if self.has_link_fault => return,
             _ => {
-                self.trouble_links(fault, one, &others);
-                self.are_links_troubled = true;
-                self.later(2 * SOON, Step::CalmLinks);
+                self.inject_link_fault(fault, one, &others);
+                self.has_link_fault = true;
+                self.later(2 * SOON, Step::HealLinks);
             }
         }
         self.faults.push((self.sim.elapsed(), fault));
@@ -367,7 +369,7 @@ impl Life {
         true
     }
 
-    fn trouble_links(&mut self, fault: Fault, one: usize, others: &[usize]) {
+    fn inject_link_fault(&mut self, fault: Fault, one: usize, others: &[usize]) {
         let half = others.len() / 2;
         for (at, other) in others.iter().enumerate() {
             let (one, other) = (NAMES[one], NAMES[*other]);
@@ -395,7 +397,7 @@ impl Life {
         }
     }
 
-    fn calm_links(&mut self) {
+    fn heal_links(&mut self) {
         for (at, one) in NAMES.iter().enumerate() {
             for other in &NAMES[..at] {
                 self.sim.set_link_fail_rate(*one, *other, 0.0);
@@ -403,40 +405,40 @@ impl Life {
                 self.sim.release(*one, *other);
             }
         }
-        self.are_links_troubled = false;
+        self.has_link_fault = false;
     }
 
     /// Clears all faults, waits up to `RECOVERY_MAX` for the hosts to converge, and checks the history.
     fn recover(&mut self) {
         std::mem::take(&mut self.agenda).into_values().flatten().for_each(|step| self.take(step));
-        self.calm_links();
+        self.heal_links();
         self.hosts.iter().for_each(|host| host.rereads.set(host.is_corrupted.get()));
         let since = self.sim.elapsed();
         let mut still = Duration::ZERO;
-        while still < STILL && self.problems().is_empty() {
+        while still < SETTLE_TIME && self.problems().is_empty() {
             if self.sim.elapsed() > since + WRITING_ON {
                 self.world.is_writing.set(false);
             }
-            let is_through = !self.world.is_writing.get() && self.hosts.iter().all(|host| host.is_through());
+            let is_through = !self.world.is_writing.get() && self.hosts.iter().all(|host| host.is_settled());
             still = if is_through { still + TICK } else { Duration::ZERO };
             if self.sim.elapsed() > since + RECOVERY_MAX {
-                self.hosts.iter().filter(|host| !host.is_through()).for_each(|host| host.complain());
+                self.hosts.iter().filter(|host| !host.is_settled()).for_each(|host| host.report_hang());
                 break;
             }
-            self.pass();
+            self.tick();
         }
         for host in self.hosts.iter().filter(|host| host.is_on.get()) {
             if let Some(failure) = host.cluster().and_then(|cluster| cluster.status().failure) {
-                self.world.trouble(format!("host {} has failed: {failure}", host.name));
+                self.world.fail(format!("host {} has failed: {failure}", host.name));
             }
-            host.reader.get().into_iter().for_each(|reader| self.world.note(Event::Ended(reader)));
+            host.reader.get().into_iter().for_each(|reader| self.world.record(Event::Ended(reader)));
         }
         let scratch: Vec<_> = self.hosts.iter().filter(|host| host.is_on.get()).map(|host| host.scratch()).collect();
         if scratch.windows(2).any(|pair| pair[0] != pair[1]) {
-            self.world.trouble(format!("the hosts have different topics under one name: {scratch:?}"));
+            self.world.fail(format!("the hosts have different topics under one name: {scratch:?}"));
         }
         let found = violations(&self.world.history.borrow());
-        found.iter().take(10).for_each(|violation| self.world.trouble(format!("{violation:?}")));
+        found.iter().take(10).for_each(|violation| self.world.fail(format!("{violation:?}")));
     }
 }
 

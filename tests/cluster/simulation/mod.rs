@@ -24,7 +24,7 @@ use crate::report::{Row, setting};
 
 /// Regression seeds, each of which once found a bug. Seeds below 300 are not listed, because release builds run them
 /// anyway.
-const KEPT: [u64; 2] = [538, 843];
+const REGRESSION_SEEDS: [u64; 2] = [538, 843];
 const TEST: &str = "simulation::simulated_faults_lose_and_duplicate_no_record";
 /// Prefix of the lines in which a child process reports a count, followed by the number and its label.
 const TALLY: &str = "tally ";
@@ -34,21 +34,23 @@ const EVENTS: &str = "events, in their order";
 #[test]
 fn simulated_faults_lose_and_duplicate_no_record() {
     if let Some(seed) = setting("HEADWATER_SEED") {
-        return live(seed);
+        return run_and_report(seed);
     }
     let row = Row::begin(11, "hosts, disks, links and clocks of a cluster", "seeds");
     let wanted = setting("HEADWATER_SEEDS").unwrap_or(if cfg!(debug_assertions) { 0 } else { 300 });
-    let seed = |number: u64| KEPT.get(number as usize).copied().unwrap_or_else(|| number - KEPT.len() as u64);
+    let seed = |number: u64| {
+        REGRESSION_SEEDS.get(number as usize).copied().unwrap_or_else(|| number - REGRESSION_SEEDS.len() as u64)
+    };
     let name = |number| {
         let seed = seed(number);
         format!("HEADWATER_SEED={seed} cargo test --release --features network --test cluster simulated_faults")
     };
     let simulated = AtomicU64::new(0);
     row.run(
-        |number| number < wanted + KEPT.len() as u64,
+        |number| number < wanted + REGRESSION_SEEDS.len() as u64,
         name,
         |number| {
-            let tallies = live_apart(seed(number))?;
+            let tallies = run_in_child_process(seed(number))?;
             row.count(1);
             for (count, what) in &tallies {
                 match &**what {
@@ -70,13 +72,13 @@ fn simulated_faults_lose_and_duplicate_no_record() {
 /// A failure can only be debugged if its seed reproduces it.
 #[test]
 fn same_seed_produces_the_same_run() {
-    let [one, other] = [live_apart(1), live_apart(1)].map(|run| run.expect("seed 1 passes"));
+    let [one, other] = [run_in_child_process(1), run_in_child_process(1)].map(|run| run.expect("seed 1 passes"));
     assert!(one.iter().any(|(_, what)| what == EVENTS), "{one:?}");
     assert_eq!(one, other);
 }
 
 /// Runs one seed in a child process. Returns the counts that the child reported, or its output if it failed.
-fn live_apart(seed: u64) -> Result<Vec<(u64, String)>, String> {
+fn run_in_child_process(seed: u64) -> Result<Vec<(u64, String)>, String> {
     let mut command = Command::new(std::env::current_exe().expect("path of the test binary"));
     command.args(["--exact", TEST, "--nocapture"]).env("HEADWATER_SEED", seed.to_string());
     let output = command.output().expect("run the child process");
@@ -92,8 +94,8 @@ fn live_apart(seed: u64) -> Result<Vec<(u64, String)>, String> {
 }
 
 #[allow(clippy::print_stdout, reason = "the parent process reads this output")]
-fn live(seed: u64) {
-    let report = life::live(seed);
+fn run_and_report(seed: u64) {
+    let report = life::run_seed(seed);
     // Start a new line, because the test harness may have printed the test name without one.
     println!();
     for (at, fault) in &report.faults {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use headwater::{Record, Timestamp};
 
 use super::{HOUR, START, clocked, eager, eager_topic, housekeep, offsets, read, roll, send_in_turn};
-use crate::support::{builder_on, close, machine};
+use crate::support::{builder_on, close, simulated_fs};
 
 const MS: Duration = Duration::from_millis(1);
 const NO_TIMESTAMP: Timestamp = Timestamp(-1);
@@ -14,7 +14,7 @@ const FUTURE: Timestamp = Timestamp(START.0 + 1_000_000_000);
 #[test]
 fn max_lag_overrides_the_dirty_ratio() {
     for timestamp in [START, NO_TIMESTAMP, FUTURE] {
-        let (clock, builder) = clocked(&machine());
+        let (clock, builder) = clocked(&simulated_fs());
         let broker = builder.open().expect("opens");
         let mut config = eager();
         (config.min_dirty_percent, config.max_compaction_lag) = (100, Some(HOUR));
@@ -39,7 +39,7 @@ fn max_lag_overrides_the_dirty_ratio() {
 #[test]
 fn max_lag_holds_for_segments_without_a_usable_timestamp() {
     for timestamp in [NO_TIMESTAMP, FUTURE] {
-        let (clock, builder) = clocked(&machine());
+        let (clock, builder) = clocked(&simulated_fs());
         let broker = builder.open().expect("opens");
         let mut config = eager();
         (config.min_dirty_percent, config.max_compaction_lag) = (100, Some(HOUR));
@@ -59,7 +59,7 @@ fn max_lag_holds_for_segments_without_a_usable_timestamp() {
 #[test]
 fn min_lag_counts_from_the_append_for_records_without_a_usable_timestamp() {
     for timestamp in [NO_TIMESTAMP, FUTURE] {
-        let fs = machine();
+        let fs = simulated_fs();
         let (clock, builder) = clocked(&fs);
         let mut config = eager();
         config.min_compaction_lag = HOUR;
@@ -83,7 +83,7 @@ fn min_lag_counts_from_the_append_for_records_without_a_usable_timestamp() {
 
 #[test]
 fn tombstone_expires_after_crash_without_new_writes() {
-    let fs = machine();
+    let fs = simulated_fs();
     let (clock, builder) = clocked(&fs);
     let broker = builder.open().expect("opens");
     let topic = eager_topic(&broker);
@@ -102,7 +102,7 @@ fn tombstone_expires_after_crash_without_new_writes() {
 
 #[test]
 fn expired_tombstone_does_not_trigger_compaction_of_dirty_records() {
-    let (clock, builder) = clocked(&machine());
+    let (clock, builder) = clocked(&simulated_fs());
     let broker = builder.open().expect("opens");
     let mut config = eager();
     config.min_dirty_percent = 100;

@@ -12,7 +12,7 @@ use headwater::time::Clock;
 use headwater::{Broker, Record, Timestamp, Topic};
 
 use super::{HOUR, Random, START, eager, housekeep};
-use crate::support::{builder_on, machine, segments};
+use crate::support::{builder_on, segments, simulated_fs};
 
 const SEGMENT_AGE: Duration = Duration::from_secs(60);
 const TRANSACTIONAL: u8 = 1 << 4;
@@ -29,7 +29,7 @@ struct Fixture {
 }
 
 /// A batch in a segment file.
-struct Stored {
+struct StoredBatch {
     path: PathBuf,
     position: usize,
     len: usize,
@@ -41,7 +41,7 @@ struct Stored {
 
 impl Fixture {
     fn new() -> Self {
-        Self::open(machine(), Clock::manual(START))
+        Self::open(simulated_fs(), Clock::manual(START))
     }
 
     fn open(fs: Simulated, clock: Clock) -> Self {
@@ -89,7 +89,7 @@ impl Fixture {
 
     /// Sets the attributes and the producer id of a batch, and both checksums (F-8, F-10).
     fn patch(&self, offset: u64, attributes: u8, producer_id: i64) -> u64 {
-        let Stored { path, position, len, .. } = self.batch_at(offset);
+        let StoredBatch { path, position, len, .. } = self.batch_at(offset);
         let patch = |file: &mut Vec<u8>| {
             let generation = file[16..24].to_vec();
             let (head, batch) = file[position..position + FRAME_HEAD + len].split_at_mut(FRAME_HEAD);
@@ -105,11 +105,11 @@ impl Fixture {
         offset
     }
 
-    fn batch_at(&self, offset: u64) -> Stored {
+    fn batch_at(&self, offset: u64) -> StoredBatch {
         self.batches().into_iter().find(|batch| batch.offset == offset).expect("the batch is there")
     }
 
-    fn batches(&self) -> Vec<Stored> {
+    fn batches(&self) -> Vec<StoredBatch> {
         let mut batches = Vec::new();
         for path in segments(&self.fs, &self.topic) {
             let (file, mut position) = (self.fs.read_file(&path).expect("the segment is there"), FIRST_FRAME);
@@ -119,7 +119,7 @@ impl Fixture {
                 let len = (word & ((1 << 30) - 1)) as usize;
                 let batch = &file[position + FRAME_HEAD..][..len];
                 let number = |at: usize| i64::from_be_bytes(*batch[at..].first_chunk().expect("8 bytes"));
-                batches.push(Stored {
+                batches.push(StoredBatch {
                     path: path.clone(),
                     position,
                     len,
@@ -229,7 +229,7 @@ fn transaction_with_corrupt_marker_does_not_inherit_next_outcome() {
     let committed = log.put(1, "a");
     log.roll();
     log.plain("b");
-    let Stored { path, position, .. } = log.batch_at(log.commit(1));
+    let StoredBatch { path, position, .. } = log.batch_at(log.commit(1));
     log.plain("c");
     log.roll();
     let (aborted, abort) = (log.put(1, "d"), log.abort(1));

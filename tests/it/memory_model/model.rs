@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use headwater::{Keep, OnFull};
+use headwater::{MemoryRetention, OnFull};
 
 use super::{Join, Kind, Setting};
 
@@ -45,7 +45,7 @@ pub(super) struct Member {
 
 /// Expected result of a read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Answer {
+pub(super) enum ExpectedRead {
     Nothing,
     Closed,
     Lagged(u64),
@@ -93,7 +93,7 @@ impl Model {
     // ── Sending ──
 
     /// Returns the number of free slots.
-    pub(super) fn room(&self) -> u64 {
+    pub(super) fn free_slots(&self) -> u64 {
         // A lossy group holds only what its members have claimed.
         let firm = |(id, group): (&usize, &Group)| {
             let runs = self.runs(*id).map(|run| run.start);
@@ -108,7 +108,7 @@ impl Model {
     /// Models an attempt to reserve a slot: lossy groups miss the values that have to be overwritten. If the attempt
     /// fails anyway, a group may or may not have missed them, so the model follows the observed counts in `dropped`.
     pub(super) fn reserve(&mut self, dropped: &BTreeMap<usize, u64>) {
-        let is_given = self.room() > 0;
+        let is_given = self.free_slots() > 0;
         let want = (self.end() + 1).saturating_sub(self.setting.capacity);
         if self.is_closed || self.lowest().is_none_or(|lowest| lowest >= want) {
             return;
@@ -134,7 +134,7 @@ impl Model {
     }
 
     pub(super) fn accept(&mut self, number: u64, dropped: &BTreeMap<usize, u64>) {
-        assert!(self.room() > 0 && !self.is_closed, "{number} was accepted by a full or closed ring");
+        assert!(self.free_slots() > 0 && !self.is_closed, "{number} was accepted by a full or closed ring");
         self.reserve(dropped);
         self.sent.push(number);
     }
@@ -210,7 +210,7 @@ impl Model {
 
     /// Returns the largest claim of a reader that requests `most` values. A member of a lossy group claims one value.
     /// The only consumer of a queue claims up to `RUN_MAX`.
-    fn most(&self, reader: usize, most: u64) -> u64 {
+    fn claim_limit(&self, reader: usize, most: u64) -> u64 {
         let group = self.members[&reader].group;
         let is_alone = self.setting.kind == Kind::Queue && self.members_of(group) == 1;
         if self.groups[&group].is_lossy { 1 } else { [most, RUN_MAX][usize::from(is_alone)] }
@@ -221,25 +221,25 @@ impl Model {
     }
 
     /// Returns the expected result of the reader's next read.
-    pub(super) fn next(&self, reader: usize) -> Answer {
+    pub(super) fn next(&self, reader: usize) -> ExpectedRead {
         let member = &self.members[&reader];
         let group = &self.groups[&member.group];
         let lowest_returned = group.returned.iter().map(|range| range.start).min();
-        let untold = group.untold();
+        let untold = group.unreported();
         // After the close, values that another member has prefetched are recalled.
         let lowest_held = self.runs(member.group).map(|run| run.start).min().filter(|_| self.is_closed);
         match (lowest_returned, group.head < self.end()) {
-            _ if !member.run.is_empty() => Answer::Value(member.run.start),
-            (Some(returned), _) => Answer::Value(returned),
-            (None, true) if untold == 0 => Answer::Value(group.head),
-            (None, is_open) if untold > 0 && (is_open || self.is_closed) => Answer::Lagged(untold),
-            (None, _) if self.is_closed => lowest_held.map_or(Answer::Closed, Answer::Value),
-            (None, _) => Answer::Nothing,
+            _ if !member.run.is_empty() => ExpectedRead::Value(member.run.start),
+            (Some(returned), _) => ExpectedRead::Value(returned),
+            (None, true) if untold == 0 => ExpectedRead::Value(group.head),
+            (None, is_open) if untold > 0 && (is_open || self.is_closed) => ExpectedRead::Lagged(untold),
+            (None, _) if self.is_closed => lowest_held.map_or(ExpectedRead::Closed, ExpectedRead::Value),
+            (None, _) => ExpectedRead::Nothing,
         }
     }
 
     /// Records that the reader was notified of the values that its group missed.
-    pub(super) fn tell(&mut self, reader: usize) {
+    pub(super) fn report_lag(&mut self, reader: usize) {
         let group = self.members[&reader].group;
         self.group_mut(group).gaps.clear();
     }
@@ -251,7 +251,7 @@ impl Model {
         if !self.groups[&id].is_shared || !run.is_empty() {
             return;
         }
-        let (most, members) = (self.most(reader, most), self.members_of(id));
+        let (most, members) = (self.claim_limit(reader, most), self.members_of(id));
         if self.groups[&id].returned.is_empty() && self.groups[&id].head == end {
             self.recall(id);
         }
@@ -274,7 +274,7 @@ impl Model {
     }
 
     /// Returns the number of claimed and unread values of a reader, or `None` if its group reads without claiming.
-    pub(super) fn in_hand(&self, reader: usize) -> Option<u64> {
+    pub(super) fn claimed(&self, reader: usize) -> Option<u64> {
         let member = &self.members[&reader];
         self.groups[&member.group].is_shared.then_some(member.run.end - member.run.start)
     }
@@ -298,7 +298,7 @@ impl Model {
 
     /// Advances `consumed` after a reader has read or left.
     fn consume(&mut self) {
-        if self.setting.keep == Keep::UntilConsumed {
+        if self.setting.keep == MemoryRetention::UntilConsumed {
             self.consumed = self.consumed.max(self.lowest().unwrap_or(0));
         }
     }
@@ -343,12 +343,12 @@ impl Model {
                 let unread = self.lag(0);
                 (unread, unread)
             }
-            (Kind::Topic, Keep::UntilOverwritten) => {
+            (Kind::Topic, MemoryRetention::UntilOverwritten) => {
                 let all = self.end().min(self.setting.capacity);
                 // A send that a closed topic rejects may still drop the old value in its slot.
                 (if self.is_closed { unread } else { all }, all)
             }
-            (Kind::Topic, Keep::UntilConsumed) if self.groups.is_empty() => {
+            (Kind::Topic, MemoryRetention::UntilConsumed) if self.groups.is_empty() => {
                 // Without groups, the live values are those that a new reader could start with.
                 assert!(self.end() - kept >= self.consumed, "a consumed value was kept");
                 self.consumed = self.end() - kept;
@@ -372,7 +372,7 @@ impl Group {
     }
 
     /// Returns the number of missed values that no member has been notified of.
-    fn untold(&self) -> u64 {
+    fn unreported(&self) -> u64 {
         self.gaps.iter().map(|gap| gap.end - gap.start).sum()
     }
 }

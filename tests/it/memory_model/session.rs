@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use headwater::memory::{Consumer, Metrics, Producer, Queue, QueueConsumer, RecvError, Refused, SendError, Topic};
+use headwater::memory::{
+    Consumer, Metrics, Producer, Queue, QueueConsumer, RecvError, SendError, SendErrorKind, Topic,
+};
 use headwater::{Error, OnFull};
 
-use super::model::{Answer, Model};
-use super::{AT_ONCE, Join, Kind, ManyWay, ReadWay, SendWay, Setting, Step};
-use crate::memory_support::{Load, Scales, expect_panic, new_queue, new_topic, poll_once};
+use super::model::{ExpectedRead, Model};
+use super::{AT_ONCE, BatchReadMethod, Join, Kind, ReadMethod, SendMethod, Setting, Step};
+use crate::memory_support::{DropTracker, TrackedValue, expect_panic, new_queue, new_topic, poll_once};
 
 const PRODUCERS_MAX: usize = 3;
 const READERS_MAX: usize = 6;
@@ -25,19 +27,19 @@ pub(super) fn run(setting: Setting, steps: &[Step]) {
     session.end();
 }
 
-enum Home {
-    Topic(Topic<Load>),
-    Queue(Queue<Load>),
+enum Channel {
+    Topic(Topic<TrackedValue>),
+    Queue(Queue<TrackedValue>),
 }
 
 enum Reader {
-    Consumer(Consumer<Load>),
-    Taker(QueueConsumer<Load>),
+    Consumer(Consumer<TrackedValue>),
+    Taker(QueueConsumer<TrackedValue>),
 }
 
 /// Outcome of sending one value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Sent {
+enum SendResult {
     Yes,
     Full,
     Closed,
@@ -47,9 +49,9 @@ enum Sent {
 
 struct Session {
     model: Model,
-    scales: Scales,
-    home: Home,
-    producers: Vec<Producer<Load>>,
+    scales: DropTracker,
+    channel: Channel,
+    producers: Vec<Producer<TrackedValue>>,
     readers: BTreeMap<usize, Reader>,
     next_reader: usize,
     next_number: u64,
@@ -57,8 +59,8 @@ struct Session {
     has_waited: bool,
 }
 
-impl Home {
-    fn producer(&self) -> headwater::Result<Producer<Load>> {
+impl Channel {
+    fn producer(&self) -> headwater::Result<Producer<TrackedValue>> {
         match self {
             Self::Topic(topic) => topic.producer(),
             Self::Queue(queue) => queue.producer(),
@@ -98,7 +100,7 @@ impl Session {
                     Some(layout) => builder.layout(layout),
                     None => builder.single_producer(),
                 };
-                Home::Topic(builder.create().expect("a topic"))
+                Channel::Topic(builder.create().expect("a topic"))
             }
             Kind::Queue => {
                 let builder = new_queue().capacity(capacity).on_full(on_full);
@@ -106,15 +108,15 @@ impl Session {
                     Some(layout) => builder.layout(layout),
                     None => builder.single_producer(),
                 };
-                Home::Queue(builder.create().expect("a queue"))
+                Channel::Queue(builder.create().expect("a queue"))
             }
         };
         let producers = vec![home.producer().expect("the first producer")];
-        let (model, scales) = (Model::new(setting), Scales::default());
+        let (model, scales) = (Model::new(setting), DropTracker::default());
         Self {
             model,
             scales,
-            home,
+            channel: home,
             producers,
             readers: BTreeMap::new(),
             next_reader: 0,
@@ -143,17 +145,17 @@ impl Session {
             }
             Step::Read { reader, way } => self.read(reader, way, what),
             Step::ReadMany { reader, way } => self.read_many(reader, way, what),
-            Step::SendFromVisitor { reader, producer } => self.send_from_visitor(reader, producer, what),
+            Step::SendFromCallback { reader, producer } => self.send_from_callback(reader, producer, what),
             Step::Close => {
-                self.home.close();
+                self.channel.close();
                 self.model.is_closed = true;
             }
         }
     }
 
-    fn load(&mut self) -> Load {
+    fn load(&mut self) -> TrackedValue {
         self.next_number += 1;
-        self.scales.load(self.next_number)
+        self.scales.value(self.next_number)
     }
 
     fn reader(&self, reader: usize) -> Option<usize> {
@@ -164,53 +166,56 @@ impl Session {
     // ── Sending ──
 
     /// Returns the expected outcome of a send when `room` slots are free.
-    fn expected(&self, room: u64, would_wait: Sent) -> Sent {
+    fn expected(&self, room: u64, would_wait: SendResult) -> SendResult {
         match (self.model.is_closed, room) {
-            (true, _) => Sent::Closed,
-            (false, 1..) => Sent::Yes,
-            (false, 0) if self.model.setting.on_full == OnFull::Reject => Sent::Full,
+            (true, _) => SendResult::Closed,
+            (false, 1..) => SendResult::Yes,
+            (false, 0) if self.model.setting.on_full == OnFull::Reject => SendResult::Full,
             (false, 0) => would_wait,
         }
     }
 
-    fn send(&mut self, producer: usize, way: SendWay, what: &str) {
+    fn send(&mut self, producer: usize, way: SendMethod, what: &str) {
         let Some(producer) = index(producer, self.producers.len()) else { return };
         let load = self.load();
         let number = load.number;
-        let room = self.model.room();
-        let waits = self.expected(room, Sent::Cancelled) == Sent::Cancelled;
+        let room = self.model.free_slots();
+        let waits = self.expected(room, SendResult::Cancelled) == SendResult::Cancelled;
         let way = match way {
-            SendWay::Wait if waits => SendWay::Try,
-            SendWay::With if waits => SendWay::TryWith,
+            SendMethod::Wait if waits => SendMethod::Try,
+            SendMethod::With if waits => SendMethod::TryWith,
             way => way,
         };
-        let would_wait = if matches!(way, SendWay::Task | SendWay::Permit) { Sent::Cancelled } else { Sent::Full };
+        let would_wait =
+            if matches!(way, SendMethod::Task | SendMethod::Permit) { SendResult::Cancelled } else { SendResult::Full };
         let expected = self.expected(room, would_wait);
         let producer = &mut self.producers[producer];
         let sent = match way {
-            SendWay::Try => outcome(producer.try_send(load), number),
-            SendWay::Wait => outcome(producer.send(load), number),
-            SendWay::Timeout => outcome(producer.send_timeout(load, AT_ONCE), number),
-            SendWay::With => refused(producer.send_with(|| load)),
-            SendWay::TryWith => refused(producer.try_send_with(|| load)),
-            SendWay::Task => poll_once(producer.send_async(load)).map_or(Sent::Cancelled, |it| outcome(it, number)),
-            SendWay::Permit => match poll_once(producer.reserve_async()) {
-                None => Sent::Cancelled,
+            SendMethod::Try => outcome(producer.try_send(load), number),
+            SendMethod::Wait => outcome(producer.send(load), number),
+            SendMethod::Timeout => outcome(producer.send_timeout(load, AT_ONCE), number),
+            SendMethod::With => refused(producer.send_with(|| load)),
+            SendMethod::TryWith => refused(producer.try_send_with(|| load)),
+            SendMethod::Task => {
+                poll_once(producer.send_async(load)).map_or(SendResult::Cancelled, |it| outcome(it, number))
+            }
+            SendMethod::Permit => match poll_once(producer.reserve_async()) {
+                None => SendResult::Cancelled,
                 Some(Err(refusal)) => refused(Err(refusal)),
                 Some(Ok(permit)) => outcome(permit.send(load), number),
             },
         };
         assert_eq!(sent, expected, "{what}");
-        self.note_sent(sent, number, what);
+        self.record_send(sent, number, what);
     }
 
-    fn note_sent(&mut self, sent: Sent, number: u64, what: &str) {
-        self.has_waited |= sent == Sent::Cancelled;
+    fn record_send(&mut self, sent: SendResult, number: u64, what: &str) {
+        self.has_waited |= sent == SendResult::Cancelled;
         let dropped = self.dropped();
         match sent {
-            Sent::Yes => self.model.accept(number, &dropped),
-            Sent::Full | Sent::Cancelled => self.model.reserve(&dropped),
-            Sent::Closed => {}
+            SendResult::Yes => self.model.accept(number, &dropped),
+            SendResult::Full | SendResult::Cancelled => self.model.reserve(&dropped),
+            SendResult::Closed => {}
         }
         self.model.settle(&dropped, what);
     }
@@ -219,13 +224,13 @@ impl Session {
         let Some(producer) = index(producer, self.producers.len()) else { return };
         let mut loads: Vec<_> = (0..count).map(|_| self.load()).collect();
         let numbers: Vec<_> = loads.iter().map(|load| load.number).collect();
-        let room = if self.model.is_closed { 0 } else { self.model.room() };
+        let room = if self.model.is_closed { 0 } else { self.model.free_slots() };
         let fit = usize::try_from(room).map_or(count, |room| room.min(count));
         let is_refused = fit < count;
-        let reason = if self.model.is_closed { Sent::Closed } else { Sent::Full };
+        let reason = if self.model.is_closed { SendResult::Closed } else { SendResult::Full };
         let producer = &mut self.producers[producer];
         if waits && (!is_refused || self.model.is_closed || self.model.setting.on_full == OnFull::Reject) {
-            let expected = if is_refused { reason } else { Sent::Yes };
+            let expected = if is_refused { reason } else { SendResult::Yes };
             assert_eq!(refused(producer.send_batch(&mut loads)), expected, "{what}");
         } else {
             match producer.try_send_batch(&mut loads) {
@@ -245,20 +250,20 @@ impl Session {
 
     fn withdraw(&mut self, producer: usize, panics: bool, what: &str) {
         let Some(producer) = index(producer, self.producers.len()).filter(|_| !self.model.is_closed) else { return };
-        let has_room = self.model.room() > 0;
-        let expected = self.expected(self.model.room(), Sent::Cancelled);
+        let has_room = self.model.free_slots() > 0;
+        let expected = self.expected(self.model.free_slots(), SendResult::Cancelled);
         let producer = &mut self.producers[producer];
         match (panics, has_room) {
             (true, true) => expect_panic("no value", || producer.try_send_with(|| resume_unwind(Box::new("no value")))),
             (true, false) => {
                 let refusal = producer.try_send_with(|| unreachable!("the ring is full"));
-                assert_eq!(refused(refusal), Sent::Full, "{what}");
+                assert_eq!(refused(refusal), SendResult::Full, "{what}");
             }
             (false, _) => {
                 let reserved = poll_once(producer.reserve_async());
-                let reserved = reserved.map_or(Sent::Cancelled, |permit| refused(permit.map(drop)));
+                let reserved = reserved.map_or(SendResult::Cancelled, |permit| refused(permit.map(drop)));
                 assert_eq!(reserved, expected, "{what}");
-                self.has_waited |= reserved == Sent::Cancelled;
+                self.has_waited |= reserved == SendResult::Cancelled;
             }
         }
         let dropped = self.dropped();
@@ -271,7 +276,7 @@ impl Session {
             return;
         }
         let is_single = self.model.setting.layout.is_none();
-        match self.home.producer() {
+        match self.channel.producer() {
             Ok(producer) => {
                 assert!(!self.model.is_closed && (!is_single || self.producers.is_empty()), "{what}");
                 self.producers.push(producer);
@@ -287,15 +292,15 @@ impl Session {
         if self.readers.len() == READERS_MAX {
             return;
         }
-        let kept = self.home.metrics().depth;
-        let reader = match &self.home {
-            Home::Topic(topic) => {
+        let kept = self.channel.metrics().depth;
+        let reader = match &self.channel {
+            Channel::Topic(topic) => {
                 let builder = join.group.map_or_else(|| topic.consumer_builder(), |name| topic.group(name));
                 let builder = if join.from_oldest { builder.from_oldest() } else { builder };
                 let builder = if join.is_lossy { builder.lossy() } else { builder };
                 Reader::Consumer(builder.prefetch(join.prefetch).join())
             }
-            Home::Queue(queue) => Reader::Taker(queue.consumer_with_prefetch(join.prefetch)),
+            Channel::Queue(queue) => Reader::Taker(queue.consumer_with_prefetch(join.prefetch)),
         };
         let position = match &reader {
             Reader::Consumer(consumer) => Some(consumer.position()),
@@ -306,20 +311,20 @@ impl Session {
         self.next_reader += 1;
     }
 
-    fn read(&mut self, reader: usize, way: ReadWay, what: &str) {
+    fn read(&mut self, reader: usize, way: ReadMethod, what: &str) {
         let Some(id) = self.reader(reader) else { return };
-        let would_wait = self.model.next(id) == Answer::Nothing;
-        let way = if would_wait && matches!(way, ReadWay::Wait | ReadWay::Lend) { ReadWay::Try } else { way };
+        let would_wait = self.model.next(id) == ExpectedRead::Nothing;
+        let way = if would_wait && matches!(way, ReadMethod::Wait | ReadMethod::Lend) { ReadMethod::Try } else { way };
         let most = self.model.members[&id].prefetch;
-        let number = |load: Load| load.number;
+        let number = |load: TrackedValue| load.number;
         let got = match self.readers.get_mut(&id).expect("a reader") {
             Reader::Consumer(consumer) => match way {
-                ReadWay::Try => consumer.try_recv().map(|load| load.map(number)),
-                ReadWay::Wait => consumer.recv().map(|load| Some(load.number)),
-                ReadWay::Timeout => consumer.recv_timeout(AT_ONCE).map(|load| load.map(number)),
-                ReadWay::Lend => consumer.recv_with(|load| Some(load.number)),
-                ReadWay::Task => poll_once(consumer.recv_async()).transpose().map(|load| load.map(number)),
-                ReadWay::Iter => match consumer.try_iter().next() {
+                ReadMethod::Try => consumer.try_recv().map(|load| load.map(number)),
+                ReadMethod::Wait => consumer.recv().map(|load| Some(load.number)),
+                ReadMethod::Timeout => consumer.recv_timeout(AT_ONCE).map(|load| load.map(number)),
+                ReadMethod::Lend => consumer.recv_with(|load| Some(load.number)),
+                ReadMethod::Task => poll_once(consumer.recv_async()).transpose().map(|load| load.map(number)),
+                ReadMethod::Iter => match consumer.try_iter().next() {
                     Some(value) => value.map(|load| Some(load.number)).map_err(RecvError::from),
                     // The iterator returns `None` for both empty and closed. The other read methods check the
                     // difference.
@@ -328,43 +333,43 @@ impl Session {
                 },
             },
             Reader::Taker(taker) => match way {
-                ReadWay::Try | ReadWay::Iter => taker.try_take().map(|load| load.map(number)),
-                ReadWay::Wait | ReadWay::Lend => taker.take().map(|load| Some(load.number)),
-                ReadWay::Timeout => taker.take_timeout(AT_ONCE).map(|load| load.map(number)),
-                ReadWay::Task => poll_once(taker.take_async()).transpose().map(|load| load.map(number)),
+                ReadMethod::Try | ReadMethod::Iter => taker.try_take().map(|load| load.map(number)),
+                ReadMethod::Wait | ReadMethod::Lend => taker.take().map(|load| Some(load.number)),
+                ReadMethod::Timeout => taker.take_timeout(AT_ONCE).map(|load| load.map(number)),
+                ReadMethod::Task => poll_once(taker.take_async()).transpose().map(|load| load.map(number)),
             },
         };
         let got = got.map(|number| number.into_iter().collect());
-        self.note_read(id, got, most, 1, what);
+        self.check_read(id, got, most, 1, what);
     }
 
     /// Checks the result of a read against the model. The read may return at most `wanted` values and claim at most
     /// `most`.
-    fn note_read(&mut self, id: usize, got: Result<Vec<u64>, RecvError>, most: u64, wanted: u64, what: &str) {
+    fn check_read(&mut self, id: usize, got: Result<Vec<u64>, RecvError>, most: u64, wanted: u64, what: &str) {
         let expected = self.model.next(id);
         match got {
-            Ok(numbers) if numbers.is_empty() => assert_eq!(expected, Answer::Nothing, "{what}"),
+            Ok(numbers) if numbers.is_empty() => assert_eq!(expected, ExpectedRead::Nothing, "{what}"),
             Ok(numbers) => {
-                assert!(matches!(expected, Answer::Value(_)), "{what}: got {numbers:?}, expected {expected:?}");
+                assert!(matches!(expected, ExpectedRead::Value(_)), "{what}: got {numbers:?}, expected {expected:?}");
                 self.model.claim(id, most);
                 let count = numbers.len() as u64;
-                match self.model.in_hand(id) {
+                match self.model.claimed(id) {
                     Some(in_hand) => assert_eq!(count, in_hand.min(wanted), "{what}: how many"),
                     None => assert!(count <= wanted, "{what}: how many"),
                 }
                 self.model.read(id, &numbers, what);
             }
             Err(RecvError::Lagged(lagged)) => {
-                assert_eq!(expected, Answer::Lagged(lagged.missed), "{what}");
-                self.model.tell(id);
+                assert_eq!(expected, ExpectedRead::Lagged(lagged.missed), "{what}");
+                self.model.report_lag(id);
             }
-            Err(RecvError::Closed) => assert_eq!(expected, Answer::Closed, "{what}"),
+            Err(RecvError::Closed) => assert_eq!(expected, ExpectedRead::Closed, "{what}"),
         }
     }
 
-    fn read_many(&mut self, reader: usize, way: ManyWay, what: &str) {
+    fn read_many(&mut self, reader: usize, way: BatchReadMethod, what: &str) {
         let Some(id) = self.reader(reader) else { return };
-        if let ManyWay::Batch { max: 0 } = way {
+        if let BatchReadMethod::Batch { max: 0 } = way {
             let mut none = Vec::new();
             let got = match self.readers.get_mut(&id).expect("a reader") {
                 Reader::Consumer(consumer) => consumer.recv_batch(&mut none, 0, AT_ONCE),
@@ -374,24 +379,26 @@ impl Session {
             return;
         }
         let (most, wanted) = match way {
-            ManyWay::Poll | ManyWay::PollTask => (POLL_MAX, u64::MAX),
-            ManyWay::Batch { max } => (max as u64, max as u64),
-            ManyWay::Fail { at } => (POLL_MAX, at as u64),
+            BatchReadMethod::Poll | BatchReadMethod::PollTask => (POLL_MAX, u64::MAX),
+            BatchReadMethod::Batch { max } => (max as u64, max as u64),
+            BatchReadMethod::Fail { at } => (POLL_MAX, at as u64),
         };
         let mut numbers = Vec::new();
         let got = match (self.readers.get_mut(&id).expect("a reader"), way) {
-            (Reader::Consumer(consumer), ManyWay::Poll) => consumer.poll(AT_ONCE, |load| numbers.push(load.number)),
-            (Reader::Consumer(consumer), ManyWay::PollTask) => {
+            (Reader::Consumer(consumer), BatchReadMethod::Poll) => {
+                consumer.poll(AT_ONCE, |load| numbers.push(load.number))
+            }
+            (Reader::Consumer(consumer), BatchReadMethod::PollTask) => {
                 poll_once(consumer.poll_async(|load| numbers.push(load.number))).unwrap_or(Ok(0))
             }
-            (Reader::Consumer(consumer), ManyWay::Batch { max }) => {
+            (Reader::Consumer(consumer), BatchReadMethod::Batch { max }) => {
                 let mut loads = Vec::new();
                 let got = consumer.recv_batch(&mut loads, max, AT_ONCE);
                 numbers.extend(loads.iter().map(|load| load.number));
                 got
             }
-            (Reader::Consumer(consumer), ManyWay::Fail { at }) => {
-                let visit = |load: &Load| {
+            (Reader::Consumer(consumer), BatchReadMethod::Fail { at }) => {
+                let visit = |load: &TrackedValue| {
                     numbers.push(load.number);
                     if numbers.len() == at {
                         resume_unwind(Box::new("the callback panics"));
@@ -404,7 +411,10 @@ impl Session {
             }
             (
                 Reader::Taker(taker),
-                ManyWay::Batch { .. } | ManyWay::Poll | ManyWay::PollTask | ManyWay::Fail { .. },
+                BatchReadMethod::Batch { .. }
+                | BatchReadMethod::Poll
+                | BatchReadMethod::PollTask
+                | BatchReadMethod::Fail { .. },
             ) => {
                 let mut loads = Vec::new();
                 // A queue consumer never returns more values than the requested batch size.
@@ -412,19 +422,19 @@ impl Session {
                 let got = taker.take_batch(&mut loads, max, AT_ONCE);
                 numbers.extend(loads.iter().map(|load| load.number));
                 let most = max as u64;
-                self.note_read(id, got.map(|_| numbers), most, most, what);
+                self.check_read(id, got.map(|_| numbers), most, most, what);
                 return;
             }
         };
         if let Ok(count) = got {
             assert_eq!(count, numbers.len(), "{what}: returned count");
         }
-        self.note_read(id, got.map(|_| numbers), most, wanted, what);
+        self.check_read(id, got.map(|_| numbers), most, wanted, what);
     }
 
-    fn send_from_visitor(&mut self, reader: usize, producer: usize, what: &str) {
+    fn send_from_callback(&mut self, reader: usize, producer: usize, what: &str) {
         let (Some(id), Some(producer)) = (self.reader(reader), index(producer, self.producers.len())) else { return };
-        if !matches!(self.model.next(id), Answer::Value(_)) {
+        if !matches!(self.model.next(id), ExpectedRead::Value(_)) {
             return;
         }
         let load = self.load();
@@ -434,8 +444,8 @@ impl Session {
         let seen = consumer.recv_with(|lent| (lent.number, outcome(producer.try_send(load), number)));
         let (lent, sent) = seen.expect("a value is there");
         self.model.claim(id, self.model.members[&id].prefetch);
-        assert_eq!(sent, self.expected(self.model.room(), Sent::Full), "{what}");
-        self.note_sent(sent, number, what);
+        assert_eq!(sent, self.expected(self.model.free_slots(), SendResult::Full), "{what}");
+        self.record_send(sent, number, what);
         self.model.read(id, &[lent], what);
     }
 
@@ -443,9 +453,9 @@ impl Session {
 
     /// Returns the number of values that each group has missed, as the real consumers report it.
     fn dropped(&self) -> BTreeMap<usize, u64> {
-        let of_queue = match &self.home {
-            Home::Queue(queue) => Some((0, queue.metrics().groups[0].dropped)),
-            Home::Topic(_) => None,
+        let of_queue = match &self.channel {
+            Channel::Queue(queue) => Some((0, queue.metrics().groups[0].dropped)),
+            Channel::Topic(_) => None,
         };
         let of = |(id, reader): (&usize, &Reader)| match reader {
             Reader::Consumer(consumer) => Some((self.model.members[id].group, consumer.missed())),
@@ -455,10 +465,10 @@ impl Session {
     }
 
     fn compare(&mut self, what: &str) {
-        let Metrics { sent, depth, blocked, producers, groups, .. } = self.home.metrics();
+        let Metrics { sent, depth, blocked, producers, groups, .. } = self.channel.metrics();
         let model = &mut self.model;
         assert_eq!((sent, producers), (model.end(), self.producers.len()), "{what}");
-        assert_eq!((blocked > AT_ONCE, self.home.is_closed()), (self.has_waited, model.is_closed), "{what}");
+        assert_eq!((blocked > AT_ONCE, self.channel.is_closed()), (self.has_waited, model.is_closed), "{what}");
         let mut rows: Vec<_> = groups.into_iter().map(|it| (it.name, it.members, it.lag, it.dropped)).collect();
         rows.sort_unstable();
         assert_eq!(rows, model.group_rows(), "{what}: name, members, lag, dropped");
@@ -487,20 +497,20 @@ impl Session {
 
     /// Closes the channel, drains it with the remaining readers, and checks that the last handle drops all values.
     fn end(mut self) {
-        self.home.close();
+        self.channel.close();
         self.model.is_closed = true;
         let ids: Vec<_> = self.readers.keys().copied().collect();
         for round in 0.. {
             let before: Vec<_> = ids.iter().map(|id| self.model.next(*id)).collect();
-            if before.iter().all(|answer| *answer == Answer::Closed) {
+            if before.iter().all(|answer| *answer == ExpectedRead::Closed) {
                 break;
             }
             for reader in 0..ids.len() {
-                self.read(reader, ReadWay::Try, &format!("at the end, {round}"));
+                self.read(reader, ReadMethod::Try, &format!("at the end, {round}"));
                 self.compare(&format!("at the end, {round}"));
             }
         }
-        let Self { scales, home, producers, readers, .. } = self;
+        let Self { scales, channel: home, producers, readers, .. } = self;
         drop((producers, home));
         drop(readers);
         assert_eq!(scales.alive(), 0, "at the end");
@@ -512,21 +522,21 @@ fn index(meant: usize, count: usize) -> Option<usize> {
 }
 
 /// Classifies the result of a send, and checks that a rejected value is the one that was sent.
-fn outcome(sent: Result<(), SendError<Load>>, number: u64) -> Sent {
+fn outcome(sent: Result<(), SendError<TrackedValue>>, number: u64) -> SendResult {
     sent.map_or_else(
         |SendError { value, refused: reason }| {
             assert_eq!(value.number, number, "another value came back");
             refused(Err(reason))
         },
-        |()| Sent::Yes,
+        |()| SendResult::Yes,
     )
 }
 
-fn refused(sent: Result<(), Refused>) -> Sent {
+fn refused(sent: Result<(), SendErrorKind>) -> SendResult {
     match sent {
-        Ok(()) => Sent::Yes,
-        Err(Refused::Full(_)) => Sent::Full,
-        Err(Refused::Closed(_)) => Sent::Closed,
+        Ok(()) => SendResult::Yes,
+        Err(SendErrorKind::Full(_)) => SendResult::Full,
+        Err(SendErrorKind::Closed(_)) => SendResult::Closed,
         Err(other) => panic!("{other}"),
     }
 }

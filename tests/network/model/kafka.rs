@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::oracle::{Content, Records};
 use crate::client::{FETCH, PRODUCE, crc, fetch_v4, produce_v3};
-use crate::cluster::{Answer, INIT_PRODUCER_ID, ask};
+use crate::cluster::{INIT_PRODUCER_ID, Response, ask};
 
 pub(super) const TOPIC: &str = "mixed";
 const ADD_PARTITIONS_TO_TXN: i16 = 24;
@@ -56,7 +56,7 @@ fn take_bytes(input: &mut &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Skips the arrays around the only partition of a response.
-fn skip_to_partition(answer: &mut Answer) {
+fn skip_to_partition(answer: &mut Response) {
     let _ = (answer.number::<4>(), answer.text(), answer.number::<4>(), answer.number::<4>());
 }
 

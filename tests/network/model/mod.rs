@@ -14,11 +14,11 @@ use std::time::Duration;
 use headwater::fs::Simulated;
 use headwater::time::Clock;
 use headwater::{
-    Broker, Consumer, Error, IsolationLevel, Port, Record, RecordView, Start, Timestamp, Topic, TopicConfig,
+    Broker, Consumer, Error, IsolationLevel, Listener, Record, RecordView, Start, Timestamp, Topic, TopicConfig,
 };
 
 use crate::random::Random;
-use crate::support::{builder_on, close, partition_of, until};
+use crate::support::{builder_on, close, partition_of, wait_until};
 use kafka::TOPIC;
 use oracle::{Acked, Content, DELETE_RETENTION, MINUTE, Oracle, Outcome, Records, Rules};
 
@@ -117,7 +117,7 @@ struct Run {
     oracle: Oracle,
     clock: Clock,
     fs: Simulated,
-    broker: Option<(Port, Broker)>,
+    broker: Option<(Listener, Broker)>,
     idempotent: kafka::Producer,
     /// The idempotent Kafka producer's last request and its offset. A client resends the request if the response was
     /// lost.
@@ -142,7 +142,7 @@ impl Run {
             sequence: 0,
             transactional: Vec::new(),
         };
-        run.say(format_args!("{:?}", run.oracle.rules));
+        run.trace(format_args!("{:?}", run.oracle.rules));
         run.open();
         run.broker().topic(TOPIC).config(config_of(&run.oracle.rules)).create().expect("a topic");
         run.idempotent = kafka::Producer::init(run.address(), None, 0);
@@ -177,7 +177,7 @@ impl Run {
     }
 
     #[allow(clippy::print_stdout, reason = "prints the steps when a single seed is selected")]
-    fn say(&self, step: std::fmt::Arguments<'_>) {
+    fn trace(&self, step: std::fmt::Arguments<'_>) {
         if self.prints {
             println!("minute {}: {step}", self.now() / MINUTE % 1000);
         }
@@ -226,7 +226,7 @@ impl Run {
     fn ack(&mut self, base: u64, batch: Vec<Content>, outcome: Outcome, is_compressed: bool) {
         for (offset, content) in (base..).zip(batch) {
             let (key, len) = (char::from(content.key[0]), content.value.as_ref().map(Vec::len));
-            self.say(format_args!("offset {offset}: {key} = {len:?} bytes at {}, {outcome:?}", content.timestamp));
+            self.trace(format_args!("offset {offset}: {key} = {len:?} bytes at {}, {outcome:?}", content.timestamp));
             self.oracle.ack(offset, Acked { content, outcome, is_compressed, appended_at: self.now() });
         }
     }
@@ -280,7 +280,7 @@ impl Run {
     fn end_transaction(&mut self) {
         let (at, commits) = (self.random.index(2), !self.random.one_in(3));
         if self.transactional[at].began.take().is_some() {
-            self.say(format_args!("producer {at} commits: {commits}"));
+            self.trace(format_args!("producer {at} commits: {commits}"));
             self.transactional[at].producer.end_transaction(self.address(), commits);
             self.oracle.end_transaction(at, if commits { Outcome::Committed } else { Outcome::Aborted });
         }
@@ -292,9 +292,9 @@ impl Run {
         let is_late = |at: &usize| self.transactional[*at].began.is_some_and(|began| now - began > TRANSACTION_TIMEOUT);
         let late: Vec<usize> = (0..2).filter(is_late).collect();
         self.clock.advance(Duration::from_secs(60 * minutes));
-        self.say(format_args!("time has passed; transactions of {late:?} have timed out"));
+        self.trace(format_args!("time has passed; transactions of {late:?} have timed out"));
         self.broker().housekeep().expect("housekeeping");
-        until("the abort markers", || self.log().end >= end + late.len() as u64);
+        wait_until("the abort markers", || self.log().end >= end + late.len() as u64);
         for at in late {
             self.oracle.end_transaction(at, Outcome::Aborted);
             self.transactional[at] = self.init_transactional(at);
@@ -305,7 +305,7 @@ impl Run {
     fn restart(&mut self) {
         let (port, broker) = self.broker.take().expect("running");
         let how = self.random.pick(&["close", "kill", "power cut"]);
-        self.say(format_args!("{how}"));
+        self.trace(format_args!("{how}"));
         match how {
             "close" => close(broker.clone()),
             "kill" => self.fs = self.fs.kill(),
@@ -329,7 +329,7 @@ impl Run {
         let read =
             |level| read_to_end(&mut topic.consumer(Start::Earliest).isolation_level(level).build().expect("built"));
         let all = read(IsolationLevel::ReadUncommitted);
-        self.say(format_args!("the log is {log:?} and has {:?}", all.keys()));
+        self.trace(format_args!("the log is {log:?} and has {:?}", all.keys()));
         self.oracle.check(&all, &log, now);
         let (fetched, compressed) = kafka::consume(self.address(), log.start, false);
         assert_same(&fetched, &all, "a read_uncommitted Kafka client");
@@ -365,7 +365,7 @@ impl Run {
                 Err(error) => panic!("{error}"),
             }
         }
-        self.say(format_args!("the group has read {:?} from {from}", got.keys()));
+        self.trace(format_args!("the group has read {:?} from {from}", got.keys()));
         assert!(
             !self.oracle.has_lost(from..log.start, self.now()),
             "the group skipped from {from} to {log:?} silently"
@@ -387,7 +387,7 @@ impl Run {
             assert!(got.insert(offset, content).is_none(), "job {offset} was delivered twice");
             job.ack().expect("acked");
         }
-        self.say(format_args!("the queue has acked {:?}", got.keys()));
+        self.trace(format_args!("the queue has acked {:?}", got.keys()));
         let mut expected = self.oracle.committed(0);
         expected.retain(|offset, _| !self.oracle.jobs_done.contains(offset));
         assert_same(&got, &expected, "the queue");

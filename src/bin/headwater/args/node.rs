@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use clap::Args;
 #[cfg(feature = "tls")]
 use headwater::Tls;
-use headwater::{Broker, BrokerBuilder, Cluster, Error};
+use headwater::{Broker, BrokerBuilder, ClusterConfig, Error};
 
-use crate::exit::{Failure, note};
+use crate::exit::{Failure, print_stderr};
 
 #[derive(Args)]
 #[command(next_help_heading = "Cluster options")]
-pub(crate) struct Node {
+pub(crate) struct NodeOptions {
     /// Run as a cluster node with this name, which must be unique in the cluster
     #[arg(long, value_name = "NAME", requires = "cluster")]
     node: Option<String>,
@@ -58,13 +58,13 @@ pub(crate) struct Node {
     cluster_ca: Option<PathBuf>,
 }
 
-impl Node {
+impl NodeOptions {
     /// Opens the broker: as a cluster node if `--node` was given, and standalone otherwise.
     pub(crate) fn open(&self, builder: BrokerBuilder) -> Result<Broker, Failure> {
         let (Some(name), Some(address)) = (&self.node, &self.cluster) else { return Ok(builder.open()?) };
-        let founders = self.bootstrap_expect.unwrap_or(self.seeds.len().max(1) as u32);
-        let cluster = Cluster::new(name, address).seeds(&self.seeds).bootstrap_expect(founders);
-        let mut cluster = self.secured(cluster)?;
+        let initial_nodes = self.bootstrap_expect.unwrap_or(self.seeds.len().max(1) as u32);
+        let cluster = ClusterConfig::new(name, address).seeds(&self.seeds).bootstrap_expect(initial_nodes);
+        let mut cluster = self.apply_security(cluster)?;
         if let Some(shards) = self.shards {
             cluster = cluster.shards(shards);
         }
@@ -75,7 +75,7 @@ impl Node {
             cluster = cluster.catch_up_rate(rate);
         }
         if let Some(lost) = &self.recover_alone {
-            cluster = cluster.recover_alone(lost);
+            cluster = cluster.force_new_cluster(lost);
         }
         let broker = builder.cluster(cluster).open().map_err(|error| match error {
             Error::InvalidConfig { setting: "cluster", .. } => Failure::usage(
@@ -85,7 +85,7 @@ impl Node {
             error => error.into(),
         })?;
         if self.recover_alone.is_some() {
-            note(format_args!(
+            print_stderr(format_args!(
                 "node {name} has formed a new cluster; omit --recover-alone from now on, and start the other nodes \
                  with empty data directories and `--seeds {address}`"
             ));
@@ -93,7 +93,7 @@ impl Node {
         Ok(broker)
     }
 
-    fn secured(&self, cluster: Cluster) -> Result<Cluster, Failure> {
+    fn apply_security(&self, cluster: ClusterConfig) -> Result<ClusterConfig, Failure> {
         #[cfg(feature = "tls")]
         if let (Some(cert), Some(key), Some(ca)) = (&self.cluster_cert, &self.cluster_key, &self.cluster_ca) {
             return Ok(cluster.tls(Tls::pem(cert, key, ca)?));

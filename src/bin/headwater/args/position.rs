@@ -6,10 +6,10 @@ use headwater::{Start, Timestamp};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use crate::args::units::span;
+use crate::args::units::parse_duration;
 
 /// Parses `earliest`, `latest`, an offset, or a time as accepted by [`time`]. A plain number is always an offset.
-pub(crate) fn place(text: &str) -> Result<Start, String> {
+pub(crate) fn parse_position(text: &str) -> Result<Start, String> {
     match text {
         "earliest" => Ok(Start::Earliest),
         "latest" => Ok(Start::Latest),
@@ -29,7 +29,7 @@ pub(crate) fn time(text: &str) -> Result<Timestamp, String> {
              position may also be an offset, earliest or latest"
         )
     };
-    if let Some(ago) = text.strip_prefix('-').and_then(|ago| span(ago).ok()) {
+    if let Some(ago) = text.strip_prefix('-').and_then(|ago| parse_duration(ago).ok()) {
         return SystemTime::now().checked_sub(ago).map(Timestamp::from).ok_or_else(refuse);
     }
     if is_number(text) {
@@ -44,7 +44,7 @@ pub(crate) fn time(text: &str) -> Result<Timestamp, String> {
 
 /// Formats a timestamp in UTC, such as `2013-06-01T04:00:00Z`, or as Unix milliseconds if it is outside the calendar's
 /// range.
-pub(crate) fn show(time: Timestamp) -> String {
+pub(crate) fn format_time(time: Timestamp) -> String {
     jiff::Timestamp::from_millisecond(time.0).map_or_else(|_| time.0.to_string(), |time| time.to_string())
 }
 
@@ -68,13 +68,13 @@ mod tests {
             ("2013-06-01 00:00:00", Start::Timestamp(june)),
             ("2013-06-01T02:00:00+02:00", Start::Timestamp(june)),
         ] {
-            assert_eq!(place(text), Ok(expected), "{text}");
+            assert_eq!(parse_position(text), Ok(expected), "{text}");
         }
-        assert_eq!((time("1370044800000"), show(june)), (Ok(june), "2013-06-01T00:00:00Z".into()));
+        assert_eq!((time("1370044800000"), format_time(june)), (Ok(june), "2013-06-01T00:00:00Z".into()));
         let hour_ago = time("-1h").unwrap().0 - Timestamp::from(SystemTime::now()).0;
         assert!((-3_660_000..=-3_600_000).contains(&hour_ago), "{hour_ago}");
         for wrong in ["", "-", "-h", "-1y", "june", "2013-13-01", "99999999999999999999", "-99999999999999999999w"] {
-            place(wrong).expect_err(wrong);
+            parse_position(wrong).expect_err(wrong);
         }
     }
 }

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use clap::{Args, ValueEnum};
-use headwater::{Broker, BrokerBuilder, OnDamage};
+use headwater::{Broker, BrokerBuilder, OnCorruption};
 
-use crate::args::units::amount;
+use crate::args::units::parse_size;
 
 const HEADING: &str = "Data directory options";
 
@@ -16,7 +16,7 @@ pub(crate) struct Storage {
     #[arg(long, alias = "on-corruption", value_name = "POLICY", global = true, help_heading = HEADING)]
     on_damage: Option<Policy>,
     /// Reject writes that would leave less than this many bytes free on the disk; accepts K, M or G [default: 64M]
-    #[arg(long, alias = "min-free", value_name = "BYTES", value_parser = amount, global = true, help_heading = HEADING)]
+    #[arg(long, alias = "min-free", value_name = "BYTES", value_parser = parse_size, global = true, help_heading = HEADING)]
     min_free_bytes: Option<u64>,
 }
 
@@ -33,10 +33,10 @@ enum Policy {
 impl Storage {
     /// Returns a builder for the broker of `dir` with these options.
     pub(crate) fn builder(&self, dir: &Path) -> BrokerBuilder {
-        let builder = Broker::builder().data_dir(dir).on_damage(match self.on_damage {
-            None | Some(Policy::Refuse) => OnDamage::Refuse,
-            Some(Policy::Skip) => OnDamage::Skip,
-            Some(Policy::Quarantine) => OnDamage::Quarantine,
+        let builder = Broker::builder().data_dir(dir).on_corruption(match self.on_damage {
+            None | Some(Policy::Refuse) => OnCorruption::Refuse,
+            Some(Policy::Skip) => OnCorruption::Skip,
+            Some(Policy::Quarantine) => OnCorruption::Quarantine,
         });
         match self.min_free_bytes {
             Some(bytes) => builder.min_free_bytes(bytes),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Parses a whole number with an optional suffix K, M or G (powers of 1024, in either case).
-pub(crate) fn amount(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     let (number, unit) = match text.strip_suffix(|last: char| last.is_ascii_alphabetic()) {
         Some(number) => (number, text[number.len()..].to_ascii_uppercase()),
         None => (text, String::new()),
@@ -21,7 +21,7 @@ pub(crate) fn amount(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a duration such as `90s`, `15m`, `1h`, `7d` or `2w`.
-pub(crate) fn span(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let refuse = || format!("{text:?} is not a valid duration; use a value such as 90s, 15m, 1h, 7d or 2w");
     let (number, unit) = text.len().checked_sub(1).and_then(|at| text.split_at_checked(at)).ok_or_else(refuse)?;
     let seconds = match unit {

@@ -15,9 +15,9 @@ use headwater::client::{Client, Dial, Login, Stream};
 use crate::exit::Failure;
 
 /// The timeout for establishing a TCP connection.
-const CONNECT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The environment variable that holds the password when `--password-file` is not given.
-const PASSWORD: &str = "HEADWATER_PASSWORD";
+const PASSWORD_ENV_VAR: &str = "HEADWATER_PASSWORD";
 /// The usual paths of the system's CA bundle. `SSL_CERT_FILE` takes precedence.
 #[cfg(feature = "tls")]
 const SYSTEM_AUTHORITIES: [&str; 4] = [
@@ -30,7 +30,7 @@ const SYSTEM_AUTHORITIES: [&str; 4] = [
 /// The TLS and SASL options for connecting to a broker.
 #[derive(Args)]
 #[command(next_help_heading = "TLS and authentication options")]
-pub(crate) struct Secured {
+pub(crate) struct SecurityOptions {
     /// Connect with TLS. The other --tls-* options imply this
     #[arg(long, global = true)]
     tls: bool,
@@ -67,7 +67,7 @@ enum Mechanism {
 /// A function that wraps a TCP connection to the named host in TLS, or returns it unchanged if TLS is off.
 type Wrap = Box<dyn Fn(&str, TcpStream) -> io::Result<Box<dyn Stream>> + Send>;
 
-impl Secured {
+impl SecurityOptions {
     /// Connects to the first reachable broker in the comma-separated list `addresses`.
     pub(crate) fn connect(&self, addresses: &str) -> Result<Client, Failure> {
         let addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
@@ -80,33 +80,33 @@ impl Secured {
             )));
         }
         let wrap = self.wrap()?;
-        let dial: Dial = Box::new(move |address, patience| {
+        let dial: Dial = Box::new(move |address, timeout| {
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-            wrap(host.trim_start_matches('[').trim_end_matches(']'), dial(address, patience)?)
+            wrap(host.trim_start_matches('[').trim_end_matches(']'), dial(address, timeout)?)
         });
         Ok(Client::connect(addresses, dial, self.login()?)?)
     }
 
     /// Returns whether `--user` or a TLS option was given.
     pub(crate) fn is_given(&self) -> bool {
-        self.speaks_tls() || self.user.is_some()
+        self.uses_tls() || self.user.is_some()
     }
 
     /// Returns whether TLS is off and any of `addresses` resolves to a non-loopback address.
-    pub(crate) fn is_overheard(&self, addresses: &str) -> bool {
-        let is_far = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
+    pub(crate) fn is_unencrypted_remote(&self, addresses: &str) -> bool {
+        let is_remote = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
         // Addresses that do not resolve are ignored here; `connect` reports them.
-        !self.speaks_tls() && addresses.split(',').flat_map(str::to_socket_addrs).flatten().any(is_far)
+        !self.uses_tls() && addresses.split(',').flat_map(str::to_socket_addrs).flatten().any(is_remote)
     }
 
-    fn speaks_tls(&self) -> bool {
+    fn uses_tls(&self) -> bool {
         self.tls || [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().any(Option::is_some)
     }
 
     #[cfg(feature = "tls")]
     fn wrap(&self) -> Result<Wrap, Failure> {
         use headwater::client::ClientTls;
-        if !self.speaks_tls() {
+        if !self.uses_tls() {
             return Ok(Box::new(|_, socket| Ok(Box::new(socket))));
         }
         let system = || {
@@ -137,20 +137,20 @@ impl Secured {
         let mechanism = match self.mechanism {
             Mechanism::ScramSha256 => SaslMechanism::ScramSha256,
             Mechanism::ScramSha512 => SaslMechanism::ScramSha512,
-            Mechanism::Plain if self.speaks_tls() => SaslMechanism::Plain,
+            Mechanism::Plain if self.uses_tls() => SaslMechanism::Plain,
             Mechanism::Plain => {
                 return Err(Failure::usage(
                     "--mechanism plain would send the password unencrypted; pass --tls or use a SCRAM mechanism",
                 ));
             }
         };
-        let password = match (&self.password_file, var(PASSWORD)) {
-            (Some(file), _) => password_in(file)?,
+        let password = match (&self.password_file, var(PASSWORD_ENV_VAR)) {
+            (Some(file), _) => read_password_file(file)?,
             (None, Ok(password)) => password,
-            (None, Err(_)) if is_attended() => ask(&format!("password for {user}: "))?,
+            (None, Err(_)) if is_interactive() => prompt_password(&format!("password for {user}: "))?,
             (None, Err(_)) => {
                 return Err(Failure::usage(format!(
-                    "no password was given; pass --password-file FILE or set {PASSWORD}"
+                    "no password was given; pass --password-file FILE or set {PASSWORD_ENV_VAR}"
                 )));
             }
         };
@@ -158,14 +158,14 @@ impl Secured {
     }
 }
 
-fn dial(address: &str, patience: Duration) -> io::Result<TcpStream> {
+fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     let mut failed = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve to any address");
     for address in address.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, CONNECT.min(patience)) {
+        match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT.min(timeout)) {
             Ok(stream) => {
                 stream.set_nodelay(true)?;
-                stream.set_read_timeout(Some(patience))?;
-                stream.set_write_timeout(Some(patience))?;
+                stream.set_read_timeout(Some(timeout))?;
+                stream.set_write_timeout(Some(timeout))?;
                 return Ok(stream);
             }
             Err(error) => failed = error,
@@ -175,18 +175,18 @@ fn dial(address: &str, patience: Duration) -> io::Result<TcpStream> {
 }
 
 /// Reads a password from the first line of `file`.
-pub(crate) fn password_in(file: &Path) -> Result<String, Failure> {
+pub(crate) fn read_password_file(file: &Path) -> Result<String, Failure> {
     let text = read_to_string(file).map_err(|error| Failure::file(file.display(), &error))?;
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
 /// Returns whether stdin is a terminal, so that the user can be prompted.
-pub(crate) fn is_attended() -> bool {
+pub(crate) fn is_interactive() -> bool {
     stdin().is_terminal()
 }
 
 /// Prompts for a password on the terminal without echoing it.
-pub(crate) fn ask(what: &str) -> Result<String, Failure> {
+pub(crate) fn prompt_password(what: &str) -> Result<String, Failure> {
     let ask = |terminal: Term| {
         terminal.write_str(what)?;
         terminal.read_secure_line()

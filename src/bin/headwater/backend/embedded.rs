@@ -11,11 +11,11 @@ use headwater::{
     User,
 };
 
-use crate::backend::{Reader, See, Settings, Store};
-use crate::exit::{Failure, harmless, note};
+use crate::backend::{Backend, Reader, RecordCallback, Settings};
+use crate::exit::{Failure, escape_control_chars, print_stderr};
 
 /// The timeout for closing the broker. Acknowledged records are safe even if it expires.
-const CLOSE: Duration = Duration::from_secs(30);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The backend that runs a broker in this process.
 pub(crate) struct Embedded {
@@ -34,8 +34,10 @@ impl Drop for Warnings {
     fn drop(&mut self) {
         loop {
             match self.0.try_recv() {
-                Ok(Some(alert)) => note(format_args!("alert {}", harmless(&alert.to_string()))),
-                Err(memory::RecvError::Lagged(lag)) => note(format_args!("alert {} more not shown", lag.missed)),
+                Ok(Some(alert)) => print_stderr(format_args!("alert {}", escape_control_chars(&alert.to_string()))),
+                Err(memory::RecvError::Lagged(lag)) => {
+                    print_stderr(format_args!("alert {} more not shown", lag.missed))
+                }
                 Ok(None) | Err(_) => return,
             }
         }
@@ -55,7 +57,7 @@ impl Embedded {
     }
 }
 
-impl Store for Embedded {
+impl Backend for Embedded {
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure> {
         Ok(self.broker.topics().into_iter().filter(|name| !name.is_internal()).collect())
     }
@@ -129,13 +131,13 @@ impl Store for Embedded {
                 None => consumer.pause(&place)?,
             }
         }
-        Ok(Box::new(Reading(consumer)))
+        Ok(Box::new(EmbeddedReader(consumer)))
     }
 
     fn member(&mut self, group: &str, topic: &TopicName, start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
         self.broker.group(group).evict_unreachable_members()?;
         let member = self.broker.consumer(group, start).topics([topic.as_str()]);
-        Ok(Box::new(Reading(member.isolation_level(self.isolation_level).build()?)))
+        Ok(Box::new(EmbeddedReader(member.isolation_level(self.isolation_level).build()?)))
     }
 
     fn groups(&mut self) -> Result<Vec<GroupListing>, Failure> {
@@ -202,7 +204,7 @@ impl Store for Embedded {
 
     fn close(self: Box<Self>) -> Result<(), Failure> {
         drop(self.producer);
-        Ok(self.broker.close(CLOSE)?)
+        Ok(self.broker.close(CLOSE_TIMEOUT)?)
     }
 }
 
@@ -212,10 +214,10 @@ fn set(config: &mut TopicConfig, partitions: Option<PartitionId>, settings: &Set
 }
 
 /// A [`Reader`] backed by an in-process consumer.
-struct Reading(Consumer);
+struct EmbeddedReader(Consumer);
 
-impl Reader for Reading {
-    fn poll(&mut self, wait: Duration, see: &mut See<'_>) -> Result<(), Failure> {
+impl Reader for EmbeddedReader {
+    fn poll(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), Failure> {
         let Some(batch) = self.0.poll(wait)? else { return Ok(()) };
         batch.iter().try_for_each(|record| see(record.topic(), record.partition(), *record))
     }

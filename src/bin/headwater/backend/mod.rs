@@ -21,10 +21,10 @@ use crate::exit::Failure;
 pub(crate) type Settings = [(String, String)];
 
 /// The callback that receives each record from [`Reader::poll`].
-pub(crate) type See<'a> = dyn FnMut(&TopicName, PartitionId, RecordView<'_>) -> Result<(), Failure> + 'a;
+pub(crate) type RecordCallback<'a> = dyn FnMut(&TopicName, PartitionId, RecordView<'_>) -> Result<(), Failure> + 'a;
 
 /// The operations that commands need, implemented by an in-process broker and by a Kafka client.
-pub(crate) trait Store {
+pub(crate) trait Backend {
     /// Lists the topics, excluding internal ones.
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure>;
     fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure>;
@@ -100,7 +100,7 @@ pub(crate) trait Store {
 /// A source of records, which are in offset order within each partition.
 pub(crate) trait Reader {
     /// Passes the next records to the callback. Blocks for up to `wait` if none are available.
-    fn poll(&mut self, wait: Duration, see: &mut See<'_>) -> Result<(), Failure>;
+    fn poll(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), Failure>;
     /// Returns the next offset of each assigned partition.
     fn positions(&self) -> Positions;
     /// Commits the offsets in `done` for the group. Each is the offset of the next record to process.

@@ -10,34 +10,34 @@ use headwater::{
     RecordMetadata, RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
-use crate::backend::{Reader, See, Settings, Store};
+use crate::backend::{Backend, Reader, RecordCallback, Settings};
 use crate::exit::Failure;
 use crate::signal;
 
 /// The delay between retries, and between polls of a group member that has no partitions.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The time for which retriable errors are retried before the command fails.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Retry state: the time of the first in a series of retriable errors, such as those during a node failure or leader
 /// election.
 #[derive(Default)]
-struct Patience(Option<Instant>);
+struct Retry(Option<Instant>);
 
-impl Patience {
+impl Retry {
     /// Prepares a retry after `error`: sleeps briefly, then makes the client look for a reachable node.
     ///
     /// # Errors
     /// Returns `error` if it is not retriable or the retry timeout has expired. Also fails if a termination signal has
     /// arrived.
-    fn bear(&mut self, client: &mut Client, error: ClientError) -> Result<(), Failure> {
-        if !error.may_pass() || self.0.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
+    fn back_off(&mut self, client: &mut Client, error: ClientError) -> Result<(), Failure> {
+        if !error.may_pass() || self.0.get_or_insert_with(Instant::now).elapsed() > RETRY_TIMEOUT {
             return Err(error.into());
         }
-        sleep(PAUSE);
-        if signal::is_told() {
-            return Err(Failure::stopped());
+        sleep(RETRY_DELAY);
+        if signal::is_stop_requested() {
+            return Err(Failure::interrupted());
         }
         client.look_elsewhere();
         Ok(())
@@ -47,7 +47,7 @@ impl Patience {
 /// The backend that connects to a running broker.
 pub(crate) struct Remote(pub(crate) Client);
 
-impl Store for Remote {
+impl Backend for Remote {
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure> {
         Ok(self.0.topics()?)
     }
@@ -68,13 +68,13 @@ impl Store for Remote {
         partitions: Option<PartitionId>,
         settings: &Settings,
     ) -> Result<(), Failure> {
-        let mut patience = Patience::default();
+        let mut retry = Retry::default();
         loop {
             match self.0.create_topic(topic.as_str(), partitions, settings) {
-                Err(error) if error.may_pass() => patience.bear(&mut self.0, error)?,
+                Err(error) if error.may_pass() => retry.back_off(&mut self.0, error)?,
                 made => match made.map_err(Failure::from) {
                     // Assume that an earlier attempt created the topic and its response was lost.
-                    Err(Failure::Because { kind: "topic_exists", .. }) if patience.0.is_some() => return Ok(()),
+                    Err(Failure::Error { kind: "topic_exists", .. }) if retry.0.is_some() => return Ok(()),
                     made => return made,
                 },
             }
@@ -105,9 +105,9 @@ impl Store for Remote {
     }
 
     fn send(&mut self, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, Failure> {
-        let (mut sending, mut patience) = (Sending::new(topic, acks, records), Patience::default());
+        let (mut sending, mut retry) = (Sending::new(topic, acks, records), Retry::default());
         while let Err(error) = self.0.send(&mut sending) {
-            patience.bear(&mut self.0, error)?;
+            retry.back_off(&mut self.0, error)?;
         }
         Ok(sending.into_metadata())
     }
@@ -117,15 +117,16 @@ impl Store for Remote {
     }
 
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
-        let patience = Patience::default();
-        Ok(Box::new(Reading { client: &mut self.0, positions: from, membership: None, patience }))
+        let patience = Retry::default();
+        Ok(Box::new(RemoteReader { client: &mut self.0, positions: from, membership: None, retry: patience }))
     }
 
     fn member(&mut self, group: &str, topic: &TopicName, start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
         let (group, member) = (group.into(), Member::new(group, vec![topic.clone()]));
-        let membership = Some(Membership { group, member, start, due: Instant::now(), share: None });
+        let membership =
+            Some(Membership { group, member, start, next_heartbeat: Instant::now(), pending_assignment: None });
         let (positions, patience) = Default::default();
-        Ok(Box::new(Reading { client: &mut self.0, positions, membership, patience }))
+        Ok(Box::new(RemoteReader { client: &mut self.0, positions, membership, retry: patience }))
     }
 
     fn groups(&mut self) -> Result<Vec<GroupListing>, Failure> {
@@ -193,11 +194,11 @@ impl Store for Remote {
 }
 
 /// A [`Reader`] that fetches from a running broker, optionally as a member of a consumer group.
-struct Reading<'a> {
+struct RemoteReader<'a> {
     client: &'a mut Client,
     positions: Positions,
     membership: Option<Membership>,
-    patience: Patience,
+    retry: Retry,
 }
 
 struct Membership {
@@ -206,15 +207,19 @@ struct Membership {
     /// The start position for partitions without a committed offset.
     start: Start,
     /// The time at which the next heartbeat is due.
-    due: Instant,
+    next_heartbeat: Instant,
     /// A new assignment whose start offsets have not been looked up yet.
-    share: Option<Vec<TopicPartition>>,
+    pending_assignment: Option<Vec<TopicPartition>>,
 }
 
-impl Reading<'_> {
+impl RemoteReader<'_> {
     /// Sends a heartbeat if one is due, and resolves the start offsets of a new assignment.
-    fn beat(&mut self) -> Result<(), ClientError> {
-        let Some(Membership { group, member, start, due, share }) = &mut self.membership else { return Ok(()) };
+    fn heartbeat(&mut self) -> Result<(), ClientError> {
+        let Some(Membership { group, member, start, next_heartbeat: due, pending_assignment: share }) =
+            &mut self.membership
+        else {
+            return Ok(());
+        };
         if Instant::now() >= *due {
             *share = self.client.beat(member)?.or(share.take());
             *due = Instant::now() + member.interval();
@@ -233,42 +238,42 @@ impl Reading<'_> {
         Ok(())
     }
 
-    fn read(&mut self, wait: Duration, see: &mut See<'_>) -> Result<(), Ended> {
-        self.beat()?;
+    fn read(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), ReadError> {
+        self.heartbeat()?;
         if self.positions.is_empty() {
-            sleep(wait.min(PAUSE));
+            sleep(wait.min(RETRY_DELAY));
             return Ok(());
         }
         let see = &mut |place: &TopicPartition, record: RecordView<'_>| {
-            see(&place.topic, place.partition, record).map_err(Ended::There)
+            see(&place.topic, place.partition, record).map_err(ReadError::Callback)
         };
         self.client.fetch(&mut self.positions, wait, see)
     }
 }
 
 /// The error of one fetch, by origin. Only client errors are retried.
-enum Ended {
+enum ReadError {
     /// The request to the broker failed.
-    Here(ClientError),
+    Client(ClientError),
     /// The record callback failed, for example while writing the output.
-    There(Failure),
+    Callback(Failure),
 }
 
-impl From<ClientError> for Ended {
+impl From<ClientError> for ReadError {
     fn from(error: ClientError) -> Self {
-        Self::Here(error)
+        Self::Client(error)
     }
 }
 
-impl Reader for Reading<'_> {
-    fn poll(&mut self, wait: Duration, see: &mut See<'_>) -> Result<(), Failure> {
+impl Reader for RemoteReader<'_> {
+    fn poll(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), Failure> {
         match self.read(wait, see) {
             Ok(()) => {
-                self.patience = Patience::default();
+                self.retry = Retry::default();
                 Ok(())
             }
-            Err(Ended::Here(error)) => self.patience.bear(self.client, error),
-            Err(Ended::There(failure)) => Err(failure),
+            Err(ReadError::Client(error)) => self.retry.back_off(self.client, error),
+            Err(ReadError::Callback(failure)) => Err(failure),
         }
     }
 
@@ -278,13 +283,13 @@ impl Reader for Reading<'_> {
 
     fn commit(&mut self, done: &Positions) -> Result<(), Failure> {
         let done: Vec<_> = done.iter().map(|(place, offset)| (place.clone(), *offset)).collect();
-        let mut patience = Patience::default();
+        let mut retry = Retry::default();
         while let Some(membership) = &mut self.membership {
             let Err(error) = self.client.commit(&membership.member, &done) else { break };
-            patience.bear(self.client, error)?;
-            membership.due = Instant::now();
-            while let Err(error) = self.beat() {
-                patience.bear(self.client, error)?;
+            retry.back_off(self.client, error)?;
+            membership.next_heartbeat = Instant::now();
+            while let Err(error) = self.heartbeat() {
+                retry.back_off(self.client, error)?;
             }
             if self.positions.is_empty() {
                 break; // The consumer rejoined as a new member, so the uncommitted records will be delivered again.

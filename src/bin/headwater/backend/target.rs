@@ -6,36 +6,36 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use crate::args::storage::Storage;
-use crate::backend::Store;
-use crate::backend::connection::Secured;
+use crate::backend::Backend;
+use crate::backend::connection::SecurityOptions;
 use crate::backend::embedded::Embedded;
 use crate::backend::remote::Remote;
 use crate::exit::{Exit, Failure};
-use crate::output::EVERYWHERE;
+use crate::output::COMMON_HEADING;
 
 /// The data directory used when neither `--dir` nor `--broker` is given.
-pub(crate) const DIR: &str = "data";
+pub(crate) const DEFAULT_DIR: &str = "data";
 /// A housekeeping interval that no command outlasts.
 const NEVER: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Args)]
 pub(crate) struct Target {
     /// Data directory to open. It must not be in use by a broker [default: data]
-    #[arg(long, value_name = "DIR", global = true, conflicts_with = "broker", help_heading = EVERYWHERE)]
+    #[arg(long, value_name = "DIR", global = true, conflicts_with = "broker", help_heading = COMMON_HEADING)]
     dir: Option<PathBuf>,
     /// Connect to a running broker: `headwater serve` or another Kafka-compatible broker. For a cluster, list several
     /// nodes separated by commas; the first that responds is used
-    #[arg(long, value_name = "HOST:PORT,…", global = true, help_heading = EVERYWHERE)]
+    #[arg(long, value_name = "HOST:PORT,…", global = true, help_heading = COMMON_HEADING)]
     broker: Option<String>,
     #[command(flatten)]
-    secured: Secured,
+    secured: SecurityOptions,
     #[command(flatten)]
     pub(crate) storage: Storage,
 }
 
 /// A subcommand together with the directory or broker that it operates on.
 #[derive(Args)]
-pub(crate) struct At<C: Subcommand> {
+pub(crate) struct WithTarget<C: Subcommand> {
     #[command(subcommand)]
     pub(crate) command: C,
     #[command(flatten)]
@@ -44,13 +44,13 @@ pub(crate) struct At<C: Subcommand> {
 
 /// The policy for a data directory that does not exist.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Missing {
-    Made,
-    Refused,
+pub(crate) enum IfMissing {
+    Create,
+    Fail,
 }
 
 impl Target {
-    pub(crate) fn open(&self, missing: Missing) -> Result<Box<dyn Store>, Failure> {
+    pub(crate) fn open(&self, missing: IfMissing) -> Result<Box<dyn Backend>, Failure> {
         if let Some(address) = &self.broker {
             if self.storage.is_given() {
                 let words = "--on-damage and --min-free-bytes apply to a directory; pass them to `headwater serve`";
@@ -61,8 +61,8 @@ impl Target {
         if self.secured.is_given() {
             return Err(Failure::usage("the TLS and --user options need a broker; pass --broker HOST:PORT"));
         }
-        let dir = self.dir.clone().unwrap_or_else(|| DIR.into());
-        if missing == Missing::Refused && !dir.is_dir() {
+        let dir = self.dir.clone().unwrap_or_else(|| DEFAULT_DIR.into());
+        if missing == IfMissing::Fail && !dir.is_dir() {
             let words = format!(
                 "data directory {} does not exist; pass `--dir DIR`, or `--broker HOST:PORT` for a running broker",
                 dir.display()
@@ -70,7 +70,7 @@ impl Target {
             return Err(Failure::new(Exit::NotFound, "not_a_data_directory", words));
         }
         let mut builder = self.storage.builder(&dir);
-        if missing == Missing::Refused {
+        if missing == IfMissing::Fail {
             // A command that does not create the directory must not apply retention or expire offsets as a side effect.
             builder = builder.housekeeping_interval(NEVER).offsets_retention(16 * NEVER);
         }
@@ -78,8 +78,8 @@ impl Target {
     }
 
     /// Returns the `--broker` value if the connection could leave this machine without TLS.
-    pub(crate) fn overheard(&self) -> Option<&str> {
-        self.broker.as_deref().filter(|address| self.secured.is_overheard(address))
+    pub(crate) fn unencrypted_remote_broker(&self) -> Option<&str> {
+        self.broker.as_deref().filter(|address| self.secured.is_unencrypted_remote(address))
     }
 
     /// Returns whether `--dir`, `--broker`, `--user` or a TLS option was given.

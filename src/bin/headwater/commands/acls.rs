@@ -4,12 +4,12 @@ use std::net::IpAddr;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use headwater::{Acl, NameMatch, Operation, Principal, Resource, ResourceKind, ResourcePattern};
+use headwater::{Acl, Operation, PatternType, Principal, Resource, ResourceKind, ResourcePattern};
 use serde::Serialize;
 
-use crate::backend::target::{At, Missing};
-use crate::confirm::Consent;
-use crate::exit::{Exit, Failure, note};
+use crate::backend::target::{IfMissing, WithTarget};
+use crate::confirm::Confirmation;
+use crate::exit::{Exit, Failure, print_stderr};
 use crate::output::{Output, Row};
 
 const EXAMPLES: &str = "\
@@ -59,7 +59,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         rule: Rule,
         #[command(flatten)]
-        consent: Consent,
+        consent: Confirmation,
     },
 }
 
@@ -146,7 +146,7 @@ impl Rule {
                 let allowed = self.allow.iter().map(|who| Acl::allow(who.clone(), *operation, pattern.clone()));
                 let denied = self.deny.iter().map(|who| Acl::deny(who.clone(), *operation, pattern.clone()));
                 acls.extend(allowed.chain(denied).map(|acl| match self.host {
-                    Some(host) => acl.only_from(host),
+                    Some(host) => acl.from_host(host),
                     None => acl,
                 }));
             }
@@ -155,7 +155,7 @@ impl Rule {
     }
 
     /// Returns whether `acl` matches this rule used as a filter, in which an omitted option matches any value.
-    fn fits(&self, acl: &Acl) -> bool {
+    fn matches(&self, acl: &Acl) -> bool {
         let is_named = |named: &[Principal], permission| acl.permission == permission && named.contains(&acl.principal);
         let patterns = self.patterns();
         let is_meant = |ResourcePattern { kind, name, matches }: &ResourcePattern| {
@@ -178,7 +178,7 @@ impl Rule {
 
 /// An ACL as an output row, with Kafka's names for its values.
 #[derive(Serialize)]
-struct Listed {
+struct AclRow {
     permission: &'static str,
     principal: String,
     operation: &'static str,
@@ -188,7 +188,7 @@ struct Listed {
     host: String,
 }
 
-impl From<&Acl> for Listed {
+impl From<&Acl> for AclRow {
     fn from(acl: &Acl) -> Self {
         Self {
             permission: acl.permission.as_str(),
@@ -202,30 +202,30 @@ impl From<&Acl> for Listed {
     }
 }
 
-impl Row for Listed {
+impl Row for AclRow {
     const HEAD: &'static [&'static str] = &["PERMISSION", "PRINCIPAL", "OPERATION", "RESOURCE", "NAME", "HOST"];
 
     fn cells(&self) -> Vec<String> {
-        let is_prefix = self.pattern == NameMatch::Prefixed.as_str();
+        let is_prefix = self.pattern == PatternType::Prefixed.as_str();
         let name = if is_prefix { format!("{}…", self.name) } else { self.name.clone() };
         let words = [self.permission, &self.principal, self.operation, self.resource, &name, &self.host];
         words.map(str::to_owned).to_vec()
     }
 }
 
-pub(crate) fn acls(options: &At<Command>, output: &mut Output) -> Result<(), Failure> {
+pub(crate) fn acls(options: &WithTarget<Command>, output: &mut Output) -> Result<(), Failure> {
     // `add` creates the directory, so that ACLs can be set up before the broker first starts.
-    let missing = if matches!(options.command, Command::Add(_)) { Missing::Made } else { Missing::Refused };
-    let tell = |acls: &[Acl], output: &mut Output| output.table(&acls.iter().map(Listed::from).collect::<Vec<_>>());
+    let missing = if matches!(options.command, Command::Add(_)) { IfMissing::Create } else { IfMissing::Fail };
+    let tell = |acls: &[Acl], output: &mut Output| output.table(&acls.iter().map(AclRow::from).collect::<Vec<_>>());
     match &options.command {
         Command::List { principal, resources } => {
             let mut store = options.target.open(missing)?;
             let mut listed = store.acls()?;
             let named = resources.named();
             listed.retain(|acl| {
-                let is_about = |who: &Principal| acl.principal == *who || acl.principal == Principal::everybody();
+                let is_about = |who: &Principal| acl.principal == *who || acl.principal == Principal::wildcard();
                 principal.as_ref().is_none_or(is_about)
-                    && (named.is_empty() || named.iter().any(|resource| acl.resource.fits(resource)))
+                    && (named.is_empty() || named.iter().any(|resource| acl.resource.matches(resource)))
             });
             tell(&listed, output)?;
             store.close()
@@ -237,7 +237,9 @@ pub(crate) fn acls(options: &At<Command>, output: &mut Output) -> Result<(), Fai
             store.add_acls(&acls)?;
             tell(&acls, output)?;
             if is_first && !output.is_json() {
-                note("authorization is now enforced: operations that no ACL allows are denied, except for super users");
+                print_stderr(
+                    "authorization is now enforced: operations that no ACL allows are denied, except for super users",
+                );
             }
             store.close()
         }
@@ -249,16 +251,16 @@ pub(crate) fn acls(options: &At<Command>, output: &mut Output) -> Result<(), Fai
             }
             let mut store = options.target.open(missing)?;
             let known = store.acls()?;
-            let gone: Vec<Acl> = known.iter().filter(|acl| rule.fits(acl)).cloned().collect();
+            let gone: Vec<Acl> = known.iter().filter(|acl| rule.matches(acl)).cloned().collect();
             if gone.is_empty() {
                 let words = "no ACL matches these options; run `headwater acls list` to see the ACLs";
                 return Err(Failure::new(Exit::NotFound, "unknown_acl", words));
             }
             consent.ask(&format!("remove {} ACL(s)", gone.len()))?;
             store.remove_acls(&gone)?;
-            output.removed(&gone.iter().map(Listed::from).collect::<Vec<_>>())?;
+            output.removed(&gone.iter().map(AclRow::from).collect::<Vec<_>>())?;
             if gone.len() == known.len() {
-                note(
+                print_stderr(
                     "the last ACL was removed, but access is still denied by default; to allow all users access, run \
                      `headwater acls add --allow '*' --operation all --topic '*' --group '*' --cluster`",
                 );

@@ -11,9 +11,9 @@ use headwater::Error;
 use serde::Serialize;
 
 use crate::args::storage::Storage;
-use crate::backend::target::DIR;
-use crate::commands::dump_verify::Damaged;
-use crate::exit::{Exit, Failure, note};
+use crate::backend::target::DEFAULT_DIR;
+use crate::commands::dump_verify::CorruptionReport;
+use crate::exit::{Exit, Failure, print_stderr};
 use crate::output::Output;
 
 const EXAMPLES: &str = "\
@@ -28,30 +28,30 @@ pub(crate) struct Backup {
     /// Where to write the copy: a new or empty directory outside the data directory
     target: PathBuf,
     /// Data directory to copy. It is only read, and may be in use by a broker
-    #[arg(long, default_value = DIR)]
+    #[arg(long, default_value = DEFAULT_DIR)]
     dir: PathBuf,
     #[command(flatten)]
     storage: Storage,
 }
 
 #[derive(Serialize)]
-struct Written {
+struct BackupSummary {
     backup: String,
     topics: usize,
     bytes: u64,
-    damage: Vec<Damaged>,
+    damage: Vec<CorruptionReport>,
 }
 
 pub(crate) fn backup(options: &Backup, output: &mut Output) -> Result<(), Failure> {
     let report = options.storage.builder(&options.dir).backup(&options.target).map_err(|error| match &error {
         Error::Io { source, .. } if source.kind() == ErrorKind::DirectoryNotEmpty => {
-            Failure::new(Exit::InTheWay, error.kind(), error.to_string())
+            Failure::new(Exit::Conflict, error.kind(), error.to_string())
         }
         _ => error.into(),
     })?;
-    let damage: Vec<Damaged> = report.skipped.iter().map(Damaged::from).collect();
-    damage.iter().for_each(|damaged| note(format_args!("skipped {}", damaged.words())));
+    let damage: Vec<CorruptionReport> = report.skipped.iter().map(CorruptionReport::from).collect();
+    damage.iter().for_each(|damaged| print_stderr(format_args!("skipped {}", damaged.message())));
     let (backup, topics, bytes) = (options.target.display().to_string(), report.topics, report.bytes);
     let words = format!("backed up {topics} topic(s), {bytes} bytes, to {backup}");
-    output.say(&Written { backup, topics, bytes, damage }, words)
+    output.print(&BackupSummary { backup, topics, bytes, damage }, words)
 }

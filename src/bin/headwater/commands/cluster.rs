@@ -8,24 +8,24 @@ use clap::{Args, Subcommand};
 use headwater::client::{Client, ClusterListing, ClusterNode};
 use serde::Serialize;
 
-use crate::backend::connection::Secured;
-use crate::confirm::Consent;
+use crate::backend::connection::SecurityOptions;
+use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure};
-use crate::output::{EVERYWHERE, Output, Row};
+use crate::output::{COMMON_HEADING, Output, Row};
 
 /// The time to wait for a node's removal before reporting a timeout.
-const LEAVING: Duration = Duration::from_secs(120);
-const PAUSE: Duration = Duration::from_millis(250);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Args)]
-pub(crate) struct Cluster {
+pub(crate) struct ClusterCommand {
     #[command(subcommand)]
     command: Command,
     /// Client addresses of one or more nodes, separated by commas; the first that responds is used
-    #[arg(long, value_name = "HOST:PORT,…", default_value = "127.0.0.1:9092", global = true, help_heading = EVERYWHERE)]
+    #[arg(long, value_name = "HOST:PORT,…", default_value = "127.0.0.1:9092", global = true, help_heading = COMMON_HEADING)]
     broker: String,
     #[command(flatten)]
-    secured: Secured,
+    secured: SecurityOptions,
 }
 
 #[derive(Subcommand)]
@@ -40,7 +40,7 @@ enum Command {
         #[arg(long, value_name = "NAME")]
         node: String,
         #[command(flatten)]
-        consent: Consent,
+        consent: Confirmation,
     },
     /// Permanently remove a lost node, so that it no longer counts towards the quorum
     Remove {
@@ -48,12 +48,12 @@ enum Command {
         #[arg(value_name = "NAME")]
         node: String,
         #[command(flatten)]
-        consent: Consent,
+        consent: Confirmation,
     },
 }
 
 #[derive(Serialize)]
-struct Node {
+struct NodeRow {
     /// The cluster ID.
     cluster: String,
     node: i32,
@@ -70,7 +70,7 @@ struct Node {
     coordinator: bool,
 }
 
-impl Row for Node {
+impl Row for NodeRow {
     const HEAD: &'static [&'static str] = &["NODE", "NAME", "ADDRESS", "STATE", "LEADS", "IN SYNC", "COORDINATOR"];
 
     fn cells(&self) -> Vec<String> {
@@ -81,7 +81,7 @@ impl Row for Node {
     }
 }
 
-impl Node {
+impl NodeRow {
     fn new(cluster: &str, node: ClusterNode) -> Self {
         let ClusterNode { id, name, address, is_up, leads, replicas, in_sync, is_coordinator } = node;
         let state = if is_up { "up" } else { "down" };
@@ -106,7 +106,7 @@ struct Changed<'a> {
     done: &'static str,
 }
 
-pub(crate) fn cluster(options: &Cluster, output: &mut Output) -> Result<(), Failure> {
+pub(crate) fn cluster(options: &ClusterCommand, output: &mut Output) -> Result<(), Failure> {
     let mut client = options.secured.connect(&options.broker)?;
     let ClusterListing { id, nodes } = client.cluster()?;
     match &options.command {
@@ -114,7 +114,7 @@ pub(crate) fn cluster(options: &Cluster, output: &mut Output) -> Result<(), Fail
             if !output.is_json() {
                 writeln!(output, "cluster {id}\n")?;
             }
-            output.table(&nodes.into_iter().map(|node| Node::new(&id, node)).collect::<Vec<_>>())
+            output.table(&nodes.into_iter().map(|node| NodeRow::new(&id, node)).collect::<Vec<_>>())
         }
         Command::Leave { node: name, consent } => {
             let node = find(nodes, name)?;
@@ -124,16 +124,16 @@ pub(crate) fn cluster(options: &Cluster, output: &mut Output) -> Result<(), Fail
                 return Err(Failure::new(Exit::Unreachable, "unreachable", words));
             }
             consent.ask(&format!("make node {name} at {} leave the cluster permanently", node.address))?;
-            dismiss(&mut client, node.id)?;
+            remove_node(&mut client, node.id)?;
             let words =
                 format_args!("{name} has left the cluster; stop its process; its data directory cannot be reused");
-            output.say(&Changed { node: node.id, name, done: "left" }, words)
+            output.print(&Changed { node: node.id, name, done: "left" }, words)
         }
         Command::Remove { node: name, consent } => {
             let node = find(nodes, name)?;
             consent.ask(&format!("permanently remove node {name} at {} from the cluster", node.address))?;
-            dismiss(&mut client, node.id)?;
-            output.say(
+            remove_node(&mut client, node.id)?;
+            output.print(
                 &Changed { node: node.id, name, done: "removed" },
                 format_args!("{name} was removed from the cluster"),
             )
@@ -151,16 +151,16 @@ fn find(nodes: Vec<ClusterNode>, name: &str) -> Result<ClusterNode, Failure> {
 }
 
 /// Requests the removal of `node` and blocks until it is no longer a member, or until the removal timeout expires.
-fn dismiss(client: &mut Client, node: i32) -> Result<(), Failure> {
+fn remove_node(client: &mut Client, node: i32) -> Result<(), Failure> {
     client.dismiss(node)?;
     let since = Instant::now();
     while client.has_node(node)? {
-        if since.elapsed() > LEAVING {
+        if since.elapsed() > REMOVAL_TIMEOUT {
             let words =
                 "timed out waiting for the node to leave; the removal continues, see `headwater cluster status`";
             return Err(Failure::new(Exit::Failed, "timeout", words));
         }
-        sleep(PAUSE);
+        sleep(POLL_INTERVAL);
     }
     Ok(())
 }

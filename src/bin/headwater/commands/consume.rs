@@ -7,25 +7,25 @@ use clap::{Args, ValueEnum};
 use headwater::client::Positions;
 use headwater::{IsolationLevel, PartitionId, Start, TopicName, TopicPartition};
 
-use crate::args::position::place;
-use crate::backend::target::{Missing, Target};
-use crate::backend::{Reader, See, Store};
-use crate::exit::{Exit, Failure, note};
+use crate::args::position::parse_position;
+use crate::backend::target::{IfMissing, Target};
+use crate::backend::{Backend, Reader, RecordCallback};
+use crate::exit::{Exit, Failure, print_stderr};
 use crate::format::{Format, Printer};
 use crate::output::Output;
-use crate::signal::Stop;
+use crate::signal::StopSignal;
 
 /// The poll timeout, which is also the longest delay before Ctrl-C is noticed.
-const WAIT: Duration = Duration::from_millis(250);
+const POLL_TIMEOUT: Duration = Duration::from_millis(250);
 /// The time that a group member without `--follow` waits for a partition assignment before the command fails.
-const SHARE: Duration = Duration::from_secs(30);
+const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 pub(crate) struct Consume {
     /// Topic to read
     topic: String,
     #[command(flatten)]
-    range: Range,
+    range: RangeOptions,
     /// Keep waiting for new records until Ctrl-C
     #[arg(long, short, conflicts_with = "until")]
     follow: bool,
@@ -41,13 +41,13 @@ pub(crate) struct Consume {
 
 /// The options that select which records of a topic to read.
 #[derive(Args)]
-pub(crate) struct Range {
+pub(crate) struct RangeOptions {
     /// Start position: an offset, a time such as 2013-06-01 (UTC) or -1h, earliest or latest. A consumer group's
     /// committed offset takes precedence, unless it has been deleted from the log [default: earliest]
-    #[arg(long, value_name = "POSITION", value_parser = place, allow_hyphen_values = true)]
+    #[arg(long, value_name = "POSITION", value_parser = parse_position, allow_hyphen_values = true)]
     from: Option<Start>,
     /// End position (exclusive), in the same forms as --from [default: the log end offset when the command starts]
-    #[arg(long, value_name = "POSITION", value_parser = place, allow_hyphen_values = true)]
+    #[arg(long, value_name = "POSITION", value_parser = parse_position, allow_hyphen_values = true)]
     until: Option<Start>,
     /// Read only this partition [default: all]
     #[arg(long, value_name = "NUMBER")]
@@ -71,7 +71,7 @@ enum Isolation {
     ReadCommitted,
 }
 
-impl Range {
+impl RangeOptions {
     pub(crate) fn isolation_level(&self) -> IsolationLevel {
         match self.isolation_level {
             Isolation::ReadUncommitted => IsolationLevel::ReadUncommitted,
@@ -84,16 +84,16 @@ impl Range {
     }
 
     /// Returns the start offset of each selected partition.
-    pub(crate) fn starts(&self, store: &mut dyn Store, topic: &TopicName) -> Result<Positions, Failure> {
-        self.places(store, topic, self.start())
+    pub(crate) fn starts(&self, store: &mut dyn Backend, topic: &TopicName) -> Result<Positions, Failure> {
+        self.resolve(store, topic, self.start())
     }
 
     /// Returns the exclusive end offset of each selected partition.
-    pub(crate) fn ends(&self, store: &mut dyn Store, topic: &TopicName) -> Result<Positions, Failure> {
-        self.places(store, topic, self.until.unwrap_or(Start::Latest))
+    pub(crate) fn ends(&self, store: &mut dyn Backend, topic: &TopicName) -> Result<Positions, Failure> {
+        self.resolve(store, topic, self.until.unwrap_or(Start::Latest))
     }
 
-    fn places(&self, store: &mut dyn Store, topic: &TopicName, place: Start) -> Result<Positions, Failure> {
+    fn resolve(&self, store: &mut dyn Backend, topic: &TopicName, place: Start) -> Result<Positions, Failure> {
         let mut places = store.positions(topic, place)?;
         if let Some(partition) = self.partition {
             let count = places.len();
@@ -113,8 +113,8 @@ impl Range {
 pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Failure> {
     let format = options.format.unwrap_or(if output.is_json() { Format::Json } else { Format::Value });
     let topic = TopicName::new(&options.topic).map_err(headwater::Error::from)?;
-    let mut stop = Stop::listen_briefly()?;
-    let mut store = options.target.open(Missing::Refused)?;
+    let mut stop = StopSignal::install_with_deadline()?;
+    let mut store = options.target.open(IfMissing::Fail)?;
     store.set_isolation_level(options.range.isolation_level());
     let ends = if options.follow { None } else { Some(options.range.ends(&mut *store, &topic)?) };
     let reader = match &options.group {
@@ -128,14 +128,14 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
         }
     };
     let mut printer = Printer::new(format);
-    let mut reading = Reading::new(reader, ends, options.range.limit);
+    let mut reading = BoundedReader::new(reader, ends, options.range.limit);
     // Flush after each poll for a terminal or `--follow`. With a group, records must be flushed before they are
     // committed.
-    let is_watched = options.follow || options.group.is_some() || stdout().is_terminal();
-    while !stop.is_told()
+    let flush_each_poll = options.follow || options.group.is_some() || stdout().is_terminal();
+    while !stop.is_requested()
         && reading.poll(&mut |topic, partition, record| printer.print(output, topic, partition, record))?
     {
-        if is_watched {
+        if flush_each_poll {
             output.flush()?;
         }
         if options.group.is_some() {
@@ -144,15 +144,20 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     }
     output.flush()?;
     // Ctrl-C is the normal way to end `--follow`. Otherwise it means that the output is incomplete.
-    let is_cut = stop.is_told() && !options.follow && !reading.is_done()?;
+    let is_interrupted = stop.is_requested() && !options.follow && !reading.is_done()?;
     reading.end()?;
     store.close()?;
-    if is_cut { Err(Failure::stopped()) } else { Ok(()) }
+    if is_interrupted { Err(Failure::interrupted()) } else { Ok(()) }
 }
 
 /// Handles committed offsets whose records were deleted. If `from` was given, moves the group there and prints a
 /// warning. Otherwise fails, so that records are never skipped silently.
-fn reset_if_deleted(store: &mut dyn Store, group: &str, topic: &TopicName, from: Option<Start>) -> Result<(), Failure> {
+fn reset_if_deleted(
+    store: &mut dyn Backend,
+    group: &str,
+    topic: &TopicName,
+    from: Option<Start>,
+) -> Result<(), Failure> {
     let starts = store.positions(topic, Start::Earliest)?;
     let mut deleted = store.committed(group)?;
     deleted.retain(|(place, offset)| starts.get(place).is_some_and(|start| offset < start));
@@ -170,7 +175,7 @@ fn reset_if_deleted(store: &mut dyn Store, group: &str, topic: &TopicName, from:
     store.set_offsets(group, &moved)?;
     for ((place, was), (_, target)) in deleted.iter().zip(&moved) {
         let count = target.saturating_sub(*was);
-        note(format_args!(
+        print_stderr(format_args!(
             "warning: group {group:?} skips {count} records of {place} (offsets {was}..{target}): its committed offset \
              was deleted from the log"
         ));
@@ -179,35 +184,41 @@ fn reset_if_deleted(store: &mut dyn Store, group: &str, topic: &TopicName, from:
 }
 
 /// A [`Reader`] that stops at given end offsets or after a number of records.
-pub(crate) struct Reading<'a> {
+pub(crate) struct BoundedReader<'a> {
     reader: Box<dyn Reader + 'a>,
     /// The exclusive end offset of each partition, or `None` with `--follow`.
     ends: Option<Positions>,
-    left: u64,
+    remaining: u64,
     /// The offsets to commit: every earlier record has been passed to the callback.
     done: Positions,
     /// The last time at which the reader had an assigned partition, or else its creation time.
-    since: Instant,
+    last_assigned: Instant,
 }
 
-impl<'a> Reading<'a> {
+impl<'a> BoundedReader<'a> {
     pub(crate) fn new(reader: Box<dyn Reader + 'a>, ends: Option<Positions>, limit: Option<u64>) -> Self {
-        Self { reader, ends, left: limit.unwrap_or(u64::MAX), done: Positions::new(), since: Instant::now() }
+        Self {
+            reader,
+            ends,
+            remaining: limit.unwrap_or(u64::MAX),
+            done: Positions::new(),
+            last_assigned: Instant::now(),
+        }
     }
 
     /// Polls once and passes the records within the bounds to the callback. Returns false if reading was already
     /// complete.
-    pub(crate) fn poll(&mut self, see: &mut See<'_>) -> Result<bool, Failure> {
+    pub(crate) fn poll(&mut self, see: &mut RecordCallback<'_>) -> Result<bool, Failure> {
         if self.is_done()? {
             return Ok(false);
         }
-        let Self { reader, ends, left, done, since } = self;
+        let Self { reader, ends, remaining: left, done, last_assigned: since } = self;
         let mut is_cut = false;
-        reader.poll(WAIT, &mut |topic, partition, record| {
+        reader.poll(POLL_TIMEOUT, &mut |topic, partition, record| {
             let place = TopicPartition { topic: topic.clone(), partition };
-            let is_behind =
+            let is_past_end =
                 ends.as_ref().is_some_and(|ends| ends.get(&place).is_some_and(|end| record.offset() >= *end));
-            if *left == 0 || is_behind {
+            if *left == 0 || is_past_end {
                 is_cut = true;
                 return Ok(());
             }
@@ -227,15 +238,15 @@ impl<'a> Reading<'a> {
 
     /// Returns whether the record limit or all end offsets have been reached.
     pub(crate) fn is_done(&self) -> Result<bool, Failure> {
-        Ok(self.left == 0 || self.is_at_end()?)
+        Ok(self.remaining == 0 || self.is_at_end()?)
     }
 
     fn is_at_end(&self) -> Result<bool, Failure> {
         let Some(ends) = &self.ends else { return Ok(false) };
         let positions = self.reader.positions();
-        if positions.is_empty() && self.since.elapsed() > SHARE {
+        if positions.is_empty() && self.last_assigned.elapsed() > ASSIGNMENT_TIMEOUT {
             let words = "no partition was assigned because other members of the group own them all; see `headwater groups describe`";
-            return Err(Failure::new(Exit::InTheWay, "group_in_use", words));
+            return Err(Failure::new(Exit::Conflict, "group_in_use", words));
         }
         let is_read = |(place, at): (&TopicPartition, &u64)| ends.get(place).is_none_or(|end| at >= end);
         Ok(!positions.is_empty() && positions.iter().all(is_read))

@@ -6,18 +6,18 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use clap::Args;
-use headwater::inspect::{Directory, PartitionReport, Seen};
-use headwater::{Damage, Error, Offset, PartitionId, TopicPartition};
+use headwater::inspect::{Directory, Item, PartitionReport};
+use headwater::{Corruption, Error, Offset, PartitionId, TopicPartition};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 
-use crate::exit::{Exit, Failure, note};
+use crate::exit::{Exit, Failure, print_stderr};
 use crate::format::{Format, Printer};
 use crate::output::{Output, Row};
 
 /// The options that select the directory and partitions to inspect.
 #[derive(Args)]
-pub(crate) struct Files {
+pub(crate) struct InspectOptions {
     /// Data directory. It is only read, and may be in use by a broker
     #[arg(default_value = "data")]
     dir: PathBuf,
@@ -32,13 +32,13 @@ pub(crate) struct Files {
 #[derive(Args)]
 pub(crate) struct Dump {
     #[command(flatten)]
-    files: Files,
+    files: InspectOptions,
     /// Output format. Corrupt ranges are always reported on standard error, and with json also among the records
     #[arg(long, value_enum, default_value = "json")]
     format: Format,
 }
 
-impl Files {
+impl InspectOptions {
     fn partitions(&self, directory: &Directory, with_internal: bool) -> Result<Vec<TopicPartition>, Failure> {
         let is_wanted = |place: &TopicPartition| {
             let name = place.topic.as_str();
@@ -57,7 +57,7 @@ impl Files {
 }
 
 /// Returns whether a JSON line is a corruption report written by `dump`.
-pub(crate) fn is_damage_report(line: &str) -> bool {
+pub(crate) fn is_corruption_report(line: &str) -> bool {
     const FIELDS: [&str; 6] = ["damage", "file", "partition", "position", "reason", "topic"];
     line.contains(r#""damage":{"from":"#)
         && serde_json::from_str::<BTreeMap<String, IgnoredAny>>(line).is_ok_and(|fields| fields.keys().eq(FIELDS))
@@ -65,7 +65,7 @@ pub(crate) fn is_damage_report(line: &str) -> bool {
 
 /// A corrupt range of a segment file, as printed with `--json`.
 #[derive(Serialize)]
-pub(crate) struct Damaged {
+pub(crate) struct CorruptionReport {
     topic: String,
     partition: PartitionId,
     damage: Range,
@@ -81,8 +81,8 @@ struct Range {
     to: Offset,
 }
 
-impl From<&Damage> for Damaged {
-    fn from(damage: &Damage) -> Self {
+impl From<&Corruption> for CorruptionReport {
+    fn from(damage: &Corruption) -> Self {
         Self {
             topic: damage.partition.topic.to_string(),
             partition: damage.partition.partition,
@@ -94,8 +94,8 @@ impl From<&Damage> for Damaged {
     }
 }
 
-impl Damaged {
-    pub(crate) fn words(&self) -> String {
+impl CorruptionReport {
+    pub(crate) fn message(&self) -> String {
         let Self { topic, partition, damage: Range { from, to }, file, position, reason } = self;
         format!(
             "{topic}-{partition}: offsets {from} to {to} (exclusive) cannot be read: {file}, byte {position}: {reason}"
@@ -111,8 +111,8 @@ pub(crate) fn dump(options: &Dump, output: &mut Output) -> Result<(), Failure> {
         let mut written = Ok(());
         let report = directory.read(&place, |seen| {
             written = match &seen {
-                Seen::Record(record) => printer.print(output, &place.topic, place.partition, *record),
-                Seen::Damage(damage) => tell(&Damaged::from(damage), options.format, output),
+                Item::Record(record) => printer.print(output, &place.topic, place.partition, *record),
+                Item::Damage(damage) => report_corruption(&CorruptionReport::from(damage), options.format, output),
             };
             if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
@@ -129,8 +129,8 @@ fn unless_deleted(report: Result<PartitionReport, Error>) -> Result<Option<Parti
     if matches!(report, Err(Error::TopicDeleted { .. })) { Ok(None) } else { report.map(Some) }
 }
 
-fn tell(damaged: &Damaged, format: Format, output: &mut Output) -> Result<(), Failure> {
-    note(damaged.words());
+fn report_corruption(damaged: &CorruptionReport, format: Format, output: &mut Output) -> Result<(), Failure> {
+    print_stderr(damaged.message());
     if format == Format::Json {
         serde_json::to_writer(&mut *output, damaged).map_err(std::io::Error::from)?;
         writeln!(output)?;
@@ -150,11 +150,11 @@ struct Verified {
     /// `whole` if the log is intact, `torn` if recovery will truncate an incomplete write at its end, or `damaged` if
     /// it is corrupt.
     state: &'static str,
-    damage: Vec<Damaged>,
+    damage: Vec<CorruptionReport>,
 }
 
 impl Verified {
-    fn new(report: &PartitionReport, damage: Vec<Damaged>) -> Self {
+    fn new(report: &PartitionReport, damage: Vec<CorruptionReport>) -> Self {
         let state = match (&damage[..], &report.torn) {
             ([], None) => "whole",
             ([], Some(_)) => "torn",
@@ -190,21 +190,21 @@ impl Row for Verified {
     }
 }
 
-pub(crate) fn verify(options: &Files, output: &mut Output) -> Result<(), Failure> {
+pub(crate) fn verify(options: &InspectOptions, output: &mut Output) -> Result<(), Failure> {
     let directory = Directory::open(&options.dir)?;
     let mut verified = Vec::new();
     for place in options.partitions(&directory, true)? {
         let mut damage = Vec::new();
         let report = directory.read(&place, |seen| {
-            if let Seen::Damage(found) = &seen {
-                damage.push(Damaged::from(found));
+            if let Item::Damage(found) = &seen {
+                damage.push(CorruptionReport::from(found));
             }
             ControlFlow::Continue(())
         });
         let is_shown = !place.topic.is_internal() || options.topic.is_some() || !damage.is_empty();
         if let Some(report) = unless_deleted(report)?.filter(|_| is_shown) {
             if let Some(offsets) = report.behind_torn.as_ref().filter(|_| !output.is_json()) {
-                note(format_args!(
+                print_stderr(format_args!(
                     "{place}: valid batches of offsets {offsets:?} follow the torn tail; a broker quarantines them"
                 ));
             }
@@ -215,7 +215,7 @@ pub(crate) fn verify(options: &Files, output: &mut Output) -> Result<(), Failure
     output.flush()?;
     let damage = || verified.iter().flat_map(|partition| &partition.damage);
     if !output.is_json() {
-        damage().for_each(|damaged| note(damaged.words()));
+        damage().for_each(|damaged| print_stderr(damaged.message()));
     }
     directory.check()?;
     directory.check_node()?;
@@ -226,7 +226,7 @@ fn conclude(damaged: u64) -> Result<(), Failure> {
     match damaged {
         0 => Ok(()),
         places => Err(Failure::new(
-            Exit::Damaged,
+            Exit::Corrupt,
             "damaged",
             format!(
                 "found {places} corrupt range(s); restore the files from a backup, or pass `--on-damage skip` to \

@@ -9,12 +9,12 @@ use headwater::TopicName;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
-use crate::backend::target::{Missing, Target};
-use crate::commands::consume::{Range, Reading};
+use crate::backend::target::{IfMissing, Target};
+use crate::commands::consume::{BoundedReader, RangeOptions};
 use crate::exit::Failure;
 use crate::format::{Format, Printer};
 use crate::output::Output;
-use crate::signal::Stop;
+use crate::signal::StopSignal;
 
 #[derive(Args)]
 pub(crate) struct Export {
@@ -24,7 +24,7 @@ pub(crate) struct Export {
     #[arg(long)]
     topic: String,
     #[command(flatten)]
-    range: Range,
+    range: RangeOptions,
     /// Output format. Only json is lossless [default: csv for a .csv file, otherwise json]
     #[arg(long, value_enum)]
     format: Option<Format>,
@@ -44,8 +44,8 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
     let file = options.file.as_ref().filter(|file| file.as_os_str() != "-");
     let is_csv = file.and_then(|file| file.extension()).is_some_and(|extension| extension == "csv");
     let format = options.format.unwrap_or(if is_csv { Format::Csv } else { Format::Json });
-    let mut stop = Stop::listen_briefly()?;
-    let mut store = options.target.open(Missing::Refused)?;
+    let mut stop = StopSignal::install_with_deadline()?;
+    let mut store = options.target.open(IfMissing::Fail)?;
     store.set_isolation_level(options.range.isolation_level());
     let ends = options.range.ends(&mut *store, &topic)?;
     let starts = options.range.starts(&mut *store, &topic)?;
@@ -54,14 +54,14 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
     let mut out: Box<dyn Write + '_> = match file {
         Some(path) => {
             let file = File::create(path).map_err(|error| Failure::file(path.display(), &error))?;
-            Box::new(BufWriter::new(Named { file, name: path.display().to_string() }))
+            Box::new(BufWriter::new(NamedFile { file, name: path.display().to_string() }))
         }
         None => Box::new(&mut *output),
     };
     let mut printer = Printer::new(format);
-    let mut reading = Reading::new(store.reader(starts)?, Some(ends), options.range.limit);
+    let mut reading = BoundedReader::new(store.reader(starts)?, Some(ends), options.range.limit);
     let mut records = 0;
-    while !stop.is_told()
+    while !stop.is_requested()
         && reading.poll(&mut |topic, partition, record| {
             records += 1;
             printer.print(&mut out, topic, partition, record)
@@ -72,26 +72,26 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
     out.flush()?;
     drop(out);
     progress.finish_and_clear();
-    let is_cut = stop.is_told() && !reading.is_done()?;
+    let is_interrupted = stop.is_requested() && !reading.is_done()?;
     reading.end()?;
-    if is_cut {
-        return Err(Failure::stopped().and(format_args!("{records} records were exported")));
+    if is_interrupted {
+        return Err(Failure::interrupted().with_detail(format_args!("{records} records were exported")));
     }
     if let Some(path) = file {
         let file = path.display().to_string();
         let words = format!("{records} records of {topic} exported to {file}");
-        output.say(&Exported { topic: topic.as_str(), records, file }, words)?;
+        output.print(&Exported { topic: topic.as_str(), records, file }, words)?;
     }
     store.close()
 }
 
 /// A file that adds its name to write errors.
-struct Named {
+struct NamedFile {
     file: File,
     name: String,
 }
 
-impl Write for Named {
+impl Write for NamedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write(bytes).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.name)))
     }

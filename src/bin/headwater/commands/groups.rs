@@ -8,10 +8,10 @@ use headwater::client::Positions;
 use headwater::{GroupListing, GroupState, Offset, PartitionId, Start, TopicName, TopicPartition};
 use serde::Serialize;
 
-use crate::args::position::place;
-use crate::backend::Store;
-use crate::backend::target::{At, Missing};
-use crate::confirm::Consent;
+use crate::args::position::parse_position;
+use crate::backend::Backend;
+use crate::backend::target::{IfMissing, WithTarget};
+use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure};
 use crate::output::{Output, Row};
 
@@ -29,7 +29,7 @@ pub(crate) enum Command {
         /// Group to reset
         group: String,
         /// New position: an offset, a time such as 2013-06-01 (UTC) or -1h, earliest or latest
-        #[arg(long, value_name = "POSITION", value_parser = place, allow_hyphen_values = true)]
+        #[arg(long, value_name = "POSITION", value_parser = parse_position, allow_hyphen_values = true)]
         to: Start,
         /// Topic to reset; can be repeated [default: all topics for which the group has committed offsets]
         #[arg(long = "topic", value_name = "TOPIC")]
@@ -40,18 +40,18 @@ pub(crate) enum Command {
         /// Group to delete
         group: String,
         #[command(flatten)]
-        consent: Consent,
+        consent: Confirmation,
     },
 }
 
 #[derive(Serialize)]
-struct Listed {
+struct GroupRow {
     group: String,
     state: &'static str,
     members: usize,
 }
 
-impl Row for Listed {
+impl Row for GroupRow {
     const HEAD: &'static [&'static str] = &["GROUP", "STATE", "MEMBERS"];
 
     fn cells(&self) -> Vec<String> {
@@ -91,11 +91,11 @@ impl Row for Progress {
     }
 }
 
-pub(crate) fn groups(options: &At<Command>, output: &mut Output) -> Result<(), Failure> {
-    let mut store = options.target.open(Missing::Refused)?;
+pub(crate) fn groups(options: &WithTarget<Command>, output: &mut Output) -> Result<(), Failure> {
+    let mut store = options.target.open(IfMissing::Fail)?;
     match &options.command {
         Command::List => {
-            let listed: Vec<Listed> = store.groups()?.into_iter().map(Listed::from).collect();
+            let listed: Vec<GroupRow> = store.groups()?.into_iter().map(GroupRow::from).collect();
             output.table(&listed)?;
         }
         Command::Describe { groups } => {
@@ -115,7 +115,7 @@ pub(crate) fn groups(options: &At<Command>, output: &mut Output) -> Result<(), F
         Command::Delete { group, consent } => {
             consent.ask(&format!("delete group {group} and its committed offsets"))?;
             store.delete_group(group)?;
-            output.say(&Deleted { group, done: "deleted" }, format_args!("group {group} deleted"))?;
+            output.print(&Deleted { group, done: "deleted" }, format_args!("group {group} deleted"))?;
         }
     }
     store.close()
@@ -127,7 +127,7 @@ struct Deleted<'a> {
     done: &'static str,
 }
 
-impl From<GroupListing> for Listed {
+impl From<GroupListing> for GroupRow {
     fn from(group: GroupListing) -> Self {
         let state = match group.state {
             GroupState::Empty => "empty",
@@ -139,19 +139,19 @@ impl From<GroupListing> for Listed {
 }
 
 /// Returns one row for each partition that has a committed offset of `group` or is assigned to one of its members.
-fn describe(store: &mut dyn Store, group: &str) -> Result<Vec<Progress>, Failure> {
+fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failure> {
     let committed: Positions = store.committed(group)?.into_iter().collect();
     let members = store.members(group)?;
     let read = members.iter().flat_map(|member| &member.partitions);
-    let places: BTreeSet<TopicPartition> = committed.keys().chain(read).cloned().collect();
-    if places.is_empty() && members.is_empty() {
+    let partitions: BTreeSet<TopicPartition> = committed.keys().chain(read).cloned().collect();
+    if partitions.is_empty() && members.is_empty() {
         let words = format!("group {group:?} does not exist: it has no members and no committed offsets");
         return Err(Failure::new(Exit::NotFound, "unknown_group", words));
     }
     let unreadable = store.count_unreadable(group)?;
     let mut progress = Vec::new();
     let mut topic: Option<(TopicName, Vec<Range<Offset>>)> = None;
-    for place in places {
+    for place in partitions {
         // The set is sorted by topic, so each topic's ranges are fetched only once.
         if topic.as_ref().is_none_or(|(name, ..)| *name != place.topic) {
             topic = Some((place.topic.clone(), store.ranges(&place.topic)?));
@@ -173,7 +173,7 @@ fn describe(store: &mut dyn Store, group: &str) -> Result<Vec<Progress>, Failure
     Ok(progress)
 }
 
-fn reset(store: &mut dyn Store, group: &str, to: Start, topics: &[String]) -> Result<Vec<Progress>, Failure> {
+fn reset(store: &mut dyn Backend, group: &str, to: Start, topics: &[String]) -> Result<Vec<Progress>, Failure> {
     let named = topics.iter().map(|name| TopicName::new(name).map_err(headwater::Error::from));
     let mut topics: Vec<TopicName> = named.collect::<Result<_, _>>()?;
     if topics.is_empty() {
@@ -184,10 +184,10 @@ fn reset(store: &mut dyn Store, group: &str, to: Start, topics: &[String]) -> Re
         let words = format!("group {group} has no committed offsets; pass --topic TOPIC to choose the topic to reset");
         return Err(Failure::new(Exit::NotFound, "unknown_group", words));
     }
-    let mut places = Vec::new();
+    let mut offsets = Vec::new();
     for topic in topics {
-        places.extend(store.positions(&topic, to)?);
+        offsets.extend(store.positions(&topic, to)?);
     }
-    store.set_offsets(group, &places)?;
+    store.set_offsets(group, &offsets)?;
     describe(store, group)
 }

@@ -13,15 +13,15 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use crate::args::position::time;
-use crate::backend::Store;
-use crate::backend::target::{Missing, Target};
-use crate::commands::dump_verify::is_damage_report;
-use crate::commands::produce::Sync;
-use crate::exit::{Exit, Failure, note};
+use crate::backend::Backend;
+use crate::backend::target::{IfMissing, Target};
+use crate::commands::dump_verify::is_corruption_report;
+use crate::commands::produce::AcksOption;
+use crate::exit::{Exit, Failure, print_stderr};
 use crate::format::json_fields::Fields;
-use crate::format::json_line::Written;
+use crate::format::json_line::ExportedRecord;
 use crate::output::Output;
-use crate::signal::Stop;
+use crate::signal::StopSignal;
 
 /// The number of records at which a batch is sent.
 const BATCH: usize = 2000;
@@ -55,22 +55,22 @@ pub(crate) struct Import {
     time: Option<String>,
     /// How to handle a record whose timestamp column is empty [default: stop with an error]
     #[arg(long, value_enum)]
-    time_missing: Option<Timeless>,
+    time_missing: Option<MissingTime>,
     /// Input format [default: from the file extension: .csv, .json, .jsonl or .ndjson]
     #[arg(long, value_enum)]
-    format: Option<Form>,
+    format: Option<InputFormat>,
     /// Number of partitions, if the topic has to be created
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     partitions: PartitionId,
     #[command(flatten)]
-    acks: Sync,
+    acks: AcksOption,
     #[command(flatten)]
     target: Target,
 }
 
 /// The policy for a record whose timestamp column is empty.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Timeless {
+enum MissingTime {
     /// Skip the record
     Skip,
     /// Use the current time
@@ -78,7 +78,7 @@ enum Timeless {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Form {
+enum InputFormat {
     /// A header line, then one row per record. Each row becomes a JSON object
     Csv,
     /// One JSON value per line. Lines written by `export` are restored with their key, headers and timestamp
@@ -98,11 +98,11 @@ struct Imported<'a> {
 
 pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failure> {
     let topic = TopicName::new(&options.topic).map_err(headwater::Error::from)?;
-    let form = options.form()?;
+    let form = options.input_format()?;
     let started = Instant::now();
-    let stop = Stop::listen_briefly()?;
+    let stop = StopSignal::install_with_deadline()?;
     let (input, progress) = open(&options.file)?;
-    let mut store = options.target.open(Missing::Made)?;
+    let mut store = options.target.open(IfMissing::Create)?;
     let mut batch = Batch {
         options,
         store: &mut *store,
@@ -110,20 +110,20 @@ pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failur
         stop,
         records: Vec::new(),
         bytes: 0,
-        is_made: false,
+        topic_exists: false,
         sent: 0,
         skipped: 0,
     };
     let named = options.time.as_deref().filter(|name| *name != NOW);
     let read = match form {
-        Form::Csv => options.read_csv(input, &mut batch),
-        Form::Json => options.read_lines(BufReader::new(input), named, &mut batch),
+        InputFormat::Csv => options.read_csv(input, &mut batch),
+        InputFormat::Json => options.read_lines(BufReader::new(input), named, &mut batch),
     };
     progress.finish_and_clear();
     // After a parse error or a signal, still send the records read so far. After a send error, do not try again.
     let is_to_be_sent = match &read {
         Ok(_) => true,
-        Err(Failure::Because { exit: Exit::Stopped, .. } | Failure::Because { kind: UNREADABLE, .. }) => {
+        Err(Failure::Error { exit: Exit::Interrupted, .. } | Failure::Error { kind: UNREADABLE, .. }) => {
             !batch.records.is_empty()
         }
         Err(_) => false,
@@ -132,14 +132,14 @@ pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failur
     let Batch { sent: records, skipped, .. } = batch;
     let before = |failure: Failure| match records {
         0 => failure,
-        records => failure.and(format_args!("{records} records before that were imported")),
+        records => failure.with_detail(format_args!("{records} records before that were imported")),
     };
     let time = read.and_then(|time| sent.map(|()| time)).map_err(before)?;
     let (time, seconds) = (time.as_deref(), started.elapsed().as_secs_f64());
     let of = time.map_or_else(|| "set to the current time (see --time)".into(), |column| format!("from {column}"));
     let less = if skipped > 0 { format!("; skipped {skipped} without a timestamp") } else { String::new() };
     let words = format!("{records} records imported to {topic} in {seconds:.1} s; timestamps {of}{less}");
-    output.say(&Imported { topic: topic.as_str(), records, skipped, time, seconds }, words)?;
+    output.print(&Imported { topic: topic.as_str(), records, skipped, time, seconds }, words)?;
     store.close()
 }
 
@@ -159,14 +159,14 @@ fn open(path: &PathBuf) -> Result<(Box<dyn Read>, ProgressBar), Failure> {
 /// The records that are waiting to be sent, and the import's running totals.
 struct Batch<'a> {
     options: &'a Import,
-    store: &'a mut dyn Store,
+    store: &'a mut dyn Backend,
     topic: &'a TopicName,
-    stop: Stop,
+    stop: StopSignal,
     records: Vec<OwnedRecord>,
     bytes: usize,
     /// Whether the topic is known to exist. It is created at the first send, so an error on the first line leaves no
     /// topic behind.
-    is_made: bool,
+    topic_exists: bool,
     sent: u64,
     skipped: u64,
 }
@@ -180,19 +180,19 @@ impl Batch<'_> {
         };
         self.bytes += record.value.as_ref().map_or(0, Vec::len);
         self.records.push(record);
-        if self.stop.is_told() {
-            return Err(Failure::stopped());
+        if self.stop.is_requested() {
+            return Err(Failure::interrupted());
         }
         if self.records.len() >= BATCH || self.bytes >= BATCH_BYTES { self.send() } else { Ok(()) }
     }
 
     fn send(&mut self) -> Result<(), Failure> {
-        if !self.is_made {
+        if !self.topic_exists {
             match self.store.create(self.topic, Some(self.options.partitions), &[]) {
-                Err(Failure::Because { kind: "topic_exists", .. }) => {}
+                Err(Failure::Error { kind: "topic_exists", .. }) => {}
                 made => made?,
             }
-            self.is_made = true;
+            self.topic_exists = true;
         }
         if !self.records.is_empty() {
             let records: Vec<Record<'_>> = self.records.iter().map(OwnedRecord::as_record).collect();
@@ -206,12 +206,12 @@ impl Batch<'_> {
 }
 
 impl Import {
-    fn form(&self) -> Result<Form, Failure> {
+    fn input_format(&self) -> Result<InputFormat, Failure> {
         let extension = self.file.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
         match (self.format, extension) {
             (Some(form), _) => Ok(form),
-            (None, "csv") => Ok(Form::Csv),
-            (None, "json" | "jsonl" | "ndjson") => Ok(Form::Json),
+            (None, "csv") => Ok(InputFormat::Csv),
+            (None, "json" | "jsonl" | "ndjson") => Ok(InputFormat::Json),
             _ => Err(Failure::usage(format!(
                 "cannot detect the format of {}; pass --format csv or --format json",
                 self.file.display()
@@ -219,12 +219,12 @@ impl Import {
         }
     }
 
-    fn wrong(&self, line: u64, why: impl std::fmt::Display) -> Failure {
+    fn parse_error(&self, line: u64, why: impl std::fmt::Display) -> Failure {
         Failure::new(Exit::Failed, UNREADABLE, format!("{} line {line}: {why}", self.file.display()))
     }
 
     /// Rejects `--time-missing` if the import has no timestamp column.
-    fn check_timeless(&self, has_times: bool) -> Result<(), Failure> {
+    fn check_time_missing(&self, has_times: bool) -> Result<(), Failure> {
         match self.time_missing {
             Some(_) if !has_times => Err(Failure::usage("--time-missing needs a timestamp column; pass --time COLUMN")),
             _ => Ok(()),
@@ -232,11 +232,11 @@ impl Import {
     }
 
     /// Parses the timestamp `text` from `column`. Returns `None` if it is empty and the record is to be skipped.
-    fn time_in(&self, column: &str, text: &str) -> Result<Option<Timestamp>, String> {
+    fn parse_timestamp(&self, column: &str, text: &str) -> Result<Option<Timestamp>, String> {
         match self.time_missing {
             _ if !text.is_empty() => time(text).map(Some).map_err(|error| format!("{column}: {error}")),
-            Some(Timeless::Skip) => Ok(None),
-            Some(Timeless::Now) => Ok(Some(SystemTime::now().into())),
+            Some(MissingTime::Skip) => Ok(None),
+            Some(MissingTime::Now) => Ok(Some(SystemTime::now().into())),
             None => Err(format!(
                 "timestamp column {column} is empty; pass `--time-missing skip` to skip such records, or \
                  `--time-missing now` to use the current time"
@@ -247,11 +247,11 @@ impl Import {
     /// Adds the rows of a CSV file to `batch`. Returns the name of the timestamp column, if there is one.
     fn read_csv(&self, input: Box<dyn Read>, batch: &mut Batch<'_>) -> Result<Option<String>, Failure> {
         let mut rows = csv::Reader::from_reader(input);
-        let names = rows.headers().map_err(|error| self.wrong(1, reason(&error)))?.clone();
+        let names = rows.headers().map_err(|error| self.parse_error(1, reason(&error)))?.clone();
         if let Some(name) =
             names.iter().enumerate().find(|(at, name)| names.iter().take(*at).any(|other| other == *name))
         {
-            return Err(self.wrong(1, format_args!("duplicate column name {:?}", name.1)));
+            return Err(self.parse_error(1, format_args!("duplicate column name {:?}", name.1)));
         }
         let column = |name: &str| {
             let known = || names.iter().collect::<Vec<_>>().join(", ");
@@ -263,21 +263,23 @@ impl Import {
         let names_json: Vec<String> = names.iter().map(quoted).collect();
         let (mut rows, mut ahead) = (rows.into_records(), Vec::new());
         // Read ahead to detect the timestamp column, because it may be empty in the first rows.
-        let mut moments = Vec::new();
-        while self.time.is_none() && moments.is_empty() && ahead.len() < ROWS_AHEAD {
+        let mut timestamp_columns = Vec::new();
+        while self.time.is_none() && timestamp_columns.is_empty() && ahead.len() < ROWS_AHEAD {
             let Some(row) = rows.next() else { break };
-            moments = row.as_ref().map(moments_of).unwrap_or_default();
+            timestamp_columns = row.as_ref().map(find_timestamp_columns).unwrap_or_default();
             ahead.push(row);
         }
-        if let [only] = moments[..] {
+        if let [only] = timestamp_columns[..] {
             time_at = Some(only);
         }
-        self.check_timeless(time_at.is_some())?;
+        self.check_time_missing(time_at.is_some())?;
         for row in ahead.into_iter().chain(rows) {
-            let row = row.map_err(|error| self.wrong(rows_line(&error), reason(&error)))?;
+            let row = row.map_err(|error| self.parse_error(rows_line(&error), reason(&error)))?;
             let line = row.position().map_or(0, csv::Position::line);
             let timestamp = match time_at {
-                Some(at) => self.time_in(&names[at], &row[at]).map_err(|error| self.wrong(line, error))?,
+                Some(at) => {
+                    self.parse_timestamp(&names[at], &row[at]).map_err(|error| self.parse_error(line, error))?
+                }
                 None => Some(SystemTime::now().into()),
             };
             let fields = names_json.iter().zip(&row).map(|(name, cell)| format!("{name}:{}", json(cell)));
@@ -296,12 +298,12 @@ impl Import {
         time_of: Option<&str>,
         batch: &mut Batch<'_>,
     ) -> Result<Option<String>, Failure> {
-        self.check_timeless(time_of.is_some())?;
+        self.check_time_missing(time_of.is_some())?;
         let (mut line, mut times) = (String::new(), time_of);
         for number in 1.. {
             line.clear();
             let read = input.read_line(&mut line).map_err(|error| match error.kind() {
-                io::ErrorKind::InvalidData => self.wrong(number, NO_UTF8),
+                io::ErrorKind::InvalidData => self.parse_error(number, NO_UTF8),
                 _ => Failure::file(self.file.display(), &error),
             });
             if read? == 0 {
@@ -313,27 +315,29 @@ impl Import {
                 continue;
             }
             let is_plain = self.key.is_some() || self.time.is_some();
-            if !is_plain && is_damage_report(text) {
-                note(format!("line {number} is a damage report from `dump`, not a record, and was skipped: {text}"));
+            if !is_plain && is_corruption_report(text) {
+                print_stderr(format!(
+                    "line {number} is a damage report from `dump`, not a record, and was skipped: {text}"
+                ));
                 continue;
             }
-            let record = match Written::read(text).filter(|_| !is_plain) {
+            let record = match ExportedRecord::read(text).filter(|_| !is_plain) {
                 Some(written) => {
                     times = Some("time");
                     written.into_record().map(Some)
                 }
                 None => self.record(text, time_of),
             };
-            batch.add(record.map_err(|error| self.wrong(number, error))?)?;
+            batch.add(record.map_err(|error| self.parse_error(number, error))?)?;
         }
         Ok(times.map(str::to_owned))
     }
 
     /// Builds a record whose value is the JSON `text`. Returns `None` if it is to be skipped for lack of a timestamp.
     fn record(&self, text: &str, time_of: Option<&str>) -> Result<Option<OwnedRecord>, String> {
-        serde_json::from_str::<&RawValue>(text).map_err(|error| no_json(&error))?;
+        serde_json::from_str::<&RawValue>(text).map_err(|error| invalid_json_message(&error))?;
         let field = |name: &str| {
-            let fields: Fields<'_> = serde_json::from_str(text).map_err(|error| no_json(&error))?;
+            let fields: Fields<'_> = serde_json::from_str(text).map_err(|error| invalid_json_message(&error))?;
             let Some(value) = fields.get(name).map(RawValue::get) else { return Ok(None) };
             let plain = |text: &str| serde_json::from_str::<Cow<'_, str>>(text).map(Cow::into_owned);
             if value.starts_with('"') {
@@ -344,7 +348,7 @@ impl Import {
         };
         let timestamp = match time_of {
             Some(name) => {
-                self.time_in(name, field(name)?.filter(|text| text != "null").as_deref().unwrap_or_default())?
+                self.parse_timestamp(name, field(name)?.filter(|text| text != "null").as_deref().unwrap_or_default())?
             }
             None => Some(SystemTime::now().into()),
         };
@@ -366,7 +370,7 @@ fn reason(error: &csv::Error) -> String {
 }
 
 /// Returns the error message for a line of invalid JSON. It omits serde's line number, which is always 1.
-fn no_json(error: &serde_json::Error) -> String {
+fn invalid_json_message(error: &serde_json::Error) -> String {
     let words = error.to_string();
     let what = words.split(" at line ").next().unwrap_or_default();
     format!("invalid JSON: {what} at column {}", error.column())
@@ -377,7 +381,7 @@ fn rows_line(error: &csv::Error) -> u64 {
 }
 
 /// Returns the indexes of the cells in `row` that are timestamps with a UTC offset.
-fn moments_of(row: &csv::StringRecord) -> Vec<usize> {
+fn find_timestamp_columns(row: &csv::StringRecord) -> Vec<usize> {
     let moments = row.iter().enumerate().filter(|(_, cell)| cell.parse::<jiff::Timestamp>().is_ok());
     moments.map(|(at, _)| at).collect()
 }

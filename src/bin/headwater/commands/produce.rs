@@ -7,9 +7,9 @@ use headwater::{Acks, OwnedRecord, PartitionId, Record, RecordMetadata, Timestam
 use serde::Serialize;
 
 use crate::args::position::time;
-use crate::backend::Store;
-use crate::backend::target::{Missing, Target};
-use crate::exit::{Failure, note};
+use crate::backend::Backend;
+use crate::backend::target::{IfMissing, Target};
+use crate::exit::{Failure, print_stderr};
 use crate::output::Output;
 
 /// The maximum number of records per send.
@@ -37,21 +37,21 @@ pub(crate) struct Produce {
     #[arg(long, value_name = "NUMBER")]
     partition: Option<PartitionId>,
     #[command(flatten)]
-    acks: Sync,
+    acks: AcksOption,
     #[command(flatten)]
     target: Target,
 }
 
 /// The `--acks` option of the commands that send records.
 #[derive(Args)]
-pub(crate) struct Sync {
+pub(crate) struct AcksOption {
     /// Durability that a record must reach before it is acknowledged
     #[arg(long, value_enum, default_value = "synced")]
-    acks: Safety,
+    acks: AcksLevel,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum Safety {
+enum AcksLevel {
     /// Flushed to disk with fsync; survives a power failure
     Synced,
     /// Written to the page cache; survives a process crash, but not a power failure
@@ -60,12 +60,12 @@ enum Safety {
     Replicated,
 }
 
-impl Sync {
+impl AcksOption {
     pub(crate) fn acks(&self) -> Acks {
         match self.acks {
-            Safety::Synced => Acks::Synced,
-            Safety::Appended => Acks::Appended,
-            Safety::Replicated => Acks::Replicated,
+            AcksLevel::Synced => Acks::Synced,
+            AcksLevel::Appended => Acks::Appended,
+            AcksLevel::Replicated => Acks::Replicated,
         }
     }
 }
@@ -78,7 +78,7 @@ pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
 
 pub(crate) fn produce(options: &Produce, output: &mut Output) -> Result<(), Failure> {
     let topic = TopicName::new(&options.topic).map_err(headwater::Error::from)?;
-    let mut store = options.target.open(Missing::Refused)?;
+    let mut store = options.target.open(IfMissing::Fail)?;
     let mut sender = Sender { options, topic: &topic, store: &mut *store, output, sent: 0 };
     match &options.value {
         Some(value) => sender.send(&[sender.record(value.as_bytes())?])?,
@@ -94,7 +94,7 @@ pub(crate) fn produce(options: &Produce, output: &mut Output) -> Result<(), Fail
 struct Sender<'a> {
     options: &'a Produce,
     topic: &'a TopicName,
-    store: &'a mut dyn Store,
+    store: &'a mut dyn Backend,
     output: &'a mut Output,
     sent: u64,
 }
@@ -110,7 +110,7 @@ struct Sent<'a> {
 impl Sender<'_> {
     fn send_lines(&mut self) -> Result<(), Failure> {
         if stdin().is_terminal() {
-            note("type one record per line; press Ctrl-D to finish");
+            print_stderr("type one record per line; press Ctrl-D to finish");
         }
         let mut input = BufReader::with_capacity(1 << 16, stdin());
         let (mut line, mut batch, mut number) = (Vec::new(), Vec::new(), 0);
@@ -121,7 +121,7 @@ impl Sender<'_> {
                 Err(failure) => {
                     self.send(&batch)?;
                     let before = format_args!("this is line {number}, and {} records before it were sent", self.sent);
-                    return Err(failure.and(before));
+                    return Err(failure.with_detail(before));
                 }
             }
             line.clear();
@@ -166,7 +166,7 @@ impl Sender<'_> {
         if self.output.is_json() || self.options.value.is_some() {
             for RecordMetadata { partition, offset } in sent {
                 let place = Sent { topic: self.topic.as_str(), partition, offset };
-                self.output.say(&place, format_args!("{}-{partition} at offset {offset}", self.topic))?;
+                self.output.print(&place, format_args!("{}-{partition} at offset {offset}", self.topic))?;
             }
         }
         Ok(())

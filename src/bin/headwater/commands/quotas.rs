@@ -4,8 +4,8 @@ use clap::{Args, Subcommand};
 use headwater::{Principal, Quota, QuotaEntity, TopicName};
 use serde::Serialize;
 
-use crate::args::units::amount;
-use crate::backend::target::{At, Missing};
+use crate::args::units::parse_size;
+use crate::backend::target::{IfMissing, WithTarget};
 use crate::commands::acls::principal;
 use crate::exit::{Exit, Failure};
 use crate::output::{Output, Row};
@@ -84,12 +84,12 @@ fn limit(text: &str) -> Result<Limit, String> {
     if text == "none" {
         return Ok(Limit(None));
     }
-    amount(text).map(|number| Limit(Some(number))).map_err(|error| format!("{error}; pass `none` for no limit"))
+    parse_size(text).map(|number| Limit(Some(number))).map_err(|error| format!("{error}; pass `none` for no limit"))
 }
 
 /// A quota as an output row. In JSON, a null `principal`, `client_id` or `topic` marks a default quota.
 #[derive(Serialize)]
-struct Listed {
+struct QuotaRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     principal: Option<Option<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -103,7 +103,7 @@ struct Listed {
     whom: String,
 }
 
-impl Listed {
+impl QuotaRow {
     fn new(entity: &QuotaEntity, quota: &Quota) -> Self {
         let text = |name: &Option<Principal>| Some(name.as_ref().map(Principal::to_string));
         let (principal, client_id, topic) = match entity {
@@ -117,7 +117,7 @@ impl Listed {
     }
 }
 
-impl Row for Listed {
+impl Row for QuotaRow {
     const HEAD: &'static [&'static str] = &["FOR", "PRODUCE B/S", "FETCH B/S", "REQUESTS/S"];
 
     fn cells(&self) -> Vec<String> {
@@ -127,13 +127,13 @@ impl Row for Listed {
     }
 }
 
-pub(crate) fn quotas(options: &At<Command>, output: &mut Output) -> Result<(), Failure> {
-    let missing = if matches!(options.command, Command::Set { .. }) { Missing::Made } else { Missing::Refused };
+pub(crate) fn quotas(options: &WithTarget<Command>, output: &mut Output) -> Result<(), Failure> {
+    let missing = if matches!(options.command, Command::Set { .. }) { IfMissing::Create } else { IfMissing::Fail };
     match &options.command {
         Command::List => {
             let mut store = options.target.open(missing)?;
-            let listed: Vec<Listed> =
-                store.quotas()?.iter().map(|(entity, quota)| Listed::new(entity, quota)).collect();
+            let listed: Vec<QuotaRow> =
+                store.quotas()?.iter().map(|(entity, quota)| QuotaRow::new(entity, quota)).collect();
             output.table(&listed)?;
             store.close()
         }
@@ -150,7 +150,7 @@ pub(crate) fn quotas(options: &At<Command>, output: &mut Output) -> Result<(), F
             set(&mut quota.fetch_bytes, fetch);
             set(&mut quota.requests, requests);
             store.set_quota(&entity, quota)?;
-            output.table(&[Listed::new(&entity, &quota)])?;
+            output.table(&[QuotaRow::new(&entity, &quota)])?;
             store.close()
         }
         Command::Remove { entity } => {
@@ -161,7 +161,7 @@ pub(crate) fn quotas(options: &At<Command>, output: &mut Output) -> Result<(), F
                 return Err(Failure::new(Exit::NotFound, "unknown_quota", words));
             };
             store.set_quota(&entity, Quota::default())?;
-            output.removed(&[Listed::new(&entity, &quota)])?;
+            output.removed(&[QuotaRow::new(&entity, &quota)])?;
             store.close()
         }
     }

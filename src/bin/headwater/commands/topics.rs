@@ -7,10 +7,10 @@ use clap::{Args, Subcommand};
 use headwater::{Offset, PartitionId, TopicName};
 use serde::Serialize;
 
-use crate::backend::Store;
-use crate::backend::target::{Missing, Target};
+use crate::backend::Backend;
+use crate::backend::target::{IfMissing, Target};
 use crate::commands::produce::pair;
-use crate::confirm::Consent;
+use crate::confirm::Confirmation;
 use crate::exit::Failure;
 use crate::output::{Output, Row};
 
@@ -50,7 +50,7 @@ pub(crate) enum Command {
         /// Topic to delete
         topic: String,
         #[command(flatten)]
-        consent: Consent,
+        consent: Confirmation,
     },
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct Change {
 }
 
 #[derive(Serialize)]
-struct Listed {
+struct TopicRow {
     topic: String,
     partitions: PartitionId,
     /// The sum of log end offset minus log start offset over all partitions. It includes offsets removed by compaction
@@ -74,7 +74,7 @@ struct Listed {
     records: u64,
 }
 
-impl Row for Listed {
+impl Row for TopicRow {
     const HEAD: &'static [&'static str] = &["TOPIC", "PARTITIONS", "RECORDS"];
 
     fn cells(&self) -> Vec<String> {
@@ -106,7 +106,7 @@ impl Row for Partition {
 
 pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failure> {
     let command = options.command.as_ref().unwrap_or(&Command::List);
-    let missing = if matches!(command, Command::Create { .. }) { Missing::Made } else { Missing::Refused };
+    let missing = if matches!(command, Command::Create { .. }) { IfMissing::Create } else { IfMissing::Fail };
     let mut store = options.target.open(missing)?;
     let parse = |name: &String| TopicName::new(name).map_err(headwater::Error::from);
     match command {
@@ -116,7 +116,7 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
                 let partitions = partitions(&mut *store, &topic)?;
                 let records = partitions.iter().map(|partition| partition.end - partition.first).sum();
                 let count = partitions.len() as PartitionId;
-                listed.push(Listed { topic: topic.to_string(), partitions: count, records });
+                listed.push(TopicRow { topic: topic.to_string(), partitions: count, records });
             }
             output.table(&listed)?;
         }
@@ -124,7 +124,7 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
         Command::Create { topic, change } => {
             let topic = parse(topic)?;
             store.create(&topic, change.partitions, &change.settings)?;
-            tell(&mut *store, &topic, "made", output)?;
+            print_change(&mut *store, &topic, "made", output)?;
         }
         Command::Alter { topic, change } => {
             if change.partitions.is_none() && change.settings.is_empty() {
@@ -132,13 +132,13 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
             }
             let topic = parse(topic)?;
             store.alter(&topic, change.partitions, &change.settings)?;
-            tell(&mut *store, &topic, "altered", output)?;
+            print_change(&mut *store, &topic, "altered", output)?;
         }
         Command::Delete { topic, consent } => {
             let topic = parse(topic)?;
             consent.ask(&format!("delete topic {topic} and all its records"))?;
             store.delete(&topic)?;
-            output.say(&Changed { topic: topic.as_str(), done: "deleted" }, format_args!("topic {topic} deleted"))?;
+            output.print(&Changed { topic: topic.as_str(), done: "deleted" }, format_args!("topic {topic} deleted"))?;
         }
     }
     store.close()
@@ -150,19 +150,24 @@ struct Changed<'a> {
     done: &'static str,
 }
 
-fn tell(store: &mut dyn Store, topic: &TopicName, done: &'static str, output: &mut Output) -> Result<(), Failure> {
+fn print_change(
+    store: &mut dyn Backend,
+    topic: &TopicName,
+    done: &'static str,
+    output: &mut Output,
+) -> Result<(), Failure> {
     let partitions = store.config(topic)?.partitions;
     // `made` is the stable JSON value.
     let verb = if done == "made" { "created" } else { done };
     let words = format!("topic {topic} {verb}; partitions: {partitions}");
-    output.say(&Changed { topic: topic.as_str(), done }, words)
+    output.print(&Changed { topic: topic.as_str(), done }, words)
 }
 
-fn describe(store: &mut dyn Store, topic: &TopicName, output: &mut Output) -> Result<(), Failure> {
+fn describe(store: &mut dyn Backend, topic: &TopicName, output: &mut Output) -> Result<(), Failure> {
     let settings: BTreeMap<_, _> = store.config(topic)?.entries().into_iter().collect();
     let described = Described { topic: topic.to_string(), settings, partitions: partitions(store, topic)? };
     if output.is_json() {
-        return output.say(&described, "");
+        return output.print(&described, "");
     }
     for (name, value) in described.settings.iter().filter(|(name, _)| **name != "partitions") {
         writeln!(output, "{name} = {value}")?;
@@ -171,7 +176,7 @@ fn describe(store: &mut dyn Store, topic: &TopicName, output: &mut Output) -> Re
     output.table(&described.partitions)
 }
 
-fn partitions(store: &mut dyn Store, topic: &TopicName) -> Result<Vec<Partition>, Failure> {
+fn partitions(store: &mut dyn Backend, topic: &TopicName) -> Result<Vec<Partition>, Failure> {
     let ranges = (0..).zip(store.ranges(topic)?);
     Ok(ranges.map(|(partition, range)| Partition { partition, first: range.start, end: range.end }).collect())
 }

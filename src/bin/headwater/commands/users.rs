@@ -7,9 +7,9 @@ use clap::Subcommand;
 use headwater::User;
 use serde::Serialize;
 
-use crate::backend::connection::{ask, is_attended, password_in};
-use crate::backend::target::{At, Missing};
-use crate::confirm::Consent;
+use crate::backend::connection::{is_interactive, prompt_password, read_password_file};
+use crate::backend::target::{IfMissing, WithTarget};
+use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure};
 use crate::output::{Output, Row};
 
@@ -46,23 +46,23 @@ pub(crate) enum Command {
         /// User to remove
         name: String,
         #[command(flatten)]
-        consent: Consent,
+        consent: Confirmation,
     },
 }
 
 #[derive(Serialize)]
-struct Listed {
+struct UserRow {
     user: String,
     mechanisms: Vec<String>,
 }
 
-impl From<User> for Listed {
+impl From<User> for UserRow {
     fn from(user: User) -> Self {
         Self { user: user.name, mechanisms: user.mechanisms.iter().map(ToString::to_string).collect() }
     }
 }
 
-impl Row for Listed {
+impl Row for UserRow {
     const HEAD: &'static [&'static str] = &["USER", "MECHANISMS"];
 
     fn cells(&self) -> Vec<String> {
@@ -76,43 +76,43 @@ struct Changed<'a> {
     done: &'static str,
 }
 
-pub(crate) fn users(options: &At<Command>, output: &mut Output) -> Result<(), Failure> {
+pub(crate) fn users(options: &WithTarget<Command>, output: &mut Output) -> Result<(), Failure> {
     match &options.command {
         Command::List => {
-            let mut store = options.target.open(Missing::Refused)?;
-            output.table(&store.users()?.into_iter().map(Listed::from).collect::<Vec<_>>())?;
+            let mut store = options.target.open(IfMissing::Fail)?;
+            output.table(&store.users()?.into_iter().map(UserRow::from).collect::<Vec<_>>())?;
             store.close()
         }
         Command::Add { name, new_password_file, allow_insecure } => {
-            if let Some(address) = options.target.overheard().filter(|_| !allow_insecure) {
+            if let Some(address) = options.target.unencrypted_remote_broker().filter(|_| !allow_insecure) {
                 return Err(Failure::usage(format!(
                     "the password hash would be sent unencrypted to {address}; pass --tls, or --allow-insecure"
                 )));
             }
             // Prompt before opening the backend, so that the directory is not locked while the user types.
             let password = match new_password_file {
-                Some(file) => password_in(file)?,
+                Some(file) => read_password_file(file)?,
                 None => new_password(name)?,
             };
             if password.is_empty() {
                 return Err(Failure::usage("the password is empty"));
             }
             // Create the directory if needed, so that the first user can be added before the broker first starts.
-            let mut store = options.target.open(Missing::Made)?;
+            let mut store = options.target.open(IfMissing::Create)?;
             let is_known = store.users()?.iter().any(|user| user.name == *name);
             store.set_password(name, &password)?;
             let (done, words) = if is_known { ("altered", "has a new password") } else { ("added", "added") };
-            output.say(&Changed { user: name, done }, format_args!("user {name} {words}"))?;
+            output.print(&Changed { user: name, done }, format_args!("user {name} {words}"))?;
             store.close()
         }
         Command::Remove { name, consent } => {
             consent.ask(&format!("remove user {name}"))?;
-            let mut store = options.target.open(Missing::Refused)?;
+            let mut store = options.target.open(IfMissing::Fail)?;
             if !store.remove_user(name)? {
                 let words = format!("user {name:?} does not exist; run `headwater users list` to see the users");
                 return Err(Failure::new(Exit::NotFound, "unknown_user", words));
             }
-            output.say(&Changed { user: name, done: "removed" }, format_args!("user {name} removed"))?;
+            output.print(&Changed { user: name, done: "removed" }, format_args!("user {name} removed"))?;
             store.close()
         }
     }
@@ -120,13 +120,13 @@ pub(crate) fn users(options: &At<Command>, output: &mut Output) -> Result<(), Fa
 
 /// Prompts twice for a new password, or reads one line from stdin if it is not a terminal.
 fn new_password(name: &str) -> Result<String, Failure> {
-    if !is_attended() {
+    if !is_interactive() {
         let mut line = String::new();
         stdin().lock().read_line(&mut line).map_err(|error| Failure::file("the standard input", &error))?;
         return Ok(line.trim_end_matches(['\r', '\n']).to_owned());
     }
-    let password = ask(&format!("new password for {name}: "))?;
-    if ask("repeat the password: ")? != password {
+    let password = prompt_password(&format!("new password for {name}: "))?;
+    if prompt_password("repeat the password: ")? != password {
         return Err(Failure::usage("the passwords do not match; nothing was changed"));
     }
     Ok(password)

@@ -28,7 +28,7 @@ impl Serialize for Line<'_> {
         map.serialize_entry("topic", self.topic.as_str())?;
         map.serialize_entry("partition", &self.partition)?;
         map.serialize_entry("offset", &record.offset())?;
-        map.serialize_entry("time", &position::show(record.timestamp()))?;
+        map.serialize_entry("time", &position::format_time(record.timestamp()))?;
         entry(&mut map, "key", record.key())?;
         match json(record.value()).filter(|_| !record.is_tombstone()) {
             Some(json) => map.serialize_entry("value", json)?,
@@ -73,20 +73,20 @@ pub(crate) fn json(bytes: &[u8]) -> Option<&RawValue> {
 /// ignored.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Written<'a> {
+pub(crate) struct ExportedRecord<'a> {
     /// `None` if the field is absent, and `Some(None)` if it is null, which marks a record without a key.
-    #[serde(borrow, default, deserialize_with = "there")]
+    #[serde(borrow, default, deserialize_with = "deserialize_present")]
     key: Option<Option<Cow<'a, str>>>,
     #[serde(borrow, default)]
     key_base64: Option<Cow<'a, str>>,
-    #[serde(borrow, default, deserialize_with = "there")]
+    #[serde(borrow, default, deserialize_with = "deserialize_present")]
     value: Option<&'a RawValue>,
     #[serde(borrow, default)]
     value_base64: Option<Cow<'a, str>>,
     #[serde(borrow)]
     time: Cow<'a, str>,
     #[serde(default)]
-    headers: Vec<WrittenHeader>,
+    headers: Vec<ExportedHeader>,
     #[serde(borrow, rename = "topic")]
     _topic: Cow<'a, str>,
     #[serde(rename = "partition")]
@@ -97,17 +97,17 @@ pub(crate) struct Written<'a> {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WrittenHeader {
+struct ExportedHeader {
     name: String,
     value: Option<String>,
     value_base64: Option<String>,
 }
 
-fn there<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<Option<T>, D::Error> {
+fn deserialize_present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<Option<T>, D::Error> {
     T::deserialize(field).map(Some)
 }
 
-impl<'a> Written<'a> {
+impl<'a> ExportedRecord<'a> {
     /// Parses an exported record. Returns `None` if `line` does not have exactly the fields of a [`Line`]; the caller
     /// then treats it as plain JSON data.
     pub(crate) fn read(line: &'a str) -> Option<Self> {
@@ -121,7 +121,7 @@ impl<'a> Written<'a> {
             Some(text) if text.starts_with('"') => Some(serde_json::from_str(text).map_err(|e| e.to_string())?),
             text => text.map(str::to_owned),
         };
-        let header = |header: WrittenHeader| Ok((header.name, bytes(header.value, header.value_base64.as_deref())?));
+        let header = |header: ExportedHeader| Ok((header.name, bytes(header.value, header.value_base64.as_deref())?));
         Ok(OwnedRecord {
             key: bytes(self.key.flatten().map(Cow::into_owned), self.key_base64.as_deref())?,
             value: bytes(value, self.value_base64.as_deref())?,
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn line_with_other_fields_is_not_an_exported_record() {
         let record = r#"{"topic":"t","partition":0,"offset":7,"time":"2013-01-01T10:00:00Z","key":null,"value":null}"#;
-        assert_eq!(Written::read(record).unwrap().into_record().unwrap().value, None);
+        assert_eq!(ExportedRecord::read(record).unwrap().into_record().unwrap().value, None);
         for (from, to) in [
             (r#""value":null"#, r#""value":null,"amount":5"#),
             (r#","value":null"#, ""),
@@ -181,7 +181,7 @@ mod tests {
             (r#""topic":"t","#, ""),
             (r#""value":null"#, r#""value":null,"value_base64":"YQ==""#),
         ] {
-            assert!(Written::read(&record.replace(from, to)).is_none(), "{to}");
+            assert!(ExportedRecord::read(&record.replace(from, to)).is_none(), "{to}");
         }
     }
 
@@ -196,7 +196,7 @@ mod tests {
             let line = Line { topic: topic.name(), partition: 0, record: *stored };
             let line = serde_json::to_string(&line).unwrap();
             prop_assert!(!line.contains('\n'), "{line}");
-            let written = Written::read(&line).unwrap();
+            let written = ExportedRecord::read(&line).unwrap();
             prop_assert_eq!(written.into_record().unwrap(), record, "{}", line);
         }
     }

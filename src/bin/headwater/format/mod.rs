@@ -59,8 +59,8 @@ impl Printer {
                 out.write_all(b"\n")?;
             }
             Format::Csv => {
-                let place = || format!("{topic}-{partition} at offset {}", record.offset());
-                self.print_csv(out, record, &place)?;
+                let location = || format!("{topic}-{partition} at offset {}", record.offset());
+                self.print_csv(out, record, &location)?;
             }
         }
         Ok(())
@@ -103,7 +103,7 @@ impl Printer {
             _ => {
                 let texts = [record.key().unwrap_or_default(), record.value()].map(str::from_utf8);
                 let [Ok(key), Ok(value)] = texts else { return refuse("its key or value is not UTF-8") };
-                row(out, [&*position::show(record.timestamp()), key, value])
+                row(out, [&*position::format_time(record.timestamp()), key, value])
             }
         }
     }

@@ -10,7 +10,7 @@ use crate::broker::group::topic_metadata::TopicIdPartition;
 rpc_messages!(
     /// An admin request to the group coordinator. Every request is idempotent.
     #[derive(Clone, Debug)]
-    pub(crate) enum Inquiry {
+    pub(crate) enum GroupAdminRequest {
         /// Lists all groups.
         List,
         /// Describes the members of the named group.
@@ -23,7 +23,7 @@ rpc_messages!(
 
     /// The coordinator's response to an admin request.
     #[derive(Clone, Debug)]
-    pub(crate) enum Findings {
+    pub(crate) enum GroupAdminResponse {
         /// The state and member count of each group, by name.
         Listed(BTreeMap<String, (GroupState, usize)>),
         Described {
@@ -39,7 +39,7 @@ rpc_messages!(
     }
 );
 
-impl Inquiry {
+impl GroupAdminRequest {
     /// Returns the name of the group that the request is for, or an empty string for `List`.
     pub(crate) fn group(&self) -> &str {
         match self {

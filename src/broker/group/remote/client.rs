@@ -10,9 +10,9 @@ use std::sync::{Arc, OnceLock};
 
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::offsets::Commit;
-use crate::broker::group::remote::admin_messages::{Findings, Inquiry};
-use crate::broker::group::remote::member_messages::{Answer, Call};
-use crate::broker::group::remote::member_messages::{Arrival, Errand, Granted};
+use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
+use crate::broker::group::remote::member_messages::{Granted, JoinKind, MemberOp};
+use crate::broker::group::remote::member_messages::{HeartbeatRequest, HeartbeatResponse};
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::error::{Error, Result};
@@ -23,31 +23,31 @@ use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
 /// Forwards member operations and admin requests to the node that is the group coordinator.
-pub(crate) trait Carrier: Send + Sync + fmt::Debug {
+pub(crate) trait GroupTransport: Send + Sync + fmt::Debug {
     /// Starts exchanging heartbeats for a mailbox in the background, until its consumer leaves or the membership ends.
-    fn carry(&self, post: Arc<Post>);
+    fn start_session(&self, post: Arc<Mailbox>);
 
     /// Sends an admin request to the coordinator and blocks for the response.
     ///
     /// # Errors
     /// The coordinator's error, or an error if no coordinator is reachable.
-    fn ask(&self, inquiry: Inquiry) -> Result<Findings>;
+    fn ask(&self, inquiry: GroupAdminRequest) -> Result<GroupAdminResponse>;
 }
 
 /// A consumer's handle to its membership at a cluster's coordinator. Dropping it leaves the group.
 #[derive(Debug)]
-pub(crate) struct Away(Arc<Post>);
+pub(crate) struct RemoteMember(Arc<Mailbox>);
 
 /// The state shared by a remote member and the transport task that talks to its coordinator.
 #[derive(Debug)]
-pub(crate) struct Post {
+pub(crate) struct Mailbox {
     pub(crate) group: String,
     pub(crate) spec: JoinSpec,
-    pub(crate) arrival: Arrival,
+    pub(crate) arrival: JoinKind,
     /// Increases with every response from the coordinator, and when the membership ends.
     version: AtomicU64,
     /// Wakes the consumer when `version` increases.
-    news: Notify,
+    changed: Notify,
     /// Wakes the transport when there is something to send.
     calls: Notify,
     state: Mutex<State>,
@@ -55,7 +55,7 @@ pub(crate) struct Post {
 
 #[derive(Debug)]
 struct State {
-    standing: Standing,
+    standing: MemberStatus,
     generation: u32,
     assigned: Vec<TopicIdPartition>,
     revoke: Vec<TopicIdPartition>,
@@ -64,7 +64,7 @@ struct State {
     /// Sequence number of the last response received.
     heard: u64,
     /// Operations that the coordinator has not acknowledged.
-    errands: VecDeque<Errand>,
+    operations: VecDeque<MemberOp>,
     /// Sequence number of the first unacknowledged operation.
     first: u64,
     /// Result slots of the pending commits, by operation number.
@@ -78,7 +78,7 @@ struct State {
 }
 
 #[derive(Debug)]
-enum Standing {
+enum MemberStatus {
     Joining,
     Member(MemberId),
     /// The join failed or the membership has ended, with this error.
@@ -93,7 +93,7 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    fn tell(&self, outcome: Result<()>) {
+    fn complete(&self, outcome: Result<()>) {
         // A lost response can deliver the same result twice, so a second `set` is ignored.
         let _ = self.known.set(outcome);
         self.news.notify_all();
@@ -117,17 +117,17 @@ impl Outcome {
     }
 }
 
-impl Away {
+impl RemoteMember {
     /// Creates a member and starts its join through `carrier`, without waiting for the result.
-    pub(crate) fn new(group: &str, spec: JoinSpec, arrival: Arrival, carrier: &dyn Carrier) -> Self {
+    pub(crate) fn new(group: &str, spec: JoinSpec, arrival: JoinKind, carrier: &dyn GroupTransport) -> Self {
         let state = State {
-            standing: Standing::Joining,
+            standing: MemberStatus::Joining,
             generation: 0,
             assigned: Vec::new(),
             revoke: Vec::new(),
             granted: BTreeMap::new(),
             heard: 0,
-            errands: VecDeque::new(),
+            operations: VecDeque::new(),
             first: 0,
             commits: BTreeMap::new(),
             has_polled: true,
@@ -136,9 +136,10 @@ impl Away {
             has_left: false,
         };
         let (version, news, calls) = (AtomicU64::new(0), Notify::new(), Notify::new());
-        let post = Post { group: group.into(), spec, arrival, version, news, calls, state: Mutex::new(state) };
+        let post =
+            Mailbox { group: group.into(), spec, arrival, version, changed: news, calls, state: Mutex::new(state) };
         let this = Self(Arc::new(post));
-        carrier.carry(Arc::clone(&this.0));
+        carrier.start_session(Arc::clone(&this.0));
         this
     }
 
@@ -148,11 +149,11 @@ impl Away {
     /// The reason why the join failed.
     pub(crate) fn wait_joined(&self) -> Result<()> {
         let joined = || match &self.0.state.lock().standing {
-            Standing::Joining => None,
-            Standing::Member(_) => Some(Ok(())),
-            Standing::Ended(error) => Some(Err(error.clone())),
+            MemberStatus::Joining => None,
+            MemberStatus::Member(_) => Some(Ok(())),
+            MemberStatus::Ended(error) => Some(Err(error.clone())),
         };
-        self.0.news.wait(Deadline::never(), joined).expect("there is no deadline")
+        self.0.changed.wait(Deadline::never(), joined).expect("there is no deadline")
     }
 
     /// Returns the group's name.
@@ -163,14 +164,14 @@ impl Away {
     /// Returns the member ID, or 0 before the join completes and after the membership ends.
     pub(crate) fn id(&self) -> MemberId {
         match self.0.state.lock().standing {
-            Standing::Member(id) => id,
-            Standing::Joining | Standing::Ended(_) => MemberId(0),
+            MemberStatus::Member(id) => id,
+            MemberStatus::Joining | MemberStatus::Ended(_) => MemberId(0),
         }
     }
 
     /// Returns the notifier that fires when the coordinator responds or the membership ends.
-    pub(crate) fn news(&self) -> &Notify {
-        &self.0.news
+    pub(crate) fn changed(&self) -> &Notify {
+        &self.0.changed
     }
 
     /// Returns a counter that increases when the coordinator responds or the membership ends.
@@ -185,7 +186,7 @@ impl Away {
     /// [`Error::Evicted`], or the reason why the join failed.
     pub(crate) fn sync(&self) -> Result<Heartbeat> {
         let mut state = self.0.state.lock();
-        if let Standing::Ended(error) = &state.standing {
+        if let MemberStatus::Ended(error) = &state.standing {
             return Err(error.clone());
         }
         state.has_polled = true;
@@ -204,7 +205,7 @@ impl Away {
     /// # Errors
     /// The errors of [`sync`](Self::sync).
     pub(crate) fn subscribe(&self, topics: BTreeSet<TopicId>) -> Result<()> {
-        self.send(|_| Errand::Subscribe(topics)).map(drop)
+        self.send(|_| MemberOp::Subscribe(topics)).map(drop)
     }
 
     /// Queues the release of revoked partitions.
@@ -215,7 +216,7 @@ impl Away {
                 partitions.iter().for_each(|place| _ = state.granted.remove(place));
                 // A new coordinator may have repeated the revocation.
                 state.revoke.retain(|place| !partitions.contains(place));
-                Errand::Release(partitions.to_vec())
+                MemberOp::Release(partitions.to_vec())
             });
         }
     }
@@ -239,7 +240,7 @@ impl Away {
         // The error is ignored, because an evicted member has no start offset to record.
         let _ = self.send(|state| {
             state.granted.entry(place).and_modify(|granted| granted.begun = Some(offset));
-            Errand::Begin(place, offset)
+            MemberOp::Begin(place, offset)
         });
         Ok(offset)
     }
@@ -255,31 +256,31 @@ impl Away {
     /// # Errors
     /// The errors of [`sync`](Self::sync).
     pub(crate) fn commit(&self, commits: &[Commit], metadata: &'static str) -> Result<Arc<Outcome>> {
-        self.send_commit(Errand::Commit(commits.to_vec(), metadata.into()))
+        self.send_commit(MemberOp::Commit(commits.to_vec(), metadata.into()))
     }
 
     /// Queues a `Commit` or `CommitWith` operation, and returns a handle to its result.
     ///
     /// # Errors
     /// The errors of [`sync`](Self::sync).
-    pub(crate) fn send_commit(&self, errand: Errand) -> Result<Arc<Outcome>> {
+    pub(crate) fn send_commit(&self, errand: MemberOp) -> Result<Arc<Outcome>> {
         let outcome = Arc::new(Outcome { known: OnceLock::new(), news: Notify::new() });
         let theirs = Arc::clone(&outcome);
         self.send(|state| {
-            let number = state.first + state.errands.len() as u64;
+            let number = state.first + state.operations.len() as u64;
             state.commits.insert(number, theirs);
             errand
         })?;
         Ok(outcome)
     }
 
-    fn send(&self, errand: impl FnOnce(&mut State) -> Errand) -> Result<()> {
+    fn send(&self, errand: impl FnOnce(&mut State) -> MemberOp) -> Result<()> {
         let mut state = self.0.state.lock();
-        if let Standing::Ended(error) = &state.standing {
+        if let MemberStatus::Ended(error) = &state.standing {
             return Err(error.clone());
         }
         let errand = errand(&mut state);
-        state.errands.push_back(errand);
+        state.operations.push_back(errand);
         drop(state);
         self.0.calls.notify_all();
         Ok(())
@@ -287,17 +288,17 @@ impl Away {
 
     /// Marks the member as waiting for records until the guard is dropped. A waiting member does not hit its poll
     /// timeout.
-    pub(crate) fn wait(&self) -> Waits {
+    pub(crate) fn wait(&self) -> WaitGuard {
         self.0.state.lock().waits += 1;
-        Waits(Arc::clone(&self.0))
+        WaitGuard(Arc::clone(&self.0))
     }
 }
 
 /// Guard that keeps a remote member alive while it waits for records.
 #[derive(Debug)]
-pub(crate) struct Waits(Arc<Post>);
+pub(crate) struct WaitGuard(Arc<Mailbox>);
 
-impl Drop for Waits {
+impl Drop for WaitGuard {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         state.waits -= 1;
@@ -306,13 +307,13 @@ impl Drop for Waits {
     }
 }
 
-impl Drop for Away {
+impl Drop for RemoteMember {
     fn drop(&mut self) {
         self.0.leave();
     }
 }
 
-impl Post {
+impl Mailbox {
     /// Signals the transport to leave the group.
     pub(crate) fn leave(&self) {
         self.state.lock().has_left = true;
@@ -321,46 +322,46 @@ impl Post {
 }
 
 /// The methods that the transport calls.
-impl Post {
+impl Mailbox {
     pub(crate) fn has_left(&self) -> bool {
         self.state.lock().has_left
     }
 
     /// Resets the response sequence number, because a new coordinator starts counting again.
-    pub(crate) fn begin_anew(&self) {
+    pub(crate) fn reset_for_new_coordinator(&self) {
         self.state.lock().heard = 0;
     }
 
     /// Builds the next heartbeat request, which includes all unacknowledged operations.
-    pub(crate) fn call(&self) -> Call {
+    pub(crate) fn next_request(&self) -> HeartbeatRequest {
         let mut state = self.state.lock();
         let is_alive = std::mem::take(&mut state.has_polled) || state.waits > 0;
         state.is_silent = !is_alive;
-        let errands = state.errands.iter().cloned().collect();
-        Call { heard: state.heard, first: state.first, errands, is_alive }
+        let errands = state.operations.iter().cloned().collect();
+        HeartbeatRequest { last_response: state.heard, first: state.first, operations: errands, is_alive }
     }
 
     /// Waits until a request should be sent before the next regular heartbeat: an operation is queued, the consumer has
     /// resumed polling, or it has left.
-    pub(crate) async fn until_call(&self) {
+    pub(crate) async fn until_request_due(&self) {
         let has_news = || {
             let state = self.state.lock();
             let is_back = state.is_silent && (state.has_polled || state.waits > 0);
-            (!state.errands.is_empty() || is_back || state.has_left).then_some(())
+            (!state.operations.is_empty() || is_back || state.has_left).then_some(())
         };
         self.calls.until(has_news).await;
     }
 
     /// Applies a heartbeat response and completes the commits that it reports. Stale responses are ignored.
-    pub(crate) fn hear(&self, member: MemberId, answer: Answer) {
-        let Answer { number, done, generation, mut assigned, mut revoke, commits } = answer;
+    pub(crate) fn apply_response(&self, member: MemberId, answer: HeartbeatResponse) {
+        let HeartbeatResponse { number, done, generation, mut assigned, mut revoke, commits } = answer;
         let mut outcomes = Vec::new();
         {
             let mut state = self.state.lock();
-            if number <= state.heard || matches!(state.standing, Standing::Ended(_)) {
+            if number <= state.heard || matches!(state.standing, MemberStatus::Ended(_)) {
                 return;
             }
-            (state.heard, state.standing) = (number, Standing::Member(member));
+            (state.heard, state.standing) = (number, MemberStatus::Member(member));
             state.generation = generation;
             // A new coordinator repeats the whole assignment, including partitions that the member released after
             // sending the request.
@@ -374,8 +375,8 @@ impl Post {
             state.revoke.extend(revoke);
             for (number, outcome) in commits {
                 let at = number.checked_sub(state.first).and_then(|at| usize::try_from(at).ok());
-                if let (Some(Errand::Commit(commits, _) | Errand::CommitWith(commits, _)), Ok(())) =
-                    (at.and_then(|at| state.errands.get(at)), &outcome)
+                if let (Some(MemberOp::Commit(commits, _) | MemberOp::CommitWith(commits, _)), Ok(())) =
+                    (at.and_then(|at| state.operations.get(at)), &outcome)
                 {
                     for Commit { topic, partition, offset } in commits.clone() {
                         let granted = state.granted.entry((topic, partition));
@@ -384,43 +385,43 @@ impl Post {
                 }
                 outcomes.extend(state.commits.remove(&number).map(|waits| (waits, outcome)));
             }
-            while state.first < done && state.errands.pop_front().is_some() {
+            while state.first < done && state.operations.pop_front().is_some() {
                 state.first += 1;
             }
         }
         for (waits, outcome) in outcomes {
-            waits.tell(outcome.map_err(|refused| refused.explain(&self.group)));
+            waits.complete(outcome.map_err(|refused| refused.into_error(&self.group)));
         }
-        self.tell();
+        self.notify_consumer();
     }
 
     /// Ends the membership with `error`, and fails all pending commits with it.
     pub(crate) fn end(&self, error: Error) {
         let commits = {
             let mut state = self.state.lock();
-            if matches!(state.standing, Standing::Ended(_)) {
+            if matches!(state.standing, MemberStatus::Ended(_)) {
                 return;
             }
-            state.standing = Standing::Ended(error.clone());
+            state.standing = MemberStatus::Ended(error.clone());
             std::mem::take(&mut state.commits)
         };
-        commits.into_values().for_each(|waits| waits.tell(Err(error.clone())));
-        self.tell();
+        commits.into_values().for_each(|waits| waits.complete(Err(error.clone())));
+        self.notify_consumer();
     }
 
-    fn tell(&self) {
+    fn notify_consumer(&self) {
         // Relaxed: readers register with `changed` first, whose fences order the load.
         self.version.fetch_add(1, Ordering::Relaxed);
-        self.news.notify_all();
+        self.changed.notify_all();
     }
 }
 
 impl State {
     /// Returns the partitions released by the queued operations numbered `number` and higher.
     fn released_from(&self, number: u64) -> BTreeSet<TopicIdPartition> {
-        let pending = (self.first..).zip(&self.errands).filter(|(at, _)| *at >= number);
+        let pending = (self.first..).zip(&self.operations).filter(|(at, _)| *at >= number);
         let released = pending.filter_map(|(_, errand)| match errand {
-            Errand::Release(places) => Some(places),
+            MemberOp::Release(places) => Some(places),
             _ => None,
         });
         released.flatten().copied().collect()
@@ -433,27 +434,27 @@ mod tests {
 
     /// A transport that only stores the mailbox, so that the test can act as the coordinator.
     #[derive(Debug, Default)]
-    struct Idle(Mutex<Option<Arc<Post>>>);
+    struct Idle(Mutex<Option<Arc<Mailbox>>>);
 
-    impl Carrier for Idle {
-        fn ask(&self, _: Inquiry) -> Result<Findings> {
+    impl GroupTransport for Idle {
+        fn ask(&self, _: GroupAdminRequest) -> Result<GroupAdminResponse> {
             Err(Error::Closed { what: "the broker" })
         }
 
-        fn carry(&self, post: Arc<Post>) {
+        fn start_session(&self, post: Arc<Mailbox>) {
             *self.0.lock() = Some(post);
         }
     }
 
-    fn member() -> (Away, Arc<Post>) {
+    fn member() -> (RemoteMember, Arc<Mailbox>) {
         let carrier = Idle::default();
-        let away = Away::new("g", JoinSpec::alone(), Arrival::First, &carrier);
+        let away = RemoteMember::new("g", JoinSpec::exclusive(), JoinKind::First, &carrier);
         let post = carrier.0.lock().take().expect("the transport received the mailbox");
         (away, post)
     }
 
-    fn answer(number: u64, done: u64) -> Answer {
-        Answer { number, done, generation: 1, assigned: Vec::new(), revoke: Vec::new(), commits: Vec::new() }
+    fn answer(number: u64, done: u64) -> HeartbeatResponse {
+        HeartbeatResponse { number, done, generation: 1, assigned: Vec::new(), revoke: Vec::new(), commits: Vec::new() }
     }
 
     #[test]
@@ -461,29 +462,29 @@ mod tests {
         let (away, post) = member();
         let place = (TopicId(1), 0);
         away.release(&[place]);
-        assert_eq!(post.call().errands, [Errand::Release(vec![place])]);
+        assert_eq!(post.next_request().operations, [MemberOp::Release(vec![place])]);
         away.release(&[(TopicId(1), 1)]);
-        let Call { first, errands, .. } = post.call();
+        let HeartbeatRequest { first, operations: errands, .. } = post.next_request();
         assert_eq!((first, errands.len()), (0, 2), "nothing was answered");
-        post.hear(MemberId(1), answer(1, 1));
-        let Call { first, errands, heard, .. } = post.call();
+        post.apply_response(MemberId(1), answer(1, 1));
+        let HeartbeatRequest { first, operations: errands, last_response: heard, .. } = post.next_request();
         assert_eq!((first, errands.len(), heard), (1, 1, 1));
-        post.hear(MemberId(1), answer(1, 2));
-        assert_eq!(post.call().errands.len(), 1, "an old answer was taken for a new one");
+        post.apply_response(MemberId(1), answer(1, 2));
+        assert_eq!(post.next_request().operations.len(), 1, "an old answer was taken for a new one");
     }
 
     #[test]
     fn consumer_is_alive_only_while_polling_or_waiting() {
         let (away, post) = member();
-        assert!(post.call().is_alive, "it has just joined");
-        assert!(!post.call().is_alive);
+        assert!(post.next_request().is_alive, "it has just joined");
+        assert!(!post.next_request().is_alive);
         let waits = away.wait();
-        assert!(post.call().is_alive && post.call().is_alive);
+        assert!(post.next_request().is_alive && post.next_request().is_alive);
         drop(waits);
-        assert!(post.call().is_alive, "it was alive up to now");
-        assert!(!post.call().is_alive);
+        assert!(post.next_request().is_alive, "it was alive up to now");
+        assert!(!post.next_request().is_alive);
         away.sync().expect("the member is still joining");
-        assert!(post.call().is_alive);
+        assert!(post.next_request().is_alive);
     }
 
     #[test]

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::state_machine::{MOVED, reason};
 use crate::broker::group::topic_metadata::TopicIdPartition;
-use crate::broker::partition::atomic_batch::Parcel;
+use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 
 rpc_messages!(
     /// The way in which a consumer joins a group.
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-    pub(crate) enum Arrival {
+    pub(crate) enum JoinKind {
         First,
         /// A rejoin after an eviction, which never takes a static name from an active member.
         Again,
@@ -22,7 +22,7 @@ rpc_messages!(
 
     /// An operation that a member asks the coordinator to apply.
     #[derive(Clone, PartialEq, Eq, Debug)]
-    pub(crate) enum Errand {
+    pub(crate) enum MemberOp {
         Subscribe(BTreeSet<TopicId>),
         Release(Vec<TopicIdPartition>),
         /// Records the group's start offset in a partition without a commit.
@@ -30,25 +30,25 @@ rpc_messages!(
         /// Commits offsets, with metadata.
         Commit(Vec<Commit>, String),
         /// Commits offsets and appends an atomic batch. Either both are applied or neither.
-        CommitWith(Vec<Commit>, Vec<Parcel>),
+        CommitWith(Vec<Commit>, Vec<PartitionBatch>),
     }
 
     /// A member's heartbeat request. Requests and responses can be lost, so each request repeats all unacknowledged
     /// operations.
     #[derive(Clone, PartialEq, Eq, Debug)]
-    pub(crate) struct Call {
+    pub(crate) struct HeartbeatRequest {
         /// Sequence number of the last response that the member received.
-        pub(crate) heard: u64,
+        pub(crate) last_response: u64,
         /// Sequence number of the first entry of `operations`. The others follow consecutively.
         pub(crate) first: u64,
-        pub(crate) errands: Vec<Errand>,
+        pub(crate) operations: Vec<MemberOp>,
         /// Whether the consumer has polled since the previous request, or is waiting for records.
         pub(crate) is_alive: bool,
     }
 
     /// The coordinator's response to a heartbeat request.
     #[derive(Clone, PartialEq, Eq, Debug)]
-    pub(crate) struct Answer {
+    pub(crate) struct HeartbeatResponse {
         /// Sequence number of this response, which increases with each one.
         pub(crate) number: u64,
         /// Sequence number of the first operation that the coordinator has not applied.
@@ -57,7 +57,7 @@ rpc_messages!(
         pub(crate) assigned: Vec<Granted>,
         pub(crate) revoke: Vec<TopicIdPartition>,
         /// Results of commits, by operation number.
-        pub(crate) commits: Vec<(u64, Result<(), Refused>)>,
+        pub(crate) commits: Vec<(u64, Result<(), CoordinatorError>)>,
     }
 
     /// A partition newly assigned to a member, with the offsets needed to start consuming it.
@@ -74,7 +74,7 @@ rpc_messages!(
 
     /// An error from the group coordinator, in the form sent between nodes.
     #[derive(Clone, PartialEq, Eq, Debug)]
-    pub(crate) enum Refused {
+    pub(crate) enum CoordinatorError {
         /// The node is not the coordinator, or no longer is. The client should find the current one.
         NotCoordinator,
         Evicted {
@@ -95,7 +95,7 @@ rpc_messages!(
     }
 );
 
-impl From<Error> for Refused {
+impl From<Error> for CoordinatorError {
     fn from(error: Error) -> Self {
         match error {
             Error::NotCoordinator { .. } => Self::NotCoordinator,
@@ -111,9 +111,9 @@ impl From<Error> for Refused {
     }
 }
 
-impl Refused {
+impl CoordinatorError {
     /// Converts the coordinator's error into the [`Error`] that a local consumer of `group` gets.
-    pub(crate) fn explain(self, group: &str) -> Error {
+    pub(crate) fn into_error(self, group: &str) -> Error {
         let group = group.to_owned();
         match self {
             Self::NotCoordinator => Error::Evicted { group, reason: MOVED, may_rejoin: true },

@@ -18,8 +18,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::broker::group::assignor::{Claim, assign};
-use crate::broker::group::member::{JoinSpec, Lateness, Member, MemberId, MemberSnapshot, Presence};
+use crate::broker::group::assignor::{MemberSubscription, assign};
+use crate::broker::group::member::{JoinSpec, Member, MemberId, MemberSnapshot, Presence, TimeoutKind};
 use crate::broker::group::topic_metadata::{TopicIdPartition, Topics};
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
@@ -28,7 +28,7 @@ use crate::common::types::TopicId;
 /// The membership and assignment state of one group. It must live as long as any caller holds a member ID that it
 /// issued.
 #[derive(Debug)]
-pub(crate) struct Coordinator {
+pub(crate) struct GroupStateMachine {
     group: String,
     topics: Topics,
     /// Increases with every new target assignment. It is 0 in a new group, before the first assignment.
@@ -131,7 +131,7 @@ pub(crate) fn reason(words: &str) -> &'static str {
     known.into_iter().find(|known| *known == words).unwrap_or(UNKNOWN)
 }
 
-impl Coordinator {
+impl GroupStateMachine {
     /// Creates a group without members.
     pub(crate) fn new(group: &str) -> Self {
         Self {
@@ -175,7 +175,7 @@ impl Coordinator {
             self.next_id = self.next_id.max(id.0.saturating_add(1));
         }
         self.topics.clone_from(topics);
-        self.share_out(now);
+        self.rebalance(now);
     }
 
     /// Ends the lease of a restored member. Returns all partitions that it owns, and those whose revocation it was
@@ -184,7 +184,7 @@ impl Coordinator {
     /// # Errors
     /// [`Error::Evicted`] if the lease has expired.
     pub(crate) fn resume(&mut self, now: Duration, id: MemberId) -> Result<Heartbeat> {
-        let member = self.here(id)?;
+        let member = self.active_member(id)?;
         (member.lease_ends, member.presence) = (None, Presence::Here { last_poll: now });
         let (deadline, MemberSnapshot { generation, owned, revoking, .. }) = (member.deadline().0, member.snapshot());
         self.tick_at = self.tick_at.min(deadline);
@@ -239,7 +239,7 @@ impl Coordinator {
         }
         self.members.insert(id, Member::new(now, spec, target));
         self.topics.clone_from(topics);
-        self.share_out(now);
+        self.rebalance(now);
         Ok(id)
     }
 
@@ -263,13 +263,13 @@ impl Coordinator {
     /// [`Error::Evicted`] if the member is no longer in the group.
     pub(crate) fn poll(&mut self, now: Duration, id: MemberId) -> Result<Heartbeat> {
         let version = self.version;
-        let member = self.here(id)?;
+        let member = self.active_member(id)?;
         member.presence = Presence::Here { last_poll: now };
-        if member.heard == Some(version) {
+        if member.seen_version == Some(version) {
             return Ok(Heartbeat { generation: member.generation, ..Heartbeat::default() });
         }
-        member.heard = Some(version);
-        let (revoke, before) = (member.tell(), member.generation);
+        member.seen_version = Some(version);
+        let (revoke, before) = (member.take_new_revocations(), member.generation);
         let assigned = self.grant(id);
         let generation = self.members[&id].generation;
         self.member_changes += u64::from(generation != before || !assigned.is_empty() || !revoke.is_empty());
@@ -278,7 +278,7 @@ impl Coordinator {
 
     /// Resets the poll timeout of a member that is waiting for records, without changing its assignment.
     pub(crate) fn touch(&mut self, now: Duration, id: MemberId) {
-        if let Ok(member) = self.here(id) {
+        if let Ok(member) = self.active_member(id) {
             member.presence = Presence::Here { last_poll: now };
         }
     }
@@ -294,7 +294,7 @@ impl Coordinator {
     /// # Errors
     /// [`Error::Evicted`] if the member is no longer in the group. Its partitions were freed when it was removed.
     pub(crate) fn release(&mut self, id: MemberId, partitions: &[TopicIdPartition]) -> Result<()> {
-        let member = self.here(id)?;
+        let member = self.active_member(id)?;
         let released: Vec<_> = partitions.iter().copied().filter(|partition| member.release(*partition)).collect();
         self.free(released);
         Ok(())
@@ -305,10 +305,10 @@ impl Coordinator {
     /// # Errors
     /// [`Error::Evicted`] if the member is no longer in the group.
     pub(crate) fn subscribe(&mut self, now: Duration, id: MemberId, topics: BTreeSet<TopicId>) -> Result<()> {
-        let member = self.here(id)?;
+        let member = self.active_member(id)?;
         if member.spec.topics != topics {
             member.spec.topics = topics;
-            self.share_out(now);
+            self.rebalance(now);
         }
         Ok(())
     }
@@ -317,20 +317,20 @@ impl Coordinator {
     ///
     /// # Errors
     /// [`Error::Evicted`] if the member is no longer in the group.
-    pub(crate) fn wish(
+    pub(crate) fn subscribe_with_assignor(
         &mut self,
         now: Duration,
         id: MemberId,
         topics: BTreeSet<TopicId>,
         assignor: Assignor,
     ) -> Result<()> {
-        let member = self.here(id)?;
+        let member = self.active_member(id)?;
         debug_assert!(member.spec.is_guest, "{id} is a native member and cannot change its assignor");
         let is_other = member.spec.assignor != assignor;
         member.spec.assignor = assignor;
         self.subscribe(now, id, topics)?;
         if is_other {
-            self.share_out(now);
+            self.rebalance(now);
         }
         Ok(())
     }
@@ -340,7 +340,7 @@ impl Coordinator {
     pub(crate) fn topics_changed(&mut self, now: Duration, topics: &Topics) {
         if self.topics != *topics {
             self.topics.clone_from(topics);
-            self.share_out(now);
+            self.rebalance(now);
         }
     }
 
@@ -348,7 +348,7 @@ impl Coordinator {
     /// so that it gets the same partitions if it returns. A dynamic member's partitions are reassigned at once. An
     /// unknown ID is ignored.
     pub(crate) fn leave(&mut self, now: Duration, id: MemberId) {
-        let Ok(member) = self.here(id) else { return };
+        let Ok(member) = self.active_member(id) else { return };
         if member.spec.instance.is_none() {
             self.dismiss(now, id);
             return;
@@ -364,15 +364,15 @@ impl Coordinator {
     pub(crate) fn dismiss(&mut self, now: Duration, id: MemberId) {
         if self.members.contains_key(&id) {
             self.remove(id, LEFT);
-            self.share_out(now);
+            self.rebalance(now);
         }
     }
 
     /// Evicts a member whose atomic batch was rejected, unless it is already gone. Returns the error for that member.
-    pub(crate) fn refuse(&mut self, now: Duration, id: MemberId) -> Error {
+    pub(crate) fn evict_after_rejected_batch(&mut self, now: Duration, id: MemberId) -> Error {
         if self.is_here(id) {
             self.remove(id, REFUSED);
-            self.share_out(now);
+            self.rebalance(now);
         }
         self.evicted(id)
     }
@@ -392,20 +392,20 @@ impl Coordinator {
         let late: Vec<_> = late.collect();
         for &(member, lateness) in &late {
             let reason = match lateness {
-                Lateness::Poll => STALLED,
-                Lateness::Release => HELD_ON,
-                Lateness::Lease => NOT_RESUMED,
-                Lateness::Away => LEFT,
+                TimeoutKind::Poll => STALLED,
+                TimeoutKind::Release => HELD_ON,
+                TimeoutKind::Lease => NOT_RESUMED,
+                TimeoutKind::Away => LEFT,
             };
             self.remove(member, reason);
-            if lateness != Lateness::Away {
+            if lateness != TimeoutKind::Away {
                 evicted.push(Evicted { member, reason });
             }
         }
         if late.is_empty() {
             self.tick_at = self.next_deadline().unwrap_or(Duration::MAX);
         } else {
-            self.share_out(now);
+            self.rebalance(now);
         }
         evicted
     }
@@ -422,7 +422,7 @@ impl Coordinator {
 
     /// Returns whether the member lacks part of its target assignment while a native consumer still has partitions to
     /// release.
-    pub(crate) fn waits_for_hosts(&self, id: MemberId) -> bool {
+    pub(crate) fn waits_for_native_members(&self, id: MemberId) -> bool {
         let lacks_some = |member: &Member| member.target.iter().any(|partition| !member.owned.contains(partition));
         self.members.get(&id).is_some_and(lacks_some)
             && self.members.values().any(|member| !member.spec.is_guest && member.is_revoking())
@@ -433,7 +433,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// [`Error::Evicted`] if the member is no longer in the group.
-    pub(crate) fn is_free_for_guests(&self, id: MemberId, partition: TopicIdPartition) -> Result<bool> {
+    pub(crate) fn kafka_client_may_commit(&self, id: MemberId, partition: TopicIdPartition) -> Result<bool> {
         self.members.get(&id).filter(|member| member.is_here()).ok_or_else(|| self.evicted(id))?;
         Ok(self.owners.get(&partition).is_none_or(|owner| self.members[owner].spec.is_guest))
     }
@@ -531,7 +531,7 @@ impl Coordinator {
         }
     }
 
-    fn here(&mut self, id: MemberId) -> Result<&mut Member> {
+    fn active_member(&mut self, id: MemberId) -> Result<&mut Member> {
         // The member is looked up twice, because the borrow checker would keep a returned mutable borrow alive on the
         // error path.
         if !self.members.get(&id).is_some_and(Member::is_here) {
@@ -603,10 +603,10 @@ impl Coordinator {
 
     /// Recomputes the target assignment. If any member's target changes, starts a new generation and revokes
     /// partitions.
-    fn share_out(&mut self, now: Duration) {
+    fn rebalance(&mut self, now: Duration) {
         self.version += 1;
         if let Some(assignor) = self.assignor() {
-            let shares = assign(assignor, &self.claims(), &self.topics);
+            let shares = assign(assignor, &self.subscriptions(), &self.topics);
             if !self.members.values().map(|member| &member.target).eq(&shares) {
                 self.next_generation();
                 for (member, share) in self.members.values_mut().zip(shares) {
@@ -620,17 +620,17 @@ impl Coordinator {
 
     /// Builds the assignor's input. An owned partition counts as held until its owner is notified of a revocation.
     /// Target partitions that no member holds count as pending.
-    fn claims(&self) -> Vec<Claim<'_>> {
+    fn subscriptions(&self) -> Vec<MemberSubscription<'_>> {
         let stays = |partition| {
             let owner = self.owners.get(partition)?;
-            (!self.members[owner].is_told(*partition)).then_some(*owner)
+            (!self.members[owner].is_revocation_notified(*partition)).then_some(*owner)
         };
-        let claims = self.members.iter().map(|(id, member)| Claim {
+        let claims = self.members.iter().map(|(id, member)| MemberSubscription {
             id: *id,
             instance: member.spec.instance.as_deref(),
             topics: &member.spec.topics,
             held: member.owned.iter().filter(|partition| stays(partition).is_some()).copied().collect(),
-            meant: member.target.iter().filter(|partition| stays(partition).is_none()).copied().collect(),
+            pending: member.target.iter().filter(|partition| stays(partition).is_none()).copied().collect(),
         });
         claims.collect()
     }

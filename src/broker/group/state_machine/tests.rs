@@ -9,7 +9,7 @@ const BILLS: TopicId = TopicId(2);
 
 /// Test fixture: a group, the current time, and a topic `orders` with four partitions.
 struct Scene {
-    group: Coordinator,
+    group: GroupStateMachine,
     now: Duration,
     topics: Topics,
     assignor: Assignor,
@@ -18,7 +18,7 @@ struct Scene {
 impl Scene {
     fn new(assignor: Assignor) -> Self {
         let topics = topics(&[(ORDERS, "orders", 4)]);
-        Self { group: Coordinator::new("billing"), now: Duration::from_secs(1), topics, assignor }
+        Self { group: GroupStateMachine::new("billing"), now: Duration::from_secs(1), topics, assignor }
     }
 
     fn spec(&self, instance: Option<&str>) -> JoinSpec {
@@ -372,7 +372,7 @@ fn kafka_client_adopts_assignor_of_native_members() {
     assert_eq!(scene.group.describe().assignor, Some(Assignor::Range));
     let host = scene.join();
     assert_eq!(scene.group.describe().assignor, Some(Assignor::CooperativeSticky));
-    assert!(!scene.group.waits_for_hosts(host), "it waits only for a Kafka client");
+    assert!(!scene.group.waits_for_native_members(host), "it waits only for a Kafka client");
     let guest = scene.group.join(scene.now, guest, &scene.topics).expect("a Kafka client accepts any assignor");
     scene.settle(&[first, host, guest]);
     assert_eq!([first, host, guest].map(|id| scene.owned(id).len()).iter().sum::<usize>(), 4);
@@ -385,9 +385,9 @@ fn kafka_client_adopts_assignor_of_native_members() {
     let spec = JoinSpec { is_guest: true, ..scene.spec(None) };
     let late = scene.group.join(scene.now, spec, &scene.topics).expect("a guest");
     let (_, revoked) = scene.poll(host);
-    assert!(scene.group.waits_for_hosts(late) && !scene.group.waits_for_hosts(host));
+    assert!(scene.group.waits_for_native_members(late) && !scene.group.waits_for_native_members(host));
     scene.release(host, &revoked);
-    assert!(!scene.group.waits_for_hosts(late));
+    assert!(!scene.group.waits_for_native_members(late));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::broker::group::membership_record::{Ownership, StoredGroup};
-use crate::broker::state_store::changelog::{Change, Journal, Strange, after_version};
+use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError, after_version};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
@@ -32,7 +32,7 @@ const SPARE_BYTES: u64 = 1 << 20;
 pub(crate) struct MembershipStore {
     registry: Arc<Registry>,
     /// Empty until the topic exists. A broker without Kafka clients and without a cluster never creates it.
-    journal: OnceLock<Journal>,
+    journal: OnceLock<Changelog>,
     is_closed: AtomicBool,
     /// Guards the table and the order of appends (CHANGELOG-1). It is taken under a group's locks.
     table: Mutex<Table>,
@@ -64,7 +64,7 @@ impl MembershipStore {
     pub(crate) fn open(registry: &Arc<Registry>) -> Result<Self> {
         let (journal, is_closed, table) = Default::default();
         let store = Self { registry: Arc::clone(registry), journal, is_closed, table };
-        if registry.home().replication.get().is_some() || Journal::exists(registry, MEMBERS_TOPIC) {
+        if registry.home().replication.get().is_some() || Changelog::exists(registry, MEMBERS_TOPIC) {
             store.open_topic()?;
         }
         Ok(store)
@@ -79,7 +79,7 @@ impl MembershipStore {
             return Ok(());
         }
         let mut replay = Replay::default();
-        let journal = Journal::open(&self.registry, MEMBERS_TOPIC, |key, value| replay.read(key, value))?;
+        let journal = Changelog::open(&self.registry, MEMBERS_TOPIC, |key, value| replay.read(key, value))?;
         let mut table = self.table.lock();
         // Two first joins can race to create the topic. Both have read an empty log.
         if self.journal.set(journal).is_ok() {
@@ -110,7 +110,7 @@ impl MembershipStore {
 
     /// Returns whether another node has claimed the log, or an update failed to replicate.
     pub(crate) fn is_lost(&self) -> bool {
-        self.journal.get().is_some_and(Journal::is_lost)
+        self.journal.get().is_some_and(Changelog::is_lost)
     }
 
     /// Returns a copy of every group that has members.
@@ -241,7 +241,7 @@ impl MembershipStore {
         let end = self.journal.get().ok_or_else(not_coordinator)?.append(records)?;
         table.log_bytes += bytes;
         if table.is_rewrite_due() && !was_due {
-            self.registry.home().housekeeper.hurry();
+            self.registry.home().housekeeper.request_pass();
         }
         Ok(end)
     }
@@ -300,8 +300,8 @@ struct Replay {
 }
 
 impl Replay {
-    fn read(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), Strange> {
-        let malformed = Strange::Malformed("the record is not a group membership update");
+    fn read(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordDecodeError> {
+        let malformed = RecordDecodeError::Malformed("the record is not a group membership update");
         self.log_bytes += record_size(key, value);
         let name = after_version(key, VERSION, malformed)?.rest_text().ok_or(malformed)?;
         let expected = self.expected.take();

@@ -75,7 +75,7 @@ fn large_group(fill: u8) -> StoredGroup {
     group
 }
 
-fn replay<'a>(records: impl IntoIterator<Item = &'a Change>) -> Result<Option<StoredGroup>, Strange> {
+fn replay<'a>(records: impl IntoIterator<Item = &'a Change>) -> Result<Option<StoredGroup>, RecordDecodeError> {
     let mut replay = Replay::default();
     records.into_iter().try_for_each(|record| replay.read(&record.key, record.value.as_deref()))?;
     Ok(replay.groups.remove("billing"))
@@ -92,9 +92,9 @@ fn golden_record_is_read_and_written() {
 fn unknown_version_and_malformed_update_are_errors() {
     let read = |value: &[u8]| replay(&[Change { key: GOLDEN_KEY.into(), value: Some(value.into()) }]);
     let golden = golden_value();
-    assert_eq!(read(&[&[2, 0], &golden[2..]].concat()), Err(Strange::Version { found: 2, supported: 1 }));
-    assert!(matches!(read(&golden[..golden.len() - 1]), Err(Strange::Malformed(_))));
-    assert!(matches!(read(&[&golden[..], &[6]].concat()), Err(Strange::Malformed(_))));
+    assert_eq!(read(&[&[2, 0], &golden[2..]].concat()), Err(RecordDecodeError::Version { found: 2, supported: 1 }));
+    assert!(matches!(read(&golden[..golden.len() - 1]), Err(RecordDecodeError::Malformed(_))));
+    assert!(matches!(read(&[&golden[..], &[6]].concat()), Err(RecordDecodeError::Malformed(_))));
 }
 
 #[test]

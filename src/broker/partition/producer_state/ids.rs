@@ -16,7 +16,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 
-use crate::broker::partition::producer_state::state::NAMED;
+use crate::broker::partition::producer_state::state::NAMED_PRODUCER_ID_MIN;
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, check_name};
 use crate::platform::fs::Fs;
@@ -39,13 +39,13 @@ const NAMES_MAX: usize = 10_000;
 
 /// A named producer's IDs and current epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Identity {
+pub(crate) struct ProducerIdAndEpoch {
     /// All IDs that the name has had, ending with the current one. Each ID lasts for 32,768 epochs.
     pub(crate) ids: Vec<i64>,
     pub(crate) epoch: i16,
 }
 
-impl Identity {
+impl ProducerIdAndEpoch {
     /// Returns the producer's current ID.
     pub(crate) fn id(&self) -> i64 {
         *self.ids.last().expect("a producer name has at least one ID")
@@ -63,11 +63,11 @@ pub(crate) struct ProducerIds {
     /// order: this lock, then `table`.
     unnamed: Mutex<Range<i64>>,
     /// The cluster-wide store that holds the table instead of the file, if there is one.
-    pub(in crate::broker) keeper: OnceLock<Weak<dyn Keeper>>,
+    pub(in crate::broker) store: OnceLock<Weak<dyn ProducerIdStore>>,
 }
 
 /// The storage for a producer ID table that all nodes of a cluster share.
-pub(crate) trait Keeper: Send + Sync + fmt::Debug {
+pub(crate) trait ProducerIdStore: Send + Sync + fmt::Debug {
     /// Applies `change` to the current table and blocks until the result is committed. If another node changes the
     /// table first, `change` is called again.
     ///
@@ -81,12 +81,12 @@ pub(crate) trait Keeper: Send + Sync + fmt::Debug {
 pub(crate) struct Table {
     /// The ID for the next new name. Subtracting [`NAMED`] gives the next unnamed ID.
     pub(crate) next: i64,
-    pub(crate) names: BTreeMap<(TopicId, String), Identity>,
+    pub(crate) names: BTreeMap<(TopicId, String), ProducerIdAndEpoch>,
 }
 
 impl ProducerIds {
     pub(crate) fn new(fs: Arc<dyn Fs>, dir: PathBuf) -> Self {
-        Self { fs, dir, table: Mutex::new(None), unnamed: Mutex::new(0..0), keeper: OnceLock::new() }
+        Self { fs, dir, table: Mutex::new(None), unnamed: Mutex::new(0..0), store: OnceLock::new() }
     }
 
     /// Returns the producer ID registered under `name`, allocating one if needed, with a new epoch.
@@ -94,7 +94,7 @@ impl ProducerIds {
     /// # Errors
     /// [`Error::InvalidName`]; [`Error::InvalidConfig`] if the topic has reached its limit of producer names;
     /// [`Error::NotADataDirectory`] if the file is malformed; [`Error::UnsupportedVersion`]; [`Error::Io`].
-    pub(crate) fn open(&self, topic: TopicId, name: &str) -> Result<Identity> {
+    pub(crate) fn open(&self, topic: TopicId, name: &str) -> Result<ProducerIdAndEpoch> {
         check_name("producer name", name)?;
         // If the write fails, the epoch is neither used nor issued again.
         self.change(|table| table.open(topic, name))
@@ -108,7 +108,7 @@ impl ProducerIds {
         let mut unnamed = self.unnamed.lock();
         if unnamed.is_empty() {
             *unnamed = self.change(|table| {
-                let first = table.next - NAMED;
+                let first = table.next - NAMED_PRODUCER_ID_MIN;
                 table.next += UNNAMED_AT_ONCE;
                 Ok(first..first + UNNAMED_AT_ONCE)
             })?;
@@ -118,7 +118,7 @@ impl ProducerIds {
 
     /// Applies `change` to the table and persists the result.
     fn change<R>(&self, change: impl Fn(&mut Table) -> Result<R>) -> Result<R> {
-        if let Some(keeper) = self.keeper.get() {
+        if let Some(keeper) = self.store.get() {
             let keeper = keeper.upgrade().ok_or(Error::Closed { what: "the broker" })?;
             let mut changed = None;
             keeper.change(&mut |table| {
@@ -155,7 +155,7 @@ impl ProducerIds {
 
     /// Removes the producer names of a deleted topic. Errors are ignored, because leftover names are harmless.
     pub(crate) fn forget(&self, topic: TopicId) {
-        if self.keeper.get().is_some() {
+        if self.store.get().is_some() {
             return;
         }
         let mut slot = self.table.lock();
@@ -174,7 +174,7 @@ impl ProducerIds {
     ///
     /// # Errors
     /// [`Error::ProducerFenced`] if the name has been opened again since.
-    pub(crate) fn check(&self, topic: TopicId, name: &str, identity: &Identity) -> Result<()> {
+    pub(crate) fn check(&self, topic: TopicId, name: &str, identity: &ProducerIdAndEpoch) -> Result<()> {
         let compare = |table: &Table| match table.names.get(&(topic, name.to_owned())) {
             Some(current) if current != identity => {
                 let (producer_id, epoch, current) = (identity.id(), identity.epoch, current.epoch);
@@ -182,7 +182,7 @@ impl ProducerIds {
             }
             _ => Ok(()),
         };
-        match self.keeper.get() {
+        match self.store.get() {
             Some(_) => self.change(|table| compare(table)),
             None => self.table.lock().as_ref().map_or(Ok(()), compare),
         }
@@ -208,10 +208,10 @@ pub(crate) fn read_file(fs: &dyn Fs, dir: &Path) -> Result<Option<Table>> {
 impl Table {
     /// Creates an empty table whose first ID is derived from `random`.
     pub(crate) fn new(random: u64) -> Self {
-        Self { next: NAMED + (random >> 3).cast_signed(), names: BTreeMap::new() }
+        Self { next: NAMED_PRODUCER_ID_MIN + (random >> 3).cast_signed(), names: BTreeMap::new() }
     }
 
-    fn open(&mut self, topic: TopicId, name: &str) -> Result<Identity> {
+    fn open(&mut self, topic: TopicId, name: &str) -> Result<ProducerIdAndEpoch> {
         let key = (topic, name.to_owned());
         let Self { next, names } = self;
         if !names.contains_key(&key) && names.keys().filter(|(of, _)| *of == topic).count() >= NAMES_MAX {
@@ -223,9 +223,11 @@ impl Table {
             *next - 1
         };
         let identity = match names.get(&key) {
-            None => Identity { ids: vec![new_id()], epoch: 0 },
-            Some(known) if known.epoch < i16::MAX => Identity { ids: known.ids.clone(), epoch: known.epoch + 1 },
-            Some(known) => Identity { ids: known.ids.iter().copied().chain([new_id()]).collect(), epoch: 0 },
+            None => ProducerIdAndEpoch { ids: vec![new_id()], epoch: 0 },
+            Some(known) if known.epoch < i16::MAX => {
+                ProducerIdAndEpoch { ids: known.ids.clone(), epoch: known.epoch + 1 }
+            }
+            Some(known) => ProducerIdAndEpoch { ids: known.ids.iter().copied().chain([new_id()]).collect(), epoch: 0 },
         };
         names.insert(key, identity.clone());
         Ok(identity)
@@ -270,20 +272,24 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Table> {
 }
 
 /// Formats one producer name's line of the table, without the line break.
-pub(crate) fn print_producer(topic: TopicId, name: &str, Identity { ids, epoch }: &Identity) -> String {
+pub(crate) fn print_producer(
+    topic: TopicId,
+    name: &str,
+    ProducerIdAndEpoch { ids, epoch }: &ProducerIdAndEpoch,
+) -> String {
     let ids: Vec<_> = ids.iter().map(i64::to_string).collect();
     format!("producer {topic} {name} epoch={epoch} ids={}", ids.join(","))
 }
 
 /// Parses a line written by `print_producer`. Returns `None` if it is malformed.
-pub(crate) fn parse_producer(line: &str) -> Option<((TopicId, String), Identity)> {
+pub(crate) fn parse_producer(line: &str) -> Option<((TopicId, String), ProducerIdAndEpoch)> {
     let mut words = line.strip_prefix("producer ")?.split(' ');
     let topic = TopicId(u128::from_str_radix(words.next()?, 16).ok()?);
     let name = words.next()?;
     check_name("producer name", name).ok()?;
     let epoch = words.next()?.strip_prefix("epoch=")?.parse().ok()?;
     let ids = words.next()?.strip_prefix("ids=")?.split(',').map(|id| id.parse().ok()).collect::<Option<Vec<i64>>>()?;
-    Some(((topic, name.to_owned()), Identity { ids, epoch }))
+    Some(((topic, name.to_owned()), ProducerIdAndEpoch { ids, epoch }))
 }
 
 #[cfg(test)]
@@ -306,11 +312,11 @@ mod tests {
         let one = first.open(ORDERS, "loader-1").expect("opened");
         let other = first.open(ORDERS, "loader-2").expect("opened");
         let elsewhere = first.open(TopicId(2), "loader-1").expect("opened");
-        assert!(one.id() >= NAMED && one.id() != other.id() && elsewhere.id() != one.id());
-        assert_eq!(first.open(ORDERS, "loader-1").expect("again"), Identity { epoch: 1, ..one.clone() });
+        assert!(one.id() >= NAMED_PRODUCER_ID_MIN && one.id() != other.id() && elsewhere.id() != one.id());
+        assert_eq!(first.open(ORDERS, "loader-1").expect("again"), ProducerIdAndEpoch { epoch: 1, ..one.clone() });
 
         let later = ids(&machine.crash(0));
-        assert_eq!(later.open(ORDERS, "loader-1").expect("after a cut"), Identity { epoch: 2, ..one });
+        assert_eq!(later.open(ORDERS, "loader-1").expect("after a cut"), ProducerIdAndEpoch { epoch: 2, ..one });
         let third = later.open(ORDERS, "loader-3").expect("opened").id();
         assert!(![other.id(), elsewhere.id()].contains(&third), "an id was given twice");
     }
@@ -321,12 +327,12 @@ mod tests {
         machine.create_dir(Path::new("/data")).and_then(|()| machine.sync_dir(Path::new("/"))).expect("made");
         let first = ids(&machine);
         let mut given: Vec<_> = (0..=UNNAMED_AT_ONCE).map(|_| first.unnamed().expect("given")).collect();
-        given.push(first.open(ORDERS, "loader").expect("opened").id() - NAMED);
+        given.push(first.open(ORDERS, "loader").expect("opened").id() - NAMED_PRODUCER_ID_MIN);
         given.push(first.unnamed().expect("given"));
         let later = ids(&machine.crash(0));
         given.push(later.unnamed().expect("given after a cut"));
-        given.push(later.open(ORDERS, "other").expect("opened").id() - NAMED);
-        assert!(given.iter().all(|id| (0..NAMED).contains(id)));
+        given.push(later.open(ORDERS, "other").expect("opened").id() - NAMED_PRODUCER_ID_MIN);
+        assert!(given.iter().all(|id| (0..NAMED_PRODUCER_ID_MIN).contains(id)));
         let count = given.len();
         given.sort_unstable();
         given.dedup();
@@ -346,16 +352,16 @@ mod tests {
 
     #[test]
     fn exhausted_epoch_allocates_new_id_and_keeps_old() {
-        let mut table = Table { next: NAMED, names: BTreeMap::new() };
+        let mut table = Table { next: NAMED_PRODUCER_ID_MIN, names: BTreeMap::new() };
         let first = table.open(ORDERS, "loader").expect("opened").id();
         table.names.values_mut().for_each(|identity| identity.epoch = i16::MAX);
         let second = table.open(ORDERS, "loader").expect("opened");
-        assert_eq!(second, Identity { ids: vec![first, first + 1], epoch: 0 });
+        assert_eq!(second, ProducerIdAndEpoch { ids: vec![first, first + 1], epoch: 0 });
     }
 
     #[test]
     fn id_file_round_trips_and_detects_any_changed_byte() {
-        let mut table = Table { next: NAMED + 9, names: BTreeMap::new() };
+        let mut table = Table { next: NAMED_PRODUCER_ID_MIN + 9, names: BTreeMap::new() };
         table.open(ORDERS, "a").expect("opened");
         table.open(TopicId(u128::MAX), "b.c").expect("opened");
         let text = print(&table);
@@ -369,8 +375,9 @@ mod tests {
 
     #[test]
     fn producer_names_per_topic_are_limited() {
-        let mut table = Table { next: NAMED, names: BTreeMap::new() };
-        let known = (0..NAMES_MAX).map(|number| ((ORDERS, number.to_string()), Identity { ids: vec![0], epoch: 0 }));
+        let mut table = Table { next: NAMED_PRODUCER_ID_MIN, names: BTreeMap::new() };
+        let known =
+            (0..NAMES_MAX).map(|number| ((ORDERS, number.to_string()), ProducerIdAndEpoch { ids: vec![0], epoch: 0 }));
         table.names.extend(known);
         let refusal = table.open(ORDERS, "more").expect_err("one too many");
         assert!(refusal.to_string().contains("10000 names"), "{refusal}");

@@ -55,13 +55,13 @@ pub(crate) struct Snapshots {
     waiting: Mutex<VecDeque<(Offset, Vec<u8>)>>,
     /// The snapshot files in the directory. The lock is held during I/O. Only the first idempotent batch, the deletion
     /// of records and closing block on it.
-    kept: Mutex<Kept>,
+    kept: Mutex<SnapshotFiles>,
     /// Whether the directory has been released, so that no more files may be written.
     is_abandoned: AtomicBool,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct SnapshotFiles {
     /// The offsets of the snapshot files in ascending order, including unreadable ones.
     offsets: Vec<Offset>,
 }
@@ -99,7 +99,7 @@ impl Snapshots {
             owner,
             is_due: AtomicBool::new(false),
             waiting: Mutex::default(),
-            kept: Mutex::new(Kept { offsets: Vec::new() }),
+            kept: Mutex::new(SnapshotFiles { offsets: Vec::new() }),
             is_abandoned: AtomicBool::new(false),
         };
         this.drop_beyond(&mut offsets, log_start, log_end)?;
@@ -123,7 +123,7 @@ impl Snapshots {
         }
         if keep == 0 {
             // Keep an empty snapshot, which shows that the partition has had producers.
-            let first = &mut Kept { offsets: Vec::new() };
+            let first = &mut SnapshotFiles { offsets: Vec::new() };
             self.write(first, log_start, &encode(&ProducerStates::default(), log_start, self.owner))?;
             offsets.insert(0, log_start);
         }
@@ -196,12 +196,12 @@ impl Snapshots {
 
     /// Returns whether the producer state can be rebuilt without the records before `end`, because a snapshot covers
     /// them or there are no producers.
-    pub(crate) fn has_until(&self, end: Offset) -> bool {
+    pub(crate) fn covers(&self, end: Offset) -> bool {
         self.kept.lock().offsets.last().is_none_or(|last| *last >= end)
     }
 
     /// Encodes a snapshot of `states` at `offset`, for example for [`write_now`](Self::write_now).
-    pub(crate) fn print(&self, states: &ProducerStates, offset: Offset) -> Vec<u8> {
+    pub(crate) fn serialize(&self, states: &ProducerStates, offset: Offset) -> Vec<u8> {
         encode(states, offset, self.owner)
     }
 
@@ -232,7 +232,7 @@ impl Snapshots {
         self.is_abandoned.store(true, Ordering::Release);
     }
 
-    fn write(&self, kept: &mut Kept, offset: Offset, bytes: &[u8]) -> Result<()> {
+    fn write(&self, kept: &mut SnapshotFiles, offset: Offset, bytes: &[u8]) -> Result<()> {
         // Acquire: pairs with the Release in `abandon`.
         if self.is_abandoned.load(Ordering::Acquire) {
             return Err(Error::Closed { what: "the broker" });

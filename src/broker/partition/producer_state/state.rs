@@ -17,7 +17,7 @@ use std::time::Duration;
 
 pub use crate::batch::numbering::SEQUENCE_HEADER;
 use crate::batch::numbering::numbers;
-pub(crate) use crate::batch::numbering::{NAMED, number_of};
+pub(crate) use crate::batch::numbering::{NAMED_PRODUCER_ID_MIN, number_of};
 use crate::batch::{BatchError, BatchView};
 use crate::broker::partition::producer_state::transactions::OpenTransactions;
 use crate::common::error::Error;
@@ -35,7 +35,7 @@ const FORGOTTEN_AT_ONCE: usize = ANONYMOUS_MAX / 10;
 
 /// The producer ID, epoch and sequence range of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Claim {
+pub(crate) struct BatchSequence {
     pub(crate) producer_id: i64,
     pub(crate) epoch: i16,
     /// The sequence of the batch's first record; `last` is that of its last record.
@@ -47,7 +47,7 @@ pub(crate) struct Claim {
 
 /// The result of a successful sequence check.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum SequenceCheck {
     /// The batch is new and in sequence, so it should be appended.
     Append,
     /// The batch is already in the log at `base_offset`.
@@ -56,7 +56,7 @@ pub(crate) enum Verdict {
 
 /// The reason why a batch fails the sequence check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Refusal {
+pub(crate) enum SequenceError {
     /// The batch's sequence does not follow that of the producer's last batch.
     OutOfOrder { expected: u64, found: u64 },
     /// A newer epoch has fenced the batch's producer.
@@ -68,7 +68,7 @@ pub(crate) enum Refusal {
 /// The sequence state with which a named producer resumes writing to a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) struct Standing {
+pub(crate) struct ProducerEntry {
     /// The base sequence that the producer's next batch must have.
     pub(crate) next: i32,
     /// The highest application sequence number that the producer has written.
@@ -115,7 +115,7 @@ pub(crate) fn sequence_after(sequence: i32, by: u32) -> i32 {
     i32::try_from(sum % (i64::from(i32::MAX) + 1)).expect("the remainder is below 2^31")
 }
 
-impl Claim {
+impl BatchSequence {
     /// Reads the producer fields of a batch. Returns `None` for a control batch or a batch without a producer ID.
     ///
     /// # Errors
@@ -136,25 +136,27 @@ impl Claim {
 
     /// Validates the producer fields of a client's batch before the sequence check. Compaction can produce batches with
     /// missing records, but a client may not send them.
-    pub(crate) fn check(&self, batch: &BatchView<'_>) -> Result<(), Refusal> {
+    pub(crate) fn check(&self, batch: &BatchView<'_>) -> Result<(), SequenceError> {
         let header = batch.header();
         if self.epoch < 0 || self.first < 0 {
-            return Err(Refusal::Invalid("it has a producer id, so its epoch and base sequence must not be negative"));
+            return Err(SequenceError::Invalid(
+                "it has a producer id, so its epoch and base sequence must not be negative",
+            ));
         }
         if u64::from(header.records_count) != u64::from(header.last_offset_delta.unsigned_abs()) + 1 {
-            return Err(Refusal::Invalid("it must have as many records as offsets"));
+            return Err(SequenceError::Invalid("it must have as many records as offsets"));
         }
-        if self.producer_id >= NAMED && self.numbers.is_none() {
-            return Err(Refusal::Invalid("it is a named producer's, so its records must be numbered"));
+        if self.producer_id >= NAMED_PRODUCER_ID_MIN && self.numbers.is_none() {
+            return Err(SequenceError::Invalid("it is a named producer's, so its records must be numbered"));
         }
         Ok(())
     }
 }
 
-impl Refusal {
+impl SequenceError {
     /// Converts the failure into an [`Error`] that names the partition and the producer.
-    pub(crate) fn into_error(self, partition: &TopicPartition, claim: &Claim) -> Error {
-        let Claim { producer_id, epoch, .. } = *claim;
+    pub(crate) fn into_error(self, partition: &TopicPartition, claim: &BatchSequence) -> Error {
+        let BatchSequence { producer_id, epoch, .. } = *claim;
         match self {
             Self::OutOfOrder { expected, found } => {
                 Error::OutOfOrderSequence { partition: partition.clone(), producer_id, expected, found }
@@ -177,36 +179,36 @@ impl ProducerStates {
     ///
     /// # Errors
     /// [`SequenceError`] if the batch breaks one of the rules in the module documentation.
-    pub(crate) fn check(&self, claim: &Claim, now: Timestamp) -> Result<Verdict, Refusal> {
-        let Some(entry) = self.known(claim.producer_id, now) else { return Ok(Verdict::Append) };
+    pub(crate) fn check(&self, claim: &BatchSequence, now: Timestamp) -> Result<SequenceCheck, SequenceError> {
+        let Some(entry) = self.known(claim.producer_id, now) else { return Ok(SequenceCheck::Append) };
         if seeded_bug!("idempotence_no_dedup") {
-            return Ok(Verdict::Append);
+            return Ok(SequenceCheck::Append);
         }
         if let Some(base_offset) = entry.find(claim) {
-            return Ok(Verdict::Duplicate { base_offset });
+            return Ok(SequenceCheck::Duplicate { base_offset });
         }
         if claim.epoch < entry.epoch {
-            return Err(Refusal::Fenced { current: entry.epoch });
+            return Err(SequenceError::Fenced { current: entry.epoch });
         }
         let expected = if claim.epoch == entry.epoch { entry.next() } else { 0 };
         if claim.first != expected {
             let word = |sequence: i32| u64::from(sequence.unsigned_abs());
-            return Err(Refusal::OutOfOrder { expected: word(expected), found: word(claim.first) });
+            return Err(SequenceError::OutOfOrder { expected: word(expected), found: word(claim.first) });
         }
         match (claim.numbers, entry.last_number) {
             (Some((first, _)), Some(last)) if first <= last => {
-                Err(Refusal::OutOfOrder { expected: last.saturating_add(1), found: first })
+                Err(SequenceError::OutOfOrder { expected: last.saturating_add(1), found: first })
             }
-            _ => Ok(Verdict::Append),
+            _ => Ok(SequenceCheck::Append),
         }
     }
 
     /// Records a batch that is in the log at `offsets`. No check is done here: a new batch was checked before its
     /// append, and a batch found during recovery is trusted.
-    pub(crate) fn apply(&mut self, claim: &Claim, offsets: Range<Offset>, now: Timestamp) {
+    pub(crate) fn apply(&mut self, claim: &BatchSequence, offsets: Range<Offset>, now: Timestamp) {
         let is_new = !self.entries.contains_key(&claim.producer_id);
-        if is_new && claim.producer_id < NAMED && self.entries.len() >= ANONYMOUS_MAX {
-            self.make_room(now);
+        if is_new && claim.producer_id < NAMED_PRODUCER_ID_MIN && self.entries.len() >= ANONYMOUS_MAX {
+            self.evict_idle(now);
         }
         let entry = self.entries.entry(claim.producer_id).or_default();
         if is_expired(claim.producer_id, entry, now) {
@@ -239,8 +241,8 @@ impl ProducerStates {
     ///
     /// # Errors
     /// Returns the current epoch if it is newer than `epoch`.
-    pub(crate) fn standing(&self, ids: &[i64], epoch: i16) -> Result<Standing, i16> {
-        let mut standing = Standing::default();
+    pub(crate) fn producer_entry(&self, ids: &[i64], epoch: i16) -> Result<ProducerEntry, i16> {
+        let mut standing = ProducerEntry::default();
         for entry in ids.iter().filter_map(|id| self.entries.get(id)) {
             standing.last_number = standing.last_number.max(entry.last_number);
             standing.end = standing.end.max(entry.end);
@@ -265,9 +267,10 @@ impl ProducerStates {
     }
 
     /// Evicts expired producers and then, if the limit on unnamed producers is still reached, those idle longest.
-    fn make_room(&mut self, now: Timestamp) {
+    fn evict_idle(&mut self, now: Timestamp) {
         self.expire(now);
-        let mut oldest: Vec<_> = self.entries.range(..NAMED).map(|(id, entry)| (entry.seen, *id)).collect();
+        let mut oldest: Vec<_> =
+            self.entries.range(..NAMED_PRODUCER_ID_MIN).map(|(id, entry)| (entry.seen, *id)).collect();
         if oldest.len() < ANONYMOUS_MAX {
             return;
         }
@@ -286,12 +289,12 @@ impl ProducerStates {
 /// resume after any time.
 fn is_expired(producer_id: i64, entry: &Entry, now: Timestamp) -> bool {
     // A clock that jumps back expires no producer.
-    producer_id < NAMED && now.0.saturating_sub(entry.seen.0) >= EXPIRATION.as_millis() as i64
+    producer_id < NAMED_PRODUCER_ID_MIN && now.0.saturating_sub(entry.seen.0) >= EXPIRATION.as_millis() as i64
 }
 
 impl Entry {
     /// Returns the base offset of the recent batch with the same epoch and sequences as `claim`, if there is one.
-    fn find(&self, claim: &Claim) -> Option<Offset> {
+    fn find(&self, claim: &BatchSequence) -> Option<Offset> {
         let is_it = |batch: &&KnownBatch| (batch.first, batch.last) == (claim.first, claim.last);
         let found = self.batches.iter().find(is_it).filter(|_| claim.epoch == self.epoch)?;
         Some(found.base_offset)
@@ -316,14 +319,19 @@ mod tests {
     const NOW: Timestamp = Timestamp(1_000_000_000_000);
     const DAY: i64 = 86_400_000;
 
-    fn claim(producer_id: i64, epoch: i16, first: i32, count: u32) -> Claim {
-        Claim { producer_id, epoch, first, last: sequence_after(first, count - 1), numbers: None }
+    fn claim(producer_id: i64, epoch: i16, first: i32, count: u32) -> BatchSequence {
+        BatchSequence { producer_id, epoch, first, last: sequence_after(first, count - 1), numbers: None }
     }
 
     /// Checks a batch, records it at `*end` if it is new, and returns the result of the check.
-    fn send(states: &mut ProducerStates, end: &mut Offset, claim: Claim, now: Timestamp) -> Result<Verdict, Refusal> {
+    fn send(
+        states: &mut ProducerStates,
+        end: &mut Offset,
+        claim: BatchSequence,
+        now: Timestamp,
+    ) -> Result<SequenceCheck, SequenceError> {
         let verdict = states.check(&claim, now)?;
-        if verdict == Verdict::Append {
+        if verdict == SequenceCheck::Append {
             let count = u64::from((claim.last.wrapping_sub(claim.first) & i32::MAX).unsigned_abs()) + 1;
             states.apply(&claim, *end..*end + count, now);
             *end += count;
@@ -335,14 +343,14 @@ mod tests {
     fn last_five_batches_are_duplicates_and_older_out_of_order() {
         let (mut states, mut end) = (ProducerStates::default(), 100);
         for first in [0, 10, 20, 30, 40, 50] {
-            assert_eq!(send(&mut states, &mut end, claim(7, 0, first, 10), NOW), Ok(Verdict::Append));
+            assert_eq!(send(&mut states, &mut end, claim(7, 0, first, 10), NOW), Ok(SequenceCheck::Append));
         }
         for (first, base_offset) in [(10, 110), (20, 120), (30, 130), (40, 140), (50, 150)] {
-            assert_eq!(states.check(&claim(7, 0, first, 10), NOW), Ok(Verdict::Duplicate { base_offset }));
+            assert_eq!(states.check(&claim(7, 0, first, 10), NOW), Ok(SequenceCheck::Duplicate { base_offset }));
         }
         for (first, count) in [(0, 10), (50, 9), (51, 9), (61, 1), (70, 1)] {
             let found = first as u64;
-            let refusal = Refusal::OutOfOrder { expected: 60, found };
+            let refusal = SequenceError::OutOfOrder { expected: 60, found };
             assert_eq!(states.check(&claim(7, 0, first, count), NOW), Err(refusal), "{first} and {count}");
         }
     }
@@ -351,14 +359,14 @@ mod tests {
     fn old_epoch_is_fenced_and_new_starts_at_zero() {
         let (mut states, mut end) = (ProducerStates::default(), 0);
         send(&mut states, &mut end, claim(7, 3, 0, 5), NOW).expect("the first");
-        assert_eq!(states.check(&claim(7, 2, 5, 1), NOW), Err(Refusal::Fenced { current: 3 }));
-        assert_eq!(states.check(&claim(7, 4, 5, 1), NOW), Err(Refusal::OutOfOrder { expected: 0, found: 5 }));
-        assert_eq!(send(&mut states, &mut end, claim(7, 4, 0, 5), NOW), Ok(Verdict::Append));
+        assert_eq!(states.check(&claim(7, 2, 5, 1), NOW), Err(SequenceError::Fenced { current: 3 }));
+        assert_eq!(states.check(&claim(7, 4, 5, 1), NOW), Err(SequenceError::OutOfOrder { expected: 0, found: 5 }));
+        assert_eq!(send(&mut states, &mut end, claim(7, 4, 0, 5), NOW), Ok(SequenceCheck::Append));
         // These sequences match a batch of the previous epoch, which is now fenced.
-        assert_eq!(states.check(&claim(7, 3, 0, 5), NOW), Err(Refusal::Fenced { current: 4 }));
+        assert_eq!(states.check(&claim(7, 3, 0, 5), NOW), Err(SequenceError::Fenced { current: 4 }));
         states.raise(7, 6, NOW);
-        assert_eq!(states.check(&claim(7, 4, 5, 1), NOW), Err(Refusal::Fenced { current: 6 }));
-        assert_eq!(states.check(&claim(7, 6, 0, 1), NOW), Ok(Verdict::Append));
+        assert_eq!(states.check(&claim(7, 4, 5, 1), NOW), Err(SequenceError::Fenced { current: 6 }));
+        assert_eq!(states.check(&claim(7, 6, 0, 1), NOW), Ok(SequenceCheck::Append));
     }
 
     #[test]
@@ -368,51 +376,63 @@ mod tests {
         assert_eq!(sequence_after(i32::MAX - 1, 5), 3);
         send(&mut states, &mut end, claim(7, 0, i32::MAX - 2, 2), NOW).expect("any first sequence is valid");
         let over = claim(7, 0, i32::MAX, 3);
-        assert_eq!((over.last, send(&mut states, &mut end, over, NOW)), (1, Ok(Verdict::Append)));
-        assert_eq!(states.check(&over, NOW), Ok(Verdict::Duplicate { base_offset: 2 }));
-        assert_eq!(send(&mut states, &mut end, claim(7, 0, 2, 1), NOW), Ok(Verdict::Append));
+        assert_eq!((over.last, send(&mut states, &mut end, over, NOW)), (1, Ok(SequenceCheck::Append)));
+        assert_eq!(states.check(&over, NOW), Ok(SequenceCheck::Duplicate { base_offset: 2 }));
+        assert_eq!(send(&mut states, &mut end, claim(7, 0, 2, 1), NOW), Ok(SequenceCheck::Append));
     }
 
     #[test]
     fn idle_producer_expires_after_a_day_unless_named() {
         let (mut states, mut end) = (ProducerStates::default(), 0);
-        for id in [7, NAMED] {
+        for id in [7, NAMED_PRODUCER_ID_MIN] {
             send(&mut states, &mut end, claim(id, 0, 0, 5), NOW).expect("the first");
         }
         let later = |ms| Timestamp(NOW.0 + ms);
-        assert!(matches!(states.check(&claim(7, 0, 9, 1), later(DAY - 1)), Err(Refusal::OutOfOrder { .. })));
-        assert_eq!(states.check(&claim(7, 0, 9, 1), later(DAY)), Ok(Verdict::Append));
+        assert!(matches!(states.check(&claim(7, 0, 9, 1), later(DAY - 1)), Err(SequenceError::OutOfOrder { .. })));
+        assert_eq!(states.check(&claim(7, 0, 9, 1), later(DAY)), Ok(SequenceCheck::Append));
         assert!(states.check(&claim(7, 0, 9, 1), later(-DAY)).is_err(), "the clock was set back");
-        assert!(matches!(states.check(&claim(NAMED, 0, 9, 1), later(100 * DAY)), Err(Refusal::OutOfOrder { .. })));
+        assert!(matches!(
+            states.check(&claim(NAMED_PRODUCER_ID_MIN, 0, 9, 1), later(100 * DAY)),
+            Err(SequenceError::OutOfOrder { .. })
+        ));
         states.expire(later(DAY));
-        assert_eq!(states.entries.keys().copied().collect::<Vec<_>>(), [NAMED]);
+        assert_eq!(states.entries.keys().copied().collect::<Vec<_>>(), [NAMED_PRODUCER_ID_MIN]);
     }
 
     #[test]
     fn producer_limit_evicts_longest_idle_producers() {
         let (mut states, mut end) = (ProducerStates::default(), 0);
-        send(&mut states, &mut end, claim(NAMED, 0, 0, 1), NOW).expect("a named one");
+        send(&mut states, &mut end, claim(NAMED_PRODUCER_ID_MIN, 0, 0, 1), NOW).expect("a named one");
         for id in 0..=ANONYMOUS_MAX as i64 {
             send(&mut states, &mut end, claim(id, 0, 0, 1), Timestamp(NOW.0 + id)).expect("the first");
         }
         assert!(states.entries.len() <= ANONYMOUS_MAX + 1, "{} are remembered", states.entries.len());
         let is_known = |id| states.entries.contains_key(&id);
-        assert!(is_known(NAMED) && !is_known(0) && is_known(ANONYMOUS_MAX as i64));
+        assert!(is_known(NAMED_PRODUCER_ID_MIN) && !is_known(0) && is_known(ANONYMOUS_MAX as i64));
     }
 
     #[test]
     fn named_producer_numbers_must_increase_across_epochs() {
         let (mut states, mut end) = (ProducerStates::default(), 0);
-        let numbered = |epoch, first, numbers| Claim { numbers: Some(numbers), ..claim(NAMED, epoch, first, 2) };
-        assert_eq!(send(&mut states, &mut end, numbered(0, 0, (4, 9)), NOW), Ok(Verdict::Append));
-        states.raise(NAMED, 1, NOW);
-        let standing = states.standing(&[NAMED], 1).expect("the epoch is current");
+        let numbered = |epoch, first, numbers| BatchSequence {
+            numbers: Some(numbers),
+            ..claim(NAMED_PRODUCER_ID_MIN, epoch, first, 2)
+        };
+        assert_eq!(send(&mut states, &mut end, numbered(0, 0, (4, 9)), NOW), Ok(SequenceCheck::Append));
+        states.raise(NAMED_PRODUCER_ID_MIN, 1, NOW);
+        let standing = states.producer_entry(&[NAMED_PRODUCER_ID_MIN], 1).expect("the epoch is current");
         assert_eq!((standing.next, standing.last_number, standing.end), (0, Some(9), 2));
-        assert_eq!(states.standing(&[NAMED], 0), Err(1));
-        assert_eq!(states.standing(&[NAMED, NAMED + 1], 0).expect("a second id").last_number, Some(9));
-        let refusal = Refusal::OutOfOrder { expected: 10, found: 9 };
+        assert_eq!(states.producer_entry(&[NAMED_PRODUCER_ID_MIN], 0), Err(1));
+        assert_eq!(
+            states
+                .producer_entry(&[NAMED_PRODUCER_ID_MIN, NAMED_PRODUCER_ID_MIN + 1], 0)
+                .expect("a second id")
+                .last_number,
+            Some(9)
+        );
+        let refusal = SequenceError::OutOfOrder { expected: 10, found: 9 };
         assert_eq!(states.check(&numbered(1, 0, (9, 11)), NOW), Err(refusal));
-        assert_eq!(states.check(&numbered(1, 0, (10, 11)), NOW), Ok(Verdict::Append));
+        assert_eq!(states.check(&numbered(1, 0, (10, 11)), NOW), Ok(SequenceCheck::Append));
     }
 
     #[test]
@@ -432,32 +452,36 @@ mod tests {
         };
         let of = |bytes: &[u8]| {
             let batch = BatchView::parse(bytes).expect("a batch");
-            let claim = Claim::of(&batch).expect("readable");
+            let claim = BatchSequence::of(&batch).expect("readable");
             (claim, claim.map(|claim| claim.check(&batch)))
         };
         let stamp = ProducerStamp { id: 5, epoch: 2, base_sequence: i32::MAX };
         assert_eq!(of(&batch(ProducerStamp::NONE, false)), (None, None));
-        let expected = Claim { producer_id: 5, epoch: 2, first: i32::MAX, last: 0, numbers: None };
+        let expected = BatchSequence { producer_id: 5, epoch: 2, first: i32::MAX, last: 0, numbers: None };
         assert_eq!(of(&batch(stamp, true)), (Some(expected), Some(Ok(()))));
-        let named = ProducerStamp { id: NAMED, ..stamp };
+        let named = ProducerStamp { id: NAMED_PRODUCER_ID_MIN, ..stamp };
         assert_eq!(of(&batch(named, true)).0.and_then(|claim| claim.numbers), Some((7, 40)));
         for bytes in [
             batch(named, false),
             batch(ProducerStamp { epoch: -1, ..stamp }, true),
             batch(ProducerStamp { base_sequence: -1, ..stamp }, true),
         ] {
-            assert!(matches!(of(&bytes).1, Some(Err(Refusal::Invalid(_)))), "{:?}", of(&bytes));
+            assert!(matches!(of(&bytes).1, Some(Err(SequenceError::Invalid(_)))), "{:?}", of(&bytes));
         }
     }
 
     /// Checks a batch with a reference model of Kafka's rules, which uses the full list of one producer's batches.
-    fn judge(appended: &[(Claim, Offset)], raised: Option<i16>, next: &Claim) -> Result<Verdict, ()> {
+    fn judge(
+        appended: &[(BatchSequence, Offset)],
+        raised: Option<i16>,
+        next: &BatchSequence,
+    ) -> Result<SequenceCheck, ()> {
         let last_epoch = appended.iter().map(|(claim, _)| claim.epoch).chain(raised).max();
-        let Some(current) = last_epoch else { return Ok(Verdict::Append) };
+        let Some(current) = last_epoch else { return Ok(SequenceCheck::Append) };
         let of_epoch: Vec<_> = appended.iter().filter(|(claim, _)| claim.epoch == current).collect();
         let cached = &of_epoch[of_epoch.len().saturating_sub(5)..];
         if let Some((_, base_offset)) = cached.iter().find(|(claim, _)| claim == next) {
-            return Ok(Verdict::Duplicate { base_offset: *base_offset });
+            return Ok(SequenceCheck::Duplicate { base_offset: *base_offset });
         }
         if next.epoch < current {
             return Err(());
@@ -468,11 +492,11 @@ mod tests {
             }
             _ => next.first == 0,
         };
-        if follows { Ok(Verdict::Append) } else { Err(()) }
+        if follows { Ok(SequenceCheck::Append) } else { Err(()) }
     }
 
     /// A producer's appended batches, and the epoch that it was raised to.
-    type List = (Vec<(Claim, Offset)>, Option<i16>);
+    type List = (Vec<(BatchSequence, Offset)>, Option<i16>);
 
     #[derive(Clone, Debug)]
     enum Step {
@@ -545,7 +569,7 @@ mod tests {
                 let expected = judge(list, *raised, &next);
                 let verdict = send(&mut states, &mut end, next, NOW);
                 prop_assert_eq!(&verdict.clone().map_err(drop), &expected, "{:?} after {:?}", next, list);
-                if verdict == Ok(Verdict::Append) {
+                if verdict == Ok(SequenceCheck::Append) {
                     list.push((next, base));
                 }
             }

@@ -30,7 +30,7 @@ impl OpenTransactions {
     /// [`Error::NotCoordinator`] if the coordinator epoch is stale, or [`Error::ProducerFenced`] if the producer epoch
     /// is stale.
     pub(crate) fn admit(&mut self, producer_id: i64, epoch: i16, coordinator: i32) -> Result<()> {
-        self.heed(coordinator)?;
+        self.check_coordinator_epoch(coordinator)?;
         match self.open.get(&producer_id) {
             Some(current) if *current > epoch => Err(Error::ProducerFenced { producer_id, epoch, current: *current }),
             _ => {
@@ -46,11 +46,11 @@ impl OpenTransactions {
     /// # Errors
     /// [`Error::NoTransaction`] or [`Error::ProducerFenced`] for a data batch, or [`Error::NotCoordinator`] for a
     /// marker from a stale coordinator.
-    pub(crate) fn judge(&mut self, batch: &BatchView<'_>, partition: &TopicPartition) -> Result<()> {
+    pub(crate) fn check_batch(&mut self, batch: &BatchView<'_>, partition: &TopicPartition) -> Result<()> {
         let header = batch.header();
         let (producer_id, epoch) = (header.producer_id, header.producer_epoch);
         if header.is_control() {
-            self.heed(coordinator_of(batch))?;
+            self.check_coordinator_epoch(coordinator_of(batch))?;
             self.open.remove(&producer_id);
             return Ok(());
         }
@@ -64,7 +64,7 @@ impl OpenTransactions {
         }
     }
 
-    fn heed(&mut self, coordinator: i32) -> Result<()> {
+    fn check_coordinator_epoch(&mut self, coordinator: i32) -> Result<()> {
         if coordinator < self.coordinator {
             return Err(Error::NotCoordinator { what: "the transactions".into() });
         }
@@ -89,7 +89,7 @@ mod tests {
     fn judged(open: &mut OpenTransactions, bytes: &[u8]) -> Result<(), &'static str> {
         let partition = TopicPartition { topic: TopicName::new("t").expect("a name"), partition: 0 };
         let batch = BatchView::parse(bytes).expect("a batch");
-        open.judge(&batch, &partition).map_err(|error| error.kind())
+        open.check_batch(&batch, &partition).map_err(|error| error.kind())
     }
 
     fn records(id: i64, epoch: i16, attributes: i16) -> Vec<u8> {

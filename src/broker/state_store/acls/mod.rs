@@ -6,29 +6,29 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::broker::auth::acl::Acl;
-use crate::broker::auth::acl_index::Rules;
-use crate::broker::auth::authorizer::Guard;
+use crate::broker::auth::acl_index::AclIndex;
+use crate::broker::auth::authorizer::AccessControl;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::state_store::acls::record::Entry;
-use crate::broker::state_store::changelog::{Change, Strange};
-use crate::broker::state_store::table::{Ledger, Table};
+use crate::broker::state_store::changelog::{Change, RecordDecodeError};
+use crate::broker::state_store::table::{StateStore, Table};
 use crate::common::error::{Error, Result};
 
 /// A handle for managing a broker's ACLs. See [`Broker::acls`](crate::Broker::acls).
 #[derive(Clone)]
 pub struct Acls {
-    ledger: Arc<Ledger<Rulebook>>,
+    store: Arc<StateStore<AclTable>>,
     caller: Caller,
 }
 
 /// Adapter that exposes the authorizer's ACLs as a state store table.
 #[derive(Debug)]
-pub(crate) struct Rulebook(pub(crate) Arc<Guard>);
+pub(crate) struct AclTable(pub(crate) Arc<AccessControl>);
 
 impl Acls {
-    pub(crate) fn new(ledger: &Arc<Ledger<Rulebook>>, caller: &Caller) -> Self {
-        Self { ledger: Arc::clone(ledger), caller: caller.clone() }
+    pub(crate) fn new(ledger: &Arc<StateStore<AclTable>>, caller: &Caller) -> Self {
+        Self { store: Arc::clone(ledger), caller: caller.clone() }
     }
 
     /// Returns all ACLs, ordered by resource.
@@ -57,7 +57,7 @@ impl Acls {
         self.check_may_change()?;
         let acls: Vec<Acl> = acls.into_iter().collect();
         acls.iter().try_for_each(Acl::check)?;
-        self.ledger.change(|_| Ok(acls.iter().cloned().map(Entry::Holds).collect()))
+        self.store.change(|_| Ok(acls.iter().cloned().map(Entry::Added).collect()))
     }
 
     /// Removes the ACLs for which `which` returns `true`, and returns them once the removal is durable. The removal
@@ -74,15 +74,15 @@ impl Acls {
         let mut meant = self.guard().with_rules(|rules| rules.iter().cloned().collect::<Vec<_>>());
         meant.retain(|acl| which(acl));
         let mut gone = Vec::new();
-        self.ledger.change(|table| {
+        self.store.change(|table| {
             gone = table.0.with_rules(|rules| meant.iter().filter(|acl| rules.contains(acl)).cloned().collect());
-            Ok(gone.iter().cloned().map(Entry::Gone).collect())
+            Ok(gone.iter().cloned().map(Entry::Removed).collect())
         })?;
         Ok(gone)
     }
 
-    fn guard(&self) -> &Guard {
-        &self.ledger.table().0
+    fn guard(&self) -> &AccessControl {
+        &self.store.table().0
     }
 
     fn check_may_change(&self) -> Result<()> {
@@ -97,7 +97,7 @@ impl Acls {
     }
 }
 
-impl Table for Rulebook {
+impl Table for AclTable {
     type Entry = Entry;
     const TOPIC: &str = "__acls";
 
@@ -105,7 +105,7 @@ impl Table for Rulebook {
         entry.encode()
     }
 
-    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Entry, Strange> {
+    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Entry, RecordDecodeError> {
         Entry::decode(key, value)
     }
 
@@ -113,24 +113,24 @@ impl Table for Rulebook {
         self.0.change(|rules| {
             for entry in entries {
                 match entry {
-                    Entry::Holds(acl) => rules.insert(acl),
-                    Entry::Gone(acl) => rules.remove(&acl),
+                    Entry::Added(acl) => rules.insert(acl),
+                    Entry::Removed(acl) => rules.remove(&acl),
                 }
             }
         });
     }
 
     fn entries(&self) -> Vec<Entry> {
-        self.0.with_rules(|rules| rules.iter().cloned().map(Entry::Holds).collect())
+        self.0.with_rules(|rules| rules.iter().cloned().map(Entry::Added).collect())
     }
 
     fn len(&self) -> usize {
-        self.0.with_rules(Rules::len)
+        self.0.with_rules(AclIndex::len)
     }
 }
 
 impl fmt::Debug for Acls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Acls").field("count", &self.ledger.table().len()).finish_non_exhaustive()
+        f.debug_struct("Acls").field("count", &self.store.table().len()).finish_non_exhaustive()
     }
 }

@@ -3,28 +3,28 @@
 use std::net::IpAddr;
 
 use crate::broker::auth::acl::{Acl, Permission};
-use crate::broker::auth::resource::{NameMatch, Operation, ResourceKind, ResourcePattern};
-use crate::broker::state_store::changelog::{Change, Strange, after_version};
+use crate::broker::auth::resource::{Operation, PatternType, ResourceKind, ResourcePattern};
+use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_version};
 use crate::common::byte_reader::ByteReader;
 
 const KEY: u16 = 1; // F-24
 const VALUE: u16 = 1; // F-24
 
-const MALFORMED: Strange = Strange::Malformed("the record is not a valid ACL");
+const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("the record is not a valid ACL");
 
 /// The addition or removal of an ACL.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Entry {
-    Holds(Acl),
-    Gone(Acl),
+    Added(Acl),
+    Removed(Acl),
 }
 
 impl Entry {
     /// Encodes the entry as a changelog record.
     pub(crate) fn encode(&self) -> Change {
         match self {
-            Self::Holds(acl) => Change { key: encode_key(acl), value: Some(VALUE.to_le_bytes().into()) },
-            Self::Gone(acl) => Change { key: encode_key(acl), value: None },
+            Self::Added(acl) => Change { key: encode_key(acl), value: Some(VALUE.to_le_bytes().into()) },
+            Self::Removed(acl) => Change { key: encode_key(acl), value: None },
         }
     }
 
@@ -32,11 +32,11 @@ impl Entry {
     ///
     /// # Errors
     /// [`RecordDecodeError`] if the record was not produced by [`encode`](Self::encode).
-    pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, Strange> {
+    pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, RecordDecodeError> {
         let acl = decode_acl(after_version(key, KEY, MALFORMED)?).ok_or(MALFORMED)?;
         match value {
-            None => Ok(Self::Gone(acl)),
-            Some(value) => after_version(value, VALUE, MALFORMED).map(|_| Self::Holds(acl)),
+            None => Ok(Self::Removed(acl)),
+            Some(value) => after_version(value, VALUE, MALFORMED).map(|_| Self::Added(acl)),
         }
     }
 }
@@ -70,7 +70,7 @@ fn decode_acl(mut reader: ByteReader<'_>) -> Option<Acl> {
     let resource = ResourcePattern {
         kind: ResourceKind::from_code(kind)?,
         name: reader.prefixed_text()?.into(),
-        matches: NameMatch::from_code(matches)?,
+        matches: PatternType::from_code(matches)?,
     };
     Some(Acl {
         resource,
@@ -93,7 +93,7 @@ mod tests {
         let pattern = (0_u8..8, 0_u8..8, ".{0,9}").prop_filter_map("no such number", |(kind, matches, name)| {
             Some(ResourcePattern {
                 kind: ResourceKind::from_code(kind)?,
-                matches: NameMatch::from_code(matches)?,
+                matches: PatternType::from_code(matches)?,
                 name,
             })
         });
@@ -114,7 +114,7 @@ mod tests {
     proptest! {
         #[test]
         fn acl_entry_round_trips(acl in acls(), holds in any::<bool>()) {
-            let entry = if holds { Entry::Holds(acl) } else { Entry::Gone(acl) };
+            let entry = if holds { Entry::Added(acl) } else { Entry::Removed(acl) };
             let Change { key, value } = entry.encode();
             prop_assert_eq!(Entry::decode(&key, value.as_deref()), Ok(entry));
         }
@@ -125,7 +125,7 @@ mod tests {
             bytes in proptest::collection::vec(any::<u8>(), 0..40),
             at in 0_usize..40,
         ) {
-            let mut key = Entry::Gone(acl).encode().key;
+            let mut key = Entry::Removed(acl).encode().key;
             key.splice(at.min(key.len()).., bytes.iter().copied());
             let _ = Entry::decode(&key, None);
             let _ = Entry::decode(&bytes, Some(&bytes));
@@ -137,17 +137,17 @@ mod tests {
         // The expected bytes are taken from F-24, not from the encoder.
         let acl = Acl::allow(Principal::user("a"), Operation::Read, Resource::topic("t").prefixed());
         let everywhere = [&[1, 0, 2, 4, 3, 3, 0, 1, 0, 0, 0, b't'][..], b"User:a"].concat();
-        assert_eq!(Entry::Holds(acl.clone()).encode(), Change { key: everywhere, value: Some(vec![1, 0]) });
+        assert_eq!(Entry::Added(acl.clone()).encode(), Change { key: everywhere, value: Some(vec![1, 0]) });
         let there = [&[1, 0, 2, 4, 3, 3, 4, 10, 0, 0, 7, 1, 0, 0, 0, b't'][..], b"User:a"].concat();
-        let from_there = acl.only_from([10, 0, 0, 7].into());
-        assert_eq!(Entry::Gone(from_there).encode(), Change { key: there, value: None });
+        let from_there = acl.from_host([10, 0, 0, 7].into());
+        assert_eq!(Entry::Removed(from_there).encode(), Change { key: there, value: None });
     }
 
     #[test]
     fn newer_version_is_distinguished_from_corruption() {
-        let key = Entry::Gone(Acl::deny(Principal::everybody(), Operation::All, Resource::CLUSTER)).encode().key;
-        assert_eq!(Entry::decode(&[2, 0], None), Err(Strange::Version { found: 2, supported: 1 }));
-        assert_eq!(Entry::decode(&key, Some(&[2, 0])), Err(Strange::Version { found: 2, supported: 1 }));
+        let key = Entry::Removed(Acl::deny(Principal::wildcard(), Operation::All, Resource::CLUSTER)).encode().key;
+        assert_eq!(Entry::decode(&[2, 0], None), Err(RecordDecodeError::Version { found: 2, supported: 1 }));
+        assert_eq!(Entry::decode(&key, Some(&[2, 0])), Err(RecordDecodeError::Version { found: 2, supported: 1 }));
         assert_eq!(Entry::decode(&key[..8], None), Err(MALFORMED));
         assert_eq!(Entry::decode(&key, Some(&[1])), Err(MALFORMED));
     }

@@ -6,28 +6,28 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::broker::auth::caller::Caller;
-use crate::broker::auth::quota::{Limiter, Quota, QuotaEntity};
+use crate::broker::auth::quota::{Quota, QuotaEntity, QuotaManager};
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::partition::linger::Holder;
-use crate::broker::state_store::changelog::{Change, Strange};
+use crate::broker::partition::linger::PendingBatch;
+use crate::broker::state_store::changelog::{Change, RecordDecodeError};
 use crate::broker::state_store::quotas::record::Entry;
-use crate::broker::state_store::table::{Ledger, Table};
+use crate::broker::state_store::table::{StateStore, Table};
 use crate::common::error::{Error, Result};
 
 /// A handle for managing a broker's quotas. See [`Broker::quotas`](crate::Broker::quotas).
 #[derive(Clone)]
 pub struct Quotas {
-    ledger: Arc<Ledger<Tariff>>,
+    store: Arc<StateStore<QuotaTable>>,
     caller: Caller,
 }
 
 /// Adapter that exposes the quota manager's quotas as a state store table.
 #[derive(Debug)]
-pub(crate) struct Tariff(pub(crate) Arc<Limiter>);
+pub(crate) struct QuotaTable(pub(crate) Arc<QuotaManager>);
 
 impl Quotas {
-    pub(crate) fn new(ledger: &Arc<Ledger<Tariff>>, caller: &Caller) -> Self {
-        Self { ledger: Arc::clone(ledger), caller: caller.clone() }
+    pub(crate) fn new(ledger: &Arc<StateStore<QuotaTable>>, caller: &Caller) -> Self {
+        Self { store: Arc::clone(ledger), caller: caller.clone() }
     }
 
     /// Returns all configured quotas.
@@ -38,7 +38,7 @@ impl Quotas {
     pub fn list(&self) -> Result<Vec<(QuotaEntity, Quota)>> {
         self.caller.check(Operation::DescribeConfigs, &Resource::CLUSTER)?;
         let all = |quotas: &std::collections::BTreeMap<QuotaEntity, Quota>| quotas.clone().into_iter().collect();
-        Ok(self.ledger.table().0.with_quotas(all))
+        Ok(self.store.table().0.with_quotas(all))
     }
 
     /// Sets or replaces the quota of `entity` and blocks until the change is durable. A quota without any limit removes
@@ -66,7 +66,7 @@ impl Quotas {
     pub(crate) fn alter<F: Fn(&mut Quota)>(&self, changes: impl IntoIterator<Item = (QuotaEntity, F)>) -> Result<()> {
         self.caller.check(Operation::AlterConfigs, &Resource::CLUSTER)?;
         let changes: Vec<_> = changes.into_iter().collect();
-        self.ledger.change(|Tariff(limiter)| {
+        self.store.change(|QuotaTable(limiter)| {
             let entry = |(entity, change): &(QuotaEntity, F)| {
                 let mut quota = limiter.with_quotas(|quotas| quotas.get(entity).copied()).unwrap_or_default();
                 change(&mut quota);
@@ -96,7 +96,7 @@ fn check(entity: &QuotaEntity, quota: &Quota) -> Result<()> {
     Ok(())
 }
 
-impl Table for Tariff {
+impl Table for QuotaTable {
     type Entry = Entry;
     const TOPIC: &str = "__quotas";
 
@@ -104,7 +104,7 @@ impl Table for Tariff {
         entry.encode()
     }
 
-    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Entry, Strange> {
+    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Entry, RecordDecodeError> {
         Entry::decode(key, value)
     }
 
@@ -130,16 +130,16 @@ impl Table for Tariff {
 }
 
 /// Lets the linger timer wake the tasks whose throttle time has passed.
-impl Holder for Limiter {
-    fn submit_held(&self) {}
+impl PendingBatch for QuotaManager {
+    fn submit_now(&self) {}
 
     fn submit_due(self: Arc<Self>) {
-        self.news().notify_all();
+        self.wakeup().notify_all();
     }
 }
 
 impl fmt::Debug for Quotas {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Quotas").field("count", &self.ledger.table().len()).finish_non_exhaustive()
+        f.debug_struct("Quotas").field("count", &self.store.table().len()).finish_non_exhaustive()
     }
 }

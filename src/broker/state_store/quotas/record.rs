@@ -2,7 +2,7 @@
 
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::{Quota, QuotaEntity};
-use crate::broker::state_store::changelog::{Change, Strange, after_version};
+use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_version};
 use crate::common::byte_reader::ByteReader;
 use crate::common::types::TopicName;
 
@@ -19,7 +19,7 @@ const EACH: u32 = u32::MAX;
 /// The encoding of an absent limit (F-25).
 const NO_LIMIT: u64 = u64::MAX;
 
-const MALFORMED: Strange = Strange::Malformed("the record is not a valid quota");
+const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("the record is not a valid quota");
 
 /// The new quota of an entity. `None` removes the quota.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -38,7 +38,7 @@ impl Entry {
     ///
     /// # Errors
     /// [`RecordDecodeError`] if the record was not produced by [`encode`](Self::encode).
-    pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, Strange> {
+    pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self, RecordDecodeError> {
         let entity = decode_entity(after_version(key, KEY, MALFORMED)?).ok_or(MALFORMED)?;
         let quota =
             value.map(|value| decode_quota(after_version(value, VALUE, MALFORMED)?).ok_or(MALFORMED)).transpose()?;
@@ -158,8 +158,8 @@ mod tests {
     #[test]
     fn newer_version_is_distinguished_from_corruption() {
         let key = Entry { entity: QuotaEntity::Topic(None), quota: None }.encode().key;
-        assert_eq!(Entry::decode(&[2, 0], None), Err(Strange::Version { found: 2, supported: 1 }));
-        assert_eq!(Entry::decode(&key, Some(&[2, 0])), Err(Strange::Version { found: 2, supported: 1 }));
+        assert_eq!(Entry::decode(&[2, 0], None), Err(RecordDecodeError::Version { found: 2, supported: 1 }));
+        assert_eq!(Entry::decode(&key, Some(&[2, 0])), Err(RecordDecodeError::Version { found: 2, supported: 1 }));
         assert_eq!(Entry::decode(&key, Some(&[1, 0, 7])), Err(MALFORMED));
         assert_eq!(Entry::decode(&[&key[..], &[0]].concat(), None), Err(MALFORMED));
     }

@@ -3,35 +3,35 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::broker::group::membership::Waits;
+use crate::broker::group::membership::WaitGuard;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
-use crate::clients::consumer::commit::Done;
+use crate::clients::consumer::commit::PartitionOffset;
 use crate::clients::consumer::event::Revoked;
 use crate::clients::consumer::keyed::Settings;
 use crate::clients::consumer::keyed::pool::{Pool, State, Work};
 use crate::clients::consumer::keyed::schedule::TrackId;
 use crate::clients::consumer::{Change, Consumer};
-use crate::common::error::{Damage, Error, Result};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::{Offset, TopicId, TopicPartition};
 use crate::platform::time::Deadline;
 
-pub(crate) struct Feeder<'r, E> {
+pub(crate) struct Dispatcher<'r, E> {
     consumer: &'r mut Consumer,
     settings: &'r Settings,
     pool: &'r Pool<E>,
     /// The commit progress of each partition, indexed by track. A partition that is revoked and assigned again gets a
     /// new track.
-    fed: Vec<Fed>,
+    fed: Vec<PartitionProgress>,
     /// The tracks of the currently assigned partitions.
     tracks: BTreeMap<TopicIdPartition, TrackId>,
     /// Revoked or lost partitions whose records are still being processed.
-    leaving: Vec<Leaving>,
-    skipped: Vec<Damage>,
+    leaving: Vec<DrainingPartitions>,
+    skipped: Vec<Corruption>,
 }
 
 /// The commit progress of a partition from which records were fetched.
-struct Fed {
+struct PartitionProgress {
     topic: TopicId,
     partition: Arc<Partition>,
     /// The offset up to which no further commit is needed.
@@ -39,43 +39,43 @@ struct Fed {
 }
 
 /// Partitions to release once their running records have finished.
-struct Leaving {
+struct DrainingPartitions {
     tracks: Vec<TrackId>,
     /// Releases the partitions when dropped. `None` if they were lost rather than revoked.
     revoked: Option<Revoked>,
 }
 
 /// A snapshot of the worker pool's state.
-struct Looked {
+struct PoolStatus {
     /// The number of records that may still be fetched.
     room: usize,
     is_idle: bool,
     has_failed: bool,
 }
 
-impl<'r, E> Feeder<'r, E> {
+impl<'r, E> Dispatcher<'r, E> {
     pub(crate) fn new(consumer: &'r mut Consumer, settings: &'r Settings, pool: &'r Pool<E>) -> Self {
         let (fed, tracks, leaving, skipped) = (Vec::new(), BTreeMap::new(), Vec::new(), Vec::new());
         Self { consumer, settings, pool, fed, tracks, leaving, skipped }
     }
 
     /// Polls, dispatches and commits until the run is stopped, times out or fails.
-    pub(crate) fn feed(&mut self) -> Result<()> {
+    pub(crate) fn run(&mut self) -> Result<()> {
         let Settings { commit_every, idle_timeout, stop, .. } = self.settings;
         let mut next_commit = Deadline::after(*commit_every);
         let mut idle_until = None;
         loop {
-            let Looked { room, is_idle, has_failed } = self.look();
+            let PoolStatus { room, is_idle, has_failed } = self.pool_status();
             if stop.is_stopped() || has_failed {
                 return Ok(());
             }
-            self.take_up()?;
-            self.hand_over()?;
+            self.update_assignment()?;
+            self.release_drained()?;
             if next_commit.left().is_none() {
-                self.commit_done().or_else(unless_taken_away)?;
+                self.commit_done().or_else(ignore_lost_ownership)?;
                 next_commit = Deadline::after(*commit_every);
             }
-            if room > 0 && self.hand_out(room)? {
+            if room > 0 && self.dispatch(room)? {
                 idle_until = None;
                 continue;
             }
@@ -94,40 +94,40 @@ impl<'r, E> Feeder<'r, E> {
 
     /// Finishes the run after all workers have exited: commits, releases revoked partitions, and rewinds the consumer
     /// to the first unfinished record of each partition. Returns the commit's result and the skipped corrupt ranges.
-    pub(crate) fn end(mut self) -> (Result<()>, Vec<Damage>) {
-        let handed_over = self.hand_over();
+    pub(crate) fn end(mut self) -> (Result<()>, Vec<Corruption>) {
+        let handed_over = self.release_drained();
         let committed = handed_over.and(self.commit_done());
         let state = self.pool.state();
         for (place, track) in &self.tracks {
-            self.consumer.fetcher.turn_back(*place, state.schedule.done_to(*track));
+            self.consumer.fetcher.rewind_to(*place, state.schedule.committable_offset(*track));
         }
         drop(state);
         (committed, self.skipped)
     }
 
-    fn look(&self) -> Looked {
+    fn pool_status(&self) -> PoolStatus {
         let mut state = self.pool.state();
         let room = self.pool.room(&state);
         state.wants_room = room == 0;
-        Looked { room, is_idle: state.schedule.is_idle(), has_failed: state.has_failed() }
+        PoolStatus { room, is_idle: state.schedule.is_idle(), has_failed: state.has_failed() }
     }
 
     /// Updates the consumer's assignment. Revoked partitions start draining, and lost partitions start no more records.
-    fn take_up(&mut self) -> Result<()> {
+    fn update_assignment(&mut self) -> Result<()> {
         // Handle the changes even after an error. The error would recur, but each change is reported only once.
-        let taken_up = self.consumer.take_up();
+        let taken_up = self.consumer.update_assignment();
         for change in std::mem::take(&mut self.consumer.changes) {
             match change {
                 Change::Assigned(_) | Change::Unopened(..) => {}
                 Change::Revoked(revoked) => {
                     let tracks = self.tracks_of(revoked.positions().map(|(partition, _)| partition));
                     tracks.iter().for_each(|track| self.pool.state().schedule.end_track(*track));
-                    self.leaving.push(Leaving { tracks, revoked: Some(revoked) });
+                    self.leaving.push(DrainingPartitions { tracks, revoked: Some(revoked) });
                 }
                 Change::Lost(partitions) => {
                     let tracks = self.tracks_of(partitions.iter());
-                    tracks.iter().for_each(|track| self.pool.state().schedule.give_up(*track));
-                    self.leaving.push(Leaving { tracks, revoked: None });
+                    tracks.iter().for_each(|track| self.pool.state().schedule.abandon_track(*track));
+                    self.leaving.push(DrainingPartitions { tracks, revoked: None });
                 }
             }
         }
@@ -142,13 +142,13 @@ impl<'r, E> Feeder<'r, E> {
     }
 
     /// Commits and releases the revoked partitions whose started records have all finished.
-    fn hand_over(&mut self) -> Result<()> {
+    fn release_drained(&mut self) -> Result<()> {
         let (gone, leaving) = std::mem::take(&mut self.leaving).into_iter().partition(|it| self.has_ended(it));
         self.leaving = leaving;
         let mut handed_over = Ok(());
-        for Leaving { tracks, revoked } in Vec::into_iter(gone) {
+        for DrainingPartitions { tracks, revoked } in Vec::into_iter(gone) {
             if revoked.is_some() {
-                handed_over = handed_over.and(self.commit(&tracks).or_else(unless_taken_away));
+                handed_over = handed_over.and(self.commit(&tracks).or_else(ignore_lost_ownership));
             }
             tracks.iter().for_each(|track| self.pool.state().schedule.forget(*track));
             drop(revoked);
@@ -156,13 +156,13 @@ impl<'r, E> Feeder<'r, E> {
         handed_over
     }
 
-    fn has_ended(&self, leaving: &Leaving) -> bool {
+    fn has_ended(&self, leaving: &DrainingPartitions) -> bool {
         let state = self.pool.state();
         leaving.tracks.iter().all(|track| state.schedule.has_ended(*track))
     }
 
     /// Returns a guard that makes the group treat the consumer as polling until the guard is dropped.
-    pub(crate) fn waits(&self) -> Option<Waits> {
+    pub(crate) fn waits(&self) -> Option<WaitGuard> {
         self.consumer.joined.as_ref().map(|joined| joined.member().wait())
     }
 
@@ -172,8 +172,8 @@ impl<'r, E> Feeder<'r, E> {
         let waits = self.waits();
         let group = consumer.joined.as_ref().map_or_else(Deadline::never, |joined| joined.member().deadline());
         let has_room = !pool.state().wants_room;
-        let partitions = if has_room { consumer.fetcher.news() } else { Vec::new() };
-        let news: Vec<_> = consumer.news(&partitions).chain([pool.news(), settings.stop.news()]).collect();
+        let partitions = if has_room { consumer.fetcher.partitions() } else { Vec::new() };
+        let news: Vec<_> = consumer.notifiers(&partitions).chain([pool.notifier(), settings.stop.notifier()]).collect();
         let is_new = |state: &State<E>| {
             state.has_failed()
                 || state.wants_room && pool.room(state) > 0
@@ -183,7 +183,7 @@ impl<'r, E> Feeder<'r, E> {
         crate::ring::wait_any(&news, deadline.earlier(group), || {
             let has_news = settings.stop.is_stopped()
                 || consumer.has_changes()
-                || has_room && consumer.fetcher.has_news()
+                || has_room && consumer.fetcher.is_ready()
                 || is_new(&pool.state());
             has_news.then_some(())
         });
@@ -191,42 +191,44 @@ impl<'r, E> Feeder<'r, E> {
     }
 
     /// Fetches up to `room` records and passes them to the workers. Returns whether the fetch found anything.
-    fn hand_out(&mut self, room: usize) -> Result<bool> {
+    fn dispatch(&mut self, room: usize) -> Result<bool> {
         let found = self.consumer.fetcher.fetch_at_most(room);
-        let found = self.consumer.unless_gone(found)?;
+        let found = self.consumer.ignore_deleted_topic(found)?;
         let fetcher = &self.consumer.fetcher;
         self.skipped.extend_from_slice(fetcher.skipped());
-        let touched = fetcher.lent();
+        let touched = fetcher.fetched_offsets();
         let mut state = self.pool.state();
         for index in 0..fetcher.len() {
             let (record, topic, partition) = fetcher.record(index).expect("the index is within the last fetch");
             let place = (topic.id(), partition);
             let track = *self.tracks.entry(place).or_insert_with(|| {
-                let touched =
-                    touched.iter().find(|done| done.place() == place).expect("the last fetch read this partition");
+                let touched = touched
+                    .iter()
+                    .find(|done| done.partition_key() == place)
+                    .expect("the last fetch read this partition");
                 let partition = Arc::clone(&touched.partition);
-                self.fed.push(Fed { topic: place.0, partition, committed: record.offset() });
+                self.fed.push(PartitionProgress { topic: place.0, partition, committed: record.offset() });
                 state.schedule.add_track(record.offset())
             });
             let held = fetcher.hold(index).expect("the index is within the last fetch");
             let work = Work { held, partition: Arc::clone(&self.fed[track].partition) };
             state.schedule.add(track, record.offset(), record.key(), work);
         }
-        for Done { topic, partition, offset } in touched {
+        for PartitionOffset { topic, partition, offset } in touched {
             // A partition without records has no track yet. Its skipped offsets are committed with its first record.
             if let Some(track) = self.tracks.get(&(topic, partition.name().partition)) {
-                state.schedule.pass_to(*track, offset);
+                state.schedule.skip_to(*track, offset);
             }
         }
         drop(state);
-        self.pool.tell_workers();
+        self.pool.notify_workers();
         Ok(found)
     }
 
     /// Returns whether there are offsets to commit, or records in flight that will need a commit.
     fn has_to_commit(&self) -> bool {
         let state = self.pool.state();
-        let is_behind = |track: &TrackId| self.fed[*track].committed < state.schedule.done_to(*track);
+        let is_behind = |track: &TrackId| self.fed[*track].committed < state.schedule.committable_offset(*track);
         self.consumer.joined.is_some() && (state.schedule.outstanding() > 0 || self.tracks.values().any(is_behind))
     }
 
@@ -239,7 +241,7 @@ impl<'r, E> Feeder<'r, E> {
     fn commit(&mut self, tracks: &[TrackId]) -> Result<()> {
         let Some(joined) = &self.consumer.joined else { return Ok(()) };
         let state = self.pool.state();
-        let done_to = |track: &TrackId| (*track, state.schedule.done_to(*track));
+        let done_to = |track: &TrackId| (*track, state.schedule.committable_offset(*track));
         let is_behind = |(track, offset): &(TrackId, Offset)| self.fed[*track].committed < *offset;
         let further: Vec<_> = tracks.iter().map(done_to).filter(is_behind).collect();
         drop(state);
@@ -247,8 +249,8 @@ impl<'r, E> Feeder<'r, E> {
             return Ok(());
         }
         let done = |(track, offset): &(TrackId, Offset)| {
-            let Fed { topic, partition, .. } = &self.fed[*track];
-            Done { topic: *topic, partition: Arc::clone(partition), offset: *offset }
+            let PartitionProgress { topic, partition, .. } = &self.fed[*track];
+            PartitionOffset { topic: *topic, partition: Arc::clone(partition), offset: *offset }
         };
         joined.committer.commit(&further.iter().map(done).collect::<Vec<_>>())?;
         further.into_iter().for_each(|(track, offset)| self.fed[track].committed = offset);
@@ -258,7 +260,7 @@ impl<'r, E> Feeder<'r, E> {
 
 /// Ignores the error of a commit that came after the partition was reassigned. The new owner repeats the uncommitted
 /// work, and the next poll reports the loss. Returns any other error.
-fn unless_taken_away(error: Error) -> Result<()> {
+fn ignore_lost_ownership(error: Error) -> Result<()> {
     match error {
         Error::Revoked { .. } | Error::Evicted { may_rejoin: true, .. } => Ok(()),
         error => Err(error),

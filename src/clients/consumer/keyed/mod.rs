@@ -11,13 +11,13 @@ use std::thread;
 use std::time::Duration;
 
 pub use pool::FailedRecord;
-pub use stop::Stop;
+pub use stop::StopHandle;
 
 use crate::clients::consumer::Consumer;
 use crate::clients::consumer::batch::ConsumerRecord;
-use crate::clients::consumer::keyed::dispatcher::Feeder;
-use crate::clients::consumer::keyed::pool::{Ending, Failure, Pool, Reason, worst};
-use crate::common::error::{Damage, Error, Result};
+use crate::clients::consumer::keyed::dispatcher::Dispatcher;
+use crate::clients::consumer::keyed::pool::{Failure, Pool, Reason, ShutdownGuard, earliest_failure};
+use crate::common::error::{Corruption, Error, Result};
 
 impl Consumer {
     /// Returns a builder that processes this consumer's records on `threads` worker threads.
@@ -64,7 +64,7 @@ impl Consumer {
                 in_flight_max: 1000,
                 commit_every: Duration::from_secs(1),
                 idle_timeout: None,
-                stop: Stop::new(),
+                stop: StopHandle::new(),
             },
         }
     }
@@ -85,7 +85,7 @@ pub(crate) struct Settings {
     in_flight_max: usize,
     commit_every: Duration,
     idle_timeout: Option<Duration>,
-    stop: Stop,
+    stop: StopHandle,
 }
 
 impl ForEachKey<'_> {
@@ -137,7 +137,7 @@ impl ForEachKey<'_> {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn until(mut self, stop: &Stop) -> Self {
+    pub fn until(mut self, stop: &StopHandle) -> Self {
         self.settings.stop = stop.clone();
         self
     }
@@ -171,21 +171,21 @@ impl ForEachKey<'_> {
         let Self { consumer, settings } = self;
         settings.check()?;
         let pool = Pool::new(settings.in_flight_max);
-        let mut feeder = Feeder::new(consumer, &settings, &pool);
+        let mut feeder = Dispatcher::new(consumer, &settings, &pool);
         let mut last_records = None;
         let fed = thread::scope(|scope| {
             // Stop the workers even if this thread panics. Otherwise they would wait forever, and the scope would never
             // end.
-            let _ending = Ending::new(&pool);
+            let _ending = ShutdownGuard::new(&pool);
             pool.start(scope, settings.threads, &work)?;
-            let fed = feeder.feed();
+            let fed = feeder.run();
             last_records = feeder.waits();
             fed
         });
         let (committed, skipped) = feeder.end();
         drop(last_records);
         let (records, failures) = pool.into_outcome();
-        match worst(failures) {
+        match earliest_failure(failures) {
             Some(failure) => Err(ForEachKeyError::new(failure, committed)),
             None => fed.and(committed).map(|()| KeyedReport { records, skipped }).map_err(ForEachKeyError::Consumer),
         }
@@ -211,7 +211,7 @@ pub struct KeyedReport {
     /// The number of records processed.
     pub records: u64,
     /// The corrupt ranges that were skipped; see [`Batch::skipped`](crate::Batch::skipped).
-    pub skipped: Vec<Damage>,
+    pub skipped: Vec<Corruption>,
 }
 
 /// The error from [`ForEachKey::run`].

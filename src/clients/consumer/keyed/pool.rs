@@ -8,8 +8,8 @@ use std::thread::{self, Scope};
 
 use crate::broker::partition::Partition;
 use crate::clients::consumer::batch::ConsumerRecord;
-use crate::clients::consumer::fetcher::Held;
-use crate::clients::consumer::keyed::schedule::{Schedule, Ticket, TrackId};
+use crate::clients::consumer::fetcher::PinnedRecord;
+use crate::clients::consumer::keyed::schedule::{JobId, Schedule, TrackId};
 use crate::common::error::{Error, Result};
 use crate::common::record::OwnedRecord;
 use crate::common::types::{Offset, TopicPartition};
@@ -23,7 +23,7 @@ pub(crate) struct Pool<E> {
     /// Signalled when a record becomes ready or the run ends.
     for_workers: Condvar,
     /// Signalled when capacity frees up, the workers go idle, a revoked partition has drained, or a record fails.
-    for_feeder: Notify,
+    for_dispatcher: Notify,
     in_flight_max: usize,
 }
 
@@ -37,7 +37,7 @@ pub(crate) struct State<E> {
 
 /// A pinned record waiting to be processed, with its partition.
 pub(crate) struct Work {
-    pub(crate) held: Held,
+    pub(crate) held: PinnedRecord,
     pub(crate) partition: Arc<Partition>,
 }
 
@@ -80,7 +80,7 @@ impl fmt::Display for FailedRecord {
 }
 
 /// Returns the lowest-offset failure of the partition that failed first.
-pub(crate) fn worst<E>(mut failures: Vec<Failure<E>>) -> Option<Failure<E>> {
+pub(crate) fn earliest_failure<E>(mut failures: Vec<Failure<E>>) -> Option<Failure<E>> {
     let track = failures.first()?.track;
     failures.retain(|failure| failure.track == track);
     failures.into_iter().min_by_key(|failure| failure.record.offset)
@@ -109,7 +109,7 @@ impl Work {
         match catch_unwind(AssertUnwindSafe(|| work(self.record()))) {
             Ok(done) => done.err().map(Reason::Refused),
             Err(panic) => {
-                let message = words_of(&*panic).to_owned();
+                let message = panic_message(&*panic).to_owned();
                 // Leak the payload: its destructor is user code and could panic too.
                 std::mem::forget(panic);
                 Some(Reason::Panicked(message))
@@ -118,7 +118,7 @@ impl Work {
     }
 }
 
-fn words_of(panic: &(dyn Any + Send)) -> &str {
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no panic message")
 }
@@ -126,7 +126,7 @@ fn words_of(panic: &(dyn Any + Send)) -> &str {
 impl<E> Pool<E> {
     pub(crate) fn new(in_flight_max: usize) -> Self {
         let state = State { schedule: Schedule::new(), wants_room: false, records_done: 0, failures: Vec::new() };
-        Self { state: Mutex::new(state), for_workers: Condvar::new(), for_feeder: Notify::new(), in_flight_max }
+        Self { state: Mutex::new(state), for_workers: Condvar::new(), for_dispatcher: Notify::new(), in_flight_max }
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State<E>> {
@@ -134,13 +134,13 @@ impl<E> Pool<E> {
     }
 
     /// Wakes all workers.
-    pub(crate) fn tell_workers(&self) {
+    pub(crate) fn notify_workers(&self) {
         self.for_workers.notify_all();
     }
 
     /// Returns the notifier that wakes the dispatcher.
-    pub(crate) fn news(&self) -> &Notify {
-        &self.for_feeder
+    pub(crate) fn notifier(&self) -> &Notify {
+        &self.for_dispatcher
     }
 
     /// Returns how many more records may be fetched; see [`State::room`].
@@ -176,9 +176,9 @@ impl<E> Pool<E> {
                     state.failures.push(Failure { track: job.ticket.track, record, reason });
                 }
             }
-            if state.is_news(job.ticket, self.in_flight_max) {
+            if state.should_wake_dispatcher(job.ticket, self.in_flight_max) {
                 drop(state);
-                self.for_feeder.notify_all();
+                self.for_dispatcher.notify_all();
                 state = self.state.lock();
             }
         }
@@ -220,7 +220,7 @@ impl<E> State<E> {
     }
 
     /// Returns whether the dispatcher must be woken now that the job `done` has ended.
-    fn is_news(&self, done: Ticket, in_flight_max: usize) -> bool {
+    fn should_wake_dispatcher(&self, done: JobId, in_flight_max: usize) -> bool {
         self.has_failed()
             || self.schedule.is_idle()
             || self.schedule.has_ended(done.track)
@@ -229,17 +229,17 @@ impl<E> State<E> {
 }
 
 /// A guard that stops the workers when dropped, even if the dispatcher panics.
-pub(crate) struct Ending<'p, E>(&'p Pool<E>);
+pub(crate) struct ShutdownGuard<'p, E>(&'p Pool<E>);
 
-impl<'p, E> Ending<'p, E> {
+impl<'p, E> ShutdownGuard<'p, E> {
     pub(crate) fn new(pool: &'p Pool<E>) -> Self {
         Self(pool)
     }
 }
 
-impl<E> Drop for Ending<'_, E> {
+impl<E> Drop for ShutdownGuard<'_, E> {
     fn drop(&mut self) {
         self.0.state().schedule.end();
-        self.0.tell_workers();
+        self.0.notify_workers();
     }
 }

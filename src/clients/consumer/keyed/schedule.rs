@@ -28,7 +28,7 @@ pub(crate) struct Schedule<J> {
     hasher: RandomState,
     /// The number of added records that cannot be committed yet.
     outstanding: usize,
-    at_work: usize,
+    running: usize,
     is_ending: bool,
 }
 
@@ -38,13 +38,13 @@ type LaneId = u64;
 /// A record to process.
 #[derive(Debug)]
 pub(crate) struct Job<J> {
-    pub(crate) ticket: Ticket,
+    pub(crate) ticket: JobId,
     pub(crate) payload: J,
 }
 
 /// The identity of a job, used to report that it finished or failed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ticket {
+pub(crate) struct JobId {
     pub(crate) track: TrackId,
     pub(crate) offset: Offset,
     lane: Option<LaneId>,
@@ -79,7 +79,7 @@ impl<J> Schedule<J> {
             lanes: HashMap::new(),
             hasher: RandomState::new(),
             outstanding: 0,
-            at_work: 0,
+            running: 0,
             is_ending: false,
         }
     }
@@ -100,7 +100,7 @@ impl<J> Schedule<J> {
         at.pending += 1;
         at.outstanding.push_back(Outstanding { offset, is_done: false });
         self.outstanding += 1;
-        let job = Job { ticket: Ticket { track, offset, lane }, payload };
+        let job = Job { ticket: JobId { track, offset, lane }, payload };
         match lane.map(|lane| self.lanes.entry(lane)) {
             Some(Entry::Occupied(mut waiting)) => waiting.get_mut().push_back(job),
             Some(Entry::Vacant(lane)) => {
@@ -112,7 +112,7 @@ impl<J> Schedule<J> {
     }
 
     /// Advances a track to `position`, past offsets that hold no record to process, so that they can be committed.
-    pub(crate) fn pass_to(&mut self, track: TrackId, position: Offset) {
+    pub(crate) fn skip_to(&mut self, track: TrackId, position: Offset) {
         let through = &mut self.tracks[track].through;
         *through = position.max(*through);
     }
@@ -120,30 +120,30 @@ impl<J> Schedule<J> {
     /// Starts and returns the next ready job, if any.
     pub(crate) fn begin(&mut self) -> Option<Job<J>> {
         let job = self.ready.pop_front()?;
-        let Ticket { track, offset, .. } = job.ticket;
+        let JobId { track, offset, .. } = job.ticket;
         let begun = &mut self.tracks[track].begun;
         *begun = (offset + 1).max(*begun);
-        self.at_work += 1;
+        self.running += 1;
         Some(job)
     }
 
     /// Marks a started record as finished.
-    pub(crate) fn finish(&mut self, ticket: Ticket) {
+    pub(crate) fn finish(&mut self, ticket: JobId) {
         let track = &mut self.tracks[ticket.track];
         self.outstanding -= track.finish(ticket.offset);
         track.pending -= 1;
-        self.at_work -= 1;
-        ticket.lane.into_iter().for_each(|lane| self.go_on(lane));
+        self.running -= 1;
+        ticket.lane.into_iter().for_each(|lane| self.advance_lane(lane));
     }
 
     /// Marks a started record as failed and ends the run. No later record of its partition is started.
-    pub(crate) fn fail(&mut self, ticket: Ticket) {
+    pub(crate) fn fail(&mut self, ticket: JobId) {
         let track = &mut self.tracks[ticket.track];
         track.bound = ticket.offset.min(track.bound);
         track.pending -= 1;
-        self.at_work -= 1;
+        self.running -= 1;
         self.end();
-        ticket.lane.into_iter().for_each(|lane| self.go_on(lane));
+        ticket.lane.into_iter().for_each(|lane| self.advance_lane(lane));
     }
 
     /// Ends the run. Started records and the earlier records of their partitions still finish, so that no gap remains.
@@ -163,7 +163,7 @@ impl<J> Schedule<J> {
     }
 
     /// Drops all unstarted records of a partition that now belongs to another member.
-    pub(crate) fn give_up(&mut self, track: TrackId) {
+    pub(crate) fn abandon_track(&mut self, track: TrackId) {
         self.tracks[track].bound = 0;
         self.prune();
     }
@@ -183,7 +183,7 @@ impl<J> Schedule<J> {
     /// Drops the unstarted records at or after their partition's bound.
     fn prune(&mut self) {
         let Self { tracks, ready, lanes, .. } = self;
-        let mut is_kept = |ticket: Ticket| {
+        let mut is_kept = |ticket: JobId| {
             let track = &mut tracks[ticket.track];
             let is_kept = ticket.offset < track.bound;
             track.pending -= usize::from(!is_kept);
@@ -196,11 +196,11 @@ impl<J> Schedule<J> {
             dropped.extend(job.ticket.lane.filter(|_| !is_kept));
             is_kept
         });
-        dropped.into_iter().for_each(|lane| self.go_on(lane));
+        dropped.into_iter().for_each(|lane| self.advance_lane(lane));
     }
 
     /// Makes the next record of a lane ready after its head has ended, or removes the lane if it is empty.
-    fn go_on(&mut self, lane: LaneId) {
+    fn advance_lane(&mut self, lane: LaneId) {
         match self.lanes.get_mut(&lane).and_then(VecDeque::pop_front) {
             Some(next) => self.ready.push_back(next),
             None => drop(self.lanes.remove(&lane)),
@@ -223,12 +223,12 @@ impl<J> Schedule<J> {
 
     /// Returns whether no record is running or ready. The lanes are then empty too.
     pub(crate) fn is_idle(&self) -> bool {
-        self.at_work == 0 && self.ready.is_empty()
+        self.running == 0 && self.ready.is_empty()
     }
 
     /// Returns the offset that can be committed: that of the first unfinished record, or the end of the track if all
     /// have finished.
-    pub(crate) fn done_to(&self, track: TrackId) -> Offset {
+    pub(crate) fn committable_offset(&self, track: TrackId) -> Offset {
         let track = &self.tracks[track];
         match track.outstanding.front() {
             Some(first) if !seeded_bug!("keyed_commits_what_is_begun") => first.offset,
@@ -277,11 +277,11 @@ mod tests {
         schedule
     }
 
-    fn begin_all(schedule: &mut Schedule<()>) -> Vec<Ticket> {
+    fn begin_all(schedule: &mut Schedule<()>) -> Vec<JobId> {
         std::iter::from_fn(|| schedule.begin()).map(|job| job.ticket).collect()
     }
 
-    fn offsets(tickets: &[Ticket]) -> Vec<Offset> {
+    fn offsets(tickets: &[JobId]) -> Vec<Offset> {
         tickets.iter().map(|ticket| ticket.offset).collect()
     }
 
@@ -306,12 +306,12 @@ mod tests {
     fn committable_offset_stops_at_first_unfinished_record() {
         let mut schedule = schedule(3);
         let begun = begin_all(&mut schedule);
-        schedule.pass_to(0, 5);
+        schedule.skip_to(0, 5);
         schedule.finish(begun[2]);
         schedule.finish(begun[1]);
-        assert_eq!((schedule.done_to(0), schedule.outstanding()), (0, 3), "a hole at the front");
+        assert_eq!((schedule.committable_offset(0), schedule.outstanding()), (0, 3), "a hole at the front");
         schedule.finish(begun[0]);
-        assert_eq!((schedule.done_to(0), schedule.outstanding(), schedule.is_idle()), (5, 0, true));
+        assert_eq!((schedule.committable_offset(0), schedule.outstanding(), schedule.is_idle()), (5, 0, true));
     }
 
     #[test]
@@ -327,7 +327,7 @@ mod tests {
         [begun[1], begun[2], begun[3]].into_iter().for_each(|ticket| schedule.finish(ticket));
         let b4 = begin_all(&mut schedule);
         [a3[0], b4[0]].into_iter().for_each(|ticket| schedule.finish(ticket));
-        assert_eq!((offsets(&b4), schedule.is_idle(), schedule.done_to(0)), (vec![4], true, 6));
+        assert_eq!((offsets(&b4), schedule.is_idle(), schedule.committable_offset(0)), (vec![4], true, 6));
     }
 
     #[test]
@@ -339,7 +339,7 @@ mod tests {
         schedule.finish(begun[0]);
         schedule.finish(begun[2]);
         schedule.finish(begun[4]);
-        assert_eq!((schedule.is_idle(), schedule.done_to(0)), (true, 1));
+        assert_eq!((schedule.is_idle(), schedule.committable_offset(0)), (true, 1));
     }
 
     /// One operation on the schedule. The number in `Finish` and `Fail` selects one of the running jobs.
@@ -379,7 +379,7 @@ mod tests {
     }
 
     impl Model {
-        fn check_begun(&mut self, Ticket { track, offset, .. }: Ticket) {
+        fn check_begun(&mut self, JobId { track, offset, .. }: JobId) {
             let key = self.added.iter().find(|added| (added.0, added.1) == (track, offset)).expect("it was added").2;
             let before = self.added.iter().filter(|added| added.0 == track && added.1 < offset && added.2 == key);
             for before in before.filter(|_| key.is_some()) {
@@ -451,7 +451,7 @@ mod tests {
                 }
                 Step::Add { .. } | Step::Finish(_) | Step::Fail(_) => {}
             }
-            [0, 1].into_iter().for_each(|track| assert_eq!(schedule.done_to(track), model.done_to(track)));
+            [0, 1].into_iter().for_each(|track| assert_eq!(schedule.committable_offset(track), model.done_to(track)));
         }
         // From any state, the schedule must drain without leaving a gap before a started or failed record.
         model.end();
@@ -467,7 +467,7 @@ mod tests {
         assert!(schedule.is_idle() && schedule.lanes.is_empty());
         for track in [0, 1] {
             let end = model.done_to(track);
-            assert_eq!((schedule.done_to(track), schedule.has_ended(track)), (end, true));
+            assert_eq!((schedule.committable_offset(track), schedule.has_ended(track)), (end, true));
             let beyond = model.done.iter().filter(|done| done.0 == track && done.1 >= end).count();
             let has_failed = model.failed.iter().any(|failed| failed.0 == track);
             assert!(beyond == 0 || has_failed, "{beyond} records finished past {end} although none failed");

@@ -7,7 +7,8 @@ use crate::ring::Notify;
 
 /// A handle that stops a [`ForEachKey::run`](crate::ForEachKey::run) from any thread. Clones share the same signal.
 #[derive(Clone, Debug)]
-pub struct Stop(Arc<Stopping>);
+#[doc(alias = "Stop")]
+pub struct StopHandle(Arc<Stopping>);
 
 #[derive(Debug)]
 struct Stopping {
@@ -15,7 +16,7 @@ struct Stopping {
     news: Notify,
 }
 
-impl Stop {
+impl StopHandle {
     /// Creates a handle that has not been stopped.
     pub fn new() -> Self {
         Self(Arc::new(Stopping { is_stopped: AtomicBool::new(false), news: Notify::new() }))
@@ -29,7 +30,7 @@ impl Stop {
     }
 
     /// Returns the notifier that `stop` signals.
-    pub(crate) fn news(&self) -> &Notify {
+    pub(crate) fn notifier(&self) -> &Notify {
         &self.0.news
     }
 
@@ -40,7 +41,7 @@ impl Stop {
     }
 }
 
-impl Default for Stop {
+impl Default for StopHandle {
     fn default() -> Self {
         Self::new()
     }

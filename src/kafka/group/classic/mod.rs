@@ -40,7 +40,7 @@ pub(crate) enum Phase {
 
 /// The reason for rejecting a classic member's request. Each variant maps to a Kafka error code.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Refusal {
+pub(crate) enum GroupError {
     /// The member ID is unknown. The client must rejoin as a new member.
     UnknownMember,
     /// Another client has taken over the `group.instance.id`. This client must stop.
@@ -70,7 +70,7 @@ pub(crate) struct Joining {
     /// The `group.instance.id` of a static member.
     pub(crate) instance: Option<String>,
     /// Whether a new member must first obtain its member ID and then join with it (KIP-394).
-    pub(crate) asks_twice: bool,
+    pub(crate) requires_member_id: bool,
     pub(crate) client: Client,
     pub(crate) session_timeout: Duration,
     pub(crate) rebalance_timeout: Duration,
@@ -111,7 +111,7 @@ pub(crate) struct Joined {
     /// All members with their subscription metadata. Empty unless the response goes to the leader.
     pub(crate) members: Vec<JoinedMember>,
     /// Whether the leader must skip assignment, because it is a static member that has rejoined a stable group.
-    pub(crate) keeps_shares: bool,
+    pub(crate) skip_assignment: bool,
 }
 
 /// An entry of the member list in the leader's JoinGroup response.
@@ -136,7 +136,7 @@ pub(crate) struct Classic {
     /// The current member ID of each `group.instance.id`.
     names: BTreeMap<String, String>,
     /// Pending members: IDs that were issued but have not joined yet, each with its expiry. A rebalance waits for them.
-    promised: BTreeMap<String, Duration>,
+    pending: BTreeMap<String, Duration>,
     /// Deadline for members to complete the current join or sync phase.
     step_ends: Duration,
     last_number: u64,
@@ -174,7 +174,7 @@ pub(crate) struct Member {
 /// `group.max.size`.
 pub(crate) const MEMBERS_MAX: usize = if cfg!(test) { 64 } else { 4096 };
 /// Time after which a new member that is still waiting for its first generation is removed. Kafka uses the same value.
-const NEW_MEMBER_PATIENCE: Duration = Duration::from_secs(300);
+const NEW_MEMBER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Estimated memory overhead of a collection entry, in addition to its strings.
 pub(crate) const ENTRY_BYTES: usize = 100;
 
@@ -190,7 +190,7 @@ impl Classic {
             leader: None,
             members: BTreeMap::new(),
             names: BTreeMap::new(),
-            promised: BTreeMap::new(),
+            pending: BTreeMap::new(),
             step_ends: Duration::MAX,
             last_number: 0,
             initial_delay: None,
@@ -207,9 +207,9 @@ impl Classic {
     ///
     /// # Errors
     /// [`GroupError`]. The group is then unchanged, except that a pending member ID may have been issued.
-    pub(crate) fn join(&mut self, now: Duration, joining: Joining) -> Result<Ticket, Refusal> {
+    pub(crate) fn join(&mut self, now: Duration, joining: Joining) -> Result<Ticket, GroupError> {
         if !self.understands(&joining) {
-            return Err(Refusal::InconsistentProtocol);
+            return Err(GroupError::InconsistentProtocol);
         }
         if self.initial_delay.is_some() {
             // A period that has just ended is not extended by this member.
@@ -219,18 +219,18 @@ impl Classic {
         let ticket = if joining.member.is_empty() {
             match namesake {
                 Some(old) => self.replace(now, &old, joining),
-                None if self.members.len() + self.promised.len() >= MEMBERS_MAX => return Err(Refusal::Full),
-                None if joining.asks_twice && joining.instance.is_none() => {
-                    self.promised.insert(joining.fresh.clone(), now.saturating_add(joining.session_timeout));
-                    return Err(Refusal::MemberIdRequired(joining.fresh));
+                None if self.members.len() + self.pending.len() >= MEMBERS_MAX => return Err(GroupError::Full),
+                None if joining.requires_member_id && joining.instance.is_none() => {
+                    self.pending.insert(joining.fresh.clone(), now.saturating_add(joining.session_timeout));
+                    return Err(GroupError::MemberIdRequired(joining.fresh));
                 }
                 None => self.add(now, joining.fresh.clone(), joining),
             }
-        } else if self.promised.remove(&joining.member).is_some() && joining.instance.is_none() {
+        } else if self.pending.remove(&joining.member).is_some() && joining.instance.is_none() {
             self.add(now, joining.member.clone(), joining)
         } else {
             self.check(&joining.member, joining.instance.as_deref())?;
-            self.join_anew(now, joining)
+            self.rejoin(now, joining)
         };
         self.is_changed = true;
         self.advance(now);
@@ -241,7 +241,7 @@ impl Classic {
     ///
     /// # Errors
     /// [`GroupError`] if the member was removed or fenced, or has sent a newer JoinGroup request.
-    pub(crate) fn joined(&self, ticket: &Ticket) -> Option<Result<Joined, Refusal>> {
+    pub(crate) fn joined(&self, ticket: &Ticket) -> Option<Result<Joined, GroupError>> {
         let member = match self.check(&ticket.member, ticket.instance.as_deref()) {
             Ok(member) => member,
             Err(refusal) => return Some(Err(refusal)),
@@ -249,7 +249,7 @@ impl Classic {
         match member.joining {
             Some(number) if number == ticket.number => None,
             // A newer JoinGroup request of the member has replaced this one.
-            Some(number) if number > ticket.number => Some(Err(Refusal::RebalanceInProgress)),
+            Some(number) if number > ticket.number => Some(Err(GroupError::RebalanceInProgress)),
             _ => Some(Ok(self.describe_to(&ticket.member))),
         }
     }
@@ -265,13 +265,13 @@ impl Classic {
         caller: Caller<'_>,
         protocol: Option<(&str, &str)>,
         shares: BTreeMap<String, Vec<u8>>,
-    ) -> Result<Ticket, Refusal> {
+    ) -> Result<Ticket, GroupError> {
         self.check_generation(caller)?;
         if protocol.is_some_and(|(kind, name)| (kind, name) != (&*self.protocol_type, &*self.protocol)) {
-            return Err(Refusal::InconsistentProtocol);
+            return Err(GroupError::InconsistentProtocol);
         }
         if self.phase == Phase::PreparingRebalance {
-            return Err(Refusal::RebalanceInProgress);
+            return Err(GroupError::RebalanceInProgress);
         }
         let number = self.next_number();
         let member = self.members.get_mut(caller.member).expect("the member was just checked");
@@ -280,7 +280,7 @@ impl Classic {
         if self.phase == Phase::CompletingRebalance {
             member.syncing = Some(number);
             if self.leader.as_deref() == Some(caller.member) {
-                self.hand_out(now, shares);
+                self.set_assignments(now, shares);
             }
         }
         let (member, instance) = (caller.member.into(), caller.instance.map(Into::into));
@@ -291,7 +291,7 @@ impl Classic {
     ///
     /// # Errors
     /// [`GroupError`] if the member was removed or fenced, or a new rebalance has started.
-    pub(crate) fn synced(&self, ticket: &Ticket) -> Option<Result<Vec<u8>, Refusal>> {
+    pub(crate) fn synced(&self, ticket: &Ticket) -> Option<Result<Vec<u8>, GroupError>> {
         let member = match self.check(&ticket.member, ticket.instance.as_deref()) {
             Ok(member) => member,
             Err(refusal) => return Some(Err(refusal)),
@@ -300,7 +300,7 @@ impl Classic {
         match member.syncing {
             Some(number) if number == ticket.number => None,
             _ if has_its_share => Some(Ok(member.assignment.clone())),
-            _ => Some(Err(Refusal::RebalanceInProgress)),
+            _ => Some(Err(GroupError::RebalanceInProgress)),
         }
     }
 
@@ -308,19 +308,19 @@ impl Classic {
     ///
     /// # Errors
     /// [`GroupError`]. In particular, [`GroupError::RebalanceInProgress`] tells the member to rejoin.
-    pub(crate) fn heartbeat(&mut self, now: Duration, caller: Caller<'_>) -> Result<(), Refusal> {
+    pub(crate) fn heartbeat(&mut self, now: Duration, caller: Caller<'_>) -> Result<(), GroupError> {
         self.check_generation(caller)?;
         let member = self.members.get_mut(caller.member).expect("the member was just checked");
         member.alive_until = now.saturating_add(member.session_timeout);
-        if self.phase == Phase::PreparingRebalance { Err(Refusal::RebalanceInProgress) } else { Ok(()) }
+        if self.phase == Phase::PreparingRebalance { Err(GroupError::RebalanceInProgress) } else { Ok(()) }
     }
 
     /// Removes a member and starts a rebalance. A static member may be identified by `instance` alone.
     ///
     /// # Errors
     /// [`GroupError::UnknownMember`], [`GroupError::FencedInstance`].
-    pub(crate) fn leave(&mut self, now: Duration, member: &str, instance: Option<&str>) -> Result<(), Refusal> {
-        if self.promised.remove(member).is_none() {
+    pub(crate) fn leave(&mut self, now: Duration, member: &str, instance: Option<&str>) -> Result<(), GroupError> {
+        if self.pending.remove(member).is_none() {
             let by_name = instance.filter(|_| member.is_empty()).and_then(|name| self.names.get(name)).cloned();
             let member = by_name.as_deref().unwrap_or(member);
             self.check(member, instance)?;
@@ -336,11 +336,11 @@ impl Classic {
     ///
     /// # Errors
     /// [`GroupError`] if the member or generation does not match, or the group is waiting for its assignment.
-    pub(crate) fn may_commit(&mut self, now: Duration, caller: Caller<'_>) -> Result<(), Refusal> {
+    pub(crate) fn may_commit(&mut self, now: Duration, caller: Caller<'_>) -> Result<(), GroupError> {
         self.check_generation(caller)?;
         if self.phase == Phase::CompletingRebalance {
             // The member's partitions may be about to move to another member.
-            return Err(Refusal::RebalanceInProgress);
+            return Err(GroupError::RebalanceInProgress);
         }
         let member = self.members.get_mut(caller.member).expect("the member was just checked");
         member.alive_until = now.saturating_add(member.session_timeout);
@@ -349,7 +349,7 @@ impl Classic {
 
     /// Evicts timed-out members, rebalances without them, and returns their member IDs.
     pub(crate) fn tick(&mut self, now: Duration) -> Vec<String> {
-        self.promised.retain(|_, until| now < *until);
+        self.pending.retain(|_, until| now < *until);
         let is_over = now >= self.step_ends;
         let is_late = |member: &Member| {
             let waits = member.joining.is_some() || member.syncing.is_some();
@@ -390,7 +390,7 @@ impl Classic {
     }
 
     /// Sets the party that computes the assignments. The group must be empty.
-    pub(crate) fn is_led_by(&mut self, leads: Leader) {
+    pub(crate) fn set_leader_kind(&mut self, leads: Leader) {
         debug_assert!(self.members.is_empty(), "cannot change the leader kind of a group with members");
         self.leads = leads;
     }
@@ -403,7 +403,7 @@ impl Classic {
 
     /// Sets every member's assignment and makes the group stable. Members missing from `shares` get an empty
     /// assignment.
-    pub(crate) fn hand_out(&mut self, now: Duration, mut shares: BTreeMap<String, Vec<u8>>) {
+    pub(crate) fn set_assignments(&mut self, now: Duration, mut shares: BTreeMap<String, Vec<u8>>) {
         for (id, member) in &mut self.members {
             member.assignment = shares.remove(id).unwrap_or_default();
             if member.syncing.take().is_some() {
@@ -441,12 +441,12 @@ impl Classic {
     /// Returns the approximate memory use of the group, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let members = self.members.iter().map(|(id, member)| id.len() + member.bytes());
-        members.chain(self.promised.keys().map(String::len)).map(|bytes| bytes + ENTRY_BYTES).sum()
+        members.chain(self.pending.keys().map(String::len)).map(|bytes| bytes + ENTRY_BYTES).sum()
     }
 
     /// Returns whether the group has no members and no pending members.
     pub(crate) fn is_deserted(&self) -> bool {
-        self.members.is_empty() && self.promised.is_empty()
+        self.members.is_empty() && self.pending.is_empty()
     }
 
     /// Returns whether the joining member has the group's protocol type and a protocol that all other members support.
@@ -462,25 +462,25 @@ impl Classic {
     }
 
     /// Returns the member with this ID, after checking that `instance` belongs to it.
-    fn check(&self, member: &str, instance: Option<&str>) -> Result<&Member, Refusal> {
+    fn check(&self, member: &str, instance: Option<&str>) -> Result<&Member, GroupError> {
         if let Some(holder) = instance.and_then(|name| self.names.get(name))
             && holder != member
         {
-            return Err(Refusal::FencedInstance);
+            return Err(GroupError::FencedInstance);
         }
-        let found = self.members.get(member).ok_or(Refusal::UnknownMember)?;
+        let found = self.members.get(member).ok_or(GroupError::UnknownMember)?;
         // The `group.instance.id` is not registered.
         if instance.is_some() && found.instance.as_deref() != instance {
-            return Err(Refusal::UnknownMember);
+            return Err(GroupError::UnknownMember);
         }
         Ok(found)
     }
 
-    fn check_generation(&self, caller: Caller<'_>) -> Result<(), Refusal> {
+    fn check_generation(&self, caller: Caller<'_>) -> Result<(), GroupError> {
         let member = self.check(caller.member, caller.instance)?;
         // A new member has no valid generation yet.
         let is_current = caller.generation == self.generation && !member.is_new;
-        if is_current { Ok(()) } else { Err(Refusal::IllegalGeneration) }
+        if is_current { Ok(()) } else { Err(GroupError::IllegalGeneration) }
     }
 
     fn add(&mut self, now: Duration, id: String, joining: Joining) -> Ticket {
@@ -507,7 +507,7 @@ impl Classic {
             assignment: Vec::new(),
             session_timeout: joining.session_timeout,
             rebalance_timeout: joining.rebalance_timeout,
-            alive_until: now.saturating_add(NEW_MEMBER_PATIENCE),
+            alive_until: now.saturating_add(NEW_MEMBER_TIMEOUT),
             joining: Some(number),
             syncing: None,
             has_synced: false,
@@ -542,7 +542,7 @@ impl Classic {
 
     /// Handles a JoinGroup request of an existing member. A member that only missed the response gets it again, without
     /// a rebalance.
-    fn join_anew(&mut self, now: Duration, joining: Joining) -> Ticket {
+    fn rejoin(&mut self, now: Duration, joining: Joining) -> Ticket {
         let (id, number) = (joining.member.clone(), self.next_number());
         let is_leader = self.leader.as_deref() == Some(&*id);
         let member = self.members.get_mut(&id).expect("the member was just checked");
@@ -585,7 +585,7 @@ impl Classic {
             }
             (self.initial_delay, self.step_ends) = (None, now);
         }
-        let all_joined = self.promised.is_empty() && self.members.values().all(|member| member.joining.is_some());
+        let all_joined = self.pending.is_empty() && self.members.values().all(|member| member.joining.is_some());
         if self.phase != Phase::PreparingRebalance || !(all_joined || now >= self.step_ends) {
             return;
         }
@@ -657,7 +657,7 @@ impl Classic {
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             members: members.collect(),
-            keeps_shares: is_leader && self.phase == Phase::Stable,
+            skip_assignment: is_leader && self.phase == Phase::Stable,
         }
     }
 
@@ -708,7 +708,7 @@ impl Member {
         self.session_timeout = joining.session_timeout;
         self.rebalance_timeout = joining.rebalance_timeout;
         // A new member cannot send heartbeats while it waits for its first generation.
-        let patience = if self.is_new { NEW_MEMBER_PATIENCE } else { self.session_timeout };
+        let patience = if self.is_new { NEW_MEMBER_TIMEOUT } else { self.session_timeout };
         self.alive_until = now.saturating_add(patience);
     }
 }

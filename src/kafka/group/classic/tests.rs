@@ -24,7 +24,7 @@ impl Scene {
             member: member.into(),
             fresh: format!("m{}", self.given),
             instance: None,
-            asks_twice: false,
+            requires_member_id: false,
             client: Client::default(),
             session_timeout: SESSION,
             rebalance_timeout: REBALANCE,
@@ -49,14 +49,14 @@ impl Scene {
         self.group.joined(ticket).expect("all have joined").expect("it was not refused")
     }
 
-    fn sync(&mut self, ticket: &Ticket, shares: &[(&str, &str)]) -> Result<Ticket, Refusal> {
+    fn sync(&mut self, ticket: &Ticket, shares: &[(&str, &str)]) -> Result<Ticket, GroupError> {
         let shares = shares.iter().map(|(id, share)| ((*id).into(), share.as_bytes().to_vec())).collect();
         let generation = self.group.generation;
         let caller = Caller { member: &ticket.member, instance: ticket.instance.as_deref(), generation };
         self.group.sync(self.now, caller, None, shares)
     }
 
-    fn beat(&mut self, ticket: &Ticket, generation: i32) -> Result<(), Refusal> {
+    fn beat(&mut self, ticket: &Ticket, generation: i32) -> Result<(), GroupError> {
         let caller = Caller { member: &ticket.member, instance: ticket.instance.as_deref(), generation };
         self.group.heartbeat(self.now, caller)
     }
@@ -93,16 +93,16 @@ fn new_member_waits_for_rejoins_and_one_leads() {
 
     let second = scene.join("");
     assert_eq!(scene.group.joined(&second), None);
-    assert_eq!(scene.beat(&first, 1), Err(Refusal::RebalanceInProgress));
+    assert_eq!(scene.beat(&first, 1), Err(GroupError::RebalanceInProgress));
     let first = scene.join("m1");
     let (leader, follower) = (scene.joined(&first), scene.joined(&second));
     assert_eq!((leader.generation, leader.members.len(), &*leader.protocol), (2, 2, "range"));
     assert_eq!((follower.generation, &*follower.leader, follower.members.len()), (2, "m1", 0));
-    assert_eq!(scene.beat(&first, 1), Err(Refusal::IllegalGeneration));
+    assert_eq!(scene.beat(&first, 1), Err(GroupError::IllegalGeneration));
     let caller = Caller { member: "m1", instance: None, generation: 1 };
-    assert_eq!(scene.group.may_commit(scene.now, caller), Err(Refusal::IllegalGeneration));
+    assert_eq!(scene.group.may_commit(scene.now, caller), Err(GroupError::IllegalGeneration));
     let caller = Caller { generation: 2, ..caller };
-    assert_eq!(scene.group.may_commit(scene.now, caller), Err(Refusal::RebalanceInProgress));
+    assert_eq!(scene.group.may_commit(scene.now, caller), Err(GroupError::RebalanceInProgress));
 }
 
 #[test]
@@ -114,14 +114,14 @@ fn member_that_misses_rebalance_timeout_is_evicted() {
         let caller = Caller { member: &first.member, instance: None, generation: 2 };
         assert_eq!(scene.group.may_commit(scene.now, caller), Ok(()), "it may still commit its earlier work");
         scene.pass(5);
-        assert_eq!(scene.beat(&first, 2), Err(Refusal::RebalanceInProgress));
-        assert_eq!(scene.beat(&second, 2), Err(Refusal::RebalanceInProgress));
+        assert_eq!(scene.beat(&first, 2), Err(GroupError::RebalanceInProgress));
+        assert_eq!(scene.beat(&second, 2), Err(GroupError::RebalanceInProgress));
     }
     let again = scene.join(&second.member);
     assert_eq!(scene.group.joined(&again), None);
     scene.pass(5);
     assert_eq!((scene.joined(&again).generation, scene.joined(&third).generation), (3, 3));
-    assert_eq!(scene.beat(&first, 2), Err(Refusal::UnknownMember));
+    assert_eq!(scene.beat(&first, 2), Err(GroupError::UnknownMember));
     assert_eq!(scene.joined(&again).leader, again.member, "another leads");
 }
 
@@ -132,8 +132,8 @@ fn session_timeout_evicts_silent_but_not_waiting_member() {
     scene.pass(9);
     scene.beat(&second, 2).expect("alive");
     assert_eq!(scene.pass(1), [first.member.as_str()]);
-    assert_eq!(scene.beat(&second, 2), Err(Refusal::RebalanceInProgress));
-    assert_eq!(scene.beat(&first, 2), Err(Refusal::UnknownMember));
+    assert_eq!(scene.beat(&second, 2), Err(GroupError::RebalanceInProgress));
+    assert_eq!(scene.beat(&first, 2), Err(GroupError::UnknownMember));
     let again = scene.join(&second.member);
     assert_eq!(scene.joined(&again).members.len(), 1);
 
@@ -171,7 +171,7 @@ fn member_that_never_syncs_is_evicted() {
         scene.beat(&first, 1).expect("alive");
     }
     scene.pass(5);
-    assert_eq!(scene.beat(&first, 1), Err(Refusal::UnknownMember));
+    assert_eq!(scene.beat(&first, 1), Err(GroupError::UnknownMember));
     assert_eq!(scene.group.phase, Phase::Empty);
 }
 
@@ -179,9 +179,9 @@ fn member_that_never_syncs_is_evicted() {
 fn pending_member_gets_id_and_delays_rebalance() {
     let mut scene = Scene::new(Leader::Member);
     let named = |scene: &mut Scene| {
-        let joining = Joining { asks_twice: true, ..scene.joining("") };
+        let joining = Joining { requires_member_id: true, ..scene.joining("") };
         match scene.group.join(scene.now, joining) {
-            Err(Refusal::MemberIdRequired(name)) => name,
+            Err(GroupError::MemberIdRequired(name)) => name,
             other => panic!("{other:?}"),
         }
     };
@@ -199,9 +199,9 @@ fn pending_member_gets_id_and_delays_rebalance() {
     scene.pass(10);
     assert_eq!(scene.joined(&third).generation, 2, "the pending member has expired");
     let joining = scene.joining(&ghost);
-    assert_eq!(scene.group.join(scene.now, joining), Err(Refusal::UnknownMember));
+    assert_eq!(scene.group.join(scene.now, joining), Err(GroupError::UnknownMember));
     // A static member does not need to obtain a member ID first.
-    let joining = Joining { asks_twice: true, instance: Some("a".into()), ..scene.joining("") };
+    let joining = Joining { requires_member_id: true, instance: Some("a".into()), ..scene.joining("") };
     assert!(scene.group.join(scene.now, joining).is_ok());
 }
 
@@ -220,16 +220,16 @@ fn static_member_rejoins_without_rebalance() {
     let new = scene.join_as("a");
     assert_ne!(new.member, old.member);
     let joined = scene.joined(&new);
-    assert_eq!((joined.generation, joined.keeps_shares, joined.members.len()), (2, true, 2));
+    assert_eq!((joined.generation, joined.skip_assignment, joined.members.len()), (2, true, 2));
     let synced = scene.sync(&new, &[]).expect("a member");
     assert_eq!(scene.group.synced(&synced), Some(Ok(b"a".to_vec())));
     assert_eq!(scene.beat(&other, 2), Ok(()));
-    assert_eq!(scene.beat(&old, 2), Err(Refusal::FencedInstance));
-    assert_eq!(scene.group.joined(&old), Some(Err(Refusal::FencedInstance)));
+    assert_eq!(scene.beat(&old, 2), Err(GroupError::FencedInstance));
+    assert_eq!(scene.group.joined(&old), Some(Err(GroupError::FencedInstance)));
 
     scene.group.leave(scene.now, "", Some("a")).expect("the instance ID is enough");
-    assert_eq!(scene.beat(&other, 2), Err(Refusal::RebalanceInProgress));
-    assert_eq!(scene.group.leave(scene.now, "", Some("a")), Err(Refusal::UnknownMember));
+    assert_eq!(scene.beat(&other, 2), Err(GroupError::RebalanceInProgress));
+    assert_eq!(scene.group.leave(scene.now, "", Some("a")), Err(GroupError::UnknownMember));
 }
 
 #[test]
@@ -268,11 +268,11 @@ fn most_preferred_common_protocol_is_selected() {
     for (kind, name) in [("consumer", "mine"), ("connect", "range"), ("", "range")] {
         let joining = scene.joining("");
         let joining = Joining { protocol_type: kind.into(), protocols: vec![(name.into(), vec![])], ..joining };
-        assert_eq!(scene.group.join(scene.now, joining), Err(Refusal::InconsistentProtocol), "{kind} {name}");
+        assert_eq!(scene.group.join(scene.now, joining), Err(GroupError::InconsistentProtocol), "{kind} {name}");
     }
     let caller = Caller { member: &tickets[0].member, instance: None, generation: joined.generation };
     let refusal = scene.group.sync(scene.now, caller, Some(("consumer", "sticky")), BTreeMap::new());
-    assert_eq!(refusal, Err(Refusal::InconsistentProtocol));
+    assert_eq!(refusal, Err(GroupError::InconsistentProtocol));
 }
 
 #[test]
@@ -288,9 +288,9 @@ fn rejoin_repeats_response_unless_leader_rebalances() {
     assert_eq!((scene.joined(&again).generation, scene.beat(&first, 2)), (2, Ok(())));
     let again = scene.join(&first.member);
     assert_eq!(scene.group.joined(&again), None);
-    assert_eq!(scene.beat(&second, 2), Err(Refusal::RebalanceInProgress));
+    assert_eq!(scene.beat(&second, 2), Err(GroupError::RebalanceInProgress));
     let anew = scene.join(&first.member);
-    assert_eq!(scene.group.joined(&again), Some(Err(Refusal::RebalanceInProgress)), "it has asked again");
+    assert_eq!(scene.group.joined(&again), Some(Err(GroupError::RebalanceInProgress)), "it has asked again");
     assert_eq!(scene.group.joined(&anew), None);
 }
 
@@ -302,11 +302,11 @@ fn waiting_sync_fails_when_rebalance_starts() {
     scene.join(&first.member);
     let synced = scene.sync(&second, &[]).expect("a member");
     let third = scene.join("");
-    assert_eq!(scene.group.synced(&synced), Some(Err(Refusal::RebalanceInProgress)));
-    assert_eq!(scene.sync(&first, &[]), Err(Refusal::RebalanceInProgress));
+    assert_eq!(scene.group.synced(&synced), Some(Err(GroupError::RebalanceInProgress)));
+    assert_eq!(scene.sync(&first, &[]), Err(GroupError::RebalanceInProgress));
     scene.group.leave(scene.now, &first.member, None).expect("a member");
     scene.group.leave(scene.now, &third.member, None).expect("a member");
-    assert_eq!(scene.group.joined(&third), Some(Err(Refusal::UnknownMember)));
+    assert_eq!(scene.group.joined(&third), Some(Err(GroupError::UnknownMember)));
     let lone = scene.join(&second.member);
     assert_eq!(scene.joined(&lone).members.len(), 1);
 }
@@ -319,10 +319,10 @@ fn broker_side_assignment_elects_no_member_leader() {
     assert_eq!((&*joined.leader, joined.members.len()), ("", 0));
     let synced = scene.sync(&first, &[("m1", "mine")]).expect("a member");
     assert!(scene.group.synced(&synced).is_none() && scene.group.awaits_server());
-    scene.group.hand_out(scene.now, BTreeMap::from([("m1".into(), b"yours".to_vec())]));
+    scene.group.set_assignments(scene.now, BTreeMap::from([("m1".into(), b"yours".to_vec())]));
     assert_eq!(scene.group.synced(&synced), Some(Ok(b"yours".to_vec())));
     scene.group.rebalance(scene.now);
-    assert_eq!(scene.beat(&first, 1), Err(Refusal::RebalanceInProgress));
+    assert_eq!(scene.beat(&first, 1), Err(GroupError::RebalanceInProgress));
 }
 
 #[test]
@@ -347,10 +347,10 @@ fn new_member_retrying_join_does_not_time_out() {
 fn pending_member_cannot_take_over_instance_id() {
     let mut scene = Scene::new(Leader::Member);
     let fixed = scene.join_as("a");
-    let joining = Joining { asks_twice: true, ..scene.joining("") };
-    let Err(Refusal::MemberIdRequired(name)) = scene.group.join(scene.now, joining) else { panic!("it is new") };
+    let joining = Joining { requires_member_id: true, ..scene.joining("") };
+    let Err(GroupError::MemberIdRequired(name)) = scene.group.join(scene.now, joining) else { panic!("it is new") };
     let joining = Joining { instance: Some("a".into()), ..scene.joining(&name) };
-    assert_eq!(scene.group.join(scene.now, joining), Err(Refusal::FencedInstance));
+    assert_eq!(scene.group.join(scene.now, joining), Err(GroupError::FencedInstance));
     assert_eq!(scene.beat(&fixed, 1), Ok(()));
 }
 
@@ -359,11 +359,11 @@ fn group_size_limit_counts_pending_members() {
     let mut scene = Scene::new(Leader::Member);
     let lone = scene.join("");
     for _ in 1..MEMBERS_MAX {
-        let joining = Joining { asks_twice: true, ..scene.joining("") };
-        assert!(matches!(scene.group.join(scene.now, joining), Err(Refusal::MemberIdRequired(_))));
+        let joining = Joining { requires_member_id: true, ..scene.joining("") };
+        assert!(matches!(scene.group.join(scene.now, joining), Err(GroupError::MemberIdRequired(_))));
     }
-    let joining = Joining { asks_twice: true, ..scene.joining("") };
-    assert_eq!(scene.group.join(scene.now, joining), Err(Refusal::Full));
+    let joining = Joining { requires_member_id: true, ..scene.joining("") };
+    assert_eq!(scene.group.join(scene.now, joining), Err(GroupError::Full));
     scene.join(&lone.member);
     scene.pass(10);
     scene.join("");

@@ -190,7 +190,7 @@ impl Content {
     }
 
     /// Simulates a failed fsync: only some dirty sectors reach the disk, but all are marked clean.
-    pub(super) fn sync_in_vain(&mut self, random: &mut Random) {
+    pub(super) fn fail_sync(&mut self, random: &mut Random) {
         let dirty = self.dirty_sectors();
         let in_eight = random.below(9);
         let arrived: Vec<u32> = dirty.iter().copied().filter(|_| random.chance(in_eight)).collect();
@@ -281,7 +281,7 @@ impl Content {
     }
 
     /// Returns an independent copy of all three versions, for a forked machine.
-    pub(super) fn twin(&self) -> Self {
+    pub(super) fn duplicate(&self) -> Self {
         let live = self.live.as_ref().map(|words| {
             Arc::new(words.iter().map(|word| AtomicU64::new(word.load(RELAXED))).collect::<Box<[AtomicU64]>>())
         });

@@ -113,8 +113,8 @@ impl Simulated {
     /// Creates a plain in-memory file system without the cost of crash simulation, as used by `Broker::in_memory()`.
     /// Extending a file does not touch the new memory.
     pub fn memory() -> Self {
-        let boot_id = u128::from(disk::unguessable()) << 64 | 1;
-        Self::with(Tree::new(Durability::Nothing), boot_id, disk::unguessable())
+        let boot_id = u128::from(disk::random_u64()) << 64 | 1;
+        Self::with(Tree::new(Durability::Nothing), boot_id, disk::random_u64())
     }
 
     fn with(tree: Tree, boot_id: u128, random: u64) -> Self {
@@ -198,7 +198,7 @@ impl Simulated {
     /// # Panics
     /// If the machine was created by [`memory`](Self::memory), which does not simulate crashes.
     pub fn crash(&self, seed: u64) -> Simulated {
-        let found = self.moment();
+        let found = self.current_state();
         let tree = found.0.tree.lock();
         let items = found.items(&tree);
         found.after_crash(&tree, &items, &survivors(seed, &items), seed)
@@ -211,7 +211,7 @@ impl Simulated {
     /// # Panics
     /// If the machine was created by [`memory`](Self::memory), which does not simulate crashes.
     pub fn crash_keeping(&self, keep: impl Fn(usize) -> bool) -> Simulated {
-        let found = self.moment();
+        let found = self.current_state();
         let items = found.items(&found.0.tree.lock());
         // Call `keep` without holding a lock, because it may query the machine.
         let kept: Vec<bool> = (0..items.len()).map(keep).collect();
@@ -221,7 +221,7 @@ impl Simulated {
     /// Returns the changes that a crash at this moment may keep or lose. The order is stable until the file system
     /// changes: first the directory changes, by directory and time, and then each file's length and sectors.
     pub fn unsynced(&self) -> Vec<Unsynced> {
-        let found = self.moment();
+        let found = self.current_state();
         let tree = found.0.tree.lock();
         let mut names = tree.pending_names().into_iter();
         let paths = tree.all_paths();
@@ -243,8 +243,8 @@ impl Simulated {
     /// Returns a new machine in the state that a process crash would leave. All data and directory entries survive, and
     /// unsynced changes remain unsynced. The machine keeps its boot ID, and has no locks or faults.
     pub fn kill(&self) -> Simulated {
-        let found = self.moment();
-        let tree = found.0.tree.lock().twin();
+        let found = self.current_state();
+        let tree = found.0.tree.lock().duplicate();
         found.fork(tree, found.0.boot_id, 0)
     }
 
@@ -309,7 +309,7 @@ impl Simulated {
     /// # Errors
     /// `NotFound` if there is no such file.
     pub fn corrupt(&self, path: impl AsRef<Path>, change: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
-        let file = self.moment().0.tree.lock().file(path.as_ref())?;
+        let file = self.current_state().0.tree.lock().file(path.as_ref())?;
         let mut bytes = file.content.lock().bytes();
         change(&mut bytes);
         file.content.lock().replace(&bytes);
@@ -318,7 +318,7 @@ impl Simulated {
 
     /// Returns the paths of all files, sorted.
     pub fn files(&self) -> Vec<PathBuf> {
-        self.moment().0.tree.lock().live_files().into_iter().map(|(path, _)| path).collect()
+        self.current_state().0.tree.lock().live_files().into_iter().map(|(path, _)| path).collect()
     }
 
     /// Returns the whole content of a file as the application sees it, including unsynced changes.
@@ -326,13 +326,13 @@ impl Simulated {
     /// # Errors
     /// `NotFound` if there is no such file.
     pub fn read_file(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
-        let file = self.moment().0.tree.lock().file(path.as_ref())?;
+        let file = self.current_state().0.tree.lock().file(path.as_ref())?;
         let bytes = file.content.lock().bytes();
         Ok(bytes)
     }
 
     /// Returns the machine state to inspect: the snapshot from `cut_power` if there is one, or else this machine.
-    fn moment(&self) -> &Simulated {
+    fn current_state(&self) -> &Simulated {
         self.0.cut.get().unwrap_or(self)
     }
 
@@ -447,7 +447,7 @@ impl Simulated {
     }
 
     /// Returns the number of free bytes.
-    fn room(&self) -> u64 {
+    fn free_bytes(&self) -> u64 {
         match self.0.capacity.load(RELAXED) {
             u64::MAX => u64::MAX,
             capacity => capacity.saturating_sub(self.0.tree.lock().used_bytes()),
@@ -455,9 +455,9 @@ impl Simulated {
     }
 
     /// Fails with `ENOSPC` if allocation is dense and growing the file to `len` would exceed the free space.
-    fn check_room(&self, inode: &Inode, len: u64) -> io::Result<()> {
+    fn check_free_space(&self, inode: &Inode, len: u64) -> io::Result<()> {
         let growth = len.saturating_sub(inode.content.lock().len());
-        let is_full = growth > 0 && self.allocation() == Allocation::Dense && growth > self.room();
+        let is_full = growth > 0 && self.allocation() == Allocation::Dense && growth > self.free_bytes();
         if is_full { Err(FaultKind::Enospc.error()) } else { Ok(()) }
     }
 
@@ -551,7 +551,7 @@ impl Fs for Simulated {
 
     fn free_space(&self, _path: &Path) -> io::Result<u64> {
         self.check_power()?;
-        Ok(self.room())
+        Ok(self.free_bytes())
     }
 
     fn allocated(&self, path: &Path) -> io::Result<u64> {
@@ -571,7 +571,7 @@ impl Fs for Simulated {
     }
 
     fn random(&self) -> u64 {
-        if self.0.has_crash_model { self.draw().next() } else { disk::unguessable() }
+        if self.0.has_crash_model { self.draw().next() } else { disk::random_u64() }
     }
 
     fn has_unified_cache(&self) -> bool {
@@ -611,7 +611,7 @@ impl SimulatedFile {
         if self.fs.allocation() == Allocation::Dense {
             return range.end;
         }
-        let (room, end) = (self.fs.room(), range.end);
+        let (room, end) = (self.fs.free_bytes(), range.end);
         self.inode.content.lock().blocks.as_mut().map_or(end, |blocks| blocks.reserve_write(range, room))
     }
 
@@ -631,7 +631,7 @@ impl File for SimulatedFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.begin(OpKind::SetLen)?;
-        self.fs.check_room(&self.inode, len)?;
+        self.fs.check_free_space(&self.inode, len)?;
         self.inode.content.lock().set_len(len)
     }
 
@@ -649,7 +649,7 @@ impl File for SimulatedFile {
             Some(fault) => return Err(fault.error()),
         };
         let end = at.saturating_add(written.len() as u64);
-        self.fs.check_room(&self.inode, end)?;
+        self.fs.check_free_space(&self.inode, end)?;
         let reached = self.reserve_write(at..end);
         self.inode.content.lock().write_at(&written[..written.len() - (end - reached) as usize], at)?;
         let fault = fault.or((reached < end).then_some(FaultKind::Enospc));
@@ -659,7 +659,7 @@ impl File for SimulatedFile {
     fn allocate(&self, range: Range<u64>) -> io::Result<()> {
         self.begin(OpKind::Allocate)?;
         if self.fs.allocation() != Allocation::Dense {
-            let room = self.fs.room();
+            let room = self.fs.free_bytes();
             if self.inode.content.lock().blocks.as_mut().is_some_and(|blocks| !blocks.allocate(range.clone(), room)) {
                 return Err(FaultKind::Enospc.error());
             }
@@ -667,7 +667,7 @@ impl File for SimulatedFile {
         if range.is_empty() || range.end <= self.inode.content.lock().len() {
             return Ok(());
         }
-        self.fs.check_room(&self.inode, range.end)?;
+        self.fs.check_free_space(&self.inode, range.end)?;
         self.inode.content.lock().set_len(range.end)
     }
 
@@ -694,7 +694,7 @@ impl File for SimulatedFile {
         match fault {
             _ if !self.fs.0.has_crash_model => {}
             None => content.sync(),
-            Some(_) => content.sync_in_vain(&mut self.fs.draw()),
+            Some(_) => content.fail_sync(&mut self.fs.draw()),
         }
         fault.map_or(Ok(()), |fault| Err(fault.error()))
     }

@@ -280,8 +280,9 @@ impl Tree {
     }
 
     /// Returns an independent copy of the tree, including its pending changes, for a forked machine.
-    pub(super) fn twin(&self) -> Self {
-        let twin = |(id, inode): (&FileId, &Arc<Inode>)| (*id, Arc::new(Inode::new(*id, inode.content.lock().twin())));
+    pub(super) fn duplicate(&self) -> Self {
+        let twin =
+            |(id, inode): (&FileId, &Arc<Inode>)| (*id, Arc::new(Inode::new(*id, inode.content.lock().duplicate())));
         let files = self.files.iter().map(twin).collect();
         Self { dirs: self.dirs.clone(), files, next_id: self.next_id, names: self.names }
     }

@@ -12,26 +12,26 @@ use loom::thread::{JoinHandle, spawn};
 
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::time::Deadline;
-use crate::ring::multicast::batch_input::Front;
-use crate::ring::multicast::config::{Keeping, Policy};
-use crate::ring::multicast::groups::{Joining, Start};
-use crate::ring::multicast::reader::{Reader, Stop};
+use crate::ring::multicast::batch_input::VecInput;
+use crate::ring::multicast::config::{DropPolicy, RingConfig};
+use crate::ring::multicast::groups::{JoinOptions, Start};
+use crate::ring::multicast::reader::{ReadError, Reader};
 use crate::ring::multicast::ring::Ring;
 use crate::ring::multicast::slots::Layout;
-use crate::ring::multicast::writer::{Refusal, Writer};
+use crate::ring::multicast::writer::{PushError, Writer};
 use crate::ring::seeded_bugs::Bug;
 use crate::ring::tests::loom::{Twin, assert_once_and_in_order, explore, explore_within};
 
 /// A ring with two slots that blocks writers when full and keeps values until they are overwritten.
-const BLOCKING: Policy = Policy {
+const BLOCKING: RingConfig = RingConfig {
     capacity: 2,
     layout: Layout::Flags,
     on_full: OnFull::Block,
-    keeping: Keeping::UntilOverwritten,
+    drop_policy: DropPolicy::UntilOverwritten,
     closes_after_writers: false,
 };
 
-fn ring(policy: Policy) -> Arc<Ring<u32>> {
+fn ring(policy: RingConfig) -> Arc<Ring<u32>> {
     Arc::new(Ring::new(policy).expect("allocating a small ring should succeed"))
 }
 
@@ -41,13 +41,13 @@ fn writer(ring: &Arc<Ring<u32>>) -> Writer<u32> {
 
 /// Adds a reader that forms its own group and starts at the oldest value.
 fn reader(ring: &Arc<Ring<u32>>) -> Reader<u32> {
-    let joining = Joining { group: None, start: Start::Oldest, is_lossy: false };
+    let joining = JoinOptions { group: None, start: Start::Oldest, is_lossy: false };
     ring.reader(&joining, WaitStrategy::Park)
 }
 
 /// Adds a member to the shared group `g`.
 fn member(ring: &Arc<Ring<u32>>) -> Reader<u32> {
-    let joining = Joining { group: Some("g".into()), start: Start::Oldest, is_lossy: false };
+    let joining = JoinOptions { group: Some("g".into()), start: Start::Oldest, is_lossy: false };
     ring.reader(&joining, WaitStrategy::Park)
 }
 
@@ -117,7 +117,7 @@ fn sorted(values: impl IntoIterator<Item = u32>) -> Vec<u32> {
 
 /// Two writers compete for credit. No slot may be overwritten before its value is read.
 fn two_writers_and_a_reader(layout: Layout) {
-    let ring = ring(Policy { layout, ..BLOCKING });
+    let ring = ring(RingConfig { layout, ..BLOCKING });
     let mut reader = reader(&ring);
     let writers = [1, 2].map(|thread| {
         let mut writer = writer(&ring);
@@ -148,7 +148,7 @@ fn two_writers_never_overrun_the_reader() {
 
 /// A writer blocks on a full ring, and a reader blocks on an empty one.
 fn writer_and_reader_that_wait(layout: Layout) {
-    let ring = ring(Policy { layout, ..BLOCKING });
+    let ring = ring(RingConfig { layout, ..BLOCKING });
     let (mut reader, mut writer) = (reader(&ring), writer(&ring));
     let writing = spawn(move || send(&mut writer, [10, 11, 12]));
     let reading = spawn(move || read(&mut reader, 3));
@@ -192,7 +192,7 @@ fn publishing_wakes_writer_waiting_to_drop_the_value() {
 
 /// Two groups read a ring with `UntilConsumed`. The thread that moves the gate drops the values that both have read.
 fn writer_and_two_groups_that_consume() {
-    let ring = ring(Policy { layout: Layout::Cursor, keeping: Keeping::UntilConsumed, ..BLOCKING });
+    let ring = ring(RingConfig { layout: Layout::Cursor, drop_policy: DropPolicy::UntilConsumed, ..BLOCKING });
     let mut writer = writer(&ring);
     let readers = [(); 2].map(|()| reader(&ring));
     fill(&mut writer);
@@ -251,7 +251,7 @@ fn claimed_value_is_not_overwritten_before_it_is_read() {
 
 /// In a queue, one member tries to take a value once. Another takes all available values and then blocks on a send.
 fn member_and_another_and_then_a_writer() {
-    let ring = ring(Policy { layout: Layout::Cursor, keeping: Keeping::UntilTaken, ..BLOCKING });
+    let ring = ring(RingConfig { layout: Layout::Cursor, drop_policy: DropPolicy::UntilTaken, ..BLOCKING });
     let mut writer = writer(&ring);
     let [mut asking, mut taking] = [(); 2].map(|()| reader(&ring));
     fill(&mut writer);
@@ -274,11 +274,11 @@ fn lost_claim_duplicates_no_value_and_wakes_the_writer() {
 /// A queue's only member has prefetched all values and keeps taking them, while a second member joins and tries to take
 /// some.
 fn member_alone_and_another_that_comes() {
-    let ring = ring(Policy { layout: Layout::Cursor, keeping: Keeping::UntilTaken, ..BLOCKING });
+    let ring = ring(RingConfig { layout: Layout::Cursor, drop_policy: DropPolicy::UntilTaken, ..BLOCKING });
     let mut writer = writer(&ring);
     let mut alone = reader(&ring);
     fill(&mut writer);
-    assert_eq!((alone.ready(1), alone.in_hand()), (Some(Ok(())), 2));
+    assert_eq!((alone.ready(1), alone.run_len()), (Some(Ok(())), 2));
     let alone = spawn(move || (take_what_is_there(&mut alone, 2), alone));
     let coming = spawn(move || {
         let mut coming = reader(&ring);
@@ -293,7 +293,7 @@ fn member_alone_and_another_that_comes() {
 /// A queue's only member takes one value and pauses with another prefetched. A second member joins and blocks until it
 /// gets a value.
 fn member_alone_that_rests_and_another_that_waits() {
-    let ring = ring(Policy { keeping: Keeping::UntilTaken, ..BLOCKING });
+    let ring = ring(RingConfig { drop_policy: DropPolicy::UntilTaken, ..BLOCKING });
     let mut writer = writer(&ring);
     let mut alone = reader(&ring);
     fill(&mut writer);
@@ -326,7 +326,7 @@ fn writer_and_a_member_that_leaves() {
     let mut writer = writer(&ring);
     let mut leaving = member(&ring);
     fill(&mut writer);
-    assert_eq!((leaving.ready(2), leaving.in_hand()), (Some(Ok(())), 2));
+    assert_eq!((leaving.ready(2), leaving.run_len()), (Some(Ok(())), 2));
     let mut staying = member(&ring);
     let leaving = spawn(move || leaving.read(|value| *value));
     let staying = spawn(move || read(&mut staying, 2));
@@ -366,14 +366,14 @@ fn cancelled_member_loses_no_value_or_wakeup() {
 
 /// A group is created while two writers are sending.
 fn two_writers_and_a_group_that_joins(start: Start, layout: Layout) {
-    let ring = ring(Policy { layout, ..BLOCKING });
+    let ring = ring(RingConfig { layout, ..BLOCKING });
     let writers = [1, 2].map(|thread| {
         let mut writer = writer(&ring);
         spawn(move || send_what_fits(&mut writer, [thread * 10, thread * 10 + 1]))
     });
     let joined = Arc::clone(&ring);
     let joining = spawn(move || {
-        let joining = Joining { group: None, start, is_lossy: false };
+        let joining = JoinOptions { group: None, start, is_lossy: false };
         let mut reader = joined.reader(&joining, WaitStrategy::Park);
         let begin = reader.position();
         (begin, read_what_is_there(&mut reader, 2), reader)
@@ -423,15 +423,15 @@ fn read_and_miss(reader: &mut Reader<u32>, questions: usize, position: &mut u64)
                 assert_eq!(value, *position, "a gap must be reported before the next value");
                 *position += 1;
             }
-            Some(Err(Stop::Lagged(missed))) => *position += missed,
-            Some(Err(Stop::Closed)) | None => {}
+            Some(Err(ReadError::Lagged(missed))) => *position += missed,
+            Some(Err(ReadError::Closed)) | None => {}
         }
     }
 }
 
 /// A writer drops values that a reader may be about to claim.
 fn writer_that_drops_and_a_reader(layout: Layout) {
-    let ring = ring(Policy { layout, on_full: OnFull::DropOldest, ..BLOCKING });
+    let ring = ring(RingConfig { layout, on_full: OnFull::DropOldest, ..BLOCKING });
     let (mut reader, mut writer) = (reader(&ring), writer(&ring));
     fill(&mut writer);
     let writing = spawn(move || send_positions(&mut writer, 3, 2));
@@ -444,7 +444,7 @@ fn writer_that_drops_and_a_reader(layout: Layout) {
     let (mut position, mut reader) = join(reading);
     ring.close();
     read_and_miss(&mut reader, 6, &mut position);
-    assert_eq!((position, reader.ready(1)), (sent, Some(Err(Stop::Closed))), "read + missed should equal sent");
+    assert_eq!((position, reader.ready(1)), (sent, Some(Err(ReadError::Closed))), "read + missed should equal sent");
 }
 
 fn writer_that_drops_and_a_reader_by_cursor() {
@@ -457,15 +457,15 @@ fn writer_that_drops_and_a_reader_by_flags() {
 
 /// A writer that requests several slots at once also drops values that come after the reader's claim.
 fn writer_of_batches_that_drops_and_a_reader() {
-    let policy = Policy { capacity: 16, layout: Layout::Cursor, on_full: OnFull::DropOldest, ..BLOCKING };
+    let policy = RingConfig { capacity: 16, layout: Layout::Cursor, on_full: OnFull::DropOldest, ..BLOCKING };
     let ring = ring(policy);
-    let joining = Joining { group: None, start: Start::Oldest, is_lossy: true };
+    let joining = JoinOptions { group: None, start: Start::Oldest, is_lossy: true };
     let mut reader = ring.reader(&joining, WaitStrategy::Park);
     let mut writer = writer(&ring);
     assert_eq!(send_what_fits(&mut writer, 0..16).len(), 16);
     let writing = spawn(move || {
         let mut values = vec![16, 17];
-        let _ = writer.put_all(&mut Front::new(&mut values), Deadline::after(Duration::ZERO));
+        let _ = writer.put_all(&mut VecInput::new(&mut values), Deadline::after(Duration::ZERO));
         18 - values.len() as u64
     });
     let reading = spawn(move || {
@@ -493,7 +493,7 @@ fn lossy_reader_gets_exact_count_of_missed_values() {
 ///
 /// The reader does not park here, because loom's `unpark` also wakes a thread that is waiting for a mutex.
 fn writer_reader_and_close(layout: Layout) {
-    let ring = ring(Policy { capacity: 4, layout, ..BLOCKING });
+    let ring = ring(RingConfig { capacity: 4, layout, ..BLOCKING });
     let (mut reader, mut writer) = (reader(&ring), writer(&ring));
     let writing = spawn(move || send_what_fits(&mut writer, [10, 11]));
     let reading = spawn(move || (read_what_is_there(&mut reader, 2), reader));
@@ -525,14 +525,14 @@ fn writer_and_reader_that_wait_for_the_end() {
     let mut writer = writer(&ring);
     let slow = reader(&ring);
     fill(&mut writer);
-    let joining = Joining { group: None, start: Start::Latest, is_lossy: false };
+    let joining = JoinOptions { group: None, start: Start::Latest, is_lossy: false };
     let mut waiting = ring.reader(&joining, WaitStrategy::Park);
     let writing = spawn(move || writer.reserve(Deadline::never()));
     let reading = spawn(move || waiting.wait(1, Deadline::never()));
     let closing = spawn(move || ring.close());
     join(closing);
-    assert_eq!(join(writing), Err(Refusal::Closed));
-    assert_eq!(join(reading), Some(Err(Stop::Closed)));
+    assert_eq!(join(writing), Err(PushError::Closed));
+    assert_eq!(join(reading), Some(Err(ReadError::Closed)));
     drop(slow);
 }
 
@@ -556,7 +556,7 @@ fn two_members_that_read_and_one_that_waits_for_the_end() {
     let reading = reading.map(|mut reader| spawn(move || (reader.read(|value| *value), reader)));
     let waiting = spawn(move || waiting.wait(1, Deadline::never()));
     let [(first, _one), (second, _other)] = reading.map(join);
-    assert_eq!((first, second, join(waiting)), (0, 1, Some(Err(Stop::Closed))));
+    assert_eq!((first, second, join(waiting)), (0, 1, Some(Err(ReadError::Closed))));
 }
 
 #[test]
@@ -570,7 +570,7 @@ fn member_that_took_ahead_and_one_at_the_end() {
     let mut writer = writer(&ring);
     let mut ahead = member(&ring);
     fill(&mut writer);
-    assert_eq!((ahead.ready(2), ahead.in_hand(), ahead.read(|value| *value)), (Some(Ok(())), 2, 0));
+    assert_eq!((ahead.ready(2), ahead.run_len(), ahead.read(|value| *value)), (Some(Ok(())), 2, 0));
     let mut waiting = member(&ring);
     ring.close();
     let ahead = spawn(move || (read_what_is_there(&mut ahead, 2), ahead));

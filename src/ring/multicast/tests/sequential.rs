@@ -13,31 +13,33 @@ use std::time::Duration;
 
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::time::Deadline;
-use crate::ring::multicast::batch_input::{Copies, Front};
-use crate::ring::multicast::config::{Keeping, Policy};
-use crate::ring::multicast::groups::{Joining, Start};
-use crate::ring::multicast::reader::{Reader, Stop};
+use crate::ring::multicast::batch_input::{SliceInput, VecInput};
+use crate::ring::multicast::config::{DropPolicy, RingConfig};
+use crate::ring::multicast::groups::{JoinOptions, Start};
+use crate::ring::multicast::reader::{ReadError, Reader};
 use crate::ring::multicast::ring::Ring;
 use crate::ring::multicast::slots::Layout;
-use crate::ring::multicast::writer::{Refusal, Writer};
+use crate::ring::multicast::writer::{PushError, Writer};
 
 const LAYOUTS: [Layout; 3] = [Layout::Cursor, Layout::Flags, Layout::Stamped];
-const KEEPINGS: [Keeping; 3] = [Keeping::UntilOverwritten, Keeping::UntilConsumed, Keeping::UntilTaken];
+const KEEPINGS: [DropPolicy; 3] = [DropPolicy::UntilOverwritten, DropPolicy::UntilConsumed, DropPolicy::UntilTaken];
 
 /// A ring with four slots that blocks writers when full and keeps values until they are overwritten.
-const BLOCKING: Policy = Policy {
+const BLOCKING: RingConfig = RingConfig {
     capacity: 4,
     layout: Layout::Flags,
     on_full: OnFull::Block,
-    keeping: Keeping::UntilOverwritten,
+    drop_policy: DropPolicy::UntilOverwritten,
     closes_after_writers: false,
 };
 
-fn each_policy() -> impl Iterator<Item = Policy> {
-    LAYOUTS.into_iter().flat_map(|layout| KEEPINGS.map(|keeping| Policy { layout, keeping, ..BLOCKING }))
+fn each_policy() -> impl Iterator<Item = RingConfig> {
+    LAYOUTS
+        .into_iter()
+        .flat_map(|layout| KEEPINGS.map(|keeping| RingConfig { layout, drop_policy: keeping, ..BLOCKING }))
 }
 
-fn new_ring<T>(policy: Policy) -> Arc<Ring<T>> {
+fn new_ring<T>(policy: RingConfig) -> Arc<Ring<T>> {
     Arc::new(Ring::new(policy).expect("allocating a small ring should succeed"))
 }
 
@@ -45,23 +47,23 @@ fn new_writer<T>(ring: &Arc<Ring<T>>) -> Writer<T> {
     ring.writer(WaitStrategy::Park).map_err(|refusal| format!("{refusal:?}")).expect("the ring should accept a writer")
 }
 
-fn new_reader<T>(ring: &Arc<Ring<T>>, joining: &Joining) -> Reader<T> {
+fn new_reader<T>(ring: &Arc<Ring<T>>, joining: &JoinOptions) -> Reader<T> {
     ring.reader(joining, WaitStrategy::Park)
 }
 
 /// Returns the options for a reader that forms its own group and starts at the oldest value.
-fn alone() -> Joining {
-    Joining { group: None, start: Start::Oldest, is_lossy: false }
+fn alone() -> JoinOptions {
+    JoinOptions { group: None, start: Start::Oldest, is_lossy: false }
 }
 
-fn of_group(name: &str) -> Joining {
-    Joining { group: Some(name.into()), ..alone() }
+fn of_group(name: &str) -> JoinOptions {
+    JoinOptions { group: Some(name.into()), ..alone() }
 }
 
 /// Sends the values that fit and returns the rest.
 fn send<T>(writer: &mut Writer<T>, values: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut values: Vec<T> = values.into_iter().collect();
-    let _ = writer.try_put_all(&mut Front::new(&mut values));
+    let _ = writer.try_put_all(&mut VecInput::new(&mut values));
     values
 }
 
@@ -71,8 +73,8 @@ fn read<T: Sync + Clone>(reader: &mut Reader<T>) -> Vec<Result<T, u64>> {
     loop {
         match reader.ready(1) {
             Some(Ok(())) => seen.push(Ok(reader.read(T::clone))),
-            Some(Err(Stop::Lagged(missed))) => seen.push(Err(missed)),
-            Some(Err(Stop::Closed)) | None => return seen,
+            Some(Err(ReadError::Lagged(missed))) => seen.push(Err(missed)),
+            Some(Err(ReadError::Closed)) | None => return seen,
         }
     }
 }
@@ -133,12 +135,12 @@ impl Drop for Tracked {
 }
 
 /// Reads or takes up to `count` values, depending on the drop policy, and returns their numbers.
-fn consume(reader: &mut Reader<Tracked>, keeping: Keeping, count: usize) -> Vec<usize> {
+fn consume(reader: &mut Reader<Tracked>, keeping: DropPolicy, count: usize) -> Vec<usize> {
     let mut seen = Vec::new();
     while seen.len() < count && reader.ready(1) == Some(Ok(())) {
         seen.push(match keeping {
-            Keeping::UntilTaken => reader.take().number,
-            Keeping::UntilOverwritten | Keeping::UntilConsumed => reader.read(|value| value.number),
+            DropPolicy::UntilTaken => reader.take().number,
+            DropPolicy::UntilOverwritten | DropPolicy::UntilConsumed => reader.read(|value| value.number),
         });
     }
     seen
@@ -154,10 +156,10 @@ fn each_value_is_dropped_once_whether_read_or_not() {
             let ring = new_ring(policy);
             let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
             assert_eq!(send(&mut writer, drops.values(0..4)).len(), 0);
-            let mut seen = consume(&mut reader, policy.keeping, read.min(3));
+            let mut seen = consume(&mut reader, policy.drop_policy, read.min(3));
             let rest = send(&mut writer, drops.values(4..7));
             assert_eq!(rest.len(), 3 - seen.len(), "{policy:?}: each read should free one slot");
-            seen.extend(consume(&mut reader, policy.keeping, read - seen.len()));
+            seen.extend(consume(&mut reader, policy.drop_policy, read - seen.len()));
             assert!(seen.iter().copied().eq(0..read.min(4 + read.min(3))), "{policy:?}: {seen:?}");
             drop((rest, reader, writer, ring));
             assert_eq!(drops.counts(), [1; 7], "{policy:?}, {read} were read");
@@ -172,12 +174,12 @@ fn drop_policy_determines_when_value_is_dropped() {
         let ring = new_ring(policy);
         let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
         assert_eq!(send(&mut writer, drops.values(0..4)).len(), 0);
-        assert_eq!(consume(&mut reader, policy.keeping, 2), [0, 1]);
+        assert_eq!(consume(&mut reader, policy.drop_policy, 2), [0, 1]);
         let after_reading = drops.counts();
         assert_eq!(send(&mut writer, drops.values(4..5)).len(), 0);
-        let (then, now) = match policy.keeping {
-            Keeping::UntilOverwritten => ([0, 0, 0, 0, 0], [1, 0, 0, 0, 0]),
-            Keeping::UntilConsumed | Keeping::UntilTaken => ([1, 1, 0, 0, 0], [1, 1, 0, 0, 0]),
+        let (then, now) = match policy.drop_policy {
+            DropPolicy::UntilOverwritten => ([0, 0, 0, 0, 0], [1, 0, 0, 0, 0]),
+            DropPolicy::UntilConsumed | DropPolicy::UntilTaken => ([1, 1, 0, 0, 0], [1, 1, 0, 0, 0]),
         };
         assert_eq!((after_reading, drops.counts()), (then.to_vec(), now.to_vec()), "{policy:?}");
     }
@@ -190,7 +192,7 @@ fn closed_ring_returns_late_values_without_double_drop() {
         let ring = new_ring(policy);
         let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
         assert_eq!(send(&mut writer, drops.values(0..4)).len(), 0);
-        assert_eq!(consume(&mut reader, policy.keeping, 3), [0, 1, 2]);
+        assert_eq!(consume(&mut reader, policy.drop_policy, 3), [0, 1, 2]);
         assert_eq!(writer.try_reserve(), Ok(()));
         ring.close();
         // The late value reuses the slot of a value that was already read. The old value is dropped and the late one is
@@ -198,10 +200,10 @@ fn closed_ring_returns_late_values_without_double_drop() {
         let late = writer.put(drops.value(4)).expect_err("the ring is closed");
         assert_eq!(late.number, 4);
         let mut rest = drops.values(5..8);
-        assert_eq!(writer.try_put_all(&mut Front::new(&mut rest)), Err(Refusal::Closed), "{policy:?}");
+        assert_eq!(writer.try_put_all(&mut VecInput::new(&mut rest)), Err(PushError::Closed), "{policy:?}");
         assert!(rest.iter().map(|value| value.number).eq(5..8), "{policy:?}: all values should be returned in order");
-        assert_eq!(consume(&mut reader, policy.keeping, 9), [3]);
-        assert_eq!((reader.ready(1), ring.sent(), reader.lag()), (Some(Err(Stop::Closed)), 4, 0), "{policy:?}");
+        assert_eq!(consume(&mut reader, policy.drop_policy, 9), [3]);
+        assert_eq!((reader.ready(1), ring.sent(), reader.lag()), (Some(Err(ReadError::Closed)), 4, 0), "{policy:?}");
         drop((late, rest, reader, writer, ring));
         assert_eq!(drops.counts(), [1; 8], "{policy:?}");
     }
@@ -210,11 +212,11 @@ fn closed_ring_returns_late_values_without_double_drop() {
 #[test]
 fn dropped_queue_drops_values_returned_by_members() {
     let drops = Drops::of(4);
-    let ring = new_ring(Policy { keeping: Keeping::UntilTaken, ..BLOCKING });
+    let ring = new_ring(RingConfig { drop_policy: DropPolicy::UntilTaken, ..BLOCKING });
     let (mut writer, mut leaving) = (new_writer(&ring), new_reader(&ring, &alone()));
     assert_eq!(send(&mut writer, drops.values(0..4)).len(), 0);
-    assert_eq!(consume(&mut leaving, Keeping::UntilTaken, 1), [0]);
-    assert_eq!(leaving.in_hand(), 3);
+    assert_eq!(consume(&mut leaving, DropPolicy::UntilTaken, 1), [0]);
+    assert_eq!(leaving.run_len(), 3);
     drop((leaving, ring, writer));
     assert_eq!(drops.counts(), [1; 4]);
 }
@@ -222,12 +224,12 @@ fn dropped_queue_drops_values_returned_by_members() {
 #[test]
 fn unread_values_survive_last_reader_leaving() {
     let drops = Drops::of(3);
-    let ring = new_ring(Policy { capacity: 16, keeping: Keeping::UntilConsumed, ..BLOCKING });
+    let ring = new_ring(RingConfig { capacity: 16, drop_policy: DropPolicy::UntilConsumed, ..BLOCKING });
     let (mut writer, leaving) = (new_writer(&ring), new_reader(&ring, &alone()));
     assert_eq!(send(&mut writer, drops.values(0..3)).len(), 0);
     drop(leaving);
     assert_eq!((drops.counts(), ring.depth()), (vec![0; 3], 3));
-    assert_eq!(consume(&mut new_reader(&ring, &alone()), Keeping::UntilConsumed, 9), [0, 1, 2]);
+    assert_eq!(consume(&mut new_reader(&ring, &alone()), DropPolicy::UntilConsumed, 9), [0, 1, 2]);
 }
 
 // ── Panics in user code ──
@@ -236,18 +238,18 @@ fn unread_values_survive_last_reader_leaving() {
 fn panic_dropping_overwritten_value_loses_no_slot_or_value() {
     for layout in LAYOUTS {
         let drops = Drops::of(8);
-        let ring = new_ring(Policy { layout, ..BLOCKING });
+        let ring = new_ring(RingConfig { layout, ..BLOCKING });
         let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
         assert_eq!(send(&mut writer, drops.bombs(0..4)).len(), 0);
-        assert_eq!(consume(&mut reader, Keeping::UntilOverwritten, 4), [0, 1, 2, 3]);
+        assert_eq!(consume(&mut reader, DropPolicy::UntilOverwritten, 4), [0, 1, 2, 3]);
         assert_eq!(writer.try_reserve(), Ok(()), "all values were read, so a slot should be free");
         let next = drops.value(4);
         assert!(panics(|| writer.put(next).is_ok()), "the destructor's panic should propagate");
         let mut batch = drops.values(5..8);
         while !batch.is_empty() {
-            assert!(panics(|| writer.try_put_all(&mut Front::new(&mut batch))), "a batch should propagate it too");
+            assert!(panics(|| writer.try_put_all(&mut VecInput::new(&mut batch))), "a batch should propagate it too");
         }
-        assert_eq!(consume(&mut reader, Keeping::UntilOverwritten, 9), [4, 5, 6, 7], "{layout:?}");
+        assert_eq!(consume(&mut reader, DropPolicy::UntilOverwritten, 9), [4, 5, 6, 7], "{layout:?}");
         drop((reader, writer, ring));
         assert_eq!(drops.counts(), [1; 8], "{layout:?}");
     }
@@ -256,10 +258,10 @@ fn panic_dropping_overwritten_value_loses_no_slot_or_value() {
 #[test]
 fn panic_dropping_consumed_value_frees_slot_and_wakes_writer() {
     let drops = Drops::of(4);
-    let ring = new_ring(Policy { keeping: Keeping::UntilConsumed, ..BLOCKING });
+    let ring = new_ring(RingConfig { drop_policy: DropPolicy::UntilConsumed, ..BLOCKING });
     let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
     assert_eq!(send(&mut writer, drops.bombs(0..1).into_iter().chain(drops.values(1..4))).len(), 0);
-    let (woken, mut blocked) = (Arc::new(Woken::default()), pin!(writer.reserve_async(1)));
+    let (woken, mut blocked) = (Arc::new(CountingWaker::default()), pin!(writer.reserve_async(1)));
     let waker = Waker::from(Arc::clone(&woken));
     assert!(blocked.as_mut().poll(&mut Context::from_waker(&waker)).is_pending(), "the ring should be full");
     assert_eq!(reader.ready(1), Some(Ok(())));
@@ -271,23 +273,23 @@ fn panic_dropping_consumed_value_frees_slot_and_wakes_writer() {
 #[test]
 fn panic_dropping_oldest_value_loses_no_credit() {
     let drops = Drops::of(8);
-    let ring = new_ring(Policy { keeping: Keeping::UntilTaken, on_full: OnFull::DropOldest, ..BLOCKING });
+    let ring = new_ring(RingConfig { drop_policy: DropPolicy::UntilTaken, on_full: OnFull::DropOldest, ..BLOCKING });
     let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
     assert_eq!(send(&mut writer, drops.bombs(0..4)).len(), 0);
     assert!(panics(|| writer.try_reserve()), "the destructor's panic should propagate");
-    assert_eq!(reader.ready(1), Some(Err(Stop::Lagged(1))));
+    assert_eq!(reader.ready(1), Some(Err(ReadError::Lagged(1))));
     for _ in 1..4 {
         assert_eq!(reader.ready(1), Some(Ok(())));
         std::mem::forget(reader.take());
     }
     assert_eq!(send(&mut writer, drops.values(4..8)).len(), 0, "all slots should be free");
-    assert_eq!(consume(&mut reader, Keeping::UntilTaken, 9), [4, 5, 6, 7], "no value should be skipped");
+    assert_eq!(consume(&mut reader, DropPolicy::UntilTaken, 9), [4, 5, 6, 7], "no value should be skipped");
 }
 
 #[test]
 fn callback_panic_consumes_only_the_current_value() {
     for joining in [alone(), of_group("g")] {
-        let ring = new_ring(Policy { capacity: 32, ..BLOCKING });
+        let ring = new_ring(RingConfig { capacity: 32, ..BLOCKING });
         let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &joining));
         assert_eq!(send(&mut writer, 0..4), [0; 0]);
         assert_eq!(reader.ready(4), Some(Ok(())));
@@ -299,7 +301,7 @@ fn callback_panic_consumes_only_the_current_value() {
             }
         };
         assert!(panics(|| reader.visit(9, visit)), "the callback's panic should propagate");
-        assert_eq!((seen, reader.in_hand()), (vec![0, 1], 2));
+        assert_eq!((seen, reader.run_len()), (vec![0, 1], 2));
         assert_eq!(send(&mut writer, 4..35), [34], "the visited values should free their slots");
         assert_eq!(read(&mut reader), oks(2..34));
     }
@@ -313,7 +315,7 @@ fn leaving_member_returns_unread_run_to_group() {
         let ring = new_ring(BLOCKING);
         let (mut writer, mut leaving) = (new_writer(&ring), new_reader(&ring, &of_group("g")));
         assert_eq!(send(&mut writer, 0..4), [0; 0]);
-        assert_eq!((leaving.ready(4), leaving.in_hand()), (Some(Ok(())), 4));
+        assert_eq!((leaving.ready(4), leaving.run_len()), (Some(Ok(())), 4));
         leaving.read(|_| ());
         let mut staying = new_reader(&ring, &of_group("g"));
         assert_eq!((staying.ready(max), staying.lag()), (None, 3));
@@ -338,7 +340,7 @@ fn member_reads_returned_values_before_closed() {
     ring.close();
     assert_eq!(staying.ready(1), None, "another member still holds the last value");
     drop(leaving);
-    assert_eq!((read(&mut staying), staying.ready(1)), (oks(0..1), Some(Err(Stop::Closed))));
+    assert_eq!((read(&mut staying), staying.ready(1)), (oks(0..1), Some(Err(ReadError::Closed))));
 }
 
 #[test]
@@ -349,14 +351,14 @@ fn closed_ring_waits_for_busy_member_and_recalls_paused_one() {
     assert_eq!(ahead.ready(4), Some(Ok(())));
     let mut other = new_reader(&ring, &of_group("g"));
     ring.close();
-    let told = ahead.read(|_| (other.ready(1), other.ready(1)));
-    assert_eq!(told, (None, None), "the other member should wait for the busy one");
+    let results = ahead.read(|_| (other.ready(1), other.ready(1)));
+    assert_eq!(results, (None, None), "the other member should wait for the busy one");
     // The busy member saw the recall when it paused, and returned its run itself.
-    assert_eq!((other.lag(), other.ready(2), other.in_hand()), (3, Some(Ok(())), 2));
+    assert_eq!((other.lag(), other.ready(2), other.run_len()), (3, Some(Ok(())), 2));
     assert_eq!(other.read(|value| *value), 1);
     // `other` is now paused. `ahead` first reads the value that no member holds, and then recalls the value of `other`.
     assert_eq!((read(&mut ahead), read(&mut other)), (oks(3..4).into_iter().chain(oks(2..3)).collect(), vec![]));
-    assert_eq!([ahead.ready(1), other.ready(1)], [Some(Err(Stop::Closed)); 2]);
+    assert_eq!([ahead.ready(1), other.ready(1)], [Some(Err(ReadError::Closed)); 2]);
     assert_eq!((ring.depth(), other.lag()), (0, 0));
 }
 
@@ -371,18 +373,18 @@ fn leaving_member_does_not_return_recalled_values_again() {
     ring.close();
     assert_eq!(read(&mut other), oks(1..4));
     drop(leaving);
-    assert_eq!((other.lag(), other.ready(1)), (0, Some(Err(Stop::Closed))), "no value should be read twice");
+    assert_eq!((other.lag(), other.ready(1)), (0, Some(Err(ReadError::Closed))), "no value should be read twice");
 }
 
 #[test]
 fn sole_queue_member_prefetches_until_another_joins() {
-    let ring = new_ring(Policy { keeping: Keeping::UntilTaken, ..BLOCKING });
+    let ring = new_ring(RingConfig { drop_policy: DropPolicy::UntilTaken, ..BLOCKING });
     let (mut writer, mut alone) = (new_writer(&ring), new_reader(&ring, &alone()));
     assert_eq!(send(&mut writer, 0..4), [0; 0]);
-    assert_eq!((alone.ready(1), alone.in_hand()), (Some(Ok(())), 4));
+    assert_eq!((alone.ready(1), alone.run_len()), (Some(Ok(())), 4));
     let mut other = new_reader(&ring, &self::alone());
     assert_eq!(other.ready(1), None, "a busy member's run should not be recalled");
-    assert_eq!((alone.take(), alone.in_hand()), (0, 0), "the member should return its run when it pauses");
+    assert_eq!((alone.take(), alone.run_len()), (0, 0), "the member should return its run when it pauses");
     assert_eq!(send(&mut writer, 4..9), [5, 6, 7, 8], "taking one value should free one slot");
     assert_eq!((other.ready(9), other.take(), other.take()), (Some(Ok(())), 1, 2));
     // A member that is not alone keeps its prefetched values until yet another member joins.
@@ -398,26 +400,26 @@ fn sole_queue_member_prefetches_until_another_joins() {
 #[test]
 fn lossy_queue_drops_values_returned_by_member() {
     let drops = Drops::of(6);
-    let ring = new_ring(Policy { keeping: Keeping::UntilTaken, on_full: OnFull::DropOldest, ..BLOCKING });
+    let ring = new_ring(RingConfig { drop_policy: DropPolicy::UntilTaken, on_full: OnFull::DropOldest, ..BLOCKING });
     let (mut writer, mut leaving) = (new_writer(&ring), new_reader(&ring, &alone()));
     assert_eq!(send(&mut writer, drops.values(0..4)).len(), 0);
-    assert_eq!((leaving.ready(1), leaving.in_hand()), (Some(Ok(())), 1));
+    assert_eq!((leaving.ready(1), leaving.run_len()), (Some(Ok(())), 1));
     assert_eq!(send(&mut writer, drops.values(4..5)).len(), 1, "a held value should not be dropped");
     drop(leaving);
     assert_eq!(drops.counts(), [0, 0, 0, 0, 1, 0]);
     assert_eq!(send(&mut writer, drops.values(5..6)).len(), 0, "the returned value should be droppable");
     assert_eq!(drops.counts(), [1, 0, 0, 0, 1, 0]);
     let mut late = new_reader(&ring, &alone());
-    assert_eq!(late.ready(1), Some(Err(Stop::Lagged(1))), "a new member should get the group's gap");
-    assert_eq!(consume(&mut late, Keeping::UntilTaken, 9), [1, 2, 3, 5]);
+    assert_eq!(late.ready(1), Some(Err(ReadError::Lagged(1))), "a new member should get the group's gap");
+    assert_eq!(consume(&mut late, DropPolicy::UntilTaken, 9), [1, 2, 3, 5]);
 }
 
 #[test]
 fn gap_is_reported_at_its_position_even_after_close() {
     for layout in LAYOUTS {
-        let ring = new_ring(Policy { layout, ..BLOCKING });
+        let ring = new_ring(RingConfig { layout, ..BLOCKING });
         let mut writer = new_writer(&ring);
-        let mut lossy = new_reader(&ring, &Joining { is_lossy: true, ..alone() });
+        let mut lossy = new_reader(&ring, &JoinOptions { is_lossy: true, ..alone() });
         assert_eq!(send(&mut writer, 0..7), [0; 0]);
         assert_eq!(read(&mut lossy), missed_and(3, 3..7), "{layout:?}");
         assert_eq!(send(&mut writer, 7..11), [0; 0]);
@@ -425,19 +427,19 @@ fn gap_is_reported_at_its_position_even_after_close() {
         assert_eq!(writer.try_reserve(), Ok(()), "a lossy group should not block the writer");
         ring.close();
         assert_eq!(read(&mut lossy), missed_and(1, 8..11), "{layout:?}");
-        assert_eq!((lossy.ready(1), lossy.missed(), lossy.lag()), (Some(Err(Stop::Closed)), 4, 0), "{layout:?}");
+        assert_eq!((lossy.ready(1), lossy.missed(), lossy.lag()), (Some(Err(ReadError::Closed)), 4, 0), "{layout:?}");
     }
 }
 
 #[test]
 fn final_gap_is_reported_before_closed() {
-    let ring = new_ring(Policy { capacity: 2, ..BLOCKING });
+    let ring = new_ring(RingConfig { capacity: 2, ..BLOCKING });
     let mut writers = [(); 2].map(|()| new_writer(&ring));
-    let mut lossy = new_reader(&ring, &Joining { is_lossy: true, ..alone() });
+    let mut lossy = new_reader(&ring, &JoinOptions { is_lossy: true, ..alone() });
     assert_eq!(send(&mut writers[0], 0..2), [0; 0]);
     writers.iter_mut().for_each(|writer| assert_eq!(writer.try_reserve(), Ok(())));
     ring.close();
-    assert_eq!((read(&mut lossy), lossy.ready(1)), (vec![Err(2)], Some(Err(Stop::Closed))));
+    assert_eq!((read(&mut lossy), lossy.ready(1)), (vec![Err(2)], Some(Err(ReadError::Closed))));
 }
 
 #[test]
@@ -445,7 +447,7 @@ fn lossy_group_misses_nothing_while_lossless_group_blocks_writer() {
     let ring = new_ring(BLOCKING);
     let mut writer = new_writer(&ring);
     let mut slow = new_reader(&ring, &alone());
-    let mut lossy = new_reader(&ring, &Joining { is_lossy: true, ..alone() });
+    let mut lossy = new_reader(&ring, &JoinOptions { is_lossy: true, ..alone() });
     assert_eq!(send(&mut writer, 0..6), [4, 5]);
     assert_eq!(lossy.missed(), 0, "dropping would not have freed a slot");
     assert_eq!(read(&mut slow), oks(0..4));
@@ -456,10 +458,10 @@ fn lossy_group_misses_nothing_while_lossless_group_blocks_writer() {
 #[test]
 fn new_group_starts_at_latest_or_oldest_value() {
     for layout in LAYOUTS {
-        let ring = new_ring(Policy { layout, ..BLOCKING });
+        let ring = new_ring(RingConfig { layout, ..BLOCKING });
         let mut writer = new_writer(&ring);
         assert_eq!(send(&mut writer, 0..6), [0; 0], "a ring without groups should never be full");
-        let mut latest = new_reader(&ring, &Joining { start: Start::Latest, ..alone() });
+        let mut latest = new_reader(&ring, &JoinOptions { start: Start::Latest, ..alone() });
         let mut oldest = new_reader(&ring, &alone());
         assert_eq!((latest.position(), latest.lag(), oldest.lag()), (6, 0, 4), "{layout:?}");
         assert_eq!(read(&mut oldest), oks(2..6), "{layout:?}");
@@ -470,7 +472,7 @@ fn new_group_starts_at_latest_or_oldest_value() {
 
 #[test]
 fn metrics_report_lag_depth_and_counts() {
-    let ring = new_ring(Policy { capacity: 8, ..BLOCKING });
+    let ring = new_ring(RingConfig { capacity: 8, ..BLOCKING });
     let mut writer = new_writer(&ring);
     let (mut fast, slow) = (new_reader(&ring, &of_group("fast")), new_reader(&ring, &of_group("slow")));
     assert_eq!(send(&mut writer, 0..5), [0; 0]);
@@ -486,10 +488,10 @@ fn metrics_report_lag_depth_and_counts() {
 
 #[test]
 fn single_writer_ring_rejects_second_writer_until_first_drops() {
-    let ring = new_ring(Policy { layout: Layout::Cursor, ..BLOCKING });
+    let ring = new_ring(RingConfig { layout: Layout::Cursor, ..BLOCKING });
     let mut reader = new_reader(&ring, &alone());
     let mut first = new_writer(&ring);
-    assert_eq!(ring.writer(WaitStrategy::Park).err(), Some(Refusal::Full));
+    assert_eq!(ring.writer(WaitStrategy::Park).err(), Some(PushError::Full));
     assert_eq!(send(&mut first, 0..2), [0; 0]);
     drop(first);
     assert_eq!(send(&mut new_writer(&ring), 2..5), [4], "the second writer should get the unused credit");
@@ -498,30 +500,30 @@ fn single_writer_ring_rejects_second_writer_until_first_drops() {
 
 #[test]
 fn ring_closes_when_last_writer_drops() {
-    let ring = new_ring(Policy { closes_after_writers: true, ..BLOCKING });
+    let ring = new_ring(RingConfig { closes_after_writers: true, ..BLOCKING });
     let mut reader = new_reader(&ring, &alone());
     for (value, mut leaving) in (0..).zip([(); 2].map(|()| new_writer(&ring))) {
         assert!(!ring.is_closed(), "closed after only {value} writers were dropped");
         assert_eq!(send(&mut leaving, [value]), [0; 0]);
     }
     assert!(ring.is_closed());
-    assert_eq!(ring.writer(WaitStrategy::Park).err(), Some(Refusal::Closed));
-    assert_eq!((read(&mut reader), reader.ready(1)), (oks(0..2), Some(Err(Stop::Closed))));
+    assert_eq!(ring.writer(WaitStrategy::Park).err(), Some(PushError::Closed));
+    assert_eq!((read(&mut reader), reader.ready(1)), (oks(0..2), Some(Err(ReadError::Closed))));
 }
 
 #[test]
 fn slice_send_stops_at_full_ring_after_deadline() {
     for layout in LAYOUTS {
-        let ring = new_ring(Policy { layout, ..BLOCKING });
+        let ring = new_ring(RingConfig { layout, ..BLOCKING });
         let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
         let mut rest: &[i32] = &[0, 1, 2, 3, 4, 5];
-        let mut put = |rest: &mut &[i32]| writer.put_all(&mut Copies::new(rest), Deadline::after(Duration::ZERO));
-        assert_eq!((put(&mut rest), rest), (Err(Refusal::Full), &[4, 5][..]), "{layout:?}");
+        let mut put = |rest: &mut &[i32]| writer.put_all(&mut SliceInput::new(rest), Deadline::after(Duration::ZERO));
+        assert_eq!((put(&mut rest), rest), (Err(PushError::Full), &[4, 5][..]), "{layout:?}");
         assert_eq!(read(&mut reader), oks(0..4));
         assert_eq!((put(&mut rest), rest), (Ok(()), &[][..]), "{layout:?}");
         ring.close();
         rest = &[6, 7];
-        assert_eq!((put(&mut rest), rest), (Err(Refusal::Closed), &[6, 7][..]), "{layout:?}");
+        assert_eq!((put(&mut rest), rest), (Err(PushError::Closed), &[6, 7][..]), "{layout:?}");
         assert_eq!(read(&mut reader), oks(4..6), "{layout:?}");
     }
 }
@@ -530,11 +532,11 @@ fn slice_send_stops_at_full_ring_after_deadline() {
 /// free would deadlock.
 #[test]
 fn blocked_batch_writer_accepts_a_single_free_slot() {
-    let ring = new_ring(Policy { capacity: 64, ..BLOCKING });
+    let ring = new_ring(RingConfig { capacity: 64, ..BLOCKING });
     let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
     let ends = thread::scope(|scope| {
         let mut values: Vec<i32> = (0..500).collect();
-        let writing = scope.spawn(move || writer.put_all(&mut Front::new(&mut values), Deadline::never()));
+        let writing = scope.spawn(move || writer.put_all(&mut VecInput::new(&mut values), Deadline::never()));
         let mut ends = 64;
         for next in 0..436 {
             while ring.sent() < ends {
@@ -553,15 +555,15 @@ fn blocked_batch_writer_accepts_a_single_free_slot() {
 // ── Async ──
 
 #[derive(Default)]
-struct Woken(AtomicUsize);
+struct CountingWaker(AtomicUsize);
 
-impl Wake for Woken {
+impl Wake for CountingWaker {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-impl Woken {
+impl CountingWaker {
     fn times(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
@@ -572,7 +574,7 @@ fn cancelled_future_loses_no_value() {
     let ring = new_ring(BLOCKING);
     let mut writer = new_writer(&ring);
     let [mut dropped, mut staying] = [(); 2].map(|()| new_reader(&ring, &of_group("g")));
-    let woken = [(); 2].map(|()| Arc::new(Woken::default()));
+    let woken = [(); 2].map(|()| Arc::new(CountingWaker::default()));
     let wakers = [0, 1].map(|index: usize| Waker::from(Arc::clone(&woken[index])));
     {
         let mut waiting = pin!(staying.wait_async(1));
@@ -592,7 +594,7 @@ fn cancelled_future_loses_no_value() {
 
 /// Number of writer threads, and of reader threads. It is at least twice the core count of the test machines, so
 /// threads are regularly preempted in the middle of an operation.
-const CROWD: u64 = 5;
+const THREADS: u64 = 5;
 const EACH: u64 = if cfg!(miri) { 40 } else { 2_000 };
 
 /// Encodes a writer's index and its sequence number in one value.
@@ -601,10 +603,10 @@ fn value(writer: u64, number: u64) -> u64 {
 }
 
 /// Repeatedly joins, reads a few values and leaves, until all writers have finished.
-fn come_and_go(ring: &Arc<Ring<u64>>, joining: &Joining, left: &AtomicU64) {
+fn join_and_leave_repeatedly(ring: &Arc<Ring<u64>>, joining: &JoinOptions, left: &AtomicU64) {
     while left.load(Ordering::Relaxed) > 0 {
         let mut reader = new_reader(ring, joining);
-        let mut last = [None; CROWD as usize];
+        let mut last = [None; THREADS as usize];
         let mut see = |value: &u64| {
             let (writer, number) = ((value >> 32) as usize, value & u64::from(u32::MAX));
             // In a shared group, values that another member returned may arrive after newer ones.
@@ -622,9 +624,10 @@ fn come_and_go(ring: &Arc<Ring<u64>>, joining: &Joining, left: &AtomicU64) {
 
 #[test]
 fn reader_churn_keeps_writer_order_and_blocks_no_writer() {
-    let rings = LAYOUTS.into_iter().flat_map(|layout| [2, 16].map(|capacity| Policy { capacity, layout, ..BLOCKING }));
+    let rings =
+        LAYOUTS.into_iter().flat_map(|layout| [2, 16].map(|capacity| RingConfig { capacity, layout, ..BLOCKING }));
     for policy in rings {
-        let writers = if policy.layout == Layout::Cursor { 1 } else { CROWD };
+        let writers = if policy.layout == Layout::Cursor { 1 } else { THREADS };
         let ring = &new_ring(policy);
         let left = &AtomicU64::new(writers);
         let write = |mut writer: Writer<u64>, own| {
@@ -640,11 +643,11 @@ fn reader_churn_keeps_writer_order_and_blocks_no_writer() {
                 let writer = new_writer(ring);
                 threads.push(scope.spawn(move || write(writer, own)));
             }
-            for own in 0..CROWD {
+            for own in 0..THREADS {
                 let start = if own < 2 { Start::Latest } else { Start::Oldest };
                 let group = (own % 2 == 0).then(|| Arc::from("g"));
-                let joining = Joining { group, start, is_lossy: own == 3 };
-                threads.push(scope.spawn(move || come_and_go(ring, &joining, left)));
+                let joining = JoinOptions { group, start, is_lossy: own == 3 };
+                threads.push(scope.spawn(move || join_and_leave_repeatedly(ring, &joining, left)));
             }
             // Join each thread explicitly: ThreadSanitizer does not see the scope's implicit join.
             threads.into_iter().for_each(|thread| thread.join().expect("no thread panics"));
@@ -677,7 +680,7 @@ fn send_until_closed<'a>(writer: &mut Writer<Alive<'a>>, alive: &'a AtomicUsize)
             return sent;
         }
         let mut batch: Vec<_> = (sent + 1..sent + 4).map(|number| Alive::new(alive, number)).collect();
-        let outcome = writer.put_all(&mut Front::new(&mut batch), Deadline::never());
+        let outcome = writer.put_all(&mut VecInput::new(&mut batch), Deadline::never());
         sent += 4 - batch.len() as u64;
         if outcome.is_err() {
             return sent;
@@ -688,20 +691,20 @@ fn send_until_closed<'a>(writer: &mut Writer<Alive<'a>>, alive: &'a AtomicUsize)
 #[test]
 fn close_under_load_delivers_and_drops_accepted_values_once() {
     for (policy, round) in each_policy().flat_map(|policy| (0..4).map(move |round| (policy, round))) {
-        let writers = if policy.layout == Layout::Cursor { 1 } else { CROWD };
+        let writers = if policy.layout == Layout::Cursor { 1 } else { THREADS };
         let alive = &AtomicUsize::new(0);
-        let ring = new_ring::<Alive<'_>>(Policy { capacity: 8, ..policy });
+        let ring = new_ring::<Alive<'_>>(RingConfig { capacity: 8, ..policy });
         let (sent, read) = thread::scope(|scope| {
-            let readers: Vec<_> = (0..CROWD)
+            let readers: Vec<_> = (0..THREADS)
                 .map(|own| {
                     let group = if own % 2 == 0 { "even" } else { "odd" };
                     let mut reader = new_reader(&ring, &of_group(group));
                     scope.spawn(move || {
                         let mut count = 0;
                         while reader.wait(1, Deadline::never()).expect("there is no deadline").is_ok() {
-                            match policy.keeping {
-                                Keeping::UntilTaken => drop(reader.take()),
-                                Keeping::UntilOverwritten | Keeping::UntilConsumed => {
+                            match policy.drop_policy {
+                                DropPolicy::UntilTaken => drop(reader.take()),
+                                DropPolicy::UntilOverwritten | DropPolicy::UntilConsumed => {
                                     assert!(reader.read(|value| *value.1) < u64::MAX);
                                 }
                             }
@@ -724,7 +727,7 @@ fn close_under_load_delivers_and_drops_accepted_values_once() {
             let sent = writers.into_iter().map(|writer| writer.join().expect("no writer panics")).sum::<u64>();
             (sent, readers.into_iter().map(|reader| reader.join().expect("no reader panics")).sum::<u64>())
         });
-        let groups = if policy.keeping == Keeping::UntilTaken { 1 } else { 2 };
+        let groups = if policy.drop_policy == DropPolicy::UntilTaken { 1 } else { 2 };
         assert_eq!((read, ring.sent()), (sent * groups, sent), "{policy:?}");
         drop(ring);
         assert_eq!(alive.load(Ordering::Relaxed), 0, "{policy:?}");

@@ -18,10 +18,10 @@ use shuttle::thread::{JoinHandle, spawn};
 
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::time::Deadline;
-use crate::ring::multicast::batch_input::Front;
-use crate::ring::multicast::config::{Keeping, Policy};
-use crate::ring::multicast::groups::{Joining, Start};
-use crate::ring::multicast::reader::{Reader, Stop};
+use crate::ring::multicast::batch_input::VecInput;
+use crate::ring::multicast::config::{DropPolicy, RingConfig};
+use crate::ring::multicast::groups::{JoinOptions, Start};
+use crate::ring::multicast::reader::{ReadError, Reader};
 use crate::ring::multicast::ring::Ring;
 use crate::ring::multicast::slots::Layout;
 use crate::ring::multicast::writer::Writer;
@@ -58,7 +58,7 @@ fn explore(seed: u64, executions: usize, model: impl Fn() + Clone + Send + Sync 
 
 /// Runs `model` with each ring configuration, and asserts that the expected number of executions ran.
 #[allow(clippy::print_stderr, reason = "the seed and the execution count belong in the test output")]
-fn explore_each(name: &str, policies: impl IntoIterator<Item = Policy>, model: fn(Policy)) {
+fn explore_each(name: &str, policies: impl IntoIterator<Item = RingConfig>, model: fn(RingConfig)) {
     let seed = seed();
     eprintln!("{name}: HEADWATER_SHUTTLE_SEED={seed}");
     let (mut executions, mut floor) = (0, 0);
@@ -74,41 +74,43 @@ fn explore_each(name: &str, policies: impl IntoIterator<Item = Policy>, model: f
 }
 
 const LAYOUTS: [Layout; 3] = [Layout::Cursor, Layout::Flags, Layout::Stamped];
-const KEEPINGS: [Keeping; 3] = [Keeping::UntilOverwritten, Keeping::UntilConsumed, Keeping::UntilTaken];
+const KEEPINGS: [DropPolicy; 3] = [DropPolicy::UntilOverwritten, DropPolicy::UntilConsumed, DropPolicy::UntilTaken];
 
-const BLOCKING: Policy = Policy {
+const BLOCKING: RingConfig = RingConfig {
     capacity: 2,
     layout: Layout::Flags,
     on_full: OnFull::Block,
-    keeping: Keeping::UntilOverwritten,
+    drop_policy: DropPolicy::UntilOverwritten,
     closes_after_writers: true,
 };
 
 /// Returns every combination of layout and drop policy, with two and with four slots.
-fn each_policy(on_full: OnFull) -> impl Iterator<Item = Policy> {
-    let small = |policy: Policy| [2, 4].map(|capacity| Policy { capacity, ..policy });
+fn each_policy(on_full: OnFull) -> impl Iterator<Item = RingConfig> {
+    let small = |policy: RingConfig| [2, 4].map(|capacity| RingConfig { capacity, ..policy });
     LAYOUTS
         .into_iter()
-        .flat_map(move |layout| KEEPINGS.map(|keeping| Policy { layout, keeping, on_full, ..BLOCKING }))
+        .flat_map(move |layout| {
+            KEEPINGS.map(|keeping| RingConfig { layout, drop_policy: keeping, on_full, ..BLOCKING })
+        })
         .flat_map(small)
 }
 
-fn each_queue() -> impl Iterator<Item = Policy> {
-    each_policy(OnFull::Block).filter(|policy| policy.keeping == Keeping::UntilTaken)
+fn each_queue() -> impl Iterator<Item = RingConfig> {
+    each_policy(OnFull::Block).filter(|policy| policy.drop_policy == DropPolicy::UntilTaken)
 }
 
-fn new_ring(policy: Policy) -> Arc<Ring<u64>> {
+fn new_ring(policy: RingConfig) -> Arc<Ring<u64>> {
     Arc::new(Ring::new(policy).expect("allocating a small ring should succeed"))
 }
 
 /// Adds two writers, or one if the ring allows only one.
-fn writers(ring: &Arc<Ring<u64>>, policy: Policy) -> Vec<Writer<u64>> {
+fn writers(ring: &Arc<Ring<u64>>, policy: RingConfig) -> Vec<Writer<u64>> {
     let count = if policy.layout == Layout::Cursor { 1 } else { 2 };
     (0..count).map(|_| ring.writer(WaitStrategy::Park).expect("the ring should accept a writer")).collect()
 }
 
 fn member(ring: &Arc<Ring<u64>>, group: &str) -> Reader<u64> {
-    let joining = Joining { group: Some(group.into()), start: Start::Oldest, is_lossy: false };
+    let joining = JoinOptions { group: Some(group.into()), start: Start::Oldest, is_lossy: false };
     ring.reader(&joining, WaitStrategy::Park)
 }
 
@@ -125,14 +127,14 @@ fn spawn_writers(writers: Vec<Writer<u64>>) -> Vec<JoinHandle<()>> {
                 writer.reserve(Deadline::never()).expect("the ring should be open");
                 writer.put(value).expect("the ring should be open");
             }
-            writer.put_all(&mut Front::new(&mut rest.to_vec()), Deadline::never()).expect("the ring should be open");
+            writer.put_all(&mut VecInput::new(&mut rest.to_vec()), Deadline::never()).expect("the ring should be open");
         })
     };
     writers.into_iter().enumerate().map(write).collect()
 }
 
-fn next(reader: &mut Reader<u64>, keeping: Keeping) -> u64 {
-    if keeping == Keeping::UntilTaken { reader.take() } else { reader.read(|value| *value) }
+fn next(reader: &mut Reader<u64>, keeping: DropPolicy) -> u64 {
+    if keeping == DropPolicy::UntilTaken { reader.take() } else { reader.read(|value| *value) }
 }
 
 /// The values that one reader received, and the number of missed values that were reported to it.
@@ -143,13 +145,13 @@ struct Seen {
 }
 
 /// Reads until the ring is closed, claiming up to `max` values at a time.
-fn read_to_the_end(reader: &mut Reader<u64>, keeping: Keeping, max: u64) -> Seen {
+fn read_to_the_end(reader: &mut Reader<u64>, keeping: DropPolicy, max: u64) -> Seen {
     let mut seen = Seen::default();
     loop {
         match reader.wait(max, Deadline::never()).expect("there is no deadline") {
             Ok(()) => seen.values.push(next(reader, keeping)),
-            Err(Stop::Lagged(missed)) => seen.missed += missed,
-            Err(Stop::Closed) => return seen,
+            Err(ReadError::Lagged(missed)) => seen.missed += missed,
+            Err(ReadError::Closed) => return seen,
         }
     }
 }
@@ -176,15 +178,15 @@ fn assert_all(writers: usize, members: Vec<Seen>) {
 // ── Models ──
 
 /// Two writers send to one group with two members and another group with one.
-fn writers_and_two_groups(policy: Policy) {
+fn writers_and_two_groups(policy: RingConfig) {
     let ring = new_ring(policy);
     let readers = ["g", "g", "h"].map(|group| member(&ring, group));
-    let reading = readers.map(|mut reader| spawn(move || read_to_the_end(&mut reader, policy.keeping, 2)));
+    let reading = readers.map(|mut reader| spawn(move || read_to_the_end(&mut reader, policy.drop_policy, 2)));
     let writers = writers(&ring, policy);
     let count = writers.len();
     spawn_writers(writers).into_iter().for_each(join);
     let [one, two, other] = reading.map(join);
-    if policy.keeping == Keeping::UntilTaken {
+    if policy.drop_policy == DropPolicy::UntilTaken {
         assert_all(count, vec![one, two, other]);
     } else {
         assert_all(count, vec![one, two]);
@@ -193,17 +195,17 @@ fn writers_and_two_groups(policy: Policy) {
 }
 
 /// A second member joins a queue, takes one value, and leaves.
-fn queue_and_a_guest(policy: Policy) {
+fn queue_and_a_guest(policy: RingConfig) {
     let ring = new_ring(policy);
     let mut alone = member(&ring, "g");
     let writers = writers(&ring, policy);
     let count = writers.len();
-    let staying = spawn(move || read_to_the_end(&mut alone, policy.keeping, 1));
+    let staying = spawn(move || read_to_the_end(&mut alone, policy.drop_policy, 1));
     let guest = spawn(move || {
         let mut guest = member(&ring, "g");
         let mut seen = Seen::default();
         if guest.wait(2, Deadline::never()) == Some(Ok(())) {
-            seen.values.push(next(&mut guest, policy.keeping));
+            seen.values.push(next(&mut guest, policy.drop_policy));
         }
         seen // Dropping the reader returns its unread values.
     });
@@ -213,19 +215,19 @@ fn queue_and_a_guest(policy: Policy) {
 
 /// One member reads once and stays paused with a prefetched value, while another reads until the ring is closed. The
 /// ring is large enough for all values, because writers cannot overwrite the prefetched one.
-fn members_in_turn_at_the_end(policy: Policy) {
-    let ring = new_ring(Policy { capacity: 8, ..policy });
+fn members_in_turn_at_the_end(policy: RingConfig) {
+    let ring = new_ring(RingConfig { capacity: 8, ..policy });
     let [mut idle, mut eager] = [(); 2].map(|()| member(&ring, "g"));
     let writers = writers(&ring, policy);
     let count = writers.len();
     let idling = spawn(move || {
         let mut seen = Seen::default();
         if idle.wait(2, Deadline::never()) == Some(Ok(())) {
-            seen.values.push(next(&mut idle, policy.keeping));
+            seen.values.push(next(&mut idle, policy.drop_policy));
         }
         (seen, idle)
     });
-    let reading = spawn(move || read_to_the_end(&mut eager, policy.keeping, 2));
+    let reading = spawn(move || read_to_the_end(&mut eager, policy.drop_policy, 2));
     let writing = spawn_writers(writers);
     let (first, idle) = join(idling);
     writing.into_iter().for_each(join);
@@ -234,7 +236,7 @@ fn members_in_turn_at_the_end(policy: Policy) {
 }
 
 /// One member repeatedly polls and cancels a future, while another blocks.
-fn cancelled_members_and_one_that_waits(policy: Policy) {
+fn cancelled_members_and_one_that_waits(policy: RingConfig) {
     let ring = new_ring(policy);
     let [mut fickle, mut waiting] = [(); 2].map(|()| member(&ring, "g"));
     let writers = writers(&ring, policy);
@@ -244,12 +246,12 @@ fn cancelled_members_and_one_that_waits(policy: Policy) {
         for _ in 0..3 {
             let polled = pin!(fickle.wait_async(1)).poll(&mut Context::from_waker(Waker::noop()));
             if polled == std::task::Poll::Ready(Ok(())) {
-                seen.values.push(next(&mut fickle, policy.keeping));
+                seen.values.push(next(&mut fickle, policy.drop_policy));
             }
         }
         seen
     });
-    let reading = spawn(move || read_to_the_end(&mut waiting, policy.keeping, 1));
+    let reading = spawn(move || read_to_the_end(&mut waiting, policy.drop_policy, 1));
     spawn_writers(writers).into_iter().for_each(join);
     assert_all(count, vec![join(cancelling), join(reading)]);
 }
@@ -282,9 +284,9 @@ fn cancelled_futures_lose_no_value_or_wakeup() {
 // ── Mutants ──
 
 /// A seeded bug, the model and ring configuration that must detect it, and the text that the failure must contain.
-type Twin = (Bug, fn(Policy), Policy, &'static str);
+type Twin = (Bug, fn(RingConfig), RingConfig, &'static str);
 
-const QUEUE: Policy = Policy { keeping: Keeping::UntilTaken, capacity: 4, ..BLOCKING };
+const QUEUE: RingConfig = RingConfig { drop_policy: DropPolicy::UntilTaken, capacity: 4, ..BLOCKING };
 
 const TWINS: [Twin; 7] = [
     (Bug::RingGrantsWithoutRoom, writers_and_two_groups, BLOCKING, "deadlock"),

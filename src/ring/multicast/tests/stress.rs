@@ -7,13 +7,13 @@ use std::thread;
 
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::time::Deadline;
-use crate::ring::multicast::batch_input::{Front, Source};
-use crate::ring::multicast::config::{Keeping, Policy};
-use crate::ring::multicast::groups::{Joining, Start};
-use crate::ring::multicast::reader::{Reader, Stop};
+use crate::ring::multicast::batch_input::{BatchInput, VecInput};
+use crate::ring::multicast::config::{DropPolicy, RingConfig};
+use crate::ring::multicast::groups::{JoinOptions, Start};
+use crate::ring::multicast::reader::{ReadError, Reader};
 use crate::ring::multicast::ring::Ring;
 use crate::ring::multicast::slots::Layout;
-use crate::ring::multicast::writer::Refusal;
+use crate::ring::multicast::writer::PushError;
 
 const WRITERS: u64 = 3;
 const EACH: u64 = if cfg!(miri) { 50 } else { 4_000 };
@@ -40,7 +40,7 @@ impl Drop for Value {
 
 /// Totals of the values that one reader received.
 #[derive(Default)]
-struct Seen {
+struct ReadTotals {
     values: u64,
     sum: u64,
     missed: u64,
@@ -50,8 +50,8 @@ struct Seen {
     next: [u64; WRITERS as usize],
 }
 
-impl Seen {
-    fn note(&mut self, value: &Value) {
+impl ReadTotals {
+    fn record(&mut self, value: &Value) {
         let next = &mut self.next[value.writer as usize];
         assert!(!self.is_alone || *value.number >= *next, "writer {}: {} after {next}", value.writer, value.number);
         *next = *value.number + 1;
@@ -60,24 +60,24 @@ impl Seen {
     }
 }
 
-fn policy(layout: Layout, on_full: OnFull, keeping: Keeping) -> Policy {
-    Policy { capacity: 16, layout, on_full, keeping, closes_after_writers: true }
+fn policy(layout: Layout, on_full: OnFull, keeping: DropPolicy) -> RingConfig {
+    RingConfig { capacity: 16, layout, on_full, drop_policy: keeping, closes_after_writers: true }
 }
 
-fn joining(group: Option<&str>, is_lossy: bool) -> Joining {
-    Joining { group: group.map(Arc::from), start: Start::Latest, is_lossy }
+fn joining(group: Option<&str>, is_lossy: bool) -> JoinOptions {
+    JoinOptions { group: group.map(Arc::from), start: Start::Latest, is_lossy }
 }
 
 /// Reads until the ring is closed, alternating between single values and runs.
-fn read(mut reader: Reader<Value>, keeping: Keeping, is_alone: bool) -> Seen {
-    let mut seen = Seen { is_alone, ..Seen::default() };
+fn read(mut reader: Reader<Value>, keeping: DropPolicy, is_alone: bool) -> ReadTotals {
+    let mut seen = ReadTotals { is_alone, ..ReadTotals::default() };
     loop {
         match reader.wait(1 + seen.values % 5, Deadline::never()).expect("no deadline") {
-            Ok(()) if keeping == Keeping::UntilTaken => seen.note(&reader.take()),
-            Ok(()) if seen.values.is_multiple_of(3) => reader.read(|value| seen.note(value)),
-            Ok(()) => drop(reader.visit(u64::MAX, |value| seen.note(value))),
-            Err(Stop::Lagged(missed)) => seen.missed += missed,
-            Err(Stop::Closed) => return seen,
+            Ok(()) if keeping == DropPolicy::UntilTaken => seen.record(&reader.take()),
+            Ok(()) if seen.values.is_multiple_of(3) => reader.read(|value| seen.record(value)),
+            Ok(()) => drop(reader.visit(u64::MAX, |value| seen.record(value))),
+            Err(ReadError::Lagged(missed)) => seen.missed += missed,
+            Err(ReadError::Closed) => return seen,
         }
     }
 }
@@ -86,17 +86,17 @@ fn read(mut reader: Reader<Value>, keeping: Keeping, is_alone: bool) -> Seen {
 /// dropped.
 fn write(ring: &Arc<Ring<Value>>, writer: u64, alive: &Arc<AtomicU64>) {
     let mut values: Vec<Value> = Vec::new();
-    let mut pen = ring.writer(WaitStrategy::Park).expect("the ring should accept a writer");
+    let mut handle = ring.writer(WaitStrategy::Park).expect("the ring should accept a writer");
     let mut number = 0;
     while number < EACH {
         if number.is_multiple_of(2) {
-            while pen.reserve(Deadline::never()) == Err(Refusal::Full) {}
-            assert!(pen.put(Value::new(writer, number, alive)).is_ok(), "the ring should be open");
+            while handle.reserve(Deadline::never()) == Err(PushError::Full) {}
+            assert!(handle.put(Value::new(writer, number, alive)).is_ok(), "the ring should be open");
             number += 1;
         } else {
             let end = (number + 7).min(EACH);
             values.extend((number..end).map(|number| Value::new(writer, number, alive)));
-            while pen.put_all(&mut Front::new(&mut values), Deadline::never()) == Err(Refusal::Full) {}
+            while handle.put_all(&mut VecInput::new(&mut values), Deadline::never()) == Err(PushError::Full) {}
             number = end;
         }
     }
@@ -104,7 +104,7 @@ fn write(ring: &Arc<Ring<Value>>, writer: u64, alive: &Arc<AtomicU64>) {
 
 /// Runs the writers and readers, and checks what each group received. Each entry of `groups` says whether the group is
 /// lossy and how many members it has.
-fn run(policy: Policy, writers: u64, groups: &[(bool, usize)]) {
+fn run(policy: RingConfig, writers: u64, groups: &[(bool, usize)]) {
     let alive = Arc::new(AtomicU64::new(0));
     let ring = Arc::new(Ring::new(policy).expect("allocating 16 slots should succeed"));
     let names: Vec<String> = (0..groups.len()).map(|index| format!("g{index}")).collect();
@@ -114,12 +114,12 @@ fn run(policy: Policy, writers: u64, groups: &[(bool, usize)]) {
         let join = |_| ring.reader(&joining(group, *is_lossy), WaitStrategy::Park);
         readers.push((0..*members).map(join).collect());
     }
-    let seen: Vec<Seen> = thread::scope(|scope| {
+    let seen: Vec<ReadTotals> = thread::scope(|scope| {
         let reading: Vec<Vec<_>> = readers
             .into_iter()
             .map(|members| {
                 let is_alone = members.len() == 1;
-                members.into_iter().map(|it| scope.spawn(move || read(it, policy.keeping, is_alone))).collect()
+                members.into_iter().map(|it| scope.spawn(move || read(it, policy.drop_policy, is_alone))).collect()
             })
             .collect();
         // Keep an extra writer until the others finish. Otherwise the ring could close before they have all started.
@@ -132,13 +132,16 @@ fn run(policy: Policy, writers: u64, groups: &[(bool, usize)]) {
             .collect();
         writing.into_iter().for_each(|it| it.join().expect("no writer panics"));
         drop(hold);
-        let together = |members: Vec<thread::ScopedJoinHandle<'_, Seen>>| {
-            members.into_iter().map(|it| it.join().expect("no reader panics")).fold(Seen::default(), |mut all, one| {
-                all.values += one.values;
-                all.sum += one.sum;
-                all.missed += one.missed;
-                all
-            })
+        let together = |members: Vec<thread::ScopedJoinHandle<'_, ReadTotals>>| {
+            members.into_iter().map(|it| it.join().expect("no reader panics")).fold(
+                ReadTotals::default(),
+                |mut all, one| {
+                    all.values += one.values;
+                    all.sum += one.sum;
+                    all.missed += one.missed;
+                    all
+                },
+            )
         };
         reading.into_iter().map(together).collect()
     });
@@ -159,10 +162,10 @@ fn each_group_reads_or_counts_every_value_once() {
     for layout in [Layout::Flags, Layout::Stamped, Layout::Cursor] {
         let writers = if layout == Layout::Cursor { 1 } else { WRITERS };
         for on_full in [OnFull::Block, OnFull::Reject, OnFull::DropOldest] {
-            for keeping in [Keeping::UntilOverwritten, Keeping::UntilConsumed] {
+            for keeping in [DropPolicy::UntilOverwritten, DropPolicy::UntilConsumed] {
                 run(policy(layout, on_full, keeping), writers, &[(false, 1), (false, 2), (true, 1)]);
             }
-            run(policy(layout, on_full, Keeping::UntilTaken), writers, &[(false, 3)]);
+            run(policy(layout, on_full, DropPolicy::UntilTaken), writers, &[(false, 3)]);
         }
     }
 }
@@ -170,7 +173,7 @@ fn each_group_reads_or_counts_every_value_once() {
 #[test]
 fn vec_input_keeps_unsent_and_put_back_values_in_order() {
     let mut values: Vec<String> = ["a", "b", "c", "d"].map(String::from).to_vec();
-    let mut front = Front::new(&mut values);
+    let mut front = VecInput::new(&mut values);
     let taken = [front.take(), front.take(), front.take()];
     assert_eq!((taken.join(""), front.len()), ("abc".into(), 1));
     let [.., last] = taken;

@@ -31,7 +31,7 @@ impl Meter {
     }
 
     /// Records the latency of one operation and the number of records that it handled.
-    pub(crate) fn note(&mut self, took: Duration, records: u64) {
+    pub(crate) fn record(&mut self, took: Duration, records: u64) {
         let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         self.latencies.record(ns).expect("an auto-resizing histogram accepts any value");
         self.count(records);
@@ -106,17 +106,17 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { what, records, record_bytes, seconds, .. } = self;
         writeln!(f, "{records} records of {record_bytes} bytes {what}, in {seconds:.2} s")?;
-        let (rate, megabytes) = (short(self.records_per_second), self.megabytes_per_second);
+        let (rate, megabytes) = (format_si(self.records_per_second), self.megabytes_per_second);
         writeln!(f, "throughput  {rate} records/s, {megabytes:.1} MB/s")?;
         writeln!(f, "            {}", bars(&self.records_per_second_by_step))?;
         let Latency { p50, p90, p99, p999, max } = self.latency_us;
-        let [p50, p90, p99, p999, max] = [p50, p90, p99, p999, max].map(lasting);
+        let [p50, p90, p99, p999, max] = [p50, p90, p99, p999, max].map(format_micros);
         write!(f, "latency     p50 {p50}, p90 {p90}, p99 {p99}, p99.9 {p999}, max {max}")
     }
 }
 
 /// Formats a number with an SI prefix, such as `1.25 M`.
-pub(crate) fn short(number: f64) -> String {
+pub(crate) fn format_si(number: f64) -> String {
     match number {
         1e9.. => format!("{:.2} G", number / 1e9),
         1e6.. => format!("{:.2} M", number / 1e6),
@@ -126,7 +126,7 @@ pub(crate) fn short(number: f64) -> String {
 }
 
 /// Formats microseconds in a suitable unit, such as `3.94 ms`.
-pub(crate) fn lasting(micros: f64) -> String {
+pub(crate) fn format_micros(micros: f64) -> String {
     match micros {
         1e6.. => format!("{:.2} s", micros / 1e6),
         1e3.. => format!("{:.2} ms", micros / 1e3),

@@ -11,19 +11,19 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use headwater::{PartitionId, Record, Start, TopicName};
 
-use crate::backend::Store;
+use crate::backend::Backend;
 use crate::backend::embedded::Embedded;
-use crate::backend::target::{Missing, Target};
+use crate::backend::target::{IfMissing, Target};
 use crate::commands::perf::meter::{Meter, Report};
-use crate::commands::produce::Sync;
+use crate::commands::produce::AcksOption;
 use crate::exit::Failure;
 use crate::output::Output;
-use crate::signal::Stop;
+use crate::signal::StopSignal;
 
 /// The name of the temporary topic that a run creates and deletes.
 const TOPIC: &str = "headwater-perf";
 /// The poll timeout.
-const WAIT: Duration = Duration::from_millis(250);
+const POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Args)]
 pub(crate) struct Perf {
@@ -61,7 +61,7 @@ struct Load {
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     partitions: PartitionId,
     #[command(flatten)]
-    acks: Sync,
+    acks: AcksOption,
     #[command(flatten)]
     plot: Plot,
     #[command(flatten)]
@@ -72,13 +72,13 @@ struct Load {
 #[derive(Args)]
 struct Plot {
     /// Plot throughput over time and latency by percentile to this .svg or .png file
-    #[arg(long = "plot", value_name = "FILE", value_parser = plot::picture)]
+    #[arg(long = "plot", value_name = "FILE", value_parser = plot::parse_plot_path)]
     file: Option<PathBuf>,
 }
 
 impl Plot {
-    fn tell(&self, report: &Report, output: &mut Output) -> Result<(), Failure> {
-        output.say(report, report)?;
+    fn print_and_plot(&self, report: &Report, output: &mut Output) -> Result<(), Failure> {
+        output.print(report, report)?;
         self.file.as_ref().map_or(Ok(()), |file| plot::draw(report, file))
     }
 }
@@ -92,9 +92,9 @@ pub(crate) fn perf(options: &Perf, output: &mut Output) -> Result<(), Failure> {
 }
 
 /// A temporary directory that is removed on drop.
-struct Own(PathBuf);
+struct TempDir(PathBuf);
 
-impl Drop for Own {
+impl Drop for TempDir {
     fn drop(&mut self) {
         // Ignore errors: a leftover directory is recognizable by its name.
         let _ = remove_dir_all(&self.0);
@@ -104,47 +104,47 @@ impl Drop for Own {
 impl Load {
     fn measure(&self, reads: bool, output: &mut Output) -> Result<(), Failure> {
         let topic = TopicName::new(TOPIC).map_err(headwater::Error::from)?;
-        let own = (!self.target.is_given()).then(|| Own(format!("{TOPIC}-{}", std::process::id()).into()));
-        let mut stop = Stop::listen()?;
-        let mut store: Box<dyn Store> = match &own {
-            Some(Own(dir)) => Box::new(Embedded::open(self.target.storage.builder(dir))?),
-            None => self.target.open(Missing::Made)?,
+        let own = (!self.target.is_given()).then(|| TempDir(format!("{TOPIC}-{}", std::process::id()).into()));
+        let mut stop = StopSignal::install()?;
+        let mut store: Box<dyn Backend> = match &own {
+            Some(TempDir(dir)) => Box::new(Embedded::open(self.target.storage.builder(dir))?),
+            None => self.target.open(IfMissing::Create)?,
         };
         store.create(&topic, Some(self.partitions), &[])?;
         let sent = self.send(&mut *store, &topic, &mut stop);
         let measured = if reads { sent.and_then(|_| self.read(&mut *store, &topic, &mut stop)) } else { sent };
         // Delete the topic even after a failure, because the next run has to create it again.
         store.delete(&topic)?;
-        self.plot.tell(&measured?, output)?;
+        self.plot.print_and_plot(&measured?, output)?;
         store.close()?;
-        if stop.is_told() { Err(Failure::stopped()) } else { Ok(()) }
+        if stop.is_requested() { Err(Failure::interrupted()) } else { Ok(()) }
     }
 
-    fn send(&self, store: &mut dyn Store, topic: &TopicName, stop: &mut Stop) -> Result<Report, Failure> {
+    fn send(&self, store: &mut dyn Backend, topic: &TopicName, stop: &mut StopSignal) -> Result<Report, Failure> {
         let value: Vec<u8> = (b' '..b'~').cycle().take(self.size).collect();
         let records: Vec<Record<'_>> = (0..self.batch).map(|_| Record::new(&value)).collect();
         let (mut meter, mut left) = (Meter::start(), self.records);
-        while left > 0 && !stop.is_told() {
+        while left > 0 && !stop.is_requested() {
             let count = left.min(self.batch);
             let since = Instant::now();
             store.send(topic, self.acks.acks(), &records[..count as usize])?;
-            meter.note(since.elapsed(), count);
+            meter.record(since.elapsed(), count);
             left -= count;
         }
         Ok(meter.report(format!("sent in calls of {}", self.batch), self.size))
     }
 
-    fn read(&self, store: &mut dyn Store, topic: &TopicName, stop: &mut Stop) -> Result<Report, Failure> {
+    fn read(&self, store: &mut dyn Backend, topic: &TopicName, stop: &mut StopSignal) -> Result<Report, Failure> {
         let (starts, ends) = (store.positions(topic, Start::Earliest)?, store.positions(topic, Start::Latest)?);
         let mut reader = store.reader(starts)?;
         let mut meter = Meter::start();
-        while reader.positions() != ends && !stop.is_told() {
+        while reader.positions() != ends && !stop.is_requested() {
             let (since, mut count) = (Instant::now(), 0);
-            reader.poll(WAIT, &mut |_, _, record| {
+            reader.poll(POLL_TIMEOUT, &mut |_, _, record| {
                 count += u64::from(record.value().len() == self.size);
                 Ok(())
             })?;
-            meter.note(since.elapsed(), count);
+            meter.record(since.elapsed(), count);
         }
         Ok(meter.report("read, poll by poll".into(), self.size))
     }

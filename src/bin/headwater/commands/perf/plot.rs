@@ -11,7 +11,7 @@ use plotters::prelude::{
 };
 use plotters::style::{Color, FontStyle, register_font};
 
-use crate::commands::perf::meter::{Report, lasting, short};
+use crate::commands::perf::meter::{Report, format_micros, format_si};
 use crate::exit::{Exit, Failure};
 
 /// The embedded font, so that rendering needs no system fonts. See `font/LICENSE.txt`.
@@ -25,7 +25,7 @@ const GRID: RGBColor = RGBColor(225, 228, 232);
 const POINTS: u32 = 200;
 
 /// Parses the `--plot` path, which must end in `.svg` or `.png`.
-pub(super) fn picture(name: &str) -> Result<PathBuf, String> {
+pub(super) fn parse_plot_path(name: &str) -> Result<PathBuf, String> {
     match Path::new(name).extension().and_then(|extension| extension.to_str()) {
         Some("svg" | "png") => Ok(name.into()),
         _ => Err("the plot file name must end in .svg or .png".into()),
@@ -82,7 +82,7 @@ fn throughput<B: DrawingBackend>(area: &DrawingArea<B, Shift>, report: &Report) 
         .label_style((FONT_NAME, 14))
         .x_desc("seconds")
         .x_label_formatter(&|seconds| label(&format!("{seconds:.2}")))
-        .y_label_formatter(&|rate| label(&short(*rate)))
+        .y_label_formatter(&|rate| label(&format_si(*rate)))
         .draw()?;
     let at = |(step, rate): (usize, &f64)| ((step as f64 + 0.5) * report.step_seconds, *rate);
     chart.draw_series(LineSeries::new(steps.iter().enumerate().map(at), LINE.stroke_width(2)))?;
@@ -114,7 +114,7 @@ fn latency<B: DrawingBackend>(area: &DrawingArea<B, Shift>, report: &Report) -> 
         .x_desc("percentile")
         .x_label_formatter(&|one_in| percentile(*one_in))
         .y_labels(5)
-        .y_label_formatter(&|micros| label(&lasting(*micros)))
+        .y_label_formatter(&|micros| label(&format_micros(*micros)))
         .draw()?;
     chart.draw_series(LineSeries::new(points.iter().map(|at| (*at, micros(*at).max(lowest))), LINE.stroke_width(2)))?;
     Ok(())

@@ -12,7 +12,7 @@ use crate::exit::Failure;
 use crate::output::Output;
 
 /// The latency sampling interval: one value in this many carries its send time, and the others are 0.
-const TIMED: u64 = 64;
+const SAMPLE_EVERY: u64 = 64;
 
 #[derive(Args)]
 pub(crate) struct Ring {
@@ -56,13 +56,13 @@ impl Ring {
         })?;
         let Self { producers, consumers, capacity, .. } = self;
         let what = format!("from {producers} to {consumers} thread(s) through {capacity} places");
-        self.plot.tell(&meter.report(what, size_of::<u64>()), output)
+        self.plot.print_and_plot(&meter.report(what, size_of::<u64>()), output)
     }
 }
 
 fn send(mut producer: memory::Producer<u64>, started: Instant, count: u64) -> Result<(), Error> {
     for at in 0..count {
-        let time = if at.is_multiple_of(TIMED) { started.elapsed().as_nanos() as u64 } else { 0 };
+        let time = if at.is_multiple_of(SAMPLE_EVERY) { started.elapsed().as_nanos() as u64 } else { 0 };
         producer.send(time).map_err(Error::from)?;
     }
     Ok(())
@@ -75,7 +75,7 @@ fn receive(mut consumer: memory::Consumer<u64>, started: Instant, count: u64) ->
         let sent = consumer.recv().map_err(Error::from)?;
         since += 1;
         if sent > 0 {
-            meter.note(started.elapsed().saturating_sub(Duration::from_nanos(sent)), since);
+            meter.record(started.elapsed().saturating_sub(Duration::from_nanos(sent)), since);
             since = 0;
         } else if at == count {
             meter.count(since);

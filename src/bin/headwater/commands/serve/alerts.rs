@@ -6,12 +6,12 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use headwater::memory::{Consumer, Lagged};
-use headwater::{Alert, Broker, GroupLimit, PartitionId, TopicPartition};
+use headwater::{Alert, Broker, LagThreshold, PartitionId, TopicPartition};
 use serde::Serialize;
 
-use crate::args::position::show;
-use crate::args::units::span;
-use crate::exit::{Exit, Failure, harmless};
+use crate::args::position::format_time;
+use crate::args::units::parse_duration;
+use crate::exit::{Exit, Failure, escape_control_chars};
 use crate::output::Output;
 
 #[derive(Args)]
@@ -22,13 +22,13 @@ pub(crate) struct Alerts {
     #[arg(long, value_name = "RECORDS")]
     alert_lag: Option<u64>,
     /// Print an alert when a consumer group's oldest unread record is older than this, such as 15m [default: off]
-    #[arg(long, value_name = "TIME", value_parser = span)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     alert_age: Option<Duration>,
 }
 
 /// An alert as a JSON object. Fields that do not apply to the alert's kind are omitted.
 #[derive(Serialize, Default)]
-struct Told {
+struct AlertJson {
     alert: &'static str,
     time: String,
     message: String,
@@ -42,9 +42,9 @@ struct Told {
     lag: Option<u64>,
 }
 
-impl Told {
+impl AlertJson {
     fn new(alert: &'static str) -> Self {
-        Self { alert, time: show(SystemTime::now().into()), ..Self::default() }
+        Self { alert, time: format_time(SystemTime::now().into()), ..Self::default() }
     }
 
     fn of_partition(alert: &'static str, TopicPartition { topic, partition }: &TopicPartition) -> Self {
@@ -52,7 +52,7 @@ impl Told {
     }
 }
 
-impl From<Alert> for Told {
+impl From<Alert> for AlertJson {
     fn from(alert: Alert) -> Self {
         let message = alert.to_string();
         let told = match alert {
@@ -78,7 +78,7 @@ impl From<Alert> for Told {
     }
 }
 
-impl From<Lagged> for Told {
+impl From<Lagged> for AlertJson {
     fn from(lagged: Lagged) -> Self {
         Self {
             message: format!(
@@ -94,12 +94,12 @@ impl Alerts {
     /// Sets the lag thresholds and starts a thread that prints each alert as a line until the broker closes.
     pub(crate) fn follow(&self, broker: &Broker, is_json: bool) -> Result<(), Failure> {
         let alerts = broker.alerts()?;
-        let mut limit = GroupLimit::none();
+        let mut limit = LagThreshold::none();
         (limit.lag, limit.unread_age) = (self.alert_lag, self.alert_age);
-        broker.alert_beyond(limit)?;
+        broker.alert_on_lag(limit)?;
         let tell = move || {
             // If stdout is closed, stop printing alerts; the broker keeps running.
-            let _ = tell(alerts, &mut Output::new(is_json));
+            let _ = print_alerts(alerts, &mut Output::new(is_json));
         };
         let started = thread::Builder::new().name("alerts".into()).spawn(tell);
         started.map(drop).map_err(|error| {
@@ -108,10 +108,10 @@ impl Alerts {
     }
 }
 
-fn tell(mut alerts: Consumer<Alert>, output: &mut Output) -> Result<(), Failure> {
+fn print_alerts(mut alerts: Consumer<Alert>, output: &mut Output) -> Result<(), Failure> {
     for alert in alerts.iter() {
-        let told = alert.map_or_else(Told::from, Told::from);
-        output.say(&told, format_args!("alert {}", harmless(&told.message)))?;
+        let told = alert.map_or_else(AlertJson::from, AlertJson::from);
+        output.print(&told, format_args!("alert {}", escape_control_chars(&told.message)))?;
         output.flush()?;
     }
     Ok(())

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use headwater::{Broker, Error, MetricsPort, Port, PortBuilder, Sasl};
+use headwater::{Broker, Error, Listener, ListenerBuilder, MetricsListener, Sasl};
 
-use crate::exit::{Failure, note};
+use crate::exit::{Failure, print_stderr};
 
 #[derive(Args)]
 #[command(next_help_heading = "Listener options")]
@@ -15,7 +15,7 @@ pub(crate) struct Listeners {
     /// Address to listen on for Kafka clients; can be repeated. A listener uses TLS and SASL if they are configured,
     /// unless the address starts with `PLAINTEXT://`, `SSL://`, `SASL_PLAINTEXT://` or `SASL_SSL://`
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:9092", value_parser = listener)]
-    listen: Vec<Listener>,
+    listen: Vec<ListenerSpec>,
     /// Address that clients are told to connect to. Give it once for all listeners, or once per --listen in the same
     /// order [default: the address that the client connected to]
     #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port)]
@@ -31,7 +31,7 @@ pub(crate) struct Listeners {
     tls_client_ca: Option<PathBuf>,
     /// Require SASL authentication, with the credentials from `headwater users`
     #[arg(long, value_enum)]
-    sasl: Option<Logins>,
+    sasl: Option<SaslMode>,
     /// Allow a non-loopback listener without both TLS and authentication, and allow passwords to be sent without TLS
     #[arg(long)]
     allow_insecure: bool,
@@ -45,7 +45,7 @@ pub(crate) struct Listeners {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Logins {
+enum SaslMode {
     /// SCRAM only, which never sends the password
     Scram,
     /// SCRAM and PLAIN. PLAIN sends the password, so it requires TLS
@@ -53,7 +53,7 @@ enum Logins {
 }
 
 #[derive(Clone)]
-struct Listener {
+struct ListenerSpec {
     /// The protocol from the address prefix. With `None`, the listener uses TLS and SASL if they are configured.
     protocol: Option<Protocol>,
     address: String,
@@ -62,12 +62,12 @@ struct Listener {
 #[derive(Clone, Copy)]
 struct Protocol {
     has_tls: bool,
-    has_logins: bool,
+    has_sasl: bool,
 }
 
-fn listener(text: &str) -> Result<Listener, String> {
+fn listener(text: &str) -> Result<ListenerSpec, String> {
     let Some((protocol, address)) = text.split_once("://") else {
-        return Ok(Listener { protocol: None, address: text.into() });
+        return Ok(ListenerSpec { protocol: None, address: text.into() });
     };
     let (has_tls, has_logins) = match protocol.to_ascii_uppercase().as_str() {
         "PLAINTEXT" => (false, false),
@@ -76,7 +76,7 @@ fn listener(text: &str) -> Result<Listener, String> {
         "SASL_SSL" => (true, true),
         _ => return Err(format!("unknown protocol {protocol:?}; use PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL")),
     };
-    Ok(Listener { protocol: Some(Protocol { has_tls, has_logins }), address: address.into() })
+    Ok(ListenerSpec { protocol: Some(Protocol { has_tls, has_sasl: has_logins }), address: address.into() })
 }
 
 fn host_and_port(text: &str) -> Result<(String, u16), String> {
@@ -87,27 +87,27 @@ fn host_and_port(text: &str) -> Result<(String, u16), String> {
 }
 
 /// The open Kafka listeners and the TLS configuration that they share.
-pub(crate) struct Open {
-    pub(crate) ports: Vec<Port>,
+pub(crate) struct OpenListeners {
+    pub(crate) ports: Vec<Listener>,
     #[cfg(feature = "tls")]
     tls: Option<headwater::Tls>,
     /// The error from the last certificate reload, kept so that the same error is printed only once.
-    complaint: Option<String>,
+    reload_error: Option<String>,
 }
 
 impl Listeners {
     /// Opens every `--listen` address and calls `on_listening` with each bound address.
-    pub(crate) fn open(&self, broker: &Broker, mut tell: impl FnMut(SocketAddr)) -> Result<Open, Failure> {
+    pub(crate) fn open(&self, broker: &Broker, mut tell: impl FnMut(SocketAddr)) -> Result<OpenListeners, Failure> {
         if self.advertised.len() > 1 && self.advertised.len() != self.listen.len() {
             return Err(Failure::usage("wrong number of --advertised options; pass one in total, or one per --listen"));
         }
         #[cfg(feature = "tls")]
-        let mut open = Open { ports: Vec::new(), tls: self.tls()?, complaint: None };
+        let mut open = OpenListeners { ports: Vec::new(), tls: self.tls()?, reload_error: None };
         #[cfg(not(feature = "tls"))]
-        let mut open = Open { ports: Vec::new(), complaint: None };
+        let mut open = OpenListeners { ports: Vec::new(), complaint: None };
         let mut asks_for_users = false;
-        for (at, Listener { protocol, address }) in self.listen.iter().enumerate() {
-            let Protocol { has_tls, has_logins } = protocol.unwrap_or(self.all());
+        for (at, ListenerSpec { protocol, address }) in self.listen.iter().enumerate() {
+            let Protocol { has_tls, has_sasl: has_logins } = protocol.unwrap_or(self.default_protocol());
             let delay = Duration::from_millis(self.group_initial_rebalance_delay_ms.into());
             let mut port = broker.port().group_initial_rebalance_delay(delay);
             if let Some((host, number)) = self.advertised.get(at).or(self.advertised.first()) {
@@ -120,33 +120,35 @@ impl Listeners {
                 port = port.any_replication_factor();
             }
             if has_tls {
-                port = self.secured(port, &open)?;
+                port = self.with_tls(port, &open)?;
             }
             if has_logins {
                 port = port.sasl(match self.sasl {
-                    Some(Logins::Plain) => Sasl::scram().and_plain(),
-                    Some(Logins::Scram) | None => Sasl::scram(),
+                    Some(SaslMode::Plain) => Sasl::scram().and_plain(),
+                    Some(SaslMode::Scram) | None => Sasl::scram(),
                 });
                 asks_for_users = true;
             }
-            let port = port.listen(address).map_err(|error| insecure(address, error))?;
+            let port = port.listen(address).map_err(|error| explain_insecure(address, error))?;
             tell(port.addr());
             open.ports.push(port);
         }
         if asks_for_users && broker.users().list().is_ok_and(|users| users.is_empty()) {
-            note("SASL is required but no users exist; stop the broker and run `headwater users add NAME --dir DIR`");
+            print_stderr(
+                "SASL is required but no users exist; stop the broker and run `headwater users add NAME --dir DIR`",
+            );
         }
         Ok(open)
     }
 
     /// Returns the protocol of a listener without a prefix: TLS and SASL, each if it is configured.
-    fn all(&self) -> Protocol {
-        Protocol { has_tls: self.tls_cert.is_some(), has_logins: self.sasl.is_some() }
+    fn default_protocol(&self) -> Protocol {
+        Protocol { has_tls: self.tls_cert.is_some(), has_sasl: self.sasl.is_some() }
     }
 
     /// Opens the HTTP listener for metrics and health checks, which has neither TLS nor authentication.
-    pub(crate) fn monitoring(&self, broker: &Broker, address: &str) -> Result<MetricsPort, Failure> {
-        self.for_pages(broker, address).observe(address).map_err(|error| match error {
+    pub(crate) fn monitoring(&self, broker: &Broker, address: &str) -> Result<MetricsListener, Failure> {
+        self.http_listener_builder(broker, address).serve_metrics(address).map_err(|error| match error {
             Error::InvalidConfig { setting: "listeners", .. } => Failure::usage(format!(
                 "--observe {address} would expose topic and group names to other machines without authentication; \
                  use a loopback address, or pass --allow-insecure"
@@ -157,13 +159,18 @@ impl Listeners {
 
     /// Opens the web UI listener and returns it with its URL. It uses TLS if a certificate is configured, and requires
     /// a login if any Kafka listener does.
-    pub(crate) fn page(&self, broker: &Broker, open: &Open, address: &str) -> Result<(String, MetricsPort), Failure> {
-        let mut port = self.for_pages(broker, address);
-        let Protocol { has_tls, has_logins } = self.all();
+    pub(crate) fn open_web_ui(
+        &self,
+        broker: &Broker,
+        open: &OpenListeners,
+        address: &str,
+    ) -> Result<(String, MetricsListener), Failure> {
+        let mut port = self.http_listener_builder(broker, address);
+        let Protocol { has_tls, has_sasl: has_logins } = self.default_protocol();
         if has_tls {
-            port = self.secured(port, open)?;
+            port = self.with_tls(port, open)?;
         }
-        if has_logins || self.listen.iter().any(|listener| listener.protocol.is_some_and(|own| own.has_logins)) {
+        if has_logins || self.listen.iter().any(|listener| listener.protocol.is_some_and(|own| own.has_sasl)) {
             port = port.sasl(Sasl::scram());
         }
         let port = port.dashboard(address).map_err(|error| match error {
@@ -171,15 +178,15 @@ impl Listeners {
                 "browsers would send passwords unencrypted to the web UI at {address}; pass --tls-cert and --tls-key, \
                  or --allow-insecure"
             )),
-            error => insecure(address, error),
+            error => explain_insecure(address, error),
         })?;
         let protocol = if has_tls { "https" } else { "http" };
-        Ok((format!("{protocol}://{}/", self.reached(port.addr())), port))
+        Ok((format!("{protocol}://{}/", self.display_address(port.addr())), port))
     }
 
     /// Returns a builder for an HTTP listener that accepts the host name in `address` as its `Host` header, or else the
     /// first `--advertised` host.
-    fn for_pages(&self, broker: &Broker, address: &str) -> PortBuilder {
+    fn http_listener_builder(&self, broker: &Broker, address: &str) -> ListenerBuilder {
         let port = if self.allow_insecure { broker.port().allow_insecure() } else { broker.port() };
         // IP addresses and `localhost` are always accepted as the `Host` header.
         let is_name = |host: &str| !host.starts_with('[') && host != "localhost" && host.parse::<IpAddr>().is_err();
@@ -193,7 +200,7 @@ impl Listeners {
 
     /// Returns the `HOST:PORT` to print for a listener bound to `address`. A wildcard address is replaced by the first
     /// `--advertised` host, or by `localhost`.
-    pub(crate) fn reached(&self, address: SocketAddr) -> String {
+    pub(crate) fn display_address(&self, address: SocketAddr) -> String {
         if !address.ip().is_unspecified() {
             return address.to_string();
         }
@@ -214,7 +221,7 @@ impl Listeners {
     }
 
     #[cfg(feature = "tls")]
-    fn secured(&self, port: PortBuilder, open: &Open) -> Result<PortBuilder, Failure> {
+    fn with_tls(&self, port: ListenerBuilder, open: &OpenListeners) -> Result<ListenerBuilder, Failure> {
         let tls =
             open.tls.clone().ok_or_else(|| Failure::usage("a listener with TLS needs --tls-cert and --tls-key"))?;
         let port = port.tls(tls);
@@ -222,27 +229,27 @@ impl Listeners {
     }
 
     #[cfg(not(feature = "tls"))]
-    fn secured(&self, _: PortBuilder, _: &Open) -> Result<PortBuilder, Failure> {
+    fn with_tls(&self, _: ListenerBuilder, _: &OpenListeners) -> Result<ListenerBuilder, Failure> {
         Err(Failure::usage(crate::exit::NO_TLS))
     }
 }
 
-impl Open {
+impl OpenListeners {
     /// Reloads the TLS certificate. If that fails, keeps the old certificate and prints the error once.
-    pub(crate) fn renew(&mut self) {
+    pub(crate) fn reload_certificate(&mut self) {
         #[cfg(feature = "tls")]
         let complaint = self.tls.as_ref().and_then(|tls| tls.reload().err()).map(|error| error.to_string());
         #[cfg(not(feature = "tls"))]
         let complaint = None;
-        if let Some(words) = complaint.as_ref().filter(|words| self.complaint.as_ref() != Some(*words)) {
-            note(format_args!("cannot reload the TLS certificate, so the previous one stays in use: {words}"));
+        if let Some(words) = complaint.as_ref().filter(|words| self.reload_error.as_ref() != Some(*words)) {
+            print_stderr(format_args!("cannot reload the TLS certificate, so the previous one stays in use: {words}"));
         }
-        self.complaint = complaint;
+        self.reload_error = complaint;
     }
 }
 
 /// Rewrites the library's errors about insecure listeners in terms of command-line options.
-fn insecure(address: &str, error: Error) -> Failure {
+fn explain_insecure(address: &str, error: Error) -> Failure {
     match error {
         Error::InvalidConfig { setting: "listeners", .. } => Failure::usage(format!(
             "{address} is reachable from other machines, so it needs both TLS and authentication; pass --tls-cert, \

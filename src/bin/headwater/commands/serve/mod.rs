@@ -12,20 +12,20 @@ use clap::Args;
 use headwater::{Principal, TopicConfig};
 use serde::Serialize;
 
-use crate::args::node::Node;
+use crate::args::node::NodeOptions;
 use crate::args::storage::Storage;
-use crate::args::units::amount;
+use crate::args::units::parse_size;
 use crate::commands::acls::principal;
 use crate::commands::serve::alerts::Alerts;
 use crate::commands::serve::listeners::Listeners;
-use crate::exit::{Failure, note};
+use crate::exit::{Failure, print_stderr};
 use crate::output::Output;
-use crate::signal::Stop;
+use crate::signal::StopSignal;
 
 /// The interval between reloads of the listeners' TLS certificate.
-const RENEWAL: Duration = Duration::from_secs(60);
+const CERT_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval at which a cluster node's status is checked for a failure to report.
-const ROUND: Duration = Duration::from_secs(1);
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -66,7 +66,7 @@ pub(crate) struct Serve {
     stop_within: u64,
     /// Limit on the total size of all topics, in bytes; accepts K, M or G. Near the limit, old records are deleted from
     /// topics that have a retention limit. If none can be deleted, writes are rejected [default: no limit]
-    #[arg(long, value_name = "BYTES", value_parser = amount)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     disk_budget: Option<u64>,
     /// Limit on the memory for all client requests in flight, in bytes; accepts K, M or G, at least 16M. Requests wait
     /// while the limit is reached
@@ -79,7 +79,7 @@ pub(crate) struct Serve {
     #[command(flatten)]
     listeners: Listeners,
     #[command(flatten)]
-    node: Node,
+    node: NodeOptions,
 }
 
 /// The output line printed once a Kafka listener accepts connections.
@@ -96,20 +96,20 @@ struct Observed {
 
 /// The output line printed once the web UI accepts connections.
 #[derive(Serialize)]
-struct Showing<'a> {
+struct WebUiStarted<'a> {
     page: &'a str,
 }
 
 /// Parses `--request-memory`. Below 16 MiB, batches of typical clients would not fit and would be retried forever.
 fn request_memory(text: &str) -> Result<u64, String> {
-    const LEAST: u64 = 16 << 20;
-    amount(text).and_then(|bytes| if bytes < LEAST { Err("the minimum is 16M".into()) } else { Ok(bytes) })
+    const MIN_BYTES: u64 = 16 << 20;
+    parse_size(text).and_then(|bytes| if bytes < MIN_BYTES { Err("the minimum is 16M".into()) } else { Ok(bytes) })
 }
 
 /// Runs the broker until a termination signal arrives, then shuts it down gracefully.
 pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure> {
     // Install the handler first, so that a signal during startup also leads to a graceful shutdown.
-    let mut stop = Stop::listen()?;
+    let mut stop = StopSignal::install()?;
 
     let mut builder = options.storage.builder(&options.dir);
     if !options.no_create_topics {
@@ -129,7 +129,7 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
     options.alerts.follow(&broker, output.is_json())?;
     // Ignore write errors: a closed stdout must not stop the broker from serving clients.
     let mut listeners = options.listeners.open(&broker, |listening| {
-        let _ = output.say(&Listening { listening }, format_args!("listening {listening}"));
+        let _ = output.print(&Listening { listening }, format_args!("listening {listening}"));
         let _ = output.flush();
     })?;
     let _monitoring = match &options.observe {
@@ -137,8 +137,8 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
         Some(address) => {
             let port = options.listeners.monitoring(&broker, address)?;
             let observed = port.addr();
-            let reached = options.listeners.reached(observed);
-            let _ = output.say(&Observed { observed }, format_args!("observed at http://{reached}/metrics"));
+            let reached = options.listeners.display_address(observed);
+            let _ = output.print(&Observed { observed }, format_args!("observed at http://{reached}/metrics"));
             let _ = output.flush();
             Some(port)
         }
@@ -146,29 +146,29 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
     let page = match &options.ui {
         None => None,
         Some(address) => {
-            let (page, port) = options.listeners.page(&broker, &listeners, address)?;
-            let _ = output.say(&Showing { page: &page }, format_args!("page {page}"));
+            let (page, port) = options.listeners.open_web_ui(&broker, &listeners, address)?;
+            let _ = output.print(&WebUiStarted { page: &page }, format_args!("page {page}"));
             let _ = output.flush();
             Some(port)
         }
     };
-    tell_systemd("READY=1");
+    notify_systemd("READY=1");
 
     // A second signal exits immediately, which loses no acknowledged records.
-    let round = if broker.cluster().is_ok() { ROUND } else { RENEWAL };
-    let (mut renewed, mut told) = (Instant::now(), None);
+    let round = if broker.cluster().is_ok() { STATUS_INTERVAL } else { CERT_RELOAD_INTERVAL };
+    let (mut renewed, mut reported_failure) = (Instant::now(), None);
     while !stop.wait(round) {
-        if renewed.elapsed() >= RENEWAL {
-            listeners.renew();
+        if renewed.elapsed() >= CERT_RELOAD_INTERVAL {
+            listeners.reload_certificate();
             renewed = Instant::now();
         }
         let failure = broker.cluster().ok().and_then(|cluster| cluster.status().failure);
-        if let Some(failure) = failure.as_ref().filter(|_| failure != told) {
-            note(format_args!("this node is not participating in the cluster: {failure}"));
+        if let Some(failure) = failure.as_ref().filter(|_| failure != reported_failure) {
+            print_stderr(format_args!("this node is not participating in the cluster: {failure}"));
         }
-        told = failure;
+        reported_failure = failure;
     }
-    tell_systemd("STOPPING=1");
+    notify_systemd("STOPPING=1");
     drop(page);
     let (since, within) = (Instant::now(), Duration::from_secs(options.stop_within));
     for port in listeners.ports {
@@ -180,11 +180,11 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
 
 /// Sends `state` to systemd (`sd_notify`) if `NOTIFY_SOCKET` is set.
 #[cfg(unix)]
-fn tell_systemd(state: &str) {
+fn notify_systemd(state: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
     // Keep running if the notification fails; systemd reports the missing notification itself.
     let _ = std::os::unix::net::UnixDatagram::unbound().and_then(|socket| socket.send_to(state.as_bytes(), path));
 }
 
 #[cfg(not(unix))]
-fn tell_systemd(_: &str) {}
+fn notify_systemd(_: &str) {}
