@@ -56,7 +56,10 @@ fn groups_are_listed_and_queries_create_nothing() {
     assert_eq!(broker.group("g").offsets().expect("none"), []);
     for refusal in [broker.group("g").describe().err(), broker.group("g").delete().err()] {
         let refusal = refusal.expect("there is no such group");
-        assert_eq!(refusal.to_string(), "there is no group \"g\": nobody reads for it, and nothing is committed");
+        assert_eq!(
+            refusal.to_string(),
+            "there is no group \"g\": no members or committed offsets were found; check the name"
+        );
     }
     assert_eq!(broker.topics().len(), 1, "{:?}", broker.topics());
 

@@ -187,7 +187,7 @@ fn failed_record_is_reported_and_only_prefix_is_committed() {
         );
         let (partition, offset) = (record.partition.partition, record.offset);
         let expected = format!(
-            "the work on offset {offset} of t-{partition} failed, what lies before it is done: the printer is on fire"
+            "processing offset {offset} of t-{partition} failed, all earlier records were processed: the printer is on fire"
         );
         assert_eq!(said, expected);
         assert!(record.commit_error.is_none());
@@ -244,7 +244,7 @@ fn worker_panic_is_reported_and_consumer_stays_usable() {
     let error = ended.expect_err("20 panics");
     assert_eq!(
         error.to_string(),
-        "the work on offset 20 of t-0 failed, what lies before it is done: it panicked: number 20 is too much"
+        "processing offset 20 of t-0 failed, all earlier records were processed: the callback panicked: number 20 is too much"
     );
     let ForEachKeyError::Panicked { record, message } = error else { panic!("{error:?}") };
     assert_eq!((record.offset, message.as_str()), (20, "number 20 is too much"));
@@ -359,7 +359,7 @@ fn run_handles_empty_topic_zero_settings_and_closed_broker() {
     for refusal in [consumer.for_each_key(0).run(nothing), consumer.for_each_key(1).max_in_flight(0).run(nothing)] {
         let refusal = refusal.expect_err("zero is invalid");
         assert!(matches!(&refusal, ForEachKeyError::Consumer(Error::InvalidConfig { .. })), "{refusal}");
-        assert!(refusal.to_string().ends_with("= 0 is refused: at least 1 is allowed"), "{refusal}");
+        assert!(refusal.to_string().ends_with("= 0 is rejected: it must be at least 1"), "{refusal}");
     }
     thread::scope(|scope| {
         let run = scope.spawn(|| consumer.for_each_key(2).run(nothing));

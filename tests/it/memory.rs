@@ -206,7 +206,7 @@ fn send_error_returns_value_and_converts_to_error() {
     }
     let refused = producer.send("c".to_owned()).expect_err("full");
     assert!(refused.is_full() && refused.refused == SendErrorKind::Full(topic.name().clone()), "{refused}");
-    assert!(refused.to_string().contains("the ring of t is full"), "{refused}");
+    assert!(refused.to_string().contains("the ring buffer of t is full"), "{refused}");
     assert_eq!(refused.value, "c");
     let error = Error::from(refused);
     assert!(matches!(&error, Error::TopicFull { topic } if topic == "t"), "{error}");
@@ -215,7 +215,7 @@ fn send_error_returns_value_and_converts_to_error() {
     topic.close();
     let refused = producer.send("d".to_owned()).expect_err("closed");
     assert!(refused.is_closed() && !refused.is_full(), "{refused}");
-    assert_eq!(refused.to_string(), "the ring of t is closed and takes no more values");
+    assert_eq!(refused.to_string(), "the ring buffer of t is closed and accepts no more values");
     assert_eq!(refused.clone().into_inner(), "d");
     let error = Error::from(refused);
     assert!(matches!(&error, Error::TopicClosed { topic } if topic == "t"), "{error}");
@@ -354,10 +354,7 @@ fn batch_send_with_timeout_reports_unsent_values() {
     let refused = producer.send_slice_timeout(&[1, 2], Duration::MAX).expect_err("closed");
     assert!(refused.is_closed() && refused.sent == 0, "{refused}");
     let text = refused.to_string();
-    assert_eq!(
-        text,
-        "0 values of the slice were sent, the rest was not: the ring of t is closed and takes no more values"
-    );
+    assert_eq!(text, "sent only 0 values of the slice: the ring buffer of t is closed and accepts no more values");
     assert!(matches!(Error::from(refused), Error::TopicClosed { topic } if topic == "t"));
     assert!(producer.try_send_slice(&[1]).expect_err("closed").is_closed());
     assert!(producer.send_batch_timeout(&mut vec![1], FOREVER).expect_err("closed").is_closed());

@@ -258,7 +258,10 @@ fn invalid_alter_is_rejected_and_changes_nothing() {
     let before = topic.config();
     type Change = fn(&mut TopicConfig);
     let cases: [(Change, &str); 4] = [
-        (|config| config.partitions = 2, "partitions = 2 is refused: a topic keeps what it has, and t has 3"),
+        (
+            |config| config.partitions = 2,
+            "partitions = 2 is rejected: the partition count cannot be decreased, and t has 3",
+        ),
         (|config| config.partitions = 10_001, "1 to 10000"),
         (|config| config.segment_bytes = 1, "segment.bytes = 1"),
         (|config| config.max_message_bytes = 1, "max.message.bytes = 1"),
