@@ -90,10 +90,10 @@ pub struct GroupOffset {
     pub leader_epoch: Option<LeaderEpoch>,
     /// The metadata string stored with the commit. Usually empty.
     pub metadata: String,
-    /// The time of the commit. It is never earlier than that of a previous commit, even if the clock was set back.
+    /// The time of the commit. Commit times never decrease, even if the system clock is set back.
     pub committed_at: Timestamp,
-    /// The offsets that the log currently holds. The range starts after `offset` if retention deleted records that the
-    /// group had not read.
+    /// The offset range of the partition's log. If retention has deleted records that the group had not read, the range
+    /// starts after the committed `offset`.
     pub log: Range<Offset>,
     /// The number of transaction markers and aborted records at or after `offset`.
     unreadable: u64,
@@ -344,11 +344,11 @@ impl GroupHandle {
         if removed > 0 { Ok(()) } else { Err(self.unknown()) }
     }
 
-    /// Evicts the Kafka clients that were members when the broker last stopped, if this broker has no listener through
-    /// which they could reconnect.
+    /// Evicts Kafka clients that are left over in the group from the broker's previous run, if this broker has no
+    /// listener through which they could reconnect.
     ///
-    /// Such members otherwise keep their partitions for a session timeout after each start, so a short-lived tool would
-    /// never be assigned any. Does nothing in a cluster.
+    /// After a restart, the group normally reserves the partitions of those clients for one session timeout. A
+    /// short-lived tool that joins the group would exit before it is assigned any partition. Does nothing in a cluster.
     ///
     /// # Errors
     /// Returns [`Error::Denied`], [`Error::Closed`], or any error from storing the eviction.
@@ -438,9 +438,9 @@ impl GroupHandle {
         self.set(&targets, note)
     }
 
-    /// Adjusts the group after logs have lost their tails. Moves committed offsets that are past the log end back to
-    /// it, and clears a queue's delivery state beyond its commits. Otherwise the group would skip the new records that
-    /// reuse those offsets.
+    /// Adjusts the group after logs have been truncated, so that it does not skip new records that reuse the truncated
+    /// offsets. A committed offset past the log end offset is moved back to the log end offset. For a work queue, the
+    /// acks and delivery counts after the committed offsets are also cleared.
     ///
     /// # Errors
     /// Returns the same errors as [`set_offsets`](Self::set_offsets).

@@ -91,11 +91,12 @@ pub struct PartitionReport {
     pub segments: usize,
     /// The number of corrupt ranges found.
     pub damaged: u64,
-    /// The torn tail that recovery will truncate at the next start: batches that were being written when the broker
-    /// crashed, and were never acknowledged with [`Acks::Synced`](crate::Acks::Synced). A write in progress on a
-    /// running broker can also appear as a torn tail.
+    /// The incomplete write at the end of the log, if any, which recovery will truncate at the next start. It consists
+    /// of batches that were being written when the broker crashed and were never acknowledged with
+    /// [`Acks::Synced`](crate::Acks::Synced). A write in progress on a running broker can also appear here.
     pub torn: Option<TornTail>,
-    /// The offsets of valid batches that follow the torn tail in its segment. Recovery moves them to `quarantine/`.
+    /// The offsets of intact batches that come after the incomplete write ([`torn`](Self::torn)) in the same segment.
+    /// Recovery removes these batches from the log and saves them in `quarantine/`.
     pub behind_torn: Option<Range<Offset>>,
 }
 
@@ -117,7 +118,7 @@ impl Directory {
         Ok(Self { fs, dir: dir.into(), topics: meta.topics().into_iter().collect() })
     }
 
-    /// Opens a directory even if its list of topics is missing, corrupt or outdated, to get the records out.
+    /// Opens a data directory for data recovery, even if its list of topics is missing, corrupt or outdated.
     ///
     /// A topic that has records and is not listed gets the name `unlisted-<topic id>` and default settings.
     ///
@@ -142,11 +143,12 @@ impl Directory {
         Ok(Self { fs, dir: dir.into(), topics })
     }
 
-    /// Checks that the files outside the partitions exist, are intact and belong together, as a broker does when it
-    /// opens the directory.
+    /// Checks the data directory's metadata files (those that belong to no partition), as a broker does at startup. The
+    /// files must exist, be intact and be consistent with each other.
     ///
     /// # Errors
-    /// The error that a broker would return: [`Error::NotADataDirectory`], [`Error::UnsupportedVersion`], [`Error::Io`].
+    /// Returns the error with which a broker would fail to start: [`Error::NotADataDirectory`],
+    /// [`Error::UnsupportedVersion`] or [`Error::Io`].
     pub fn check(&self) -> Result<()> {
         data_dir::check(&self.fs, &self.dir)?;
         ids::read_file(&*self.fs, &self.dir).map(drop)
@@ -256,7 +258,7 @@ impl From<Error> for ScanAbort {
 enum SegmentOutcome {
     /// The segment was read to its end, and the scan continues with the next one.
     Sealed,
-    /// The log ends in this segment, possibly with a torn tail.
+    /// The log ends in this segment, possibly with an incomplete write.
     Torn,
     /// A running broker deleted or compacted the segment before it could be opened.
     Gone,
@@ -303,12 +305,12 @@ impl<'a> PartitionScan<'a> {
             if *base > self.report.offsets.end {
                 self.skip_deleted()?;
                 if *base > self.report.offsets.end && !self.was_synced(*base, 0, true) {
-                    let (path, reason) = (path.clone(), "the file before it is missing");
+                    let (path, reason) = (path.clone(), "offsets are missing between two segments");
                     self.report.torn =
                         Some(TornTail { path, position: 0, reason, segments_removed: segments.len() - at + 1 });
                     break;
                 }
-                self.report_corruption(path, 0, *base, "the file before it is missing")?;
+                self.report_corruption(path, 0, *base, "offsets are missing between two segments")?;
             }
             match self.segment(*base, path, next)? {
                 SegmentOutcome::Sealed => {}
@@ -331,12 +333,13 @@ impl<'a> PartitionScan<'a> {
         let on_disk = self.control.map_or(0, |control| control.recovery_point.offset);
         if on_disk > self.report.offsets.end {
             let last = segments.last().map_or_else(|| self.dir.clone(), |(_, path)| path.clone());
-            self.report_corruption(&last, 0, on_disk, "the log ends before what was known to be on the disk")?;
+            self.report_corruption(&last, 0, on_disk, "the log ends before its recovery point")?;
         }
         Ok(())
     }
 
-    /// Lists the segments by base offset, as recovery will see them at the next start (F-22).
+    /// Returns the base offset and path of each segment, in offset order. The list is the one that recovery will use at
+    /// the next start (format rule F-22).
     fn segments(&self) -> Result<Vec<(Offset, PathBuf)>> {
         Ok(data_dir::segments(self.fs, &self.dir, self.owner)?.into_iter().collect())
     }
@@ -369,7 +372,8 @@ impl<'a> PartitionScan<'a> {
         Ok(ended)
     }
 
-    /// Scans the frames of a segment. The size in `header` must not exceed the file's length.
+    /// Scans the frames of a segment. A frame is the on-disk wrapper of a record batch or of padding. The size in
+    /// `header` must not exceed the file's length.
     fn frames(
         &mut self,
         file: &dyn File,
@@ -383,7 +387,7 @@ impl<'a> PartitionScan<'a> {
         // Records before the log start offset are validated but not passed to the callback.
         let mut expected = base;
         let mut window = FrameScanner::new(file, &header);
-        let (mut position, mut reason) = (FIRST_FRAME, "the file ends too early");
+        let (mut position, mut reason) = (FIRST_FRAME, "the segment ends before its expected end offset");
         while position + HEAD_LEN <= header.bytes {
             match window.frame(position).map_err(failed("read"))? {
                 Ok(Frame::Pad) => break,
@@ -397,7 +401,7 @@ impl<'a> PartitionScan<'a> {
                     self.report.offsets.end = self.report.offsets.end.max(last);
                     continue;
                 }
-                Ok(Frame::Batch { .. }) => reason = "a batch does not follow the one before it",
+                Ok(Frame::Batch { .. }) => reason = "a batch does not start at the expected offset",
                 Err(wrong) => reason = wrong,
             }
             let behind = window.next_valid_batch(position, expected).map_err(failed("read"))?;
@@ -439,7 +443,8 @@ impl<'a> PartitionScan<'a> {
         Ok(SegmentOutcome::Sealed)
     }
 
-    /// Reports a segment with an invalid header, as corruption if it had been fsynced and as a torn tail otherwise.
+    /// Reports a segment whose header is invalid. If the header had been fsynced, this is corruption; otherwise it is
+    /// an incomplete write from a crash.
     fn without_header(
         &mut self,
         base: Offset,
@@ -460,7 +465,8 @@ impl<'a> PartitionScan<'a> {
         Ok(SegmentOutcome::Sealed)
     }
 
-    /// Returns whether this position had been fsynced, or `otherwise` if there is no control file (F-17).
+    /// Returns whether the byte at `position` in the segment with base offset `segment` had been fsynced, according to
+    /// the partition's control file (format rule F-17). Returns `otherwise` if the partition has no control file.
     fn was_synced(&self, segment: Offset, position: u64, otherwise: bool) -> bool {
         self.control.map_or(otherwise, |Control { recovery_point: point, left, .. }| {
             left == ShutdownState::Clean || (segment, position) < (point.segment, point.position)
@@ -526,7 +532,8 @@ impl<'a> PartitionScan<'a> {
     }
 }
 
-/// Returns whether a frame can come next: it is padding, or a batch that starts at `expected` or later.
+/// Returns whether a frame is valid as the next one in its segment. It must hold padding, or a batch whose base offset
+/// is at least `expected`.
 fn follows(span: Option<(Span, u64)>, expected: Offset) -> bool {
     span.is_none_or(|(span, _)| span.base_offset >= expected)
 }

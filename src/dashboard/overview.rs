@@ -42,7 +42,7 @@ pub(super) struct Overview {
     step: u64,
     alerts: Vec<sampler::AlertEntry>,
     ports: Vec<ListenerRow>,
-    /// The first of the connected Kafka clients; `client_count` is the total.
+    /// The connected Kafka clients, at most `ROWS_MAX` of them. `client_count` is the total.
     clients: Vec<ClientSnapshot>,
     client_count: usize,
     queues: Vec<QueueSnapshot>,
@@ -74,7 +74,7 @@ struct Member {
     name: String,
     address: String,
     is_leaving: bool,
-    /// The number of shards that the node leads.
+    /// The number of shards (Raft groups) that the node leads.
     leads: usize,
 }
 

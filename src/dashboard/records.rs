@@ -23,7 +23,8 @@ use crate::dashboard::query::{Query, invalid_parameter};
 use crate::net::http::Response;
 use crate::platform::time::Deadline;
 
-/// The maximum number of batch bytes that one request reads. A first batch that is larger is still read.
+/// The maximum total size of the record batches that one request reads. The first batch is always read, even if it is
+/// larger.
 const READ_MAX: usize = 16 << 20;
 /// The maximum number of reads in one backward search for records.
 const TRIES_MAX: usize = 32;
@@ -107,7 +108,7 @@ struct Reader {
     visible: Range<Offset>,
 }
 
-/// The end of an offset range to take records from, and their maximum number.
+/// Which records of an offset range to return: the first `n` or the last `n`.
 #[derive(Clone, Copy)]
 enum Wanted {
     First(usize),

@@ -18,8 +18,8 @@ use crate::platform::sync::plain::Mutex;
 
 /// The number of recent alerts that are kept for display.
 const ALERTS_MAX: usize = 100;
-/// A metrics snapshot is cached for this many times as long as it took to collect. This bounds the CPU cost, which is
-/// significant with ten thousand groups.
+/// How long a metrics snapshot is cached, as a multiple of the time that collecting it took. This bounds the share of
+/// CPU time spent on snapshots, which are expensive with ten thousand groups.
 const CACHE_TIME_FACTOR: u32 = 10;
 
 #[derive(Debug)]

@@ -76,8 +76,8 @@ impl Batch<'_> {
         committed.map_err(|error| self.rewind_and_fail(output, error))
     }
 
-    /// Sends the offsets and the output to the coordinator. The consumed records need no fsync first, because a cluster
-    /// exposes only records that a quorum has.
+    /// Sends this batch's offsets and the `output` records to the group coordinator. The consumed records need no fsync
+    /// first, because consumers in a cluster see only records that a quorum has already stored.
     fn submit(&self, output: &mut AtomicBatch) -> Result<Arc<Outcome>> {
         let (committer, done) = self.consumer.committer()?;
         let (Membership::Remote(away), Some(registry)) = (&*committer.member, &self.consumer.registry) else {
@@ -93,8 +93,9 @@ impl Batch<'_> {
         away.send_commit(MemberOp::CommitWith(commits(&Vec::from_iter(&done)), parcels))
     }
 
-    /// Rewinds the consumer and builds the error. Rewinding is safe even if the commit did succeed, because this member
-    /// then cannot commit anything more (ATOMIC-4).
+    /// Rewinds the consumer to the start of this batch, and builds the error that hands the `output` records back. If
+    /// the commit succeeded despite the error, rewinding is still safe: the coordinator accepts no further commit from
+    /// this member until it rejoins, so no output is stored twice (invariant ATOMIC-4).
     fn rewind_and_fail(self, mut output: AtomicBatch, error: Error) -> AtomicBatchError {
         self.consumer.fetcher.rewind_last_fetch();
         output.fail_with(error)

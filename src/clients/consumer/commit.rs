@@ -80,8 +80,8 @@ pub(super) fn commits(done: &[&PartitionOffset]) -> Vec<Commit> {
     done.iter().map(commit).collect()
 }
 
-/// Maps the result of an fsync to whether the topic still exists. A deleted topic needs no commit and must not fail the
-/// commit of other topics.
+/// Converts the result of a partition's fsync: `Ok(true)` on success, `Ok(false)` if the topic was deleted, and any
+/// other error unchanged. A deleted topic needs no commit and must not fail the commit of other topics.
 fn topic_exists(synced: Result<()>) -> Result<bool> {
     match synced {
         Err(Error::TopicDeleted { .. }) => Ok(false),

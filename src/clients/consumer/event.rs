@@ -16,8 +16,8 @@ pub enum Event<'a> {
     Records(Batch<'a>),
     /// Newly assigned partitions, each with the offset at which reading starts.
     Assigned(Vec<(TopicPartition, Offset)>),
-    /// Partitions that the group wants back. The consumer has stopped reading them, but owns them until the [`Revoked`]
-    /// value is dropped.
+    /// Partitions that the group is reassigning to another member. The consumer has stopped reading them, but owns them
+    /// until the [`Revoked`] value is dropped.
     Revoked(Revoked),
     /// Partitions that the consumer no longer owns, because it was evicted from the group or their topic was deleted.
     /// It is too late to commit. After an eviction, the next owner receives the uncommitted records again.

@@ -34,8 +34,8 @@ pub(crate) struct Fetcher {
     visibility: Visibility,
     limits: Limits,
     isolation_level: IsolationLevel,
-    /// The transaction coordinator of a `read_committed` consumer. It is held from the start, so that partitions
-    /// assigned later can use it too.
+    /// The transaction coordinator, for a `read_committed` consumer. The fetcher stores it when the consumer is built
+    /// and uses it for each partition that is assigned later.
     coordinator: Option<Arc<dyn TransactionCoordinator>>,
     /// Index in `assigned` of the next partition to read (round-robin).
     turn: usize,
@@ -63,15 +63,15 @@ struct Assigned {
     read: usize,
 }
 
-/// A record batch that the current poll result borrows from.
+/// A record batch from the log, kept alive because the records of the current poll point into its bytes.
 struct FetchedBatch {
     fetched: Fetched,
     /// Index of the batch's partition in `assigned`.
     from: usize,
 }
 
-/// The location of a record in its batch. It holds byte ranges instead of references, so that the fetcher can store it
-/// next to the batch.
+/// The location of one record within its record batch. It stores byte ranges, not references, because the fetcher owns
+/// both the batch and this entry, and a struct cannot borrow from itself.
 #[derive(Clone, Copy)]
 struct Entry {
     offset: Offset,
@@ -83,7 +83,7 @@ struct Entry {
     headers: ByteRange,
 }
 
-/// A record that outlives its poll. It keeps its segment memory-mapped until it is dropped.
+/// A record that stays valid after the next poll. It keeps its log segment memory-mapped until the record is dropped.
 pub(crate) struct PinnedRecord {
     fetched: Fetched,
     entry: Entry,
@@ -148,14 +148,14 @@ impl Assigned {
         }
     }
 
-    /// Returns `None` if no open transaction blocks the reader. Otherwise returns whether that transaction may have
-    /// ended.
+    /// Returns whether the open transaction that blocks this `read_committed` reader may have ended, or `None` if no
+    /// transaction blocks the reader.
     fn blocked_has_news(&self) -> Option<bool> {
         self.filter.as_ref()?.can_unblock(self.partition.log(), &self.cursor)
     }
 
-    /// Advances the position past records that retention deleted, if they were only transaction markers and aborted
-    /// records. Returns whether the position moved.
+    /// Moves the position past offsets that retention has deleted, provided that they held only transaction markers and
+    /// aborted records, so the consumer has missed nothing. Returns whether the position moved.
     #[cold]
     fn skip_released(&mut self) -> bool {
         let next = self.partition.transactions().skip_released(self.position);
@@ -223,8 +223,8 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Adds a partition to read from a group's stored position. That position may come from a node whose log is ahead
-    /// of this node's.
+    /// Adds a partition to read from `position`, which the group has stored. Unlike [`assign`](Self::assign), this
+    /// allows for a position that was stored by another node whose replica is ahead of the local one.
     pub(crate) fn resume(&mut self, topic: &Topic, partition: PartitionId, position: Offset) -> Result<()> {
         self.assign(topic, partition, position)?;
         self.assigned.last_mut().expect("the partition was just assigned").cursor.resume();
@@ -285,8 +285,8 @@ impl Fetcher {
         })
     }
 
-    /// Schedules a notification from `limiter` after `left`. An async task has no other timer for the end of a
-    /// throttle.
+    /// Schedules a timer that wakes the waiters of `limiter` when the remaining throttle time, `left`, has passed.
+    /// Without the timer, nothing would wake a throttled async consumer.
     pub(crate) fn wake_after(&self, left: Duration, limiter: &Arc<QuotaManager>) {
         let Some(home) = self.assigned.first().map(|assigned| assigned.topic.home()) else { return };
         let limiter: Weak<QuotaManager> = Arc::downgrade(limiter);
@@ -296,8 +296,8 @@ impl Fetcher {
         }
     }
 
-    /// Returns the quota manager and remaining throttle time of the unpaused partition whose throttle ends first, or
-    /// `None` if no partition is throttled.
+    /// Finds the unpaused partition whose throttling ends first, and returns its quota manager and remaining throttle
+    /// time. Returns `None` if no partition is throttled.
     pub(crate) fn throttled(&self) -> Option<(&Arc<QuotaManager>, Duration)> {
         let left = |assigned: &Assigned| assigned.meter.cached_throttle_time();
         let throttled = self.assigned.iter().filter(|assigned| !assigned.is_paused && !left(assigned).is_zero());
@@ -418,7 +418,7 @@ impl Fetcher {
         Some((entry.view(lent.fetched.bytes()), &assigned.topic, assigned.partition.name().partition))
     }
 
-    /// Pins the record at `index` in the last fetch, so that it stays valid after the next fetch.
+    /// Returns an owned handle to the record at `index` in the last fetch. The handle stays valid after the next fetch.
     pub(crate) fn hold(&self, index: usize) -> Option<PinnedRecord> {
         let entry = *self.entries.get(index)?;
         Some(PinnedRecord { fetched: self.batches[entry.batch as usize].fetched.clone(), entry })
@@ -579,8 +579,8 @@ fn not_assigned(partition: &TopicPartition) -> Error {
     Error::NotAssigned { partition: partition.clone() }
 }
 
-/// Adds up to `room` records of the batch to `entries`, starting at the partition's position, and advances the position
-/// past them.
+/// Adds an entry to `entries` for each record of the batch from the partition's position on, up to `room` records.
+/// Advances the position past the added records.
 fn index_records(
     assigned: &mut Assigned,
     fetched: &mut Fetched,

@@ -102,12 +102,13 @@ pub struct Consumer {
 
 /// A consumer's group membership and the state that goes with it.
 struct JoinedGroup {
-    /// The group coordinator, kept alive for as long as it has members.
+    /// The group coordinator. Each member holds a reference, so the coordinator lives as long as any member does.
     groups: Arc<GroupCoordinator>,
     spec: GroupSpec,
     committer: Committer,
     generation: u32,
-    /// The group's version when this consumer last synchronized with the group.
+    /// The value of the group's change counter when this consumer last synchronized with the group. A different value
+    /// means that the assignment may have changed.
     seen: u64,
 }
 
@@ -124,8 +125,8 @@ impl JoinedGroup {
         &self.committer.member
     }
 
-    /// Returns the group's earlier positions in partitions without a committed offset, as far as this broker knows
-    /// them.
+    /// Returns where the group should resume in partitions that have no committed offset, for example because the
+    /// offset expired. Includes only the positions that this broker knows.
     fn resume_points(&self) -> ResumePoints {
         let offsets = self.groups.read_only_offsets().ok().flatten();
         offsets.map(|offsets| offsets.resume_points(&self.spec.name)).unwrap_or_default()
@@ -150,7 +151,7 @@ impl JoinedGroup {
                     topic,
                     place,
                     was..offset,
-                    "the group has no committed offset there and starts after them",
+                    "the group has no committed offset in this partition, and its start position is after these records",
                 );
             }
             return Ok(offset);
@@ -340,8 +341,9 @@ impl Consumer {
         self.ignore_deleted_topic(found)
     }
 
-    /// Treats `TopicDeleted` as an empty fetch if the consumer has a registry. The next refresh drops the deleted
-    /// topic, and other topics may remain.
+    /// Turns a `TopicDeleted` error into an empty fetch, because the consumer may have other topics to read. The next
+    /// subscription refresh removes the deleted topic. A consumer created with `Topic::consumer` has only that topic,
+    /// so it gets the error.
     fn ignore_deleted_topic(&self, found: Result<bool>) -> Result<bool> {
         match found {
             Err(Error::TopicDeleted { .. }) if self.registry.is_some() => Ok(false),
@@ -349,8 +351,8 @@ impl Consumer {
         }
     }
 
-    /// Updates the assignment and returns the first pending event. An error from the update is returned only after all
-    /// pending events; the next update runs into it again.
+    /// Updates the assignment and returns the first pending event. If the update fails while events are pending, the
+    /// events come first. The error is not lost, because the next update fails in the same way.
     fn next_change(&mut self) -> Result<Option<Event<'static>>> {
         let taken_up = self.update_assignment();
         match self.changes.pop_front() {
@@ -580,7 +582,8 @@ impl Consumer {
         .await;
     }
 
-    /// Returns every notifier that can wake this consumer: its partitions, the group, the registry and the quota.
+    /// Returns the notifiers that can wake this consumer: those of its partitions, its group, the topic registry and
+    /// its quota manager.
     fn notifiers<'a>(
         &'a self,
         partitions: &'a [Arc<crate::broker::partition::Partition>],
@@ -785,7 +788,7 @@ impl Consumer {
         self.joined.as_ref().map(|joined| joined.generation)
     }
 
-    /// Returns the committer and the offsets that would commit the current batch.
+    /// Returns the handle that commits for this group member, and the offsets just after the records of the last poll.
     fn committer(&self) -> Result<(&Committer, Vec<PartitionOffset>)> {
         let joined = self.joined.as_ref().ok_or(Error::NoGroup)?;
         Ok((&joined.committer, self.fetcher.fetched_offsets()))
@@ -793,8 +796,8 @@ impl Consumer {
 }
 
 impl Drop for Consumer {
-    /// Releases the consumer's partitions. The member leaves the group when its last handle is dropped, so partitions
-    /// in an outstanding `Revoked` stay owned until that is dropped too.
+    /// Releases the consumer's partitions. If a `Revoked` value still exists, the member stays in the group and owns
+    /// that value's partitions until the value is dropped too.
     fn drop(&mut self) {
         self.changes.clear();
         if let Some(joined) = &self.joined

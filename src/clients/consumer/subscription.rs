@@ -27,7 +27,8 @@ pub(crate) struct Subscription {
     pub(crate) rules: Vec<Rule>,
     /// The consumer's identity. Predicates select only topics that this caller may read.
     pub(crate) caller: Caller,
-    /// The versions of the registry and of the caller's permissions at the last refresh.
+    /// The change counters of the topic registry and of the caller's permissions at the last refresh. If either has
+    /// changed, the subscription needs a refresh.
     seen: Option<(u64, u64)>,
     /// The currently subscribed topics, in the order in which they were added.
     topics: Vec<Topic>,
@@ -39,7 +40,7 @@ pub(crate) struct Subscription {
     unopened: BTreeMap<TopicName, Error>,
     /// Unavailable topics that have not been reported to the consumer yet.
     unreported: Vec<(TopicName, Error)>,
-    /// The clock uptime at which unavailable topics are retried.
+    /// The time, as broker uptime, of the next attempt to open the unavailable topics.
     retry_at: Option<Duration>,
 }
 

@@ -29,12 +29,12 @@ pub(crate) struct BatchingConfig {
     pub(crate) allows_threads: bool,
 }
 
-/// One producer's open batch for one partition.
+/// The buffer in which one producer collects records into a batch for one partition.
 pub(crate) struct Accumulator {
     partition: Arc<Partition>,
     collecting: BatchingConfig,
-    /// The open batch. The lock is held until a batch is submitted, which keeps batches in order. Lock order: take this
-    /// lock before the partition's append lock, never after it.
+    /// The batch that is being filled. A thread keeps this lock while it submits the batch to the partition, so batches
+    /// arrive in order. Lock order: take this lock before the partition's append lock, never after it.
     open: Mutex<Open>,
 }
 
@@ -46,7 +46,8 @@ pub(crate) struct Collected {
     pub(crate) has_sent: bool,
 }
 
-/// A reference to an accepted record: its batch's completion and its index in that batch.
+/// A handle for awaiting a record that the producer has accepted. It holds the shared result of the record's batch, and
+/// the record's index in that batch.
 #[derive(Clone)]
 pub(crate) struct Receipt {
     pub(crate) accumulator: Arc<Accumulator>,
@@ -58,7 +59,8 @@ pub(crate) struct Receipt {
 /// The batch that is being filled.
 struct Open {
     builder: BatchBuilder,
-    /// The completion shared by the `SendFuture`s of this batch. `None` while the batch is empty.
+    /// The slot that receives this batch's append result, shared by the `SendFuture`s of its records. `None` while the
+    /// batch is empty.
     completion: Option<Arc<Completion>>,
     /// The time at which the linger expires and the batch is submitted.
     due: Option<Deadline>,
@@ -66,9 +68,10 @@ struct Open {
     is_scheduled: bool,
     /// Whether records were submitted, so that the partition's waiters must be notified after unlocking.
     needs_notify: bool,
-    /// Submitted batches whose outcome has not been collected yet. The partition's queue capacity bounds their number.
+    /// The result slots of submitted batches whose result has not been read yet. The capacity of the partition's append
+    /// queue limits their number.
     in_flight: Vec<Arc<Completion>>,
-    /// The highest end offset among the batches whose outcome has been collected.
+    /// The highest end offset of the submitted batches that are known to be appended.
     end: Offset,
     /// The first batch error that no flush has reported yet.
     first_error: Option<Error>,
@@ -240,8 +243,8 @@ impl Accumulator {
         Ok(())
     }
 
-    /// Starts the linger time of a new batch. Returns `false` if the timer could not be scheduled, so the caller must
-    /// submit the batch now.
+    /// Starts the linger timer for a new batch. Returns `false` if the timer could not be scheduled; the caller must
+    /// then submit the batch immediately.
     fn linger(self: &Arc<Self>, open: &mut Open) -> bool {
         let due = Deadline::after(self.collecting.linger);
         open.due = Some(due);
@@ -251,7 +254,8 @@ impl Accumulator {
         open.is_scheduled || !self.collecting.allows_threads
     }
 
-    /// Submits the open batch if `completion` belongs to it.
+    /// Submits the batch that is being filled if `completion` is that batch's result slot. Otherwise the batch of
+    /// `completion` was already submitted, and nothing happens.
     pub(crate) fn submit_if_holding(&self, completion: &Arc<Completion>) {
         if completion.is_known() {
             return;
@@ -312,7 +316,7 @@ impl Accumulator {
         Ok(())
     }
 
-    /// Submits the open batch and returns a receipt for each batch in flight.
+    /// Submits the batch that is being filled, and returns a handle for awaiting each batch in flight.
     pub(crate) fn receipts(self: &Arc<Self>) -> Vec<Receipt> {
         let unsettled = self.with_open(|open| {
             self.submit(open);

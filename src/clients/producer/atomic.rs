@@ -46,9 +46,9 @@ use crate::platform::time::Deadline;
 pub struct AtomicBatch {
     /// The topics that the batch writes to. They all belong to one broker.
     topics: BTreeMap<TopicId, Topic>,
-    /// Sealed partition batches, in order within each partition.
+    /// The completed record batches, each for one partition. Batches for the same partition are in send order.
     parcels: Vec<PartitionBatch>,
-    /// The batch that is still being filled for each partition.
+    /// The record batch that is still being filled for each partition.
     open: BTreeMap<PartitionKey, BatchBuilder>,
     /// The total encoded size of all batches.
     bytes: usize,
@@ -154,10 +154,11 @@ impl AtomicBatch {
         Ok(Some(completion))
     }
 
-    /// Seals and returns the partition batches, to be sent through the broker `home`. The bytes are shared, not copied.
+    /// Completes the per-partition record batches and returns them for sending through the given broker. The bytes are
+    /// shared, not copied.
     ///
     /// # Errors
-    /// Returns [`Error::InvalidRecord`] if the batch belongs to another broker, [`Error::TopicDeleted`] or
+    /// Returns [`Error::InvalidRecord`] if this atomic batch belongs to another broker, [`Error::TopicDeleted`] or
     /// [`Error::Closed`].
     pub(crate) fn partition_batches(&mut self, home: &Arc<BrokerContext>) -> Result<Vec<PartitionBatch>> {
         self.check_same_broker(home)?;

@@ -118,8 +118,8 @@ pub struct IdempotentProducer {
     acks: Acks,
     partitioner: Arc<dyn Partitioner>,
     builder: BatchBuilder,
-    /// The number of partitions on which this producer's epoch is known to be current. The topic may have more
-    /// partitions by now.
+    /// The topic's partition count when this producer last checked that it was not fenced. The check is repeated before
+    /// the producer uses a partition that was added since.
     partitions: PartitionId,
     /// For each partition, the lowest sequence number that failed and has not been stored since.
     must_resend: BTreeMap<PartitionId, u64>,
@@ -353,9 +353,11 @@ impl IdempotentProducer {
         sent.and_then(|()| opened.wait_for(self.acks, end))
     }
 
-    /// Checks that this producer has not been fenced before it uses newly added partitions, which do not know of
-    /// earlier epoch changes. The partition count is read before the check, so any later instance raises the epoch on
-    /// all of the counted partitions.
+    /// Checks that no newer producer with the same name has fenced this one. This is needed before using a newly added
+    /// partition, which has no record of earlier epoch bumps.
+    ///
+    /// The partition count is read before the check. A producer that is created after the check therefore bumps the
+    /// epoch in every partition counted here.
     fn check_epoch_for_new_partitions(&mut self) -> Result<()> {
         let partitions = self.topic.partition_count();
         self.topic.home().producer_ids.check(self.topic.id(), &self.name, &self.identity)?;
@@ -445,8 +447,8 @@ fn check_size(opened: &Partition, limit: usize, size: usize) -> Result<()> {
     Ok(())
 }
 
-/// Returns the offsets of the producer's most recent records by sequence number. Skips unreadable batches: their
-/// records are still known to be duplicates, only without an offset.
+/// Returns the offsets of the producer's most recent records, by sequence number. Batches that cannot be read are
+/// skipped. A resend of one of their records is still detected as a duplicate, but its original offset is unknown.
 fn recent_offsets(opened: &Partition, standing: &ProducerEntry) -> BTreeMap<u64, Offset> {
     let log = opened.log();
     let mut places = BTreeMap::new();

@@ -33,7 +33,8 @@ pub struct SendFuture {
     durable: Option<UntilDurable>,
 }
 
-/// An adapter that dereferences a batch's completion to its notifier.
+/// A wrapper that lets a future wait on a batch's append result: it dereferences to the notifier that signals the
+/// result.
 struct CompletionNotify(Arc<Completion>);
 
 impl Deref for CompletionNotify {

@@ -68,11 +68,11 @@ pub struct QueueBuilder {
 /// Registry of a broker's open queues and their shared state store.
 #[derive(Default)]
 pub(crate) struct QueueRegistry {
-    /// The open queues and the state store. Topics and the changelog are opened under this lock, so each queue opens
-    /// only once.
+    /// The open queues and their state store. This lock is held while a queue opens its topics and the store's
+    /// changelog, so two threads cannot open the same queue twice.
     opened: Mutex<Opened>,
-    /// Metric handles of the open queues, and of some closed ones. A separate leaf lock, so that reading metrics never
-    /// waits for a queue to open.
+    /// Handles for reading each queue's metrics; entries of closed queues may remain. They have their own lock, so that
+    /// reading metrics never waits for a queue to open. No other lock is taken while this one is held.
     gauges: Mutex<BTreeMap<String, Gauge>>,
 }
 

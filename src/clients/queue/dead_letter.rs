@@ -26,13 +26,14 @@ const REASON: &str = "headwater.dead.reason";
 /// Common prefix of all dead-letter headers.
 const PREFIX: &str = "headwater.dead.";
 
-/// Maximum number of dead letters that a redrive sends in one append.
+/// Maximum number of dead letters that a redrive sends back to their source topics in one append.
 const REDRIVE_BATCH_MAX: usize = 256;
 
 /// Size allowance for the headers that a dead letter adds to a record, in bytes.
 const LETTER_HEADERS: u32 = 2 << 10;
 
-/// Writes and redrives the dead letters of one queue.
+/// Access to one queue's dead-letter topic: writes failed jobs to it, and sends them back to their source topics
+/// (redrive).
 pub(crate) struct DeadLetters {
     registry: Arc<Registry>,
     name: TopicName,
@@ -42,7 +43,8 @@ pub(crate) struct DeadLetters {
     table: Arc<Table>,
     /// The open dead-letter topic. The lock is also held while the topic is reopened.
     opened: Mutex<Arc<Opened>>,
-    /// Serializes redrives. The state store's lock and the append locks are taken while it is held.
+    /// Allows only one redrive at a time. Lock order: take this lock before the state store's lock and any partition's
+    /// append lock.
     redriving: Mutex<()>,
 }
 
@@ -50,7 +52,8 @@ pub(crate) struct DeadLetters {
 struct Opened {
     topic: Topic,
     producer: Producer,
-    /// For each partition, the state store row that records how far it has been redriven.
+    /// For each partition of the dead-letter topic, the state store row that records which dead letters have been sent
+    /// back to their source topics.
     redriven: Vec<RowId>,
 }
 

@@ -160,7 +160,7 @@ impl Delivery {
         DeliveryRef { line: self.line, answered: DeliveryId { offset: self.offset(), delivery: self.taken.delivery } }
     }
 
-    /// Marks the delivery as acked by a batch ack, so that dropping it does not retry the job.
+    /// Records that `Queue::ack_all` has handled this delivery, so that dropping the delivery does not retry the job.
     pub(crate) fn set_answered(&mut self) {
         self.is_answered = true;
     }

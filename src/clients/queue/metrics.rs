@@ -7,9 +7,9 @@ use std::time::Duration;
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct QueueMetrics {
-    /// Jobs that can be taken now, including records that the queue has not read yet. Records that were finished before
-    /// the queue was opened count until they are read. Transaction markers, aborted records and everything after the
-    /// start of an open transaction do not count.
+    /// The number of jobs that can be taken now, including records that the queue has not read from the log yet. It can
+    /// be too high after a restart: a job that was finished earlier counts until the queue reads its record again.
+    /// Transaction markers, aborted records and records at or after the last stable offset do not count.
     pub ready: u64,
     /// Jobs that workers currently hold.
     pub in_flight: u64,
@@ -30,8 +30,9 @@ pub struct QueueMetrics {
     pub acked: u64,
     /// Deliveries that exceeded the visibility timeout since the queue was opened.
     pub expired: u64,
-    /// Jobs that were never delivered because retention deleted them or they were corrupt. Counts those found while or
-    /// since the queue was opened. Each range also raises an [`Alert::RecordsSkipped`](crate::Alert::RecordsSkipped).
+    /// The number of jobs that were never delivered because retention deleted them or they were corrupt. The count
+    /// starts when the queue is opened, and includes losses detected during opening. Each skipped offset range also
+    /// raises an [`Alert::RecordsSkipped`](crate::Alert::RecordsSkipped).
     pub skipped: u64,
     /// Dead letters written since the queue was opened.
     pub dead_lettered: u64,

@@ -88,7 +88,7 @@ pub struct Queue {
     shared: Arc<Shared>,
     /// Cached authorization to take jobs.
     permit: CachedAuthorization,
-    /// The caller whose write permission is checked for a redrive.
+    /// The identity whose write permission [`Queue::redrive`] checks.
     redriving: Caller,
 }
 
@@ -227,13 +227,13 @@ impl Queue {
         problem.map_or(Ok(()), Err)
     }
 
-    /// Appends acks to the changelog without syncing. Returns the changelog offset to sync, and the first error for an
-    /// individual job.
+    /// Writes the acks of `jobs` to the queue's changelog without an fsync. Returns the changelog offset up to which
+    /// the caller must fsync, and the first error that affected only one job.
     fn append_acks(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<(Offset, Option<Error>)> {
         let mut jobs: Vec<Delivery> = jobs.into_iter().collect();
         if jobs.iter().any(|job| !job.is_of(&self.shared)) {
             let limit = format!("every job must come from this queue, {:?}", self.name());
-            return Err(Error::InvalidConfig { setting: "jobs", value: "another queue's".into(), limit });
+            return Err(Error::InvalidConfig { setting: "jobs", value: "a job from another queue".into(), limit });
         }
         let mut by_line: BTreeMap<usize, Vec<DeliveryId>> = BTreeMap::new();
         for place in jobs.iter().map(Delivery::place) {

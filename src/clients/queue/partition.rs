@@ -26,7 +26,8 @@ use crate::platform::time::Clock;
 
 /// Maximum number of records that one read prefetches.
 const READ_MAX: usize = 256;
-/// Number of finished jobs after which the group's committed offset is updated, at the latest.
+/// How far the oldest unfinished job may get ahead of the group's committed offset before a new commit is due, in
+/// offsets.
 const COMMIT_EVERY: u64 = 64;
 
 /// Commit metadata that distinguishes the queue's own commits from a consumer's commit or an offset reset.
@@ -42,7 +43,8 @@ pub(crate) struct QueuePartition {
     clock: Clock,
     /// Maximum number of unfinished jobs (`max_in_flight`).
     window: usize,
-    /// Keeps commits in order. The lock of the offsets table is taken while it is held.
+    /// Serializes offset commits, so that an older offset cannot overwrite a newer one. Lock order: take this lock
+    /// before the lock of the committed-offsets table.
     committing: Mutex<()>,
     reader: Mutex<Reader>,
     jobs: Mutex<Jobs>,
@@ -73,7 +75,8 @@ pub(crate) struct QueuePartitionSpec {
 /// A job that was delivered to a worker.
 pub(crate) struct Taken {
     pub(crate) record: JobRecord,
-    /// The job's delivery count, including this delivery. It also identifies this delivery.
+    /// The job's delivery count, including this delivery. The count also distinguishes this delivery from other
+    /// deliveries of the same job.
     pub(crate) delivery: u32,
 }
 
@@ -86,7 +89,7 @@ pub(crate) struct DeliveryId {
 
 /// The result of acking jobs in one partition.
 pub(crate) struct Acked {
-    /// The changelog offset to sync to make the acks durable.
+    /// The offset up to which the queue's changelog must be fsynced to make the acks durable.
     pub(crate) end: Offset,
     /// The deliveries that had already timed out and were not acked.
     pub(crate) expired: Vec<DeliveryId>,
@@ -177,8 +180,8 @@ impl QueuePartition {
         }
     }
 
-    /// Records the deliveries in the changelog and then returns the jobs. This order also counts a job that crashes the
-    /// process.
+    /// Writes the new delivery counts to the queue's changelog, and then returns the jobs. Writing first ensures that a
+    /// delivery is counted even if processing the job crashes the process.
     fn deliver(
         &self,
         state: &mut State<JobRecord>,
@@ -259,8 +262,9 @@ impl QueuePartition {
         self.jobs.lock().state.next_dead_letter()
     }
 
-    /// Returns the log and the offset to sync so that [`take`](Self::take) does not block on an fsync, or `None` if no
-    /// sync is needed.
+    /// Returns the partition's log and the offset up to which it must be fsynced before the next jobs can be delivered,
+    /// or `None` if no fsync is needed. An async caller awaits that fsync first, so that [`take`](Self::take) does not
+    /// block.
     pub(crate) fn to_be_synced(&self) -> Option<(&Arc<Log>, Offset)> {
         let jobs = self.jobs.lock();
         let log = self.partition.log();
@@ -370,9 +374,11 @@ impl QueuePartition {
         ended
     }
 
-    /// Commits the offset of the oldest unfinished job, if `eagerness` says that a commit is due. Only lag metrics and
-    /// retention use this offset. The changelog is authoritative, so the commit is not synced, and a failed one is
-    /// retried by a later call.
+    /// Commits the offset of the oldest unfinished job as the group's offset, if the given [`CommitPolicy`] calls for a
+    /// commit.
+    ///
+    /// Only lag metrics and retention use this offset; the queue's changelog is the authoritative record of finished
+    /// jobs. The commit is therefore not fsynced, and a later call retries it if it fails.
     pub(crate) fn commit(&self, membership: &ExclusiveGroup, eagerness: CommitPolicy) {
         let to_be_committed = || self.jobs.lock().to_be_committed(eagerness);
         if to_be_committed().is_none() {
@@ -400,7 +406,8 @@ impl QueuePartition {
         (count, self.committed_from(next))
     }
 
-    /// Counts the committed records from `offset` on. It may read the log, so call it without the jobs' lock.
+    /// Counts the records from `offset` on that a `read_committed` reader would see. This may read the log, so do not
+    /// call it while holding the `jobs` lock.
     fn committed_from(&self, offset: Offset) -> u64 {
         let log = self.partition.log();
         let offsets = offset.max(log.start())..log.visible_end(Default::default());
@@ -428,7 +435,8 @@ impl QueuePartition {
         log.time_of_next(next, log.visible_end(Default::default()))
     }
 
-    /// Locks the jobs, processes their expired timers, and returns the guard with the current uptime.
+    /// Locks `jobs` and applies the visibility timeouts and retry delays that have ended. Returns the lock guard and
+    /// the broker's current uptime.
     fn ticked(&self) -> (MutexGuard<'_, Jobs>, Duration) {
         let mut jobs = self.jobs.lock();
         let now = self.clock.uptime();

@@ -84,7 +84,7 @@ pub(crate) struct Reader {
     partition: Arc<Partition>,
     cursor: Cursor,
     filter: ReadCommittedFilter,
-    /// Offsets that were skipped since they were last [taken](Self::take_skipped), and why.
+    /// The offset ranges skipped since the last call to [`take_skipped`](Self::take_skipped), each with the reason.
     skipped: Vec<(Range<Offset>, &'static str)>,
     position: Offset,
     /// A fetched batch that still has unread records.
@@ -169,7 +169,7 @@ impl Reader {
         }
         let fetched = self.filter.next(log, &mut self.cursor, log.durable_end());
         for damage in self.cursor.take_skipped().into_iter().chain(self.filter.take_skipped()) {
-            self.skipped.push((damage.from..damage.to, "the log is corrupt there"));
+            self.skipped.push((damage.from..damage.to, "the log is corrupt at these offsets"));
             self.partition.count_skipped(damage.to - damage.from);
             self.position = self.position.max(damage.to);
         }

@@ -25,9 +25,10 @@ use crate::ring::Notify;
 
 /// Delay before a failed write to the dead-letter topic is retried.
 const DEAD_LETTER_RETRY: Duration = Duration::from_secs(1);
-/// Grace period in which a `take` can write a due dead letter before the timer does.
+/// Delay before the background timer writes a due dead letter. It gives a worker that calls `take` the chance to write
+/// it first.
 const TIMER_DELAY: Duration = Duration::from_millis(250);
-/// Maximum number of dead letters per partition that one pass writes.
+/// Maximum number of dead letters that one call of `write_due_dead_letters` writes per partition.
 const DEAD_LETTERS_PER_PASS: usize = 16;
 
 /// The settings of a queue. All handles of one queue must use equal settings.
@@ -43,7 +44,7 @@ pub(crate) struct Settings {
     pub(crate) max_in_flight: usize,
 }
 
-/// One open queue.
+/// The state of one open queue, shared by all its handles and deliveries.
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) membership: ExclusiveGroup,
@@ -55,11 +56,13 @@ pub(crate) struct Shared {
     turn: AtomicUsize,
     /// Notified when a job is returned to the queue, or a full partition has room again.
     changed: Notify,
-    /// The earliest scheduled wake-up of async waiters. Leaf lock.
+    /// The earliest time at which a timer is scheduled to wake tasks waiting in `take_async`. No other lock is taken
+    /// while this one is held.
     wake_at: Mutex<Option<Duration>>,
-    /// Writes the dead letters that become due while no worker calls `take`. It has a thread only after a last delivery.
+    /// The background timer that writes dead letters while no worker calls `take`. Its thread is started only once a
+    /// job has reached its last allowed delivery or is waiting to be dead-lettered.
     timer: Worker<Weak<Shared>>,
-    /// When the timer fires next, in the clock's uptime. Leaf lock.
+    /// The time at which `timer` fires next, as broker uptime. No other lock is taken while this one is held.
     timer_at: Mutex<Option<Duration>>,
     counters: Arc<Counters>,
 }
@@ -164,7 +167,8 @@ impl Shared {
         self.settings.max_deliveries.is_some_and(|max| delivery >= max)
     }
 
-    /// Arms the timer for the next job that may become a dead letter without a worker's call.
+    /// Sets the background timer for the earliest time at which a job may have to be dead-lettered, for example because
+    /// its last allowed delivery times out. The dead letter is then written even if no worker calls `take`.
     fn set_timer(self: &Arc<Self>) {
         if self.dead.is_none() || !self.home.fs.allows_threads() || self.clock().is_manual() {
             return;
@@ -214,13 +218,14 @@ impl Shared {
         self.lines.iter().map(|line| Arc::clone(line.partition())).collect()
     }
 
-    /// Returns the notification for jobs that are returned to the queue.
+    /// Returns the notifier that is signalled when a job is put back for redelivery, or a partition drops below
+    /// `max_in_flight`.
     pub(crate) fn changed(&self) -> &Notify {
         &self.changed
     }
 
-    /// Schedules a wake-up of async waiters for when the next timeout or retry delay ends. Nothing else would wake them
-    /// then.
+    /// Schedules a timer that wakes the tasks waiting in `take_async` when the next visibility timeout or retry delay
+    /// ends. Those tasks have no timer of their own.
     pub(crate) fn wake_at_next_tick(self: &Arc<Self>) {
         let Some(next) = self.next_tick() else { return };
         if !self.home.fs.allows_threads() {
@@ -276,7 +281,8 @@ impl Shared {
         self.table.journal().until_synced(end).await
     }
 
-    /// Returns the changelog offset that must be synced before an ack at `end` returns, if any.
+    /// Returns the offset up to which the changelog must be fsynced before an ack call may return, or `None` if the
+    /// call need not wait. `end` is the changelog offset just after the ack.
     fn awaited(&self, end: Offset) -> Option<Offset> {
         match self.settings.ack_acks {
             Acks::Synced | Acks::Replicated if !seeded_bug!("queue_acks_before_sync") => Some(end),
@@ -316,7 +322,8 @@ impl Shared {
         self.settings.backoff.delay(delivery, self.home.fs.random())
     }
 
-    /// Dead-letters a job, and waits until that is as durable as an ack.
+    /// Moves a job to the dead-letter topic, and waits until the job's removal from the queue is as durable as
+    /// `ack_durability` requires.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] without a dead-letter topic, [`Error::DeliveryExpired`], or any error from appending to
@@ -441,7 +448,8 @@ impl Gauge {
     }
 }
 
-/// Lets the producers' linger timer wake the queue's async waiters.
+/// Lets the queue use the producers' linger timer to wake tasks waiting in `take_async`. The timer calls back through
+/// this trait; the queue has no batch to send.
 impl PendingBatch for Shared {
     fn submit_now(&self) {}
 

@@ -27,16 +27,18 @@ use crate::common::types::{Offset, Timestamp};
 #[derive(Debug)]
 pub(crate) struct State<R> {
     deliveries_max: u32,
-    /// The offset after the last one that was admitted or skipped.
+    /// The next offset to read from the log. Every earlier record has been added as a job or skipped.
     next: Offset,
-    /// The persisted state from when the queue was opened, for the offsets from `next` on.
+    /// The acks and delivery counts that were on disk when the queue was opened. They are applied to each record as it
+    /// is read from the log, so they matter only for offsets from `next` on.
     saved: PersistedState,
     jobs: BTreeMap<Offset, Job<R>>,
     places: PhaseIndex,
     expired: u64,
 }
 
-/// Indexes of the jobs by phase, for finding the next job that is due (QUEUE-2).
+/// The jobs' offsets, indexed by phase so that the next due job is found quickly. Each job is in at most one of the
+/// indexes (invariant QUEUE-2).
 #[derive(Debug, Default)]
 struct PhaseIndex {
     ready: BTreeSet<Offset>,
@@ -135,17 +137,18 @@ impl<R> State<R> {
         }
     }
 
-    /// Returns the next offset to admit.
+    /// Returns the next offset to read from the log and add as a job.
     pub(crate) fn next(&self) -> Offset {
         self.next
     }
 
-    /// Returns the next offset to admit that is not already recorded as finished.
+    /// Returns the first unread offset whose job was not already finished before the queue was opened.
     pub(crate) fn next_undone(&self) -> Offset {
         (self.next..).find(|offset| !self.saved.is_done(*offset)).unwrap_or(self.next)
     }
 
-    /// Counts the offsets of a range from `next` on that were not done before the queue was opened.
+    /// Counts the offsets in `offsets` whose jobs were unfinished when the queue was opened. The range must not have
+    /// been read yet, so it starts at or after `next`.
     pub(crate) fn undone_in(&self, offsets: &Range<Offset>) -> u64 {
         self.saved.undone_in(offsets)
     }
@@ -208,7 +211,8 @@ impl<R> State<R> {
         self.places.timers.first().map(|(time, _)| *time)
     }
 
-    /// Returns the earliest time at which a job may have to be dead-lettered without a call from a worker. O(jobs).
+    /// Returns the earliest time at which a job may have to be dead-lettered even if no worker acts, for example
+    /// because its last allowed delivery times out. Takes time linear in the number of jobs.
     pub(crate) fn next_dead_letter(&self) -> Option<Duration> {
         let is_last = |offset| self.is_used_up(offset) || matches!(self.phase(offset), Phase::Failed { .. });
         let timer = || self.places.timers.iter().find(|(_, offset)| is_last(*offset)).map(|(time, _)| *time);
@@ -329,7 +333,7 @@ impl<R> State<R> {
         self.jobs.get(&offset).unwrap_or_else(|| no_job(offset)).phase
     }
 
-    /// Sets a job's phase and updates the phase index (QUEUE-2).
+    /// Sets a job's phase, and moves the job to the index for that phase (invariant QUEUE-2).
     fn enter(&mut self, offset: Offset, phase: Phase) -> &mut Job<R> {
         let job = self.jobs.get_mut(&offset).unwrap_or_else(|| no_job(offset));
         self.places.leave(offset, std::mem::replace(&mut job.phase, phase));
@@ -376,7 +380,8 @@ impl PhaseIndex {
 
 #[cfg(test)]
 impl<R> State<R> {
-    /// Checks QUEUE-1 and QUEUE-2 for every job.
+    /// Asserts that every job's offset is below `next` (invariant QUEUE-1), and that every job is in exactly the index
+    /// that its phase requires (invariant QUEUE-2).
     pub(crate) fn check(&self) {
         let PhaseIndex { ready, timers, failed: doomed } = &self.places;
         for (offset, job) in &self.jobs {

@@ -19,7 +19,7 @@ use crate::platform::sync::plain::Mutex;
 /// Name of the internal topic. In a cluster each queue has its own topic, `__queue_state.<queue>`, because queues can
 /// be open on different nodes.
 const QUEUE_TOPIC: &str = "__queue_state";
-/// Number of rows that a changelog rewrite copies per step.
+/// Number of rows copied in one step when the changelog is compacted by rewriting the current state.
 const ROWS_AT_ONCE: usize = 16;
 
 /// The queue state store: one row per queue partition, backed by a changelog.
@@ -56,7 +56,8 @@ impl Rows {
         id
     }
 
-    /// Keeps only the rows of `topics`. A deleted topic's ID is never reused, and the next rewrite drops its rows.
+    /// Keeps only the rows of `topics`, and so discards those of deleted topics. This is safe because topic IDs are
+    /// never reused. The discarded rows leave the changelog at its next compaction.
     fn of_topics(self, topics: &BTreeSet<TopicId>) -> Self {
         let Self { by_key, rows } = self;
         let mut rows: Vec<Option<Row>> = rows.into_iter().map(Some).collect();

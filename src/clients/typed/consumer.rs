@@ -136,7 +136,7 @@ pub enum TypedEvent<'a, T, C> {
     Records(TypedBatch<'a, T, C>),
     /// Newly assigned partitions with their start offsets; see [`Event::Assigned`].
     Assigned(Vec<(TopicPartition, Offset)>),
-    /// Partitions that the group wants back; see [`Event::Revoked`].
+    /// Partitions that the group is reassigning to another member; see [`Event::Revoked`].
     Revoked(Revoked),
     /// Partitions that the consumer no longer owns; see [`Event::Lost`].
     Lost(Vec<TopicPartition>),

@@ -177,7 +177,8 @@ impl<T, C> fmt::Debug for TypedTopic<T, C> {
 /// A shared codec, tagged with its value type.
 struct Coder<T, C> {
     codec: Arc<C>,
-    /// No `T` is stored, so the `fn` marker keeps the coder `Send` and `Sync` even if `T` is not.
+    /// Marker for the value type. It uses `fn(T) -> T` so that this struct is `Send` and `Sync` even if `T` is not; no
+    /// `T` is stored.
     values: PhantomData<fn(T) -> T>,
 }
 

@@ -20,10 +20,10 @@ pub(crate) struct Dispatcher<'r, E> {
     consumer: &'r mut Consumer,
     settings: &'r Settings,
     pool: &'r Pool<E>,
-    /// The commit progress of each partition, indexed by track. A partition that is revoked and assigned again gets a
-    /// new track.
+    /// The commit progress of each partition, indexed by [`TrackId`]. A partition that is revoked and assigned again
+    /// gets a new ID and a new entry.
     fed: Vec<PartitionProgress>,
-    /// The tracks of the currently assigned partitions.
+    /// The ID under which the scheduler tracks each currently assigned partition.
     tracks: BTreeMap<TopicIdPartition, TrackId>,
     /// Revoked or lost partitions whose records are still being processed.
     leaving: Vec<DrainingPartitions>,
@@ -34,14 +34,15 @@ pub(crate) struct Dispatcher<'r, E> {
 struct PartitionProgress {
     topic: TopicId,
     partition: Arc<Partition>,
-    /// The offset up to which no further commit is needed.
+    /// The offset that was last committed, or at which reading started. Only a higher offset needs a commit.
     committed: Offset,
 }
 
-/// Partitions to release once their running records have finished.
+/// Revoked or lost partitions that the consumer releases once the workers have finished their started records.
 struct DrainingPartitions {
     tracks: Vec<TrackId>,
-    /// Releases the partitions when dropped. `None` if they were lost rather than revoked.
+    /// The guard that releases the partitions to the group when it is dropped. `None` if the consumer has already lost
+    /// the partitions, for example by eviction.
     revoked: Option<Revoked>,
 }
 
@@ -112,7 +113,8 @@ impl<'r, E> Dispatcher<'r, E> {
         PoolStatus { room, is_idle: state.schedule.is_idle(), has_failed: state.has_failed() }
     }
 
-    /// Updates the consumer's assignment. Revoked partitions start draining, and lost partitions start no more records.
+    /// Applies the group's assignment changes. A revoked partition is kept until its started records have finished. In
+    /// a lost partition, no further record is started.
     fn update_assignment(&mut self) -> Result<()> {
         // Handle the changes even after an error. The error would recur, but each change is reported only once.
         let taken_up = self.consumer.update_assignment();
@@ -134,7 +136,7 @@ impl<'r, E> Dispatcher<'r, E> {
         taken_up
     }
 
-    /// Removes and returns the tracks of partitions that this consumer no longer reads.
+    /// Removes `partitions` from the map of assigned partitions, and returns the scheduler's track ID for each of them.
     fn tracks_of<'a>(&mut self, partitions: impl Iterator<Item = &'a TopicPartition>) -> Vec<TrackId> {
         let gone: Vec<_> = partitions.collect();
         let fed = &self.fed;
@@ -166,7 +168,8 @@ impl<'r, E> Dispatcher<'r, E> {
         self.consumer.joined.as_ref().map(|joined| joined.member().wait())
     }
 
-    /// Blocks until the dispatcher has something to do. New records wake it only if there is in-flight capacity.
+    /// Blocks until the dispatcher has something to do or `deadline` passes. New records end the wait only if fewer
+    /// than `max_in_flight` records are in flight.
     fn wait(&self, deadline: Deadline, is_known_idle: bool) {
         let Self { consumer, settings, pool, leaving, .. } = self;
         let waits = self.waits();

@@ -22,20 +22,21 @@ pub(crate) struct Pool<E> {
     state: Mutex<State<E>>,
     /// Signalled when a record becomes ready or the run ends.
     for_workers: Condvar,
-    /// Signalled when capacity frees up, the workers go idle, a revoked partition has drained, or a record fails.
+    /// Wakes the dispatcher. It is signalled when more records may be fetched, all workers become idle, the last
+    /// started record of a revoked partition finishes, or a record fails.
     for_dispatcher: Notify,
     in_flight_max: usize,
 }
 
 pub(crate) struct State<E> {
     pub(crate) schedule: Schedule<Work>,
-    /// Whether the dispatcher is waiting for in-flight capacity.
+    /// Whether the dispatcher has stopped fetching because of `max_in_flight`, and is waiting for records to finish.
     pub(crate) wants_room: bool,
     records_done: u64,
     failures: Vec<Failure<E>>,
 }
 
-/// A pinned record waiting to be processed, with its partition.
+/// A record that is waiting for a worker, with its partition.
 pub(crate) struct Work {
     pub(crate) held: PinnedRecord,
     pub(crate) partition: Arc<Partition>,
@@ -79,7 +80,8 @@ impl fmt::Display for FailedRecord {
     }
 }
 
-/// Returns the lowest-offset failure of the partition that failed first.
+/// Picks the failure to report. Takes the partition in which a record failed first, and returns the failure with the
+/// lowest offset in that partition.
 pub(crate) fn earliest_failure<E>(mut failures: Vec<Failure<E>>) -> Option<Failure<E>> {
     let track = failures.first()?.track;
     failures.retain(|failure| failure.track == track);
@@ -208,8 +210,8 @@ impl<E: Send> Pool<E> {
 }
 
 impl<E> State<E> {
-    /// Returns how many more records may be fetched. Returns 0 while less than a quarter of the capacity is free and
-    /// records are still ready, because tiny fetches are inefficient.
+    /// Returns how many more records may be fetched without exceeding `in_flight_max`. To avoid inefficient small
+    /// fetches, returns 0 if less than a quarter of that limit is free and records are still waiting for a worker.
     fn room(&self, in_flight_max: usize) -> usize {
         let room = in_flight_max.saturating_sub(self.schedule.outstanding());
         if room >= in_flight_max.div_ceil(4) || !self.schedule.is_ready() { room } else { 0 }

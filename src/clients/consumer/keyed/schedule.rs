@@ -15,7 +15,7 @@ use std::hash::BuildHasher;
 
 use crate::common::types::Offset;
 
-/// The index of a partition's track in a [`Schedule`].
+/// The index of a [`Track`], the progress of one partition, in a [`Schedule`].
 pub(crate) type TrackId = usize;
 
 /// The records in flight, with their per-key ordering and per-partition progress.
@@ -23,16 +23,19 @@ pub(crate) type TrackId = usize;
 pub(crate) struct Schedule<J> {
     tracks: Vec<Track>,
     ready: VecDeque<Job<J>>,
-    /// For each active lane, the records queued after the one that is ready or running.
+    /// For each key that has a ready or running record, the later records with that key, in offset order. Such a
+    /// per-key queue is called a lane.
     lanes: HashMap<LaneId, VecDeque<Job<J>>>,
     hasher: RandomState,
-    /// The number of added records that cannot be committed yet.
+    /// The number of records in the schedule that cannot be committed yet, because they or earlier records of their
+    /// partition are unfinished.
     outstanding: usize,
     running: usize,
     is_ending: bool,
 }
 
-/// The hash of a partition and a key. A collision only makes two keys run sequentially, which is harmless.
+/// The ID of a per-key queue (lane): the hash of a partition and a record key. A collision only makes two keys run
+/// sequentially, which is harmless.
 type LaneId = u64;
 
 /// A record to process.
@@ -59,7 +62,8 @@ struct Track {
     through: Offset,
     /// The offset after the highest started record.
     begun: Offset,
-    /// Records at or after this offset are never started. `Offset::MAX` while the partition is not ending.
+    /// The cutoff for starting records: none at or after this offset is started. It is `Offset::MAX` until the run ends
+    /// or the partition is revoked or lost.
     bound: Offset,
     /// The number of records that are queued, ready or running.
     pending: usize,
@@ -84,7 +88,7 @@ impl<J> Schedule<J> {
         }
     }
 
-    /// Adds a track for a partition whose records before `offset` are already processed.
+    /// Starts tracking a partition whose records before `offset` are already processed, and returns its track ID.
     pub(crate) fn add_track(&mut self, offset: Offset) -> TrackId {
         let outstanding = VecDeque::new();
         self.tracks.push(Track { outstanding, through: offset, begun: offset, bound: Offset::MAX, pending: 0 });
@@ -111,7 +115,8 @@ impl<J> Schedule<J> {
         }
     }
 
-    /// Advances a track to `position`, past offsets that hold no record to process, so that they can be committed.
+    /// Advances a partition's progress to `position` across offsets that hold no record to process, such as transaction
+    /// markers. A commit can then cover those offsets.
     pub(crate) fn skip_to(&mut self, track: TrackId, position: Offset) {
         let through = &mut self.tracks[track].through;
         *through = position.max(*through);
@@ -146,8 +151,8 @@ impl<J> Schedule<J> {
         ticket.lane.into_iter().for_each(|lane| self.advance_lane(lane));
     }
 
-    /// Ends the run. Started records and the earlier records of their partitions still finish, so that no gap remains.
-    /// All other records are dropped.
+    /// Ends the run. In each partition, the records up to the highest started one are still processed, so that no
+    /// unprocessed record lies before a finished one. All later records are dropped.
     pub(crate) fn end(&mut self) {
         if !self.is_ending {
             self.is_ending = true;
@@ -156,7 +161,8 @@ impl<J> Schedule<J> {
         self.prune();
     }
 
-    /// Ends one partition's track. Started records and earlier ones still finish, and the rest are dropped.
+    /// Stops scheduling one partition. Its records up to the highest started one are still processed, and the later
+    /// ones are dropped.
     pub(crate) fn end_track(&mut self, track: TrackId) {
         self.tracks[track].end();
         self.prune();
@@ -168,19 +174,19 @@ impl<J> Schedule<J> {
         self.prune();
     }
 
-    /// Returns whether a track has been ended and has no pending records left.
+    /// Returns whether scheduling has been stopped for a partition and none of its records is queued, ready or running.
     pub(crate) fn has_ended(&self, track: TrackId) -> bool {
         let track = &self.tracks[track];
         track.bound < Offset::MAX && track.pending == 0
     }
 
-    /// Stops counting the records of a track that [has ended](Self::has_ended) as outstanding. They will never be
-    /// committed.
+    /// Removes the uncommittable records of a partition that [has ended](Self::has_ended) from the in-flight count.
+    /// They will never be committed, so they must not hold back fetching.
     pub(crate) fn forget(&mut self, track: TrackId) {
         self.outstanding -= std::mem::take(&mut self.tracks[track].outstanding).len();
     }
 
-    /// Drops the unstarted records at or after their partition's bound.
+    /// Drops the unstarted records whose offset is at or after their partition's cutoff, [`Track::bound`].
     fn prune(&mut self) {
         let Self { tracks, ready, lanes, .. } = self;
         let mut is_kept = |ticket: JobId| {
@@ -199,7 +205,8 @@ impl<J> Schedule<J> {
         dropped.into_iter().for_each(|lane| self.advance_lane(lane));
     }
 
-    /// Makes the next record of a lane ready after its head has ended, or removes the lane if it is empty.
+    /// Makes the next queued record of a key ready, after the previous record with that key has ended. Removes the
+    /// key's queue if it is empty.
     fn advance_lane(&mut self, lane: LaneId) {
         match self.lanes.get_mut(&lane).and_then(VecDeque::pop_front) {
             Some(next) => self.ready.push_back(next),
@@ -221,13 +228,14 @@ impl<J> Schedule<J> {
         !self.ready.is_empty()
     }
 
-    /// Returns whether no record is running or ready. The lanes are then empty too.
+    /// Returns whether no record is running or ready. In that case no record is queued behind another with the same key
+    /// either.
     pub(crate) fn is_idle(&self) -> bool {
         self.running == 0 && self.ready.is_empty()
     }
 
-    /// Returns the offset that can be committed: that of the first unfinished record, or the end of the track if all
-    /// have finished.
+    /// Returns the offset that can be committed for a partition: that of its first unfinished record. If all have
+    /// finished, returns the offset after the last added or skipped record.
     pub(crate) fn committable_offset(&self, track: TrackId) -> Offset {
         let track = &self.tracks[track];
         match track.outstanding.front() {
@@ -238,7 +246,7 @@ impl<J> Schedule<J> {
 }
 
 impl Track {
-    /// Sets the bound, so that only records before an already started record can still start.
+    /// Sets the cutoff, `bound`, so that no record after the highest started one can start.
     fn end(&mut self) {
         self.bound = self.bound.min(self.begun);
     }
