@@ -151,7 +151,7 @@ impl JoinedGroup {
                     topic,
                     place,
                     was..offset,
-                    "the group has no committed offset in this partition, and its start position is after these records",
+                    "the group has no committed offset in this partition and starts after these records",
                 );
             }
             return Ok(offset);
