@@ -71,13 +71,15 @@ pub struct Broker {
     pub(super) quotas: Arc<StateStore<QuotaTable>>,
     pub(super) groups: Arc<GroupCoordinator>,
     pub(super) memory: Arc<memory::MemoryRegistry>,
-    /// State of the upper layers, such as queues, users and transactions. Shared with [detached](Self::detached) handles.
+    /// State of features built on the broker, such as queues, users and transactions. The handles that background
+    /// services hold (see [`detached`](Self::detached)) share it too.
     pub(super) extensions: Arc<Extensions>,
     /// Shutdown state, shared by all clones. Empty until one of them is closed.
     pub(super) closing: Arc<OnceLock<Arc<Closing>>>,
-    /// Registered listeners, including some that have closed. No other lock is taken while this one is held.
+    /// The registered listeners, including some that have closed. A thread that holds this lock must not take another.
     pub(super) ports: Arc<Mutex<Vec<OpenListener>>>,
-    /// Background services. They stop when the last handle is dropped; [detached](Self::detached) handles do not count.
+    /// Background services. They stop when the application drops its last `Broker` handle. The services' own handles
+    /// (see [`detached`](Self::detached)) do not keep them running.
     pub(super) services: Arc<Extensions>,
     /// File system to which backups are written.
     pub(super) backup_fs: Arc<dyn Fs>,
@@ -229,8 +231,8 @@ impl Broker {
         memory::Builder::new(Arc::clone(&self.memory), name, self.memory_access_error(name))
     }
 
-    /// Returns the error if the caller lacks `Read` or `Write` on `name`. A memory topic handle can both send and
-    /// receive.
+    /// Returns an authorization error unless the caller has both `Read` and `Write` on the memory topic `name`. Both
+    /// are required because one handle can send and receive.
     fn memory_access_error(&self, name: &str) -> Option<Error> {
         let needs = [Operation::Read, Operation::Write];
         needs.iter().find_map(|operation| self.caller.check(*operation, &Resource::topic(name)).err())

@@ -19,8 +19,9 @@ use crate::common::config::OpenMode;
 use crate::common::error::{Error, Result};
 use crate::platform::sync::{AtomicBool, Ordering};
 
-/// Gives housekeeping access to a broker's topics and groups. It stops with the last `Broker` handle, so it never keeps
-/// the directory locked.
+/// A service that opens stored topics and committed offsets, so that housekeeping also covers those that the
+/// application has not opened. The service stops when the last `Broker` handle is dropped, so it never keeps the data
+/// directory locked.
 struct BrokerLoader {
     registry: Arc<Registry>,
     groups: Arc<GroupCoordinator>,
@@ -50,8 +51,9 @@ impl BrokerLoader {
 }
 
 impl Loader for BrokerLoader {
-    /// Opens the offsets and the topics that need housekeeping, and returns whether loading is finished. A cluster node
-    /// never finishes: it may become the group coordinator at any time, and must then open the offsets.
+    /// Opens the committed offsets and the topics that need housekeeping. Returns `true` if no further call is needed.
+    /// A running cluster node needs further calls, because it may become the group coordinator at any time and must
+    /// then open the committed offsets.
     fn load(&self) -> Result<bool> {
         let home = self.registry.home();
         // A node cannot open partitions until it has joined the cluster and has a quorum.

@@ -76,7 +76,7 @@ pub trait Authorizer: Send + Sync + fmt::Debug + 'static {
 pub(crate) struct AccessControl {
     super_users: BTreeSet<Principal>,
     authorizer: Option<Arc<dyn Authorizer>>,
-    /// The ACLs. No other lock is taken and no I/O runs while this lock is held.
+    /// The ACLs. A thread that holds this lock must not take another lock or do I/O.
     rules: RwLock<AclIndex>,
     /// A change counter, with the flags [`ON`] and [`STALE`] in its two lowest bits. Written only under the `rules`
     /// write lock.
@@ -136,18 +136,19 @@ impl AccessControl {
         self.super_users.contains(principal)
     }
 
-    /// Returns whether a principal that has `Alter` on the cluster may also change access settings. While authorization
-    /// is off, every principal has `Alter`, so only super users may. Otherwise the first client could lock out or
-    /// impersonate the others.
+    /// Returns whether a principal that has `Alter` on the cluster may also change access settings.
+    ///
+    /// While authorization is off, every principal has `Alter`, so this method allows only super users. Otherwise the
+    /// first client to connect could lock out or impersonate the others.
     pub(crate) fn may_change_access(&self, principal: &Principal) -> bool {
         self.is_on() || self.is_super(principal)
     }
 
     /// Returns whether a principal that has `Alter` on the cluster may also change the credentials of `user`.
     ///
-    /// Only a super user may change a super user's credentials, because the password grants that status. While
-    /// authorization is off, only super users may change any credentials, unless there are none: then no account has
-    /// extra privileges to protect.
+    /// Only a super user may change a super user's credentials, because knowing that password makes a client a super
+    /// user. While authorization is off, only super users may change any credentials. The exception is a broker without
+    /// super users, where no account has extra privileges to protect.
     pub(crate) fn may_alter_user(&self, principal: &Principal, user: &Principal) -> bool {
         let may_any = self.super_users.is_empty() || self.may_change_access(principal);
         may_any && (!self.is_super(user) || self.is_super(principal))
@@ -234,7 +235,7 @@ pub(crate) struct AccessControlConfig {
 /// The point at which a broker without a custom authorizer starts to deny operations that no ACL allows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Strictness {
-    /// Once the first ACL has been added, even if it is removed later.
+    /// Enforcement starts when the first ACL is added, and continues even if all ACLs are removed later.
     #[default]
     WithTheFirstRule,
     FromTheStart,

@@ -122,8 +122,8 @@ impl AuthenticatedCaller {
     }
 }
 
-/// The authorization that a handle got when it was created. It is rechecked only after the ACLs or the authorizer's
-/// version change. For the application itself it is empty, and no check runs.
+/// The cached result of authorizing a handle when it was created. The check is repeated only after the ACLs or the
+/// authorizer's version change. A handle without a principal has full access and is never checked.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CachedAuthorization(Option<Arc<Grant>>);
 

@@ -108,7 +108,7 @@ pub(crate) struct QuotaManager {
     clock: Clock,
     /// Number of quota changes so far. It is 0 if no quota was ever set.
     version: AtomicU64,
-    /// Quotas and rate limiters. No other lock is taken and no I/O runs while this lock is held.
+    /// The quotas and rate limiters. A thread that holds this lock must not take another lock or do I/O.
     state: Mutex<State>,
     /// Notified when throttled callers should check again whether they can continue.
     wakeup: Notify,
@@ -118,11 +118,12 @@ pub(crate) struct QuotaManager {
 struct State {
     quotas: BTreeMap<QuotaEntity, Quota>,
     buckets: HashMap<(QuotaType, QuotaEntity), Arc<RateLimiter>>,
-    /// Number of rate limiters at which the unused ones are removed.
+    /// Cleanup threshold: when this many rate limiters exist, the unused ones are removed.
     buckets_max: usize,
 }
 
-/// Number of rate limiters that can be added, beyond twice the live ones, before the next cleanup.
+/// Headroom in the cleanup threshold for rate limiters. After a cleanup, the threshold is twice the number of remaining
+/// limiters plus this constant.
 const BUCKETS_SPARE: usize = 1024;
 
 impl QuotaManager {
@@ -163,7 +164,8 @@ impl QuotaManager {
         look(&self.state.lock().quotas)
     }
 
-    /// Returns the uptime plus `BURST`, so that a full burst is available right after startup.
+    /// Returns the current time for rate limiting: the clock's uptime plus `BURST`. The offset lets a caller use its
+    /// full burst allowance right after startup.
     fn now(&self) -> Duration {
         self.clock.uptime().saturating_add(BURST)
     }
@@ -192,8 +194,10 @@ impl State {
         who.into_iter().chain(topic).map(|(pays, per_second)| self.bucket(measure, pays, per_second, now)).collect()
     }
 
-    /// Returns the entity to charge and its limit, from the first candidate that has a limit for `measure`. Each
-    /// candidate is a pair of the entity to look up and the entity to charge.
+    /// Finds the first candidate that has a limit for this quota type, and returns the entity to charge and the limit.
+    ///
+    /// In each candidate pair, the first entity selects the quota and the second is charged for the usage. They differ
+    /// for a default quota, which is charged to each client or topic separately.
     fn first(
         &self,
         measure: QuotaType,

@@ -35,10 +35,11 @@ use crate::platform::time::Deadline;
 use crate::storage::control_file::Owner;
 
 const TRANSACTION_LOG: &str = "__transaction_state"; // F-23
-/// How long the final round is retried before the backup fails.
+/// Time limit for the last phase of a backup, which retries until it finds consistent end offsets for all partitions.
 const CUT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of times the final round is repeated because retention or compaction changed the source during the
-/// round. After that, the backup omits the records that retention deleted during the last round.
+/// Maximum number of times that the last phase of a backup is repeated because retention or compaction removed records
+/// before they were copied. Beyond this limit, the backup omits the records that retention deleted during the last
+/// attempt.
 const OVERTAKEN_MAX: u32 = 8;
 
 /// The result of [`Broker::backup`](crate::Broker::backup).
@@ -65,7 +66,7 @@ pub(crate) struct Backup<'a> {
 
 /// Returns the error for a backup of a cluster node.
 pub(crate) fn unsupported_in_cluster() -> Error {
-    let what = "cannot back up a cluster through one broker: a node may lack shards, and applies each at its own pace; \
+    let what = "cannot back up a cluster through one broker: a node may lack some partitions or lag on others; \
                 stop a node and copy its directory, or export the topics";
     Error::Unsupported { what: what.into() }
 }
@@ -135,7 +136,7 @@ impl Backup<'_> {
     }
 }
 
-/// A copy in progress.
+/// A backup of a data directory that is in progress.
 struct DirectoryCopy<'a> {
     from: &'a Arc<dyn Fs>,
     files: Files<'a>,
@@ -189,13 +190,15 @@ impl<'a> DirectoryCopy<'a> {
         }
     }
 
-    /// Counts how often retention or compaction has overtaken the copy of a user's partition.
+    /// Returns how often the backup had to resynchronize a partition with its source, because retention or compaction
+    /// removed records that were not copied yet. Internal topics do not count.
     fn resyncs(&self) -> u64 {
         self.partitions.iter().filter(|copy| !copy.name().topic.is_internal()).map(PartitionCopy::overtaken).sum()
     }
 
-    /// Fixes the end offsets of the internal topics and the transactional partitions in the copy. Retries until the
-    /// transaction log does not change during the step, so that all of them match one transaction state.
+    /// Chooses the offsets at which the backup of the internal topics and of the partitions with recent transactions
+    /// ends. Retries until the transaction log stays unchanged for a whole attempt, so that all these partitions
+    /// reflect the same transaction state.
     fn cut_state(&mut self, deadline: Deadline) -> Result<()> {
         loop {
             let before = self.follow_transaction_log(PartitionCopy::catch_up)?;
@@ -216,19 +219,21 @@ impl<'a> DirectoryCopy<'a> {
                 }
             }
             if deadline.left().is_none() {
-                let way_out = "transactions or topic creations never paused; try again under less load";
+                let way_out = "transactions or new topics kept changing the data; try again under less load";
                 return Err(Error::Timeout { what: "the last step of the backup", after: CUT_TIMEOUT, way_out });
             }
         }
     }
 
-    /// Applies `step` to the transaction log and returns where its copy ends.
+    /// Runs `step` on the backup of the transaction log, and returns that backup's end offset. Returns `None` if there
+    /// is no transaction log.
     fn follow_transaction_log(&mut self, step: fn(&mut PartitionCopy<'a>) -> Result<()>) -> Result<Option<u64>> {
         self.for_each(is_transaction_log, step)?;
         Ok(self.partitions.iter().find(|copy| is_transaction_log(copy)).map(PartitionCopy::end))
     }
 
-    /// Applies `step` to the selected partitions. Errors of a topic that has been deleted do not count.
+    /// Runs `step` on the selected partition copies. If `step` fails for a topic that has since been deleted, the error
+    /// is ignored and the topic is removed from the backup.
     fn for_each(
         &mut self,
         is_selected: impl Fn(&PartitionCopy<'a>) -> bool,

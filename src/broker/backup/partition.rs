@@ -26,11 +26,14 @@ use crate::storage::scanner::FrameScanner;
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::{Header, HeaderError, VERSION_SUPPORTED};
 
-/// The optional file by which retention ages records without a usable timestamp. It may be ahead of the log.
+/// Name of the optional file that records when batches were appended. Retention uses these times for records without a
+/// usable timestamp. The file may cover offsets beyond the log end.
 const APPEND_TIMES: &str = "append-times";
-/// Maximum number of segments held open during a resync, so that they stay readable if the broker deletes them.
+/// Maximum number of source segments that the backup holds open while it resynchronizes a partition. An open file stays
+/// readable even if the broker deletes it.
 const PINNED_MAX: usize = 128;
-/// How long a resync is repeated while segments are replaced faster than they can be listed or copied.
+/// Time limit for resynchronizing a partition's backup with its source. The backup retries while the broker replaces
+/// segments faster than they can be listed or copied.
 const RESYNC_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The copy of one partition.
@@ -53,7 +56,7 @@ pub(super) struct PartitionCopy<'a> {
     overtaken: u64,
 }
 
-/// A segment of the source.
+/// A segment file found in the directory of the partition that is being backed up.
 #[derive(PartialEq, Eq)]
 struct Listed {
     base: Offset,
@@ -114,24 +117,27 @@ impl<'a> PartitionCopy<'a> {
         self.seen.transactions
     }
 
-    /// Returns how often [`follow`](Self::follow) had to resync.
+    /// Returns how often [`follow`](Self::follow) could not just copy new records, and had to resynchronize the whole
+    /// partition with its source.
     pub(super) fn overtaken(&self) -> u64 {
         self.overtaken
     }
 
-    /// Makes the first copy.
+    /// Copies the partition's current contents for the first time. Later calls of other methods copy only the changes.
     pub(super) fn begin(&mut self) -> Result<()> {
         self.resync()?;
         self.had_transactions = std::mem::take(&mut self.seen.transactions);
         Ok(())
     }
 
-    /// Brings both ends of the copy up to date.
+    /// Copies newly appended records. If the source's log start offset has advanced, resynchronizes the whole
+    /// partition.
     pub(super) fn catch_up(&mut self) -> Result<()> {
         if self.has_start_moved()? { self.resync() } else { self.follow() }
     }
 
-    /// Resyncs if retention or compaction has removed anything from the source, and returns whether it did.
+    /// Resynchronizes the backup with the source partition if retention or compaction has removed records from the
+    /// source. Returns whether that was necessary.
     pub(super) fn drop_removed(&mut self) -> Result<bool> {
         let is_current = |segment: &Listed| match segment.header {
             Ok(header) if header.compacted.is_some_and(|compacted| compacted.end_offset > self.start) => {
@@ -149,7 +155,7 @@ impl<'a> PartitionCopy<'a> {
         Ok(self.control()?.is_some_and(|control| control.log_start > self.start))
     }
 
-    /// Extends the copy at least to where the source ends now.
+    /// Copies newly appended records, at least up to the current end of the source partition.
     pub(super) fn follow(&mut self) -> Result<()> {
         let durable = self.control()?.map_or(0, |control| control.recovery_point.offset);
         if self.copy_appended()? && self.end >= durable {
@@ -159,7 +165,8 @@ impl<'a> PartitionCopy<'a> {
         self.resync()
     }
 
-    /// Copies what was appended. Returns false if the segment that comes next has been compacted or deleted.
+    /// Copies the records appended since the last call. Returns `false` if the next segment to copy has been compacted
+    /// or deleted.
     fn copy_appended(&mut self) -> Result<bool> {
         if !self.extend_last()? {
             return Ok(false);
@@ -197,7 +204,7 @@ impl<'a> PartitionCopy<'a> {
         Ok(true)
     }
 
-    /// Makes the copy equal to the source at some moment during the call.
+    /// Updates the backup so that it matches the source partition as it was at some moment during this call.
     fn resync(&mut self) -> Result<()> {
         let mut deadline = None;
         while !self.try_resync()? {
@@ -209,7 +216,8 @@ impl<'a> PartitionCopy<'a> {
         Ok(())
     }
 
-    /// Returns false if the source changed in a way that needs another attempt.
+    /// Makes one attempt to match the backup to the source partition. Returns `false` if the source changed meanwhile
+    /// and the caller must retry.
     fn try_resync(&mut self) -> Result<bool> {
         // If the second survey only adds new plain segments, then the segments, the log start and the snapshots all
         // existed together between the two.
@@ -460,7 +468,7 @@ impl<'a> PartitionCopy<'a> {
 /// An open segment file with its header, or with the reason why the header is invalid.
 type Opened = (Arc<dyn File>, Result<Header, &'static str>);
 
-/// Returns the corrupt range if the policy allows skipping it, and an error otherwise.
+/// Applies the backup's corruption policy: returns the corrupt range if it may be skipped, and an error otherwise.
 fn skip(files: Files<'_>, damage: Corruption) -> Result<Corruption> {
     if files.on_damage == OnCorruption::Refuse { Err(Error::Damaged(Arc::new(damage))) } else { Ok(damage) }
 }

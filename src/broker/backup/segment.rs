@@ -23,14 +23,14 @@ const CHUNK: u64 = 1 << 20;
 /// The copy of one segment file.
 #[derive(Debug)]
 pub(super) struct SegmentCopy {
-    /// The source's header.
+    /// The header of the segment file that is being copied.
     pub(super) header: Header,
     path: PathBuf,
     /// The byte position after the last copied frame.
     pub(super) position: u64,
     /// The offset after the last copied batch.
     pub(super) end: Offset,
-    /// The source will not grow, and all of it was copied.
+    /// Whether the source segment is sealed and has been copied completely.
     pub(super) is_sealed: bool,
     /// Corrupt ranges that were left out.
     pub(super) skipped: Vec<Corruption>,
@@ -128,7 +128,8 @@ impl SegmentCopy {
     }
 }
 
-/// Returns whether no frame has been committed at `position`.
+/// Returns whether the commit word of the frame at byte `position` is zero, which means that no frame has been
+/// completely written there.
 fn is_blank(source: &dyn File, position: u64) -> io::Result<bool> {
     let mut commit_word = [0; 8];
     source.read_at(&mut commit_word, position)?;

@@ -49,8 +49,8 @@ pub(crate) struct Producers {
     pub(crate) states: ProducerStates,
     /// Whether any idempotent producer has written to the partition. If not, appends skip all producer bookkeeping.
     pub(crate) is_used: bool,
-    /// Whether the initial snapshot exists, which is required before the first idempotent batch; see
-    /// [`Snapshots::write_first`].
+    /// Whether the partition's first producer state snapshot has been written. It must exist before the first
+    /// idempotent batch is appended; see [`Snapshots::write_first`].
     has_first: bool,
     /// The base offset of the segment that received the last append.
     segment: Option<Offset>,
@@ -145,8 +145,8 @@ impl Producers {
         Ok(Self { states, is_used, has_first, segment: None, snapshots, clock })
     }
 
-    /// Writes the initial snapshot before the first idempotent batch, so that the next open knows to scan for
-    /// producers.
+    /// Writes the partition's first producer state snapshot, before the first idempotent batch is appended. Recovery
+    /// scans the log for producer state only if a snapshot exists.
     fn ensure_initial_snapshot(&mut self, log: &Log) -> Result<()> {
         if !self.has_first && !seeded_bug!("idempotence_not_marked") {
             self.snapshots.write_first(log.flush().durable())?;

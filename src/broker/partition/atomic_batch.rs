@@ -16,11 +16,13 @@ use crate::common::types::{PartitionId, TopicId};
 
 /// The maximum total size of an atomic batch's records. Together with the offset commit, this fits into one RPC frame.
 pub(crate) const ATOMIC_BYTES_MAX: usize = 4 << 20;
-/// The maximum size of an atomic batch's offset commit. Such a commit has fewer records than the gap that a writer
-/// fence leaves (CHANGELOG-4).
+/// The maximum size of the offset commit in an atomic batch, in bytes.
+///
+/// A new writer of the offsets topic fences the previous one by skipping a range of offsets (invariant CHANGELOG-4 in
+/// `state_store/writer_fence.rs`). This limit keeps a commit's record count below the size of that range.
 pub(crate) const ATOMIC_COMMIT_BYTES_MAX: usize = 2 << 20;
-/// The maximum number of partitions in the offset commit. This many fit into `ATOMIC_COMMIT_BYTES_MAX` with any group
-/// name.
+/// The maximum number of partitions whose offsets one atomic batch can commit. A commit of this many partitions fits
+/// into `ATOMIC_COMMIT_BYTES_MAX`, even with the longest group name.
 pub(crate) const ATOMIC_COMMITS_MAX: usize = 4000;
 
 #[cfg(feature = "network")]
@@ -45,8 +47,8 @@ impl PartitionBatch {
         Self { place, count, max_timestamp, batch: builder.take().into() }
     }
 
-    /// Returns whether the batch is valid, matches `count` and `max_timestamp`, and has no producer ID whose sequence
-    /// check could reject it.
+    /// Returns whether the batch is valid, matches `count` and `max_timestamp`, and has no producer ID. A batch with a
+    /// producer ID could fail its sequence check after the atomic batch has been committed.
     fn is_plain(&self) -> bool {
         let mut bytes = self.batch.to_vec();
         // Allow no decompression, because this crate's producers do not compress.
@@ -57,8 +59,9 @@ impl PartitionBatch {
     }
 }
 
-/// Validates partition batches received from another process (ATOMIC-1, ATOMIC-2). Batches for the cluster's internal
-/// topics are rejected.
+/// Validates the parts of an atomic batch received from another process, so that no part can be rejected after the Raft
+/// commit (ATOMIC-1 and ATOMIC-2 in the module documentation). Parts addressed to the cluster's internal topics are
+/// rejected.
 ///
 /// # Errors
 /// [`Error::NotAtomic`], [`Error::InvalidRecord`].

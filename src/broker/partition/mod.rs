@@ -48,14 +48,16 @@ const BEHIND_MAX: Duration = Duration::from_secs(30);
 
 /// An open partition.
 pub(crate) struct Partition {
-    /// The log that readers used when the partition was opened. It may have [successors](Log::current) by now.
+    /// The log that readers used when the partition was opened. In a cluster, it is replaced when this node gains or
+    /// loses its replica; [`Log::current`] returns the log that is in use now.
     log: Arc<Log>,
     appender: Combiner<Appender>,
     shared: Arc<Shared>,
     snapshots: Arc<Snapshots>,
     /// The handle for proposing writes to the cluster, or `None` on a standalone broker.
     replicated: Option<Replicated>,
-    /// The producers' unsent batches, which are submitted when the partition closes. This is a leaf lock.
+    /// The producers' unsent batches, which are submitted when the partition closes. A thread that holds this lock must
+    /// not take another.
     pending_batches: Mutex<Vec<Weak<dyn PendingBatch>>>,
 }
 
@@ -145,13 +147,14 @@ impl Partition {
         self.log().partition()
     }
 
-    /// Returns the log that readers and fsync waiters use, which may be a proxy.
+    /// Returns the log to read from and to wait on for fsyncs. If this node has no up-to-date replica, that is a proxy
+    /// log, which fetches records from other nodes.
     pub(crate) fn log(&self) -> &Arc<Log> {
         self.log.current()
     }
 
-    /// Returns the log in this node's directory. It differs from [`log`](Self::log) while the partition is read through
-    /// a proxy.
+    /// Returns the log in this node's data directory, even while readers fetch the partition from other nodes through
+    /// the proxy that [`log`](Self::log) returns.
     pub(crate) fn local_log(&self) -> Arc<Log> {
         self.with_appender(|appender| Arc::clone(&appender.log))
     }
@@ -167,8 +170,8 @@ impl Partition {
         self.replicated.as_ref()
     }
 
-    /// Marks the log as open ahead of the first append. This costs one fsync per open, which would otherwise block a
-    /// producer's `Drop`. Errors are ignored, because the first append will hit and report them.
+    /// Records on disk that the log is open for writing, ahead of the first append. This takes one fsync, which could
+    /// otherwise block a producer's `Drop`. Errors are ignored, because the first append will report them.
     pub(crate) fn expect_appends(&self) {
         let _ = self.log().flush().mark_open(self.log());
     }
@@ -219,9 +222,11 @@ impl Partition {
         here.map(|()| base).ok_or_else(late)
     }
 
-    /// Resets this replica's apply position and producer state to `point`, so that the Raft entries after it can be
-    /// replayed. If the log has lost records before `point`, they must be [copied](Self::copy) from other replicas and
-    /// this method called again.
+    /// Rewinds this replica to the Raft entry that `point` describes, so that later entries can be replayed. This
+    /// resets the producer state and the offset at which the next entry is applied.
+    ///
+    /// If the log has lost records before `point`, the caller must [copy](Self::copy) them from other replicas and call
+    /// this method again.
     ///
     /// # Errors
     /// [`Error::Damaged`] if the producer snapshot in `point` cannot be decoded.
@@ -289,8 +294,8 @@ impl Partition {
         Ok(Freed { segments: after.0 - before.0, bytes: after.1 - before.1 })
     }
 
-    /// Returns whether this node runs retention for the partition. It does if it leads the partition's shard, or if it
-    /// is the group coordinator and so knows the committed offsets.
+    /// Returns whether this node runs retention for the partition. Two nodes do: the leader of the partition's Raft
+    /// group, and the group coordinator, which knows the committed offsets.
     pub(crate) fn decides_on_retention(&self) -> bool {
         self.is_coordinated_here()
             || self.replicated.as_ref().is_some_and(|replicated| replicated.by.leads(replicated.shard))
@@ -477,8 +482,10 @@ impl Partition {
         self.local_log().abandon();
     }
 
-    /// Rolls the log if the active segment has reached its maximum age, or if all its records have expired and the log
-    /// still ends at `expired`. Fsyncs the sealed segment and returns whether the log was rolled.
+    /// Rolls a new segment if the active one has reached its maximum age, or if the log end offset equals `expired`.
+    /// The caller sets `expired` to the log end offset at which it found that all records had expired.
+    ///
+    /// Returns whether the log was rolled. If so, the sealed segment has been fsynced.
     ///
     /// # Errors
     /// The errors of [`LogWriter::append`].

@@ -12,7 +12,8 @@ use crate::log::proxy::ProxyLog;
 use crate::log::writer::EncodedBatch;
 
 impl Partition {
-    /// Removes the local replica: switches readers to a proxy and empties the local log.
+    /// Removes this node's replica: makes readers fetch from other nodes through a proxy log, and empties the local
+    /// log.
     ///
     /// # Errors
     /// The errors of [`Log::discard`](crate::log::Log::discard).
@@ -34,7 +35,8 @@ impl Partition {
         })
     }
 
-    /// Switches readers from the proxy to the local log, once that has caught up.
+    /// Makes readers use the local log instead of fetching from other nodes. Call this once the local log has caught
+    /// up.
     pub(crate) fn read_locally(&self) {
         if self.log().remote().is_some() {
             self.with_appender(|appender| self.log().replace_with(Arc::clone(&appender.log)));
@@ -56,8 +58,10 @@ impl Partition {
         self.with_appender(|appender| appender.append_at(expected, appending))
     }
 
-    /// Appends a batch copied from another replica at `offsets`, unless the local log already has it. The apply
-    /// position does not advance: as after a restart, the batch's Raft entry is still to be applied.
+    /// Appends a batch copied from another replica at `offsets`, unless the local log already has it.
+    ///
+    /// The batch's Raft entry does not count as applied yet. When that entry is applied later, the appender sees that
+    /// the batch is already in the log and does not write it again, as in the replay after a restart.
     ///
     /// # Errors
     /// The errors of [`LogWriter::append`](crate::log::writer::LogWriter::append).
@@ -93,7 +97,8 @@ impl Partition {
         self.copy(end..end, EncodedBatch { bytes: &mut [], count: 0, max_timestamp: Timestamp(0) })
     }
 
-    /// Returns this replica's log start offset, apply position and producer state.
+    /// Returns this replica's log start offset, the offset up to which it has applied Raft entries, and its producer
+    /// state.
     pub(crate) fn point(&self) -> ReplicaPoint {
         self.with_appender(|appender| {
             let (end, states) = (appender.end(), &appender.producers.states);

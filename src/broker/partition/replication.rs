@@ -29,8 +29,10 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// the result is delivered through the request's completion.
     fn submit(&self, shard: u32, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest);
 
-    /// Proposes an atomic batch to the metadata shard without blocking. All its partition batches are appended, or none
-    /// if the first would not start at `expected`. `completion` receives the result of the first.
+    /// Proposes an atomic batch to the metadata shard (Raft group 0) without blocking.
+    ///
+    /// Either every part of the atomic batch is appended or none is. If `expected` is given, the first part must start
+    /// at that offset. `completion` receives the result of the first part.
     fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<PartitionBatch>, completion: Arc<Completion>);
 
     /// Proposes a control command and blocks until this node has applied it. Returns `false` if the command had no
@@ -179,7 +181,7 @@ pub(crate) enum ControlCommand {
 #[derive(Clone, Debug)]
 pub(crate) struct Replica {
     pub(crate) shard: u32,
-    /// A clock that shows the time of the Raft entry being applied, and so reads alike on all replicas.
+    /// A clock that returns the timestamp of the Raft entry being applied, so that all replicas see the same time.
     pub(crate) clock: Clock,
     /// The replica's state in the last Raft snapshot. The entries committed after it are replayed.
     pub(crate) point: ReplicaPoint,

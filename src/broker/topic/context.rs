@@ -64,7 +64,7 @@ pub(crate) struct BrokerContext {
     pub(crate) producer_ids: ProducerIds,
     /// Interface to the cluster; unset on a standalone broker. Set before any topic is opened.
     pub(crate) replication: OnceLock<Arc<dyn Replication>>,
-    /// Set when the broker is opened, with the feature `network`.
+    /// The transaction coordinator. It is set while the broker opens, and only if the `network` feature is enabled.
     pub(crate) transaction_coordinator: OnceLock<Weak<dyn TransactionCoordinator>>,
     /// Background thread that closes the broker, because the final disk I/O can take arbitrarily long.
     pub(crate) closer: Worker<Box<dyn FnOnce() + Send>>,
@@ -115,7 +115,8 @@ impl BrokerContext {
         Ok(self.replication.get().is_some() || is_node_dir(&*self.fs, &self.dir)?)
     }
 
-    /// Returns the transaction coordinator, unless the build has none or its last holder was dropped.
+    /// Returns the transaction coordinator, or `None` if the `network` feature is disabled or the coordinator has been
+    /// dropped.
     pub(crate) fn transaction_coordinator(&self) -> Option<Arc<dyn TransactionCoordinator>> {
         self.transaction_coordinator.get()?.upgrade()
     }

@@ -18,11 +18,11 @@ use crate::storage::control_file::{Control, Owner};
 use crate::storage::file_name::{FileName, partition_dir};
 use crate::storage::segment::header::Header;
 
-/// The file that is locked for as long as a broker has the directory (F-2).
+/// The name of the file that a broker keeps locked while it has the data directory open (F-2).
 pub(crate) const LOCK: &str = "LOCK";
 /// The directory of all partitions (F-4).
 pub(crate) const TOPICS: &str = "topics";
-/// The file that exists in a backup until everything else in it is durable.
+/// The name of the marker file of an incomplete backup. It is removed once all other files of the backup are durable.
 pub(crate) const BACKUP_UNFINISHED: &str = "backup-unfinished";
 
 /// Names that file systems, operating systems and version control put into a directory that its user considers empty.
@@ -47,11 +47,15 @@ const SYSTEM_NAMES: [&str; 18] = [
     ".gitkeep",
 ];
 
-/// How far the next producer id may be ahead of its marker, whose rename is not synced. Every directory begins at a
-/// random id below 2^61, so the file of another directory is further away.
+/// The largest accepted difference between the next producer ID in the `producers` file and the one in the marker
+/// file's name. The marker can lag, because its rename is not fsynced.
+///
+/// Each data directory starts at a random ID below 2^61, so a larger difference means that the `producers` file comes
+/// from another directory.
 const MARKER_LAG_MAX: i64 = 1 << 32;
 
-/// Returns whether a directory with this entry still counts as empty.
+/// Returns whether `name` is a file that system tools create, and that is ignored when checking that a directory is
+/// empty.
 pub(crate) fn is_system_name(name: &str) -> bool {
     SYSTEM_NAMES.contains(&name) || name.starts_with(".Trash-")
 }
@@ -156,9 +160,10 @@ pub(crate) fn partitions(fs: &dyn Fs, dir: &Path) -> Result<Option<Vec<Owner>>> 
     }))
 }
 
-/// Returns those of `partitions` that have had records although `meta` does not list them.
+/// Returns the entries of `partitions` that are missing from the `meta` file although records were written to them.
 ///
-/// A partition is listed durably before its first append. So an interrupted creation leaves only empty directories.
+/// The broker durably adds a partition to `meta` before the first append. An interrupted topic creation therefore
+/// leaves only empty directories, which are not returned.
 pub(crate) fn unlisted(
     fs: &dyn Fs,
     dir: &Path,

@@ -46,14 +46,15 @@ struct Inner {
     /// order: this lock first, then the topic list.
     altering: Mutex<()>,
     is_deleted: AtomicBool,
-    /// Declared before the broker context, so that the partitions are dropped before the directory lock is released.
+    /// The open partitions. This field is declared before the broker context, so that the partitions are dropped before
+    /// the data directory lock is released.
     partitions: PartitionList,
     home: Arc<BrokerContext>,
 }
 
 /// Append-only list of a topic's open partitions, which can grow while other threads read it.
 ///
-/// Dropping the list abandons the partitions, because the data directory lock may be released next.
+/// Dropping the list shuts the partitions down without an fsync, because the data directory lock may be released next.
 struct PartitionList {
     partitions: Vec<Arc<Partition>>,
     added: OnceLock<Box<PartitionList>>,
@@ -389,7 +390,7 @@ impl Topic {
     }
 }
 
-/// Opens the partitions in `range`. If one fails to open, the partitions opened so far are abandoned.
+/// Opens the partitions in `range`. If one fails to open, those opened so far are shut down without an fsync.
 fn open_partitions(
     home: &BrokerContext,
     name: &TopicName,

@@ -72,7 +72,8 @@ pub(crate) struct Maintenance {
     next_tick: Mutex<Option<Deadline>>,
     /// When the broker was opened.
     started: Timestamp,
-    /// `None` when nothing is left to load. Locked while the loader runs, so removing the loader waits for it.
+    /// The loader that opens stored topics for maintenance, or `None` if there is nothing left to open. The lock is
+    /// held while the loader runs, so [`stop_loading`](Self::stop_loading) waits for a running loader.
     loader: Mutex<Option<Weak<dyn Loader>>>,
     /// The open partitions, plus dead references to closed ones. The mutex protects only this field.
     partitions: Mutex<Vec<Weak<Partition>>>,
@@ -100,12 +101,13 @@ pub(crate) trait MaintenanceTask: Send + Sync {
 
 /// Opens the topics and the committed offsets that need housekeeping and that no client has opened.
 pub(crate) trait Loader: Send + Sync {
-    /// Opens what it can. Returns whether it need not be called again.
+    /// Opens as many of the topics and committed offsets that need housekeeping as possible. Returns `true` if loading
+    /// is finished, and `false` if the next pass should call this method again.
     fn load(&self) -> Result<bool>;
 }
 
-/// Divides the interval to give the delay of the first pass after a restart (5 s by default). The delay is short so
-/// that maintenance also runs in a process that restarts often.
+/// The first maintenance pass after a restart runs after the housekeeping interval divided by this number (5 s by
+/// default). The delay is short so that maintenance also runs in a process that restarts often.
 const FIRST_PASS_DIVISOR: u32 = 6;
 /// Maximum factor by which a short `max.compaction.lag.ms` increases the pass frequency. With the default interval,
 /// that allows one pass per second.
@@ -166,7 +168,8 @@ impl Maintenance {
         self.tick_within(self.interval);
     }
 
-    /// Schedules a pass that begins with `loader`. Nothing is opened here, so opening a broker stays quick.
+    /// Schedules a maintenance pass that first runs `loader` to open the stored topics. This call itself opens nothing,
+    /// so opening a broker stays fast.
     pub(crate) fn load_soon(&self, loader: Weak<dyn Loader>) {
         *self.loader.lock() = Some(loader);
         self.tick_within(self.interval / FIRST_PASS_DIVISOR);
@@ -219,7 +222,8 @@ impl Maintenance {
         self.budget.limit().is_some() || has_cleanup(config)
     }
 
-    /// Returns how often a topic needs a pass, if it needs any.
+    /// Returns the interval between maintenance passes that a topic requires, or `None` if the topic needs no
+    /// maintenance.
     fn interval_for(&self, config: &TopicConfig) -> Option<Duration> {
         let wanted = config.compaction_deadline().map_or(self.interval, |lag| lag / 2);
         self.needs_maintenance(config).then(|| wanted.clamp(self.interval / SPEEDUP_MAX, self.interval))
@@ -512,7 +516,8 @@ impl Maintenance {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Records whether usage is still above the threshold. If it is, further requests for a pass are delayed.
+    /// Records whether disk usage is still above the budget's cleanup threshold after a cleanup. If so, further
+    /// requests for a maintenance pass are delayed.
     fn update_budget_backoff(&self) {
         let is_spent = |limit| self.measure() > Budget::mark(limit);
         self.budget.record_cleanup(self.budget.limit().is_some_and(is_spent));
@@ -550,8 +555,9 @@ pub(crate) fn has_cleanup(config: &TopicConfig) -> bool {
     has_retention(config) || config.cleanup_policy.compacts()
 }
 
-/// Returns whether the disk budget may delete a topic's records before its own limits do. A topic that is kept until it is
-/// consumed has nothing to give: retention has already deleted what was consumed.
+/// Returns whether the disk budget may delete a topic's records before they reach the topic's retention limits. Topics
+/// with `until_consumed` retention are exempt: retention already deletes their consumed records, and the rest must be
+/// kept.
 fn yields_to_budget(config: &TopicConfig) -> bool {
     has_retention(config) && (!config.retention.until_consumed || seeded_bug!("retention_budget_deletes_unconsumed"))
 }

@@ -38,7 +38,8 @@ const VERSION_1: u32 = 1;
 pub(crate) struct MetadataStore {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    /// Protects the list and the file, and is held during writes. No other lock is taken while it is held.
+    /// The topic list. The lock also protects the `meta` file, and is held while that file is written. A thread that
+    /// holds this lock must not take another.
     list: Mutex<List>,
     has_file: bool,
     version: AtomicU64,
@@ -52,13 +53,14 @@ struct List {
     topics: BTreeMap<TopicName, Entry>,
     /// Deleted topics whose directories may still exist.
     deleted: BTreeSet<TopicId>,
-    /// Deleted topics that have a tombstone, because the file may still list them.
+    /// Deleted topics that have a tombstone file (`deleted-<ID>`), because the `meta` file may still list them.
     tombstones: BTreeSet<TopicId>,
     /// Whether the file `initialized` exists.
     is_initialized: bool,
 }
 
-/// Returns whether this entry of a data directory is only ever created after `meta`.
+/// Returns whether `name` is a file that the broker creates only after the `meta` file. Finding such a file without
+/// `meta` means that `meta` was lost.
 pub(crate) fn proves_meta_existed(name: &str) -> bool {
     name == INITIALIZED || parse_tombstone(name).is_some()
 }
@@ -303,7 +305,8 @@ impl MetadataStore {
         Ok(())
     }
 
-    /// Creates `initialized` and removes the tombstones, after a durable write. The next write repeats what fails.
+    /// Creates the `initialized` marker file and removes the tombstone files of deleted topics. Call this after `meta`
+    /// has been written durably. Steps that fail are retried after the next write.
     fn update_markers(&self, list: &mut List) {
         let initialized = self.dir.join(INITIALIZED);
         for id in list.tombstones.clone() {

@@ -5,7 +5,7 @@
 //!
 //! The table is one small file, created for the first producer. It is rewritten and fsynced whenever a name is opened,
 //! before the epoch is used. So no epoch is issued twice, and no ID goes to two names. Unnamed IDs come from the same
-//! counter, offset to start at 0 instead of [`NAMED`]. They are reserved in blocks, with one write per block.
+//! counter, offset to start at 0 instead of the first named ID. They are reserved in blocks, with one write per block.
 //!
 //! In a cluster, a [`ProducerIdStore`] holds the shared table instead of the file.
 
@@ -25,14 +25,14 @@ use crate::platform::sync::plain::Mutex;
 
 /// The name of the producer ID file (F-19) in the broker's data directory.
 pub(crate) const PRODUCERS: &str = "producers";
-/// The name prefix of an empty marker file. The name ends in the persisted table's `next`, which reveals a lost or
-/// outdated `producers` file.
+/// The name prefix of an empty marker file whose name ends in the next free producer ID. When the broker opens, it
+/// compares that number with the `producers` file to detect that the file is missing or outdated.
 pub(crate) const NEXT_ID_MARKER: &str = "next-producer-id-";
 const PRODUCERS_NEW: &str = "producers.new";
 const FIRST_LINE: &str = "headwater producers "; // F-19: followed by the version
 const VERSION: u32 = 1; // F-18
-/// The number of unnamed IDs reserved with one write. Reserved IDs that are unused when the process exits are never
-/// issued.
+/// The number of IDs that one write reserves for unnamed producers, such as Kafka clients. Reserved IDs that are unused
+/// when the process exits are never issued.
 const UNNAMED_AT_ONCE: i64 = 1000;
 /// The maximum number of producer names per topic. Names never expire.
 const NAMES_MAX: usize = 10_000;
@@ -40,7 +40,8 @@ const NAMES_MAX: usize = 10_000;
 /// A named producer's IDs and current epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ProducerIdAndEpoch {
-    /// All IDs that the name has had, ending with the current one. Each ID lasts for 32,768 epochs.
+    /// All producer IDs that this producer name has had, ending with the current one. The name gets a new ID after
+    /// 32,768 epochs.
     pub(crate) ids: Vec<i64>,
     pub(crate) epoch: i16,
 }
@@ -59,8 +60,8 @@ pub(crate) struct ProducerIds {
     dir: PathBuf,
     /// The table, loaded on first use. The lock also protects the file.
     table: Mutex<Option<Table>>,
-    /// The unnamed IDs that are reserved and not yet issued. The lock is held while a new block is reserved. Lock
-    /// order: this lock, then `table`.
+    /// The IDs that are reserved for unnamed producers, such as Kafka clients, and not yet issued. The lock is held
+    /// while a new block of IDs is reserved. Lock order: this lock, then `table`.
     unnamed: Mutex<Range<i64>>,
     /// The cluster-wide store that holds the table instead of the file, if there is one.
     pub(in crate::broker) store: OnceLock<Weak<dyn ProducerIdStore>>,
@@ -79,7 +80,8 @@ pub(crate) trait ProducerIdStore: Send + Sync + fmt::Debug {
 /// The producer ID table: the next free ID, and the ID and epoch of every producer name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Table {
-    /// The ID for the next new name. Subtracting [`NAMED`] gives the next unnamed ID.
+    /// The ID that the next new named producer gets. The next ID for an unnamed producer is this value minus
+    /// [`NAMED_PRODUCER_ID_MIN`].
     pub(crate) next: i64,
     pub(crate) names: BTreeMap<(TopicId, String), ProducerIdAndEpoch>,
 }
@@ -100,7 +102,7 @@ impl ProducerIds {
         self.change(|table| table.open(topic, name))
     }
 
-    /// Allocates a fresh producer ID below [`NAMED`]. Blocks on an fsync once per block of IDs.
+    /// Allocates a fresh producer ID for an unnamed producer. Blocks on an fsync once per block of IDs.
     ///
     /// # Errors
     /// Fails if the producer ID table cannot be read or persisted.

@@ -26,7 +26,8 @@ use crate::storage::file_name::FileName;
 
 const MAGIC: &[u8; 8] = b"HWPRODS\0"; // F-20
 const VERSION: u32 = 2; // F-18
-/// The format version without open transactions, which a standalone broker always writes.
+/// The snapshot format version that has no section for open transactions. A standalone broker always writes this
+/// version.
 const PLAIN_VERSION: u32 = 1; // F-18
 const CRC_AT: usize = 12;
 const SUMMED_FROM: usize = 16;
@@ -43,7 +44,7 @@ const KEPT: usize = 2;
 /// newest waiting one.
 const WAITING_MAX: usize = 4;
 
-/// The snapshots of one partition.
+/// The producer state snapshots of one partition.
 #[derive(Debug)]
 pub(crate) struct Snapshots {
     fs: Arc<dyn Fs>,
@@ -51,12 +52,12 @@ pub(crate) struct Snapshots {
     owner: Owner,
     /// Whether any snapshot waits to be written. Appenders use this as a lock-free hint.
     is_due: AtomicBool,
-    /// The snapshots that wait to be written, in offset order. This is a leaf lock.
+    /// The snapshots that wait to be written, in offset order. A thread that holds this lock must not take another.
     waiting: Mutex<VecDeque<(Offset, Vec<u8>)>>,
-    /// The snapshot files in the directory. The lock is held during I/O. Only the first idempotent batch, the deletion
-    /// of records and closing block on it.
+    /// The snapshot files in the directory. This lock is held during I/O. Only three operations wait for the lock:
+    /// appending the first idempotent batch, deleting records, and closing the partition.
     kept: Mutex<SnapshotFiles>,
-    /// Whether the directory has been released, so that no more files may be written.
+    /// Whether the broker is releasing its lock on the data directory, after which no snapshot may be written.
     is_abandoned: AtomicBool,
 }
 
@@ -114,8 +115,8 @@ impl Snapshots {
         Ok((this, loaded))
     }
 
-    /// Durably deletes the snapshots past the log end. They can exist only if corruption has shortened the log. If they
-    /// stayed, they would be trusted again once the log has grown.
+    /// Durably deletes the snapshots whose offset is past the log end. Such snapshots exist only if corruption has
+    /// shortened the log. If they were kept, recovery would wrongly load them once the log had grown past their offset.
     fn drop_beyond(&self, offsets: &mut Vec<Offset>, log_start: Offset, log_end: Offset) -> Result<()> {
         let keep = offsets.partition_point(|offset| *offset <= log_end);
         if keep == offsets.len() {

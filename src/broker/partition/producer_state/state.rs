@@ -26,11 +26,12 @@ use crate::common::types::{Offset, Timestamp, TopicPartition};
 /// The number of batches per producer that are remembered to detect duplicates. It equals the in-flight limit of
 /// Kafka's idempotent producers.
 pub(crate) const BATCHES_KEPT: usize = 5;
-/// How long an unnamed producer is remembered after its last batch (Kafka's `producer.id.expiration.ms`).
+/// How long the state of a producer without a name, such as a Kafka client, is kept after its last batch (Kafka's
+/// `producer.id.expiration.ms`).
 const EXPIRATION: Duration = Duration::from_secs(86_400);
 /// The maximum number of unnamed producers per partition. Beyond it, those that have been idle longest are evicted.
 const ANONYMOUS_MAX: usize = 10_000;
-/// The number of producers evicted at once, which amortizes the search for them.
+/// The number of idle producers that are evicted together, so that the scan for the longest-idle ones runs rarely.
 const FORGOTTEN_AT_ONCE: usize = ANONYMOUS_MAX / 10;
 
 /// The producer ID, epoch and sequence range of a batch.
@@ -147,7 +148,7 @@ impl BatchSequence {
             return Err(SequenceError::Invalid("it must have as many records as offsets"));
         }
         if self.producer_id >= NAMED_PRODUCER_ID_MIN && self.numbers.is_none() {
-            return Err(SequenceError::Invalid("it is a named producer's, so its records must be numbered"));
+            return Err(SequenceError::Invalid("a named producer's records must be numbered"));
         }
         Ok(())
     }

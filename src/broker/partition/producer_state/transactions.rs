@@ -19,7 +19,7 @@ pub(crate) struct OpenTransactions {
     /// The highest transaction coordinator epoch seen in this partition. Commands from an older coordinator are
     /// rejected, because they may refer to a finished transaction while the producer's next one is open.
     pub(crate) coordinator: i32,
-    /// The epoch of each admitted producer, by producer ID.
+    /// The epoch of each producer that has an open transaction in this partition, by producer ID.
     pub(crate) open: BTreeMap<i64, i16>,
 }
 
