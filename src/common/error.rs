@@ -149,7 +149,9 @@ pub enum Error {
         path: PathBuf,
         /// The free bytes on the file system, or in the disk budget, at the time of the check.
         free: u64,
-        /// The number of bytes that were needed, or 0 if the operating system reported the error.
+        /// The size in bytes of the rejected write or allocation. This is its whole size, not the amount by which
+        /// `free` falls short, and it excludes `min_free`. It is 0 if the operating system reported a full disk and the
+        /// size is unknown.
         needed: u64,
         /// The configured `min_free_bytes`.
         min_free: u64,
@@ -203,13 +205,13 @@ pub enum Error {
         /// The group.
         group: String,
     },
-    /// The request must go to the cluster's coordinator, which is the leader of the metadata shard, and this node is
-    /// not the coordinator.
+    /// The request must go to the cluster's coordinator, which is another node. The coordinator is the leader of shard
+    /// 0, the Raft group that stores the cluster's metadata.
     #[error(
         "this node is not the coordinator for {what}; retry on the leader of shard 0, which `cluster().status()` shows, or retry here after this node becomes the leader"
     )]
     NotCoordinator {
-        /// The state that the request needed, such as the groups or the transactions.
+        /// The name of the coordinator's data that the request needed, such as the groups or the transactions.
         what: String,
     },
     /// The consumer has no group, so it cannot commit offsets.
@@ -242,9 +244,9 @@ pub enum Error {
     WrongType {
         /// The topic.
         topic: String,
-        /// The actual kind and value type.
+        /// The existing resource's kind (topic or queue) and value type.
         is: String,
-        /// The requested kind and value type.
+        /// The kind (topic or queue) and value type that the caller asked for.
         asked: String,
     },
     /// A consumer of a memory topic lagged, and values were dropped before it read them. The next read continues after
@@ -406,7 +408,7 @@ pub enum Error {
         "{who} has exceeded its quota of {per_second} {what} per second; retry in {retry_after:?}, or let the producer wait with `OnThrottle::Wait`"
     )]
     Throttled {
-        /// The entity to which the quota applies.
+        /// The name of the user or client whose quota was exceeded.
         who: String,
         /// The quantity that the quota limits.
         what: &'static str,
@@ -419,7 +421,7 @@ pub enum Error {
     #[doc(alias = "ZeroQuota")]
     #[error("{who} has a quota of 0 {what}; the broker's operator can raise it with `Broker::quotas`")]
     NoQuota {
-        /// The entity to which the quota applies.
+        /// The name of the user or client whose quota is zero.
         who: String,
         /// The quantity that the quota limits.
         what: &'static str,
@@ -465,10 +467,11 @@ pub enum Error {
     NoCluster {
         /// The requested operation.
         what: &'static str,
-        /// The alternative that works on a single machine.
+        /// Advice on what to use instead on a standalone broker.
         way_out: &'static str,
     },
-    /// The topic was not created for atomic batches.
+    /// An atomic batch, which writes to several partitions all or nothing, included a topic that was created without
+    /// `atomic.batches`.
     #[doc(alias = "AtomicBatchesDisabled")]
     #[error(
         "topic {topic} does not accept atomic batches because its partitions are spread over shards; create a topic with `atomic_batches()` (atomic.batches=true)"
@@ -484,7 +487,7 @@ pub enum Error {
         what: &'static str,
         /// The timeout that expired.
         after: Duration,
-        /// A description of the resulting state, and the remedy.
+        /// Advice for the caller: the state in which the timeout left the operation, and what to do next.
         way_out: &'static str,
     },
     /// Code that ran during a send, such as a custom partitioner, panicked. The record was not sent.
@@ -662,14 +665,17 @@ impl Error {
 fn describe_shortage(free: u64, needed: u64, min_free: u64, budget: Option<u64>) -> String {
     if let Some(budget) = budget {
         return format!(
-            ": the broker's disk budget of {budget} bytes has {free} left, and {needed} more are needed; set retention on \
-             a topic, delete a topic, or raise the budget"
+            ": the write needs {needed} bytes, but the broker's disk budget of {budget} bytes has only {free} left; set \
+             retention on a topic, delete a topic, or raise the budget"
         );
     }
     if needed == 0 {
         return String::new();
     }
-    format!(": {free} bytes are free, {needed} more are needed above min_free_bytes = {min_free}")
+    format!(
+        ": the write needs {needed} bytes, another {min_free} bytes must stay free (min_free_bytes), and the disk has \
+         {free} bytes free"
+    )
 }
 
 /// Returns whether an I/O error means that the disk is full or a file system quota is exceeded.
