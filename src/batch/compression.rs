@@ -38,13 +38,13 @@ pub(crate) fn inflate(batch: &BatchView<'_>) -> Result<Vec<u8>, BatchError> {
     Err(BatchError::Compressed(batch.header().compression()))
 }
 
-/// Returns the uncompressed batch `plain` with its records compressed by `codec`.
+/// Compresses the records of the uncompressed batch `plain` with `codec`, and returns the new batch.
 ///
-/// The result is decompressed and compared before it is returned, because it replaces the only copy of the records. If
-/// that check fails, gzip is used, which every client reads.
+/// The result will replace the only copy of the records, so this function verifies it by decompressing it again. If the
+/// verification fails, the function falls back to gzip, which every client reads.
 ///
 /// # Errors
-/// [`BatchError::Compressed`] if that fails too, and without the feature `compression`.
+/// [`BatchError::Compressed`] if the gzip fallback also fails, or if the `compression` feature is disabled.
 #[cfg(feature = "compression")]
 pub(crate) fn deflate(plain: &[u8], codec: Compression) -> Result<Vec<u8>, BatchError> {
     let checked = |codec| {
@@ -68,14 +68,16 @@ mod codecs {
     use crate::batch::decode::BatchView;
     use crate::batch::header::{ATTRIBUTES_AT, CODEC_MASK, Compression, HEADER_LEN, put_field, reseal};
 
-    /// The decompressed size in bytes that any batch may reach, however small it is when compressed.
+    /// The limit in bytes on the decompressed size of a small batch. A large batch may exceed it; see
+    /// [`INFLATED_RATIO_MAX`].
     const INFLATED_MAX: usize = 64 << 20;
-    /// The factor by which a large batch may expand, if that allows more than [`INFLATED_MAX`].
+    /// The allowed ratio of decompressed to compressed size, for batches that decompress to more than [`INFLATED_MAX`].
     const INFLATED_RATIO_MAX: usize = 4;
-    /// The hard limit on the decompressed size. Compaction may have to write the batch uncompressed, in one frame
-    /// (F-8).
+    /// The absolute limit in bytes on a batch's decompressed size. Compaction may have to write the batch uncompressed,
+    /// and it must then fit into one frame of a segment file (format rule F-8).
     const INFLATED_HARD_MAX: usize = 512 << 20;
-    /// The largest accepted zstd window in bytes, which is that of the highest level. Only the filled part uses memory.
+    /// The largest accepted zstd window in bytes, which is the window of zstd's highest compression level. The decoder
+    /// uses memory only for the part of the window that it fills.
     const WINDOW_MAX: u64 = 128 << 20;
 
     /// Returns the maximum decompressed size of the records of a batch that is `batch_len` bytes long.
@@ -207,7 +209,7 @@ mod codecs {
 
     /// The magic bytes that start a snappy-java stream. Two version numbers and the blocks follow.
     const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
-    /// The stream's version and the oldest version that can read it: both 1.
+    /// The two version fields of a snappy-java stream: the format version, and the minimum reader version. Both are 1.
     const XERIAL_VERSIONS: [u8; 8] = [0, 0, 0, 1, 0, 0, 0, 1];
     /// Uncompressed bytes per block: the default of snappy-java.
     const XERIAL_BLOCK_LEN: usize = 32 << 10;

@@ -132,7 +132,7 @@ impl<'a> Records<'a> {
         Some(Err(error))
     }
 
-    /// Yields the error for a compressed batch, unless the batch has no records left.
+    /// Handles iteration over a compressed batch: yields [`BatchError::Compressed`], or `None` if no records remain.
     #[cold]
     fn reject_compressed(&mut self) -> Option<Result<RecordView<'a>, BatchError>> {
         if self.records_left == 0 { None } else { self.fail(BatchError::Compressed(self.compression)) }

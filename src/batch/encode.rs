@@ -35,7 +35,7 @@ impl ProducerStamp {
 /// The builder is reusable: [`clear`](Self::clear) keeps its buffer, and [`take`](Self::take) moves the buffer out.
 #[derive(Debug)]
 pub(crate) struct BatchBuilder {
-    /// The encoded batch up to `end`, followed by initialised spare space with arbitrary content.
+    /// The output buffer. The bytes before `end` are the encoded batch. The rest is initialised but unused.
     buffer: Vec<u8>,
     /// End of the last record; [`HEADER_LEN`] when there is none. The header is written by `seal`.
     end: usize,
@@ -122,8 +122,8 @@ impl BatchBuilder {
         batch
     }
 
-    /// Adopts a recycled buffer, to replace the one that `take` moved out. Does nothing if the builder has records, or
-    /// if its own buffer is at least as large.
+    /// Gives the builder a recycled buffer, which saves an allocation after [`take`](Self::take). Does nothing if the
+    /// builder has records, or if its current buffer is at least as large.
     pub(crate) fn reuse(&mut self, buffer: Vec<u8>) {
         if self.is_empty() && buffer.len() > self.buffer.len() {
             self.buffer = buffer;

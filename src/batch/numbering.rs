@@ -9,10 +9,13 @@ use crate::common::record::RecordView;
 /// the record's last header.
 pub const SEQUENCE_HEADER: &str = "hw-seq";
 
-/// The lowest producer ID of a named producer. All higher IDs also belong to named producers (F-19).
+/// The lowest producer ID of a named producer, which is one whose name and sequence numbers the application chooses.
+/// All higher IDs also belong to named producers (format rule F-19).
 pub(crate) const NAMED_PRODUCER_ID_MIN: i64 = 1 << 62;
-/// Attribute of a batch that compaction has emptied: its base timestamp holds the highest number of the removed records.
-/// Kafka assigns attribute bits from the low end, and its clients ignore those that they do not know.
+/// The attribute bit that marks a named producer's batch from which compaction has removed all records. The base
+/// timestamp field of such a batch stores the highest sequence number of the removed records.
+///
+/// Using this bit is safe because Kafka assigns attribute bits from the low end, and its clients ignore unknown bits.
 pub(crate) const LAST_NUMBER_BIT: i16 = 1 << 14; // F-22
 
 /// Returns the sequence number in a record's [`SEQUENCE_HEADER`], or `None` if the record has no valid one.

@@ -34,8 +34,8 @@ pub(crate) struct ValidatedBatch {
     pub(crate) compression: Compression,
 }
 
-/// The number of bytes charged to the decompression budget for a batch that fails to decompress. This is about the most
-/// output that the attempt can have produced.
+/// The number of bytes that a failed decompression costs. It is subtracted from the caller's limit on total
+/// decompressed bytes, and is about the most output that the attempt can have produced.
 const FAILURE_COST: usize = 64 << 20;
 
 /// Validates the batch that fills `bytes`, and resets its base offset and leader epoch to 0 for the log to assign.
@@ -77,7 +77,8 @@ pub(crate) fn check(bytes: &mut [u8], unpacked_left: &mut usize) -> Result<Valid
     Ok(checked)
 }
 
-/// Returns the indexes of the first `most` records of a checked batch for which `is_wanted` holds.
+/// Returns the indexes of the records for which `is_wanted` is true, stopping after `most` matches. The batch must have
+/// passed [`check`].
 pub(crate) fn find_records(
     bytes: &[u8],
     unpacked_left: &mut usize,
@@ -93,7 +94,8 @@ pub(crate) fn find_records(
     })
 }
 
-/// Calls `look` with the batch, after decompressing it if necessary. Decompression is charged to `unpacked_left`.
+/// Calls `look` with the batch, after decompressing it if necessary. The decompressed size is subtracted from
+/// `unpacked_left`, the number of bytes that the caller still allows to be decompressed.
 fn uncompressed<R>(
     batch: &BatchView<'_>,
     unpacked_left: &mut usize,

@@ -22,15 +22,16 @@ pub struct PartitionMetrics {
     pub offsets_skipped: u64,
     /// The current number of segments.
     pub segments: u64,
-    /// The disk space that the segments use. A segment that existed when the topic was opened counts as full until
-    /// size-based retention or the disk budget has measured it.
+    /// The disk space that the segments use, in bytes. A segment that existed when the topic was opened is assumed to
+    /// use its whole file length, until size-based retention or the disk budget measures its real usage.
     pub bytes_on_disk: u64,
     /// Segments deleted by retention, by the disk budget, or by a request to delete the records before an offset.
     pub segments_deleted: u64,
     /// The disk space that the deleted segments used.
     pub bytes_deleted: u64,
-    /// The number of milliseconds by which the oldest segment's latest timestamp was ahead of the clock at the last
-    /// time-based retention check, or 0. See [`Retention`](crate::Retention) for how such a segment ages.
+    /// How far in the future the oldest segment's newest timestamp was, in milliseconds, when time-based retention last
+    /// checked it. It is 0 if that timestamp was not in the future. [`Retention`](crate::Retention) explains when a
+    /// segment with future timestamps is deleted.
     pub oldest_ahead_ms: u64,
     /// The first offset of the log.
     pub log_start: u64,

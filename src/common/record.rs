@@ -84,7 +84,8 @@ impl<'a> Record<'a> {
     }
 }
 
-/// A record that owns its bytes. A send that fails after submission returns its record in this form.
+/// A record that owns its bytes. If a send is accepted and fails later, the error gives the record back as an
+/// `OwnedRecord`.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct OwnedRecord {
     /// The record's key, if it has one.
@@ -152,7 +153,7 @@ pub struct RecordView<'a> {
     pub(crate) headers: RawHeaders<'a>,
 }
 
-/// Encoded headers of one record: `count` of them, back to back.
+/// The headers of one record in their encoded form: `count` headers, stored consecutively.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RawHeaders<'a> {
     pub(crate) count: u32,

@@ -111,11 +111,13 @@ impl serde::Serialize for TopicName {
 pub struct TopicId(pub u128);
 
 impl TopicId {
-    /// The mask of the ID bits that are all zero if and only if the topic accepts atomic batches (F-3).
+    /// The mask of the low 32 bits of a topic ID. These bits are all zero if and only if the topic accepts atomic
+    /// batches, in which case a cluster places the topic in the metadata shard (format rule F-3).
     pub(crate) const SHARD_BITS: u128 = (1 << 32) - 1;
 
-    /// Returns whether a cluster places all of the topic's partitions in the metadata shard. The ID encodes this
-    /// because a node's topic list may be stale, or may no longer contain the topic.
+    /// Returns whether a cluster places all of the topic's partitions in shard 0, the Raft group that also stores the
+    /// metadata. The answer is encoded in the topic ID, because a node's topic list may be stale or may no longer
+    /// contain the topic.
     pub(crate) fn is_in_first_shard(self) -> bool {
         self.0 & Self::SHARD_BITS == 0
     }

@@ -32,7 +32,7 @@ use crate::ring::multicast::{DropPolicy, Layout, RingConfig};
 /// ```
 #[must_use = "a builder does nothing until `open`, `create` or `open_or_create`"]
 pub struct Builder<H> {
-    /// An error to return instead of opening the topic, if the caller is not allowed to use it.
+    /// The authorization error, if the caller may not use this topic. Opening or creating the topic then fails with it.
     denied: Option<Error>,
     registry: Arc<MemoryRegistry>,
     name: String,
@@ -185,8 +185,7 @@ impl<H: Handle> Builder<H> {
 }
 
 impl<T: Send + Sync + 'static> Builder<Topic<T>> {
-    /// Sets how long the topic keeps a value before dropping it. Default:
-    /// [`MemoryRetention::UntilOverwritten`](crate::MemoryRetention::UntilOverwritten).
+    /// Sets how long the topic keeps a value before dropping it. Default: [`MemoryRetention::UntilOverwritten`].
     pub fn keep(mut self, keep: MemoryRetention) -> Self {
         self.keep = keep;
         self

@@ -35,8 +35,8 @@ impl<T> Clone for Channel<T> {
     }
 }
 
-/// A guard that closes the ring when dropped. Everything that can still send shares it: topic handles, producers and
-/// the broker. Consumers therefore never wait for a value that cannot arrive.
+/// A guard that closes the ring when dropped. Topic handles, producers and the broker share one guard, so the ring
+/// closes once none of them is left. Consumers therefore never wait for a value that cannot be sent.
 #[derive(Debug)]
 pub(super) struct CloseGuard<T>(Arc<Ring<T>>);
 

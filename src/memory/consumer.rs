@@ -12,7 +12,7 @@ use crate::memory::topic::Topic;
 use crate::platform::time::Deadline;
 use crate::ring::multicast::{JoinOptions, ReadError, Reader, Start};
 
-/// Maximum number of values that [`Consumer::poll`] claims from a shared group at once.
+/// Maximum number of values that one [`Consumer::poll`] call takes when several consumers share a group.
 const POLL_MAX: u64 = 32;
 
 impl<T> Topic<T> {
@@ -307,7 +307,7 @@ pub(super) fn wait_timeout<T>(reader: &mut Reader<T>, max: u64, timeout: Duratio
     Ok(answer.is_some())
 }
 
-/// Converts the result of a wait without a deadline, which cannot time out.
+/// Unwraps the result of a wait that had no deadline, and converts its error. Panics on `None`, which means a timeout.
 #[inline(always)]
 pub(super) fn expect_no_timeout(answer: Option<Result<(), ReadError>>) -> Result<(), RecvError> {
     answer.expect("a wait without a deadline cannot time out").map_err(RecvError::from)

@@ -153,7 +153,8 @@ pub enum RecvError {
     /// The group missed some values. This is not fatal: the next read continues after the gap.
     #[error(transparent)]
     Lagged(#[from] Lagged),
-    /// The topic or queue is closed, and the group has read all of its values. No other member still holds any.
+    /// The topic or queue is closed, and the group has read all of its values, including those that other members had
+    /// prefetched.
     #[error("the ring buffer is closed, and all of its values have been read")]
     Closed,
 }

@@ -42,8 +42,8 @@ macro_rules! impl_handle {
                 self.0.ring.is_closed()
             }
 
-            /// Returns the current metrics. This briefly takes the lock that joining, leaving and sending to a full
-            /// ring also use.
+            /// Returns the current metrics. This briefly takes an internal lock, so it can delay consumers that join or
+            /// leave, and producers that find the ring full.
             pub fn metrics(&self) -> Metrics {
                 self.0.metrics()
             }

@@ -14,8 +14,8 @@ use crate::memory::channel::Channel;
 pub struct Metrics {
     /// Total number of values sent.
     pub sent: u64,
-    /// Number of values that the slowest group has not read. Without a group, the number of retained values that a new
-    /// group could read.
+    /// Number of values that the slowest consumer group has not read. If there is no group, this is the number of
+    /// retained values that a new group could read.
     pub depth: u64,
     /// Total time that producers have waited for a free slot.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]

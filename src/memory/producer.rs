@@ -350,8 +350,8 @@ impl<T> fmt::Debug for Producer<T> {
 
 /// A reserved slot for one value, returned by [`Producer::reserve_async`].
 ///
-/// Dropping an unused permit releases the slot to other producers. A producer that reserves slots in advance keeps it
-/// for its next value instead.
+/// Dropping an unused permit cancels the reservation. If the producer reserves several slots at a time, it keeps the
+/// slot for its next value. Otherwise the slot becomes available to other producers.
 pub struct Permit<'a, T>(&'a mut Producer<T>);
 
 impl<T> Permit<'_, T> {

@@ -15,7 +15,8 @@ use crate::platform::sync::plain::Mutex;
 /// A broker's memory topics and queues by name, with their types.
 #[derive(Default)]
 pub(crate) struct MemoryRegistry {
-    /// The registered topics. The only lock taken while this one is held is a ring's groups lock, to read its metrics.
+    /// The registered topics. Lock order: a thread that holds this mutex may lock a ring's `groups` mutex to read
+    /// metrics, and takes no other lock.
     state: Mutex<State>,
 }
 

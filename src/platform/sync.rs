@@ -183,7 +183,8 @@ pub(crate) fn lower_thread_priority() {
 #[cfg(all(target_os = "linux", not(miri)))]
 const NICE: i32 = 10;
 
-/// Locks for code that the models do not run. They come from parking_lot in every configuration.
+/// Locks that always come from parking_lot, even in loom and shuttle builds. They are for code that is not
+/// model-checked.
 pub(crate) mod plain {
     pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 }

@@ -15,8 +15,8 @@ use crossbeam::channel::{self, RecvTimeoutError, Sender};
 pub(crate) struct Worker<T> {
     name: &'static str,
     run: Run<T>,
-    /// The job queue's sender, or `None` until the first job. The process is recorded because the thread does not
-    /// survive a fork. This lock guards nothing else.
+    /// The sender of the job queue and the process that started the thread, or `None` until the first job. A forked
+    /// child does not inherit the thread, so it must start its own. This lock guards nothing else.
     jobs: Mutex<Option<(Process, Sender<Job<T>>)>>,
 }
 
@@ -34,18 +34,18 @@ impl<T: Send + 'static> Worker<T> {
         Self { name, run: std::sync::Arc::new(run), jobs: Mutex::new(None) }
     }
 
-    /// Queues a job to run as soon as possible. Returns the job if the thread cannot be started.
+    /// Queues a job to run as soon as possible. If the thread cannot be started, gives `work` back in `Err`.
     pub(crate) fn submit(&self, work: T) -> Result<(), T> {
         self.enqueue(Job { due: None, work })
     }
 
-    /// Queues a job to run once `due` has passed. Returns the job if the thread cannot be started.
+    /// Queues a job to run once `due` has passed. If the thread cannot be started, gives `work` back in `Err`.
     pub(crate) fn submit_at(&self, due: Deadline, work: T) -> Result<(), T> {
         self.enqueue(Job { due: Some(due), work })
     }
 
-    /// Makes the thread exit after it has run the jobs that are due, without waiting for it. Jobs that are not yet due
-    /// are dropped. A later job starts a new thread.
+    /// Asks the thread to exit, and returns immediately. The thread first runs the jobs that are due, and drops the
+    /// others. Submitting another job starts a new thread.
     pub(crate) fn stop(&self) {
         *self.jobs.lock() = None;
     }

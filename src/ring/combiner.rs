@@ -24,8 +24,8 @@ pub(crate) trait Writer {
     /// Writes the next item. Must not submit to the combiner that owns this writer.
     fn write(&mut self, item: Self::Item);
 
-    /// Finishes a run of writes. The combiner calls this before it unlocks, and at least once per queue capacity of
-    /// items.
+    /// Finishes a series of `write` calls. The combiner calls this before it unlocks, and also after at most as many
+    /// items as its queue can hold.
     fn end_run(&mut self);
 }
 
@@ -47,12 +47,12 @@ pub(crate) struct Combiner<W: Writer> {
     /// The combiner lock, which guards the writer and the queue's consumer. Lock order: the writer's own locks are
     /// taken while this one is held, never the reverse.
     state: CachePadded<Mutex<CombinerState<W>>>,
-    /// Number of threads that have announced that they are waiting for the lock. Each thread decrements it while
-    /// holding the lock.
+    /// Number of threads that are blocked on the combiner lock, or about to block. A thread increments this before it
+    /// waits, and decrements it once it holds the lock.
     announced: CachePadded<AtomicUsize>,
-    /// Set when the holder has been writing for other threads for a long time and wants the next submitter to take
-    /// over. If the flag is still set after that holder has left, the only cost is that one submitter waits for the
-    /// lock once.
+    /// Whether the lock holder wants the next submitting thread to take over the writing. The holder sets this after
+    /// writing other threads' items for a long time. A stale `true` is harmless: one submitter waits for the lock
+    /// unnecessarily.
     wants_handoff: AtomicBool,
 }
 
@@ -62,8 +62,8 @@ struct CombinerState<W: Writer> {
     drain: Drain<W::Item>,
 }
 
-/// Number of queue capacities that a holder writes before it requests a handoff. The models use 1 so that they reach
-/// the handoff.
+/// Number of full queues of items that the lock holder writes before it asks another thread to take over. The loom and
+/// shuttle tests use 1, so that they exercise the handoff.
 const RUNS_MAX: usize = if IS_MODEL { 1 } else { 4 };
 
 impl<W: Writer> Combiner<W> {
@@ -145,8 +145,8 @@ impl<W: Writer> Combiner<W> {
         None
     }
 
-    /// Blocks until it has the lock. After unlocking, the caller must recheck the queue, unless another thread has
-    /// announced that it is waiting for the lock.
+    /// Takes the combiner lock, blocking if necessary, and counts this thread in `announced` while it waits. After
+    /// unlocking, the caller must recheck the queue, unless another thread is waiting for the lock.
     fn lock_announced(&self) -> MutexGuard<'_, CombinerState<W>> {
         if let Some(state) = self.state.try_lock() {
             return state;
@@ -211,8 +211,8 @@ impl<W: Writer> Combiner<W> {
 }
 
 impl<W: Writer> CombinerState<W> {
-    /// Writes up to `run_max` published items and ends the run. Stops early if a write panics. Returns the number of
-    /// items that were popped.
+    /// Pops and writes up to `run_max` items, and then calls [`Writer::end_run`]. Stops early if a write panics.
+    /// Returns the number of items that were popped.
     fn run(&mut self, run_max: usize, panics: &mut FirstPanic) -> usize {
         let mut taken = 0;
         panics.run(|| {
@@ -229,8 +229,8 @@ impl<W: Writer> CombinerState<W> {
         taken
     }
 
-    /// Writes every item whose queue position was claimed before this call, so that the next write cannot overtake
-    /// them.
+    /// Writes every item that another thread has pushed or begun to push before this call, so that the caller's next
+    /// write cannot overtake them.
     fn catch_up(&mut self, panics: &mut FirstPanic) {
         let end = self.drain.claimed_end();
         // Continue after a panic. That item is lost, but the remaining items must still precede the next write.
@@ -384,8 +384,8 @@ mod tests {
         combiner.state.try_lock().map(|desk| assert_eq!(desk.writer.items(), [1])).expect("the lock should be free");
     }
 
-    /// A writer that keeps its first thread busy. Each write on that thread waits until there is another item, or until
-    /// another thread is waiting for the lock.
+    /// A test writer that prevents the first lock holder from finishing. Each write on that thread blocks until another
+    /// item is queued or another thread is waiting for the lock.
     #[derive(Default)]
     struct BusyWriter {
         combiner: OnceLock<Weak<Combiner<BusyWriter>>>,

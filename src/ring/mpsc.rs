@@ -155,7 +155,8 @@ impl<T> Drain<T> {
         Some(value)
     }
 
-    /// Returns a position that is greater than every position whose claim happens before this call.
+    /// Returns the queue's tail: an exclusive upper bound on the positions of all pushes that began before this call,
+    /// including unfinished ones.
     pub(crate) fn claimed_end(&self) -> u64 {
         // Relaxed: by coherence, the load sees this thread's own claims and all claims that happen before it.
         self.queue.tail.load(Ordering::Relaxed)

@@ -122,7 +122,8 @@ impl Notify {
         poll_fn(|cx| waiting.poll_ready(cx, &mut ready)).await
     }
 
-    /// Blocks like [`wait`](Self::wait), but spins as the caller's `backoff` directs, and updates its spin budget.
+    /// Blocks like [`wait`](Self::wait), but uses the caller's `backoff` to decide how long to spin before parking.
+    /// `backoff` adapts to whether the spinning succeeded.
     pub(crate) fn wait_with<R>(
         &self,
         backoff: &mut SpinBackoff,
@@ -172,8 +173,9 @@ impl WakerSlab {
         self.wakers.len() - self.free.len()
     }
 
-    /// Stores the waker under `key` if that key is still valid, or else under a new key. On return, `waker` holds the
-    /// unused or replaced waker, if any, which the caller must drop outside the lock.
+    /// Stores `waker` under `key` if that key is still valid, or else under a new key, and returns the key that was
+    /// used. Afterwards, `waker` may hold a waker that is no longer needed, which the caller must drop outside the
+    /// lock.
     fn insert(&mut self, key: Option<WakerKey>, waker: &mut Option<Waker>) -> WakerKey {
         if let Some(key) = key.filter(|key| key.epoch == self.epoch) {
             let entry = &mut self.wakers[key.index];
@@ -270,7 +272,8 @@ impl<N: Deref<Target = Notify>> fmt::Debug for Waiting<N> {
     }
 }
 
-/// Calls the equivalent of [`Waiting::arm`] on several waiters, with a single heavy barrier for all of them.
+/// Registers `waker` with every entry of `waiting`, like [`Waiting::arm`], but runs the expensive memory barrier only
+/// once.
 pub(crate) fn arm_all<N: Deref<Target = Notify>>(waiting: &mut [Waiting<N>], waker: &Waker) {
     for one in &mut *waiting {
         one.key = Some(one.notify.register(one.key, waker));

@@ -5,7 +5,7 @@
 pub(crate) enum Bug {
     /// A producer claims the slot at the tail without checking that the consumer has emptied it.
     QueueClaimsWithoutRoom,
-    /// The stamp that publishes a value is stored without Release.
+    /// A producer marks its queue slot as full with a Relaxed store instead of a Release store.
     QueuePublishesRelaxed,
     /// The holder of the combiner lock does not recheck the queue after unlocking.
     CombinerLeavesUnseen,
@@ -27,13 +27,14 @@ pub(crate) enum Bug {
     NotifyForgetsEpoch,
     /// A value in a multicast ring is published without Release.
     RingPublishesRelaxed,
-    /// Writers are granted credit for slots that readers still hold.
+    /// Writers are allowed to reserve slots that readers are still reading.
     RingGrantsWithoutRoom,
     /// A reader stores its progress without Release.
     RingReadsOn,
-    /// A group member claims values without first storing the mark that protects them from being overwritten.
+    /// A group member claims values without first recording, in its `Prefetch`, that writers must not overwrite them.
     RingClaimsUnmarked,
-    /// The gate computation loads the members' marks before their group's head.
+    /// The search for the lowest position still in use loads each member's position before the group's head, instead of
+    /// after it.
     RingReadsMarksFirst,
     /// A new group starts at the tail, past positions that writers have claimed but not yet published.
     RingJoinsAtTail,
@@ -41,25 +42,31 @@ pub(crate) enum Bug {
     RingClosesUnfenced,
     /// A writer does not check whether the ring was closed before its value was published.
     RingKeepsLateValues,
-    /// A member stores a new mark without Release, so its earlier reads are not ordered before later overwrites.
+    /// A member records its new position with a Relaxed store, so its earlier reads are not ordered before later
+    /// overwrites.
     RingMarksRelaxed,
-    /// A member that loses the race for a claim does not notify the writers that it has cleared its mark.
+    /// A member that loses the race to claim values does not wake the writers that its attempt may have blocked.
     RingLosesClaimsSilently,
-    /// A writer publishes a value without notifying other writers that are waiting to drop it to free a slot.
+    /// A writer publishes a value without waking the other writers, which may be waiting to drop that value from a full
+    /// ring.
     RingPublishesSilently,
     /// A reader advances without notifying the writers.
     RingReadsSilently,
     /// A member that leaves its group does not return the values that it claimed but did not read.
     RingLeavesWithRun,
-    /// A member that finishes its last run does not notify members that are waiting at the end of a closed ring.
+    /// A member that finishes reading its last values does not wake the members that are waiting for it at the end of a
+    /// closed ring.
     RingEndsSilently,
     /// A member that finds a gap of dropped values further ahead does not check for that gap again.
     RingForgetsGaps,
-    /// A paused member resumes reading without checking whether its prefetched values were recalled.
+    /// A member resumes reading its prefetched values without checking whether another thread has taken them back for
+    /// the group.
     RingResumesUnasked,
-    /// A member pauses with prefetched values without checking for a pending recall.
+    /// A member stops reading and keeps its prefetched values, without checking whether another thread has asked for
+    /// them back.
     RingRestsUnasked,
-    /// A recall does not fence between incrementing the recall counter and loading the members' marks.
+    /// A thread that takes back prefetched values omits the fence between announcing its request and loading the
+    /// members' positions.
     RingRecallsUnfenced,
 }
 
@@ -72,11 +79,11 @@ pub(crate) const fn is_seeded(_: Bug) -> bool {
 #[cfg(all(test, any(loom, shuttle)))]
 pub(crate) use planting::{is_seeded, plant};
 
-/// Returns whether a seeded bug requires the light half of a `Barrier` to be skipped.
+/// Returns whether the enabled seeded bug requires `Barrier::light` to be skipped.
 ///
-/// That is the case for the missing-fence bug itself, and for the missing-Release bugs that the fence would mask. In
-/// the models the light half is a full fence, which also releases earlier writes. In production it can be just a
-/// compiler fence, which does not.
+/// This is true for the bug that omits that fence, and for the bugs that omit a Release ordering. Under loom and
+/// shuttle, the light barrier is a full fence, which would hide a missing Release. In production it can be just a
+/// compiler fence, which would not.
 pub(crate) fn is_light_barrier_skipped() -> bool {
     [Bug::NotifyWithoutFence, Bug::RingPublishesRelaxed, Bug::RingMarksRelaxed].into_iter().any(is_seeded)
 }

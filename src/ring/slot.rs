@@ -23,7 +23,8 @@ impl<T> Slot<T> {
         Self { stamp: AtomicU64::new(position), value: UnsafeCell::new(MaybeUninit::uninit()) }
     }
 
-    /// Loads the stamp. The caller also observes every access to the slot that preceded the stamp's store.
+    /// Loads the stamp, the counter that says whether the slot is empty or full and for which position. The load is
+    /// Acquire, so the caller sees all accesses to the slot that were made before the stamp was stored.
     pub(crate) fn stamp(&self) -> u64 {
         // Acquire: pairs with the Release in `fill` (the value was written) and in `take` (the value was moved out).
         self.stamp.load(Ordering::Acquire)

@@ -25,7 +25,7 @@ pub enum Acks {
     Synced,
     /// The record is on disk on a majority of its partition's voters, so it survives the loss of any minority. A
     /// cluster gives this guarantee for every send. Choose this level to require it: a standalone broker then returns
-    /// [`Error::NoCluster`]. In a one-node cluster, that node is the majority.
+    /// [`Error::NoCluster`](crate::Error::NoCluster). In a one-node cluster, that node is the majority.
     ///
     /// ```
     /// use headwater::{Acks, Broker, Error};

@@ -48,11 +48,11 @@ pub enum WaitStrategy {
 #[non_exhaustive]
 #[doc(alias = "Layout")]
 pub enum SlotLayout {
-    /// Values are contiguous, and the stamps that mark them as published are stored separately. This is the default,
-    /// and is faster for batches.
+    /// Values are stored contiguously, and a separate array holds each slot's "ready to read" flag. This is the
+    /// default, and is faster for batches.
     #[default]
     Dense,
-    /// Each value is stored next to the stamp that marks it as published, in one cache line. This is faster for single
-    /// values.
+    /// Each value is stored next to its "ready to read" flag, so that both can share a cache line. This is faster for
+    /// single values.
     Stamped,
 }

@@ -36,7 +36,8 @@ pub const COMPACTION_MEMORY_DEFAULT: usize = 128 << 20;
 #[non_exhaustive]
 #[doc(alias = "OnDamage")]
 pub enum OnCorruption {
-    /// Fail with [`Error::Damaged`], which gives the file, the byte position and the affected offsets.
+    /// Fail with [`Error::Damaged`](crate::Error::Damaged), which gives the file, the byte position and the affected
+    /// offsets.
     #[doc(alias = "Reject")]
     #[default]
     Refuse,

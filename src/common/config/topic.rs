@@ -56,7 +56,8 @@ pub struct TopicConfig {
     /// How far a record's timestamp may be ahead of the broker's clock. A later record is rejected. Default: no limit.
     #[doc(alias = "message.timestamp.after.max.ms")]
     pub timestamp_after_max: Option<Duration>,
-    /// Kafka's older setting for both timestamp limits. It applies to each of the two that is not set. Default: no limit.
+    /// A fallback for `timestamp_before_max` and `timestamp_after_max`, used for whichever of them is `None`. This is
+    /// Kafka's older `message.timestamp.difference.max.ms`. Default: no limit.
     #[doc(alias = "message.timestamp.difference.max.ms")]
     pub timestamp_difference_max: Option<Duration>,
     /// The time for which a tombstone is kept after its first compaction. A consumer that catches up at least this
@@ -66,16 +67,20 @@ pub struct TopicConfig {
     /// The topic's priority when the broker's disk budget is exhausted. Data is deleted first from the topics with the
     /// lowest number. Default: 0.
     pub disk_priority: u8,
-    /// Whether the topic accepts atomic batches. A cluster places all partitions of such a topic in the metadata shard,
-    /// with the groups' offsets, so they are replicated to every node and share one leader. This cannot be changed
-    /// after creation. Default: `false`.
+    /// Whether the topic accepts atomic batches, which write to several partitions all or nothing. This cannot be
+    /// changed after creation. Default: `false`.
+    ///
+    /// A cluster places all partitions of such a topic in the metadata shard, the Raft group that also stores committed
+    /// offsets. The partitions are therefore replicated to every node and share one leader.
     #[doc(alias = "atomic.batches")]
     pub atomic_batches: bool,
 }
 
-/// The limits by which a topic deletes records: whole segments, oldest first, as soon as one of the limits allows it. Each
-/// partition counts for itself. The active segment stays, but it is sealed and deleted too once all its records are older
-/// than the age, or once they are consumed and space is short.
+/// The limits that decide when a topic deletes old records.
+///
+/// The limits apply to each partition separately. Whole segments are deleted, oldest first, as soon as any one limit
+/// allows it. The active segment is normally kept. It is sealed and deleted only if all its records exceed the age
+/// limit, or if they are all consumed and disk space is short.
 ///
 /// The broker's housekeeping applies the limits [periodically](crate::BrokerBuilder::housekeeping_interval) to every
 /// topic, whether or not the application has opened it. Records that are not yet durable are not deleted. A reader of deleted
@@ -99,23 +104,25 @@ pub struct TopicConfig {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Retention {
-    /// Keeps at least the newest so many bytes of each partition: a segment is deleted only if that much remains. Stored
-    /// batches count, not preallocated space, so this is no ceiling: that is the
-    /// [disk budget](crate::BrokerBuilder::disk_budget).
+    /// The minimum number of bytes to keep in each partition. The oldest segment is deleted only if at least this many
+    /// bytes remain afterwards. Only stored batches count, not preallocated space. This does not cap disk usage; use
+    /// the [disk budget](crate::BrokerBuilder::disk_budget) for that.
     #[doc(alias = "retention.bytes")]
     pub bytes: Option<u64>,
     /// Deletes a segment once its latest timestamp is older than this.
     #[doc(alias = "retention.ms")]
     pub age: Option<Duration>,
-    /// Keeps at least the newest so many records of each partition: a segment is deleted only if that many remain.
+    /// The minimum number of records to keep in each partition. The oldest segment is deleted only if at least this
+    /// many records remain afterwards.
     pub records: Option<u64>,
-    /// Deletes the records that all groups with a committed offset in the partition have consumed. While there is no
-    /// such group, nothing is deleted. A group that has members but no commit in the partition retains everything from
-    /// its start position. The start position of a Kafka client is unknown, so such a group of Kafka clients retains
-    /// the whole log.
+    /// Whether to delete records once every consumer group has consumed them.
     ///
-    /// The disk budget never deletes unconsumed records of such a topic: sends fail with [`Error::StorageFull`] instead.
-    /// The topic's other limits, if it has any, still apply to them.
+    /// A group counts if it has a committed offset in the partition, and nothing is deleted until there is such a
+    /// group. A group that has members but has not committed yet protects all records from its start position on. If
+    /// those members are Kafka clients, the start position is unknown, so the whole log is kept.
+    ///
+    /// The disk budget never deletes unconsumed records of such a topic: sends fail with [`Error::StorageFull`]
+    /// instead. The topic's size, age and record limits, if set, can still delete unconsumed records.
     pub until_consumed: bool,
 }
 
@@ -211,35 +218,36 @@ pub const PARTITIONS_MAX: u32 = 10_000;
 pub(crate) const PAGE: u64 = 4096;
 
 impl TopicConfig {
-    /// Returns the largest batch of which four fit into a segment of `segment_bytes`.
+    /// Returns the maximum batch size in bytes at which four batches still fit into a segment of `segment_bytes`.
     pub(crate) fn batch_bytes_limit(segment_bytes: u64) -> u32 {
         u32::try_from(segment_bytes / 4 - 64).expect("a segment is at most 1 GiB")
     }
 
-    /// Returns `max.compaction.lag.ms` if it applies, which it does to compacted topics only.
+    /// Returns `max.compaction.lag.ms`, or `None` if it is not set or the topic is not compacted.
     pub(crate) fn compaction_deadline(&self) -> Option<Duration> {
         self.max_compaction_lag.filter(|_| self.cleanup_policy.compacts())
     }
 
-    /// Returns the size of an ordinary segment file.
+    /// Returns the length of a segment file: `segment_bytes`, rounded up to a whole number of pages.
     pub(crate) fn segment_file_bytes(&self) -> u64 {
         self.segment_bytes.next_multiple_of(PAGE)
     }
 
-    /// Returns these settings as older nodes of a cluster accept them. Those nodes require segments of whole pages that
-    /// hold four of the largest batches, so only `segment_bytes` can differ.
+    /// Returns a copy of these settings that cluster nodes running an older release accept. Only `segment_bytes` can
+    /// change: it is rounded up to whole pages, and to at least four batches of `max_message_bytes`.
     pub(crate) fn for_older_nodes(&self) -> Self {
         let least = self.segment_bytes.max((u64::from(self.max_message_bytes) + 64) * 4);
         Self { segment_bytes: least.checked_next_multiple_of(PAGE).unwrap_or(least), ..self.clone() }
     }
 
-    /// Returns whether `seen` equals these settings, either exactly or in the form that is sent to nodes of the first
-    /// release.
+    /// Returns whether `seen` equals these settings, either exactly or after the adjustment that
+    /// [`for_older_nodes`](Self::for_older_nodes) makes.
     pub(crate) fn is_seen_as(&self, seen: &Self) -> bool {
         self == seen || self.for_older_nodes() == *seen
     }
 
-    /// Rejects the settings that nodes of the first release do not support.
+    /// Fails if a setting is in use that cluster nodes running an older release do not know: `max.compaction.lag.ms` or
+    /// a `message.timestamp.*` limit.
     pub(crate) fn check_for_older_nodes(&self) -> Result<()> {
         let is_new = |name: &str| name == "max.compaction.lag.ms" || name.starts_with("message.timestamp.");
         let Some((setting, value)) = self.entries().into_iter().find(|(name, _)| is_new(name)) else { return Ok(()) };
@@ -288,8 +296,8 @@ impl TopicConfig {
         Ok(())
     }
 
-    /// Derives the ID of a new topic from the random number `drawn`. The ID's shard bits are all zero if and only if
-    /// the topic accepts atomic batches.
+    /// Derives the ID of a new topic from the random number `drawn`. The bits in `TopicId::SHARD_BITS` are cleared if
+    /// the topic accepts atomic batches. Otherwise at least one of them is set.
     pub(crate) fn id_from(&self, drawn: u128) -> TopicId {
         match TopicId(drawn) {
             _ if self.atomic_batches => TopicId(drawn & !TopicId::SHARD_BITS),
@@ -340,8 +348,8 @@ impl TopicConfig {
         })
     }
 
-    /// Returns the settings as name-value pairs that [`set`](Self::set) accepts. Settings that the first release does
-    /// not support are omitted unless they are set.
+    /// Returns the settings as name-value pairs that [`set`](Self::set) accepts. Settings that older Headwater releases
+    /// do not know are included only if they are set.
     pub fn entries(&self) -> Vec<(&'static str, String)> {
         SETTINGS.iter().filter_map(|setting| Some((setting.name, (setting.show)(self)?))).collect()
     }

@@ -136,7 +136,7 @@ impl Fs for Disk {
 struct DiskFile {
     file: std::fs::File,
     access: Access,
-    /// The process that opened the file. No other may change it.
+    /// The process that opened the file. A forked child inherits the descriptor, but may not modify the file.
     owner: Process,
     _lock: Option<HeldLock>,
 }
@@ -157,7 +157,7 @@ fn open(options: &OpenOptions, path: &Path) -> io::Result<std::fs::File> {
     Ok(file)
 }
 
-/// Moves a file to a descriptor of at least `lowest`.
+/// Gives an open file a new descriptor number that is at least `lowest`.
 #[cfg(unix)]
 fn renumber_from(file: std::fs::File, lowest: i32) -> io::Result<std::fs::File> {
     if std::os::fd::AsRawFd::as_raw_fd(&file) >= lowest {
@@ -319,13 +319,15 @@ impl DiskFile {
         })
     }
 
-    /// Overwrites the blocks of a range that hold anything but zeros. Holes read as zeros, so they stay holes.
+    /// Zeroes a range by writing zeros over each block that contains nonzero data. Holes are skipped, so they stay
+    /// unallocated.
     fn zero_by_writing(&self, range: Range<u64>) -> io::Result<()> {
         self.for_each_data_block(range, |at, block| self.write_at(&[0; BLOCK_BYTES][..block.len()], at))
     }
 
-    /// Returns whether this is a file on a tmpfs with more holes than the tmpfs has free space. A tmpfs allocates a
-    /// page when a hole is merely read through a map, and raises SIGBUS if it has none.
+    /// Returns whether reading this sparse file through a memory map could run out of space. That is so on a tmpfs with
+    /// less free space than the size of the file's holes. A tmpfs allocates a page even to read a hole through a map,
+    /// and raises SIGBUS if it is full.
     #[cfg(target_os = "linux")]
     fn lacks_room_to_read_holes(&self) -> bool {
         use std::os::unix::fs::MetadataExt;
@@ -343,7 +345,8 @@ impl DiskFile {
         false
     }
 
-    /// Returns a copy of the first `len` bytes in place of a map. Holes take no memory.
+    /// Reads the first `len` bytes into process memory, as a substitute for a memory map. Holes in the file use no
+    /// memory.
     fn copy_to_memory(&self, len: usize) -> io::Result<Region> {
         let words: Box<[AtomicU64]> =
             bytemuck::allocation::try_zeroed_slice_box(len.div_ceil(8)).map_err(|()| io::ErrorKind::OutOfMemory)?;
@@ -430,9 +433,9 @@ enum FileSystem {
     Ext,
     /// tmpfs, where an allocated page is the storage itself.
     Tmpfs,
-    /// A store may need a new block. btrfs, ZFS, bcachefs and F2FS never overwrite in place. XFS does not once a block
-    /// is shared, which a plain `cp` of the directory can cause at any time. overlayfs, FUSE and network file systems
-    /// hide what lies below them.
+    /// Any other file system, where overwriting allocated space may need a new block. btrfs, ZFS, bcachefs and F2FS are
+    /// copy-on-write. XFS copies a block that is shared with another file, which a plain `cp` can cause at any time.
+    /// With overlayfs, FUSE and network file systems, the underlying file system is unknown.
     Other,
 }
 

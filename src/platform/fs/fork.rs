@@ -14,21 +14,24 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// The number of forks between the program's start and this process.
+/// The fork depth of this process: 0 in the original process, 1 in its forked child, and so on.
 static FORKS: AtomicU64 = AtomicU64::new(0);
-/// The directory locks that this process or an ancestor holds. The mutex protects only this list.
+/// The data directory locks that this process holds, or that a parent process held when it forked. The mutex protects
+/// only this list.
 static LOCKS: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
 
 struct Entry {
     /// The lock file.
     path: PathBuf,
-    /// An ID that distinguishes two locks on one path, whose directory was replaced in between.
+    /// A unique ID of this lock. Two locks can have the same path if the directory was replaced after the first was
+    /// taken.
     id: u64,
-    /// The descriptor that holds the lock; `None` if the lock is an ancestor's.
+    /// The descriptor that holds the lock, or `None` if the entry was inherited from a parent process through a fork.
     file: Option<std::fs::File>,
 }
 
-/// Marks everything that is open as inherited, and closes this process's copies of the locks.
+/// Runs in the child after a fork. Increments `FORKS`, so that files opened by the parent are recognized as inherited,
+/// and closes the child's copies of the lock file descriptors.
 #[cfg_attr(not(unix), allow(dead_code, reason = "only Unix forks"))]
 pub(crate) extern "C" fn after_fork_in_child() {
     // Relaxed: the child has one thread.
@@ -38,7 +41,8 @@ pub(crate) extern "C" fn after_fork_in_child() {
     }
 }
 
-/// The identity of a process. Comparing it costs one load, where a process id would cost a system call.
+/// A token that identifies a process by its fork depth, used to detect forks. Checking it costs one atomic load,
+/// whereas `getpid` would cost a system call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Process(u64);
 
@@ -48,18 +52,18 @@ impl Process {
         Self(FORKS.load(Ordering::Relaxed))
     }
 
-    /// Returns false in a forked child of this process.
+    /// Returns whether the caller runs in the process that created this token, and not in a forked child.
     pub(crate) fn is_current(self) -> bool {
         self == Self::current()
     }
 
-    /// Fails in a forked child of this process.
+    /// Fails with `PermissionDenied` if the caller runs in a forked child of the process that created this token.
     pub(super) fn check_current(self) -> io::Result<()> {
         if self.is_current() { Ok(()) } else { Err(inherited()) }
     }
 }
 
-/// Fails if `path` is in a directory that was locked when this process was forked.
+/// Fails if `path` is inside a data directory that the parent process had locked when it forked this process.
 pub(super) fn check_not_inherited(path: &Path) -> io::Result<()> {
     let covers = |entry: &Entry| entry.file.is_none() && entry.path.parent().is_some_and(|dir| path.starts_with(dir));
     if Process(0).is_current() || !locks()?.iter().any(covers) { Ok(()) } else { Err(inherited()) }

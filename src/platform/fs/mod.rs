@@ -110,10 +110,11 @@ pub trait File: Send + Sync + fmt::Debug {
     /// The range must not be written concurrently, because platforms without `fallocate` overwrite zero blocks with
     /// zeros.
     fn allocate(&self, range: Range<u64>) -> io::Result<()>;
-    /// Makes the range read as zeros. It never allocates a block for a hole, and it may free blocks, so
-    /// [`allocate`](Self::allocate) the range again before storing into it. The end of the file stays where it is.
+    /// Makes the range read as zeros, without changing the file's length. Holes stay unallocated, and allocated blocks
+    /// may be freed, so [`allocate`](Self::allocate) the range again before writing to it.
     ///
-    /// It needs no free space, except on a copy-on-write file system for a partly covered block that holds data.
+    /// This needs no free space, with one exception: a copy-on-write file system must copy a data block that the range
+    /// covers only partly.
     fn zero(&self, range: Range<u64>) -> io::Result<()>;
     /// Makes all bytes written so far durable, with the metadata needed to read them (`fdatasync`). This includes
     /// writes through a memory map if [`Fs::has_unified_cache`] is true.
@@ -133,12 +134,15 @@ pub trait File: Send + Sync + fmt::Debug {
     /// least eight bytes. Reads through the map see every write. Writes through the map reach the file only if
     /// [`Fs::has_unified_cache`] is true.
     fn map(&self, len: usize) -> io::Result<Region>;
-    /// Returns the size of the aligned unit, a power of two, that must be [allocated](Self::allocate) completely (or
-    /// to the end of the file) before any byte in it is stored through a map. A store that finds no space is not an
-    /// error but a SIGBUS.
+    /// Returns the granularity in bytes, a power of two, at which the file must be [allocated](Self::allocate) before
+    /// it is written through a memory map.
     ///
-    /// `None`, the default, means that allocation guarantees nothing, as on copy-on-write file systems. Such a file is
-    /// only changed with [`write_at`](Self::write_at), and any write or sync of it may fail with `StorageFull`.
+    /// Before writing any byte through a map, allocate the whole aligned unit that contains the byte, or up to the end
+    /// of the file. Otherwise a full disk kills the process with SIGBUS.
+    ///
+    /// The default is `None`, which means that allocating does not guarantee space, as on copy-on-write file systems.
+    /// Such a file is written only with [`write_at`](Self::write_at), and any write or fsync may fail with
+    /// `StorageFull`.
     fn mapped_write_unit(&self) -> Option<u64> {
         None
     }

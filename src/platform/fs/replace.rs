@@ -15,8 +15,8 @@ pub(crate) fn replace_file(fs: &dyn Fs, dir: &Path, temporary: &str, path: &Path
     replaced.map_err(|e| Error::io("write", path, e))
 }
 
-/// New file content that has been fsynced under a temporary name. Use this to act between the two steps of
-/// [`replace_file`], or to learn which step failed.
+/// A temporary file that is written and fsynced, but not yet renamed over its target. Use this instead of
+/// [`replace_file`] to do work between the write and the rename, or to learn which of the two failed.
 pub(crate) struct StagedFile<'a> {
     fs: &'a dyn Fs,
     dir: &'a Path,

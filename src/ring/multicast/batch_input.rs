@@ -53,7 +53,7 @@ impl<'a, T> VecInput<'a, T> {
         unsafe { first.read() }
     }
 
-    /// Puts back the value that was taken last.
+    /// Undoes the most recent removal by putting `value` back at the front of the remaining values.
     pub(super) fn put_back(&mut self, value: T) {
         assert!(self.taken > 0, "cannot put a value back: none was taken");
         self.taken -= 1;

@@ -21,7 +21,7 @@ pub(crate) struct RingConfig {
 pub(crate) enum DropPolicy {
     /// The writer that overwrites the value drops it.
     UntilOverwritten,
-    /// The thread that moves the gate past the value drops it, once every group has read it.
+    /// The value is dropped once every group has read it, by the thread that frees its slot for reuse.
     UntilConsumed,
     /// The reader moves the value out. The ring is a queue with one permanent group.
     UntilTaken,

@@ -34,18 +34,19 @@ pub(crate) struct JoinOptions {
 pub(super) struct Group {
     /// The next position that no member has claimed.
     pub(super) head: CachePadded<AtomicU64>,
-    /// Whether members claim values before reading them. If not, the group is a single lossless reader, which advances
-    /// the head after reading.
+    /// Whether a member must reserve values, by advancing `head`, before it reads them. This is false only for a
+    /// standalone reader that never skips values. Such a reader advances `head` after reading.
     pub(super) is_claimed: bool,
     /// Whether the group skips its oldest values instead of blocking writers when the ring is full.
     pub(super) is_lossy: bool,
     pub(super) members: AtomicUsize,
-    /// Whether the group has unread values that a member claimed and then returned.
+    /// Whether a member has given prefetched values back to the group that no other member has taken yet.
     pub(super) has_returned: AtomicBool,
-    /// Number of times that members were asked to return their prefetched values. Stored under the groups lock, before
-    /// a heavy barrier.
+    /// Number of recalls so far. A recall asks all members to give their prefetched values back to the group. The
+    /// counter is stored under the groups lock, and a heavy barrier follows.
     pub(super) recalls: AtomicU64,
-    /// A change counter for the group's gaps. It is incremented before the head skips unread values.
+    /// A counter that is incremented before the group skips unread values. A reader that sees it change checks for
+    /// missed values to report.
     pub(super) drops: AtomicU64,
     /// Total number of values that were dropped before the group read them.
     dropped: AtomicU64,
@@ -66,13 +67,14 @@ struct Entry {
     /// Whether the group continues to exist without members, as a queue's group does.
     is_permanent: bool,
     prefetches: Vec<Arc<CachePadded<Prefetch>>>,
-    /// Unread runs that members returned because they left or because of a recall.
+    /// Ranges of unread positions that members gave back to the group, because they left or were asked to give up their
+    /// prefetched values.
     returned: Vec<Range<u64>>,
     /// Ranges that were dropped unread and have not yet been reported to a member.
     gaps: Vec<Range<u64>>,
 }
 
-/// The result of collecting a group's unreported gaps below some position.
+/// The result of `Groups::take_gaps`: how many values a group has missed that were not reported before.
 pub(super) struct Gaps {
     pub(super) missed: u64,
     /// Whether more unreported gaps remain at higher positions.
@@ -130,20 +132,24 @@ impl Groups {
         self.entries.iter().map(Entry::lowest).min()
     }
 
-    /// Returns the lowest position that dropping values cannot free, because a lossless group needs it or a member
-    /// holds it. Returns `IDLE` if there is none.
+    /// Returns the lowest position whose value must not be dropped to make room: either a non-lossy group has yet to
+    /// read it, or a member has claimed it. Returns `IDLE` if there is none.
     pub(super) fn lowest_held(&self) -> u64 {
         let held = |entry: &Entry| if entry.group.is_lossy { entry.marked() } else { entry.lowest() };
         self.entries.iter().map(held).min().unwrap_or(IDLE)
     }
 
-    /// Returns the highest head of any group. All positions below it are published.
+    /// Returns the next unclaimed position of the group that is furthest ahead, or `None` if there is no group. All
+    /// lower positions are published.
     pub(super) fn highest(&self) -> Option<u64> {
         self.entries.iter().map(|entry| entry.group.position()).max()
     }
 
-    /// Advances each lossy group whose head is below `want` to `visible_end(head)`, and records the skipped values as a
-    /// gap. Also drops the group's returned values below `want`. Calls `on_drop` for each skipped position.
+    /// Makes the lossy groups skip their unread values below `want`, to free slots for writers.
+    ///
+    /// A group whose head is below `want` moves to `visible_end(head)`. Values below `want` that members gave back are
+    /// skipped too. Skipped ranges are recorded, so that a member can report them, and `on_drop` is called for each
+    /// skipped position.
     pub(super) fn drop_oldest(&mut self, want: u64, visible_end: impl Fn(u64) -> u64, mut on_drop: impl FnMut(u64)) {
         for entry in self.entries.iter_mut().filter(|entry| entry.group.is_lossy) {
             entry.drop_returned(want, &mut on_drop);
@@ -193,8 +199,8 @@ impl Groups {
         (Arc::clone(&entry.group), hold)
     }
 
-    /// Removes a member and returns its unread `run` to the group. Removing the last member also removes the group,
-    /// unless the group is permanent.
+    /// Removes a member from its group. `run` is the range that the member claimed but did not read, which becomes
+    /// available to the other members. Removing the last member also removes the group, unless the group is permanent.
     pub(super) fn leave(&mut self, group: &Arc<Group>, hold: &Arc<CachePadded<Prefetch>>, run: Range<u64>) {
         let index = self.index_of(group);
         let entry = &mut self.entries[index];
@@ -208,8 +214,8 @@ impl Groups {
         }
     }
 
-    /// Takes back the prefetched values of a group's paused members. A busy member returns its values itself when it
-    /// next pauses.
+    /// Takes prefetched values away from the members that are not currently reading, and makes them available to the
+    /// whole group. A member that is reading gives its values back itself when it stops.
     pub(super) fn recall(&mut self, group: &Arc<Group>, barrier: Barrier) {
         let index = self.index_of(group);
         // Relaxed load: only stored under the lock. Release: pairs with the Acquire in `Run::claim`. The heavy barrier
@@ -223,13 +229,13 @@ impl Groups {
         recalled.into_iter().for_each(|run| entry.return_run(run));
     }
 
-    /// Returns a member's unread run to its group, in response to a recall.
+    /// Gives `run`, a member's prefetched but unread positions, back to the group so that any member can read them.
     pub(super) fn return_run(&mut self, group: &Arc<Group>, run: Range<u64>) {
         let index = self.index_of(group);
         self.entries[index].return_run(run);
     }
 
-    /// Assigns up to `max` of the group's returned values to a member, lowest positions first.
+    /// Assigns to a member up to `max` of the values that other members gave back unread, lowest positions first.
     pub(super) fn take_returned(&mut self, group: &Arc<Group>, hold: &Prefetch, max: u64) -> Option<Range<u64>> {
         let index = self.index_of(group);
         let entry = &mut self.entries[index];
@@ -246,7 +252,8 @@ impl Groups {
         Some(taken)
     }
 
-    /// Removes the group's unreported gaps that start below `position`, and returns their total size.
+    /// Counts the values that the group skipped in ranges that start below `position`, and forgets those ranges so that
+    /// each is reported only once.
     pub(super) fn take_gaps(&mut self, group: &Arc<Group>, position: u64) -> Gaps {
         let index = self.index_of(group);
         let gaps = &mut self.entries[index].gaps;
@@ -276,8 +283,8 @@ impl Groups {
         self.entries.iter().map(state).collect()
     }
 
-    /// Returns the positions below `end` that still hold a value in a queue: returned runs and unclaimed positions. The
-    /// queue must have no members left.
+    /// Returns the positions below `end` whose values are still in a queue: those that no member claimed, and those
+    /// that were given back unread. The queue must have no members left.
     pub(super) fn untaken(&self, end: u64) -> Vec<Range<u64>> {
         let unclaimed = |entry: &Entry| std::iter::once(entry.group.position()..end);
         self.entries.iter().flat_map(|entry| entry.returned.iter().cloned().chain(unclaimed(entry))).collect()
@@ -329,7 +336,7 @@ impl Entry {
         self.returned.iter().map(|range| range.start).fold(head.min(mark), u64::min)
     }
 
-    /// Drops the returned values below `want` and records them as gaps.
+    /// Discards the values below `want` that members gave back unread, and records them as missed.
     fn drop_returned(&mut self, want: u64, mut on_drop: impl FnMut(u64)) {
         for index in 0..self.returned.len() {
             let range = self.returned[index].clone();

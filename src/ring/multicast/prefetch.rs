@@ -19,18 +19,22 @@ use std::ops::Range;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// The run of positions that one group member has claimed. The member writes it, and so does a thread that recalls it.
+/// The range of positions that one group member has claimed but not finished reading. The member updates it as it
+/// reads. Another thread may empty it, to give the unread values back to the group.
 #[derive(Debug)]
 pub(super) struct Prefetch {
-    /// The lowest position that the member holds, or `IDLE`. The `PAUSED` bit is set while the member is not reading.
+    /// The lowest position that the member still needs, which writers must not overwrite, or `IDLE` if it needs none.
+    /// The `PAUSED` bit is set while the member is not reading.
     mark: AtomicU64,
-    /// The end of the claimed run. The member stores it before the mark. A recall lowers it under the groups lock.
+    /// The exclusive end of the claimed range. The member stores it before `mark`. A thread that takes the unread
+    /// values back lowers it under the groups lock.
     end: AtomicU64,
 }
 
-/// The mark of a member that holds no values.
+/// The value of `Prefetch::mark` for a member that has no claimed values.
 pub(super) const IDLE: u64 = u64::MAX;
-/// The bit that is set in a paused member's mark. Positions never grow large enough to use it.
+/// The bit of `Prefetch::mark` that is set while a member has prefetched values but is not reading them. Positions
+/// never grow large enough to use this bit.
 const PAUSED: u64 = 1 << 63;
 
 impl Prefetch {
@@ -40,8 +44,8 @@ impl Prefetch {
 
     // ── Called by the owning member ──
 
-    /// Marks `run` as held. Call this before claiming the run, so that any thread that sees the claim also sees the
-    /// mark (RING-5).
+    /// Protects the positions in `run` from being overwritten. Call this before advancing the group's head past them,
+    /// so that any thread that sees the new head also sees the protection (invariant RING-5).
     #[inline]
     pub(super) fn begin(&self, run: &Range<u64>) {
         // Relaxed: a recall only loads `end` after seeing a paused mark, which is stored later with Release.
@@ -55,26 +59,28 @@ impl Prefetch {
         }
     }
 
-    /// Marks the member as busy at `next`. The caller must then run a light barrier and check the group's `recalls`.
+    /// Records that the member is reading again, from position `next`. The caller must then run a light barrier and
+    /// check `Group::recalls`, in case another thread has taken the values back.
     #[inline]
     pub(super) fn resume(&self, next: u64) {
         self.mark.store(next, Ordering::Release); // Release: pairs with the Acquire in `load`.
     }
 
-    /// Marks the member as paused, with everything before `next` read. The caller must then run a light barrier and
-    /// check the group's `recalls`.
+    /// Records that the member has stopped reading, and has read everything before `next`. The caller must then run a
+    /// light barrier and check `Group::recalls`, in case another thread has asked for the remaining values.
     #[inline]
     pub(super) fn pause(&self, next: u64, done: Ordering) {
         self.mark.store(next | PAUSED, done);
     }
 
-    /// Clears the mark, after the member has read or returned its whole run.
+    /// Records that the member needs no position any more, because it has read or given back all its claimed values.
     #[inline]
     pub(super) fn release(&self, done: Ordering) {
         self.mark.store(IDLE, done);
     }
 
-    /// Returns the end of the run, which a recall may have lowered. The result is exact only under the groups lock.
+    /// Returns the exclusive end of the claimed range. Another thread may lower it by taking values back, so the result
+    /// is exact only under the groups lock.
     pub(super) fn end(&self) -> u64 {
         self.end.load(Ordering::Relaxed) // Relaxed: a recall stores it under the lock.
     }
@@ -101,7 +107,8 @@ impl Prefetch {
         self.load() != IDLE
     }
 
-    /// Takes the unread part of a paused member's run. Returns `None` if the member is busy or holds nothing.
+    /// Takes the unread positions away from a member that is not currently reading. Returns `None` if the member is
+    /// reading or has no unread values.
     pub(super) fn recall(&self) -> Option<Range<u64>> {
         let mark = self.load();
         if mark == IDLE || mark & PAUSED == 0 {

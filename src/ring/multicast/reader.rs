@@ -35,8 +35,8 @@ pub(crate) enum ReadError {
     Closed,
 }
 
-/// The positions `next..end` that a reader may read next. A group member has claimed them. A single lossless reader has
-/// only seen that they are published.
+/// The range of positions, `next..end`, that a reader will read next. All of them are published. If the group's members
+/// claim values (`is_claimed`), the range is reserved for this reader.
 struct Run {
     group: Arc<Group>,
     prefetch: Arc<CachePadded<Prefetch>>,
@@ -44,22 +44,25 @@ struct Run {
     is_claimed: bool,
     next: u64,
     end: u64,
-    /// The group's `recalls` as of just before this member's claim, or when it last handled a recall.
+    /// The last value of `Group::recalls` that this member has acted on. A different value means that another thread
+    /// has asked for the member's prefetched values.
     recalls_seen: u64,
-    /// The group's `drops` as of the last check that left no unreported gap.
+    /// The value of `Group::drops` when this reader last found no missed values to report. A different value means that
+    /// it must check again.
     drops_seen: u64,
-    /// Whether the last run was short, which means that this reader is close behind the writers.
+    /// Whether the last refill found only a few values, which means that this reader is close behind the writers.
     is_near_tail: bool,
 }
 
-/// Maximum length of a run. The flags of that many slots occupy only a few cache lines.
+/// Maximum number of values that a reader takes in one refill. The flags of that many slots occupy only a few cache
+/// lines.
 const RUN_MAX: u64 = 256;
-/// A run with fewer values than this counts as short.
+/// The threshold below which a refill counts as short, meaning that the reader has nearly caught up with the writers.
 const SHORT_RUN: u64 = 16;
-/// Number of spin-loop hints after a short run. The pause keeps a cache line from bouncing between reader and writer
-/// for every value.
+/// Number of spin-loop hints after a refill that found only a few values. The pause keeps a cache line from bouncing
+/// between reader and writer for every value.
 const SHORT_RUN_SPINS: u32 = 4;
-/// Number of spin-loop hints after losing the race for a claim.
+/// Number of spin-loop hints after another member has claimed the values that this member tried to claim.
 const LOST_CLAIM_SPINS: u32 = 8;
 /// `Reader::visit` publishes its progress at least once per `capacity / VISIT_DIVISOR` values.
 const VISIT_DIVISOR: u64 = 8;
@@ -99,8 +102,8 @@ impl<T> Ring<T> {
 }
 
 impl<T> Reader<T> {
-    /// Checks for a next value without blocking. Returns `None` if there is none yet. A member that has no run claims
-    /// up to `max` values from its group, or more if it is a queue's only member.
+    /// Checks without blocking whether a value can be read, and returns `None` if not. A group member that has no
+    /// prefetched values left claims up to `max` new ones. A queue's only member may claim more.
     #[inline(always)]
     pub(crate) fn ready(&mut self, max: u64) -> Option<Result<(), ReadError>> {
         if self.run.has_next(&self.ring) { Some(Ok(())) } else { self.run.refill(&self.ring, max) }
@@ -166,7 +169,7 @@ impl<T> Reader<T> {
         self.run.group.is_lossy
     }
 
-    /// Returns the number of unread values in this reader's current run.
+    /// Returns the number of values that this reader has prefetched and not yet read.
     #[cfg(all(test, not(shuttle)))]
     pub(crate) fn run_len(&self) -> u64 {
         self.run.end - self.run.next
@@ -256,7 +259,7 @@ impl<T: Sync> Reader<T> {
     }
 }
 
-/// A guard that advances the run to `next` when the read callback returns or panics.
+/// A guard that records the reader's progress up to position `next` when the read callback returns or panics.
 struct AdvanceGuard<'a, T> {
     ring: &'a Ring<T>,
     run: &'a mut Run,
@@ -271,7 +274,7 @@ impl<T> Drop for AdvanceGuard<'_, T> {
 }
 
 impl Run {
-    /// Creates the empty run of a new member. The caller must hold the groups lock.
+    /// Creates the state of a new member, which has no values to read yet. The caller must hold the groups lock.
     fn new(group: Arc<Group>, hold: Arc<CachePadded<Prefetch>>) -> Self {
         let (position, is_claimed) = (group.position(), group.is_claimed);
         // Relaxed: only stored under the lock.
@@ -288,14 +291,16 @@ impl Run {
         }
     }
 
-    /// Returns whether the run has an unread value. If it does, a paused member becomes busy again.
+    /// Returns whether a prefetched value is left to read. If so, the member is marked as reading, so that other
+    /// threads cannot take its values back.
     #[inline(always)]
     fn has_next<T>(&mut self, ring: &Ring<T>) -> bool {
         self.next < self.end && (!self.is_claimed || self.resume(ring))
     }
 
-    /// Marks a possibly paused member as busy, and returns whether its run still has values after any recall. It is out
-    /// of line and cold to keep the fast path of a single reader short.
+    /// Marks the member as reading, and returns whether it still has its prefetched values. Another thread may have
+    /// taken them back while it was not reading. This function is cold and not inlined, to keep the fast path of a
+    /// standalone reader short.
     #[cold]
     #[inline(never)]
     fn resume<T>(&mut self, ring: &Ring<T>) -> bool {
@@ -310,15 +315,16 @@ impl Run {
         self.next < self.end
     }
 
-    /// Returns whether the group has a recall that this member has not handled. The caller must run a light barrier
-    /// first.
+    /// Returns whether another thread has asked for the group's prefetched values since this member last handled such a
+    /// request. The caller must run a light barrier first.
     #[inline]
     fn is_recalled(&self) -> bool {
         // Relaxed: ordered by the caller's light barrier.
         self.group.recalls.load(Ordering::Relaxed) != self.recalls_seen
     }
 
-    /// Checks under the groups lock whether a recall took this member's run while it was paused.
+    /// Checks, under the groups lock, whether another thread took this member's prefetched values while the member was
+    /// not reading. If so, empties the local range and wakes waiting threads.
     #[cold]
     fn handle_recall<T>(&mut self, ring: &Ring<T>) {
         {
@@ -337,7 +343,7 @@ impl Run {
         self.notify_if_closed(ring);
     }
 
-    /// Returns the unread part of this member's run to the group, in response to a recall.
+    /// Gives this member's unread prefetched values back to the group, because another thread has asked for them.
     #[cold]
     fn return_run<T>(&mut self, ring: &Ring<T>) {
         {
@@ -357,8 +363,8 @@ impl Run {
         if self.is_claimed { self.claim(ring, max) } else { self.extend_unclaimed(ring) }
     }
 
-    /// Extends the run of a single lossless reader. No claim is needed, because the gate cannot pass this reader's
-    /// head.
+    /// Extends a standalone, non-lossy reader's range to newly published values. The reader does not need to claim
+    /// them, because writers never overwrite a position at or after its head.
     #[inline]
     fn extend_unclaimed<T>(&mut self, ring: &Ring<T>) -> Option<Result<(), ReadError>> {
         match self.visible_end(ring, self.next, RUN_MAX) {
@@ -372,8 +378,8 @@ impl Run {
         }
     }
 
-    /// Claims a share of the published values by advancing the group's head. Values that other members returned come
-    /// first.
+    /// Claims some of the published values for this member by advancing the group's head. Values that other members
+    /// gave back unread are claimed first.
     fn claim<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), ReadError>> {
         // Load this before the member count. Acquire: pairs with the Release in `Groups::recall`, so a member whose
         // join caused a recall is included in that count.
@@ -436,16 +442,18 @@ impl Run {
         if is_alone && ring.config.drop_policy == DropPolicy::UntilTaken { RUN_MAX } else { max }
     }
 
-    /// Takes over up to `max` values that another member returned. Returns whether there were any.
+    /// Claims up to `max` values that another member gave back unread. Returns whether there were any.
     fn take_returned(&mut self, groups: &mut Groups, max: u64) -> bool {
         let Some(returned) = groups.take_returned(&self.group, &self.prefetch, max) else { return false };
         (self.next, self.end) = (returned.start, returned.end);
         true
     }
 
-    /// Handles a member that has reached the end of a closed ring. It first takes values that other members returned or
-    /// have paused on, then reports any remaining gaps, and finally returns `Closed`. Returns `None` while another
-    /// member is busy, because that member may still return values.
+    /// Finds the remaining work for a member that has reached the end of a closed ring.
+    ///
+    /// The member first claims values that other members gave back, or prefetched and are not reading. It then reports
+    /// any missed values, and finally gets `Closed`. The result is `None` while another member is reading, because that
+    /// member may still give values back.
     #[cold]
     fn claim_leftovers<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), ReadError>> {
         let mut groups = ring.groups();
@@ -462,10 +470,11 @@ impl Run {
         }
     }
 
-    /// Wakes the members that are waiting at the end of a closed ring for this member to release its run.
+    /// Wakes the members that have reached the end of a closed ring and are waiting for this member to finish its
+    /// claimed values.
     ///
-    /// Call this after storing the mark and notifying the writers. That notification runs the light barrier that pairs
-    /// with the heavy barrier in `Ring::close_locked`.
+    /// Call this after updating the member's `Prefetch` and notifying the writers. That notification runs the light
+    /// barrier that pairs with the heavy barrier in `Ring::close_locked`.
     #[inline]
     fn notify_if_closed<T>(&self, ring: &Ring<T>) {
         if ring.is_closed() && !is_seeded(Bug::RingEndsSilently) {
@@ -531,7 +540,8 @@ impl Run {
         self.advance_member(ring);
     }
 
-    /// Calls `advance_member` out of line. It is marked cold to keep the fast path of a single reader short.
+    /// Calls `advance_member`. This wrapper is cold and not inlined, to keep the fast path of a standalone reader
+    /// short.
     #[cold]
     #[inline(never)]
     fn advance_member_cold<T>(&mut self, ring: &Ring<T>) {

@@ -25,8 +25,8 @@ pub(crate) struct Ring<T> {
     pub(super) closed_at: AtomicU64,
     /// Wakes readers when a value is published and when the ring is closed.
     pub(super) readers: Notify,
-    /// Wakes writers when readers advance, when a writer returns credit, and when the ring is closed. If `may_drop` is
-    /// set, it also wakes them when a value is published.
+    /// Wakes blocked writers when a reader advances, when another writer gives up reserved slots, and when the ring is
+    /// closed. If `may_drop` is set, publishing a value also wakes them.
     pub(super) writers: Notify,
     /// Whether a writer can free slots by dropping published values. Stored under the groups lock.
     may_drop: AtomicBool,
@@ -34,11 +34,12 @@ pub(crate) struct Ring<T> {
     pub(super) blocked_ns: Counter,
     pub(super) tail: CachePadded<AtomicU64>,
     credit: CachePadded<CreditState>,
-    /// The groups lock, taken to join, leave, refresh the gate and close. No user code runs while it is held.
+    /// The ring's reader groups. This mutex is "the groups lock". It is taken to join or leave a group, to compute
+    /// which slots can be reused, and to close the ring. No user code runs while the mutex is locked.
     groups: Mutex<Groups>,
 }
 
-/// The counters that a writer reads when it runs out of credit.
+/// The counters that a writer reads to reserve more free slots. A writer's reserved slots are called its credit.
 struct CreditState {
     granted: AtomicU64,
     /// A lower bound on the positions that readers may still read. Only stored under the groups lock.
@@ -119,8 +120,8 @@ impl<T> Ring<T> {
 
     // ── Credit ──
 
-    /// Grants credit for at least `need` values, and up to `ask` if that is larger. Returns `None` if fewer than `need`
-    /// slots are free.
+    /// Reserves free slots for a writer, and returns their number: at least `need`, and up to `ask` if that is larger.
+    /// Returns `None` if fewer than `need` slots are free.
     pub(super) fn grant(&self, need: u64, ask: u64) -> Option<u64> {
         self.grant_within_gate(need, ask).or_else(|| self.grant_after_refresh(need, ask))
     }
@@ -179,7 +180,7 @@ impl<T> Ring<T> {
         credit.filter(|_| is_dropped)
     }
 
-    /// Returns unused credit to the ring and wakes waiting writers.
+    /// Releases `credit` slots that a writer reserved but did not use, and wakes waiting writers.
     pub(super) fn return_credit(&self, credit: u64) {
         if credit > 0 {
             // AcqRel: pairs with the compare-exchange in `grant_within_gate`, so the chain of grants stays ordered.
@@ -188,8 +189,9 @@ impl<T> Ring<T> {
         }
     }
 
-    /// Moves the gate to `want` or further, as far as the readers allow. Lossy groups skip values if that is necessary.
-    /// Values that must be dropped are pushed to `removed`, so that the caller can drop them after unlocking.
+    /// Tries to free the slots of all positions below `want`, by advancing the gate (the lowest position that readers
+    /// may still need). Lossy groups skip values if necessary. Values that must be dropped are pushed to `removed`, so
+    /// that the caller can drop them after unlocking.
     fn refresh_gate(&self, groups: &mut Groups, want: u64, removed: &mut Vec<T>) {
         // Relaxed: the gate is only stored under the groups lock, which the caller holds.
         let gate = self.credit.gate.load(Ordering::Relaxed);
@@ -246,7 +248,7 @@ impl<T> Ring<T> {
 
     // ── Slots ──
 
-    /// Returns whether the slot of `position` still holds a value from the previous lap that the writer must drop.
+    /// Returns whether writing `position` overwrites an older value in the same slot, which the writer must then drop.
     #[inline]
     pub(super) fn overwrites(&self, position: u64) -> bool {
         std::mem::needs_drop::<T>()
@@ -366,9 +368,11 @@ impl<T> Ring<T> {
     }
 }
 
-/// A lossy group that blocks a full ring loses an extra `capacity / DROP_DIVISOR` values at a time.
+/// When a full ring makes a lossy group skip values, the group skips `capacity / DROP_DIVISOR` more than necessary, so
+/// that the slow path does not run for every send.
 const DROP_DIVISOR: u64 = 16;
-/// The gate advances in steps of `capacity / GATE_DIVISOR`, so that a group that joins later can still read the rest.
+/// Slots are freed for reuse in steps of `capacity / GATE_DIVISOR`, and not all at once, so that a group that joins
+/// later can still read the remaining values.
 const GATE_DIVISOR: u64 = 4;
 
 /// Drops every value, even if a destructor panics, and then resumes the first panic.

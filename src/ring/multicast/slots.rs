@@ -24,7 +24,8 @@ pub(super) struct Slots<T> {
     cells: Cells<T>,
     /// The mask that maps a position to a slot index: `capacity - 1`.
     mask: u64,
-    /// The shift that maps a position to its lap: `log2(capacity)`.
+    /// The shift that divides a position by the capacity, giving the number of times that the ring has wrapped around:
+    /// `log2(capacity)`.
     shift: u32,
 }
 
@@ -88,8 +89,8 @@ impl<T> Slots<T> {
         }
     }
 
-    /// Returns the flag value that publishes `position`. It differs from the previous lap's flag, and in the first lap
-    /// from the initial 0.
+    /// Returns the flag value that marks `position` as published. The value changes each time that the ring wraps
+    /// around, so it differs from the slot's previous flag and from the initial 0.
     #[inline]
     fn lap(&self, position: u64) -> u8 {
         // Truncation is intended: a lap only needs to differ from its neighbours.

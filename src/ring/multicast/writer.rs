@@ -16,14 +16,14 @@ use crate::ring::seeded_bugs::{Bug, is_seeded};
 /// A handle that writes values to a ring.
 pub(crate) struct Writer<T> {
     ring: Arc<Ring<T>>,
-    /// Number of positions that this writer may claim without requesting more credit.
+    /// Number of free slots that this writer has reserved. Writing a value uses up one.
     credit: u64,
     /// The next position to write. Only used in a single-writer ring.
     next: u64,
-    /// The amount of credit that this writer requests at a time.
+    /// Number of free slots that this writer tries to reserve at a time.
     credit_batch: u64,
     backoff: SpinBackoff,
-    /// Overwritten values, which are dropped after the batch that replaced them is published.
+    /// Old values that a batch write removed from their slots. They are dropped after the new values are published.
     overwritten: Vec<T>,
 }
 
@@ -59,8 +59,9 @@ impl<T> Ring<T> {
         Ok(Writer { ring, credit: 0, next, credit_batch: share, backoff: patience, overwritten: Vec::new() })
     }
 
-    /// Returns how much credit a new writer requests at a time. Larger batches amortize the cost of a grant, but other
-    /// writers cannot use idle credit. The result keeps the total idle credit well below the ring's capacity.
+    /// Returns how many free slots a new writer should reserve at a time, when the ring has `writers` writers.
+    /// Reserving many is cheaper per value, but other writers cannot use those slots. The result keeps the total of
+    /// unused reservations well below the ring's capacity.
     fn credit_batch(&self, writers: u64) -> u64 {
         if self.slots.is_cursor() {
             return self.capacity();
@@ -72,31 +73,31 @@ impl<T> Ring<T> {
     }
 }
 
-/// Writers hold roughly `capacity / CREDIT_DIVISOR` of idle credit in total.
+/// All writers together keep at most about `capacity / CREDIT_DIVISOR` slots reserved but unused.
 const CREDIT_DIVISOR: u64 = 16;
 const CREDIT_MAX: u64 = 64;
 
 impl<T> Writer<T> {
-    /// Returns whether this writer has credit to put a value immediately.
+    /// Returns whether this writer has a slot reserved, so that it can write a value immediately.
     #[inline(always)]
     pub(crate) fn has_credit(&self) -> bool {
         self.credit > 0
     }
 
-    /// Makes sure that this writer has credit for one value, without blocking.
+    /// Reserves a slot for one value, unless this writer already has one. Does not block.
     #[inline]
     pub(crate) fn try_reserve(&mut self) -> Result<(), PushError> {
         if self.credit > 0 { Ok(()) } else { self.take_credit(1, 1) }
     }
 
-    /// Makes sure that this writer has credit for one value, blocking until `deadline` if the ring is full.
+    /// Reserves a slot for one value, unless this writer already has one. Blocks until `deadline` if the ring is full.
     #[inline]
     pub(crate) fn reserve(&mut self, deadline: Deadline) -> Result<(), PushError> {
         if self.credit > 0 { Ok(()) } else { self.reserve_slow(1, deadline) }
     }
 
-    /// Waits asynchronously until this writer has credit. If it has none, it requests credit for `ask` values and
-    /// accepts less.
+    /// Waits asynchronously until this writer has at least one slot reserved. If it has none, it tries to reserve `ask`
+    /// slots and accepts fewer.
     pub(crate) async fn reserve_async(&mut self, ask: u64) -> Result<(), PushError> {
         if self.credit > 0 {
             return Ok(());
@@ -113,8 +114,8 @@ impl<T> Writer<T> {
         .await
     }
 
-    /// Returns credit that was reserved for a value that was never sent. A writer that takes credit in batches keeps
-    /// it.
+    /// Releases the slot that was reserved for a value that was never sent. Does nothing if this writer reserves
+    /// several slots at a time, because it will use the slot later.
     #[inline]
     pub(crate) fn return_unused_credit(&mut self) {
         if self.credit_batch == 1 && self.credit > 0 {
@@ -122,7 +123,8 @@ impl<T> Writer<T> {
         }
     }
 
-    /// Takes credit for at least `need` values, and for `ask` or a whole credit batch if that much is available.
+    /// Reserves at least `need` free slots. If enough are free, reserves `ask` or `credit_batch` slots, whichever is
+    /// more.
     fn take_credit(&mut self, need: u64, ask: u64) -> Result<(), PushError> {
         let ask = ask.max(self.credit_batch);
         match self.ring.grant(need, ask) {
@@ -135,7 +137,7 @@ impl<T> Writer<T> {
         }
     }
 
-    /// Tries to take credit, as the condition of a wait loop. Returns `None` if the ring is full.
+    /// Tries once to reserve slots, as the condition of a wait loop. Returns `None` if the ring is full.
     fn poll_credit(&mut self, need: u64, ask: u64) -> Option<Result<(), PushError>> {
         match self.take_credit(need, ask) {
             Err(PushError::Full) => None,
@@ -293,7 +295,8 @@ impl<T> Writer<T> {
         Ok(())
     }
 
-    /// Claims `count` positions and returns their start and end. The writer must have enough credit.
+    /// Takes the next `count` positions for writing, and returns their start and end. The writer must have reserved at
+    /// least `count` slots.
     #[inline]
     fn claim(&mut self, count: u64) -> (u64, u64) {
         self.credit -= count;
@@ -307,8 +310,8 @@ impl<T> Writer<T> {
         (start, start + count)
     }
 
-    /// Publishes the filled positions `start..end`. Returns the part of them that is past the end of a closed ring,
-    /// which is usually empty.
+    /// Makes the written positions `start..end` visible to readers. Returns the positions that came too late because
+    /// the ring was closed, which is usually an empty range.
     #[inline]
     fn publish(&self, start: u64, end: u64) -> std::ops::Range<u64> {
         self.ring.publish(start, end);
@@ -320,10 +323,10 @@ impl<T> Writer<T> {
     }
 }
 
-/// A blocked writer first spins for `capacity / PREFERRED_DIVISOR` free slots, or for the number that it wants if that
-/// is smaller.
+/// A writer that finds the ring full first spins until several slots are free, instead of taking them one by one. It
+/// waits for at most `capacity / PREFERRED_DIVISOR` slots.
 const PREFERRED_DIVISOR: u64 = 8;
-/// Number of attempts to get the preferred amount of credit before a writer accepts a single slot.
+/// Number of times that a writer tries to reserve several slots at once before it accepts a single slot.
 const PREFERRED_ATTEMPTS: u32 = if IS_MODEL { 1 } else { 24 };
 
 impl<T> Ring<T> {

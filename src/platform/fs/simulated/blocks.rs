@@ -27,7 +27,7 @@ pub enum Allocation {
     CopyOnWrite,
 }
 
-/// The blocks of one sparse file, by number.
+/// The set of disk blocks that one sparse file has allocated, identified by their index in the file.
 #[derive(Clone, Debug)]
 pub(super) struct Blocks {
     is_copy_on_write: bool,
@@ -37,7 +37,7 @@ pub(super) struct Blocks {
 }
 
 impl Blocks {
-    /// Returns the blocks of an empty file, or `None` if blocks are not counted.
+    /// Creates the block set of an empty file. Returns `None` for [`Allocation::Dense`], which does not track blocks.
     pub(super) fn new(allocation: Allocation) -> Option<Self> {
         let is_copy_on_write = allocation == Allocation::CopyOnWrite;
         (allocation != Allocation::Dense).then(|| Self { is_copy_on_write, allocated: [].into(), copies: [].into() })
@@ -88,7 +88,8 @@ impl Blocks {
         writable.contains(&(position / BLOCK_BYTES))
     }
 
-    /// Replaces the old blocks by their copies.
+    /// Simulates an fsync of a copy-on-write file: each block written since the last fsync replaces its old version,
+    /// which frees the extra space.
     pub(super) fn sync(&mut self) {
         self.allocated.extend(std::mem::take(&mut self.copies));
     }

@@ -40,10 +40,11 @@ pub enum Unsynced {
     },
 }
 
-/// An unsynced change in internal form. Lists of these have the directory changes first, then the files in ID order.
+/// The internal form of an [`Unsynced`] change. In a list of items, directory changes come first, followed by file
+/// changes in file ID order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Item {
-    /// The next pending directory change of the tree.
+    /// A directory change. The nth `Name` item in a list stands for the nth entry of `Tree::pending_names`.
     Name,
     Length(FileId),
     Sector(FileId, u32),
@@ -63,17 +64,19 @@ impl Item {
 enum Choice {
     None,
     All,
-    /// Each sector survives independently, with the given probability in eighths.
+    /// Each sector survives independently, with probability `n / 8`, where `n` is the field.
     Coin(u64),
-    /// Each page of sectors survives or is lost as a whole, with the given probability in eighths.
+    /// Each page survives or is lost as a whole. It survives with probability `n / 8`, where `n` is the field.
     Pages(u64),
     /// The sectors before a random point survive, as if they had been written in order.
     Early,
     /// The sectors after a random point survive, as if they had been written in reverse order.
     Late,
-    /// Only the first sector of each contiguous run survives, which keeps a batch's commit word without its data.
+    /// Only the first sector of each contiguous dirty range survives. This can persist the marker that declares a batch
+    /// complete, without the batch's data.
     Heads,
-    /// All but the first sector of each contiguous run survive, which keeps a batch's data without its commit word.
+    /// Each contiguous dirty range survives except for its first sector. This can persist a batch's data without the
+    /// marker that declares the batch complete.
     AllButHeads,
 }
 

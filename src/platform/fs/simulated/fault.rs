@@ -87,7 +87,7 @@ impl OpKind {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Operation<'a> {
-    /// The zero-based index of this operation among the machine's mutating operations.
+    /// The number of mutating operations that the simulated file system performed before this one.
     pub number: u64,
     /// The kind of the operation.
     pub kind: OpKind,
@@ -149,8 +149,8 @@ impl Fault {
         Self { only: Some(kind), ..self }
     }
 
-    /// Lets the first `passed` matching operations succeed. They are counted from the machine's creation, not from this
-    /// call.
+    /// Lets the first `passed` matching operations succeed. The count starts when the simulated file system was
+    /// created, not at this call.
     #[must_use]
     pub fn after(self, passed: u64) -> Self {
         Self { from: passed, ..self }

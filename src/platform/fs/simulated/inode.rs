@@ -37,13 +37,15 @@ impl Inode {
     }
 }
 
-/// The live, clean and durable versions of a file's bytes.
+/// The content of a simulated file, in three versions. The *live* version is what reads return. The *clean* version is
+/// what the kernel believes to be on disk. The *durable* version is what really is on disk, and differs from the clean
+/// one after a failed fsync.
 #[derive(Default, Debug)]
 pub(super) struct Content {
-    /// The live length in bytes.
+    /// The current length of the file in bytes, including unsynced changes.
     len: u64,
-    /// The live bytes, shared with memory maps, in exactly as many words as the length needs. `None` until the file is
-    /// written or mapped; until then the live bytes equal the clean ones.
+    /// The current content of the file as 64-bit words, which memory maps share. It is `None` until the file is first
+    /// written or mapped; until then, reads use the `clean` image.
     live: Option<Words>,
     clean: Image,
     durable: Image,
@@ -63,7 +65,8 @@ impl Content {
         self.blocks.as_ref().map_or(self.len, Blocks::used_bytes)
     }
 
-    /// Returns the parts of a range that cover a block only partly and contain nonzero bytes.
+    /// Returns the unaligned start and end of `range`, that is, the parts that cover only part of a block. A part is
+    /// omitted if it contains only zeros.
     pub(super) fn edges_with_data(&self, range: Range<u64>) -> Vec<Range<u64>> {
         let (start, end) = (range.start.min(self.len), range.end.min(self.len));
         let head_end = start.next_multiple_of(BLOCK_BYTES).min(end);
@@ -76,7 +79,8 @@ impl Content {
         edges.into_iter().filter(has_data).collect()
     }
 
-    /// Returns the position of data that was stored through a map where no block is reserved.
+    /// Returns the position of a write through a memory map that hit an unallocated block, if there was one. On a full
+    /// real disk, such a write raises SIGBUS.
     pub(super) fn unreserved_store(&self) -> Option<u64> {
         let blocks = self.blocks.as_ref()?;
         let positions = self.dirty_sectors().into_iter().map(|sector| u64::from(sector) * SECTOR_BYTES);
@@ -158,7 +162,8 @@ impl Content {
         bytes
     }
 
-    /// Replaces all three versions with `bytes`. Existing maps see the new content unless the length changes.
+    /// Replaces the file's content with `bytes`, both in the page cache and on disk. Existing maps see the new content
+    /// unless the length changes.
     pub(super) fn replace(&mut self, bytes: &[u8]) {
         if bytes.len() as u64 == self.len {
             copy_in(self.live(), 0, bytes);
@@ -280,7 +285,8 @@ impl Content {
         Self { len: image.len, live: None, clean: image.clone(), durable: image, blocks }
     }
 
-    /// Returns an independent copy of all three versions, for a forked machine.
+    /// Returns an independent copy of the file's cached and on-disk content, for use in a copy of the simulated file
+    /// system.
     pub(super) fn duplicate(&self) -> Self {
         let live = self.live.as_ref().map(|words| {
             Arc::new(words.iter().map(|word| AtomicU64::new(word.load(RELAXED))).collect::<Box<[AtomicU64]>>())
@@ -294,7 +300,7 @@ impl Content {
         }
     }
 
-    /// Returns the live words for writing or mapping, and creates them from the clean version on first use.
+    /// Returns the file's current content for writing or mapping. The first call copies it from the `clean` image.
     fn live(&mut self) -> &Words {
         self.live.get_or_insert_with(|| Arc::new(self.clean.words(self.len)))
     }
@@ -374,7 +380,7 @@ impl Image {
         }
     }
 
-    /// Returns a copy of the first `len` bytes as atomic words, for use as the live version.
+    /// Copies the first `len` bytes into a new buffer of atomic words, which can be written and mapped.
     fn words(&self, len: u64) -> Box<[AtomicU64]> {
         let count = len.div_ceil(WORD_BYTES) as usize;
         let mut words = Vec::with_capacity(count);
@@ -385,7 +391,7 @@ impl Image {
         words.into_boxed_slice()
     }
 
-    /// Copies the given sectors from the live bytes into this image.
+    /// Copies the given sectors from `live`, the file's current content, into this image.
     fn put(&mut self, live: Option<&Words>, sectors: &[u32]) {
         let (Some(live), Some(last)) = (live, sectors.last()) else { return };
         let pages = Arc::make_mut(&mut self.pages);

@@ -88,7 +88,7 @@ struct Machine {
     descriptor_limit: AtomicU64,
     operations: AtomicU64,
     operations_by_kind: [AtomicU64; OpKind::ALL.len()],
-    /// Whether a hook or a fault was ever set. While it is false, operations skip the two locks below.
+    /// Whether a hook or a fault was ever set. While it is false, operations do not lock `faults` or `hook`.
     is_watched: AtomicBool,
     /// The injected faults. The mutex protects only this list.
     faults: Mutex<Vec<Fault>>,
@@ -331,7 +331,8 @@ impl Simulated {
         Ok(bytes)
     }
 
-    /// Returns the machine state to inspect: the snapshot from `cut_power` if there is one, or else this machine.
+    /// Returns the state from which a crash is simulated: the snapshot that `cut_power` took, or `self` if the power
+    /// was not cut.
     fn current_state(&self) -> &Simulated {
         self.0.cut.get().unwrap_or(self)
     }

@@ -325,7 +325,7 @@ impl Tree {
         }
     }
 
-    /// Drops a file or directory that no crash can restore. Open handles keep a dropped file alive.
+    /// Removes a file or directory from the tree once its deletion is durable. Open handles keep a removed file alive.
     fn forget(&mut self, node: Node) {
         match node {
             Node::File(id) => drop(self.files.remove(&id)),
@@ -340,7 +340,8 @@ impl Tree {
 }
 
 impl Change {
-    /// Applies this change to a directory's entries. Earlier changes may be missing, because a crash keeps any subset.
+    /// Applies this change to a directory's entries. It must work even if earlier changes were not applied, because a
+    /// crash may lose any of them.
     fn apply(&self, names: &mut BTreeMap<Arc<str>, Node>) {
         match self {
             Self::Add { name, node } => {
