@@ -230,6 +230,6 @@ impl ring::Writer for Appender {
         drop(answered);
     }
 
-    /// Does nothing. Waiters are woken by [`Partition::notify_waiters`] after the append lock is released.
+    /// Does nothing. Waiters are woken by `Partition::notify_waiters` after the append lock is released.
     fn end_run(&mut self) {}
 }

@@ -1,7 +1,7 @@
 //! A partition: serializes appends, assigns their offsets and notifies readers.
 //!
 //! Producers on many threads submit batches to a lock-free queue. The thread that holds the append lock also appends
-//! the batches of the others (flat combining; see [`ring`]). Batches arrive encoded and checksummed, so the work under
+//! the batches of the others (flat combining; see `ring`). Batches arrive encoded and checksummed, so the work under
 //! the lock is only to assign offsets and copy the bytes.
 
 pub(crate) mod producer_state;
