@@ -86,8 +86,9 @@ impl ClusterConfig {
     /// Sets how many nodes bootstrap the cluster together if none exists yet. The initial members are the first `nodes`
     /// seeds, which must be the same on every node. Bootstrap waits until all of them are running.
     ///
-    /// Default: 1. A single initial member with a fixed port first waits three seconds, in case an existing cluster
-    /// contacts it as a former member; it then joins that cluster instead.
+    /// Default: 1. A node that would bootstrap alone on a fixed port first waits three seconds, because it may be a
+    /// member of an existing cluster that has lost its disk. If that cluster contacts the node meanwhile, the node
+    /// joins it instead.
     pub fn bootstrap_expect(mut self, nodes: u32) -> Self {
         self.expect = nodes;
         self

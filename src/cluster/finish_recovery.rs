@@ -14,8 +14,9 @@ use crate::kafka::cluster_view::ClusterView;
 /// The interval at which the replicas' progress is polled.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Rewinds group offsets that are past the log end (RECOVERY-5), purges the old metadata log (RECOVERY-6), and only
-/// then persists that the recovery is complete (RECOVERY-1).
+/// Finishes an unsafe recovery (`force_new_cluster`). Rewinds committed group offsets that are past the log end
+/// (RECOVERY-5) and purges the old metadata log (RECOVERY-6). Only then does it persist that the recovery is complete
+/// (RECOVERY-1).
 ///
 /// # Errors
 /// [`Error::Timeout`], or the error with which the node has failed.
@@ -29,8 +30,9 @@ pub(crate) fn resume(broker: &Broker, node: &Arc<Node>) -> Result<()> {
     wait_for(node, purge_old_log(Arc::clone(node)))
 }
 
-/// Maps a corruption error to the default value. No other replica is left to repair a corrupt changelog, so it must not
-/// block access to the records. Later calls that need the changelog still get the error.
+/// Replaces a corruption error with `T::default()`, so that a corrupt internal topic does not fail the recovery. No
+/// other replica is left to repair that topic, and user records must stay accessible. Later calls that need the
+/// internal topic still get the error.
 fn ignore_corruption<T: Default>(result: Result<T>) -> Result<T> {
     result.or_else(|error| if matches!(error, Error::Damaged(_)) { Ok(T::default()) } else { Err(error) })
 }

@@ -24,8 +24,8 @@ use crate::net::task::unless;
 const HOLD_MAX: Duration = Duration::from_secs(1);
 /// The retry delay while no coordinator is known.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long the presumed coordinator may reject a member before it is assumed to run a release that does not persist
-/// members.
+/// How long a group member retries when the node that should be its coordinator answers `NotCoordinator`. After this
+/// time the member assumes that the node runs an older release, which cannot resume sessions, and gives up its session.
 const REFUSAL_MAX: Duration = Duration::from_secs(1);
 /// The time allowed for a new coordinator to load the committed offsets.
 const BEGIN_MAX: Duration = Duration::from_secs(30);
@@ -58,8 +58,9 @@ async fn ask<T: DeserializeOwned>(
     decode(&courier.ask(coordinator, request, patience).await?)
 }
 
-/// A guard for a mailbox that is being forwarded. Dropping it closes the mailbox with [`Error::Closed`], so the
-/// consumer is notified even if the forwarding task never started.
+/// A guard for a consumer's mailbox (its queue of messages to and from the group coordinator). Dropping the guard
+/// closes the mailbox with [`Error::Closed`], so the consumer is notified even if the task that forwards its messages
+/// never started.
 pub(crate) struct ForwardedMailbox(pub(crate) Arc<Mailbox>);
 
 impl Drop for ForwardedMailbox {
@@ -68,7 +69,8 @@ impl Drop for ForwardedMailbox {
     }
 }
 
-/// Forwards a consumer's mailbox to the coordinator until the consumer leaves or its membership fails.
+/// Relays messages between a consumer's mailbox and the group coordinator, until the consumer leaves the group or its
+/// membership fails.
 pub(crate) async fn forward_mailbox(courier: Arc<impl CoordinatorClient>, carried: ForwardedMailbox) {
     let post = &*carried.0;
     loop {

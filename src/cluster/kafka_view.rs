@@ -11,7 +11,8 @@ use crate::cluster::rpc::transport;
 use crate::common::error::Result;
 use crate::kafka::cluster_view::{self, ClusterView, Leadership, NodeIdentity};
 
-/// Converts a node ID to Kafka's 32-bit broker ID. It saturates, but no real cluster has that many nodes.
+/// Converts a node ID to Kafka's 32-bit broker ID. The conversion saturates, but no real cluster reaches such a high
+/// ID.
 fn wire_id(node: NodeId) -> i32 {
     i32::try_from(node).unwrap_or(i32::MAX)
 }

@@ -269,7 +269,8 @@ impl RunningNode {
         Ok(Self { node, tasks: crew, _producers: producers })
     }
 
-    /// Ties the node's lifetime to the broker's, and installs it as the transport for the broker's group RPCs.
+    /// Attaches the node to the broker: the node stops when the broker closes, and the broker sends its consumer group
+    /// RPCs through the node.
     pub(crate) fn attach(self, broker: &Broker) {
         let carrier: Weak<Self> = Arc::downgrade(&broker.service(|| self));
         broker.cluster_hooks().set_group_transport(carrier);

@@ -43,7 +43,8 @@ pub(crate) struct Proposals {
     ended: Mutex<Option<Error>>,
     routes: Arc<Router>,
     open: Arc<PendingCount>,
-    /// True if any member reported the first release's feature level in its latest ISR check response.
+    /// True if any member runs Headwater's first release (feature level 0), according to that member's latest response
+    /// to an ISR check.
     has_older_member: AtomicBool,
 }
 
@@ -88,7 +89,7 @@ pub(crate) struct ProposalQueue {
     term: AtomicU64,
     /// The index of the last entry acknowledged to a local caller. This node may not have applied that entry yet.
     acked_index: AtomicU64,
-    /// The source of reads for this shard. The lock guards only this field.
+    /// Whether the shard's records are read from this node or from other nodes. The lock guards only this field.
     locality: Mutex<Locality>,
 }
 
@@ -148,7 +149,8 @@ impl ProposalResult {
 }
 
 impl Proposal {
-    /// Returns whether this is a control command, whose caller expects to see it applied on this node on return.
+    /// Returns whether this proposal is a control command, such as a topic creation, and not a record batch. The caller
+    /// of a control command expects the change to be visible on this node when the call returns.
     pub(crate) fn is_change(&self) -> bool {
         matches!(self.responder, Some(Responder::Other(_)))
     }
@@ -208,8 +210,8 @@ impl Proposals {
         }
     }
 
-    /// Records whether any member runs the first release, which would reject a newer topic setting that the others
-    /// apply.
+    /// Records whether any member runs Headwater's first release. Such a member would reject newer topic settings that
+    /// the other members apply.
     pub(crate) fn set_has_older_member(&self, has_one: bool) {
         // Relaxed: the flag orders nothing else, and is set again every second.
         self.has_older_member.store(has_one, Ordering::Relaxed);
@@ -248,7 +250,8 @@ impl Proposals {
         self.routes.request_timeout()
     }
 
-    /// Returns the shard of a partition. Internal topics are on the metadata shard, so that one node coordinates them.
+    /// Returns the shard of a partition. All internal topics are on the metadata shard, so that they have the same
+    /// leader.
     fn shard_of(&self, partition: &TopicPartition, place: PartitionKey) -> ShardId {
         shard_of(partition.topic.as_str(), place, self.queues.get().map_or(1, |lines| lines.len()))
     }

@@ -237,7 +237,7 @@ impl ReplicaFetcher for RemotePartition {
     }
 }
 
-/// A guard for a reader's prefetch buffer. Dropping it fails the reader with [`Error::Closed`].
+/// A guard for a reader's prefetch buffer. When the guard is dropped, the reader gets [`Error::Closed`].
 struct PrefetchGuard(Arc<PrefetchBuffer>);
 
 impl Drop for PrefetchGuard {
@@ -257,8 +257,8 @@ impl RemotePartition {
         })
     }
 
-    /// Fills a reader's prefetch buffer until the reader is dropped. Stays with one node until it fails, then tries the
-    /// next.
+    /// Fills a reader's prefetch buffer until the reader is dropped. Fetches from one node until that node fails, then
+    /// tries the next node.
     async fn fetch(self, fed: PrefetchGuard) {
         let (feed, routes) = (&*fed.0, &*self.routes);
         let (mut next, mut failing) = (0, None);

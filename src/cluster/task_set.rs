@@ -22,7 +22,7 @@ pub(crate) struct TaskSet {
     tasks: Tasks,
     /// The runtime, if this set owns it. `None` if the tasks run on the caller's runtime.
     runtime: Mutex<Option<Runtime>>,
-    /// The mailboxes of this broker's consumers that are group members.
+    /// The mailboxes through which this broker's consumers exchange messages with the group coordinator.
     mailboxes: Mutex<Vec<Weak<Mailbox>>>,
 }
 
@@ -132,8 +132,8 @@ impl TaskSet {
         self.mailboxes.lock().iter().filter_map(Weak::upgrade).for_each(|post| post.leave());
     }
 
-    /// Calls `before`, with the runtime if this set owns it, and then stops all tasks. Returns `false` without doing
-    /// anything if the tasks were already stopped.
+    /// Calls `before` and then stops all tasks. `before` receives the runtime if this set owns one. Returns `false`
+    /// without doing anything if the tasks were already stopped.
     pub(crate) fn end(&self, routes: &Router, patience: Duration, before: impl FnOnce(Option<&Runtime>)) -> bool {
         if self.tasks.is_empty() {
             return false;

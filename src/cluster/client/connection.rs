@@ -21,8 +21,8 @@ use crate::common::error::Result;
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::fs::Fs;
 
-/// A cluster client's connection to the cluster. It provides the replication and group interfaces that a node provides
-/// for a member.
+/// A cluster client's connection to the cluster. The client's broker sends its writes and consumer group requests
+/// through this connection, where the broker of a cluster node would use its local node.
 #[derive(Debug)]
 pub(crate) struct ClusterConnection {
     pub(crate) routes: Arc<Router>,

@@ -167,7 +167,7 @@ impl ClusterClientBuilder {
 pub(crate) struct ClusterClient {
     pub(crate) connection: Arc<ClusterConnection>,
     tasks: TaskSet,
-    /// Keeps the producer ID stub alive; the broker holds only a weak reference to it.
+    /// A strong reference that keeps the placeholder producer ID store alive. The broker holds only a weak reference.
     _producer_ids: Arc<NoProducerIds>,
 }
 
@@ -231,8 +231,8 @@ impl ProducerIdStore for NoProducerIds {
     }
 }
 
-/// Returns how many of the leading proposals go into one command. A topic creation is sent alone, because exceeding the
-/// topic limit rejects the whole command.
+/// Returns how many proposals from the front of the list can be sent together in one Raft command. A topic creation is
+/// sent alone, because exceeding the topic limit rejects the whole command.
 fn command_len(asked: &[Proposal]) -> usize {
     let is_new = |asked: &Proposal| matches!(asked.item, Item::Create { .. });
     asked.iter().position(is_new).unwrap_or(asked.len()).clamp(1, ITEMS_MAX)
@@ -245,7 +245,8 @@ struct MetadataCache {
     registry: Arc<Registry>,
     /// The metadata shard's applied index that the cached topic list reflects.
     applied: watch::Sender<u64>,
-    /// The metadata shard's applied index, advanced before the topic list becomes visible (PLACE-2).
+    /// A metadata log index by which every topic in the cached list had been created. It is raised before a new list
+    /// becomes visible, so that a write to a new topic makes the replicas wait for the topic's creation (PLACE-2).
     horizon: AppliedIndex,
     /// The highest metadata index that a caller is waiting for the cache to reach.
     wanted: watch::Sender<u64>,
@@ -312,8 +313,11 @@ impl MetadataCache {
         Ok(Some(shards))
     }
 
-    /// Installs a node's metadata in the router and the topic registry, and returns whether that succeeded. Only one
-    /// task calls this, and it holds no lock, because the update notifies other threads.
+    /// Updates the router and the topic registry with the metadata received from a node. Returns whether that
+    /// succeeded.
+    ///
+    /// The update notifies other threads, so it must run without a lock held. No lock is needed, because only one task
+    /// calls this method.
     fn install(&self, view: ClusterMetadata) -> bool {
         let members = view.members.into_iter().collect();
         self.connection.routes.set_topology(Topology { cluster: view.cluster, members, leaders: view.leaders });

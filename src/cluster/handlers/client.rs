@@ -157,8 +157,8 @@ impl Node {
         if is_complete && log.remote().is_none() { Ok((partition, log)) } else { Err(Fault::NotReady) }
     }
 
-    /// Returns a named producer's state in a partition, reflecting every acknowledged write. Fails unless this node
-    /// leads.
+    /// Returns the deduplication state that a partition keeps for a named producer, including every acknowledged write.
+    /// Fails unless this node is the partition's leader.
     pub(crate) async fn standing(
         &self,
         at: RawPartitionKey,
@@ -215,8 +215,8 @@ impl Node {
         self.rafts().get(partition.replicated()?.shard as usize)
     }
 
-    /// Returns whether this node has every acknowledged record of a partition: it is the leader, as confirmed by a
-    /// quorum.
+    /// Returns whether a quorum confirms that this node leads the partition, which means that the node has every
+    /// acknowledged record.
     async fn is_current(&self, partition: &Partition) -> bool {
         let Some(raft) = self.raft_of(partition) else { return false };
         raft.metrics().borrow().state == ServerState::Leader

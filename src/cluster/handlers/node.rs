@@ -136,8 +136,9 @@ impl Node {
         Some(encode(&response))
     }
 
-    /// Waits until the committed entries outside the log cache are applied. This is backpressure: openraft keeps every
-    /// committed entry in memory until it is applied, however long that takes.
+    /// Waits until the shard has applied every committed entry that is too old to be in the Raft log's in-memory cache.
+    /// This is backpressure on the leader: openraft keeps every committed entry in memory until it is applied, however
+    /// long that takes.
     async fn until_backlog_is_short(&self, raft: &Raft, shard: ShardId) {
         let (old, applied) = (self.open_shards().wal.last_uncached(shard), self.shard(shard).state.applied());
         if applied.index() < old
@@ -186,8 +187,8 @@ impl Node {
         Ok(BootstrapConfig { cluster: identity.cluster, shards: identity.shards, node })
     }
 
-    /// Returns whether a topic created by metadata entry `made_by` has since been deleted. A node that fetches its
-    /// records has not applied the deletion yet, and would otherwise wait for them forever.
+    /// Returns whether the partition's topic, which existed at metadata log index `made_by`, has since been deleted. A
+    /// lagging node may still ask for the topic's records, and would wait forever unless it learns of the deletion.
     fn was_deleted(&self, at: RawPartitionKey, made_by: u64) -> bool {
         self.metadata_state()
             .is_some_and(|first| first.applied().index() >= made_by && first.catalog().name_of(place(at).0).is_none())
@@ -249,7 +250,8 @@ impl Node {
         raft.install_full_snapshot(vote, snapshot(checkpoint)).await.map(Some).map_err(|error| error.to_string())
     }
 
-    /// Fetches the records that a leader's snapshot refers to. The returned guard keeps them from being discarded.
+    /// Fetches the records that this node lacks before it can install the leader's snapshot. The returned guard keeps
+    /// the fetched records from being discarded.
     async fn catch_up_to(
         &self,
         shard: ShardId,

@@ -13,7 +13,7 @@ use crate::broker::state_store::table::ReplicatedStore;
 use crate::common::error::Result;
 use crate::net::security::users;
 
-/// The ACL, user and quota tables that a node caches from their changelogs.
+/// A node's in-memory copy of the cluster's ACLs, users and quotas, which it loads from internal topics.
 pub(crate) struct AccessCache {
     guard: Arc<AccessControl>,
     /// The ACL and user tables, on which authorization depends.
@@ -25,7 +25,7 @@ impl AccessCache {
     /// Creates the cache for a broker that has just become a node.
     ///
     /// # Errors
-    /// As [`users::ledger`].
+    /// The error from opening the table of users.
     pub(crate) fn of(broker: &Broker) -> Result<Self> {
         let [acls, quotas] = broker.access_stores();
         let guard = Arc::clone(&broker.registry().home().guard);
@@ -51,10 +51,10 @@ impl AccessCache {
         self.auth_stores.iter().chain([&self.quotas]).any(|ledger| ledger.has_changelog())
     }
 
-    /// Loads all changes from the local changelogs into the cached tables.
+    /// Reads all new changes from this node's replicas of the internal ACL, user and quota topics into the cache.
     ///
     /// # Errors
-    /// The error from reading a changelog.
+    /// The error from reading one of these topics.
     pub(crate) fn catch_up(&self) -> Result<()> {
         self.auth_stores.iter().chain([&self.quotas]).try_for_each(|ledger| ledger.catch_up())
     }

@@ -16,7 +16,8 @@ use crate::common::types::{TopicId, TopicName, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::storage::control_file::Owner;
 
-/// Rejects a shard's Raft snapshot if it is corrupt or older than the start of the shard's Raft log (F-28).
+/// Returns an error if a shard's Raft snapshot is corrupt, or does not cover all the entries that were purged from the
+/// shard's Raft log (F-28).
 ///
 /// Entries are purged only after a snapshot covers them. Without that snapshot their effects would be lost.
 pub(crate) fn check_snapshot(fs: &dyn Fs, dir: &Path, shard: ShardId, purged: Option<LogId>) -> Result<()> {

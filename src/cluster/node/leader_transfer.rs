@@ -26,15 +26,16 @@ use crate::cluster::protocol::node::{Fault, Replica, Request};
 use crate::cluster::raft::{NodeId, Raft, ShardId, Vote};
 use crate::cluster::rpc::Lane;
 
-/// The largest lag, in entries, at which a replica may become a voter or the leader.
+/// The largest lag, in Raft log entries, at which a replica may become a voter or the leader.
 const LAG_MAX: u64 = 100;
-/// The timeout of a transfer, and so the longest time that proposals are held back.
+/// The timeout of a leadership transfer. New writes to the shard are blocked for at most this long.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the target waits for the voters to release the leader's lease before it campaigns anyway.
+/// How long the target of a leadership transfer waits for the voters to release the old leader's lease. After this time
+/// the target starts its election anyway.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Node {
-    /// Transfers the leadership of `shard` from this node to `heir`. Returns whether that node became the leader.
+    /// Transfers the leadership of `shard` from this node to the node `heir`. Returns whether `heir` became the leader.
     pub(crate) async fn transfer_leadership(&self, shard: ShardId, heir: NodeId) -> bool {
         let handing = async {
             // Check the target before blocking proposals: it may lag, be down, or have a full disk.
@@ -100,7 +101,8 @@ impl Node {
         raft.trigger().elect().await.map_err(|_| Fault::NotReady)
     }
 
-    /// Handles a Raft vote request, and campaigns immediately if the candidate's log is shorter (TRANSFER-3).
+    /// Handles a Raft vote request. If the candidate's log is shorter than this node's and no leader is active, this
+    /// node starts its own election at once instead of waiting for a timeout (TRANSFER-3).
     pub(crate) async fn vote(
         &self,
         raft: &Raft,
@@ -127,8 +129,11 @@ impl Node {
         Ok(response)
     }
 
-    /// Makes a local replica release its leader's lease and ignore leaders older than `vote`. It does so by installing
-    /// an empty snapshot: openraft accepts the sender's vote and then skips the snapshot, which contains nothing new.
+    /// Makes a local replica release its leader's lease, so that it can vote at once, and ignore leaders older than
+    /// `vote`.
+    ///
+    /// openraft has no API for this, so the method installs an empty snapshot: openraft accepts the sender's vote and
+    /// then skips the snapshot, which contains nothing new.
     pub(crate) async fn release_leader(&self, replica: Replica, vote: Vote) {
         if let Some(raft) = self.replica(replica) {
             let nothing = Snapshot { meta: SnapshotMeta::default(), snapshot: Box::default() };

@@ -2,7 +2,7 @@
 //! RPC.
 //!
 //! Members are persisted under their session IDs, so the next coordinator can resume them. A member requests that with
-//! a heartbeat that acknowledges no response (`heard` is 0). Releases that do not persist members never send such a
+//! a heartbeat that acknowledges no response (`last_response` is 0). Releases that do not persist members never send such a
 //! heartbeat once they own partitions.
 
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use crate::cluster::raft::runtime::blocking;
 use crate::common::error::Result;
 use crate::platform::sync::plain::Mutex;
 
-/// The member sessions that this node holds as the group coordinator.
+/// The sessions of the consumer group members that this node serves as the group coordinator.
 #[derive(Debug, Default)]
 pub(crate) struct MemberSessions {
     /// The sessions, keyed by the IDs that the members generated.
@@ -96,15 +96,18 @@ impl MemberSessions {
         }
     }
 
-    /// Returns whether session `number` exists in the current term.
+    /// Returns whether the group member session with ID `number` is open and belongs to the coordinator's current Raft
+    /// term.
     pub(crate) fn is_open(&self, number: u64) -> bool {
         self.sessions.lock().get(&number).is_some_and(|taken| !taken.is_stale())
     }
 
-    /// Resumes the session of a restored member. Blocks until the stored members are loaded.
+    /// Resumes the session of a group member that joined under a previous coordinator. Blocks until this node has
+    /// loaded the persisted members.
     ///
     /// # Errors
-    /// [`CoordinatorError::Evicted`] if the member has to join again; [`CoordinatorError::NotCoordinator`] if it is to retry.
+    /// [`CoordinatorError::Evicted`] if the member has to join again; [`CoordinatorError::NotCoordinator`] if the
+    /// member should retry.
     pub(crate) fn resume(
         &self,
         groups: &GroupCoordinator,
@@ -168,8 +171,9 @@ impl MemberSessions {
         taken.seat.clone()
     }
 
-    /// Closes a session and removes its member, even a restored member that never resumed. Blocks until the stored
-    /// members are loaded.
+    /// Closes a session and removes its member from the group. This also works for a member that joined under a
+    /// previous coordinator and has not resumed its session here. Blocks until this node has loaded the persisted
+    /// members.
     pub(crate) fn close(&self, groups: &GroupCoordinator, number: u64) {
         let is_restored = !self.is_open(number);
         self.close_matching(|seat, _| seat == number);
@@ -189,7 +193,7 @@ impl MemberSessions {
         self.close_matching(|_, taken| taken.is_stale());
     }
 
-    /// Closes the matching sessions, and persists that their members have left.
+    /// Closes the sessions for which `is_gone` returns true, and persists that their members have left their groups.
     fn close_matching(&self, is_gone: impl Fn(u64, &SessionEntry) -> bool) {
         let gone: Vec<_> = self.sessions.lock().extract_if(.., |seat, taken| is_gone(*seat, taken)).collect();
         // Leaving notifies other members, so do it outside the lock. A held heartbeat may keep a session alive briefly.

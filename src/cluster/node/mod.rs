@@ -73,7 +73,8 @@ pub(crate) struct Node {
     settings: ClusterConfig,
     peers: RpcClient,
     routes: Arc<Router>,
-    /// Held during each catch-up throttle delay, so that all shards share one rate limit.
+    /// A lock that a shard holds while it sleeps to enforce `catch_up_rate`. Shards therefore sleep in turn, and share
+    /// one rate limit.
     throttle: tokio::sync::Mutex<()>,
     waiters: tokio::sync::Semaphore,
     proposals: Arc<Proposals>,
@@ -100,8 +101,8 @@ pub(crate) struct Node {
     failed: Notify,
     /// The reason why this node's attempt to bootstrap or join was rejected. The lock guards only this field.
     refusal: Mutex<Option<String>>,
-    /// The address of a member that contacted this node expecting an earlier node of the same name. The lock guards
-    /// only this field.
+    /// The address of a member whose cluster still lists a node with this node's name, typically because this node lost
+    /// its disk. This node can rejoin through that address. The lock guards only this field.
     missed_by: Mutex<Option<String>>,
 }
 
@@ -120,7 +121,8 @@ impl fmt::Debug for Node {
 }
 
 impl Node {
-    /// Returns the addressed Raft replica, or `None` if it belongs to another node ID or is not running.
+    /// Returns this node's Raft replica of `shard`. Returns `None` if `node` is not this node's ID or the replica is
+    /// not running.
     pub(crate) fn replica(&self, Replica { shard, node }: Replica) -> Option<&Raft> {
         self.rafts().get(shard as usize).filter(|_| self.is(node))
     }
@@ -186,7 +188,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Opens the Raft log and the shard state machines, and persists a new incarnation. Does nothing if they are open.
+    /// Opens the Raft log and the shard state machines, and persists the incremented start counter (`incarnation`).
+    /// Does nothing if they are already open.
     pub(crate) fn load_shards(&self, mut identity: Identity) -> Result<()> {
         if self.open_shards.get().is_some() {
             return Ok(());
@@ -432,8 +435,9 @@ impl Node {
         seeds.filter(|seed| *seed != self.settings.address).collect()
     }
 
-    /// Records that the member at `address` expects an earlier node of this name, whose disk was lost. A node
-    /// configured to bootstrap alone may have no other seed through which to rejoin.
+    /// Records `address` as a seed for rejoining. The member at that address still lists a node with this node's name,
+    /// so this node has probably lost its disk. Applies only to a node that is configured to bootstrap alone, which may
+    /// have no other seed.
     pub(crate) fn set_missed_by(&self, address: String) {
         if self.settings.expect == 1 {
             *self.missed_by.lock() = Some(address);

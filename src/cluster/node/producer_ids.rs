@@ -13,7 +13,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::TopicId;
 use crate::platform::sync::plain::Mutex;
 
-/// The internal topic that stores the table. Its record values are lines in the format of F-19.
+/// The internal topic that stores the table of named producers. Each record value is a line of text (format rule F-19).
 const TOPIC: &str = "__producers";
 /// The key of the record that holds the next producer ID. A named producer's record is keyed by topic ID and name.
 const NEXT: &str = "next";
@@ -22,7 +22,8 @@ const NEXT: &str = "next";
 #[derive(Debug)]
 pub(crate) struct ClusterProducerIds {
     registry: Arc<Registry>,
-    /// The cached table. `None` before first use and after another node has changed it. Locked while a change commits.
+    /// The cached table of named producers. `None` before first use and after another node has changed the table. The
+    /// lock is held while a change is being committed.
     cached: Mutex<Option<CachedTable>>,
 }
 

@@ -28,7 +28,8 @@ use crate::platform::sync::plain::Mutex;
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long a commit notification is delayed, so that it can be sent with the next entries.
 const COMMIT_LINGER: Duration = Duration::from_millis(1);
-/// How long after a follower's acknowledgement a commit-only request may be answered locally on its behalf.
+/// The maximum age of a follower's last acknowledgement for the leader to skip waiting on it. Within this time, an
+/// AppendEntries request that only advances the commit index is reported to openraft as successful at once.
 const ANSWER_AGE_MAX: Duration = Duration::from_millis(20);
 /// The time allowed for a replica to install a snapshot, including fetching the records that it lacks.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -61,8 +62,9 @@ pub(crate) struct ReplicaConnection {
     flight: Option<InFlightAppend>,
 }
 
-/// An AppendEntries request in flight. openraft times out after one heartbeat interval and retries. On a slow link or
-/// disk the entries would never arrive if each retry sent them again, so a retry waits for this request instead.
+/// An AppendEntries request in flight. openraft gives up on a request after one heartbeat interval and retries. The
+/// retry waits for this request instead of sending the entries again, because on a slow link or disk they would
+/// otherwise never arrive.
 #[derive(Debug)]
 struct InFlightAppend {
     prev_log_id: Option<LogId>,
@@ -145,16 +147,18 @@ impl ReplicaConnection {
         Replica { shard: self.links.shard, node: self.target }
     }
 
-    /// Returns whether `request` only advances the commit index of a follower that responded recently. This is never
-    /// true for a leadership check, because openraft creates new connections for those.
+    /// Returns whether `request` has no entries and only advances the commit index of a follower that responded
+    /// recently. A heartbeat that confirms leadership for a read never qualifies, because openraft sends it on a new
+    /// connection.
     fn is_commit_only(&self, request: &AppendEntriesRequest<Types>) -> bool {
         let is_fresh =
             |(last, at): (LogId, Instant)| Some(last) == request.prev_log_id && at.elapsed() < ANSWER_AGE_MAX;
         request.entries.is_empty() && self.confirmed.is_some_and(is_fresh)
     }
 
-    /// Sends a commit notification after a short delay, unless another request supersedes it. Otherwise openraft would
-    /// follow each entry with a separate request, and the next entry would wait for its response.
+    /// Sends an AppendEntries request without entries in the background after a short delay, unless a newer request
+    /// replaces it. Without this, openraft would follow each entry with a separate commit notification, and the next
+    /// entry would wait for the response.
     fn send_delayed(&mut self, request: AppendEntriesRequest<Types>) {
         let telling = Arc::clone(&self.links).append(self.address(), self.replica(), request);
         self.delayed_commit.spawn(async move {

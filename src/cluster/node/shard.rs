@@ -12,14 +12,14 @@ use crate::cluster::raft::NodeId;
 use crate::cluster::raft::state_machine::ShardState;
 use crate::platform::sync::plain::Mutex;
 
-/// One shard on one node. Each lock guards only its own field.
+/// The state that a node keeps for one shard (Raft group). Each lock guards only its own field.
 #[derive(Debug)]
 pub(crate) struct Shard {
     pub(crate) state: Arc<ShardState>,
     /// Read-locked by each proposal, and write-locked to block proposals during a leadership transfer.
     pub(crate) gate: RwLock<()>,
-    /// The shard info last reported by another node. Set while the local replica may receive no updates from the
-    /// leader.
+    /// The shard's leader and membership as last reported by another node. Set only while this node is not assigned the
+    /// shard or is still catching up, because the local Raft state may then be stale.
     pub(crate) remote_info: Mutex<Option<ShardInfo>>,
     /// The time of the last message from a leader that had a quorum.
     pub(crate) led_at: Mutex<Option<Instant>>,

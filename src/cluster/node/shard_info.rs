@@ -19,7 +19,8 @@ impl Node {
         heard.unwrap_or_else(|| raft.metrics().borrow().current_leader)
     }
 
-    /// Returns the shard info last reported by another node if there is any, and otherwise that of the local replica.
+    /// Returns a shard's leader, membership and progress. Uses another node's report if one is cached, and otherwise
+    /// the local Raft replica.
     pub(crate) fn shard_info(&self, shard: ShardId) -> ShardInfo {
         let heard = self.shard(shard).remote_info.lock().clone();
         heard.unwrap_or_else(|| self.local_shard_info(shard))
@@ -96,9 +97,9 @@ impl Node {
         *self.shard(shard).led_at.lock() = Some(Instant::now());
     }
 
-    /// Returns whether this node is in contact with the shard's quorum: a follower must have heard from the leader
-    /// recently, and a leader from a majority of the voters. openraft alone cannot tell, because a learner keeps its
-    /// last leader forever.
+    /// Returns whether this node is in contact with the shard's quorum. A follower must have heard from the leader
+    /// recently, and a leader must have heard from a majority of the voters. openraft's state is not enough to decide
+    /// this, because a learner remembers its last leader forever.
     pub(crate) fn has_quorum(&self, shard: ShardId) -> bool {
         let Some(raft) = self.rafts().get(shard as usize) else { return false };
         let (metrics, Shard { led_at, answered_at, .. }) = (raft.metrics(), self.shard(shard));

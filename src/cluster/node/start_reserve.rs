@@ -1,7 +1,8 @@
 //! Disk space that a node sets aside for starting on a full disk.
 //!
-//! A node cannot serve what it has before it has written its identity file and taken part in an election. So it keeps
-//! the file `cluster/reserve`, which has blocks and no content, and deletes it at a start that finds no space (F-27).
+//! A node must write its identity file and take part in an election before it can serve its records, and both need disk
+//! space. The node therefore keeps the preallocated file `cluster/reserve`, and deletes that file if the disk is full
+//! at startup (F-27).
 
 use std::io;
 
@@ -10,7 +11,8 @@ use crate::broker::topic::context::{BrokerContext, CLUSTER};
 const NAME: &str = "reserve";
 const BYTES: u64 = 256 << 10;
 
-/// Releases the reserve if the disk is full, and creates it if there is room. Called at each start.
+/// Deletes the preallocated file `cluster/reserve` if the disk is full, so that the node can start. Creates the file if
+/// there is enough free space. Called at each start.
 ///
 /// A failure is ignored: the writes that need the space report a full disk themselves.
 pub(crate) fn adjust(home: &BrokerContext) {

@@ -94,8 +94,9 @@ pub(crate) fn force_single_member(
     Ok(())
 }
 
-/// Empties the partitions of a shard (RECOVERY-4). Partially copied data is quarantined: no local entry describes it,
-/// so new records would be mistaken for it.
+/// Empties the partitions of a shard that this node had not fully copied (RECOVERY-4). Their files are moved to the
+/// `quarantine` directory. No local Raft entry describes the partial copy, so leaving it in place would confuse its
+/// records with new ones.
 fn discard_shard(home: &BrokerContext, shard: ShardId, shards: ShardId) -> Result<()> {
     for (name, (topic, partition)) in partitions_in(&home.meta, shard, shards as usize) {
         let quarantine = Quarantine::new(home.dir.join("quarantine"), TopicPartition { topic: name, partition });

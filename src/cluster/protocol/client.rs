@@ -29,8 +29,8 @@ pub(crate) enum ClientRequest {
     /// still at version `seen`, the node may wait `hold_ms` for a change. Response: `Option<ClusterMetadata>`, which is
     /// `None` if the node has no cluster yet or is lagging.
     Metadata { seen: Option<TopicListVersion>, after: u64, hold_ms: u32 },
-    /// Proposes `items` to a shard. They depend on the topic list as of metadata index `after`. Response:
-    /// [`Proposed`](crate::cluster::protocol::node::Proposed).
+    /// Proposes `items` to a shard. A replica applies them only after it has applied the metadata log up to `after`, so
+    /// that their topics exist. Response: [`Proposed`](crate::cluster::protocol::node::Proposed).
     Propose { shard: ShardId, visitor: NodeId, number: u64, after: u64, items: Vec<Item> },
     /// Fetches about `bytes` of batches from offset `from`, or one larger batch. If there are none yet, the node may
     /// wait `hold_ms` for some. Response: `FetchResponse`.
@@ -44,7 +44,8 @@ pub(crate) enum ClientRequest {
     Status,
 }
 
-/// A version of the topic list. Versions are only comparable within one incarnation of one node.
+/// A version of the topic list. Two versions can be compared only if they come from the same node, with no restart in
+/// between.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct TopicListVersion {
     pub(crate) node: NodeId,
@@ -72,7 +73,8 @@ pub(crate) struct ClusterMetadata {
 pub(crate) enum FetchResponse {
     /// Batches in their stored format, with the log's offset range and the offset to fetch next.
     Some { log: Range<Offset>, next: Offset, batches: Vec<Bytes> },
-    /// The offset is outside the log's range, given here, and no other node has it either.
+    /// The requested offset is outside the log's offset range, which this variant carries. No other node has the offset
+    /// either.
     OutOfRange(Range<Offset>),
     /// This node lacks the records or has a corrupt copy, so the caller should try another node.
     Elsewhere,

@@ -72,7 +72,7 @@ pub(crate) enum Request {
     Join {
         name: String,
         address: String,
-        /// A random ID that stays the same across retries, to tell a retry from a new node with the same name.
+        /// A random ID that stays the same across retries. It distinguishes a retry from a new node with the same name.
         attempt: u64,
     },
     /// Asks any member to commit a membership item on the metadata shard. Response: `Result<u64, Fault>`.
@@ -98,7 +98,8 @@ pub(crate) enum Request {
         shard: ShardId,
         last: Option<u64>,
     },
-    /// Asks a voter to release its leader's lease in favour of the candidate with this vote. Response: `()`.
+    /// Asks a voter to release its current leader's lease, so that it can vote at once for the target of a leadership
+    /// transfer. The `Vote` identifies that target and its term. Response: `()`.
     ReleaseLeader(Replica, Vote),
     /// Asks whether a node has been removed from the cluster. Response: `bool`.
     HasLeft(NodeId),
@@ -116,15 +117,16 @@ pub(crate) enum Request {
         ids: Vec<i64>,
         epoch: i16,
     },
-    /// Fetches batches for a repair. Unlike `Fetch`, it fails if the log starts after `from`, because the missing
-    /// records would look like a compaction gap.
+    /// Fetches batches to repair a corrupt segment. Unlike `Fetch`, this request fails if the responder's log starts
+    /// after `from`, because the caller would mistake the missing records for a gap left by compaction.
     Refetch {
         place: RawPartitionKey,
         from: Offset,
         until: Offset,
     },
-    /// The ISR check: asks the member with this ID and name for its applied indexes. `from` is the sender's address.
-    /// Response: [`Applied`], followed by [`FEATURE_LEVEL`]. The first release does not send the level, and ignores it.
+    /// Asks the member with this ID and name for its applied index in each shard, to determine the in-sync replicas.
+    /// `from` is the sender's address. Response: [`Applied`], followed by [`FEATURE_LEVEL`]. Headwater's first release
+    /// neither sends nor reads the level.
     Applied {
         node: NodeId,
         name: String,
@@ -243,8 +245,8 @@ pub(crate) type Installed = Result<Option<SnapshotResponse<NodeId>>, String>;
 /// The applied index of each shard that a node serves.
 pub(crate) type Applied = BTreeMap<ShardId, u64>;
 
-/// The level of features that this release can apply. The first release has level 0. Level 1 adds
-/// `max.compaction.lag.ms` and the timestamp limits.
+/// The feature level of this release, which nodes exchange so that they use a feature only if every member supports it.
+/// Headwater's first release has level 0. Level 1 adds `max.compaction.lag.ms` and the timestamp limits.
 pub(crate) const FEATURE_LEVEL: u32 = 1;
 
 /// The response to a proposal: the log ID of the committed entry and the results of its items.

@@ -8,8 +8,8 @@ const PIECE_BYTES: usize = 1 << 20;
 /// One chunk of an encoded snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
-    /// The CRC-32 of the whole snapshot. It identifies the transfer, because an old leader may still be sending
-    /// another.
+    /// The CRC-32 of the whole snapshot. It also identifies the transfer, because a former leader may still be sending
+    /// chunks of a different snapshot.
     snapshot_crc: u32,
     at: usize,
     bytes: Bytes,

@@ -32,7 +32,8 @@ pub(crate) struct Catalog {
     registry: Arc<Registry>,
     /// The topics by name. The lock guards only this field.
     topics: Mutex<Topics>,
-    /// A metadata index that covers every partition in the broker's topic list, or 0 while none is known.
+    /// A metadata log index by which every partition in the broker's topic list had been created, or 0 while no such
+    /// index is known.
     horizon: AppliedIndex,
 }
 
@@ -48,25 +49,31 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// Returns a metadata index that the broker's topic list is not ahead of (PLACE-2, PLACE-3), if one is known yet.
+    /// Returns the horizon: a metadata log index by which every topic creation and deletion in the broker's topic list
+    /// had been committed (PLACE-2, PLACE-3). Returns `None` while no such index is known, as during log replay after a
+    /// restart.
     pub(crate) fn horizon(&self) -> Option<u64> {
         Some(self.horizon.index()).filter(|index| *index > 0)
     }
 
-    /// Waits until [`horizon`](Self::horizon) is known, and returns it.
+    /// Waits until a metadata log index is known that covers every change in the broker's topic list, and returns that
+    /// index. See [`horizon`](Self::horizon).
     pub(crate) async fn until_horizon(&self) -> u64 {
         self.horizon.until(1).await;
         self.horizon.index()
     }
 
-    /// Advances the horizon before the entry at `index`, which may change the topic list, is applied.
+    /// Raises the [`horizon`](Self::horizon) to `index`, if a horizon is known. Call this before applying the metadata
+    /// entry at `index`, so that the horizon already covers any topic that the entry creates or deletes.
     pub(crate) fn before_apply(&self, index: u64) {
         if self.horizon().is_some() {
             self.horizon.advance(index);
         }
     }
 
-    /// Sets the first horizon, if the entry at `index` has brought the catalog level with the broker's topic list.
+    /// Initializes the [`horizon`](Self::horizon) to `index` once log replay has caught up, that is, once the catalog
+    /// has the same topics as the broker's persisted topic list. Call this after applying the metadata entry at
+    /// `index`.
     pub(crate) fn after_apply(&self, index: u64) {
         let is_decided = |(name, listed): &(TopicName, Entry)| {
             self.find(name, listed.id).is_some_and(|config| config.partitions >= listed.config.partitions)
@@ -150,8 +157,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Replaces the catalog with the broker's topic list, when the entries that the list is ahead by will never be
-    /// applied.
+    /// Replaces the catalog with the broker's persisted topic list. Use this when the list has changes whose Raft
+    /// entries this node will never apply.
     pub(crate) fn adopt_list(&self) {
         let topics = self.registry.home().meta.topics().into_iter().collect();
         *self.topics.lock() = topics;

@@ -32,7 +32,7 @@ pub(crate) struct Command {
 pub(crate) struct RequestId {
     /// The proposing node's ID, or a cluster client's random ID, which has the highest bit set.
     pub(crate) node: NodeId,
-    /// The node's incarnation, which increases at each start.
+    /// The proposing node's start counter, which increases each time the node starts.
     pub(crate) incarnation: u64,
     pub(crate) number: u64,
 }
@@ -57,7 +57,8 @@ pub(crate) enum Item {
         max_timestamp: i64,
         batch: Bytes,
     },
-    /// Creates a topic. Like `Alter`, `Delete`, `Trim` and `RaiseEpoch`, it yields 1, or 0 if a concurrent change won.
+    /// Creates a topic. The result is 1, or 0 if a conflicting change was committed first. `Alter`, `Delete`, `Trim`
+    /// and `RaiseEpoch` have the same results.
     Create {
         name: String,
         id: u128,
@@ -118,16 +119,18 @@ pub(crate) enum Item {
         name: String,
         address: String,
     },
-    /// Allows a producer to write transactional batches to a partition until the next marker. Yields 1.
+    /// Adds a partition to a producer's transaction: the producer may write transactional batches there until the next
+    /// commit or abort marker. The result is 1.
     Admit {
         place: RawPartitionKey,
         producer_id: i64,
         epoch: i16,
         coordinator: i32,
     },
-    /// Sets the target placement of all shards. Yields 1.
+    /// Sets the target assignment of all shards to nodes. The result is 1.
     Place(Placement),
-    /// Appends all partition batches, or none if the first would not start at `expected`. Yields `expected`, or 0.
+    /// Appends record batches to several partitions atomically. If `expected` is set and the first batch would not
+    /// start at that offset, nothing is appended. The result on success is `expected`, or 0 if it is not set.
     Atomic {
         expected: Option<Offset>,
         parcels: Vec<PartitionBatch>,
@@ -204,8 +207,9 @@ pub(crate) fn place((topic, partition): RawPartitionKey) -> PartitionKey {
 
 /// Encodes a topic's settings for other nodes.
 ///
-/// Older nodes reject some values of `segment.bytes`, and of two entries with one name they use the last. So where it is
-/// needed, a value that they accept follows the real one. This release uses the first.
+/// Older releases reject some values of `segment.bytes`. For such a value, the setting is listed twice: first the real
+/// value, then one that older releases accept. This release uses the first entry of a name, and older releases use the
+/// last.
 pub(crate) fn settings(config: &TopicConfig) -> Settings {
     let for_older = Some(config.for_older_nodes().segment_bytes).filter(|bytes| *bytes != config.segment_bytes);
     let entries = config.entries().into_iter().chain(for_older.map(|bytes| ("segment.bytes", bytes.to_string())));
@@ -310,7 +314,7 @@ impl From<ControlCommand> for Item {
 }
 
 impl ApplyError {
-    /// Converts an error that every node gets when it applies the same item.
+    /// Converts an error from applying an item into a rejection, if every node gets the same error for that item.
     ///
     /// # Errors
     /// Returns `error` unchanged if it is local to this node, such as a full disk. Other nodes have applied the item.

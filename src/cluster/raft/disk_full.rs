@@ -13,7 +13,7 @@ const FULL_PAUSE: Duration = Duration::from_millis(500);
 /// when space is freed; the other nodes need not wait for it.
 #[derive(Debug, Default)]
 pub(crate) struct DiskFullRetry {
-    /// A count of the waiting writers, each of which holds a clone.
+    /// A reference count of the writers that are waiting for disk space. Each of them holds a clone of this `Arc`.
     waiting: Arc<()>,
 }
 
@@ -26,8 +26,9 @@ impl DiskFullRetry {
         self.retry_inline(|| blocking(&work)).await
     }
 
-    /// Runs `work` directly on the async thread, and retries it while the disk is full. Use this for work that only
-    /// copies into the page cache, which is faster than moving the other tasks to another thread.
+    /// Runs `work` directly on the async worker thread, and retries it while the disk is full. Use this for work that
+    /// only copies into the page cache. Such a copy takes less time than handing the worker's other tasks to another
+    /// thread.
     ///
     /// # Errors
     /// As [`retry`](Self::retry).

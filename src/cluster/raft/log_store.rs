@@ -113,8 +113,9 @@ impl RaftLogStorage<Types> for ShardLog {
         Ok(())
     }
 
-    /// Waits for the leader's own fsync before openraft applies entries (STORE-2). The commit index is not persisted,
-    /// because the leader reports it again after a restart.
+    /// Makes a leader wait until its own copy of the committed entries is fsynced, before openraft applies them
+    /// (STORE-2). The commit index itself is not persisted, because a node learns it from the leader again after a
+    /// restart.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let own = committed.filter(|id| id.leader_id.node_id == self.node && !seeded_bug!("cluster_leader_not_synced"));
         let Some(own) = own else { return Ok(()) };

@@ -112,8 +112,8 @@ pub(crate) struct Members {
     /// The highest node ID assigned so far. Each new node gets a higher one.
     pub(crate) last_id: NodeId,
     pub(crate) all: BTreeMap<NodeId, Member>,
-    /// The nodes that have been assigned an ID but have not confirmed their join. A node that loses its disk before it
-    /// gets the response never confirms.
+    /// The nodes that have been assigned an ID but have not yet confirmed that they joined. They are not members yet,
+    /// because a node that loses its disk before it receives its ID never confirms.
     pub(crate) expected: BTreeMap<NodeId, Member>,
 }
 

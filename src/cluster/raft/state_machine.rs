@@ -56,7 +56,8 @@ pub(crate) struct ShardState {
     metadata_applied: Arc<AppliedIndex>,
     /// The applied index of this shard.
     applied: Arc<AppliedIndex>,
-    /// In the metadata shard, the last entry on which other shards may depend: any entry but an append to a user topic.
+    /// The index of the last applied metadata entry that commands for other shards may depend on. Every entry counts
+    /// except an append to a user topic. Used only in the metadata shard.
     binding: AppliedIndex,
     /// The index of the last snapshot that is on disk.
     snapshot_index: Arc<AppliedIndex>,
@@ -79,8 +80,9 @@ pub(crate) struct ShardState {
     space: DiskFullRetry,
 }
 
-/// The shard's clock and the state from which each of its partitions resumes when opened. It is separate from
-/// [`ShardState`]'s lock, because applying an entry may open a partition.
+/// The shard's logical clock, and the offsets and producer state from which each of its partitions resumes when it is
+/// opened. These are kept outside [`ShardState`]'s lock, because applying an entry holds that lock and may open a
+/// partition.
 #[derive(Debug)]
 pub(crate) struct ResumePoints {
     clock: Clock,
@@ -97,7 +99,8 @@ struct State {
     open: BTreeMap<PartitionKey, Arc<Partition>>,
     /// A reusable copy of the batch being appended, because the log writes the base offset into it.
     buffer: Vec<u8>,
-    /// The number of partition batches already appended of an atomic batch that is waiting for disk space.
+    /// The progress of an atomic multi-partition write that is waiting for disk space: the number of its record batches
+    /// that are already appended.
     batches_done: usize,
 }
 
@@ -191,9 +194,11 @@ impl ShardState {
         &self.applied
     }
 
-    /// Returns the metadata index that a command for another shard must wait for, given that metadata entries up to
-    /// `told` were acknowledged to its sender. The index is kept as low as possible, because followers learn of a
-    /// commit a millisecond or two after the sender.
+    /// Returns the metadata log index that a replica must have applied before it applies a new command for another
+    /// shard. `told` is the index of the last metadata entry that was acknowledged to the command's sender.
+    ///
+    /// The result is as low as possible. Followers learn of a commit a millisecond or two after the sender does, so a
+    /// higher index would delay them.
     pub(crate) async fn prerequisite(&self, told: u64) -> u64 {
         let horizon = self.catalog.until_horizon().await; // PLACE-2
         horizon.max(if self.applied.index() < told { told } else { self.binding.index() })
@@ -352,7 +357,8 @@ impl ShardState {
         }
     }
 
-    /// Resets a partition to its resume point and marks it open. Returns `false` if it lacks records before that point.
+    /// Resets a partition to the offsets and producer state that the shard has saved for it, and marks the partition
+    /// open. Returns `false` if the local log lacks records before the saved end offset.
     fn resume_partition(&self, state: &mut State, at: PartitionKey, partition: &Arc<Partition>) -> Result<bool> {
         let (log, point) = (partition.local_log(), self.places.point(at));
         if log.end() < point.end {
@@ -390,8 +396,8 @@ impl ShardState {
         self.writing.read().await
     }
 
-    /// Deletes the local records of the shard's partitions. Returns `false` without doing so if they are being written.
-    /// The shard's state, log and vote are kept, so openraft sees no loss.
+    /// Deletes the local records of the shard's partitions. Returns `false` and deletes nothing if a write to them is
+    /// in progress. The shard's state machine, Raft log and vote are kept, so the deletion is invisible to openraft.
     pub(crate) fn discard(&self, partitions: &[Arc<Partition>]) -> Result<bool> {
         let Ok(_alone) = self.writing.try_write() else { return Ok(false) };
         let mut state = self.state.lock();
@@ -419,8 +425,9 @@ impl ShardState {
         }
     }
 
-    /// Releases the partitions of deleted topics, whose open files use disk space until then. Returns `false` if the
-    /// metadata shard is not far enough to tell.
+    /// Drops this shard's handles to the partitions of deleted topics, so that their files are closed and their disk
+    /// space is freed. Returns `false` and does nothing if the metadata shard has not replayed enough of its log to
+    /// know which topics exist.
     pub(crate) fn forget_deleted(&self) -> bool {
         let mut state = self.state.lock();
         // After a restart, the metadata shard may still have to replay the creation of these topics.
@@ -439,8 +446,8 @@ impl ShardState {
         assert!(is_first, "the shard's record fetcher was set twice");
     }
 
-    /// Returns the result of a duplicate command, or errors if a later command of its sender was applied (SM-2).
-    /// Returns `None` for a new command.
+    /// Checks whether a command was already applied (SM-2). Returns `None` for a new command, and the saved result for
+    /// a retry of the sender's last command. For an even older command, returns an `Overtaken` error for each item.
     fn deduplicate(&self, origin: RequestId, items: usize) -> Option<ApplyResult> {
         let state = self.state.lock();
         let last = match origin.is_client() {
@@ -516,7 +523,8 @@ impl ShardState {
         }
     }
 
-    /// Appends an atomic batch, or resumes the one that was interrupted by a full disk.
+    /// Appends the record batches of an atomic multi-partition write. If a full disk interrupted an earlier attempt,
+    /// skips the batches that are already appended.
     fn append_all(&self, state: &mut State, expected: Option<Offset>, parcels: Vec<PartitionBatch>) -> Result<u64> {
         for PartitionBatch { place: (topic, at), count, max_timestamp, batch } in
             parcels.into_iter().skip(state.batches_done)

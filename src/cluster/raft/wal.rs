@@ -36,8 +36,8 @@ use crate::storage::quarantine::Quarantine;
 pub(crate) const NAME: &str = "__cluster";
 /// The approximate maximum size of a batch of WAL records.
 const BATCH_BYTES: usize = 1 << 20;
-/// The bytes of recent entries cached per shard for lagging replicas. That includes this node after a restart, when a
-/// shard is stalled while openraft reads the entries to apply.
+/// The size, in bytes, of each shard's cache of recent Raft entries. The cache serves lagging followers. It also speeds
+/// up this node's restart, during which a shard is stalled while openraft reads the entries to apply.
 const RECENT_BYTES: usize = 8 << 20;
 
 /// One change to a shard's Raft log or vote.
@@ -54,7 +54,8 @@ pub(crate) enum WalRecord {
 }
 
 impl WalRecord {
-    /// Returns whether an election needs this record: a vote, a leader's first entry, or a truncation.
+    /// Returns whether a Raft election needs this record to be written: a vote, a new leader's first entry, or a log
+    /// truncation.
     fn is_for_election(&self) -> bool {
         matches!(self, Self::Vote(_) | Self::Cut(_) | Self::Entry(Entry { payload: openraft::EntryPayload::Blank, .. }))
     }
@@ -94,7 +95,8 @@ struct Shard {
     purged: Option<LogId>,
     /// The entries that are not purged, with consecutive indexes.
     entries: VecDeque<IndexedEntry>,
-    /// The total size of the newest entries, whose payloads are cached. `recent` is their number.
+    /// The total size of the newest entries, whose payloads are cached in memory. The field `recent` counts those
+    /// entries.
     recent_bytes: usize,
     recent: usize,
 }
@@ -195,7 +197,7 @@ impl Wal {
     /// Waits until the shard's existing entries up to `index` are fsynced.
     ///
     /// # Errors
-    /// [`Error::Fenced`] if the WAL has failed, so that they never will be.
+    /// [`Error::Fenced`] if the WAL has failed, so that the entries will never be fsynced.
     pub(crate) async fn until_synced(&self, shard: ShardId, index: u64) -> Result<()> {
         let end = self.state.lock().shards.get(&shard).map_or(0, |shard| shard.end_of(index));
         let outcome = || if self.log.durable_end() >= end { Some(Ok(())) } else { self.failure().map(Err) };
@@ -227,8 +229,8 @@ impl Wal {
         self.delete_old_segments()
     }
 
-    /// Rewrites a shard's entries at the end of the WAL. A node that has left a shard never learns whether its last
-    /// entries were committed, and they would keep all later segments from being deleted.
+    /// Copies a shard's remaining entries to the end of the WAL, so that old segments can be deleted. A node that has
+    /// left a shard cannot purge these entries, because it never learns whether they were committed.
     pub(crate) fn carry_forward(&self, shard: ShardId) -> Result<()> {
         let mut entries = self.read(shard, 0..u64::MAX, usize::MAX)?;
         let end = {
@@ -447,7 +449,8 @@ impl Shard {
         self.entries.iter().map(|kept| kept.at).min()
     }
 
-    /// Returns the WAL offset just after this shard's last entry up to `index`.
+    /// Returns the WAL offset that follows this shard's last entry with a Raft index of at most `index`, or 0 if there
+    /// is no such entry.
     fn end_of(&self, index: u64) -> Offset {
         let count = self.entries.partition_point(|kept| kept.id.index <= index);
         count.checked_sub(1).map_or(0, |last| self.entries[last].at + 1)

@@ -12,7 +12,8 @@ use crate::cluster::rpc::security::PeerSecurity;
 use crate::cluster::rpc::transport::Net;
 use crate::platform::sync::plain::Mutex;
 
-/// The class of a request. Each lane has its own connection, so requests in one lane never wait for another lane.
+/// The traffic class of a request. Each class (lane) has its own connection to a node, so a large request cannot delay
+/// a heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lane {
     /// Small, urgent requests such as heartbeats and votes.
@@ -49,7 +50,8 @@ struct PooledConnection {
 }
 
 impl PooledConnection {
-    /// Returns whether the connection is closed. Also checks the task, because a panic does not mark the connection.
+    /// Returns whether the connection is closed. Also checks whether the connection's task has finished, because a task
+    /// that panics does not mark the connection as closed.
     fn has_ended(&self) -> bool {
         self.link.has_ended() || self.task.is_finished()
     }

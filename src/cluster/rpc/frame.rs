@@ -74,8 +74,8 @@ impl Frame {
         Self { kind, correlation, body: Vec::new() }
     }
 
-    /// Returns the bytes that this frame counts against a connection's budget. A minimum bounds the number of small
-    /// frames.
+    /// Returns the number of bytes that this frame counts against a connection's memory limit. Every frame counts as at
+    /// least 32 KiB, which also limits the number of small frames.
     pub(super) fn cost(&self) -> u32 {
         const COST_MIN: usize = 32 << 10;
         u32::try_from(self.body.len().max(COST_MIN)).expect("the body is within the frame size limit")

@@ -14,8 +14,9 @@ use crate::net::security::tls::{ClientAuth, Tls};
 /// The way in which nodes authenticate each other.
 #[derive(Clone, Debug)]
 pub(crate) enum PeerSecurity {
-    /// Mutual TLS. Both sides need a certificate signed by a trusted CA, and the server's must match the host name that
-    /// was dialled. The CAs must sign only for nodes, because any holder of such a certificate can act as one.
+    /// Mutual TLS. Both sides need a certificate signed by a trusted CA, and the server's certificate must match the
+    /// host name that the client connects to. Use a CA that signs only for this cluster, because any holder of its
+    /// certificates can act as a node.
     #[cfg(feature = "tls")]
     Tls(Tls),
     /// No encryption or authentication. For trusted private networks and tests.

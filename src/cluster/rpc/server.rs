@@ -36,8 +36,9 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// Handles a request and returns the response, which must not exceed 8 MiB. The future is dropped if the client
     /// cancels the call. A panic fails only this call.
     ///
-    /// One connection may have about a thousand small requests in flight. If these produce large responses, the service
-    /// must limit how many it builds at once, because the server only holds back later requests.
+    /// One connection may have about a thousand small requests in flight. The server's memory limit delays only
+    /// requests that it has not started yet. A service with large responses must therefore limit how many of them it
+    /// builds at once.
     fn call(self: Arc<Self>, from: Caller, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>>;
 
     /// Decides whether to accept a client's handshake.
@@ -48,7 +49,8 @@ pub(crate) trait Service: Send + Sync + 'static {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Caller {
     pub(crate) address: SocketAddr,
-    /// The identity that the client claims. With TLS, its certificate proves only that a trusted CA has signed it.
+    /// The identity that the client claims in its handshake. It is not verified: with TLS, the client proves only that
+    /// a trusted CA has signed its certificate.
     pub(crate) hello: Hello,
 }
 
@@ -177,7 +179,8 @@ impl RequestPool {
         }
     }
 
-    /// Handles one request and queues the response. Returns the correlation ID, so that the reader can forget the task.
+    /// Handles one request and queues the response. Returns the correlation ID, so that the connection's read loop can
+    /// remove the request from its table of running requests.
     async fn answer(self, request: Frame, place: OwnedSemaphorePermit) -> u64 {
         let correlation = request.correlation;
         let answering = async {

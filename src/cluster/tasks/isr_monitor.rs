@@ -42,7 +42,8 @@ pub(crate) async fn run(node: Arc<Node>) {
     }
 }
 
-/// Returns the progress and the feature level of each member that answers.
+/// Asks every member for its applied index in each shard and for its feature level. Members that do not respond are
+/// omitted from the result.
 async fn ask_all(node: &Arc<Node>) -> Vec<(NodeId, Applied, u32)> {
     let mut asking = JoinSet::new();
     for (id, member) in node.members() {
@@ -61,8 +62,8 @@ async fn ask_all(node: &Arc<Node>) -> Vec<(NodeId, Applied, u32)> {
 }
 
 impl Node {
-    /// Returns the applied index of each shard that this node can serve. Empty if `id` is not this node, or it has
-    /// failed.
+    /// Returns the applied index of each shard that this node can serve. The result is empty if `id` is not this node's
+    /// ID, or if this node has failed.
     pub(crate) fn applied(&self, id: NodeId) -> Applied {
         let takes_part = self.is(id) && self.failure().is_none() && self.replica_failure().is_none();
         let served = self.shard_ids().filter(|shard| takes_part && self.can_serve(*shard));
@@ -75,8 +76,9 @@ impl Node {
     }
 }
 
-/// The highest applied index of a shard at the last check that its leader answered. Checks without the leader do not
-/// count, because all the other replicas may be lagging.
+/// The applied index that a replica must have reached to count as in sync: the highest index that any replica reported
+/// at an earlier ISR check. Only checks that the leader answered raise it, because all the other replicas may be
+/// lagging.
 #[derive(Clone, Default)]
 struct IsrThreshold(Option<u64>);
 

@@ -116,9 +116,11 @@ async fn maintenance_loop(node: &Node) -> Result<Infallible> {
     }
 }
 
-/// Forwards a shard's Raft state changes to the node's waiters, and notifies the group coordinator when this node gains
-/// or loses that role. Only this task waits on openraft's watch channel, whose random wake-up order would make
-/// simulations non-deterministic.
+/// Wakes the node's waiting tasks whenever a shard's Raft state changes. Also notifies the group coordinator when this
+/// node gains or loses the coordinator role.
+///
+/// Only this task waits on openraft's watch channel. That channel wakes several waiters in random order, which would
+/// make simulations non-deterministic.
 async fn watch_raft_state(node: Arc<Node>, shard: ShardId) {
     let mut metrics = node.rafts()[shard as usize].metrics();
     loop {
@@ -162,8 +164,8 @@ async fn keep_log_short(node: &Node) {
     }
 }
 
-/// Publishes this node's addresses and moves replicas. It is a separate task because it waits for other nodes, which
-/// the maintenance loop must not do.
+/// Publishes this node's addresses to the cluster and reassigns replicas. This work waits for other nodes, so it runs
+/// in its own task and not in the maintenance loop.
 async fn reconcile(node: Arc<Node>, id: NodeId) {
     loop {
         let (address, clients) = (node.config().address.clone(), node.clients());

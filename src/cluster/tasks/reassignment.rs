@@ -96,8 +96,9 @@ async fn is_safe(node: &Node, shard: ShardId, change: &ChangeMembers<NodeId, Bas
     ready > voters.len() / 2
 }
 
-/// Transfers the leadership of at most one shard. A shard moves to its preferred leader only if `is_calm` (no recent
-/// elections). A shard that this node cannot or should not lead moves immediately to any suitable voter.
+/// Transfers the leadership of at most one shard. If this node cannot or should not lead a shard, any suitable voter
+/// takes over at once. Otherwise a shard moves to its preferred leader, but only if `is_calm` is true (there was no
+/// recent election).
 pub(crate) async fn move_leader(node: &Node, is_calm: bool) {
     let is_fit = node.can_lead();
     for shard in led(node) {
@@ -123,7 +124,8 @@ pub(crate) async fn retire(node: &Node) {
     }
 }
 
-/// Returns the voters of a shard that are not leaving, rotated by shard ID to spread the leaderships.
+/// Returns the candidates for a leadership transfer: the shard's voters that are not leaving the cluster. The list is
+/// rotated by the shard ID, so that different shards prefer different nodes.
 fn transfer_targets(node: &Node, shard: ShardId) -> Vec<NodeId> {
     let (members, mut heirs) = (node.members(), node.local_shard_info(shard).voters);
     // Keep unknown voters: a node with a full disk may not have applied the member list yet.

@@ -31,7 +31,8 @@ use crate::log::repair_queue::RepairCandidate;
 /// The initial delay between repair attempts. It doubles up to `PAUSE_MAX`.
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// The number of attempts to repair a compacted partition from a single member, before replicas are mixed.
+/// The number of attempts to repair a compacted partition by copying from a single member. Later attempts combine
+/// batches from several replicas.
 const TRIES_UNMIXED: u32 = 4;
 /// The number of bytes that a scrub reads before each pause of `SCRUB_PAUSE`.
 const SCRUB_BYTES: usize = 1 << 20;
@@ -158,8 +159,8 @@ impl RepairSources<'_> {
         false
     }
 
-    /// Writes the rest of a repair from local batches, fetching the missing ones from any member. Returns whether the
-    /// repair is complete.
+    /// Writes the remaining batches of the replacement segment. Uses intact local batches, and fetches the others from
+    /// any member. Returns whether the segment is complete.
     async fn fill_holes(&mut self, repair: &mut Repair) -> Result<bool> {
         while let Some(lacking) = blocking(|| repair.copy_local_batches())? {
             let mut refusals = 0;
@@ -180,8 +181,8 @@ impl RepairSources<'_> {
         Ok(true)
     }
 
-    /// Writes the rest of a repair using only batches from `donor`. Returns `false` if some are missing or they do not
-    /// fit in one segment.
+    /// Writes the remaining batches of the replacement segment, fetching all of them from the member at address
+    /// `donor`. Returns `false` if some are missing or they do not fit in one segment.
     async fn copy_all(&self, donor: &str, repair: &mut Repair) -> Result<bool> {
         let end = repair.rest().end;
         while !repair.rest().is_empty() {
@@ -192,7 +193,8 @@ impl RepairSources<'_> {
         Ok(true)
     }
 
-    /// Fetches the next batches before `until` from `donor` and adds them to the repair. Returns whether it advanced.
+    /// Fetches the next batches before offset `until` from the member at address `donor`, and appends them to the
+    /// replacement segment. Returns whether the repair made progress.
     async fn copy_next(&self, donor: &str, repair: &mut Repair, until: Offset) -> Result<bool> {
         let from = repair.rest().start;
         let batches = self.ask(donor, from..until).await;
@@ -211,7 +213,7 @@ impl RepairSources<'_> {
         })
     }
 
-    /// Fetches the first batches in `offsets` from `donor`. Returns an empty list on any failure.
+    /// Fetches the first batches in `offsets` from the member at address `donor`. Returns an empty list on any failure.
     async fn ask(&self, donor: &str, offsets: Range<Offset>) -> Vec<Batch> {
         let place = (self.place.0.0, self.place.1);
         let request = Request::Refetch { place, from: offsets.start, until: offsets.end };

@@ -25,7 +25,8 @@ use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::error::Result;
 use crate::net::task::first;
 
-/// The interval at which a node checks the placement, and polls the leader of a shard that is not local.
+/// The interval at which a node checks which shards are assigned to it, and polls the leaders of the shards that it
+/// does not store.
 const ROUND: Duration = Duration::from_millis(200);
 
 /// The task that catches up or removes this node's replica of one shard.
@@ -52,8 +53,8 @@ impl ReplicaLifecycle {
         self.node.proposals().queue(self.shard).is_remote()
     }
 
-    /// Switches where the shard's records are read. Excludes metadata entries meanwhile, because a partition created
-    /// concurrently would miss the switch and not be found afterwards.
+    /// Sets whether the shard's records are read from this node or from other nodes. No metadata entry is applied
+    /// during the switch, because a partition created at that moment could keep the old setting unnoticed.
     fn set_locality(&self, locality: Locality) {
         let (first, line) = (&self.node.shard(0).state, self.node.proposals().queue(self.shard));
         blocking(|| first.between_entries(|| line.set_locality(locality)));
@@ -135,7 +136,8 @@ impl ReplicaLifecycle {
         Ok(is_done)
     }
 
-    /// Polls other nodes for the shard's leader and offsets while the local replica may receive no updates.
+    /// Polls other nodes for the shard's leader and partition offsets while this node is not assigned the shard or is
+    /// still catching up. The local Raft replica may receive no updates during that time.
     async fn watch(&self) -> Infallible {
         let Self { node, shard, .. } = self;
         loop {
