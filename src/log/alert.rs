@@ -229,7 +229,8 @@ impl LagThreshold {
     }
 }
 
-/// The maximum number of unread alerts per subscriber, in addition to the replayed ones.
+/// The number of unread alerts that a subscriber can hold before it loses the oldest one. Retained alerts, which are
+/// replayed when it subscribes, get additional capacity.
 const CAPACITY: usize = 256;
 /// The maximum number of alerts that are retained for replay to later subscribers.
 const KEPT_MAX: usize = 4096;
@@ -237,7 +238,7 @@ const KEPT_MAX: usize = 4096;
 /// The broker's alert channel, which delivers every alert to all subscribers.
 #[derive(Debug)]
 pub(crate) struct Alerts {
-    /// The subscribers. This is a leaf lock, and no waker is called while it is held.
+    /// The subscribers and the retained alerts. No other lock is taken and no waker is called while this lock is held.
     listeners: Mutex<Listeners>,
     /// The number of evicted group members, counted even if there is no subscriber.
     evicted: Counter,

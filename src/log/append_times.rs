@@ -1,8 +1,9 @@
 //! Append times of the segments whose age cannot be derived from their record timestamps (F-14).
 //!
 //! A record may have no timestamp (a negative one), or one far in the future, such as microseconds instead of
-//! milliseconds. By its timestamp the first would expire at once, and the second would block retention for ever. Both age
-//! from their append instead. Other segments have no entry here, and most logs have no file.
+//! milliseconds. Judged by timestamp, the first kind would expire at once, and the second would block retention
+//! forever. Retention therefore measures their age from the time of their append. Segments without such records have no
+//! entry here, and most logs have no `append-times` file.
 //!
 //! Entries are keyed by offsets, not by files, so they stay valid when compaction or a repair rewrites segments. They
 //! are saved by periodic maintenance and when the log closes. If a crash loses an entry, the time of the next broker
@@ -23,16 +24,18 @@ const FILE: &str = "append-times";
 const FILE_NEW: &str = "append-times.new";
 const FIRST_LINE: &str = "headwater append-times 1\n";
 
-/// The age below which a batch, judged by its largest timestamp, is not searched for records without a timestamp. Such
-/// records then expire at most this much too early.
+/// How old a batch's largest timestamp must be before the batch is searched for records without a timestamp.
+///
+/// Newer batches skip the search to keep appends fast. A record without a timestamp in such a batch can expire early,
+/// but by no more than this many milliseconds.
 const RECENT_MS: i64 = 60_000;
 
 /// The times at which the records of one segment were appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Entry {
-    /// The offset up to which `last` is known to hold.
+    /// The end of the offsets that this entry covers. All of the segment's records before it were appended by `last`.
     end: Offset,
-    /// The time of the first append that needed an entry.
+    /// The time of the first append to the segment whose timestamps retention could not use.
     first: Timestamp,
     /// The time of the latest append.
     last: Timestamp,
@@ -60,7 +63,7 @@ pub(crate) struct AppendTimes {
 }
 
 impl AppendTimes {
-    /// Reads the file of a log that ends at `log_end`. A file that cannot be read counts as missing.
+    /// Loads the `append-times` file, and discards entries beyond `log_end`. An unreadable file is treated as missing.
     pub(crate) fn load(&self, spec: &LogSpec, log_end: Offset) {
         let Some(saved) = spec.fs.read(&spec.dir.join(FILE)).ok().and_then(|bytes| parse(&bytes)) else { return };
         // Offsets past a truncation are reused for new records, to which the old entries do not apply.
@@ -68,7 +71,8 @@ impl AppendTimes {
         *self.saved.lock() = saved;
     }
 
-    /// Records that the segment at `offsets.start` has been appended to, up to `offsets.end`, no later than `time`.
+    /// Records that the records in `offsets` were appended no later than `time`. `offsets.start` must be the base
+    /// offset of their segment.
     pub(crate) fn record(&self, offsets: Range<Offset>, time: Timestamp) {
         let mut entries = self.entries.lock();
         let entry = entries.entry(offsets.start).or_insert(Entry { end: offsets.end, first: time, last: time });
@@ -86,7 +90,8 @@ impl AppendTimes {
     }
 }
 
-/// Returns whether a batch that is appended at `now` has to age from its append.
+/// Returns whether retention must measure a batch's age from its append time, `now`, because a record timestamp is
+/// missing or too far in the future.
 pub(crate) fn needs_append_time(spec: &LogSpec, batch: &[u8], max_timestamp: Timestamp, now: Timestamp) -> bool {
     // In a compressed batch, only the first timestamp is readable.
     let has_negative = |batch: BatchView<'_>| {
@@ -102,8 +107,10 @@ fn is_usable(spec: &LogSpec, timestamp: Timestamp, now: Timestamp) -> bool {
 }
 
 impl Log {
-    /// Returns the time from which a segment ages: its latest timestamp, or the time of its last append if it has records
-    /// without a timestamp or with one far in the future.
+    /// Returns the time from which retention measures a segment's age.
+    ///
+    /// This is normally the segment's largest record timestamp. If a record has no timestamp, or one far in the future,
+    /// the time of the segment's last append is taken into account too.
     pub(crate) fn retention_time(&self, segment: &Segment, now: Timestamp) -> Timestamp {
         let times = self.segments.append_times();
         let offsets = segment.base_offset()..segment.end_offset();
@@ -127,7 +134,8 @@ impl Log {
         usable.map_or(appended, |latest| latest.max(appended))
     }
 
-    /// Returns whether a segment may have batches without a timestamp, as transaction markers are.
+    /// Returns whether an append time is recorded for the segment. If so, the segment may contain batches without a
+    /// usable timestamp, such as transaction markers.
     pub(crate) fn has_append_time(&self, segment: &Segment) -> bool {
         self.segments.append_times().within(segment.base_offset()..segment.end_offset()).is_some()
     }

@@ -13,7 +13,8 @@ use crate::platform::time::Clock;
 /// The sentinel value of a disabled setting.
 const NEVER: u64 = u64::MAX;
 
-/// Kafka's default for `message.timestamp.after.max.ms`. Retention always trusts timestamps that are less far ahead.
+/// One hour, Kafka's default for `message.timestamp.after.max.ms`. Retention always uses a record's timestamp if it is
+/// less than this far in the future.
 const TRUSTED_AHEAD_MS: u64 = 3_600_000;
 
 /// The configuration that all partitions of a topic share. The values that every append needs are copied into atomics,
@@ -118,7 +119,8 @@ impl Settings {
         })
     }
 
-    /// Returns how many milliseconds a timestamp may be ahead of the clock and still decide its record's age.
+    /// Returns how far in the future a record's timestamp may be, in milliseconds, for retention to use it. Beyond
+    /// that, retention uses the append time.
     pub(crate) fn trusted_ahead_ms(&self) -> u64 {
         match get(&self.timestamp_after_ms) {
             NEVER => TRUSTED_AHEAD_MS,

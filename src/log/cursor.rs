@@ -21,12 +21,13 @@ use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
 pub(crate) struct Cursor {
     log: Arc<Log>,
     next: Offset,
-    /// The offset up to which the log is known to exist on other nodes. Up to this offset, the cursor waits for a
-    /// lagging replica instead of reporting an offset out of range.
+    /// The position that an earlier reader reached, possibly on another node. If this replica ends before that offset,
+    /// the cursor waits for it to catch up instead of reporting an offset out of range.
     resumed_at: Offset,
     /// The segment that contains `next` and the byte position to continue at. `None` after a seek.
     place: Option<(Arc<Segment>, u64)>,
-    /// The prefetching reader of a proxy log. `None` until the first read, and after a seek.
+    /// The reader that prefetches batches if the log is stored on other nodes. `None` until the first read, and after a
+    /// seek.
     reader: Option<Reader>,
     skipped: Vec<Corruption>,
     /// The segment whose repair the cursor last had to wait for.
@@ -102,8 +103,8 @@ impl Fetched {
         self.bytes().len()
     }
 
-    /// Returns a handle to the bytes appended to this batch's segment so far, so that the batch can be sent without
-    /// copying. For a received batch, the handle covers only that batch.
+    /// Returns a shared handle to all bytes appended to this batch's segment so far, so that the batch can be sent
+    /// without copying. If the batch came from another node, the handle covers only the batch.
     pub(crate) fn committed(&self) -> Committed {
         match &self.body {
             Body::Mapped(segment, _) => Committed(Body::Mapped(Arc::clone(segment), 0..segment.committed())),
@@ -190,8 +191,8 @@ impl Cursor {
         self.next
     }
 
-    /// Returns whether the reader of a proxy log should read now: data or an error has arrived, or a read is needed to
-    /// start the prefetching.
+    /// Returns whether a read of a log on other nodes would make progress: a batch or an error has arrived, or the read
+    /// is needed to start the prefetching.
     pub(crate) fn has_received(&self) -> bool {
         self.log.is_superseded() || self.reader.as_ref().is_none_or(Reader::is_ready)
     }
@@ -304,8 +305,8 @@ impl Cursor {
         self.awaited.is_some_and(|suspect| self.log.spec.workers.repair_queue.is_awaited(suspect))
     }
 
-    /// Returns the next batch like [`next`](Self::next), but blocks until `deadline` for the repair of a corrupt
-    /// segment.
+    /// Returns the next batch like [`next`](Self::next). If the cursor reaches a corrupt segment that is being
+    /// repaired, blocks until the repair ends or `deadline` passes.
     pub(crate) fn next_by(&mut self, visible: Offset, deadline: Deadline) -> Result<Option<Fetched>> {
         loop {
             let found = self.next_when_repaired(visible);

@@ -15,8 +15,8 @@ use crate::platform::worker::Worker;
 pub(crate) struct Budget {
     /// The limit in bytes, or `None` if only the disk's size limits the broker.
     limit: Option<u64>,
-    /// The last measured usage minus `allocated` at that time, in wrapping arithmetic. Adding `taken` gives the current
-    /// usage.
+    /// The correction that turns `taken` into the current usage: usage is `measured + taken`, in wrapping arithmetic.
+    /// Each measurement sets it to the measured usage minus `allocated`.
     measured: AtomicU64,
     /// The total bytes ever reserved.
     taken: AtomicU64,
@@ -110,8 +110,9 @@ impl Budget {
         self.limit.is_none_or(|limit| self.used().saturating_add(bytes) <= Self::mark(limit))
     }
 
-    /// Checks that an append of `bytes` may be proposed to the cluster. Once maintenance can free nothing more, a
-    /// sixteenth of the budget is kept for batches that are already in flight.
+    /// Checks that the budget has space for an append of `bytes`, before the append is proposed to the cluster. If
+    /// maintenance cannot free any more space, the check holds back a sixteenth of the budget for batches that are
+    /// already in flight.
     pub(crate) fn admit(&self, bytes: u64) -> Result<(), BudgetExceeded> {
         let Some(limit) = self.limit else { return Ok(()) };
         let reserve = if self.pause().is_zero() { 0 } else { limit / 16 };
@@ -168,8 +169,8 @@ impl Budget {
         }
     }
 
-    /// Returns the delay before a requested maintenance run. Maintenance also requests runs when its own work needs
-    /// space, so without a delay it would spin once nothing is left to delete.
+    /// Returns how long to wait before a requested maintenance run. Maintenance itself requests a run when it needs
+    /// space, so without a delay it would loop continuously once nothing is left to delete.
     pub(crate) fn pause(&self) -> Duration {
         // Relaxed: only a scheduling hint.
         if self.is_cleanup_exhausted.load(Ordering::Relaxed) { Duration::from_secs(1) } else { Duration::ZERO }

@@ -32,8 +32,8 @@ use crate::storage::segment::{FIRST_FRAME, Segment};
 /// records that were fsynced within this interval can be mistaken for unsynced ones.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The maximum time that a leader waits for other threads to join its group. A woken thread arrives within this time,
-/// however slow the disk is.
+/// The maximum time that a group commit leader waits for other threads to join before it starts the fsync. This is
+/// enough for a thread that was just woken to append again, so it need not grow on a slow disk.
 const GATHERING_MAX: Duration = Duration::from_micros(500);
 
 /// The group commit state of one log: its flushed offset, the threads that wait for it, and the control file.
@@ -42,14 +42,15 @@ pub(crate) struct Flush {
     durable: AtomicU64,
     failure: OnceLock<LogFailure>,
     retry: SyncRetry,
-    /// The leader flag and the segments to fsync. The lock is never held during I/O.
+    /// Whether a thread is leading a group commit, and which segments need an fsync. The lock is never held during I/O.
     state: Mutex<State>,
-    /// Wakes the threads that wait for the current leader to finish.
+    /// Wakes the threads that wait for the current group commit leader to finish its fsync.
     leader_done: Condvar,
     /// Wakes async waiters, and readers that see only durable records.
     synced: Notify,
-    /// The control file. The leader, the first append, closing and dropping take this lock. It is held while the file
-    /// is written, but not while it is fsynced. No other lock of `Flush` is taken while it is held.
+    /// The control file and its last written state. This lock is taken by the group commit leader, by the first append,
+    /// and when the log is closed or dropped. It is held while the file is written, but not while the file is fsynced.
+    /// A thread that holds it takes no other lock of `Flush`.
     control: Mutex<ControlFileState>,
     /// Whether the last fsync of the control file failed. The lock is held during that fsync, because Linux reports a
     /// failure to one caller only. Lock order: this lock, then `control`.
@@ -89,11 +90,11 @@ struct State {
     has_leader: bool,
     /// The number of threads that have started to wait since the last fsync began.
     waiting: usize,
-    /// The number of waiters when the last fsync ended, including those that it served. The next leader expects this
-    /// many.
+    /// The number of threads that the next group commit leader waits for. It is the number that were waiting when the
+    /// last fsync ended, including those whose records that fsync covered.
     expected_waiters: usize,
-    /// How long the next leader waits for other threads to join: half the duration of the last fsync, up to
-    /// `GATHERING_MAX`.
+    /// How long the next group commit leader waits for other threads to join: half the duration of the last fsync, up
+    /// to `GATHERING_MAX`.
     gather_timeout: Duration,
     /// The segments that may have unsynced bytes, in offset order. The last one is the active segment.
     unsynced: VecDeque<Arc<Segment>>,
@@ -112,9 +113,10 @@ struct ControlFileState {
     /// The time at which the control file is due for an fsync, as uptime of the log's clock. `None` if no fsync is
     /// scheduled.
     sync_due: Option<Duration>,
-    /// This boot's id, once it has been read.
+    /// The operating system's current boot ID, once it has been read.
     boot_id: Option<u128>,
-    /// The [frozen](crate::storage::segment::writer::Tail::is_frozen) segment that recovery left, by base offset.
+    /// The base offset of the segment whose torn tail recovery could not clear, if there is one; see
+    /// [`Tail::is_frozen`](crate::storage::segment::writer::Tail::is_frozen).
     frozen: Option<Offset>,
     /// Whether the control file durably marks the log as open. This must be true before the first append.
     is_marked_open: bool,
@@ -175,7 +177,7 @@ impl Flush {
         &self.retry
     }
 
-    /// Makes the whole log durable if a sync has run out of space. The appender calls it before each append.
+    /// Fsyncs the whole log if an earlier fsync failed on a full disk. The writer calls this before each append.
     pub(crate) fn resume_after_full_disk(&self, log: &Log) -> Result<()> {
         if self.retry.must_rewrite() {
             self.lead_until(log, |_| self.durable() >= log.end() && !self.retry.is_failing())?;
@@ -233,7 +235,8 @@ impl Flush {
         fence(Ordering::SeqCst);
     }
 
-    /// Blocks until all records below `offset` are fsynced. The caller becomes the leader if there is none.
+    /// Blocks until all records below `offset` are fsynced. If no other thread is leading a group commit, the calling
+    /// thread runs the fsync.
     pub(crate) fn sync_to(&self, log: &Log, offset: Offset) -> Result<()> {
         // Relaxed: only a hint for the writer's choice of write pattern.
         self.awaited.fetch_add(1, Ordering::Relaxed);
@@ -249,8 +252,8 @@ impl Flush {
         self.lead_until(log, |_| self.durable() >= offset)
     }
 
-    /// Fsyncs all appended records without counting the call in `syncs_awaited`. Also fsyncs the data that a crashed
-    /// process left, even if that is only an empty segment, because compaction waits for that.
+    /// Fsyncs all appended records, without counting the call in `syncs_awaited`. After a process crash, this runs the
+    /// first fsync even if there are no unsynced records, because compaction cannot start before it.
     pub(crate) fn catch_up(&self, log: &Log) -> Result<()> {
         let end = log.end();
         if self.control.lock().is_unsettled {
@@ -260,8 +263,8 @@ impl Flush {
         self.reach(log, end)
     }
 
-    /// Fsyncs and retires the sealed segments. This is needed after a roll without a following append, which no writer
-    /// waits for.
+    /// Fsyncs the sealed segments and closes their files. This is needed when the log rolls and no append follows,
+    /// because no producer then requests an fsync.
     pub(crate) fn sync_sealed(&self, log: &Log) -> Result<()> {
         self.lead_until(log, |state| state.unsynced.len() <= 1)
     }
@@ -302,8 +305,8 @@ impl Flush {
         }
     }
 
-    /// Waits up to `gather_timeout` for the threads of the previous group to return. Returns the number of waiters that
-    /// the next fsync serves: each of them appended its records before it began to wait.
+    /// Waits up to `gather_timeout` for the threads that shared the previous fsync to append and wait again. Returns
+    /// the number of threads that are now waiting. The next fsync covers the records of all of them.
     fn gather(&self) -> usize {
         // Use the system clock, because the log's clock may be a manual one.
         let deadline = Deadline::after(self.state.lock().gather_timeout);
@@ -318,7 +321,7 @@ impl Flush {
         }
     }
 
-    /// Fsyncs all records appended so far. Only the current leader may call this.
+    /// Fsyncs all records appended so far. Only the current group commit leader may call this.
     fn lead(&self, log: &Log) -> Result<()> {
         let end = log.end();
         let (segments, has_new_name) = {
@@ -376,8 +379,9 @@ impl Flush {
     /// Prepares the first fsync after a process crash.
     ///
     /// The whole log is in the page cache, but it is unknown how much of it is on disk. The first fsync therefore
-    /// rewrites the log from the recovery point's segment on. It is acked only after the new recovery point is
-    /// persisted, because until then a power loss could make recovery start before a hole.
+    /// rewrites all segments from the one that contains the recovery point. Its waiters are acked only after the new
+    /// recovery point is persisted. Otherwise, recovery after a power loss could start at the old point, find a gap,
+    /// and truncate the acked records.
     pub(crate) fn settle_first(&self) {
         for segment in &self.state.lock().unsynced {
             segment.rewrite_on_next_sync();
@@ -466,8 +470,8 @@ impl Flush {
         self.control.lock().checkpoint.has_producers = true;
     }
 
-    /// Keeps the log from being marked as clean until the segment at `base` is durably sealed. Otherwise the next open
-    /// would append over the old frames in that segment.
+    /// Records that recovery could not clear the torn tail of the segment at `base`. The log is not marked as cleanly
+    /// closed until that segment is durably sealed, because the next open would otherwise append over the stale frames.
     pub(crate) fn note_frozen(&self, base: Offset) {
         self.control.lock().frozen = Some(base);
     }
@@ -522,8 +526,8 @@ impl Flush {
         }
     }
 
-    /// Persists `start` as the log start offset. That offset must be durable and in the segment with base offset
-    /// `first`. The earlier segments are about to be deleted.
+    /// Persists `start` as the log start offset, before the earlier segments are deleted. `first` is the base offset of
+    /// the segment that contains `start`, and the log must be durable up to `start`.
     pub(crate) fn persist_log_start(&self, log: &Log, start: Offset, first: Offset) -> Result<()> {
         let durable = self.durable();
         let segments: Vec<_> = self.state.lock().unsynced.iter().cloned().collect();
@@ -649,7 +653,7 @@ fn raise(flag: &AtomicBool) -> bool {
     !flag.load(Ordering::Relaxed) && !flag.swap(true, Ordering::Relaxed)
 }
 
-/// A guard that releases the group commit leadership when dropped, including during a panic.
+/// A guard that lets another thread lead the group commit when it is dropped, including during a panic.
 struct FlushLeaderGuard<'a> {
     flush: &'a Flush,
 }

@@ -59,7 +59,7 @@ use crate::storage::segment::writer::SegmentWriter;
 
 pub(crate) use cursor::{Cursor, Fetched};
 
-/// The time after which the flush thread repeats a sync that lacked space or a file descriptor.
+/// The delay before the flush thread retries an fsync that failed for lack of disk space or file descriptors.
 const SYNC_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The configuration of a log, and the shared services that it uses.
@@ -96,7 +96,8 @@ pub(crate) struct Workers {
     pub(crate) prepare: Arc<Worker<Weak<Log>>>,
     /// The thread that runs background fsyncs.
     pub(crate) flush: Arc<Worker<(Weak<Log>, FlushReason)>>,
-    /// The thread that fsyncs control files. It is separate from the flush thread, because acks wait for that thread.
+    /// The thread that fsyncs control files. The flush thread does not do this work, because it would delay the acks
+    /// that wait for that thread.
     pub(crate) checkpoint: Arc<Worker<Weak<Log>>>,
     /// The segments that a cluster node's repair task has to check.
     pub(crate) repair_queue: Arc<RepairQueue>,
@@ -129,7 +130,8 @@ pub(crate) struct Log {
     flush: Flush,
     compactor: Compactor,
     report: RecoveryReport,
-    /// The end offsets of the corrupt ranges for which an alert was raised. This is a leaf lock.
+    /// The end offsets of the corrupt ranges for which an alert was raised. No other lock is taken while this one is
+    /// held.
     alerted: Mutex<BTreeSet<Offset>>,
     /// The listener that is called before retention or compaction deletes records.
     truncation_listener: OnceLock<Weak<dyn TruncationListener>>,
@@ -205,7 +207,7 @@ impl Log {
         if !matches!(log.report.ended, ShutdownKind::New | ShutdownKind::Closed) {
             event!(target: "headwater::log",
                 WARN,
-                "a partition was not closed",
+                "recovered a partition after an unclean shutdown",
                 partition = log.partition(),
                 ended = format!("{:?}", log.report.ended),
                 end = log.end(),
@@ -231,10 +233,10 @@ impl Log {
         Ok((log, writer))
     }
 
-    /// Registers the segments that a crashed process left in the page cache for the next fsync.
+    /// Adds the segments that a crashed process may have left only in the page cache to the next fsync.
     ///
-    /// This is needed even if all records are on disk: a seal may not be, and without the seal recovery would truncate
-    /// the segments that follow.
+    /// This is needed even if all records are on disk. The frame that seals a segment may not be on disk, and without
+    /// that frame, recovery after a power loss would truncate the following segments.
     fn register_unsynced(&self, durable_base: Offset, tail: Option<&SegmentWriter>) -> Result<()> {
         let tail_base = tail.map(|tail| tail.segment().base_offset());
         for base in self.segments.bases() {
@@ -515,8 +517,8 @@ impl Log {
         self.spec.on_damage != OnCorruption::Refuse
     }
 
-    /// Queues the segment of `offset` for repair if this log is a replica. Returns the candidate if the reader should
-    /// wait for the repair.
+    /// Queues the segment that contains `offset` for repair if this log is a replica. Returns the queue entry if the
+    /// reader should wait for the repair, and `None` if it should not.
     fn report_corruption(&self, offset: Offset) -> Option<RepairCandidate> {
         let suspect = self.repair_candidate(offset);
         (self.is_replica() && self.spec.workers.repair_queue.report(suspect) == RepairStatus::Awaited)
@@ -696,15 +698,18 @@ impl Log {
     }
 }
 
-/// On a file system without threads, a manual clock takes the place of the checkpoint thread.
+/// Runs due fsyncs of the control file when a manual clock advances. This replaces the checkpoint thread on a file
+/// system without threads.
 impl ClockObserver for Log {
     fn on_advance(&self) {
         self.flush.sync_checkpoint(self.spec.clock.uptime());
     }
 }
 
-/// Raises an alert for every recovery finding that may have lost records. A half-written last batch is routine and
-/// raises none. Neither does the unsynced segment of a replica, whose records the cluster still has.
+/// Raises an alert for every problem found by recovery that may have lost records.
+///
+/// A half-written last batch is normal after a crash and raises no alert. Neither does the loss of a replica's unsynced
+/// segment, because other nodes still have those records.
 fn alert(LogSpec { alerts, is_replica, .. }: &LogSpec, report: &RecoveryReport) {
     let RecoveryReport { partition, end_offset, torn, quarantined, skipped, corrupt, rebuilt, .. } = report;
     for path in rebuilt {

@@ -22,7 +22,7 @@ pub(crate) trait RemoteFetcher: Send + Sync + fmt::Debug {
     /// Returns the number of buffered bytes per reader at which prefetching pauses.
     fn read_ahead(&self) -> usize;
 
-    /// Starts filling `feed` in the background until its reader is dropped. Does not block.
+    /// Starts a background task that fills the buffer `feed` until the buffer's reader is dropped. Does not block.
     fn start_prefetch(&self, feed: Arc<PrefetchBuffer>);
 
     /// Resolves the start position `start` to an offset. Blocks on an RPC to a replica.

@@ -110,7 +110,7 @@ impl Repair {
         Ok(Some(Self { log: Arc::clone(log), paused, bases, offsets, written_to: 0, output: None }))
     }
 
-    /// Returns the offsets that remain to be written. Offsets below the log start are excluded.
+    /// Returns the offsets that remain to be written to the new file. Offsets below the log start are excluded.
     pub(crate) fn rest(&self) -> Range<Offset> {
         self.written_to.max(self.offsets.start).max(self.log.start())..self.offsets.end
     }

@@ -7,8 +7,8 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-/// A segment that may be corrupt. It may turn out to be intact, because the reader that reported it may have held a
-/// file that has since been replaced.
+/// A segment in which a reader found corruption. The current file may be intact, because the reader may have used an
+/// older file that has since been replaced.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct RepairCandidate {
     pub(crate) partition_key: (TopicId, PartitionId),
@@ -28,7 +28,7 @@ pub(crate) enum RepairStatus {
 /// The repair candidates of all logs of a broker.
 #[derive(Debug)]
 pub(crate) struct RepairQueue {
-    /// The status of each candidate. This is a leaf lock.
+    /// The repair status of each reported segment. No other lock is taken while this one is held.
     all: Mutex<BTreeMap<RepairCandidate, RepairStatus>>,
     changed: Notify,
 }

@@ -14,7 +14,8 @@ use crate::platform::fs::{Fs, Simulated};
 use crate::storage::file_name::CONTROL;
 
 impl Log {
-    /// Returns the log that readers should use: this one, or the last in its chain of successors.
+    /// Returns the log that readers should use: this one, or its latest replacement if the partition has moved to or
+    /// from this node.
     #[inline]
     pub(crate) fn current(self: &Arc<Self>) -> &Arc<Self> {
         let mut log = self;
@@ -30,7 +31,7 @@ impl Log {
     }
 
     /// Returns the highest log end offset that any reader on this node may have seen. Just after the partition has
-    /// moved here, that can be the end offset of the preceding proxy.
+    /// moved to this node, the local log may still end before the offset that readers saw through the proxy.
     pub(crate) fn known_end(&self) -> Offset {
         self.end().max(self.predecessor.get().map_or(0, |remote| remote.end()))
     }

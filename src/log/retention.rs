@@ -142,8 +142,10 @@ impl Log {
         self.move_start(start)
     }
 
-    /// Deletes a segment that was still active when the log start moved to its end, and has been sealed since. That is
-    /// what happens on a replica that rolls after the leader has decided to delete.
+    /// Deletes the sealed segments that lie entirely before the log start offset.
+    ///
+    /// Such a segment remains if it was still active when the log start moved to its end. This happens on a replica
+    /// that rolls its log only after it has applied the leader's deletion.
     ///
     /// # Errors
     /// [`Error::Io`] if the log start offset could not be persisted. Nothing is deleted in that case.
@@ -218,7 +220,7 @@ impl Log {
     }
 }
 
-/// Returns the size of a segment's frames, without its header page and its unused rest.
+/// Returns the size of a segment's frames in bytes, excluding its header page and its unused space.
 fn stored_bytes(segment: &Segment) -> u64 {
     let end = segment.end_offset();
     segment.position_of(end).unwrap_or_else(|| segment.position_before(end)).saturating_sub(FIRST_FRAME)

@@ -17,7 +17,8 @@ use crate::storage::segment::header::{HeaderError, VERSION_SUPPORTED};
 use crate::storage::segment::preallocated::PreallocatedSegment;
 use crate::storage::segment::{FIRST_FRAME, Segment};
 
-/// The number of preallocated segments to keep ready. At full speed a segment fills in a few hundredths of a second.
+/// The number of preallocated segment files to keep ready. One is not enough, because a segment can fill in tens of
+/// milliseconds.
 const SPARES_AHEAD: usize = 2;
 
 /// The segments of one log.
@@ -29,7 +30,8 @@ pub(crate) struct Segments {
     arranging: Mutex<()>,
     deleted_segments: Counter,
     deleted_bytes: Counter,
-    /// See [`PartitionMetrics::oldest_ahead_ms`](crate::PartitionMetrics::oldest_ahead_ms).
+    /// How far the oldest segment's largest timestamp was in the future at the last retention check, in milliseconds;
+    /// see [`PartitionMetrics::oldest_ahead_ms`](crate::PartitionMetrics::oldest_ahead_ms).
     ahead_ms: AtomicU64,
     /// The segments in offset order. This lock protects only the list; a file is opened under its slot's own lock.
     slots: RwLock<Vec<Arc<Slot>>>,
@@ -102,15 +104,16 @@ impl SegmentEntry {
 struct Spares {
     /// The files that are ready for use, oldest first.
     ready: Vec<PreallocatedSegment>,
-    /// The numbers of files that may already exist, possibly incomplete. They are reused first.
+    /// The sequence numbers of preallocated files that may already exist on disk, possibly incomplete. They are reused
+    /// before new numbers.
     left_over: Vec<u64>,
     next_number: u64,
     /// Whether preallocation has stopped because the directory is about to be released.
     is_abandoned: bool,
     /// Whether appends arrive without blocking fsyncs between them.
     is_streaming: bool,
-    /// Whether the last segment was rolled before it was half full. A preallocated file has all its blocks, so most of
-    /// it would then be wasted.
+    /// Whether the last segment was rolled before it was half full. No files are preallocated then, because most of
+    /// their space would be wasted.
     is_slow: bool,
 }
 
@@ -140,7 +143,7 @@ impl Segments {
         }
     }
 
-    /// Returns the append times of the segments that need one.
+    /// Returns the recorded append times, which retention uses for segments without usable record timestamps.
     pub(crate) fn append_times(&self) -> &AppendTimes {
         &self.append_times
     }
@@ -167,7 +170,8 @@ impl Segments {
             .collect()
     }
 
-    /// Adds a new last segment, which takes `bytes` on the disk so far. It replaces an empty one with the same base offset.
+    /// Adds a new last segment, which currently uses `bytes` on disk. If an empty segment has the same base offset, the
+    /// new one replaces it.
     pub(crate) fn push(&self, segment: &Arc<Segment>, bytes: u64) {
         let mut slots = self.slots.write();
         let base = segment.base_offset();
@@ -253,7 +257,7 @@ impl Segments {
         let first = slots.partition_point(|slot| slot.base < segment.base_offset());
         let slot = Slot::new(segment.base_offset(), segment.size(), Arc::downgrade(segment));
         let replaced: Vec<_> = slots.splice(first..first + bases.len(), [slot]).map(|slot| slot.base).collect();
-        assert!(replaced == bases, "segments {replaced:?} were on the list where {bases:?} are replaced");
+        assert!(replaced == bases, "expected to replace segments {bases:?}, but found {replaced:?}");
     }
 
     /// Returns whether the list has consecutive segments with exactly these base offsets.
@@ -325,9 +329,11 @@ impl Segments {
         self.entries().into_iter().take_while(|piece| piece.base < first).collect()
     }
 
-    /// Sets the log start offset to `start`, and removes and returns the segments before the one with base offset
-    /// `first`. `start` must be in that segment and already persisted. The start offset moves first, so a reader that
-    /// misses a segment can tell that it was deleted.
+    /// Sets the log start offset to `start`, removes the segments with a base offset below `first` from the list, and
+    /// returns them.
+    ///
+    /// `start` must already be persisted, and must lie in the segment with base offset `first`. The start offset is
+    /// updated before the list, so a reader that cannot find a segment can tell that it was deleted.
     pub(crate) fn unlink_before(&self, start: Offset, first: Offset) -> Vec<SegmentEntry> {
         // Release: pairs with the Acquire in `log_start`.
         self.log_start.store(start, Ordering::Release);

@@ -1,8 +1,8 @@
 //! Retriable fsync failures, which do not mark the log as failed: a full copy-on-write disk, and a lack of file
 //! descriptors.
 //!
-//! Both pass without repair, so the waiters get a retriable error and a later sync tries again. The records stay in the
-//! log without an ack, as after a timeout.
+//! Both conditions are temporary, so the waiters get a retriable error and a later fsync tries again. The records stay
+//! in the log without an ack, as after a timeout.
 //!
 //! A second fsync alone proves nothing, because the kernel may have marked the unwritten pages clean, or dropped them.
 //! So after a full disk each fsync rewrites the segments and then verifies the unsynced frames. If a frame is missing,
@@ -22,9 +22,10 @@ use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
 /// The retriable sync failures of one log.
 #[derive(Debug, Default)]
 pub(crate) struct SyncRetry {
-    /// Whether a sync ran out of space and the appender has not resumed since. It changes under the lock of `state`.
+    /// Whether every fsync must first rewrite the segments, because an earlier fsync failed on a full disk. The flag
+    /// changes only while `state` is locked.
     must_rewrite: AtomicBool,
-    /// The failure count and the latest error. This is a leaf lock.
+    /// The failure count and the latest error. No other lock is taken while this one is held.
     state: Mutex<State>,
 }
 
@@ -65,7 +66,8 @@ impl SyncRetry {
         self.state.lock().failures
     }
 
-    /// Returns the error of the latest sync if it failed after the first `seen` failures, and updates `seen`.
+    /// Returns the error of the latest fsync if that fsync failed and the caller has not seen the failure yet. `seen`
+    /// is the failure count that the caller last observed, and is updated.
     pub(crate) fn failure_since(&self, seen: &mut u64) -> Option<Error> {
         let state = self.state.lock();
         let is_new = std::mem::replace(seen, state.failures) < state.failures;
@@ -79,7 +81,8 @@ impl SyncRetry {
         self.must_rewrite.load(Ordering::Relaxed)
     }
 
-    /// Ends the rewriting unless a sync has failed again. The appender calls it when the whole log is durable.
+    /// Clears `must_rewrite`, unless the latest fsync has failed too. The writer calls this once the whole log is
+    /// durable.
     pub(super) fn resume(&self) {
         let state = self.state.lock();
         // Relaxed: ordered by the lock.

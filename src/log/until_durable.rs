@@ -13,7 +13,7 @@ use crate::ring::{Notify, Waiting};
 /// A task's wait for an offset to reach the disk.
 pub(crate) struct UntilDurable {
     waiting: Waiting<Synced>,
-    /// The number of retriable fsync failures that preceded this wait or were already returned by it.
+    /// The log's count of retriable fsync failures when this wait last checked it. Only newer failures are reported.
     failures_seen: u64,
 }
 

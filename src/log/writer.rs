@@ -42,7 +42,8 @@ pub(crate) struct LogWriter {
     records_times: bool,
     bytes_unflushed: u64,
     records_unflushed: u64,
-    /// The last observed count of blocking fsync requests. `bytes_since` counts the bytes appended since it changed.
+    /// The number of blocking fsync requests that the log had at the last check. `bytes_since` counts the bytes
+    /// appended since this number last changed.
     syncs_awaited: u64,
     bytes_since: u64,
 }
@@ -136,10 +137,11 @@ impl LogWriter {
         age.is_some_and(|age| age >= self.log.spec.settings.segment_age_ms())
     }
 
-    /// Rolls the log if the active segment has reached its maximum age, or if all its records have expired and the log
-    /// still ends at `expired`. Returns whether the log was rolled.
+    /// Rolls the log if the active segment has reached its maximum age or has expired. Returns whether the log was
+    /// rolled. Only sealed segments can be deleted or repaired, so retention and repair depend on this.
     ///
-    /// Only sealed segments can be deleted or repaired. `Some(Offset::MAX)` forces the roll of any non-empty segment.
+    /// `expired` is the log end offset at which the caller found all records of the active segment expired. It is
+    /// ignored if more records have been appended since. `Some(Offset::MAX)` forces the roll of any non-empty segment.
     ///
     /// # Errors
     /// Returns the same errors as [`append`](Self::append).
@@ -157,9 +159,10 @@ impl LogWriter {
         Ok(true)
     }
 
-    /// Allocates space in the active segment for one small append, ignoring `min_free_bytes` and the disk budget. This
-    /// often takes no new space, because a restart only forgets which blocks the segment has. Errors are left for the
-    /// append to report.
+    /// Allocates space in the active segment for one small append, ignoring `min_free_bytes` and the disk budget.
+    ///
+    /// After a restart this often uses no new disk space: the file still has the blocks, but the writer does not know
+    /// about them. Errors are ignored here, and the append reports them.
     pub(crate) fn allocate_beyond_limits(&mut self) {
         const SMALL_APPEND: usize = 512;
         let Some(current) = &mut self.current else { return };
@@ -278,7 +281,8 @@ fn write_failed(log: &Log, current: &mut SegmentWriter, len: usize, error: io::E
     log.space_error("write", current.segment().path(), error, len as u64)
 }
 
-/// Allocates the few bytes of a seal. The space limits do not apply, because only a sealed segment can be deleted.
+/// Allocates space for the small pad frame that seals a segment. The disk space limits do not apply, because a segment
+/// must be sealed before it can be deleted to free space.
 fn reserve_seal(log: &Log, current: &mut SegmentWriter) -> Result<()> {
     let seal = current.range_to_reserve(0).map(|more| more.start..more.end.min(more.start + frame::HEAD_LEN));
     let reserved = current.clear_residue().and_then(|()| seal.map_or(Ok(()), |seal| current.reserve(seal)));
@@ -302,7 +306,8 @@ fn reserve(log: &Log, current: &mut SegmentWriter, len: usize) -> Result<()> {
     Ok(())
 }
 
-/// Estimates when the first record of a segment from an earlier session was appended. It is never later than now.
+/// Estimates when the first record was appended to a segment that existed before the log was opened. The result is
+/// never in the future.
 fn first_time(log: &Log, current: &SegmentWriter) -> Option<Timestamp> {
     let FrameRead::Batch { batch, .. } = current.segment().at(FIRST_FRAME) else { return None };
     let now = log.spec.clock.now();
@@ -330,7 +335,8 @@ impl Log {
         })
     }
 
-    /// Returns how many bytes this log may exceed the disk budget by, so that an exhausted budget can still be freed.
+    /// Returns the number of bytes by which this log may exceed the disk budget. Some writes must succeed on an
+    /// exhausted budget, because no space can be freed without them.
     fn overdraft(&self) -> u64 {
         if self.partition().topic.is_internal() {
             // Offset commits and queue acks must succeed, because they free consumed records. Internal topics limit

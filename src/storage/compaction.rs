@@ -40,8 +40,8 @@ use crate::storage::offset_map::{Hash, OffsetMap};
 use crate::storage::segment::header::{Compacted, Header, NEVER};
 use crate::storage::segment::{FIRST_FRAME, Segment, Span, index_frame};
 
-/// Attribute bit: the base timestamp is the delete horizon, from which the batch's tombstones or transaction marker may
-/// be removed.
+/// The batch attribute bit which indicates that the base timestamp field holds the delete horizon: the time from which
+/// compaction may remove the batch's tombstones or transaction marker.
 const DELETE_HORIZON_BIT: i16 = 1 << 6;
 
 /// Error for a batch that compaction cannot evaluate. The segment that contains the batch is left uncompacted.
@@ -56,7 +56,7 @@ pub(crate) fn decompressed<'a>(batch: &BatchView<'a>) -> Result<Cow<'a, [u8]>, U
     compression::inflate(batch).map(Cow::Owned).map_err(|_| Unreadable)
 }
 
-/// The transactions that have ended without being known to have committed.
+/// The transactions that were aborted, or that have ended with an unknown outcome.
 #[derive(Debug, Default)]
 pub(crate) struct Uncommitted {
     /// Maps a producer ID and a transaction's first offset to the transaction's end offset and outcome.
@@ -101,13 +101,14 @@ impl Uncommitted {
 /// Decides which records compaction keeps.
 #[derive(Clone, Copy)]
 pub(crate) struct RecordFilter<'a> {
-    /// The latest offset of each key in a part of the log that ends at `known_to`.
+    /// The latest offset of each key in a part of the log that ends at `scanned_to`.
     pub(crate) last: &'a OffsetMap,
     /// The end of the range that the key map covers. Records at or after this offset are always kept.
     pub(crate) known_to: Offset,
     /// The base offset of each producer ID's last batch.
     pub(crate) producers: &'a HashMap<i64, Offset>,
-    /// Every other transaction with records before `known_to` has committed.
+    /// The transactions that were aborted or whose outcome is unknown. All other transactions with records before
+    /// `scanned_to` have committed.
     pub(crate) uncommitted: &'a Uncommitted,
     pub(crate) now: Timestamp,
     /// The delete horizon to assign to tombstones and markers that have none. `None` if an earlier segment could not be
@@ -144,8 +145,8 @@ pub(crate) struct Scratch {
 }
 
 impl Scratch {
-    /// Creates the state for resuming at a point where these producers are [awaiting their
-    /// marker](Self::awaiting_marker).
+    /// Creates the state for filtering from the middle of a log. `awaiting_marker` holds the producer IDs that have
+    /// retained transactional records before that point, but no marker yet.
     pub(crate) fn after(awaiting_marker: &HashSet<i64>) -> Self {
         Self { awaiting_marker: awaiting_marker.clone(), ..Self::default() }
     }
@@ -246,7 +247,7 @@ impl RecordFilter<'_> {
         Ok(BatchRetention::Changed { removed })
     }
 
-    /// Removes all records of a batch. If its header has to stay, writes that to `out`.
+    /// Removes all records of a batch. If the batch must remain as an empty header, writes that header to `out`.
     fn remove_all(&self, batch: &BatchView<'_>, out: &mut Vec<u8>) -> BatchRetention {
         let header = batch.header();
         let removed = header.records_count;
@@ -396,8 +397,8 @@ pub(crate) struct Mark(State);
 
 /// The number of buffered bytes that triggers a write.
 const WRITE_BYTES: usize = 1 << 20;
-/// The number of written bytes that triggers an fsync. Frequent small fsyncs keep producers' fsyncs from waiting for a
-/// long one.
+/// The number of written bytes that triggers an fsync of the output file. One large fsync at the end would delay the
+/// fsyncs that producers wait for.
 const SYNC_BYTES: u64 = 8 << 20;
 
 impl Output {
@@ -429,7 +430,7 @@ impl Output {
     pub(crate) fn put(&mut self, batch: &[u8]) -> io::Result<()> {
         let view = BatchView::parse(batch).map_err(|_| io::Error::other("compaction produced an invalid batch"))?;
         let place = FrameLocation { generation: self.header.generation, position: self.state.position };
-        let len = u32::try_from(batch.len()).expect("a batch is shorter than a segment");
+        let len = u32::try_from(batch.len()).expect("a stored batch is at most 1 GiB");
         let head = Head::new(place, Kind::Batch, len, batch);
         let end = head.end(place.position);
         self.buffer.extend_from_slice(&head.encode(place));
@@ -498,7 +499,7 @@ impl Output {
 
 impl State {
     fn note(&mut self, position: u64, end: u64, batch: &BatchView<'_>) {
-        debug_assert!(position.is_multiple_of(ALIGN), "a frame at {position}");
+        debug_assert!(position.is_multiple_of(ALIGN), "frame position {position} is not aligned");
         let header = batch.header();
         self.index.add_frame(index_frame(position, end, Span::of(batch)));
         self.position = end;

@@ -141,7 +141,7 @@ impl Control {
     }
 }
 
-/// Returns the newer valid slot, or `None` if neither slot is valid.
+/// Reads both slots of the control file and returns the newer valid one, or `None` if neither is valid.
 ///
 /// # Errors
 /// [`Error::UnsupportedVersion`], [`Error::Io`].
@@ -181,10 +181,10 @@ struct Written {
 pub(crate) struct ControlFile {
     file: Arc<dyn File>,
     owner: Owner,
-    /// The newer slot.
+    /// The more recently written of the file's two slots, or `None` if neither is valid.
     newest: Option<Written>,
-    /// Whether the partition has a producer snapshot, so that the loss of all snapshots is noticed (F-20). A change is
-    /// stored by the next [`write`](Self::write).
+    /// Whether the partition has a producer snapshot. Recovery uses the flag to detect that all snapshots were lost
+    /// (F-20). A change is stored by the next [`write`](Self::write).
     pub(crate) has_producers: bool,
 }
 
@@ -225,7 +225,7 @@ impl ControlFile {
         self.newest.map_or(Ok(()), |slot| self.write(&slot.control))
     }
 
-    /// Makes what was written durable.
+    /// Fsyncs the control file.
     pub(crate) fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }

@@ -22,7 +22,7 @@ pub(crate) const ALIGN: u64 = 8;
 pub(crate) const CRC_AT: usize = 8;
 /// The number of leading batch bytes that the frame CRC covers. The batch's own CRC-32C covers the rest (F-10).
 const BATCH_HEAD_LEN: usize = 21;
-/// The maximum payload length that fits into the commit word (F-9).
+/// The maximum payload length, which is limited by the 30-bit length field of the frame head (F-9).
 const LEN_MAX: u32 = (1 << 30) - 1;
 
 /// The type of a frame (F-11).
@@ -51,10 +51,10 @@ impl Kind {
     }
 }
 
-/// The location of a frame, to which its tag and CRC bind it.
+/// The location of a frame. The frame's tag and CRC are computed from it, so the frame is invalid anywhere else.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrameLocation {
-    /// The segment's generation.
+    /// The random number in the segment's header that identifies this use of the file.
     pub(crate) generation: u64,
     /// The frame's first byte in the file.
     pub(crate) position: u64,
@@ -91,7 +91,8 @@ impl Head {
         Self { crc: head.checksum(place, payload), ..head }
     }
 
-    /// Returns the commit word of this head at `place`.
+    /// Returns the commit word for a frame at `place`: the first 8 bytes of the head, which hold the length, kind and
+    /// tag and are stored last.
     pub(crate) fn word(self, place: FrameLocation) -> u64 {
         (u64::from(place.tag()) << 32) | u64::from(self.low())
     }
@@ -104,7 +105,7 @@ impl Head {
         bytes
     }
 
-    /// Encodes the CRC and flags, which follow the commit word.
+    /// Encodes the second half of the frame head: the CRC and the flags.
     pub(crate) fn tail(self) -> [u8; 8] {
         let mut bytes = [0; 8];
         bytes[..4].copy_from_slice(&self.crc.to_le_bytes());

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use crate::platform::fs::Region;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 
-/// A shared map of a file's first bytes.
+/// A shared memory map of the beginning of a file.
 #[derive(Debug)]
 pub(crate) struct Map {
     region: Region,
@@ -35,7 +35,7 @@ unsafe impl Send for Map {}
 unsafe impl Sync for Map {}
 
 impl Map {
-    /// Maps a region whose first `committed` bytes are final.
+    /// Creates a map over `region`. The first `committed` bytes are readable and must never change again.
     pub(crate) fn new(region: Region, committed: u64) -> Self {
         let len = region.len() as u64;
         assert!(committed <= len, "{committed} committed bytes in a map of {len}");
@@ -146,7 +146,7 @@ impl MapWriter {
         slot.store(word.to_le(), std::sync::atomic::Ordering::Release);
     }
 
-    /// Makes everything below `end` final and readable.
+    /// Advances the committed position to `end`. The bytes below it become readable and must never change again.
     pub(crate) fn commit(&mut self, end: u64) {
         // Relaxed: only this writer stores it.
         let committed = self.map.committed.load(Ordering::Relaxed);

@@ -9,8 +9,8 @@ use crate::common::types::Offset;
 /// Open-addressing hash table from key hash to latest offset.
 pub(crate) struct OffsetMap {
     secret: [u64; 2],
-    /// The slots, each with both halves of the hash and the offset plus one. An all-zero slot is empty, so zeroed
-    /// memory is an empty map and costs nothing until it is touched.
+    /// The hash table's slots. Each holds the two halves of a key's hash, and the key's offset plus one. An all-zero
+    /// slot is empty, so a new map uses no physical memory until it is written.
     slots: Vec<[u64; 3]>,
     len: usize,
     len_max: usize,
@@ -82,8 +82,8 @@ impl OffsetMap {
         }
     }
 
-    /// Returns the first slot to probe. The upper bits of the product are as uniform as a remainder and need no
-    /// division.
+    /// Returns the first slot to probe for `hash`. It multiplies the hash by the slot count and takes the upper bits,
+    /// which is as uniform as a modulo and avoids a division.
     fn first_slot(&self, hash: Hash) -> usize {
         ((u128::from(hash.0[0]) * self.slots.len() as u128) >> 64) as usize
     }

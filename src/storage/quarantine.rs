@@ -40,7 +40,7 @@ impl Quarantine {
         }
     }
 
-    /// Moves the files of `dir` whose names match `is_meant` into the quarantine.
+    /// Moves the files of `dir` for whose name `is_meant` returns `true` into the quarantine directory.
     ///
     /// # Errors
     /// [`Error::Io`]. A file is removed only after it has been copied completely.

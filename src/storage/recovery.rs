@@ -391,8 +391,9 @@ impl Recovered {
         Ok(())
     }
 
-    /// Removes the preallocated files that already have a segment header. An unchanged boot ID does not prove that no
-    /// rename was lost; see [`drop_spares`](Self::drop_spares) for the danger.
+    /// Removes the preallocated files that already have a segment header. Such a file may be a used segment whose
+    /// rename was lost, even if the machine has not rebooted. [`remove_preallocated`](Self::remove_preallocated)
+    /// explains why it must not be reused.
     fn drop_used_spares(&mut self, site: RecoveryContext<'_>) -> Result<()> {
         for number in std::mem::take(&mut self.spares) {
             let path = FileName::Spare(number).path(site.dir);
@@ -409,8 +410,9 @@ impl Recovered {
 
     /// Removes all preallocated files.
     ///
-    /// After a power failure, such a file may be a segment with frames whose rename was lost. If the file were reused,
-    /// a second power failure could keep its new name but lose the new header that invalidates the old frames.
+    /// After a power failure, such a file may really be a segment that holds frames, because its rename was lost.
+    /// Reusing it is unsafe: only a new header invalidates the old frames, and a second power failure could persist the
+    /// rename but lose that header.
     fn drop_spares(&mut self, site: RecoveryContext<'_>) -> Result<()> {
         for number in self.spares.drain(..) {
             let path = FileName::Spare(number).path(site.dir);
@@ -557,7 +559,8 @@ impl<'a> LogScan<'a> {
         walk.run().map(|()| walk)
     }
 
-    /// Returns whether a segment or a valid batch follows the end of the log. A process crash alone leaves neither.
+    /// Returns whether a later segment or a valid batch follows the point at which the scan ended. That indicates lost
+    /// writes, which a process crash alone cannot cause.
     fn has_lost_writes(&self) -> Result<bool> {
         if self.keep < self.bases.len() {
             return Ok(true);
@@ -653,8 +656,9 @@ impl<'a> LogScan<'a> {
         Ok(!is_unwritten.map_err(|e| self.unreadable(header, e))?)
     }
 
-    /// Records a corrupt range that ends at offset `to` and continues after it. The end of the log can still be found,
-    /// so the partition opens even under [`OnCorruption::Refuse`]. Readers that reach the range then get an error.
+    /// Records a corrupt range that ends at offset `to`, and continues the scan after it. The end of the log can still
+    /// be found, so the partition opens even under [`OnCorruption::Refuse`]. Readers that reach the range then get an
+    /// error.
     fn leave_corrupt(&mut self, to: Offset, reason: &'static str) -> Result<()> {
         if to > self.end.offset {
             match self.damage(self.end.position, to, reason) {

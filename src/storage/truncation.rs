@@ -80,8 +80,9 @@ impl Truncation<'_> {
         remove().map_err(|e| Error::io("remove", &path, e))
     }
 
-    /// Zeroes the bytes after the last frame of the log, or freezes the segment if that is not possible. Returns
-    /// whether any non-zero bytes were there. The caller must fsync the file.
+    /// Zeroes the bytes after the last frame of the log. If that is not possible, marks the segment as
+    /// [frozen](Tail::is_frozen), so that nothing more is appended to it. Returns whether any non-zero bytes were
+    /// there. The caller must fsync the file.
     ///
     /// Only pages that hold data are touched: zeroing the holes of a sparse file may allocate them.
     pub(crate) fn clear_tail(&mut self, tail: &mut Tail) -> Result<bool> {

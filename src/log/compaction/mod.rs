@@ -58,8 +58,8 @@ pub(crate) struct Compaction {
     pub(crate) max_lag: Option<Duration>,
     /// How long a tombstone is retained after the first compaction that processes it.
     pub(crate) delete_retention: Duration,
-    /// Whether expired tombstones and transaction markers must be kept. A lagging replica may still have the deleted
-    /// value or the open transaction, and would otherwise never learn how it ended.
+    /// Whether expired tombstones and transaction markers must be kept for a lagging replica. Without them, that
+    /// replica would never learn that a key was deleted or how a transaction ended.
     pub(crate) keeps_tombstones: bool,
     /// The memory limit of one pass's offset map, in bytes.
     pub(crate) memory_bytes: usize,
@@ -98,11 +98,11 @@ pub(crate) struct Compacted {
 #[derive(Debug, Default)]
 pub(crate) struct Compactor {
     is_abandoned: AtomicBool,
-    /// The lock held while a file is created, renamed or removed, so that `abandon` can rule out such changes once the
-    /// directory is released.
+    /// The lock that is held while a file is created, renamed or removed. `abandon` waits for it, so that no file
+    /// changes after the broker has unlocked the directory.
     names: Mutex<()>,
-    /// The state kept between compactions. A running compaction holds the lock throughout, and competing compactions
-    /// and repairs only try to take it.
+    /// The state that is kept between compactions. A running compaction holds this lock throughout. Other compactions
+    /// and repairs do not wait for the lock; they give up if it is taken.
     memory: Mutex<CompactorState>,
 }
 
@@ -129,10 +129,11 @@ impl Compactor {
 struct CompactorState {
     /// Cached statistics by base offset, so that each segment header is read only once after opening.
     known: BTreeMap<Offset, SegmentStats>,
-    /// The base offset of each producer ID's last batch. `None` until the clean segments have been scanned.
+    /// The base offset of each producer ID's last batch. `None` until the already compacted segments have been scanned.
     producers: Option<HashMap<i64, Offset>>,
     transactions: TransactionScan,
-    /// New segments whose swap failed halfway. They stay mapped so that they can be read until the next open.
+    /// New segments whose swap failed halfway. They stay mapped, so that they remain readable until the log is
+    /// reopened.
     stuck: Vec<Arc<Segment>>,
     /// The error of a swap that failed halfway. File names may be inconsistent, so compaction is disabled until the log
     /// is reopened.
@@ -199,8 +200,10 @@ struct InputSegment {
 }
 
 impl InputSegment {
-    /// Returns the offset up to which the segment is clean. A stub is a superseded record, so a segment that may have
-    /// one is dirty from its start.
+    /// Returns the offset up to which the segment is clean, that is, already compacted.
+    ///
+    /// An earlier release could leave stubs: superseded records without their value. A segment that may contain a stub
+    /// counts as not compacted at all.
     fn clean_to(&self) -> Offset {
         let compacted = self.known.compacted.filter(|compacted| !compacted.may_have_stubs);
         compacted.map_or(self.offsets.start, |compacted| compacted.clean_to)
@@ -295,12 +298,17 @@ struct Run<'a> {
     done: Compacted,
     /// The fraction of bytes that survived in the last rewritten dirty segment. It is used to estimate output sizes.
     kept: f64,
-    /// The value of [`Scratch::awaiting_marker`] at the start of the segment that is being filtered.
+    /// The producer IDs whose retained transactional records still await their marker, at the start of the segment that
+    /// is being filtered; see [`Scratch::awaiting_marker`].
     awaiting_before: HashSet<i64>,
-    /// The value of [`Scratch::awaiting_marker`] at the end of the last fully scanned segment.
+    /// The producer IDs whose retained transactional records still await their marker, at the end of the last fully
+    /// scanned segment; see [`Scratch::awaiting_marker`].
     awaiting_behind: HashSet<i64>,
-    /// Retention has deleted a segment that was being rewritten, so the others of its group keep their superseded records.
-    /// No later segment may be marked clean then, or its tombstones would expire before the values that they delete.
+    /// Whether retention deleted a segment while this run was rewriting it.
+    ///
+    /// The output is then discarded, so the segments that were being merged with the deleted one keep their superseded
+    /// records. The run must stop: if it compacted later segments, their tombstones could expire before the old values
+    /// that they delete.
     is_overtaken: bool,
 }
 
@@ -432,7 +440,8 @@ impl<'a> Run<'a> {
         Ok(if self.has_expired(&sources) { sources } else { Vec::new() })
     }
 
-    /// Returns whether the segments after the first `clean` ones are due for compaction.
+    /// Returns whether the uncompacted segments are due for compaction. `clean` is the number of already compacted
+    /// segments at the start of `sources`.
     fn is_dirty_part_due(&self, sources: &[InputSegment], clean: usize) -> bool {
         let bytes = |dirty: bool| -> u64 {
             sources.iter().filter(|source| source.is_dirty() == dirty).map(|source| source.known.bytes).sum()
@@ -680,7 +689,8 @@ impl<'a> Run<'a> {
         if source.is_dirty() { (bytes as f64 * self.kept) as u64 } else { bytes }
     }
 
-    /// Adds a segment's surviving records to the current group, or to a new group if they do not fit.
+    /// Copies a segment's retained records to the output file of `group`, or starts a new output file if they do not
+    /// fit.
     fn take(
         &mut self,
         group: &mut Option<SegmentGroup>,
@@ -716,8 +726,8 @@ impl<'a> Run<'a> {
         Ok(SegmentGroup { output, bases: Vec::new(), end: base, bytes_in: 0, removed: 0, is_worth_it: false })
     }
 
-    /// Adds a segment's surviving records to `group`. Returns `false` if that would make the file longer than `limit`.
-    /// In that case, and if the segment is unreadable, the group is rolled back.
+    /// Copies a segment's retained records to the output file of `group`. Returns `false` if that would make the file
+    /// longer than `limit`. The partial copy is rolled back in that case, and also if the segment is unreadable.
     fn add(
         &mut self,
         group: &mut SegmentGroup,
@@ -888,7 +898,8 @@ impl Log {
         fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))
     }
 
-    /// Runs `change`, which creates, renames or removes files, unless the log's directory has been released.
+    /// Runs `change`, which creates, renames or removes files. Fails without running it if the log was abandoned,
+    /// because another broker may own the directory by now.
     pub(super) fn with_names<R>(&self, change: impl FnOnce() -> R) -> Result<R> {
         let compactor = &self.compactor;
         let _names = compactor.names.lock();

@@ -21,7 +21,8 @@ use crate::storage::compaction::{Ending, Uncommitted};
 pub(super) struct TransactionScan {
     /// The next offset to read.
     position: Offset,
-    /// The transactions without a marker so far: the offsets of the first batch, by producer id.
+    /// The transactions whose marker has not been found yet. Maps a producer ID to the offsets of the transaction's
+    /// first batch.
     open: HashMap<i64, Range<Offset>>,
     pub(super) uncommitted: Uncommitted,
 }

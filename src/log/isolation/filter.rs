@@ -12,12 +12,14 @@ use crate::log::cursor::{Cursor, Fetched};
 use crate::log::isolation::TransactionCoordinator;
 use crate::log::isolation::scan::TransactionScan;
 
-/// How far one step scans ahead, so that short transactions share the cost of positioning a cursor.
+/// The number of bytes that one step of the scan for transaction markers reads. One step resolves many short
+/// transactions, which saves a seek for each of them.
 const SCAN_BYTES: usize = 256 << 10;
 
-/// Hides aborted and undecided batches from a cursor's reader.
+/// A `read_committed` filter over a cursor. It drops the batches of aborted transactions and stops at those of open
+/// ones.
 pub(crate) struct ReadCommittedFilter {
-    /// `None` in a build without the feature `network`, and after the broker was dropped.
+    /// The transaction coordinator. `None` in a build without the feature `network`, and after the broker was dropped.
     coordinator: Option<Arc<dyn TransactionCoordinator>>,
     /// The cursor position after the last call. If the cursor is elsewhere now, the reader has done a seek.
     position: Option<Offset>,
@@ -35,8 +37,8 @@ impl ReadCommittedFilter {
         Self { coordinator, position: None, start: 0, scan: None, blocked: None, skipped: Vec::new() }
     }
 
-    /// Returns the next batch that is neither aborted nor after the start of an open transaction. It reads with
-    /// [`Cursor::next_when_repaired`]. After `None`, the cursor is past the aborted batches that were dropped.
+    /// Returns the next batch that a `read_committed` reader may see, or `None` if there is none yet. Batches are read
+    /// with [`Cursor::next_when_repaired`]. The cursor moves past aborted batches even if the result is `None`.
     ///
     /// # Errors
     /// The cursor's errors. [`Error::Damaged`] for a batch whose marker may be among corrupt batches.
@@ -92,7 +94,8 @@ impl ReadCommittedFilter {
         }
     }
 
-    /// Decides whether to deliver, drop or wait for a batch that is read from `position` on.
+    /// Decides whether to deliver `fetched`, drop it, or wait for its transaction marker. `position` is the cursor's
+    /// position before it read the batch.
     fn classify(&mut self, log: &Arc<Log>, fetched: &Fetched, position: Offset) -> Result<Verdict> {
         let has_outcome = is_transactional_data(fetched)?;
         let is_passed = |scan: &mut TransactionScan| {
@@ -127,7 +130,8 @@ impl ReadCommittedFilter {
         Ok(if is_hidden || is_compacted_away(log, fetched, position)? { Verdict::Drop } else { Verdict::Deliver })
     }
 
-    /// Scans until every transaction before `end` is decided. Returns false if the reader has to wait for that.
+    /// Scans until the outcome of every transaction before `end` is known. Returns `false` if a marker is not in the
+    /// log yet, so that the reader has to wait.
     fn scan_to(&mut self, log: &Arc<Log>, end: Offset) -> Result<bool> {
         let Some(scan) = &mut self.scan else { return Ok(true) };
         while scan.stable_end() < end && scan.advance(log, SCAN_BYTES)? {}
@@ -160,9 +164,11 @@ fn is_transactional_data(fetched: &Fetched) -> Result<bool> {
     Ok(header.is_transactional() && !header.is_control())
 }
 
-/// Returns whether compaction has removed a batch that a slow reader still has from the replaced segment.
+/// Returns whether compaction has removed `fetched` from the log. A slow reader can still get such a batch from the old
+/// segment file.
 ///
-/// Its abort marker may be gone too, and the scan has then taken the producer's next commit for the batch's own.
+/// Compaction may also have removed the batch's abort marker. The scan would then mistake the producer's next commit
+/// marker for the outcome of this batch.
 fn is_compacted_away(log: &Arc<Log>, fetched: &Fetched, position: Offset) -> Result<bool> {
     if !log.settings().compacts() || log.remote().is_some() {
         return Ok(false);

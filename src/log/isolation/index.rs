@@ -18,7 +18,7 @@ use crate::platform::sync::{AtomicU64, Ordering};
 /// them.
 pub(crate) const LAG_SCAN_BYTES: usize = 16 << 20;
 const STEP_BYTES: usize = 256 << 10;
-/// The maximum number of cached scans per partition. Readers that are far apart have one each.
+/// The maximum number of cached transaction scans per partition. Readers at distant offsets each need their own scan.
 const SCANS_MAX: usize = 8;
 /// The maximum number of offset ranges per scan, which take about 2 MiB.
 const RANGES_MAX: usize = 64 << 10;
@@ -42,7 +42,8 @@ pub(crate) struct TransactionIndex {
     end: AtomicU64,
     /// The cached scans, most recently used last. The lock is held while the log is read, and appends never take it.
     scans: Mutex<Vec<TransactionScan>>,
-    /// Markers and aborted records that retention may delete although a reader is positioned at them.
+    /// Offset ranges that hold only transaction markers and aborted records. Retention may delete them even if a reader
+    /// is positioned in one.
     released: Mutex<Vec<Range<Offset>>>,
 }
 
@@ -64,8 +65,10 @@ impl TransactionIndex {
         }
     }
 
-    /// Counts the records in `offsets`. The result is an upper bound for a log on another node, for one that cannot be
-    /// read, and beyond [`LAG_SCAN_BYTES`].
+    /// Counts the records in `offsets` that are selected by `counted`.
+    ///
+    /// Every offset that was not scanned counts as a record. The result is therefore only an upper bound if the log is
+    /// on another node, cannot be read, or needs a scan of more than [`LAG_SCAN_BYTES`].
     pub(crate) fn lag(&self, log: &Arc<Log>, offsets: Range<Offset>, counted: Counted) -> u64 {
         let offsets = self.skip_released(offsets.start)..offsets.end;
         let count = |scan: &mut TransactionScan| {
@@ -81,8 +84,8 @@ impl TransactionIndex {
         if all == 0 { 0 } else { self.with_scan(log, offsets.start, count).unwrap_or(all) }
     }
 
-    /// Returns the first offset from `position` on that is not known to be a marker or an aborted record, after reading
-    /// at most about `bytes`.
+    /// Skips the transaction markers and aborted records at `position`, and returns the offset after them. Reads at
+    /// most about `bytes` of the log, so it may stop early.
     pub(crate) fn next_readable(&self, log: &Arc<Log>, position: Offset, bytes: usize) -> Offset {
         let mut next = self.skip_released(position);
         if next < log.start() {
@@ -110,8 +113,9 @@ impl TransactionIndex {
         released.push(offsets);
     }
 
-    /// Returns the offset after the [released](Self::release) offsets at `position`, or `position` if there are none. A
-    /// reader that finds them deleted continues there, and has missed nothing.
+    /// Returns the end of the [released](Self::release) range that contains `position`, or `position` if there is none.
+    /// Such a range holds only markers and aborted records, so a reader misses nothing by skipping it after retention
+    /// has deleted it.
     pub(crate) fn skip_released(&self, mut position: Offset) -> Offset {
         let released = self.released.lock();
         while let Some(range) = released.iter().find(|range| range.contains(&position)) {
@@ -125,7 +129,8 @@ impl TransactionIndex {
         self.end.load(Ordering::Relaxed)
     }
 
-    /// Calls `read` with a scan that covers `position`. Returns `None` if there is nothing to scan here.
+    /// Calls `read` with a cached or new scan that covers `position`. Returns `None` if the log is on another node or
+    /// has no transactional batches from `position` on.
     fn with_scan<R>(&self, log: &Log, position: Offset, read: impl FnOnce(&mut TransactionScan) -> R) -> Option<R> {
         let position = position.max(log.start());
         if position >= self.end() || log.remote().is_some() {

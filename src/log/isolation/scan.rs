@@ -1,6 +1,7 @@
 //! A forward scan over batch headers that pairs the batches of each transaction with its marker.
 //!
-//! A scan may begin anywhere, also inside a transaction: the next marker of a producer decides all its batches before it.
+//! A scan may begin anywhere, even inside a transaction. A producer's next marker gives the outcome of all batches that
+//! the producer has written since its previous marker.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -82,7 +83,7 @@ impl TransactionScan {
         self.open.values().filter_map(|batches| batches.first()).map(|batch| batch.start).min()
     }
 
-    /// Returns the offset below which every transaction is decided.
+    /// Returns the offset below which the outcome of every transaction is known.
     pub(super) fn stable_end(&self) -> Offset {
         self.first_open().unwrap_or(self.next)
     }
@@ -92,7 +93,7 @@ impl TransactionScan {
         self.aborted.0.len() + self.empty.0.len()
     }
 
-    /// Discards the results for decided offsets before `offset`.
+    /// Discards the outcomes of the transactions that ended before `offset`.
     pub(super) fn forget_before(&mut self, offset: Offset) {
         self.from = self.from.max(offset.min(self.next));
         self.aborted.remove_before(offset);
@@ -109,9 +110,11 @@ impl TransactionScan {
         }
     }
 
-    /// Reads about `bytes` more of the log. Returns false if it ran out of batches before that. It never waits.
+    /// Scans about `bytes` more of the log without blocking. Returns `false` if no more batches were available before
+    /// that.
     ///
-    /// It also reads markers that are not synced yet: the coordinator syncs its decision before it writes one.
+    /// The scan also reads markers that are not fsynced yet. That is safe, because the coordinator persists its
+    /// decision before it writes a marker.
     ///
     /// # Errors
     /// The errors of [`Cursor::next`]. Corruption is an error only on a replica, which is going to repair it.
@@ -179,7 +182,8 @@ impl TransactionScan {
     }
 }
 
-/// Returns false only if the log can be read, and has no transactional batch of the producer left in these ranges.
+/// Returns whether the log may still have a transactional batch of this producer in the ranges `batches`. Returns
+/// `true` if the log cannot be read.
 fn may_have_batches(log: &Arc<Log>, producer_id: i64, batches: &[Range<Offset>]) -> bool {
     let is_left = |offsets: &Range<Offset>| -> Result<bool> {
         let mut cursor = Cursor::new(Arc::clone(log), offsets.start);

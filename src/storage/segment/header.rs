@@ -38,7 +38,7 @@ pub(crate) struct Compacted {
     /// The end of the offset range that the segment covers, even if the last records were removed. It equals the next
     /// segment's base offset.
     pub(crate) end_offset: Offset,
-    /// The offset up to which the log is fully compacted: no record below it is superseded by another record below it.
+    /// The offset up to which the log is fully compacted. Below this offset, each key has only its latest record.
     pub(crate) clean_to: Offset,
     /// The earliest delete horizon of the segment's tombstones and transaction markers, or [`NEVER`] if none has one.
     pub(crate) earliest_delete_horizon: Timestamp,

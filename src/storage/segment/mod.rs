@@ -41,8 +41,8 @@ pub(crate) struct Segment {
     /// The file handle, kept open until the segment is sealed and fsynced, because the OS reports a write error only
     /// once per open file. The mutex protects only this field.
     file: Mutex<Option<Arc<dyn File>>>,
-    /// The end of the bytes that the next fsync must rewrite, because the page cache may wrongly consider them written.
-    /// The mutex is also held during that rewrite.
+    /// The byte position up to which the segment must be written again before the next fsync. After a failed fsync, the
+    /// kernel may consider those pages clean although they are not on disk. The mutex is held during the rewrite.
     rewrite_end: Mutex<u64>,
     /// The byte position up to which pages have been unmapped. The mutex protects only this field.
     released: Mutex<u64>,
@@ -201,7 +201,7 @@ impl Segment {
         })
     }
 
-    /// Returns whether the file was shorter than its header's size when it was mapped.
+    /// Returns whether the file, when it was mapped, was shorter than the size recorded in its header.
     fn is_truncated(&self) -> bool {
         self.map.len() < self.header.bytes
     }
@@ -281,8 +281,8 @@ impl Segment {
         ask(index)
     }
 
-    /// Returns the entry's position if the expected frame is stored there, and the first frame's position otherwise.
-    /// The index is only a hint.
+    /// Returns the byte position of an index entry after checking that the expected frame is stored there. Falls back
+    /// to the segment's first frame otherwise, because the index may be wrong.
     fn confirmed(&self, entry: Option<Entry>) -> u64 {
         let entry = entry.filter(|entry| seeded_bug!("index_trusted") || self.is_frame_of(*entry));
         entry.map_or(FIRST_FRAME, |entry| entry.position)
@@ -321,7 +321,8 @@ impl Segment {
         file.sync_data()
     }
 
-    /// Returns whether the file is open for writing and its allocated blocks cannot run out of space.
+    /// Returns whether the file is open for writing, and its file system guarantees that writes to allocated blocks
+    /// cannot fail on a full disk.
     pub(crate) fn reserves_blocks(&self) -> bool {
         self.file.lock().clone().is_some_and(|file| file.mapped_write_unit().is_some())
     }

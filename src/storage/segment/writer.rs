@@ -36,9 +36,10 @@ pub(crate) struct SegmentWriter {
     segment: Arc<Segment>,
     pub(super) file: Arc<dyn File>,
     pub(super) map: MapWriter,
-    /// The file's [`mapped_write_unit`](File::mapped_write_unit); `None` if nothing may be stored through the map.
+    /// The file's [`mapped_write_unit`](File::mapped_write_unit), or `None` if all writes must use `write_at` instead
+    /// of the memory map.
     store_unit: Option<u64>,
-    /// The only process that may store through the map.
+    /// The process that opened the segment. A forked child must not write through the memory map.
     pub(super) owner: Process,
     /// The end of the bytes that a failed write may have left after the last frame.
     residue_end: Option<u64>,
@@ -49,7 +50,8 @@ pub(crate) struct SegmentWriter {
     pub(super) allocated: u64,
     /// The byte position up to which prefaulting has been requested.
     pub(super) wanted: u64,
-    /// See [`Tail::is_frozen`].
+    /// Whether recovery could not clear the stale bytes after the last frame, so that the segment accepts no more
+    /// batches; see [`Tail::is_frozen`].
     is_frozen: bool,
 }
 
@@ -165,15 +167,17 @@ impl SegmentWriter {
         true
     }
 
-    /// Returns whether a batch of `len` bytes fits into the segment. A frozen segment accepts no batch.
+    /// Returns whether a batch of `len` bytes fits into the segment. Always `false` if recovery could not clear the
+    /// segment's torn tail.
     pub(crate) fn has_room(&self, len: usize) -> bool {
         let end = frame::end_of(self.position, len as u64);
         end <= self.segment.header.bytes && !self.is_frozen
     }
 
-    /// Returns the range to [reserve](Self::reserve) before a batch of `len` bytes and a following pad frame can be
-    /// stored, or `None` if enough is allocated. The step size doubles, so a small topic uses little disk space and a
-    /// busy one rarely allocates.
+    /// Returns the byte range that must be [reserved](Self::reserve) before a batch of `len` bytes and a following pad
+    /// frame can be written, or `None` if enough is allocated.
+    ///
+    /// Allocations grow with the segment, so a small topic uses little disk space and a busy one rarely allocates.
     pub(crate) fn range_to_reserve(&self, len: usize) -> Option<Range<u64>> {
         const STEP_MIN: u64 = 256 << 10;
         const STEP_MAX: u64 = 8 << 20;
@@ -198,10 +202,10 @@ impl SegmentWriter {
     /// an fsync write-protects mapped pages and the next store would cause a page fault.
     pub(crate) fn append(&mut self, batch: &[u8], span: Span, pace: WritePattern) -> io::Result<()> {
         let place = FrameLocation { generation: self.segment.header.generation, position: self.position };
-        let len = u32::try_from(batch.len()).expect("batches are limited to a quarter of a segment");
+        let len = u32::try_from(batch.len()).expect("a batch fits into its segment, which is smaller than 4 GiB");
         let head = Head::new(place, Kind::Batch, len, batch);
         let end = head.end(self.position);
-        assert!(end <= self.allocated, "a frame to {end} where blocks end at {}", self.allocated);
+        assert!(end <= self.allocated, "the frame ends at byte {end}, but only {} are allocated", self.allocated);
         if pace == WritePattern::Stream && batch.len() < WRITE_FROM && self.can_store(end) {
             self.map.store(self.position + HEAD_LEN, batch);
             self.store_head(place, head);
@@ -226,8 +230,8 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Returns whether a store through the map that ends at `end` is safe from a full disk. Returns `false` in a forked
-    /// child, which then uses `write_at` and gets an error from the file.
+    /// Returns whether bytes up to `end` can be written through the memory map without the risk of hitting a full disk.
+    /// Returns `false` in a forked child, which then uses `write_at` and gets an error from the file.
     fn can_store(&self, end: u64) -> bool {
         let is_whole = self.allocated == self.segment.header.bytes;
         self.owner.is_current() && self.store_unit.is_some_and(|unit| is_whole || end <= self.allocated & !(unit - 1))
