@@ -208,7 +208,8 @@ fn mismatch_hint(mismatch: &Mismatch) -> (&'static str, &'static str) {
     }
 }
 
-/// Maps a Kafka error code to the [`Error::kind`] that the same failure has with `--dir`.
+/// Maps a Kafka error code from a remote broker to the [`Error::kind`] that an in-process broker (`--dir`) reports for
+/// the same failure.
 fn kind_of(code: ErrorCode) -> &'static str {
     match code {
         ErrorCode::UNKNOWN_TOPIC_OR_PARTITION | ErrorCode::UNKNOWN_TOPIC_ID => "unknown_topic",

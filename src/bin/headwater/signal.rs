@@ -11,7 +11,8 @@ use crate::exit::{Exit, Failure, print_stderr};
 /// The time that [`StopSignal::install_with_deadline`] allows for a graceful stop.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Set by the first signal. Retry loops that have no access to the [`StopSignal`] check it.
+/// A flag that the first termination signal sets. Retry loops that have no access to the [`StopSignal`] check this
+/// flag.
 static STOP_REQUESTED: OnceLock<()> = OnceLock::new();
 
 /// Returns whether a termination signal has arrived.
@@ -19,8 +20,8 @@ pub(crate) fn is_stop_requested() -> bool {
     STOP_REQUESTED.get().is_some()
 }
 
-/// The receiver of termination signals. It is dropped once a signal has been seen, so the next signal exits the
-/// process.
+/// The receiver of termination signals. The inner channel is dropped after the first signal, so that a second signal
+/// exits the process immediately.
 pub(crate) struct StopSignal(Option<Receiver<()>>);
 
 impl StopSignal {

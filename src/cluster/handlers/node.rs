@@ -178,7 +178,7 @@ impl Node {
             && greeting.node == *id
         {
             return Err(Fault::Refused(format!(
-                "a member named {name:?} answers at {}: give this node another name, or close that one first",
+                "a member named {name:?} is already running at {}; give this node another name, or stop that member first",
                 member.address
             )));
         }

@@ -1,9 +1,9 @@
 //! The coordinator's sessions for group members, which may run on any node or cluster client and send heartbeats by
 //! RPC.
 //!
-//! Members are persisted under their session IDs, so the next coordinator can resume them. A member requests that with
-//! a heartbeat that acknowledges no response (`last_response` is 0). Releases that do not persist members never send such a
-//! heartbeat once they own partitions.
+//! Members are persisted under their session IDs, so the next coordinator can resume their sessions. A member requests
+//! this with a heartbeat that acknowledges no response (`last_response` is 0). Releases that do not persist members
+//! never send such a heartbeat once they own partitions.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

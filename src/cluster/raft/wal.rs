@@ -54,8 +54,8 @@ pub(crate) enum WalRecord {
 }
 
 impl WalRecord {
-    /// Returns whether a Raft election needs this record to be written: a vote, a new leader's first entry, or a log
-    /// truncation.
+    /// Returns whether this record is a vote, a new leader's first entry or a log truncation. A Raft election needs
+    /// these records, so they may exceed the configured disk limits.
     fn is_for_election(&self) -> bool {
         matches!(self, Self::Vote(_) | Self::Cut(_) | Self::Entry(Entry { payload: openraft::EntryPayload::Blank, .. }))
     }

@@ -37,12 +37,12 @@ pub(crate) trait Backend {
     fn alter(&mut self, topic: &TopicName, partitions: Option<PartitionId>, settings: &Settings)
     -> Result<(), Failure>;
     fn delete(&mut self, topic: &TopicName) -> Result<(), Failure>;
-    /// Resolves a position to one offset per partition. An explicit offset is returned unchanged, even if it is out of
-    /// range.
+    /// Resolves a start position (earliest, latest, a time or an offset) to one offset per partition. An explicit
+    /// offset is returned unchanged, even if it is out of range.
     fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure>;
 
     fn send(&mut self, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, Failure>;
-    /// Sets the isolation level of later readers, members and offset lookups.
+    /// Sets Kafka's `isolation.level` for the readers and offset lookups that follow this call.
     fn set_isolation_level(&mut self, level: IsolationLevel);
     /// Returns a reader of the partitions in `from`, starting at the given offsets. It joins no group.
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure>;

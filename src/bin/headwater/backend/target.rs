@@ -15,7 +15,7 @@ use crate::output::COMMON_HEADING;
 
 /// The data directory used when neither `--dir` nor `--broker` is given.
 pub(crate) const DEFAULT_DIR: &str = "data";
-/// A housekeeping interval that no command outlasts.
+/// A maintenance interval that is longer than any command runs, which in effect disables periodic maintenance.
 const NEVER: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Args)]

@@ -150,8 +150,8 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     if is_interrupted { Err(Failure::interrupted()) } else { Ok(()) }
 }
 
-/// Handles committed offsets whose records were deleted. If `from` was given, moves the group there and prints a
-/// warning. Otherwise fails, so that records are never skipped silently.
+/// Handles a consumer group whose committed offset points to deleted records. If `--from` was given, moves the group to
+/// that position and prints a warning. Otherwise fails, so that records are never skipped silently.
 fn reset_if_deleted(
     store: &mut dyn Backend,
     group: &str,

@@ -23,9 +23,9 @@ use crate::format::json_line::ExportedRecord;
 use crate::output::Output;
 use crate::signal::StopSignal;
 
-/// The number of records at which a batch is sent.
+/// The number of records at which a batch is full and is sent.
 const BATCH: usize = 2000;
-/// The total size of the values, in bytes, at which a batch is sent.
+/// The total size of the record values, in bytes, at which a batch is full and is sent.
 const BATCH_BYTES: usize = 512 << 10;
 /// The maximum number of CSV rows that are scanned to detect a timestamp column.
 const ROWS_AHEAD: usize = 1000;
@@ -164,8 +164,8 @@ struct Batch<'a> {
     stop: StopSignal,
     records: Vec<OwnedRecord>,
     bytes: usize,
-    /// Whether the topic is known to exist. It is created at the first send, so an error on the first line leaves no
-    /// topic behind.
+    /// Whether the topic is known to exist. The topic is created only at the first send, so an error on the first input
+    /// line leaves no empty topic behind.
     topic_exists: bool,
     sent: u64,
     skipped: u64,

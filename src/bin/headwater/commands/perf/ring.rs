@@ -11,7 +11,7 @@ use crate::commands::perf::meter::Meter;
 use crate::exit::Failure;
 use crate::output::Output;
 
-/// The latency sampling interval: one value in this many carries its send time, and the others are 0.
+/// The latency sampling interval. One in this many sent values carries its send time, and the other values are 0.
 const SAMPLE_EVERY: u64 = 64;
 
 #[derive(Args)]

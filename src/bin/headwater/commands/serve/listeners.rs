@@ -157,8 +157,8 @@ impl Listeners {
         })
     }
 
-    /// Opens the web UI listener and returns it with its URL. It uses TLS if a certificate is configured, and requires
-    /// a login if any Kafka listener does.
+    /// Opens the web UI listener and returns it with its URL. The web UI uses TLS if a certificate is configured, and
+    /// requires a login if any Kafka listener requires authentication.
     pub(crate) fn open_web_ui(
         &self,
         broker: &Broker,
@@ -184,8 +184,8 @@ impl Listeners {
         Ok((format!("{protocol}://{}/", self.display_address(port.addr())), port))
     }
 
-    /// Returns a builder for an HTTP listener that accepts the host name in `address` as its `Host` header, or else the
-    /// first `--advertised` host.
+    /// Returns a builder for an HTTP listener. Requests may name the listener in their `Host` header by the host name
+    /// in `address`, or, if that has none, by the first `--advertised` host.
     fn http_listener_builder(&self, broker: &Broker, address: &str) -> ListenerBuilder {
         let port = if self.allow_insecure { broker.port().allow_insecure() } else { broker.port() };
         // IP addresses and `localhost` are always accepted as the `Host` header.
