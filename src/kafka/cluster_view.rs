@@ -12,7 +12,8 @@ use crate::common::error::Result;
 
 /// Node ID of a standalone broker.
 pub(crate) const NODE_ID: i32 = 0;
-/// The metadata shard. Its leader coordinates groups and transactions, and is reported to clients as the controller.
+/// ID of the metadata shard, the Raft group that stores cluster-wide state. Its leader coordinates groups and
+/// transactions, and is reported to clients as the controller.
 pub(crate) const FIRST_SHARD: u32 = 0;
 
 /// The cluster metadata and operations that Kafka request handlers need.
@@ -25,10 +26,13 @@ pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     fn replication_factor(&self) -> u32;
     /// Returns the shard (Raft group) that replicates a partition of a non-internal topic.
     fn shard_of(&self, place: PartitionKey) -> u32;
-    /// Returns the leader and the replicas of a shard.
+    /// Returns the leader and the replicas of a shard (Raft group).
     fn leadership(&self, shard: u32) -> Leadership;
-    /// Returns the leader epoch if this node leads `shard` and has applied all entries committed by earlier leaders. A
-    /// client that switches over from the previous leader therefore never sees an older state.
+    /// Returns the leader epoch if this node leads the Raft group `shard` and is ready to serve it, and otherwise
+    /// `None`.
+    ///
+    /// A leader is ready once it has applied every entry that earlier leaders committed. A client that comes from the
+    /// previous leader therefore never sees an older state.
     fn leads(&self, shard: u32) -> Option<i32>;
     /// Publishes this node's advertised Kafka address to the cluster. If `host` is `None`, the host of the node's peer
     /// address is used.
@@ -70,7 +74,7 @@ pub(crate) struct Leadership {
     pub(crate) in_sync: Vec<i32>,
 }
 
-/// Broker service through which the listeners of a cluster node find the [`ClusterView`].
+/// Wrapper that registers the [`ClusterView`] with the broker, so that the node's listeners can look it up.
 pub(crate) struct Membership(pub(crate) Arc<dyn ClusterView>);
 
 impl BrokerService for Membership {

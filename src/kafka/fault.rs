@@ -201,7 +201,7 @@ pub struct InjectedFault {
 pub(crate) struct FaultInjector {
     /// Whether any request fault can still fire. If not, requests skip the lock.
     is_active: AtomicBool,
-    /// The injected faults, in order. The topic registry is read while this lock is held.
+    /// The injected faults, in order. Lock order: this lock first, then the topic registry's locks.
     lines: Mutex<Vec<FaultEntry>>,
     news: Arc<Notify>,
 }
@@ -283,8 +283,8 @@ impl FaultInjector {
         lines.iter().map(scripted).collect()
     }
 
-    /// Waits until every limited fault has fired its full count and every unlimited fault has fired once. Returns false
-    /// if the deadline passes first.
+    /// Waits until each fault with a count has fired that many times, and each fault set to `always` has fired at least
+    /// once. Returns false if the deadline passes first.
     pub(crate) fn wait_struck(&self, deadline: Deadline) -> bool {
         let is_done = |line: &FaultEntry| line.left().map_or(line.struck.count() > 0, |left| left == 0);
         self.news.wait(deadline, || self.lines.lock().iter().all(is_done).then_some(())).is_some()

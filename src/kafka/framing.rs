@@ -14,7 +14,7 @@ use crate::kafka::protocol::wire::{Reader, WireError};
 const LENGTH_BYTES: usize = 4;
 /// Minimum buffer size, enough for most requests.
 const BUFFER_MIN: usize = 4 << 10;
-/// Buffer space reserved for a large frame before its bytes have arrived.
+/// Bytes to reserve for a large frame before they have arrived. Beyond this size, the buffer at most doubles at a time.
 const AHEAD: usize = 64 << 10;
 
 /// A connection's receive buffer, and the position of the next request in it.
@@ -55,8 +55,8 @@ impl Connection {
         Self { received: Vec::new(), start: 0, frame_bytes_max, client_id: "".into() }
     }
 
-    /// Returns the buffer for the caller to append received bytes to. Discards consumed bytes and ensures spare
-    /// capacity.
+    /// Returns the receive buffer, to which the caller appends bytes from the socket. First discards the consumed bytes
+    /// and reserves free space.
     pub(crate) fn room(&mut self) -> &mut Vec<u8> {
         if self.start > 0 {
             self.received.copy_within(self.start.., 0);

@@ -16,9 +16,11 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::ring::Notify;
 
-/// The leader epoch written into every batch, and the epoch that a standalone broker reports. Cluster leaders report
-/// other epochs, but batches do not need them: a new leader has every batch that its predecessor exposed, so clients
-/// never see a truncation.
+/// The leader epoch written into every batch, and the epoch that a standalone broker reports.
+///
+/// A cluster reports real leader epochs in its metadata, but still writes this constant into batches. Clients use a
+/// batch's epoch only to detect log truncation. That cannot happen here, because a new leader has every batch that
+/// clients could read from the old one.
 pub(crate) const LEADER_EPOCH: i32 = 0;
 
 /// The leaders of a broker's partitions, including simulated leader changes.

@@ -9,7 +9,8 @@ use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 
-/// Visibility of records to Kafka clients, which equals the default of in-process consumers.
+/// The point at which Kafka clients can read a record: as soon as it is appended, even before fsync. In-process
+/// consumers have the same default.
 pub(crate) const VISIBILITY: Visibility = Visibility::APPENDED;
 
 /// Returns the topic that a request names, after authorizing `operation` on it. An empty `name` selects the topic by

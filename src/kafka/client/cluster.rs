@@ -74,8 +74,10 @@ impl Client {
         Ok(ClusterListing { id: in_hex(&told.cluster_id), nodes })
     }
 
-    /// Fails if the broker is standalone, because it would acknowledge `acks=all` with only one copy on disk. Cluster
-    /// nodes are recognized by their names, which they report as their rack.
+    /// Checks that the broker is a cluster node, before a send that requires replication. A standalone broker would
+    /// acknowledge `acks=all` with only one copy on disk.
+    ///
+    /// A cluster node is recognized by its `rack` field, in which it reports its node name.
     pub(super) fn check_cluster(&mut self) -> Result<(), ClientError> {
         if !self.is_cluster {
             let answer = self.request(None, &DescribeClusterRequest::default(), 0)?;

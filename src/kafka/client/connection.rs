@@ -12,8 +12,8 @@ use crate::platform::time::Deadline;
 
 /// The `client.id` that this client sends.
 const CLIENT_ID: &str = "headwater";
-/// TLS record types. A response that starts with one of them and the version byte 3 comes from a TLS listener, because
-/// no Kafka response has such a large length prefix.
+/// The TLS record types for an alert and a handshake. A response that starts with one of these bytes, followed by the
+/// version byte 3, comes from a TLS listener. Read as a Kafka length prefix, those bytes would be implausibly large.
 const TLS_ALERT: u8 = 21;
 const TLS_HANDSHAKE: u8 = 22;
 
@@ -98,8 +98,10 @@ pub enum Mismatch {
 
 impl ClientError {
     /// Returns whether a retry may succeed later or on another node, for example after a node failure or a change of
-    /// leader or coordinator. Use it only after an earlier request has succeeded, because configuration errors look the
-    /// same.
+    /// leader or coordinator.
+    ///
+    /// Call this only after an earlier request has succeeded. Before that, a wrong address cannot be distinguished from
+    /// a temporary outage.
     pub fn may_pass(&self) -> bool {
         match self {
             Self::Io { .. } | Self::Mismatch { .. } => true,
@@ -134,8 +136,8 @@ impl ClientError {
         }
     }
 
-    /// Converts a connection that closed without a response into `mismatch`, its most likely cause. Other errors are
-    /// unchanged.
+    /// Replaces a "connection closed without a response" error with `mismatch`, the security setting that most likely
+    /// caused it. Other errors are returned unchanged.
     pub(super) fn or_mismatch(self, mismatch: Mismatch) -> Self {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
         match self {
@@ -164,7 +166,7 @@ impl ClientError {
     }
 }
 
-/// Returns a message for an error code that the broker sent without one.
+/// Returns a default description of `code`, for responses that have an error code but no error message.
 fn default_message(code: i16) -> Option<&'static str> {
     Some(match code {
         error_code::UNKNOWN_TOPIC_OR_PARTITION | error_code::UNKNOWN_TOPIC_ID => "there is no such topic or partition",

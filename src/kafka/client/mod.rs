@@ -38,7 +38,8 @@ use crate::log::isolation::IsolationLevel;
 /// A function that connects to an address such as `localhost:9092`, and applies the given timeout to each response.
 pub type Dial = Box<dyn Fn(&str, Duration) -> io::Result<Box<dyn Stream>> + Send>;
 
-/// The response timeout. It is longer than the time for which a broker waits for other nodes.
+/// The response timeout. It exceeds the time for which a broker waits for other nodes, so the broker's own timeout
+/// error arrives first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The timeout for probing whether a broker is reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +57,7 @@ pub struct Client {
     nodes: BTreeMap<i32, String>,
     links: BTreeMap<String, BrokerConnection>,
     topics: BTreeMap<TopicName, CachedTopic>,
-    /// The number of send calls so far. It rotates the partition for records without a key.
+    /// The number of send calls so far. Records without a key use this counter to rotate through the partitions.
     sent: u32,
     numbering: Option<ProducerSequences>,
     /// Whether the broker is known to be a node of a cluster.

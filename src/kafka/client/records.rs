@@ -37,7 +37,7 @@ struct Packed {
     bytes: Vec<u8>,
 }
 
-/// The progress of sending a slice of records to a topic. It allows a retry without duplicates.
+/// The progress of one send of several records to a topic. Passing the same value to a retry prevents duplicates.
 #[derive(Debug)]
 pub struct Sending<'a> {
     topic: &'a TopicName,
@@ -72,7 +72,8 @@ pub(super) struct ProducerSequences {
 }
 
 impl ProducerSequences {
-    /// Returns the producer stamp for a partition's next batch, and advances the sequence number by `records`.
+    /// Returns the producer ID, epoch and base sequence number for a partition's next batch. Advances the sequence
+    /// number by `records`.
     fn stamp(&mut self, place: (TopicId, PartitionId), records: usize) -> ProducerStamp {
         let next = self.next.entry(place).or_default();
         let base_sequence = *next;

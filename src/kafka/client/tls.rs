@@ -54,11 +54,12 @@ impl ClientTls {
     }
 }
 
-/// A TLS stream that reports an early close as a rejected client certificate.
+/// A TLS stream. If the broker closes the connection before sending any data, the error is reported as a rejected
+/// client certificate.
 struct Secured<S: Stream> {
     stream: StreamOwned<ClientConnection, S>,
-    /// Whether the broker has sent any data. In TLS 1.3 it checks the client's certificate after the client finishes
-    /// the handshake.
+    /// Whether the broker has sent any data. In TLS 1.3, the client finishes the handshake before the broker checks the
+    /// client's certificate, so only received data proves that the certificate was accepted.
     has_received: bool,
 }
 

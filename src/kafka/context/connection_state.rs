@@ -18,7 +18,7 @@ pub(crate) struct ConnectionState {
     pub(super) client_id: Mutex<Arc<str>>,
     /// The authentication state. This lock guards no other data.
     pub(super) auth_state: Mutex<AuthState>,
-    /// A value that one request has cached for the next.
+    /// A value that a handler has cached for the connection's next request, such as the open segments of a fetch.
     pub(super) kept: Mutex<Option<Box<dyn Any + Send>>>,
 }
 

@@ -11,7 +11,7 @@ pub(crate) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 pub(crate) trait Executor: Send + Sync {
     /// Calls `work` once, on a thread where it can block without delaying other requests.
     fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
-    /// Calls CPU-bound `work` once. An implementation runs only one such call at a time, however many are waiting.
+    /// Runs the CPU-bound closure `work` once. Such closures run one at a time, and further calls wait their turn.
     fn compute<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         self.block(work)
     }

@@ -137,13 +137,13 @@ impl RequestContext {
         self.peer.auth_state.lock()
     }
 
-    /// Returns whether the connection's authentication state allows requests of every API.
+    /// Returns whether the client may send any request, because it has logged in or the listener requires no login.
     pub(crate) fn is_served(&self) -> bool {
         self.auth_state().is_served(self.clock().uptime())
     }
 
-    /// Returns whether this node's users and ACLs are too stale to authorize the client, because the node has been
-    /// without a quorum for too long. Super users are exempt.
+    /// Returns whether this node's copy of the users and ACLs is too old to authorize the client. This happens when the
+    /// node has had no contact with a quorum for too long. Super users are exempt.
     pub(crate) fn is_auth_stale(&self) -> bool {
         let guard = &self.registry().home().guard;
         guard.is_stale() && !self.caller.principal().is_some_and(|principal| guard.is_super(principal))
@@ -204,7 +204,7 @@ impl RequestContext {
         self.served.nodes.as_ref().is_none_or(|nodes| nodes.leads(FIRST_SHARD).is_some())
     }
 
-    /// Returns the partition leaders as clients see them.
+    /// Returns the lookup for the partition leaders that are reported to clients, including simulated leader changes.
     pub(crate) fn leaders(&self) -> &Leaders {
         &self.served.leaders
     }
@@ -233,8 +233,8 @@ impl RequestContext {
         self.served.of_broker(make)
     }
 
-    /// Caches a value on the connection so that the next request does not have to reopen it. Replaces any earlier
-    /// value. The value is dropped when the connection becomes idle.
+    /// Caches a value, such as open segments, for the connection's next request. Replaces any earlier value. The value
+    /// is dropped when the connection becomes idle.
     pub(crate) fn keep(&self, what: impl Any + Send) {
         let before = self.peer.kept.lock().replace(Box::new(what));
         drop(before);
@@ -315,8 +315,10 @@ impl RequestContext {
         done.expect("the executor runs the closure exactly once")
     }
 
-    /// Awaits `future` for at most `duration`, and returns `None` on timeout. The future is polled at least once. A
-    /// manual clock can end the wait early but cannot extend it, because the client's own timeouts run in real time.
+    /// Awaits `future` for at most `duration`, and returns `None` on timeout. The future is polled at least once.
+    ///
+    /// In tests with a manual clock, the wait ends when either that clock or real time has advanced by `duration`. Real
+    /// time counts because the client's own timeouts use it.
     pub(crate) async fn timeout<F: Future>(&self, duration: Duration, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         let mut sleep = None;

@@ -50,7 +50,8 @@ pub(super) struct Names {
 }
 
 impl ServerState {
-    /// Creates the state, which holds a [detached](Broker::detached) handle of `broker`.
+    /// Creates the state that a broker's listeners share. It holds a [detached](Broker::detached) broker handle, so the
+    /// listeners still stop when the application drops its last handle.
     pub(crate) fn new(broker: &Broker, host: Box<dyn Executor>) -> Self {
         let nodes = broker.service_if_started::<Membership>().map(|membership| Arc::clone(&membership.0));
         let broker = broker.detached();

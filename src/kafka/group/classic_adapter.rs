@@ -34,17 +34,20 @@ use crate::kafka::protocol::messages::consumer_protocol::{
 };
 use crate::kafka::protocol::wire::{Field, Reader, WireError, Writer};
 
-/// Adapter that makes the classic-protocol clients of one group members of the broker's native group.
+/// Adapter that registers the classic-protocol clients of one group with the [`GroupCoordinator`], which then assigns
+/// partitions to these clients and to in-process consumers alike.
 #[derive(Debug)]
 pub(crate) struct ClassicAdapter {
     groups: Arc<GroupCoordinator>,
     registry: Arc<Registry>,
     group: String,
-    /// The classic generation of the current or latest assignment.
+    /// The generation ID for which an assignment is being computed, or was last computed. It is -1 before the first
+    /// one.
     generation: i32,
     /// Deadline until which this generation's assignment waits for in-process consumers to release partitions.
     release_deadline: Duration,
-    /// The group version and the topic registry version at the last check for changes.
+    /// The versions of the group and of the topic registry when `needs_rebalance` last ran. While both are unchanged,
+    /// no assignment has changed.
     seen: Option<(u64, u64)>,
     /// The members, by their [`Member::number`].
     guests: BTreeMap<u64, AdaptedMember>,
@@ -94,8 +97,11 @@ impl ClassicAdapter {
         }
     }
 
-    /// Links the members of a restored group to their restored `owners`, which it takes out of the map. Returns the
-    /// members whose leases have run out.
+    /// Reconnects the members of a restored group to the partitions that they owned. Each member's entry is removed
+    /// from `owners`, the restored members of the [`GroupCoordinator`].
+    ///
+    /// Returns the IDs of the members that cannot resume because their sessions have expired. The caller must evict
+    /// them.
     pub(crate) fn restore(
         &mut self,
         classic: &Classic,
@@ -125,7 +131,8 @@ impl ClassicAdapter {
         evicted
     }
 
-    /// Returns what is stored about a member, if it has been part of an assignment.
+    /// Returns a member's partition ownership in the form that is persisted, or `None` if the member has not taken part
+    /// in an assignment yet.
     pub(crate) fn snapshot(&self, member: &Member) -> Option<StoredGuest> {
         let AdaptedMember { membership, sent: told, in_use: in_hand, .. } = self.guests.get(&member.number)?;
         Some(StoredGuest { owner: membership.id(), assigned: told.clone(), in_use: in_hand.clone() })
@@ -160,7 +167,8 @@ impl ClassicAdapter {
         Ok(Some(shares))
     }
 
-    /// Returns whether any client's target assignment differs from the one it was sent.
+    /// Returns whether the group must rebalance, because some client should own other partitions than it was last
+    /// assigned.
     ///
     /// # Errors
     /// As [`assign`](Self::assign).
@@ -189,8 +197,8 @@ impl ClassicAdapter {
         self.guests.values().take(1).for_each(|guest| guest.membership.tick());
     }
 
-    /// Appends a client's offset commits. Returns the changelog offset to sync to, and whether each commit was
-    /// accepted.
+    /// Appends a client's offset commits to the offsets changelog, without fsync. Returns the changelog position up to
+    /// which the caller must fsync, and whether each commit was accepted.
     ///
     /// # Errors
     /// Fails if the append fails.
@@ -214,7 +222,8 @@ impl ClassicAdapter {
         self.guests.retain(|number, _| there.contains(number));
     }
 
-    /// Adds new clients to the native group, and releases the revoked partitions that clients have rejoined without.
+    /// Registers new clients with the [`GroupCoordinator`] and updates the subscriptions of the others. A revoked
+    /// partition is released once its client has rejoined without claiming it.
     fn sync_members(&mut self, classic: &Classic) -> Result<()> {
         self.keep(classic);
         let ids = self.ids();
@@ -266,7 +275,8 @@ impl ClassicAdapter {
         })
     }
 
-    /// Applies the native group's assignment changes to all members. Returns whether there were any.
+    /// Fetches each member's newly assigned and revoked partitions from the [`GroupCoordinator`], and applies them.
+    /// Returns whether anything changed.
     fn listen(&mut self) -> Result<bool> {
         let mut is_news = false;
         for guest in self.guests.values_mut() {

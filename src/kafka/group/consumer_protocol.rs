@@ -24,7 +24,8 @@ use super::classic::{Client, ENTRY_BYTES, MEMBERS_MAX};
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerProtocolGroup {
     members: BTreeMap<String, Member>,
-    /// Whether the state to be stored may have changed since [`take_changed`](Self::take_changed).
+    /// Whether the members may have changed, and need to be persisted, since the last
+    /// [`take_changed`](Self::take_changed).
     is_changed: bool,
 }
 
@@ -91,7 +92,8 @@ pub(crate) enum MemberError {
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 
 impl ConsumerProtocolGroup {
-    /// Restores the stored members whose leases have not run out, and takes their `owners` out of the map.
+    /// Restores the persisted members, except those whose sessions have expired. Each member's entry is removed from
+    /// `owners`, the restored members of the [`GroupCoordinator`].
     pub(crate) fn restore(
         stored: BTreeMap<String, ConsumerMember>,
         owners: &mut BTreeMap<MemberId, Arc<LocalMember>>,
@@ -118,7 +120,7 @@ impl ConsumerProtocolGroup {
         Self { members: stored.into_iter().filter_map(restore).collect(), is_changed: true }
     }
 
-    /// Returns the state to be stored.
+    /// Returns the members in the form that is persisted, by member ID.
     pub(crate) fn snapshot(&self) -> BTreeMap<String, ConsumerMember> {
         let snapshot = |member: &Member| ConsumerMember {
             owner: member.membership.id(),
@@ -133,12 +135,13 @@ impl ConsumerProtocolGroup {
         self.members.iter().map(|(id, member)| (id.clone(), snapshot(member))).collect()
     }
 
-    /// Returns whether the state to be stored may have changed since the last call.
+    /// Returns whether the members may have changed since the last call, and so need to be persisted.
     pub(crate) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.is_changed)
     }
 
-    /// Makes the next response repeat the member's assignment, because an error replaced the last response.
+    /// Makes the member's next heartbeat response include its full assignment. Call it when the client got an error
+    /// instead of a response with that assignment.
     pub(crate) fn repeat_assignment(&mut self, id: &str) {
         self.members.get_mut(id).into_iter().for_each(|member| member.needs_assignment = true);
     }
@@ -161,8 +164,8 @@ impl ConsumerProtocolGroup {
         self.members.iter().map(|(id, member)| (&**id, member))
     }
 
-    /// Handles a heartbeat: adds the member if it is joining, releases what it no longer owns, and returns its
-    /// assignment.
+    /// Handles a heartbeat and returns the member's assignment. A joining member is added first. Revoked partitions
+    /// that the client no longer lists as owned are released to other members.
     ///
     /// # Errors
     /// The outer error means that the group is unavailable to Kafka clients. The inner error rejects only this member.
@@ -269,7 +272,7 @@ impl MemberHeartbeat {
 }
 
 impl HeartbeatResult {
-    /// Returns whether the response tells a member with this epoch nothing new.
+    /// Returns whether this response has no assignment and leaves the member's epoch at `epoch`.
     pub(crate) fn is_unchanged(&self, epoch: i32) -> bool {
         self.epoch == epoch && self.share.is_none()
     }
@@ -309,7 +312,8 @@ impl Member {
         Ok(HeartbeatResult { epoch, share })
     }
 
-    /// Applies the native group's assignment changes to this member, and returns the member's epoch.
+    /// Fetches this member's newly assigned and revoked partitions from the [`GroupCoordinator`], and applies them.
+    /// Returns the member's epoch.
     fn listen(&mut self) -> Result<i32> {
         loop {
             let heard = self.membership.sync()?;

@@ -1,9 +1,12 @@
-//! The groups of Kafka clients. Each combines the protocol state with one of the broker's native groups.
+//! The consumer groups that have Kafka clients as members.
 //!
-//! If the broker implements a group's assignors, the clients join the native group through the
-//! [adapter](super::classic_adapter) and can share it with in-process consumers. Other clients (Kafka Connect, Streams,
-//! custom assignors) compute assignments themselves. The broker treats those as opaque bytes and reserves the group for
-//! these clients.
+//! Each group has two layers. This module holds the Kafka protocol state. The broker's [`GroupCoordinator`] holds the
+//! partition ownership, which also covers in-process consumers.
+//!
+//! If the broker implements a group's assignors, the [adapter](super::classic_adapter) registers the clients with the
+//! `GroupCoordinator`, and in-process consumers can join the same group. Other clients (Kafka Connect, Streams, custom
+//! assignors) compute assignments themselves. The broker treats those assignments as opaque bytes and reserves the
+//! group for these clients.
 //!
 //! A generation, epoch or assignment is sent to a client only after it is durable in the
 //! [store](crate::broker::group::store). Each coordinator term starts from the stored state.
@@ -53,7 +56,8 @@ pub(crate) struct ClientGroups {
 #[derive(Debug, Default)]
 struct Table {
     groups: BTreeMap<String, Arc<ClientGroup>>,
-    /// The store of the term that the groups belong to.
+    /// The persistent membership store from which `groups` was restored. Each time this node becomes the coordinator, a
+    /// new store is loaded and `groups` is rebuilt.
     store: Option<Arc<MembershipStore>>,
     is_ticking: bool,
     is_watching: bool,
@@ -65,7 +69,7 @@ const TICK: Duration = Duration::from_millis(100);
 const BYTES_MAX: usize = if cfg!(test) { 8 << 20 } else { 256 << 20 };
 
 impl ClientGroups {
-    /// Returns the groups of the request's broker.
+    /// Returns the broker's `ClientGroups`, creating it on first use. Does not load the stored members.
     pub(crate) fn of(session: &RequestContext) -> Arc<Self> {
         session.of_broker(|| Self::new(session.broker()))
     }
@@ -77,7 +81,7 @@ impl ClientGroups {
         if this.is_node() {
             this.start_timer(&mut this.table.lock());
         } else {
-            // The first request of a member meets the same error, and reports it.
+            // Ignore a load error: the first request of a member retries the load and reports the error.
             let _ = this.load();
         }
     }
@@ -94,7 +98,7 @@ impl ClientGroups {
         Ok(this)
     }
 
-    /// Loads and adopts the stored members, if there are any. May block.
+    /// Reads the persisted group members from disk, if there are any, and rebuilds their groups in memory. May block.
     fn load(self: &Arc<Self>) -> Result<()> {
         if Changelog::exists(&self.registry, MEMBERS_TOPIC) {
             self.groups.offsets()?;
@@ -103,8 +107,10 @@ impl ClientGroups {
         Ok(())
     }
 
-    /// Locks the table. If a new coordinator term has been loaded, its restored groups first replace those of the
-    /// previous term, which have rejected all requests since that term ended.
+    /// Locks and returns the table of groups.
+    ///
+    /// If this node has become the coordinator again and has loaded a new membership store, the table is first rebuilt
+    /// from that store. The discarded groups have rejected every request since the node lost the coordinator role.
     fn current_table(self: &Arc<Self>) -> MutexGuard<'_, Table> {
         let mut table = self.table.lock();
         let is_new = |store: &Arc<MembershipStore>| table.store.as_ref().is_none_or(|old| !Arc::ptr_eq(old, store));
@@ -197,7 +203,7 @@ impl ClientGroups {
         let bytes = groups.into_values().map(|group| {
             group.with(State::tick);
             let mut state = group.state.lock();
-            // Stores evictions, which no request waits for. A failure is retried at the next tick.
+            // Persist the evictions here, because no request does it. A failure is retried at the next tick.
             let _ = state.save();
             state.bytes()
         });
@@ -239,12 +245,12 @@ pub(crate) struct ClientGroup {
     store: Arc<MembershipStore>,
     /// Notified whenever the response to a waiting request may be ready.
     news: Notify,
-    /// The group's state. While this lock is held, the native group's locks are taken and its consumers are woken.
-    /// Those consumers never take this lock.
+    /// The group's state. Lock order: this lock first, then the locks inside the [`GroupCoordinator`]. A thread may
+    /// wake in-process consumers while it holds this lock, because those consumers never take it.
     state: Mutex<State>,
 }
 
-/// A group's protocol state, and its link to the native group.
+/// The state of one group's Kafka clients, in both the classic protocol and the consumer protocol (KIP-848).
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) classic: Classic,
@@ -254,12 +260,14 @@ pub(crate) struct State {
     registry: Arc<Registry>,
     name: String,
     store: Arc<MembershipStore>,
-    /// Whether the clients have changed since they were last stored.
+    /// Whether the members' protocol state has changes that are not in the membership store yet.
     is_unsaved: bool,
 }
 
+/// The way in which a group's classic-protocol members get their assignments.
 #[derive(Debug)]
 enum Backing {
+    /// The group has no classic-protocol members.
     Nobody,
     /// The broker computes the assignments.
     Guests(ClassicAdapter),
@@ -268,7 +276,8 @@ enum Backing {
 }
 
 impl ClientGroup {
-    /// Creates a group without members. Its generations continue from the stored one.
+    /// Creates a group without members. If the group existed before, its generation ID continues from the persisted
+    /// value.
     fn new(name: &str, all: &ClientGroups, store: &Arc<MembershipStore>) -> Self {
         let stored = store.read(name, |stored| stored.clients.classic.clone()).unwrap_or_default();
         let state = State {
@@ -284,7 +293,8 @@ impl ClientGroup {
         Self { clock: all.clock.clone(), store: Arc::clone(store), news: Notify::new(), state: Mutex::new(state) }
     }
 
-    /// Calls `act` on the locked state, advances the group, and wakes the waiting requests.
+    /// Calls `act` with the locked state and the current time, and then wakes the waiting requests. Pending assignment
+    /// changes are applied before and after the call.
     pub(crate) fn with<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> R {
         let now = self.clock.uptime();
         let result = {
@@ -302,15 +312,15 @@ impl ClientGroup {
     /// Runs a member's request through [`with`](Self::with), if this node is still the coordinator.
     ///
     /// # Errors
-    /// [`Error::NotCoordinator`] if the group's term has ended, even during `act`: the next coordinator may know the
-    /// member.
+    /// [`Error::NotCoordinator`] if this node lost the coordinator role before or during `act`. The result of `act` is
+    /// then discarded, because the new coordinator may still know a member that this node has dropped.
     pub(crate) fn request<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> Result<R> {
         self.store.check_open()?;
         let result = self.with(act);
         self.store.check_open().map(|()| result)
     }
 
-    /// Stores the group and waits until that is durable.
+    /// Writes the group's changes to the membership store, and waits until they are durable.
     ///
     /// # Errors
     /// As [`MembershipStore::update`] and [`MembershipStore::until_durable`].
@@ -346,8 +356,10 @@ impl ClientGroup {
         self.answer(ticket, Classic::synced).await
     }
 
-    /// Appends a member's offset commits without fsync. Returns the changelog offset to sync to, and an error code per
-    /// commit. A commit is rejected if an in-process consumer owns the partition.
+    /// Appends a member's offset commits to the offsets changelog, without fsync. A commit is rejected if an in-process
+    /// consumer owns the partition.
+    ///
+    /// Returns the changelog position up to which the caller must fsync, and an error code per commit.
     ///
     /// # Errors
     /// The outer error means that the append failed. The inner error is the Kafka code if the member may not commit.
@@ -379,16 +391,16 @@ impl ClientGroup {
     /// Handles a KIP-848 heartbeat without persisting the result.
     ///
     /// # Errors
-    /// As [`ConsumerProtocolGroup::beat`].
+    /// As [`ConsumerProtocolGroup::heartbeat`].
     pub(crate) fn beat(&self, beat: MemberHeartbeat) -> Result<Result<HeartbeatResult, MemberError>> {
         self.request(|State { modern, groups, registry, name, .. }, _| modern.beat(groups, registry, name, beat))?
     }
 
-    /// Handles a KIP-848 heartbeat, and waits until its changes are durable. A plain heartbeat does not touch the
-    /// store.
+    /// Handles a KIP-848 heartbeat, and waits until its changes are durable. A heartbeat that changes nothing is
+    /// answered without a write.
     ///
     /// # Errors
-    /// As [`beat`](Self::beat) and [`persist`](Self::persist).
+    /// As [`heartbeat`](Self::heartbeat) and [`persist`](Self::persist).
     pub(crate) async fn beat_durably(&self, beat: MemberHeartbeat) -> Result<Result<HeartbeatResult, MemberError>> {
         let (member, epoch, is_update) = (beat.member.clone(), beat.epoch, beat.is_update());
         let heard = self.beat(beat)?;
@@ -398,7 +410,8 @@ impl ClientGroup {
         Ok(heard)
     }
 
-    /// Waits for the response to a ticket, and then until the state that it reports is durable.
+    /// Waits until `ask` yields the response to a JoinGroup or SyncGroup request. Before a successful response is
+    /// returned, the group's state is persisted.
     async fn answer<R>(
         &self,
         ticket: Result<Ticket, GroupError>,
@@ -417,7 +430,7 @@ impl ClientGroup {
 }
 
 impl State {
-    /// Takes over the group's restored clients.
+    /// Rebuilds the group's classic and KIP-848 members from their persisted state.
     fn restore(&mut self, now: Duration, restored: RestoredClients, reserved: Option<GroupReservation>) {
         let stored = self.store.read(&self.name, |stored| stored.clients.clone()).unwrap_or_default();
         let mut owners = restored.members;
@@ -433,9 +446,11 @@ impl State {
         }
     }
 
-    /// Stores what has changed, without waiting for the disk. Returns the offset to wait for.
+    /// Appends the group's changes to the membership changelog, without fsync. Returns the changelog offset that must
+    /// be durable before a client sees the changes.
     ///
-    /// Ownership goes first: restoring copes with ownership that is newer than the clients' state, but not the reverse.
+    /// Partition ownership is written before the clients' protocol state. After a crash between the two writes, the
+    /// group can be restored with newer ownership and older protocol state, but not the other way around.
     fn save(&mut self) -> Result<Offset> {
         self.is_unsaved |= self.classic.take_changed() | self.modern.take_changed();
         self.groups.save(&self.store, &self.name)?;
@@ -451,19 +466,21 @@ impl State {
         Ok(self.store.end_of(&self.name))
     }
 
-    /// Returns whether the group has members or unsaved changes. A group whose term has ended stays until the next term
-    /// replaces it, so that its members are told NOT_COORDINATOR and not UNKNOWN_MEMBER_ID.
+    /// Returns whether the group must stay in memory, because it has members or unsaved changes.
+    ///
+    /// A group also stays after this node has lost the coordinator role. Its members then get `NOT_COORDINATOR` instead
+    /// of `UNKNOWN_MEMBER_ID`.
     fn is_needed(&self) -> bool {
         !self.is_deserted() || self.is_unsaved || self.store.check_open().is_err()
     }
 
-    /// Returns whether the group has no members and no pending members.
+    /// Returns whether the group has no members, and no client that has been given a member ID but has yet to join.
     pub(crate) fn is_deserted(&self) -> bool {
         self.classic.is_deserted() && self.modern.is_empty()
     }
 
-    /// Prepares the group for a join. The first member determines whether the broker or a client assigns partitions. If
-    /// the broker does, assignors that it does not implement are removed from `joining`.
+    /// Prepares the group for a JoinGroup request. The first member's assignors determine whether the broker or a
+    /// client assigns partitions. In a group that the broker assigns, unsupported assignors are removed from `joining`.
     ///
     /// # Errors
     /// Fails if the group is in use in a way that excludes this client.
@@ -508,7 +525,8 @@ impl State {
         self.name.len() + ENTRY_BYTES + self.classic.bytes() + self.modern.bytes()
     }
 
-    /// Drives broker-side assignment: delivers a pending assignment, or starts a rebalance if the target has changed.
+    /// Advances a group whose partitions the broker assigns. Completes a rebalance that is waiting for its assignment,
+    /// or starts one if a member's partitions must change.
     fn reconcile(&mut self, now: Duration) {
         if self.store.check_open().is_err() {
             self.classic.dismiss_all();

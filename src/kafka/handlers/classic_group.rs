@@ -211,13 +211,14 @@ pub(crate) async fn leave_group(
     Some(response)
 }
 
-/// Finds the group that a member names, after loading the stored groups if need be.
+/// Returns the group with this name, after loading the persisted groups if needed. The error is a Kafka error code.
 pub(crate) async fn find_group(session: &RequestContext, name: &str) -> Result<Arc<ClientGroup>, i16> {
     let groups = ClientGroups::loaded(session).await.map_err(|error| code(&error))?;
     groups.find(name).ok_or(error_code::UNKNOWN_MEMBER_ID)
 }
 
-/// Maximum number of assignment protocols per member. Clients send one to four, and each is compared with all members.
+/// Maximum number of assignment protocols that one member may list. Real clients list one to four. The limit bounds the
+/// cost of comparing each protocol with those of all other members.
 const PROTOCOLS_MAX: usize = 64;
 /// Kafka's `group.max.session.timeout.ms`. There is no minimum, because a short timeout mainly harms the client itself.
 const SESSION_TIMEOUT_MAX: Duration = Duration::from_secs(30 * 60);

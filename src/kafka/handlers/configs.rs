@@ -90,7 +90,8 @@ struct IgnoredConfig {
     name: &'static str,
     kind: Kind,
     value: &'static str,
-    /// Whether other values are rejected, because they would promise behaviour that is not implemented.
+    /// Whether setting anything but `value` is an error. Accepting another value would imply a feature that is not
+    /// implemented.
     is_only_value: bool,
     why: &'static str,
 }
@@ -112,7 +113,7 @@ const IGNORED_CONFIGS: [IgnoredConfig; 21] = [
     idle("compression.lz4.level", Kind::Int, "9", "Batches are stored as the producer compressed them."),
     idle("compression.zstd.level", Kind::Int, "3", "Batches are stored as the producer compressed them."),
     idle("min.insync.replicas", Kind::Int, "1", "A cluster commits every write on a quorum of replicas."),
-    idle("unclean.leader.election.enable", Kind::Boolean, "false", "Raft elects only up-to-date replicas."),
+    idle("unclean.leader.election.enable", Kind::Boolean, "false", "A leader must have all committed data."),
     idle("leader.replication.throttled.replicas", Kind::List, "", "Replication is not throttled per topic."),
     idle("follower.replication.throttled.replicas", Kind::List, "", "Replication is not throttled per topic."),
     idle("index.interval.bytes", Kind::Int, "4096", "Indexes are managed automatically."),
@@ -160,7 +161,8 @@ const OPTIONAL_LIMITS: [&str; 4] = [
     "message.timestamp.difference.max.ms",
 ];
 
-/// Returns all settings with their defaults, including those that are not listed while they are off.
+/// Returns every topic setting with its default, including those that [`TopicConfig::entries`] omits while they are
+/// unset.
 fn defaults() -> impl Iterator<Item = (&'static str, String)> {
     let limits = OPTIONAL_LIMITS.map(|name| (name, LONG_MAX.to_string()));
     entries(&TopicConfig::default()).chain(limits).chain([(ATOMIC_BATCHES, false.to_string())])

@@ -86,7 +86,8 @@ pub(crate) trait Refuse<'a>: Message<'a> {
     /// Whether the request can be rejected for individual topics.
     const NAMES_TOPICS: bool = false;
 
-    /// Makes an implicit topic selection, such as "all topics", explicit.
+    /// Replaces an implicit "all topics" in the request with the list of topics, so that each topic can get its own
+    /// error.
     fn spell_out(&mut self, _: &RequestContext) {}
 
     /// Returns the topics in the request, each by name or by ID.
@@ -335,7 +336,8 @@ impl<'a> Refuse<'a> for OffsetCommitRequest<'a> {
     }
 }
 
-/// Rejects the whole request, and sets the error code in the fields of every version.
+/// Rejects the whole request. The error code is set in both the old and the new response layout, so every version has
+/// it.
 impl<'a> Refuse<'a> for OffsetFetchRequest<'a> {
     type Response = OffsetFetchResponse<'static>;
 
@@ -360,7 +362,8 @@ impl<'a> Refuse<'a> for OffsetFetchRequest<'a> {
     }
 }
 
-/// Rejects the whole request, and sets the error code in the fields of every version.
+/// Rejects the whole request. The error code is set in both the old and the new response layout, so every version has
+/// it.
 impl<'a> Refuse<'a> for FindCoordinatorRequest<'a> {
     type Response = FindCoordinatorResponse<'static>;
 

@@ -102,8 +102,8 @@ pub(crate) async fn fetch(
     Some(FetchResponse { error_code: refusal.unwrap_or(0), responses, ..Default::default() })
 }
 
-/// Lower bound on a wait that is shortened by a transaction timeout. It keeps clients from busy-polling while a
-/// timed-out transaction cannot be aborted.
+/// Minimum wait of a fetch that ends early because a transaction is about to time out. Without this minimum, clients
+/// would poll in a tight loop while the abort keeps failing.
 const TXN_WAIT_MIN: Duration = Duration::from_secs(1);
 
 /// Reads until the response has enough data or `wait` has passed.
@@ -144,7 +144,8 @@ struct Reader {
     /// The transaction state. Set only for `read_committed` fetches.
     transactions: Option<Arc<Transactions>>,
     knows_zstd: bool,
-    /// The partitions seen so far in the request. Duplicates are not read, because each costs more than its wire size.
+    /// The partitions seen so far in the request. A repeated partition is not read again, so that a small request
+    /// cannot cause a large amount of work.
     named: HashSet<TopicIdPartition>,
 }
 
@@ -177,10 +178,10 @@ struct Open {
     partition: Arc<Partition>,
     cursor: Cursor,
     records: Records,
-    /// The segment that the most recent batches were borrowed from.
+    /// The log segment that holds the batches most recently added to the response.
     lender: Option<Arc<Committed>>,
     bytes_max: usize,
-    /// Whether this partition is finished for the current response.
+    /// Whether no more batches of this partition will be added to the response.
     is_full: bool,
     /// The transaction state, for `read_committed` fetches. The first transaction may begin while the fetch is waiting.
     transactions: Option<Arc<Transactions>>,
@@ -312,8 +313,9 @@ impl Open {
         // Use the same coordinator state as for the last stable offset: a reloaded one could be further behind.
         let lent = std::mem::take(&mut self.transactional);
         if let Some(book) = book.filter(|_| !lent.is_empty()) {
-            // A client hides a producer's batches from the first offset until it meets the abort marker. Once compaction
-            // has removed the aborted batches it may remove the marker too, and the client would hide later commits.
+            // A client skips a producer's batches from the aborted transaction's first offset until the abort marker.
+            // Compaction may remove that marker after the aborted batches. If the transaction were still listed then,
+            // the client would also skip the producer's later, committed batches.
             let aborted = book.aborted(place, from..self.cursor.position()).into_iter();
             let with_data = aborted
                 .filter(|(its, id)| lent.range((*id, its.start)..(*id, its.end.max(its.start))).next().is_some());

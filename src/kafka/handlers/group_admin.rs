@@ -19,8 +19,8 @@ use crate::kafka::protocol::messages::group_admin::{
     DescribedGroup, DescribedGroupMember, ListGroupsRequest, ListGroupsResponse, ListedGroup,
 };
 
-/// Handles ListGroups, listing the groups that have members or committed offsets. Clients query every node of a
-/// cluster, and the coordinator has all the groups.
+/// Handles ListGroups, listing the groups that have members or committed offsets. In a cluster, clients merge the lists
+/// of all nodes, and the coordinator's list contains every group.
 pub(crate) async fn list_groups(
     session: &RequestContext,
     request: ListGroupsRequest<'_>,

@@ -65,7 +65,7 @@ pub(crate) async fn init_producer_id(
     let ids = &session.registry().home().producer_ids;
     match session.blocking(|| ids.unnamed()).await {
         Ok(producer_id) => Some(InitProducerIdResponse { producer_id, producer_epoch: 0, ..Default::default() }),
-        // As in Kafka when it has no block of ids: every client retries this code.
+        // Kafka sends this code when it has no producer IDs ready to allocate, so every client retries it.
         Err(_) => refused(error_code::COORDINATOR_LOAD_IN_PROGRESS),
     }
 }

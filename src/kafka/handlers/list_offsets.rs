@@ -108,7 +108,8 @@ fn find(
 
 // ── OffsetForLeaderEpoch ──
 
-/// Handles OffsetForLeaderEpoch. All batches have [`LEADER_EPOCH`], so that epoch ends at the high watermark.
+/// Handles OffsetForLeaderEpoch. Every batch is written with the same leader epoch, [`LEADER_EPOCH`], so the end offset
+/// of that epoch is always the high watermark.
 pub(crate) async fn offset_for_leader_epoch(
     session: &RequestContext,
     request: OffsetForLeaderEpochRequest<'_>,

@@ -47,8 +47,10 @@ struct Api {
     max_version: i16,
 }
 
-/// Generates the API table and the dispatcher. Each line is `key, versions => handler;`. A line ends in `told from N;`
-/// to advertise versions from N, for clients that check for old versions without using them.
+/// Generates the API table and the dispatcher. Each line is `key, versions => handler;`.
+///
+/// A line that ends in `told from N;` makes ApiVersions advertise N as the lowest version, although that version is not
+/// implemented. Some clients check for old versions without using them.
 macro_rules! apis {
     ($($key:literal, $first:literal..=$last:literal => $family:ident::$handler:ident $(told from $told:literal)?;)*) => {
         const APIS: &[Api] = &[$(Api {

@@ -38,8 +38,10 @@ struct ValidatedCommit<'a> {
 }
 
 impl<'a> ValidatedCommit<'a> {
-    /// Returns the commit to store. `until_consumed` retention may have moved the group's offset past transaction
-    /// markers and deleted them. A client that then repeats its last commit must not put the group below the log start
+    /// Returns the commit to store, raised to the log start offset in one special case.
+    ///
+    /// With `until_consumed` retention, the broker may move a group's offset past transaction markers and then delete
+    /// those markers. If the client repeats its last commit afterwards, the group would fall below the log start
     /// offset.
     fn keep_in_range(&self, offsets: &Offsets, group: &str) -> OffsetAndMetadata<'a> {
         let (Commit { topic, partition, offset }, start) = (self.note.commit, self.log.start());

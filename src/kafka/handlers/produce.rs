@@ -1,8 +1,8 @@
 //! Handler for Produce. Each batch is validated once and stored as the client encoded it.
 //!
-//! All batches of a request are appended before the handler waits for any, so a request for many partitions takes about
-//! as long as one for two. In a cluster, all batches are likewise proposed first. A batch that a quorum has committed
-//! is durable, whatever `acks` the client requested.
+//! All batches of a request are appended before the handler waits for any fsync, so the waits overlap. In a cluster,
+//! all batches are likewise proposed to Raft first. A batch that a quorum has committed is durable, whatever `acks` the
+//! client requested.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -104,7 +104,7 @@ const BUFFERS_KEPT: usize = 8;
 const BUFFER_KEPT_BYTES: usize = 4 << 20;
 /// First Produce version that supports zstd.
 const ZSTD_FROM: i16 = 7;
-/// The handler yields to other requests after a batch that decompressed to more than this many bytes.
+/// Decompressed batch size, in bytes, above which the handler yields so that other requests can run.
 const UNPACKED_AT_ONCE: usize = 1 << 20;
 
 /// Handles Produce. With `acks=0` there is no response, so closing the connection is the only way to report a failure.
@@ -352,7 +352,7 @@ impl<'a> Writer<'a> {
         let checked = self.book.iter().flatten().next().map_or(Ok(()), |book| book.check_name(name, id));
         checked
             .map(|()| name)
-            .map_err(|code| ProduceError::of_all(code, "the producer ID has another transactional ID"))
+            .map_err(|code| ProduceError::of_all(code, "the producer ID belongs to another transactional ID"))
     }
 
     fn may_write(&self, id: i64, epoch: i16, partition: &Partition) -> Result<impl Drop + '_, ProduceError> {
@@ -368,10 +368,10 @@ fn no_transaction(code: i16) -> ProduceError {
     ProduceError::of_all(code, "the producer has no open transaction that includes this partition")
 }
 
-/// Syncs all batches to disk, and returns the failures.
+/// Fsyncs all batches, and returns the failures.
 ///
-/// This thread starts with the first batch, and the broker's flush thread starts with the last. Where they meet, one
-/// waits for the other's fsync instead of issuing its own.
+/// Two threads share the work: the calling thread goes through the list from the front, and the broker's flush thread
+/// from the back. If both reach the same batch, one waits for the other's fsync instead of issuing its own.
 fn sync(unsynced: &[Unsynced]) -> Vec<(PlaceInResponse, Error)> {
     for one in unsynced.iter().skip(1).rev() {
         one.partition.log().request_flush();

@@ -89,7 +89,8 @@ fn describe(
 /// A filter on one component of a quota entity.
 enum Wanted<'a> {
     Named(&'a str),
-    /// Matches the default entity, whose quota applies to every entity without its own.
+    /// Matches the default entity, such as the default user. Its quota applies to each user or client ID that has no
+    /// quota of its own.
     Each,
     Any,
 }

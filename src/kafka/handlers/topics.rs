@@ -95,8 +95,8 @@ fn create(
     Ok((topic.id(), config))
 }
 
-/// Waits briefly if fewer than `nodes` nodes are known, because the client may have learned of a new node before this
-/// one.
+/// Waits up to half a second until this node knows of at least `nodes` cluster nodes. A client may learn of a newly
+/// joined node before this node does.
 async fn until_known(session: &RequestContext, nodes: i16) {
     const PAUSE: Duration = Duration::from_millis(20);
     const PAUSES: u32 = 25;
@@ -131,8 +131,11 @@ fn check_count(count: i32) -> Result<u32, ApiError> {
     allowed.ok_or_else(|| ApiError::new(error_code::INVALID_PARTITIONS, message()))
 }
 
-/// Checks a requested replication factor. All topics have the same replica count, so a lower factor is raised to it.
-/// Tools often request 3 by default, so the listener can be configured to accept a higher factor too.
+/// Checks a requested replication factor. Every topic gets the cluster's replica count, so any factor up to that count
+/// is accepted.
+///
+/// A higher factor is rejected unless the listener is configured to accept it. That option exists because many tools
+/// request 3 by default.
 fn check_replicas(session: &RequestContext, factor: i16) -> Result<(), ApiError> {
     let (nodes, replicas) = (session.nodes().len(), session.replicas());
     let message = match factor {

@@ -26,8 +26,8 @@ use crate::kafka::txn::metadata::{PendingCommit, ProducerIdAndEpoch};
 /// Kafka's error code for a partition that was not added because another partition in the request failed.
 const OPERATION_NOT_ATTEMPTED: i16 = 55;
 
-/// Authorizes transactional ID `name` and runs `act`, which may block, on the coordinator. Returns the error code, or
-/// 0.
+/// Checks that the client may use the transactional ID `name`, and then calls `act` with the transaction coordinator.
+/// `act` may block. Returns the Kafka error code, or 0 on success.
 async fn with(
     session: &RequestContext,
     name: &str,

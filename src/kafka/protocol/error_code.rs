@@ -177,10 +177,10 @@ pub(crate) fn code(error: &Error) -> i16 {
     }
 }
 
-/// Returns the code for an error of a group request.
+/// Returns the Kafka error code for a failed group request.
 ///
-/// Consumers give up when a coordinator answers with a partition's error, even a retriable one. So these become
-/// coordinator errors, as in Kafka's `CoordinatorOperationExceptionHelper`.
+/// Consumers treat a partition-level error code from a coordinator as fatal, even if the code is retriable. Such errors
+/// are therefore mapped to coordinator error codes, as in Kafka's `CoordinatorOperationExceptionHelper`.
 pub(crate) fn coordinator_code(error: &Error) -> i16 {
     match code(error) {
         _ if error.is_closed() => COORDINATOR_NOT_AVAILABLE,
@@ -190,9 +190,10 @@ pub(crate) fn coordinator_code(error: &Error) -> i16 {
     }
 }
 
-/// Translates a code for one partition of a Fetch response.
+/// Maps an error code to one that is safe to send for a partition in a Fetch response.
 ///
-/// The Java consumer retries a fixed list of codes there and throws on any other, even a retriable one.
+/// The Java consumer retries only a fixed list of codes in that position. It throws on any other code, even a retriable
+/// one.
 pub(crate) fn for_fetch(code: i16) -> i16 {
     match code {
         REQUEST_TIMED_OUT | NOT_COORDINATOR | THROTTLING_QUOTA_EXCEEDED => NOT_LEADER_OR_FOLLOWER,

@@ -1,4 +1,4 @@
-//! Kafka's wire format: primitive types, messages and error codes. It depends on nothing else in the crate.
+//! Kafka's wire format: primitive types, messages and error codes.
 
 pub(crate) mod wire;
 pub(crate) mod messages;

@@ -182,11 +182,13 @@ impl<'a> Reader<'a> {
 /// A tag and the closure that writes its value.
 pub(crate) type TaggedField<'a> = (u32, &'a dyn Fn(&mut Writer));
 
-/// An encoder that writes into its own buffer, and records where shared record bytes are spliced in.
+/// An encoder for Kafka messages. Fields are written to a buffer. Record batches are not copied: the encoder keeps a
+/// reference to each, with its position in the output.
 #[derive(Debug, Default)]
 pub(crate) struct Writer {
     bytes: Vec<u8>,
-    /// The shared pieces in order, each with its insertion position in `bytes`.
+    /// The record data that is referenced instead of copied, in order. Each entry has the position in `bytes` at which
+    /// it belongs.
     lent: Vec<(usize, Piece)>,
     flexible: bool,
 }
@@ -259,7 +261,7 @@ impl Writer {
         }
     }
 
-    /// Returns the written bytes, with the shared pieces spliced in.
+    /// Returns the encoded message, with the referenced record data inserted at its positions.
     pub(crate) fn finish(self) -> Pieces {
         let len = self.bytes.len();
         let own: Lender = Arc::new(self.bytes);
@@ -344,7 +346,8 @@ impl Pieces {
         self.len == 0
     }
 
-    /// Returns the memory in bytes that is held until the sequence has been written, excluding shared record data.
+    /// Returns how many bytes of memory this value occupies until it has been sent. Record data that is shared with a
+    /// log does not count.
     pub(crate) fn memory(&self) -> usize {
         self.own + self.pieces.len() * size_of::<Piece>()
     }
@@ -420,7 +423,8 @@ pub(crate) trait Field<'a>: Default {
     /// Sets the throttle time in milliseconds. Does nothing if the type has no such field.
     fn throttle(&mut self, _ms: i32) {}
 
-    /// Reads a nullable value. A struct has a leading byte that marks null; strings, bytes and arrays use their length.
+    /// Reads a nullable value. A nullable struct starts with a byte that says whether it is null. Strings, bytes and
+    /// arrays encode null as a special length.
     fn read_nullable(reader: &mut Reader<'a>, version: i16) -> Result<Option<Self>, WireError> {
         let [mark] = reader.array()?;
         if mark.cast_signed() < 0 { Ok(None) } else { Self::read_field(reader, version).map(Some) }

@@ -50,12 +50,13 @@ use crate::kafka::protocol::error_code;
 #[derive(Debug)]
 pub(crate) struct Transactions {
     registry: Weak<Registry>,
-    /// Whether the broker is known to have no transaction changelog. Never set in a cluster, where another node may
-    /// create one. The lock is held while the changelog is loaded.
+    /// Whether the broker is known to have no transaction changelog. Always false in a cluster, where another node may
+    /// create one. This mutex also ensures that only one thread loads the changelog.
     are_none: Mutex<bool>,
-    /// The loaded coordinator. It is set before the first transaction can begin, so a reader that gets a log end offset
-    /// and then finds `None` here has missed no transaction. It is replaced when this node gains or loses the
-    /// coordinator role.
+    /// The coordinator state, once loaded. It is replaced when this node gains or loses the coordinator role.
+    ///
+    /// This field is set before the first transaction can begin. If a reader gets a log end offset and then finds
+    /// `None` here, no record below that offset belongs to a transaction.
     coordinator: RwLock<Option<Arc<TransactionCoordinator>>>,
 }
 
@@ -63,18 +64,22 @@ pub(crate) struct Transactions {
 #[derive(Debug)]
 pub(crate) struct TransactionCoordinator {
     journal: Changelog,
-    /// The term in which this node became coordinator: 0 on a standalone broker, `None` if another node coordinates.
+    /// The Raft term in which this node became coordinator: 0 on a standalone broker, `None` if another node
+    /// coordinates.
     term: Option<u64>,
     /// Partitions whose local replica has caught up with the previous coordinator's writes. This lock guards no other
     /// data.
     level: Mutex<BTreeSet<TopicIdPartition>>,
-    /// The transaction table. The lock also keeps table and changelog in the same order (CHANGELOG-1). Partition append
-    /// locks are taken while it is held.
+    /// The state of every transaction.
+    ///
+    /// Writers hold this lock while they append to the changelog, so the table and the changelog see changes in the
+    /// same order (invariant CHANGELOG-1). Lock order: this lock first, then a partition's append lock.
     table: RwLock<Table>,
 }
 
 /// The result of an attempt to complete a transaction.
 enum Carried {
+    /// This call completed the transaction.
     Out,
     /// The transaction was already complete, as far as this node knows.
     Before,
@@ -137,8 +142,8 @@ impl Transactions {
         Ok(book)
     }
 
-    /// Loads the state as a follower of the changelog. Needed when another node becomes coordinator while a local
-    /// reader is waiting for records.
+    /// Loads a read-only copy of the transaction state from the changelog that another node writes. A waiting fetch
+    /// needs this copy when the coordinator role moves away from this node.
     fn follow(&self, registry: &Registry) -> Result<Option<Arc<TransactionCoordinator>>> {
         if !Changelog::exists(registry, TOPIC) {
             return Ok(None);
@@ -150,14 +155,15 @@ impl Transactions {
         Ok(book.clone())
     }
 
-    /// Returns the loaded coordinator state, unless this node's coordinator role has changed since it was loaded.
+    /// Returns the loaded coordinator state. Returns `None` if nothing is loaded, or if this node has gained or lost
+    /// the coordinator role since the load.
     fn current(&self) -> Result<Option<Arc<TransactionCoordinator>>> {
         let Some(registry) = self.registry.upgrade() else { return Ok(None) };
         Ok(self.coordinator()?.filter(|book| book.is_current_term(&registry)))
     }
 
-    /// Returns whether the changelog must be replayed from the start, which blocks on disk I/O, because another node is
-    /// now the coordinator.
+    /// Returns whether this cluster node lacks a valid copy of the transaction state, for example after losing the
+    /// coordinator role. The next read then replays the whole changelog, which blocks on disk I/O.
     pub(crate) fn needs_reload(&self) -> bool {
         let Some(registry) = self.registry.upgrade().filter(|registry| is_shared(registry)) else { return false };
         let tells = self.coordinator.read().as_ref().is_some_and(|book| book.is_readable(&registry));
@@ -193,7 +199,8 @@ impl Transactions {
         Ok(())
     }
 
-    /// Loads the state unless it is already current. The caller must hold the `are_none` lock.
+    /// Returns the coordinator state, and first loads it from the changelog if it is missing or outdated. The caller
+    /// must hold the `are_none` lock.
     fn read(&self, broker: &Broker) -> Result<Arc<TransactionCoordinator>> {
         if let Some(book) = self.current()? {
             return Ok(book);
@@ -250,7 +257,7 @@ fn is_shared(registry: &Registry) -> bool {
     registry.home().replication.get().is_some()
 }
 
-/// Returns the term in which this node became coordinator: 0 on a standalone broker, `None` if another node
+/// Returns the Raft term in which this node became coordinator: 0 on a standalone broker, `None` if another node
 /// coordinates.
 fn term(registry: &Registry) -> Option<u64> {
     registry.home().replication.get().map_or(Some(0), |replication| replication.term())
@@ -290,7 +297,7 @@ impl TransactionCoordinator {
         Ok(book)
     }
 
-    /// Loads the state as a read-only follower of another node's changelog.
+    /// Loads a read-only copy of the transaction state, on a node that is not the coordinator.
     fn follow(registry: &Registry) -> Result<Arc<Self>> {
         let mut table = Table::default();
         let journal = Changelog::follow(registry, TOPIC, |key, value| {
@@ -313,7 +320,8 @@ impl TransactionCoordinator {
         self.term == term(registry) && !self.journal.is_lost()
     }
 
-    /// Returns whether this state is valid for readers: it follows the changelog, or this node is still its writer.
+    /// Returns whether readers may use this state. A read-only copy is always usable. A coordinator's own state is
+    /// usable only until the node loses that role.
     fn is_readable(&self, registry: &Registry) -> bool {
         self.journal.follows() || self.is_current_term(registry)
     }
@@ -356,7 +364,8 @@ impl TransactionCoordinator {
         Ok(())
     }
 
-    /// Completes every decided transaction that no other thread is completing.
+    /// Completes every transaction whose commit or abort has been decided, unless another thread is already completing
+    /// it.
     fn complete_all(&self, broker: &Broker) {
         let left: Vec<_> = {
             let table = self.table.read();
@@ -368,9 +377,11 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Lowers each open transaction's first offset (TXN-1) to the log end offset where necessary. A power failure may
-    /// have lost earlier unsynced records, and the transaction's next records would then land below the recorded
-    /// offset.
+    /// Repairs the recorded start offsets of unfinished transactions after a restart.
+    ///
+    /// A transaction records each partition's log end offset before it writes there (invariant TXN-1). A power failure
+    /// can truncate the log below that offset, and the transaction's next records would then lie outside its recorded
+    /// range. So each recorded offset is lowered to at most the current log end offset.
     fn correct(&self, registry: &Registry) -> Result<()> {
         let end_of = |place: &TopicIdPartition| registry.partition(*place).ok().map(|partition| partition.log().end());
         let mut table = self.table.write();
@@ -435,9 +446,11 @@ impl TransactionCoordinator {
         Ok((id, epoch))
     }
 
-    /// Aborts the open transaction of `name` and bumps the epoch to fence its producer. A transaction that is already
-    /// decided is completed instead. Does nothing unless `wants` returns true. `before` is the producer's ID and epoch
-    /// if the producer itself requested the bump.
+    /// Aborts the open transaction of the transactional ID `name`, and bumps the epoch to fence its producer. If a
+    /// commit or abort has already been decided, that decision is completed instead.
+    ///
+    /// Does nothing unless `wants` returns true for the current metadata. `before` is the producer's ID and epoch if
+    /// the producer itself requested the bump.
     fn fence(
         &self,
         broker: &Broker,
@@ -461,8 +474,8 @@ impl TransactionCoordinator {
         self.complete(broker, name).map(drop).map_err(failed)
     }
 
-    /// Writes a transactional ID's metadata to the changelog and the table, without fsync. Returns the offset to sync
-    /// to.
+    /// Writes a transactional ID's metadata to the changelog and the table, without fsync. Returns the changelog offset
+    /// up to which the caller must fsync.
     fn note(&self, table: &mut Table, name: &str, producer: TransactionMetadata) -> Result<Offset> {
         let end = self.journal.append([metadata_record(name, &producer)])?;
         table.put(name, Some(producer));
@@ -528,8 +541,11 @@ impl TransactionCoordinator {
         if replicated.is_empty() { Ok(()) } else { self.admit(claim, &replicated) }
     }
 
-    /// Waits until the local replicas have caught up with the previous coordinator's writes. Otherwise a producer's
-    /// last marker could land after the first offset recorded for its next transaction.
+    /// Waits until this node's replicas of `partitions` have every transaction marker that the previous coordinator
+    /// wrote.
+    ///
+    /// The caller then records each log end offset as the start of a new transaction. On a lagging replica, that offset
+    /// could lie before the marker of the producer's previous transaction.
     fn catch_up_partitions(&self, partitions: &[&Arc<Partition>]) -> Result<()> {
         let is_level = |partition: &Partition| self.level.lock().contains(&partition.log().partition_key());
         let behind: Vec<_> = partitions.iter().copied().filter(|partition| !is_level(partition)).collect();
@@ -538,8 +554,8 @@ impl TransactionCoordinator {
         Ok(())
     }
 
-    /// Tells the partitions' replicas to accept the transaction's writes (TXN-3). A concurrent commit or abort waits,
-    /// so that its markers follow the admission.
+    /// Tells the replicas of `partitions` to accept the transaction's writes (invariant TXN-3). A concurrent commit or
+    /// abort waits for this call, so a replica never gets this permission after the marker that should end it.
     fn admit(&self, claim: ProducerIdAndEpoch<'_>, partitions: &[&Arc<Partition>]) -> Result<(), i16> {
         let ending = Arc::clone(&self.table.read().find(claim)?.ending);
         let _ending = ending.lock();
@@ -595,8 +611,8 @@ impl TransactionCoordinator {
         Ok(table)
     }
 
-    /// Checks that producer `id` does not belong to another transactional ID than `name`, as far as this node knows.
-    /// The partition's replicas check whether the transaction is open.
+    /// Checks that producer `id` is not registered under a transactional ID other than `name`, in this node's copy of
+    /// the state. Whether the transaction is open is checked later, by the partition's replicas.
     ///
     /// # Errors
     /// `INVALID_PRODUCER_ID_MAPPING`.
@@ -658,7 +674,8 @@ impl TransactionCoordinator {
         self.journal.sync_to(end).expect("synced");
     }
 
-    /// Completes a decided transaction: commits its offsets, writes its markers, and persists the final state.
+    /// Carries out a commit or abort that has been decided: commits the transaction's group offsets (on commit only),
+    /// writes its markers, and persists the final state.
     fn complete(&self, broker: &Broker, name: &str) -> Result<Carried> {
         let Some(ending) = self.table.read().producers.get(name).map(|producer| Arc::clone(&producer.ending)) else {
             return Ok(Carried::Before);
@@ -759,7 +776,8 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Removes the transactional ids that have expired, and the aborted transactions whose markers have left the log.
+    /// Removes expired transactional IDs, and forgets aborted transactions whose markers retention or compaction has
+    /// deleted.
     pub(crate) fn clean_up(&self, broker: &Broker) {
         if self.term.is_none() {
             return;
@@ -779,15 +797,17 @@ impl TransactionCoordinator {
             }
             self.journal.append(changes)
         };
-        // After a failure the entries return with the next restart, and are removed again.
+        // If the write fails, the removed entries reappear after the next restart and are removed again.
         let _ = end.and_then(|end| self.journal.sync_to(end));
         self.compact_changelog(broker);
     }
 
-    /// Returns the offset below which no abort marker is left in a log; `None` if the table has none for it.
+    /// Returns an offset below which `log` has no abort markers left, so that older aborted transactions can be
+    /// forgotten. Returns `None` if no aborted transaction is recorded for the partition.
     ///
-    /// Compaction removes a marker only after the records of its transaction. In a cluster only the log start counts:
-    /// each replica compacts on its own, and another may still have the records.
+    /// On a standalone broker, markers that compaction has removed count as gone, because compaction removes a
+    /// transaction's records first. In a cluster, the result is the log start offset: each replica compacts on its own,
+    /// and another one may still have the records.
     fn oldest_needed_marker(&self, log: &Arc<Log>) -> Option<Offset> {
         let next_marker = |from| self.table.read().next_abort_marker(log.partition_key(), from);
         next_marker(0)?;
@@ -827,14 +847,17 @@ impl TransactionCoordinator {
         Some(Duration::from_millis(u64::try_from(next.0.saturating_sub(now.0)).unwrap_or(0)))
     }
 
-    /// Returns the last stable offset: the first offset of the earliest unfinished transaction, or `visible` if that is
-    /// lower. The caller must read `visible` before calling [`Transactions::coordinator`].
+    /// Returns the partition's last stable offset: the first offset of its earliest unfinished transaction, capped at
+    /// the high watermark `visible`.
+    ///
+    /// The caller must read `visible` before calling [`Transactions::coordinator`], or it could miss a transaction that
+    /// began in between.
     pub(crate) fn stable_end(&self, place: TopicIdPartition, visible: Offset) -> Offset {
         self.table.read().stable_end(place, visible)
     }
 
-    /// Returns the aborted transactions that overlap `offsets`, each as its offset range up to the marker and its
-    /// producer ID.
+    /// Returns the aborted transactions that overlap `offsets`. Each entry has the range from the transaction's first
+    /// offset to its abort marker, and the producer ID.
     pub(crate) fn aborted(&self, place: TopicIdPartition, offsets: Range<Offset>) -> Vec<(Range<Offset>, i64)> {
         self.table.read().aborted(place, offsets)
     }
@@ -848,7 +871,7 @@ impl TransactionCoordinator {
     }
 }
 
-/// Returns false only if the log can be read at `offset` and has no marker there.
+/// Returns whether `log` may still have a transaction marker at `offset`. A read error counts as true.
 fn may_have_marker(log: &Arc<Log>, offset: Offset) -> bool {
     let mut cursor = Cursor::new(Arc::clone(log), offset);
     let Ok(fetched) = cursor.next(log.end()) else { return true };

@@ -31,7 +31,7 @@ pub(crate) enum TransactionState {
     Aborted = 5,
 }
 
-/// An offset that is committed if its transaction is.
+/// A consumer group offset that was sent as part of a transaction. It takes effect only if the transaction commits.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct PendingCommit {
     pub(crate) offset: Offset,
@@ -51,8 +51,8 @@ pub(crate) struct TransactionMetadata {
     pub(crate) partitions: BTreeMap<TopicIdPartition, Offset>,
     /// Pending offset commits, by group and partition.
     pub(crate) commits: BTreeMap<(String, TopicIdPartition), PendingCommit>,
-    /// The previous producer ID and epoch, kept until the next transaction starts. A producer that missed the
-    /// InitProducerId response retries with them.
+    /// The producer ID and epoch from before the last epoch bump, kept until the next transaction starts. They identify
+    /// a retried InitProducerId request whose first response was lost.
     pub(crate) before: Option<(i64, i16)>,
     /// Lock held by the thread that is completing the transaction.
     pub(crate) ending: Arc<Mutex<()>>,
@@ -78,7 +78,7 @@ impl TransactionMetadata {
         }
     }
 
-    /// Returns whether a transaction is open, or decided but not yet complete.
+    /// Returns whether a transaction is open, or is in the middle of committing or aborting.
     pub(crate) fn is_in_progress(&self) -> bool {
         matches!(self.stage, TransactionState::Open | TransactionState::Committing | TransactionState::Aborting)
     }
@@ -89,7 +89,7 @@ impl TransactionMetadata {
         Timestamp(self.began.0.saturating_add(timeout))
     }
 
-    /// Encodes the metadata as a changelog value (F-23).
+    /// Encodes the metadata as the value of a transaction changelog record (format rule F-23).
     pub(crate) fn encode(&self) -> Vec<u8> {
         let version = if self.before.is_some() { VERSION } else { PLAIN_VERSION };
         let mut bytes = version.to_le_bytes().to_vec();
@@ -118,7 +118,7 @@ impl TransactionMetadata {
         bytes
     }
 
-    /// Decodes the metadata from a changelog value (F-23).
+    /// Decodes the metadata from the value of a transaction changelog record (format rule F-23).
     ///
     /// # Errors
     /// [`RecordDecodeError`] if the value is malformed or has an unsupported version.

@@ -27,8 +27,8 @@ pub(crate) struct Table {
     open: BTreeMap<TopicIdPartition, BTreeMap<i64, Offset>>,
     /// Producer ID and first offset of each aborted transaction, by partition and marker offset.
     aborted: BTreeMap<TopicIdPartition, BTreeMap<Offset, (i64, Offset)>>,
-    /// Timeout of each unfinished transaction. At that time an open one is aborted, and completion of a decided one is
-    /// retried.
+    /// The deadline of each unfinished transaction, by transactional ID. At the deadline, an open transaction is
+    /// aborted, and an unfinished commit or abort is retried.
     pub(crate) deadlines: BTreeMap<String, Timestamp>,
 }
 
@@ -126,28 +126,28 @@ impl Table {
         }
     }
 
-    /// Returns the last stable offset: the first offset of the earliest unfinished transaction, or `visible` if that is
-    /// lower.
+    /// Returns the partition's last stable offset: the first offset of its earliest unfinished transaction, capped at
+    /// the high watermark `visible`.
     pub(crate) fn stable_end(&self, place: TopicIdPartition, visible: Offset) -> Offset {
         let first = self.open.get(&place).and_then(|open| open.values().min());
         first.map_or(visible, |first| visible.min(*first))
     }
 
-    /// Returns the aborted transactions that overlap `offsets`, each as its offset range up to the marker and its
-    /// producer ID.
+    /// Returns the aborted transactions that overlap `offsets`. Each entry has the range from the transaction's first
+    /// offset to its abort marker, and the producer ID.
     pub(crate) fn aborted(&self, place: TopicIdPartition, offsets: Range<Offset>) -> Vec<(Range<Offset>, i64)> {
         let Some(aborted) = self.aborted.get(&place) else { return Vec::new() };
         let among = aborted.range(offsets.start..).map(|(marker, (id, first))| (*first..*marker, *id));
         among.filter(|(its, _)| its.start < offsets.end).collect()
     }
 
-    /// Returns the offset of the first abort marker from `from` on.
+    /// Returns the offset of the partition's first abort marker at or after offset `from`.
     pub(crate) fn next_abort_marker(&self, place: TopicIdPartition, from: Offset) -> Option<Offset> {
         self.aborted.get(&place)?.range(from..).next().map(|(marker, _)| *marker)
     }
 
-    /// Records an aborted transaction, and removes those before the log start offset `start`, whose records retention
-    /// has deleted. Returns the changes for the changelog.
+    /// Adds an aborted transaction to the index. Also drops the entries before the log start offset `start`, because
+    /// retention has deleted their records. Returns the records to append to the changelog.
     pub(crate) fn abort(
         &mut self,
         place: TopicIdPartition,
@@ -168,7 +168,7 @@ impl Table {
         std::mem::replace(aborted, kept).into_keys().map(|last| aborted_record(place, last, None)).collect()
     }
 
-    /// Returns the transactional ids that have begun no transaction for [`EXPIRATION`].
+    /// Returns the transactional IDs that have not started a transaction within the last [`EXPIRATION`].
     pub(crate) fn expired_ids(&self, now: Timestamp) -> impl Iterator<Item = &String> {
         let limit = now.0.saturating_sub(EXPIRATION.as_millis() as i64);
         let expired = self.producers.iter().filter(move |(_, it)| !it.is_in_progress() && it.began.0 < limit);
@@ -190,7 +190,8 @@ impl Table {
         self.aborted.retain(|(topic, _), _| topics.contains(topic));
     }
 
-    /// Returns whether the transaction of `name` is decided but no thread is completing it.
+    /// Returns whether a commit or abort has been decided for the transactional ID `name`, but no thread is carrying it
+    /// out.
     pub(crate) fn awaits_completion(&self, name: &str) -> bool {
         let is_decided = |producer: &&TransactionMetadata| {
             matches!(producer.stage, TransactionState::Committing | TransactionState::Aborting)

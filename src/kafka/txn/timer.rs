@@ -20,14 +20,15 @@ use crate::platform::worker::Worker;
 
 use super::coordinator::Transactions;
 
-/// The longest sleep. It bounds how late the timer notices a new transaction, a failed abort or a clock that was set.
+/// Maximum time between two timer ticks. It limits how late the timer notices a new transaction, a failed abort or a
+/// change of the system clock.
 const TICK_MAX: Duration = Duration::from_secs(1);
-/// The time between two searches for expired ids and obsolete aborted transactions.
+/// Interval at which expired transactional IDs and obsolete aborted transactions are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Broker {
-    /// Gives a broker that was just opened its transaction coordinator. A single broker finishes the transactions that
-    /// were decided or timed out before the restart, and starts the timer.
+    /// Sets up the transaction coordinator of a newly opened broker. A standalone broker also finishes the transactions
+    /// that were committing, aborting or timed out at the restart, and starts the timeout timer.
     pub(crate) fn start_transaction_coordinator(&self, is_node: bool) {
         let home = self.registry().home();
         let timer = self.service(|| TransactionTimer {
@@ -42,13 +43,14 @@ impl Broker {
         home.transaction_coordinator.get_or_init(|| Arc::<TransactionTimer>::downgrade(&timer));
         if !is_node && Changelog::exists(self.registry(), TRANSACTION_TOPIC) {
             timer.ticker.tick();
-            // Also if the transaction log could not be read: the next tick tries again.
+            // Start the timer even if the transaction changelog could not be read, so that the next tick retries.
             timer.start_timer();
         }
     }
 }
 
-/// The owner of the timer. The broker holds it, and so do `read_committed` readers, which may outlive the broker's handle.
+/// Handle that keeps the transaction timeout timer running. The broker holds a reference. So does each `read_committed`
+/// reader, because a reader may outlive the `Broker` value.
 struct TransactionTimer {
     ticker: Arc<Ticker>,
     transactions: Arc<Transactions>,
@@ -59,7 +61,8 @@ struct TransactionTimer {
 /// The timer state that the timer thread and a manual clock share with [`TransactionTimer`].
 #[derive(Debug)]
 struct Ticker {
-    /// Held during a tick. The owner empties it when it is dropped, so that the thread never keeps the directory locked.
+    /// The timer's broker handle and cleanup schedule, locked during each tick. Dropping the [`TransactionTimer`] sets
+    /// this to `None`, so that the timer thread cannot keep the data directory locked.
     state: Mutex<Option<TickState>>,
     worker: Worker<Weak<Ticker>>,
 }
@@ -108,7 +111,7 @@ impl ClockObserver for Ticker {
 
 impl TransactionCoordinator for TransactionTimer {
     fn last_stable_offset(&self, partition: TopicIdPartition, end: Offset) -> Result<Offset> {
-        // A broker that is only connected to a cluster cannot read its internal topics.
+        // A cluster client (`Broker::connect`) cannot read the cluster's internal topics.
         if self.home.check_not_cluster_client().is_err() {
             return Ok(end);
         }
@@ -121,7 +124,7 @@ impl TransactionCoordinator for TransactionTimer {
             if self.home.clock.is_manual() {
                 self.home.clock.watch(ticker);
             } else if self.home.fs.allows_threads() {
-                // If no thread can be started, the requests of clients still abort what has timed out.
+                // If the thread cannot be started, client requests still abort timed-out transactions.
                 let _ = self.ticker.worker.submit(ticker);
             }
         });

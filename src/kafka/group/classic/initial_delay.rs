@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-/// A wait that is extended by one more period whenever a member has joined during the last one, up to the first member's
-/// rebalance timeout in total.
+/// The delay before the first rebalance of an empty group, which gives more members time to join.
+///
+/// The delay lasts one period. If a member joins during a period, another period follows. Extensions stop at the first
+/// member's rebalance timeout.
 #[derive(Debug)]
 pub(super) struct InitialDelay {
     period: Duration,
     /// The end of the current period.
     ends: Duration,
-    /// The latest end of any extension.
+    /// The time beyond which the delay is never extended.
     limit: Duration,
     has_new_member: bool,
 }
@@ -26,7 +28,8 @@ impl InitialDelay {
         self.has_new_member = true;
     }
 
-    /// Returns whether the wait is over, after extending it if that is due.
+    /// Returns whether the delay has ended. If a member joined during the period that just ended, the delay is extended
+    /// first.
     pub(super) fn is_over(&mut self, now: Duration) -> bool {
         if now >= self.ends && std::mem::take(&mut self.has_new_member) {
             self.ends = self.ends.saturating_add(self.period).min(self.limit);

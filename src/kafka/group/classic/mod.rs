@@ -51,8 +51,8 @@ pub(crate) enum GroupError {
     RebalanceInProgress,
     /// The client's protocol type differs from the group's, or it has no assignor in common with the group.
     InconsistentProtocol,
-    /// The client must join again with this member ID. The extra step keeps a lost response from leaving an orphaned
-    /// member.
+    /// The client must send JoinGroup again with this member ID (KIP-394). Without this step, each lost JoinGroup
+    /// response would leave behind a member that no client knows.
     MemberIdRequired(String),
     /// The group already has [`MEMBERS_MAX`] members.
     Full,
@@ -74,7 +74,7 @@ pub(crate) struct Joining {
     pub(crate) client: Client,
     pub(crate) session_timeout: Duration,
     pub(crate) rebalance_timeout: Duration,
-    /// How long the group waits for more members if this is its first.
+    /// How long the first rebalance waits for more members, if this member joins an empty group.
     pub(crate) initial_delay: Duration,
     pub(crate) protocol_type: String,
     /// Assignment protocols that the member supports, in order of preference, each with its subscription metadata.
@@ -142,14 +142,16 @@ pub(crate) struct Classic {
     last_number: u64,
     /// Present while the first rebalance of an empty group waits for more members.
     initial_delay: Option<InitialDelay>,
-    /// Whether the state to be stored may have changed since [`take_changed`](Self::take_changed).
+    /// Whether the group may have changed, and needs to be persisted, since the last
+    /// [`take_changed`](Self::take_changed).
     is_changed: bool,
 }
 
 /// The broker's state for one classic member.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
-    /// A unique number that is never reused. It is kept when a new client takes over the `group.instance.id`.
+    /// The broker's internal number for this member, which is never reused. Unlike the member ID, the number stays the
+    /// same when a restarted static member rejoins.
     pub(crate) number: u64,
     pub(crate) instance: Option<String>,
     pub(crate) client: Client,
@@ -158,11 +160,12 @@ pub(crate) struct Member {
     pub(crate) assignment: Vec<u8>,
     session_timeout: Duration,
     rebalance_timeout: Duration,
-    /// The session deadline. It is not enforced while an established member waits for a response.
+    /// The time at which the member's session expires. An existing member is not evicted while the broker holds its
+    /// JoinGroup or SyncGroup request.
     alive_until: Duration,
-    /// Ticket number of the member's waiting JoinGroup request.
+    /// The [`Ticket`] number of the member's JoinGroup request, while that request waits for its response.
     joining: Option<u64>,
-    /// Ticket number of the member's waiting SyncGroup request.
+    /// The [`Ticket`] number of the member's SyncGroup request, while that request waits for its response.
     syncing: Option<u64>,
     /// Whether the member has sent SyncGroup in this generation.
     has_synced: bool,
@@ -198,7 +201,8 @@ impl Classic {
         }
     }
 
-    /// Returns whether the state to be stored may have changed since the last call. Heartbeats do not change it.
+    /// Returns whether the group may have changed since the last call, and so needs to be persisted. Heartbeats do not
+    /// count as changes.
     pub(crate) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.is_changed)
     }
@@ -444,7 +448,7 @@ impl Classic {
         members.chain(self.pending.keys().map(String::len)).map(|bytes| bytes + ENTRY_BYTES).sum()
     }
 
-    /// Returns whether the group has no members and no pending members.
+    /// Returns whether the group has no members, and no client that has been given a member ID but has yet to join.
     pub(crate) fn is_deserted(&self) -> bool {
         self.members.is_empty() && self.pending.is_empty()
     }
@@ -461,7 +465,8 @@ impl Classic {
         !joining.protocol_type.is_empty() && is_of_their_kind && joining.protocols.iter().any(is_known_to_all)
     }
 
-    /// Returns the member with this ID, after checking that `instance` belongs to it.
+    /// Returns the member with this ID. If the request has a `group.instance.id`, checks that it maps to the same
+    /// member.
     fn check(&self, member: &str, instance: Option<&str>) -> Result<&Member, GroupError> {
         if let Some(holder) = instance.and_then(|name| self.names.get(name))
             && holder != member

@@ -45,7 +45,8 @@ impl Classic {
         this
     }
 
-    /// Returns the state to be stored. It leaves out new members, which have not been told of any generation.
+    /// Returns the group and its members in the form that is persisted. Members that are still waiting for their first
+    /// JoinGroup response are omitted.
     pub(crate) fn snapshot(
         &self,
         guest: impl Fn(&Member) -> Option<StoredGuest>,

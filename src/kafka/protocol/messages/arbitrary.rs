@@ -71,7 +71,8 @@ pub(crate) struct Entropy<'a> {
     known: Option<&'a Known>,
 }
 
-/// Values that a client knows about a broker. Messages built from them refer to things that exist.
+/// Names, IDs and payloads that the fuzzing client has learned from a broker. Requests built from them refer to topics
+/// and groups that exist.
 #[derive(Default)]
 pub(crate) struct Known {
     pub(crate) words: Vec<String>,
@@ -87,8 +88,8 @@ impl<'a> Entropy<'a> {
         Self { rest: bytes, known: None }
     }
 
-    /// Creates a source in which each value consumes one byte, which selects a known value or is used as a small
-    /// number.
+    /// Creates a generator that prefers the values in `known`. Each generated value consumes one input byte, which
+    /// either selects a known value or is used as a small number.
     #[cfg(fuzzing)]
     pub(crate) fn knowing(bytes: &'a [u8], known: &'a Known) -> Self {
         Self { rest: bytes, known: Some(known) }

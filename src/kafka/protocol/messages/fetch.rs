@@ -83,7 +83,7 @@ messages! {
         rack: Option<Cow<'a, str>> = None,
     }
 
-    /// One partition's batches, the first of which may start before the fetch offset, in [`FetchResponse`].
+    /// The result for one partition in a [`FetchResponse`]. Its first batch may start before the requested offset.
     struct PartitionData {
         partition_index: i32,
         error_code: i16,
@@ -113,13 +113,13 @@ messages! {
         leader_epoch: i32 = -1,
     }
 
-    /// The ID of a KRaft snapshot, used only between Kafka controllers, in [`FetchResponse`].
+    /// The ID of a KRaft snapshot in a [`FetchResponse`]. Only Kafka controllers use it.
     struct SnapshotId {
         end_offset: i64 = -1,
         epoch: i32 = -1,
     }
 
-    /// An aborted transaction, whose records a `read_committed` consumer must skip, in [`FetchResponse`].
+    /// An aborted transaction in a [`FetchResponse`]. A `read_committed` consumer must skip its records.
     struct AbortedTransaction {
         producer_id: i64,
         first_offset: i64,

@@ -52,8 +52,8 @@ messages! {
     /// An OffsetFetch request, which reads the committed offsets of one group, or of several from version 8.
     struct OffsetFetchRequest: 9, 1..=10, flexible 6 {
         group_id: Cow<'a, str> [0..=7],
-        /// The topics to fetch, or null for all topics of the group. Null means the same in
-        /// [`OffsetFetchRequestGroup`].
+        /// The topics to fetch, or null for all topics of the group. From version 8, each [`OffsetFetchRequestGroup`]
+        /// has this list instead.
         topics: Option<Vec<OffsetFetchRequestTopic<'a>>> [0..=7, null 2..=7],
         groups: Vec<OffsetFetchRequestGroup<'a>> [8..],
         require_stable: bool [7..],
@@ -101,7 +101,8 @@ messages! {
         error_code: i16,
     }
 
-    /// One partition's committed offset, or -1 if there is none, in [`OffsetFetchResponse`].
+    /// One partition's committed offset in an [`OffsetFetchResponse`] up to version 7. The offset is -1 if there is
+    /// none.
     struct OffsetFetchResponsePartition {
         partition_index: i32,
         committed_offset: i64,
@@ -117,7 +118,8 @@ messages! {
         partitions: Vec<OffsetFetchResponsePartitions<'a>>,
     }
 
-    /// One partition's committed offset, or -1 if there is none, in [`OffsetFetchResponse`].
+    /// One partition's committed offset in an [`OffsetFetchResponse`] from version 8. The offset is -1 if there is
+    /// none.
     struct OffsetFetchResponsePartitions {
         partition_index: i32,
         committed_offset: i64,

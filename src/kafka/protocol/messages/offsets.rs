@@ -39,7 +39,8 @@ messages! {
         partitions: Vec<ListOffsetsPartitionResponse<'a>>,
     }
 
-    /// The first offset at or after the requested timestamp, or -1 if there is none, in [`ListOffsetsResponse`].
+    /// The result for one partition in a [`ListOffsetsResponse`]: the offset of the first record at or after the
+    /// requested timestamp, or -1 if there is none.
     struct ListOffsetsPartitionResponse {
         partition_index: i32,
         error_code: i16,

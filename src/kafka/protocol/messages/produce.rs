@@ -63,7 +63,8 @@ messages! {
         0 => current_leader: LeaderIdAndEpoch<'a> [10..],
     }
 
-    /// A record that caused its batch to be rejected in [`ProduceResponse`].
+    /// An entry in a [`ProduceResponse`] that identifies an invalid record, which caused its whole batch to be
+    /// rejected.
     struct BatchIndexAndErrorMessage {
         batch_index: i32,
         batch_index_error_message: Option<Cow<'a, str>> = None,

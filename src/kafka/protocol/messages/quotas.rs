@@ -32,8 +32,8 @@ messages! {
         values: Vec<ValueData<'a>>,
     }
 
-    /// One component of a quota entity (a null name means the default entity) in [`AlterClientQuotasRequest`] and
-    /// [`AlterClientQuotasResponse`] and [`DescribeClientQuotasResponse`].
+    /// One component of a quota entity, such as a user or a client ID. A null name means the default entity of that
+    /// type.
     struct EntityData {
         entity_type: Cow<'a, str>,
         entity_name: Option<Cow<'a, str>>,

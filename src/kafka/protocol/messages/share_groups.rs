@@ -74,7 +74,8 @@ messages! {
         partitions: Vec<DescribeShareGroupOffsetsResponsePartition<'a>>,
     }
 
-    /// One partition's start offset, below which all records are finished, in [`DescribeShareGroupOffsetsResponse`].
+    /// One partition's start offset in a [`DescribeShareGroupOffsetsResponse`]. The group has finished all records
+    /// below that offset.
     struct DescribeShareGroupOffsetsResponsePartition {
         partition_index: i32,
         start_offset: i64,
