@@ -140,7 +140,7 @@ impl GroupHandle {
 /// the broker open.
 struct AlertMonitor {
     broker: Broker,
-    /// Leaf lock: no other lock is taken while it is held.
+    /// The thresholds and the alerts raised so far. No other lock is taken while this lock is held.
     state: Mutex<State>,
 }
 

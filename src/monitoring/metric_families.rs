@@ -35,7 +35,8 @@ enum Sample {
     GroupPartition(fn(&GroupPartition) -> Option<f64>),
     Queue(fn(&QueueMetrics) -> Option<f64>),
     MemoryTopic(fn(&memory::Metrics) -> f64),
-    /// A metric of named memory groups. Anonymous groups are omitted because they have no distinguishing label.
+    /// A metric for each named consumer group of a memory topic. Anonymous groups are omitted because no label could
+    /// tell them apart.
     MemoryGroup(fn(&memory::GroupMetrics) -> u64),
     Port(fn(&ListenerMetrics) -> u64),
 }

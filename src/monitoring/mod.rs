@@ -52,9 +52,9 @@ pub struct MetricsSnapshot {
     /// All groups that have members, or committed offsets for an existing topic, sorted by name. Each queue also
     /// appears as a group.
     pub groups: Vec<GroupSnapshot>,
-    /// The queues that are open, by name.
+    /// The open queues, sorted by name.
     pub queues: Vec<QueueSnapshot>,
-    /// The memory topics and memory queues that are open, by name.
+    /// The open memory topics and memory queues, sorted by name.
     pub memory_topics: Vec<MemoryTopicSnapshot>,
     /// The open Kafka listeners.
     pub ports: Vec<ListenerSnapshot>,
@@ -178,7 +178,7 @@ impl GroupSnapshot {
 pub struct GroupPartition {
     /// The partition.
     pub partition: TopicPartition,
-    /// The group's committed offset, or its start offset if it has not committed yet.
+    /// The group's committed offset. If the group has not committed yet, the offset at which it started consuming.
     pub offset: Offset,
     /// Number of records between `offset` and the log end, excluding transaction markers and aborted records. `None` if
     /// the topic has not been opened.

@@ -53,7 +53,7 @@ pub(crate) async fn caught<F: Future>(future: F) -> Result<F::Output, Panicked> 
 #[derive(Debug)]
 pub(crate) struct Tasks {
     handle: Handle,
-    /// Leaf lock: no other lock is taken while it is held.
+    /// The spawned tasks. No other lock is taken while this lock is held.
     running: Mutex<JoinSet<()>>,
 }
 

@@ -22,7 +22,8 @@ use crate::server::listener_state::{ConnectionPermit, ListenerState, count};
 /// too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
-/// A listening socket and its permit. The socket is dropped first, so the address is free before `close` returns.
+/// A listening socket and its registration with the listener. The socket is dropped first, so the address is free by
+/// the time `Listener::close` sees the registration end.
 pub(super) struct Listening {
     pub(super) listener: TcpListener,
     pub(super) place: ConnectionPermit,

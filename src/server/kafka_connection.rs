@@ -205,7 +205,8 @@ impl ReadBuffer<'_> {
         if frame > BUFFER_FREE { frame >> 10 } else { 0 }
     }
 
-    /// Returns whether the reserved memory is enough for the partially read request, and not far too much.
+    /// Returns whether the reserved pool memory fits the partially read request: large enough, but not so oversized
+    /// that it should be given back.
     fn has_room(&self) -> bool {
         let (wanted, has) = (self.wanted(), self.memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits));
         // Do not keep one large request's buffer for the small requests that follow.
@@ -247,8 +248,8 @@ impl ReadBuffer<'_> {
     }
 }
 
-/// Completes when the client disconnects. Never completes if `is_of_interest` is false, or if unread data hides the
-/// disconnect.
+/// Completes when the client disconnects. Never completes if `is_of_interest` is false. Also never completes if the
+/// client has sent more data, because a disconnect cannot be detected until that data is read.
 async fn disconnected(stream: &TcpStream, is_of_interest: bool) {
     if !is_of_interest || stream.peek(&mut [0]).await.is_ok_and(|sent| sent > 0) {
         pending().await

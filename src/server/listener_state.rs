@@ -53,7 +53,8 @@ impl Default for ConnectionLimits {
 /// Shared state of one listener: its settings, open connections and counters.
 #[derive(Debug)]
 pub(crate) struct ListenerState {
-    /// The server state. Upgraded only while a request is handled, so idle connections do not keep the broker open.
+    /// The state shared by the broker's listeners. A connection upgrades this weak reference only while it handles a
+    /// request, so idle connections do not keep the broker open.
     pub(super) served: Weak<ServerState>,
     pub(super) settings: Arc<ListenerSettings>,
     pub(super) encryption: Encryption,

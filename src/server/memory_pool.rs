@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use crate::server::connection::CloseReason;
 use crate::server::kafka_connection::BUFFER_FREE;
 
-/// Divisor for the share of the pool that is set aside for small requests: one eighth.
+/// The part of the pool that is set aside for small requests, as a divisor: 8 means one eighth.
 const SHORT_SHARE: usize = 8;
 /// Maximum time that a connection waits for pool memory.
 const ROOM_MAX: Duration = Duration::from_secs(30);
@@ -25,7 +25,8 @@ pub(super) struct MemoryPool {
     /// Maximum size of one request or response, in bytes.
     pub(super) longest: usize,
     room: Arc<Semaphore>,
-    /// The share for small requests. A request is small if it needs at most a quarter of this share.
+    /// The part of the pool that is set aside for small requests. A request counts as small if it needs at most a
+    /// quarter of this part.
     short: Arc<Semaphore>,
     short_max: u32,
     /// Separate budget for HTTP responses, so that Kafka traffic cannot delay them or make them fail.
@@ -50,7 +51,7 @@ impl MemoryPool {
         Arc::clone(&self.room).try_acquire_many_owned(kib).ok()
     }
 
-    /// Reserves `kib` KiB, waiting at most [`ROOM_MAX`], which matches a Kafka client's default request timeout.
+    /// Reserves `kib` KiB, waiting at most 30 seconds, which is a Kafka client's default request timeout.
     pub(super) async fn wait_for(&self, kib: u32) -> Result<Option<OwnedSemaphorePermit>, CloseReason> {
         if let Some(taken) = self.take(kib) {
             return Ok(Some(taken));

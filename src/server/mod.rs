@@ -439,7 +439,7 @@ impl ListenerBuilder {
         self.serve_metrics(address)
     }
 
-    /// Opens an HTTP listener that serves `pages`, instead of a Kafka listener.
+    /// Opens an HTTP listener that passes each request to the given handler, instead of a Kafka listener.
     ///
     /// # Errors
     /// As [`Broker::listen`].
@@ -500,7 +500,8 @@ enum State {
     Unused,
     Running {
         transport: Transport,
-        /// The server state. Only this field and the requests in flight hold strong references.
+        /// The state shared by the broker's listeners. Only this field and the requests in flight hold strong
+        /// references to it.
         served: Arc<ServerState>,
         doors: Vec<Weak<ListenerState>>,
     },
@@ -509,7 +510,8 @@ enum State {
 }
 
 impl Listeners {
-    /// Opens a listener on `address`. The inner error comes from the operating system.
+    /// Opens a listener on `address`. The inner `io::Result` carries the operating system's error, such as an address
+    /// in use.
     fn listen(&self, builder: &ListenerBuilder, address: SocketAddr) -> Result<std::io::Result<Listener>> {
         let mut state = self.0.lock();
         // Check under the lock, so that a concurrent broker close also stops this listener.

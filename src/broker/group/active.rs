@@ -30,7 +30,7 @@ use crate::ring::Notify;
 /// A read-only snapshot of an active group.
 pub(crate) struct GroupView {
     pub(crate) group: GroupDescription,
-    /// The offsets at which the group started in partitions that had no committed offset.
+    /// The offset at which the group started consuming each partition that had no committed offset.
     pub(crate) begun: BTreeMap<TopicIdPartition, Offset>,
 }
 
@@ -53,19 +53,21 @@ pub(crate) struct ActiveGroup {
     /// Increases with every change that may affect a member. Written only under the `state` lock.
     version: AtomicU64,
     changed: Notify,
-    /// Guards the group, and orders commits with ownership changes: a commit is appended under this lock, so it cannot
-    /// land after its partition has moved to another member. Lock order: this lock, the offsets table, then the offsets
-    /// topic's append lock.
+    /// The group's mutable state. Offset commits are appended under this lock, so a commit cannot reach the log after
+    /// its partition has moved to another member.
+    ///
+    /// Lock order: this lock, the offsets table, then the offsets topic's append lock.
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
     coordinator: GroupStateMachine,
-    /// Members that are waiting for records, each with its number of waits. They count as alive without polling.
+    /// Members that are waiting for records, each with its number of receive calls in progress. A waiting member is not
+    /// evicted for failing to poll.
     waiting: BTreeMap<MemberId, usize>,
-    /// Start offsets of partitions that have no committed offset. The next owner starts at the same offset, so that it
-    /// does not skip to a newer log end.
+    /// The offset at which the group started consuming each partition that had no committed offset. If the partition
+    /// moves, its next owner starts at this offset too, instead of skipping to a newer log end.
     begun: BTreeMap<TopicIdPartition, Offset>,
     topics: Topics,
     topics_version: Option<u64>,
@@ -73,14 +75,15 @@ struct State {
     timer_due: Option<Duration>,
     /// Evictions for which no alert has been raised yet.
     evicted: Vec<Evicted>,
-    /// Session IDs of a cluster's in-process members.
+    /// The session ID of each member that is a Headwater `Consumer` in a cluster. Kafka clients have no entry.
     seats: BTreeMap<MemberId, u64>,
     /// The state machine's revision when the group was last persisted.
     saved: Option<u64>,
 }
 
 impl ActiveGroup {
-    /// Creates a group without members. `generation` is the highest that an earlier coordinator may have reached.
+    /// Creates a group without members. `generation` is the highest generation that the group may have reached under an
+    /// earlier coordinator.
     pub(crate) fn new(
         name: &str,
         generation: u32,
@@ -143,8 +146,11 @@ impl ActiveGroup {
         Ok(Arc::new(LocalMember { group: Arc::clone(self), id }))
     }
 
-    /// Restores the stored members for which `lease` returns a duration. Returns the session ID, if any, and the handle
-    /// of each restored member, except for static members that have left.
+    /// Puts the stored members back into the group. For each member, `lease` returns how long the member has to
+    /// reconnect, or `None` to drop the member.
+    ///
+    /// Returns the handle of each restored member, with its session ID if it has one. A static member that has left
+    /// gets no handle.
     pub(crate) fn restore(
         self: &Arc<Self>,
         stored: Ownership,
@@ -170,7 +176,8 @@ impl ActiveGroup {
         handles
     }
 
-    /// Returns the store of the term in which the group was created.
+    /// Returns the membership store in which this group is persisted. Each Raft term of the coordinator has its own
+    /// store.
     pub(crate) fn store(&self) -> &MembershipStore {
         &self.store
     }
@@ -184,9 +191,11 @@ impl ActiveGroup {
         self.store.until_durable(self.store.end_of(&self.name)).await
     }
 
-    /// Persists the members that can outlive this coordinator, if anything has changed. Does not wait for the disk.
+    /// Persists the group's members if they have changed since the last save. Does not wait for the disk. Only members
+    /// that can reconnect to a later coordinator are stored: Kafka clients, and Headwater consumers in a cluster.
     ///
-    /// Dropping a [`LocalMember`] persists nothing, because all of them are dropped when the broker closes.
+    /// Dropping a [`LocalMember`] persists nothing. Every handle is dropped when the broker closes, which would
+    /// otherwise erase the stored members.
     ///
     /// # Errors
     /// The errors of [`MembershipStore::update`].
@@ -205,7 +214,7 @@ impl ActiveGroup {
         Ok(())
     }
 
-    /// Evicts all members because the coordinator has moved to another node or term.
+    /// Evicts all members. Called when the Raft term in which this node coordinated the group has ended.
     pub(crate) fn end(&self) {
         self.with(|state, _| state.coordinator.end());
     }
@@ -219,8 +228,8 @@ impl ActiveGroup {
         })
     }
 
-    /// Returns the group's start offset in every partition of the subscribed topics. An unknown start offset is 0,
-    /// because Kafka clients choose their own without reporting it.
+    /// Returns the offset at which the group started consuming each partition of its subscribed topics. Kafka clients
+    /// choose a start offset without reporting it, so an unknown start offset is returned as 0.
     pub(crate) fn begun(&self) -> BTreeMap<TopicIdPartition, Offset> {
         self.with(|state, now| {
             self.refresh_topics(state, now);
@@ -256,9 +265,11 @@ impl ActiveGroup {
         Ok(done)
     }
 
-    /// Runs `act` under the group's lock, then evicts timed-out members and wakes the others if the group changed.
-    /// Because `act` runs first, a member that polls late stays in the group unless another call has already evicted
-    /// it.
+    /// Runs `act` under the group's lock. Then evicts timed-out members, persists any evictions, and wakes the
+    /// remaining members if the group changed.
+    ///
+    /// `act` runs before the timeout check, so a member that polls late stays in the group unless another call has
+    /// already evicted that member.
     fn with<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> R {
         let (result, has_evicted) = self.with_unsaved(act);
         if has_evicted {
@@ -268,7 +279,8 @@ impl ActiveGroup {
         result
     }
 
-    /// Works like [`with`](Self::with) but persists nothing. Also returns whether a member was evicted.
+    /// Runs `act` under the group's lock, evicts timed-out members and wakes the rest, without persisting anything.
+    /// Returns the result of `act` and whether a member was evicted.
     fn with_unsaved<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> (R, bool) {
         let now = self.now();
         let (result, is_news, evicted) = {
@@ -408,7 +420,8 @@ impl LocalMember {
         })
     }
 
-    /// Resumes a restored member. See [`GroupStateMachine::resume`].
+    /// Reactivates a member that was restored from the membership store and has now reconnected. Returns its full
+    /// assignment; see [`GroupStateMachine::resume`].
     ///
     /// # Errors
     /// [`Error::Evicted`].
@@ -419,7 +432,8 @@ impl LocalMember {
         })
     }
 
-    /// Marks the member as an in-process consumer of a cluster, so that it is persisted with its session ID.
+    /// Records the session ID of a Headwater consumer in a cluster. The member is persisted with this ID, so that it
+    /// can continue its session at the next coordinator.
     pub(crate) fn set_seat(&self, seat: u64) {
         let mut state = self.group.state.lock();
         state.seats.insert(self.id, seat);
@@ -485,7 +499,8 @@ impl LocalMember {
         Ok(offset)
     }
 
-    /// Returns the start offset that the active group recorded for a partition, if any.
+    /// Returns the offset at which the group started consuming a partition that had no committed offset, if one was
+    /// recorded.
     pub(crate) fn begun(&self, place: TopicIdPartition) -> Option<Offset> {
         self.group.state.lock().begun.get(&place).copied()
     }
@@ -502,11 +517,12 @@ impl LocalMember {
         })
     }
 
-    /// Commits offsets and appends `parcels` in one Raft entry, if this member owns all the committed partitions.
-    /// Returns the changelog offset to wait for.
+    /// Commits offsets and appends the given record batches atomically, in one Raft entry. The member must own every
+    /// partition in `commits`. Returns the changelog offset that must be durable before the commit is acknowledged.
     ///
     /// # Errors
-    /// Any failure evicts the member and returns [`Error::Evicted`] (ATOMIC-4). Nothing is committed or appended.
+    /// Any failure evicts the member and returns [`Error::Evicted`] (invariant ATOMIC-4). Nothing is committed or
+    /// appended.
     pub(crate) fn commit_with(&self, commits: &[Commit], parcels: &[PartitionBatch]) -> Result<Offset> {
         let checked = check_partition_batches(parcels);
         self.group.with(|state, now| {
@@ -517,8 +533,8 @@ impl LocalMember {
         })
     }
 
-    /// Appends a Kafka client's commits, except for partitions that a native consumer owns. Returns the changelog
-    /// offset to wait for, and whether each commit was accepted.
+    /// Appends a Kafka client's offset commits, skipping the partitions that a Headwater `Consumer` owns. Returns the
+    /// changelog offset that must be durable before the client gets its response, and whether each commit was accepted.
     ///
     /// # Errors
     /// The errors of [`commit`](Self::commit).
@@ -534,7 +550,8 @@ impl LocalMember {
         })
     }
 
-    /// Leaves the group, as dropping does. A static member's assignment is kept for its session timeout.
+    /// Leaves the group, like dropping this handle. A static member's assignment is kept until its session timeout
+    /// ends.
     pub(crate) fn leave(&self) {
         self.group.with_unsaved(|state, now| state.coordinator.leave(now, self.id));
     }
@@ -554,13 +571,13 @@ impl LocalMember {
         self.group.evict_expired();
     }
 
-    /// Returns whether this member lacks part of its target assignment while a native consumer still has partitions to
-    /// release.
+    /// Returns whether this member may be waiting for a Headwater `Consumer` to release partitions. That is the case if
+    /// this member lacks part of its target assignment and such a consumer has unreleased revoked partitions.
     pub(crate) fn waits_for_native_members(&self) -> bool {
         self.group.with(|state, _| state.coordinator.waits_for_native_members(self.id))
     }
 
-    /// Returns the committed offsets, whose changelog callers use to wait for durability.
+    /// Returns the table of committed offsets. Callers use its changelog to wait until a commit is durable.
     pub(crate) fn offsets(&self) -> &Offsets {
         &self.group.offsets
     }

@@ -22,8 +22,9 @@ pub(crate) struct MemberSubscription<'a> {
     pub(crate) topics: &'a BTreeSet<TopicId>,
     /// Partitions that the member owns and would prefer to keep.
     pub(crate) held: Vec<TopicIdPartition>,
-    /// Partitions in the member's previous target that it does not own yet. Balancing moves these before any owned
-    /// partition. Across all members, no partition appears twice in `held` and `pending`.
+    /// Partitions that the previous rebalance assigned to the member, but that the member does not own yet. The sticky
+    /// assignor moves these before any owned partition. Across all members, no partition appears twice in `held` and
+    /// `pending`.
     pub(crate) pending: Vec<TopicIdPartition>,
 }
 
@@ -116,9 +117,14 @@ fn round_robin(table: &Table<'_>) -> Vec<Vec<TopicIdPartition>> {
     shares
 }
 
-/// Computes a sticky assignment. Owned and pending partitions stay with their member, and unassigned ones go to the
-/// least loaded member. Partitions then move from the most to the least loaded member while their counts differ by two
-/// or more, pending ones first. With identical subscriptions, this moves as few owned partitions as possible.
+/// Computes a sticky assignment in three steps:
+///
+/// 1. Each member keeps the partitions that it owns, and those that are assigned to it but not owned yet (pending).
+/// 2. Each unassigned partition goes to the member with the fewest partitions.
+/// 3. Partitions move from the most to the least loaded member while their counts differ by two or more. Pending
+///    partitions move first.
+///
+/// If all members have the same subscription, this moves as few owned partitions as possible.
 fn sticky(table: &Table<'_>) -> Vec<Vec<TopicIdPartition>> {
     let mut loads = vec![0; table.claims.len()];
     let mut pools = pools(table, &mut loads);
@@ -140,23 +146,25 @@ fn sticky(table: &Table<'_>) -> Vec<Vec<TopicIdPartition>> {
 
 /// Topics that have the same subscribers, so that their partitions are interchangeable.
 struct Pool {
-    /// The subscribers' indexes, in Kafka's order.
+    /// The members that subscribe to these topics, as indexes into the assignor's input. Static members come first,
+    /// sorted by name, then the others by ID, as in Kafka.
     readers: Vec<usize>,
-    /// Each subscriber's partitions from this pool. The last partition of a stack is the first to move.
+    /// The partitions of these topics that each subscriber currently has. Balancing takes a subscriber's last partition
+    /// first.
     stacks: Vec<Stack>,
     free: Vec<TopicIdPartition>,
 }
 
-/// One member's partitions from one pool.
+/// One member's partitions from a set of topics that have the same subscribers (a `Pool`).
 #[derive(Clone, Default)]
 struct Stack {
     partitions: Vec<TopicIdPartition>,
-    /// Number of leading partitions that the member already owns.
+    /// Number of partitions at the start of the list that the member already owns.
     held: usize,
 }
 
-/// Groups topics with the same subscribers into pools, places the owned and pending partitions, and counts them in
-/// `loads`.
+/// Groups the topics that have the same subscribers into pools. Each member starts with its owned and pending
+/// partitions, which are added to its partition count in `loads`.
 fn pools(table: &Table<'_>, loads: &mut [usize]) -> Vec<Pool> {
     let mut pools: Vec<Pool> = Vec::new();
     let mut by_readers: BTreeMap<&[usize], usize> = BTreeMap::new();
@@ -220,7 +228,7 @@ impl Pool {
         let mut least: BinaryHeap<_> =
             self.readers.iter().enumerate().map(|(place, &reader)| Reverse((loads[reader], place))).collect();
         for partition in self.free.drain(..) {
-            let mut taker = least.peek_mut().expect("a pool has readers");
+            let mut taker = least.peek_mut().expect("every pool has a subscriber");
             let Reverse((load, place)) = *taker;
             self.stacks[place].partitions.push(partition);
             loads[self.readers[place]] = load + 1;

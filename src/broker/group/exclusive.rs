@@ -79,7 +79,8 @@ impl GroupReservation {
         Self { groups, offsets, group, term }
     }
 
-    /// Returns whether the reservation still holds. It ends when the coordinator's term does.
+    /// Returns whether the group is still reserved. A reservation ends when the Raft term of the coordinator that
+    /// granted it ends.
     pub(crate) fn is_valid(&self) -> bool {
         self.groups.is_reserved(&self.group, self.term)
     }

@@ -46,13 +46,14 @@ pub(crate) struct JoinSpec {
     /// Longest time to release revoked partitions before the member is evicted (`rebalance.timeout.ms`).
     pub(crate) rebalance_timeout: Duration,
     pub(crate) assignor: Assignor,
-    /// Whether the member is a Kafka client. Its assignor is used only while all members are Kafka clients, so a client
-    /// with a different assignor never prevents a native consumer from joining.
+    /// Whether the member is a Kafka client rather than a Headwater `Consumer`. A Kafka client's assignor is used only
+    /// while all members are Kafka clients, so its choice never prevents a Headwater consumer from joining.
     pub(crate) is_guest: bool,
 }
 
 impl JoinSpec {
-    /// Returns the placeholder settings of an exclusive reader: no topics and no timeouts.
+    /// Returns placeholder settings, without topics or timeouts, for a reader that reserves the whole group (a work
+    /// queue).
     pub(crate) fn exclusive() -> Self {
         let never = Duration::MAX;
         Self {
@@ -92,17 +93,18 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 pub(crate) struct Member {
     pub(crate) spec: JoinSpec,
     pub(crate) presence: Presence,
-    /// The latest generation that the member has caught up with. It owns no partition outside that generation's
-    /// assignment.
+    /// The latest group generation that the member has advanced to. The member owns only partitions that were assigned
+    /// to it in that generation.
     pub(crate) generation: u32,
-    /// The target assignment, sorted.
+    /// The partitions that the assignor chose for this member, sorted. The member may not own all of them yet.
     pub(crate) target: Vec<TopicIdPartition>,
     pub(crate) owned: BTreeSet<TopicIdPartition>,
     /// Owned partitions that the member must release.
     revoked: BTreeMap<TopicIdPartition, Revocation>,
-    /// The group's version at the member's last poll.
+    /// The group's change counter at the member's last poll. If the counter is unchanged, the next poll has nothing to
+    /// report.
     pub(crate) seen_version: Option<u64>,
-    /// The time at which a restored member is evicted unless it has been resumed.
+    /// For a member restored from the membership store, the uptime at which it is evicted unless it has reconnected.
     pub(crate) lease_ends: Option<Duration>,
 }
 
@@ -115,7 +117,7 @@ pub(crate) struct MemberSnapshot {
     pub(crate) generation: u32,
     pub(crate) target: BTreeSet<TopicIdPartition>,
     pub(crate) owned: BTreeSet<TopicIdPartition>,
-    /// The owned partitions whose revocation the member has been notified of.
+    /// Revoked partitions that the member has been told to release but still owns.
     pub(crate) revoking: BTreeSet<TopicIdPartition>,
 }
 
@@ -134,8 +136,8 @@ pub(crate) enum Presence {
 #[derive(Clone, Copy, Debug)]
 struct Revocation {
     since: Duration,
-    /// Whether the member has been notified. After that, the revocation cannot be cancelled and the member must release
-    /// the partition.
+    /// Whether a poll has reported the revocation to the member. From then on, the revocation cannot be cancelled and
+    /// the member must release the partition.
     is_notified: bool,
 }
 
@@ -153,7 +155,7 @@ impl Member {
         }
     }
 
-    /// Restores a member, which is evicted unless it is resumed within `lease`.
+    /// Recreates a member from its stored state. The member is evicted unless it reconnects within `lease`.
     pub(crate) fn restore(now: Duration, snapshot: MemberSnapshot, lease: Duration) -> Self {
         let MemberSnapshot { spec, is_away, generation, target, owned, revoking } = snapshot;
         let told = Revocation { since: now, is_notified: true };
@@ -235,7 +237,7 @@ impl Member {
             .collect()
     }
 
-    /// Releases `partition` if it was revoked, and returns whether it did.
+    /// Releases `partition` if it was revoked. Returns `true` if the partition was released.
     pub(crate) fn release(&mut self, partition: TopicIdPartition) -> bool {
         self.revoked.remove(&partition).is_some() && self.owned.remove(&partition)
     }
@@ -248,7 +250,7 @@ impl Member {
         std::mem::take(&mut self.owned)
     }
 
-    /// Returns the member's next deadline and the timeout that it belongs to.
+    /// Returns the uptime at which the member next times out, and which timeout that is.
     pub(crate) fn deadline(&self) -> (Duration, TimeoutKind) {
         let last_poll = match self.presence {
             Presence::Away { until } => return (until, TimeoutKind::Away),
@@ -266,12 +268,12 @@ impl Member {
     }
 }
 
-/// The timeout that a member's deadline belongs to.
+/// The kind of timeout that removes a member from its group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TimeoutKind {
     Poll,
     Release,
-    /// A restored member did not resume before its lease ended.
+    /// A member restored from the membership store did not reconnect in time.
     Lease,
     /// A static member did not return within its session timeout.
     Away,

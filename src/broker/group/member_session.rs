@@ -17,7 +17,8 @@ use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::platform::sync::plain::Mutex;
 
-/// The coordinator's session for one remote member or exclusive reader. Dropping it leaves the group.
+/// The coordinator's session for one remote consumer, or for a remote reader that has reserved the whole group.
+/// Dropping the session leaves the group.
 #[derive(Debug)]
 pub(crate) struct MemberSession {
     reader: Reader,
@@ -42,7 +43,7 @@ struct State {
     number: u64,
     /// Assignment changes in responses that the client has not acknowledged, by response number.
     unacknowledged: BTreeMap<u64, Heartbeat>,
-    /// The group's version when the last response was built.
+    /// The group's change counter at the time when the last response was built.
     seen: u64,
     /// The last generation sent to the client.
     generation: u32,
@@ -50,8 +51,8 @@ struct State {
 
 #[derive(Clone, Debug)]
 enum CommitStatus {
-    /// Appended, but not yet durable. Holds the changelog offset to wait for, and the error for any rejected
-    /// partitions.
+    /// The commit is appended but not yet durable. The fields are the changelog offset that must become durable, and
+    /// the error for any partitions that were rejected.
     Pending(Offset, Option<CoordinatorError>),
     Known(Result<(), CoordinatorError>),
 }
@@ -61,10 +62,11 @@ impl MemberSession {
         Self { reader, state: Mutex::default() }
     }
 
-    /// Resumes a restored member. The first response repeats all partitions that the member owns or must release.
+    /// Creates a session for a member that was restored from the membership store and has reconnected. The first
+    /// response lists all partitions that the member owns or must release.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if the member's lease has expired.
+    /// [`Error::Evicted`] if the member reconnected too late.
     pub(crate) fn resume(member: Arc<LocalMember>) -> Result<Self> {
         let heartbeat = member.resume()?;
         let generation = heartbeat.generation;

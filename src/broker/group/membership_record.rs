@@ -20,17 +20,18 @@ pub(crate) struct StoredGroup {
     pub(crate) clients: Clients,
 }
 
-/// The coordinator's state for the members that can outlive it.
+/// The stored generation and partition ownership of a group. Includes only members that can reconnect to a later
+/// coordinator: Kafka clients, and Headwater consumers in a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Ownership {
     pub(crate) generation: u32,
     pub(crate) members: BTreeMap<MemberId, Owner>,
 }
 
-/// A persisted group member: a Kafka client, or an in-process consumer of a cluster.
+/// A persisted group member: a Kafka client, or a Headwater `Consumer` in a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Owner {
-    /// The session ID of an in-process consumer, or `None` for a Kafka client.
+    /// The session ID of a Headwater consumer, or `None` for a Kafka client.
     pub(crate) seat: Option<u64>,
     pub(crate) member: MemberSnapshot,
 }
@@ -66,11 +67,13 @@ pub(crate) struct ClassicMember {
     pub(crate) protocols: Vec<(String, Vec<u8>)>,
     pub(crate) topics: BTreeSet<String>,
     pub(crate) assignment: Vec<u8>,
-    /// The link to the native group. Set from the member's first assignment on, if the broker computes the assignments.
+    /// The client's member ID and partitions in the broker's own group state machine. Set once the client has received
+    /// an assignment, and only if the broker computes the assignments instead of the leader client.
     pub(crate) guest: Option<StoredGuest>,
 }
 
-/// The link from a classic member to its [`Owner`].
+/// The extra state of a classic-protocol client whose partitions the broker assigns. It refers to the client's
+/// [`Owner`] entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct StoredGuest {
     pub(crate) owner: MemberId,
@@ -108,7 +111,7 @@ impl StoredGroup {
         !self.ownership.members.is_empty() || self.clients.has_members()
     }
 
-    /// Encodes an update that turns any state into this one.
+    /// Encodes the complete state as one update. Applying the update replaces whatever was stored before.
     pub(crate) fn full_update(&self) -> Vec<u8> {
         let empty = Self::default();
         [vec![RESET], empty.ownership.update_to(&self.ownership), empty.clients.update_to(&self.clients)].concat()

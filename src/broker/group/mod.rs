@@ -5,7 +5,7 @@
 //!
 //! In a cluster, the leader of the metadata shard coordinates all groups. It loads the offsets and members when it
 //! becomes the coordinator. When it loses that role, its groups end, and their members continue with the same
-//! partitions at the next coordinator. All in-process consumers of a cluster are [`remote`] members, even on the
+//! partitions at the next coordinator. All Headwater consumers in a cluster are [`remote`] members, even on the
 //! coordinator's own node.
 
 pub(crate) mod topic_metadata;
@@ -56,8 +56,8 @@ pub(crate) struct GroupCoordinator {
     timer: Arc<Timer>,
     /// How long committed offsets are kept after their group was last active.
     retention: Duration,
-    /// The offsets and stored members of the current term. They are loaded on first use, and again each time this node
-    /// becomes the coordinator. Lock order: this lock, then `state`.
+    /// The committed offsets and stored members. They are loaded on first use, and again each time this node becomes
+    /// the coordinator. Lock order: this lock, then `state`.
     loaded_state: Mutex<Option<Arc<OffsetExpiry>>>,
     /// Serializes loading the offsets, which may block on other nodes.
     opening: Mutex<()>,
@@ -67,14 +67,17 @@ pub(crate) struct GroupCoordinator {
     state: Arc<Mutex<State>>,
 }
 
-/// The offsets and stored members of one coordinator term, with the maintenance task that expires them. It is separate
-/// from `GroupCoordinator` so that the maintenance thread does not keep the coordinator alive.
+/// The committed offsets and stored members that a coordinator loaded for one Raft term. This type also implements the
+/// maintenance task that expires them.
+///
+/// It is separate from `GroupCoordinator` so that the maintenance thread does not keep the coordinator alive.
 #[derive(Debug)]
 struct OffsetExpiry {
     registry: Arc<Registry>,
     offsets: Arc<Offsets>,
     store: Arc<MembershipStore>,
-    /// Restored members that have not resumed yet. No other coordinator state depends on this lock.
+    /// Members that were loaded from the membership store and have not reconnected yet. The lock guards only these
+    /// members.
     restored: Mutex<Restored>,
     /// How long committed offsets are kept after their group was last active.
     retention: Duration,
@@ -84,18 +87,21 @@ struct OffsetExpiry {
     term: u64,
 }
 
-/// Generation numbers set aside for each Raft term, so that a new coordinator normally starts above the old one's.
+/// Size of the range of group generations for each Raft term. A new coordinator starts at
+/// `term * GENERATIONS_PER_TERM`, which is normally above any generation that the previous coordinator used.
 const GENERATIONS_PER_TERM: u32 = 1 << 12;
 
 #[derive(Debug, Default)]
 struct State {
-    /// Active groups by name. Only its members keep a group alive.
+    /// Active groups by name. The references are weak, so a group is dropped with its last member.
     live: BTreeMap<String, Weak<ActiveGroup>>,
     /// Groups that are reserved for exclusive use, each with the term of its reservation.
     reserved: BTreeMap<String, u64>,
-    /// Whether a Kafka listener has been opened, through which restored clients can reconnect.
+    /// Whether a Kafka listener has been opened. Without one, Kafka clients restored from the membership store cannot
+    /// reconnect.
     has_kafka_port: bool,
-    /// A member session ID issued by this process, if it is a cluster node.
+    /// On a cluster node, any one member session ID that this process issued. Its high bits identify the node and the
+    /// process, which reveals the stored sessions of this node's earlier processes.
     own_seat: Option<u64>,
 }
 
@@ -136,8 +142,8 @@ impl GroupCoordinator {
         Ok(caretaker)
     }
 
-    /// Returns the current term's state without blocking on other nodes. In a cluster, the caller must have loaded it
-    /// through [`offsets`](Self::offsets).
+    /// Returns the loaded offsets and stored members without blocking on other nodes. In a cluster, the caller must
+    /// first load them by calling [`offsets`](Self::offsets).
     fn cached_state(&self) -> Result<Arc<OffsetExpiry>> {
         if self.registry.home().replication.get().is_none() {
             return self.load();
@@ -161,7 +167,8 @@ impl GroupCoordinator {
         self.registry.home().replication.get().map_or(Some(0), |replication| replication.term())
     }
 
-    /// Ends all groups and unloads the offsets if the coordinator's term has changed or its changelogs were fenced.
+    /// Evicts the members of all groups and unloads the offsets if this node's Raft term as coordinator has ended, or
+    /// if the node can no longer write the offsets or membership changelog.
     pub(crate) fn unload_if_term_changed(&self) {
         if self.registry.home().replication.get().is_none() {
             return;
@@ -287,7 +294,7 @@ impl GroupCoordinator {
         }
     }
 
-    /// Creates a group without members. Its generations continue from the stored one.
+    /// Creates an active group without members. Its generation starts no lower than the one in the membership store.
     fn make_live(&self, caretaker: &OffsetExpiry, state: &mut State, group: &str) -> Arc<ActiveGroup> {
         let (registry, timer) = (Arc::clone(&self.registry), Arc::clone(&self.timer));
         let (offsets, store) = (Arc::clone(&caretaker.offsets), Arc::clone(&caretaker.store));
@@ -353,8 +360,10 @@ impl GroupCoordinator {
         self.state.lock().all_live()
     }
 
-    /// Returns a view of every group that has members, by name. The lock is held throughout. Otherwise the temporary
-    /// reference could keep a group alive after its last member left, and the next member would join that stale group.
+    /// Returns a snapshot of every group that has members, by name.
+    ///
+    /// The coordinator's lock is held for the whole call. Otherwise this call's temporary `Arc` could keep a group
+    /// alive after its last member left, and a new member would join that stale group.
     pub(crate) fn look(&self) -> BTreeMap<String, GroupView> {
         let state = self.state.lock();
         let live = state.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?.view())));
@@ -413,8 +422,8 @@ impl OffsetExpiry {
 }
 
 impl MaintenanceTask for OffsetExpiry {
-    /// Returns, for each partition, the offset below which every group has consumed all records. An active group with
-    /// no commit in a partition counts with its start offset.
+    /// Returns, for each partition, the offset below which every group has consumed all records. For an active group
+    /// without a commit in a partition, the offset at which the group started consuming is used instead.
     fn consumed_offsets(&self) -> BTreeMap<TopicIdPartition, Offset> {
         // Collect the uncommitted partitions before reading the commits, so that a concurrent first commit is in at
         // least one set.

@@ -37,12 +37,13 @@ pub(crate) struct Committed {
     pub(crate) committed_at: Timestamp,
 }
 
-/// A resume point: a group's position in a partition for which it has no commit.
+/// A resume point: the offset at which a group continues in a partition for which it has no committed offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Resume {
     /// At most `i64::MAX`, like every offset.
     pub(crate) offset: Offset,
-    /// Whether the offset comes from an expired commit. Otherwise it is the group's start offset.
+    /// Whether the offset comes from an expired commit. Otherwise it is the offset at which the group first started
+    /// consuming the partition.
     pub(crate) is_expired: bool,
 }
 
@@ -51,9 +52,12 @@ pub(crate) struct Resume {
 pub(crate) enum Entry {
     /// A group's committed offset in a partition. `None` deletes it.
     Commit { key: Key, committed: Option<Committed> },
-    /// The time until which a group counts as active. `None` deletes the record.
+    /// The time until which a group counts as active, which delays the expiry of its offsets. `None` deletes the
+    /// record.
     Alive { group: Arc<str>, until: Option<Timestamp> },
-    /// A resume point; `None` removes it. It is stored in the form of `Alive`, which older releases keep and ignore.
+    /// The offset at which a group continues in a partition without a commit. `None` deletes the record.
+    ///
+    /// It is encoded like an `Alive` record, so that older releases preserve it without interpreting it.
     Resume { key: Key, resume: Option<Resume> },
 }
 

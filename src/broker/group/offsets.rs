@@ -35,8 +35,8 @@ const ENTRIES_PER_PORTION: usize = 256;
 pub(crate) struct Offsets {
     journal: Changelog,
     clock: Clock,
-    /// Guards the table, and keeps table updates in changelog order (CHANGELOG-1). The append lock is taken while it is
-    /// held.
+    /// The in-memory offsets. Changes are appended to the changelog under this lock, so the table and the changelog see
+    /// them in the same order. Lock order: this lock, then the partition's append lock.
     table: Mutex<Table>,
     housekeeper: Arc<Maintenance>,
     alerts: Arc<Alerts>,
@@ -48,8 +48,8 @@ struct Table {
     /// For each group that was seen with members, the time until which it counts as active for offset expiry.
     alive_until: BTreeMap<Arc<str>, Timestamp>,
     resumes: BTreeMap<Key, Resume>,
-    /// The latest commit timestamp. New commits never get an earlier one. Otherwise a commit made while the clock is
-    /// set back would expire early once the clock is corrected.
+    /// The latest commit timestamp so far, which is the lower bound for the timestamps of new commits. Without this
+    /// bound, a commit made while the clock is set back would expire early once the clock is corrected.
     latest: Timestamp,
 }
 
@@ -82,7 +82,7 @@ impl From<Commit> for OffsetAndMetadata<'_> {
 pub(crate) struct Removed {
     /// Number of committed offsets that were deleted.
     pub(crate) offsets: usize,
-    /// The [changelog](Offsets::journal) offset to wait for to make the deletion durable.
+    /// The changelog offset that must be durable for the deletion to survive a crash.
     pub(crate) end: Offset,
 }
 
@@ -134,21 +134,26 @@ impl Offsets {
         self.table.lock().commits.get(&Key::new(topic, partition, group)).cloned()
     }
 
-    /// Returns a group's resume points for partitions without a commit. Scans the entries of all groups.
+    /// Returns the positions at which a group continues in partitions where it has no committed offset. Scans the
+    /// entries of all groups.
     pub(crate) fn resume_points(&self, group: &str) -> ResumePoints {
         let table = self.table.lock();
         ResumePoints::new(group, &table.commits, &table.resumes)
     }
 
-    /// Returns a group's recorded start offsets, excluding resume points that come from expired commits.
+    /// Returns the offsets at which a group first started consuming partitions where it has no commit. Offsets that
+    /// were kept from expired commits are not included.
     pub(crate) fn starts_of(&self, group: &str) -> Vec<(TopicIdPartition, Offset)> {
         let table = self.table.lock();
         let starts = table.resumes.iter().filter(|(key, resume)| &*key.group == group && !resume.is_expired);
         starts.map(|(key, resume)| ((key.topic, key.partition), resume.offset)).collect()
     }
 
-    /// Records a group's start offset in a partition, unless it has a current or expired commit there. The group's next
-    /// fsynced commit makes the record durable. A failure is ignored, because a full disk must not stop a consumer.
+    /// Records the offset at which a group starts consuming a partition. Does nothing if the group has a current or
+    /// expired commit there.
+    ///
+    /// The record becomes durable with the group's next fsynced commit. A write failure is ignored, because a full disk
+    /// must not stop a consumer.
     pub(crate) fn record_start(&self, group: &str, (topic, partition): TopicIdPartition, offset: Offset) {
         let (key, resume) = (Key::new(topic, partition, group), Resume { offset, is_expired: false });
         let mut table = self.table.lock();
@@ -185,8 +190,10 @@ impl Offsets {
         theirs.map(|(key, committed)| (key.topic, key.partition, committed.clone())).collect()
     }
 
-    /// Returns the lowest committed offset of any group, for each partition with commits. First advances commits that
-    /// block `until_consumed` retention only because of transaction markers and aborted records.
+    /// Returns the lowest committed offset of any group, for each partition with commits.
+    ///
+    /// In partitions with `until_consumed` retention, this first advances committed offsets past transaction markers
+    /// and aborted records. Consumers never receive those records, so they would otherwise delay deletion.
     pub(crate) fn min_committed(&self) -> BTreeMap<TopicIdPartition, Offset> {
         let is_waiting = |it: &Arc<Partition>| it.log().settings().config().retention.until_consumed;
         for partition in self.housekeeper.open().into_iter().filter(is_waiting) {
@@ -203,11 +210,11 @@ impl Offsets {
         passed
     }
 
-    /// Advances commits past the transaction markers and aborted records that directly follow them, if that frees a
-    /// segment.
+    /// Advances committed offsets past the transaction markers and aborted records that directly follow them, if
+    /// retention can then delete a segment.
     ///
-    /// A consumer does not commit these offsets until it gets another record. Deleting them without advancing the
-    /// commit would leave it out of range, and a Kafka client would then reset to the end of the log.
+    /// A consumer does not commit past such records until it receives a later record. If retention deleted them first,
+    /// the committed offset would be out of range, and a Kafka client would reset to the end of the log.
     fn skip_unreadable(&self, partition: &Partition) -> Result<()> {
         let (log, index) = (partition.log(), partition.transactions());
         let (topic, number) = log.partition_key();
@@ -238,8 +245,8 @@ impl Offsets {
         Ok(())
     }
 
-    /// Appends commits and returns the [changelog](Self::journal) offset to wait for. The caller should call
-    /// [`rewrite_if_due`](Self::rewrite_if_due) after releasing its own locks.
+    /// Appends commits and returns the changelog offset that must be durable before they are acknowledged. The caller
+    /// should call [`rewrite_if_due`](Self::rewrite_if_due) after releasing its own locks.
     ///
     /// # Errors
     /// An append error. The table is unchanged in that case.
@@ -267,7 +274,8 @@ impl Offsets {
         self.apply(&mut table, entries)
     }
 
-    /// Commits offsets and appends `parcels` atomically, in one Raft entry. Returns the changelog offset to wait for.
+    /// Commits offsets and appends the given record batches atomically, in one Raft entry. Returns the changelog offset
+    /// that must be durable before the commit is acknowledged.
     ///
     /// # Errors
     /// The errors of [`Changelog::append_with`].
@@ -387,7 +395,7 @@ impl Offsets {
         }
     }
 
-    /// Asks housekeeping to rewrite the changelog if most of it is obsolete. Does not block.
+    /// Asks the maintenance thread to rewrite the changelog if most of its records are obsolete. Does not block.
     pub(crate) fn schedule_rewrite_if_due(&self) {
         if self.is_mostly_old() {
             self.housekeeper.request_pass();
@@ -402,8 +410,8 @@ impl Offsets {
         self.journal.needs_rewrite(live)
     }
 
-    /// Rewrites the changelog from the table, in key order. Calls `let_others_go` before each chunk, so that commits
-    /// can run.
+    /// Rewrites the changelog from the table, in key order and in chunks. Calls the callback before each chunk, so that
+    /// commits can run in between.
     pub(crate) fn rewrite(&self, mut let_others_go: impl FnMut()) -> Result<()> {
         let (mut commit, mut group): (Option<Key>, Option<Arc<str>>) = (None, None);
         let mut resume: Option<Key> = None;

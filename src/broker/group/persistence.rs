@@ -13,8 +13,8 @@ use crate::broker::group::{GroupCoordinator, OffsetExpiry};
 use crate::common::error::Result;
 use crate::common::types::TopicId;
 
-/// How long the generation of a group without members and offsets is kept. Kafka deletes such groups at each
-/// `offsets.retention.check.interval.ms`, which has this default.
+/// How long the stored state of a group is kept once the group has neither members nor committed offsets. The value is
+/// Kafka's default `offsets.retention.check.interval.ms`, the interval at which Kafka deletes such groups.
 const EMPTY_GROUP_RETENTION: Duration = Duration::from_secs(600);
 
 impl GroupCoordinator {
@@ -42,10 +42,11 @@ impl GroupCoordinator {
         caretaker.store.sync()
     }
 
-    /// Evicts a group's restored Kafka clients if they are its only members and there is no listener to reconnect to.
+    /// Evicts the Kafka clients that were restored into a group from the membership store, if they are its only members
+    /// and no Kafka listener is open for them to reconnect to.
     ///
-    /// A tool that opens the directory of a stopped broker could otherwise never reset or delete the group, because each
-    /// open starts new leases.
+    /// Restored members get a new reconnect deadline each time the broker opens. Without this eviction, a tool that
+    /// opens the directory of a stopped broker would always find members, and could never reset or delete the group.
     pub(crate) fn evict_unreachable_clients(&self, group: &str) -> Result<()> {
         let Some(caretaker) = self.loaded_state.lock().clone() else { return Ok(()) };
         if self.registry.home().replication.get().is_some() || self.state.lock().has_kafka_port {
@@ -58,7 +59,8 @@ impl GroupCoordinator {
         self.evict_restored(group)
     }
 
-    /// Evicts a group's restored members that have not been resumed, and blocks until that is durable.
+    /// Evicts the members of a group that were restored from the membership store and have not reconnected. Blocks
+    /// until the eviction is durable.
     ///
     /// # Errors
     /// An append or fsync error.
@@ -79,7 +81,8 @@ impl GroupCoordinator {
         caretaker.store.sync()
     }
 
-    /// Returns the state of the current term, if it is loaded. Never waits for the disk or for other nodes.
+    /// Returns the offsets and stored members for the coordinator's current Raft term, if they are loaded. Never waits
+    /// for the disk or for other nodes.
     fn loaded(&self) -> Option<Arc<OffsetExpiry>> {
         self.unload_if_term_changed();
         self.loaded_state.lock().clone()
@@ -92,17 +95,19 @@ impl GroupCoordinator {
         self.state.lock().has_kafka_port = true;
     }
 
-    /// Records a session ID of this process, so that the consumers of this node's earlier processes are not restored.
+    /// Records a member session ID that this process issued. The coordinator compares stored session IDs with it, and
+    /// does not restore consumers that belonged to an earlier process of this node.
     pub(crate) fn set_own_seat(&self, seat: u64) {
         self.state.lock().own_seat = Some(seat);
     }
 
-    /// Returns the store of the current term, if it is loaded.
+    /// Returns the membership store for the coordinator's current Raft term, if it is loaded.
     pub(crate) fn store_if_loaded(&self) -> Option<Arc<MembershipStore>> {
         self.loaded().map(|caretaker| Arc::clone(&caretaker.store))
     }
 
-    /// Loads offsets and members, and makes the store ready for a first member. May block.
+    /// Loads the committed offsets and stored members, and opens the membership store's topic so that members can be
+    /// persisted. May block.
     ///
     /// # Errors
     /// The errors of [`offsets`](Self::offsets).
@@ -110,8 +115,11 @@ impl GroupCoordinator {
         self.load()?.store.open_topic()
     }
 
-    /// Removes and returns the restored Kafka clients of the term that `store` belongs to. A group whose leader client
-    /// computes the assignments comes with its reservation.
+    /// Hands the Kafka clients that were restored from `store` over to the caller, by group. Returns nothing if `store`
+    /// belongs to an earlier Raft term.
+    ///
+    /// If a group's leader client computes the assignments, the group is reserved for those clients, and the
+    /// reservation is returned with them.
     pub(crate) fn adopt_clients(
         self: &Arc<Self>,
         store: &Arc<MembershipStore>,
@@ -129,7 +137,7 @@ impl GroupCoordinator {
         restored.into_iter().map(adopt).collect()
     }
 
-    /// Removes and returns the restored in-process members whose session IDs satisfy `matches`.
+    /// Removes and returns the restored Headwater consumers whose session IDs satisfy `matches`.
     pub(crate) fn take_restored_seats(&self, matches: impl Fn(u64) -> bool) -> Vec<Arc<LocalMember>> {
         let Some(caretaker) = self.loaded() else { return Vec::new() };
         let seats = &mut caretaker.restored.lock().seats;
@@ -147,7 +155,8 @@ impl GroupCoordinator {
 }
 
 impl OffsetExpiry {
-    /// Drops the restored members whose leases have ended, so that they keep no group alive or reserved.
+    /// Drops the restored members that did not reconnect in time, so that their groups no longer stay active or
+    /// reserved.
     pub(super) fn expire_restored(&self) {
         let now = self.registry.home().clock.uptime();
         let (clients, seats): (Vec<_>, Vec<_>) = {
@@ -162,8 +171,8 @@ impl OffsetExpiry {
         }
     }
 
-    /// Deletes the stored groups that have neither members nor offsets for `topics`, and compacts the changelog if it
-    /// is due.
+    /// Deletes the stored state of idle groups that have no members and no committed offset in any of `topics`. Then
+    /// rewrites the membership changelog if most of it is obsolete.
     pub(super) fn expire_stored(&self, topics: &BTreeSet<TopicId>) -> Result<()> {
         let mut keep = self.offsets.groups(topics);
         let live = self.state.lock().all_live();

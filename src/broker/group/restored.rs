@@ -1,7 +1,7 @@
 //! Members that were loaded from the store and have not been resumed yet.
 //!
 //! Loading puts every stored member back into its group, so its partitions are protected before any listener opens. The
-//! Kafka listener then adopts the Kafka clients, and an in-process consumer of a cluster resumes its session with its
+//! Kafka listener then adopts the Kafka clients, and a Headwater consumer in a cluster resumes its session with its
 //! next heartbeat. Until then a member has a lease, and it is evicted when the lease ends.
 
 use std::collections::BTreeMap;
@@ -12,27 +12,28 @@ use crate::broker::group::active::{ActiveGroup, LocalMember};
 use crate::broker::group::member::MemberId;
 use crate::broker::group::membership_record::StoredGroup;
 
-/// Session timeout between an in-process consumer of a cluster and its coordinator. The consumer sends a heartbeat
-/// every second.
+/// Session timeout between a Headwater consumer in a cluster and its coordinator. The consumer sends a heartbeat every
+/// second.
 pub(crate) const MEMBER_SESSION_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Position of the node name's hash in a member session ID. From high to low bits, an ID consists of that hash, 16
+/// Bit position of the node name's hash in a member session ID. From high to low bits, an ID consists of that hash, 16
 /// random bits that identify the process, and a counter.
 pub(crate) const NODE_SHIFT: u32 = 40;
-/// Position of the random process identifier in a member session ID.
+/// Bit position of the random process identifier in a member session ID.
 pub(crate) const PROCESS_SHIFT: u32 = 24;
 
-/// Returns whether the session ID `seat` was issued by the same node as `current`, but by an earlier process.
+/// Returns whether the first session ID was issued by the same node as `current`, but by an earlier process.
 pub(crate) fn is_predecessor(seat: u64, current: u64) -> bool {
     seat >> NODE_SHIFT == current >> NODE_SHIFT && seat >> PROCESS_SHIFT != current >> PROCESS_SHIFT
 }
 
-/// The restored members of all groups. Dropping a member's handle wakes other members, so never drop one under a lock.
+/// The members of all groups that were loaded from the membership store and have not reconnected yet. Dropping a
+/// member's handle wakes other members, so never drop a handle while holding a lock.
 #[derive(Debug, Default)]
 pub(crate) struct Restored {
     /// Kafka clients, by group.
     pub(crate) clients: BTreeMap<String, RestoredClients>,
-    /// In-process consumers of a cluster, by session ID.
+    /// Headwater consumers in a cluster, by session ID.
     pub(crate) seats: BTreeMap<u64, Arc<LocalMember>>,
 }
 
@@ -42,12 +43,13 @@ pub(crate) struct RestoredClients {
     pub(crate) members: BTreeMap<MemberId, Arc<LocalMember>>,
     /// Whether a client computes the assignments, so that the group is reserved for the clients.
     pub(crate) is_client_led: bool,
-    /// The uptime at which the last lease ends.
+    /// The uptime by which the client with the longest session timeout must reconnect.
     pub(crate) expires_at: Duration,
 }
 
 impl Restored {
-    /// Restores one group. `make_live` creates the group if the broker assigns its partitions.
+    /// Restores the stored members of one group. If the broker assigns the group's partitions, the callback is called
+    /// to create the active group.
     pub(crate) fn add(
         &mut self,
         now: Duration,

@@ -11,11 +11,11 @@ use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::config::Start;
 use crate::common::types::{Offset, Timestamp, TopicId};
 
-/// Limit on the resume points of all groups together, about 10 MB. It is needed because single-use groups never remove
-/// theirs.
+/// Maximum number of resume points (positions in partitions without a commit) of all groups together, about 10 MB.
+/// Without a limit, groups that are used only once would leave their resume points behind forever.
 pub(crate) const RESUME_POINTS_MAX: usize = 100_000;
 
-/// The resume points of one group.
+/// The positions at which one group continues in partitions where it has no committed offset.
 #[derive(Debug, Default)]
 pub(crate) struct ResumePoints {
     offsets: BTreeMap<TopicIdPartition, Offset>,
@@ -24,8 +24,8 @@ pub(crate) struct ResumePoints {
 }
 
 impl ResumePoints {
-    /// Collects the resume points of `group`. A group that has never committed has none, and starts as a new group each
-    /// time.
+    /// Collects the positions at which `group` continues in partitions without a committed offset. The result is empty
+    /// if the group has never committed, so such a group starts like a new group each time.
     pub(crate) fn new(group: &str, commits: &BTreeMap<Key, Committed>, resumes: &BTreeMap<Key, Resume>) -> Self {
         let resumes: Vec<_> = resumes.iter().filter(|(key, _)| &*key.group == group).collect();
         if resumes.is_empty() {

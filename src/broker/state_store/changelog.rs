@@ -47,10 +47,12 @@ use crate::platform::time::{Clock, Deadline};
 const SEGMENT_BYTES: u64 = 1 << 20;
 /// The approximate maximum batch size in bytes. Further changes start a new batch.
 const BATCH_BYTES: usize = 64 << 10;
-/// The first rewrite happens when the log has this many records more than four times the table's size. The allowance
-/// doubles after each rewrite, up to `RECORDS_SPARE_MAX`, so that a busy table does not constantly wait for the disk.
+/// Initial slack before the changelog is rewritten: a rewrite is due when the log has more than
+/// `4 * keys in the table + slack` records. The slack doubles after each rewrite, up to a maximum, so that a busy table
+/// does not constantly wait for the disk.
 const RECORDS_SPARE: u64 = 4096;
-/// The maximum allowance of extra records before a rewrite: about 8 MiB, which takes about 10 ms to replay.
+/// The maximum slack, in records, before the changelog is rewritten. This is about 8 MiB, which takes about 10 ms to
+/// replay.
 const RECORDS_SPARE_MAX: u64 = 64 << 10;
 
 /// The changelog of one table.
@@ -61,8 +63,8 @@ pub(crate) struct Changelog {
     partition: Arc<Partition>,
     role: Role,
     clock: Clock,
-    /// A reusable batch buffer. Locked during an append, inside the table's lock and outside the partition's append
-    /// lock.
+    /// A reusable buffer for encoding batches, locked during an append. Lock order: the table's lock, this lock, then
+    /// the partition's append lock.
     builder: Mutex<BatchBuilder>,
     /// Record counts for scheduling rewrites. No other lock is taken while this one is held.
     count: Mutex<Count>,
@@ -75,7 +77,7 @@ enum Role {
     Standalone,
     /// This node is the only writer of a replicated changelog.
     Writer(WriterFence),
-    /// This node follows the changelog and has read up to this offset. The mutex is held while it reads.
+    /// This node only reads the changelog, and has read up to this offset. The mutex stays locked during a read.
     Follower(Mutex<Offset>),
 }
 
@@ -84,7 +86,7 @@ enum Role {
 struct Count {
     /// The number of records since the start of the last rewrite.
     records: u64,
-    /// The number of records allowed in addition to four times the table's size.
+    /// The current slack: a rewrite is due when the log has more than `4 * keys in the table + slack` records.
     spare: u64,
     is_rewriting: bool,
     /// After a failed rewrite, the record count to exceed before the next attempt.
@@ -191,7 +193,8 @@ impl Changelog {
         Self::load(registry, topic, false, each)
     }
 
-    /// Replays the whole topic through `each`, as the writer if `keeps` is set and as a follower otherwise.
+    /// Replays the whole topic through `each`. The flag selects whether this node opens the changelog as its writer or
+    /// as a follower.
     fn load(
         registry: &Registry,
         topic: Topic,
@@ -256,7 +259,7 @@ impl Changelog {
     }
 
     /// Appends changes and returns the end offset to pass to [`sync_to`](Self::sync_to). The caller must hold the
-    /// table's lock (CHANGELOG-1).
+    /// table's lock, so that the log and the table see changes in the same order.
     ///
     /// Changes that fit into 64 KiB form one batch, which a crash keeps or loses as a whole. With no changes, this
     /// returns the current end offset.
@@ -297,7 +300,9 @@ impl Changelog {
             .into_iter()
             .all(|change| builder.push(&change.record(), now).is_ok() && builder.len() <= ATOMIC_COMMIT_BYTES_MAX);
         if builder.is_empty() || !all_fit {
-            return Err(Error::InvalidRecord { what: "the commit of an atomic batch is empty or too large".into() });
+            return Err(Error::InvalidRecord {
+                what: "the offset commit of an atomic batch is empty or too large".into(),
+            });
         }
         let count = builder.count();
         let end = claim.append_with(PartitionBatch::new(self.log().partition_key(), &mut builder), parcels)?;
@@ -398,9 +403,11 @@ impl Changelog {
         self.claim().map_or_else(|| self.log().end(), WriterFence::end)
     }
 
-    /// Returns the offset that a caller must [wait](Self::sync_to) for to ensure that the changes before `end` have
-    /// been submitted and are no longer queued (CHANGELOG-5). Meant for callers that do not need durability. Returns
-    /// `None` unless this node is the writer of a replicated changelog.
+    /// Returns the offset that a caller must [wait](Self::sync_to) for so that the changes before `end` have left this
+    /// node's queue and been submitted to Raft. Callers that do not need durability use it, because queued changes are
+    /// submitted only by a later call.
+    ///
+    /// Returns `None` unless this node is the writer of a replicated changelog.
     pub(crate) fn backlog_before(&self, end: Offset) -> Option<Offset> {
         self.claim().map(|_| end.saturating_sub(Offset::from(writer_fence::GAP) - 1))
     }
@@ -410,7 +417,8 @@ impl Changelog {
         self.claim().is_some_and(WriterFence::is_lost)
     }
 
-    /// Confirms with a quorum that this node is still the writer. Otherwise its table is stale.
+    /// Confirms with a quorum that this node is still the changelog's writer, and thus that its in-memory table is
+    /// current.
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] if another node is the writer; [`Error::Timeout`] without a quorum.
@@ -458,7 +466,7 @@ impl Changelog {
 /// Guard for the running rewrite. Dropping it updates the counters and allows the next rewrite.
 struct Rewriting<'a> {
     journal: &'a Changelog,
-    /// The number of records in the log when the rewrite began, all of which it deletes.
+    /// The number of records in the log when the rewrite began. A successful rewrite deletes all of them.
     old: u64,
     has_succeeded: bool,
 }

@@ -59,7 +59,8 @@ pub(crate) trait ReplicatedStore: Send + Sync {
 pub(crate) struct StateStore<T> {
     registry: Arc<Registry>,
     table: T,
-    /// The changelog, or `None` until it exists. The mutex keeps log order and table order the same (CHANGELOG-1).
+    /// The changelog, or `None` until its topic exists. Changes are appended and applied under this lock, so the log
+    /// and the table see them in the same order.
     changelog: Mutex<Option<Arc<Changelog>>>,
 }
 

@@ -22,7 +22,8 @@ use crate::log::writer::EncodedBatch;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 
-/// The number of offsets that a new writer skips. A writer keeps fewer records than this in flight.
+/// The number of offsets that a node skips when it takes over as the changelog's writer. A writer has fewer records
+/// than this in flight, so the previous writer's late batches fail their expected-offset check.
 pub(crate) const GAP: u32 = 1 << 16;
 
 /// The exclusive right to write a replicated changelog.
@@ -41,9 +42,9 @@ struct State {
     committed: Offset,
     /// Submitted batches that are not yet committed, each with its end offset.
     in_flight: VecDeque<(Offset, Arc<Completion>)>,
-    /// Batches that are queued until the in-flight limit allows them (CHANGELOG-5).
+    /// Batches that are not submitted to Raft yet because too many records are in flight, each with its end offset.
     held: VecDeque<(Offset, Payload)>,
-    /// The error that ended this writer. All further appends fail with it.
+    /// The error that made this node stop being the writer. All further appends fail with this error.
     lost: Option<Error>,
 }
 
@@ -54,7 +55,7 @@ enum Payload {
         bytes: Vec<u8>,
         max_timestamp: Timestamp,
     },
-    /// An atomic batch. The first element is the changelog's batch.
+    /// Batches for several partitions that are committed atomically. The first one is the changelog's own batch.
     Parcels(Vec<PartitionBatch>),
 }
 
@@ -93,7 +94,8 @@ impl WriterFence {
         }
     }
 
-    /// Queues a batch for appending and returns its end offset. Does not block (CHANGELOG-5).
+    /// Queues a batch for appending and returns its end offset. Never waits for other nodes, because the caller holds
+    /// the table's lock.
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] if another node has taken over, or the error of an earlier failed batch.
@@ -123,7 +125,7 @@ impl WriterFence {
         })
     }
 
-    /// Submits queued batches up to the in-flight limit (CHANGELOG-4).
+    /// Submits queued batches to Raft, as long as fewer than [`GAP`] records would be in flight.
     fn submit_held(&self, state: &mut State) {
         while let Some((end, load)) = state.next_due() {
             let (at, completion) = (state.submitted(), Arc::new(Completion::new()));

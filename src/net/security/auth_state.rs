@@ -50,8 +50,8 @@ impl AuthState {
         self.login.is_some()
     }
 
-    /// Returns whether the client may send any request. That is false during re-authentication and after the session
-    /// expires.
+    /// Returns whether the client may send requests of every kind, not only those needed to log in. Returns `false`
+    /// during re-authentication and after the session expires.
     pub(crate) fn is_served(&self, uptime: Duration) -> bool {
         let is_valid = |login: &Login| login.until.is_none_or(|until| uptime < until);
         self.proof.is_none() && self.login.as_ref().is_some_and(is_valid)

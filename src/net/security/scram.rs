@@ -111,7 +111,7 @@ impl Credential {
     }
 }
 
-/// Omits the keys.
+/// Formats the credential without its secret keys.
 impl fmt::Debug for Credential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { hash, iterations, .. } = self;
@@ -210,7 +210,8 @@ impl Exchange {
 pub(crate) mod client {
     use super::*;
 
-    /// The highest iteration count that the client accepts, which takes a few seconds. Kafka's limit is 16,384.
+    /// The highest PBKDF2 iteration count that the client accepts from a server. Computing that many takes a few
+    /// seconds. Kafka's limit is 16,384.
     const ITERATIONS_MAX: u32 = 1 << 20;
 
     /// The client's final message, and the reply that a server with the user's credential must send.

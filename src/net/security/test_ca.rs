@@ -29,20 +29,20 @@ impl Authority {
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let key = KeyPair::generate().expect("made for a test");
-        let certificate = params.self_signed(&key).expect("made for a test").pem();
+        let key = KeyPair::generate().expect("the test certificates and keys are valid");
+        let certificate = params.self_signed(&key).expect("the test certificates and keys are valid").pem();
         Self { issuer: Issuer::new(params, key), certificate }
     }
 
     /// Issues a certificate for `host`, which is a DNS name or an IP address.
     pub(crate) fn sign(&self, host: &str) -> Signed {
-        self.sign_params(CertificateParams::new([host.to_string()]).expect("made for a test"))
+        self.sign_params(CertificateParams::new([host.to_string()]).expect("the test certificates and keys are valid"))
     }
 
     pub(crate) fn sign_params(&self, params: CertificateParams) -> Signed {
-        let key = KeyPair::generate().expect("made for a test");
+        let key = KeyPair::generate().expect("the test certificates and keys are valid");
         Signed {
-            certificate: params.signed_by(&key, &self.issuer).expect("made for a test").pem(),
+            certificate: params.signed_by(&key, &self.issuer).expect("the test certificates and keys are valid").pem(),
             key: key.serialize_pem(),
         }
     }
@@ -50,16 +50,25 @@ impl Authority {
     /// Returns the TLS configuration for a node at `host`: a new certificate, with this CA as the trust root.
     pub(crate) fn tls(&self, host: &str) -> Tls {
         let signed = self.sign(host);
-        Tls::pem_bytes(signed.certificate, signed.key, &self.certificate).expect("made for a test")
+        Tls::pem_bytes(signed.certificate, signed.key, &self.certificate)
+            .expect("the test certificates and keys are valid")
     }
 
     /// Returns the configuration for a client that trusts this CA and has no certificate.
     pub(crate) fn anonymous_client(&self) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots
-            .add(CertificateDer::from_pem_slice(self.certificate.as_bytes()).expect("made for a test"))
-            .expect("made for a test");
+            .add(
+                CertificateDer::from_pem_slice(self.certificate.as_bytes())
+                    .expect("the test certificates and keys are valid"),
+            )
+            .expect("the test certificates and keys are valid");
         let builder = ClientConfig::builder_with_provider(tls::provider()).with_safe_default_protocol_versions();
-        Arc::new(builder.expect("made for a test").with_root_certificates(roots).with_no_client_auth())
+        Arc::new(
+            builder
+                .expect("the test certificates and keys are valid")
+                .with_root_certificates(roots)
+                .with_no_client_auth(),
+        )
     }
 }

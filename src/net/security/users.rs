@@ -18,7 +18,7 @@ const KEY_CREDENTIAL: u16 = 1; // F-26
 const KEY_SECRET: u16 = 2; // F-26
 const VALUE: u16 = 1; // F-26
 
-const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("it is not a valid SCRAM credential record");
+const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("the record is not a valid SCRAM credential");
 
 /// Maximum length of a user name in bytes. Kafka has no limit, but real names are far shorter.
 const NAME_LEN_MAX: usize = 249;
@@ -168,7 +168,7 @@ pub(crate) fn alter(broker: &Broker, name: &str, gone: &[ScramHash], new: Vec<Cr
 #[derive(Debug)]
 pub(crate) struct Credentials(Mutex<CredentialsInner>);
 
-/// The data behind the credentials' lock, which is a leaf lock.
+/// The users' credentials and the secret, guarded by one lock. No other lock is taken while that lock is held.
 #[derive(Debug)]
 struct CredentialsInner {
     by_name: BTreeMap<(String, ScramHash), Credential>,
@@ -179,7 +179,8 @@ struct CredentialsInner {
 
 type Secret = [u8; 32];
 
-/// One changelog entry: a stored credential, a deleted credential, or the secret.
+/// One changelog entry: a stored credential, a deleted credential, or the secret from which fake credentials for
+/// unknown users are derived.
 pub(crate) enum Entry {
     Put(String, Credential),
     Delete(String, ScramHash),
@@ -192,8 +193,9 @@ impl Credentials {
         Self(Mutex::new(CredentialsInner { by_name: BTreeMap::new(), secret, is_secret_persisted: false }))
     }
 
-    /// Returns a user's credential. For an unknown user it returns a stable fake that matches no password and takes as
-    /// long to compute, so that a client cannot find out which users exist.
+    /// Returns a user's credential. For an unknown user, returns a fake credential that matches no password. The fake
+    /// is the same on every call and takes as long to look up as a real one, so that a client cannot find out which
+    /// users exist.
     pub(crate) fn credential(&self, name: &str, hash: ScramHash) -> Credential {
         let kept = self.0.lock();
         let made_up = |what: &[u8]| hash.mac(&kept.secret, &[what, name.as_bytes()]);
@@ -226,8 +228,8 @@ impl Credentials {
         self.0.lock().by_name.contains_key(&(name.into(), hash))
     }
 
-    /// Returns the secret's entry if it is not persisted yet. It is written with the first user, so fake credentials
-    /// survive restarts.
+    /// Returns the changelog entry for the secret from which fake credentials are derived, unless the secret is already
+    /// persisted. The entry is written with the first user, so that fake credentials stay the same after a restart.
     fn unpersisted_secret(&self) -> Option<Entry> {
         let kept = self.0.lock();
         (!kept.is_secret_persisted).then_some(Entry::Secret(kept.secret))

@@ -24,7 +24,8 @@ use crate::ring::Notify;
 
 /// Forwards member operations and admin requests to the node that is the group coordinator.
 pub(crate) trait GroupTransport: Send + Sync + fmt::Debug {
-    /// Starts exchanging heartbeats for a mailbox in the background, until its consumer leaves or the membership ends.
+    /// Starts a background task that sends the mailbox's queued operations to the coordinator in heartbeats, and
+    /// delivers the responses. The task runs until the consumer leaves or its membership ends.
     fn start_session(&self, post: Arc<Mailbox>);
 
     /// Sends an admin request to the coordinator and blocks for the response.
@@ -70,7 +71,7 @@ struct State {
     /// Result slots of the pending commits, by operation number.
     commits: BTreeMap<u64, Arc<Outcome>>,
     has_polled: bool,
-    /// Number of waits for records that are in progress.
+    /// Number of the consumer's receive calls that are currently waiting for records.
     waits: usize,
     /// Whether the last heartbeat reported that the consumer is not polling.
     is_silent: bool,
@@ -118,7 +119,7 @@ impl Outcome {
 }
 
 impl RemoteMember {
-    /// Creates a member and starts its join through `carrier`, without waiting for the result.
+    /// Creates a member and starts joining the group through the given transport, without waiting for the result.
     pub(crate) fn new(group: &str, spec: JoinSpec, arrival: JoinKind, carrier: &dyn GroupTransport) -> Self {
         let state = State {
             standing: MemberStatus::Joining,
@@ -245,8 +246,8 @@ impl RemoteMember {
         Ok(offset)
     }
 
-    /// Returns the cached offsets of all granted partitions. An exclusive reader is granted every partition that had a
-    /// commit when it reserved the group.
+    /// Returns the cached offsets of all partitions that the coordinator has assigned to this member. For a reader that
+    /// reserved the whole group, these are all partitions that had a committed offset at that time.
     pub(crate) fn all_committed(&self) -> Vec<Granted> {
         self.0.state.lock().granted.values().cloned().collect()
     }
@@ -341,8 +342,8 @@ impl Mailbox {
         HeartbeatRequest { last_response: state.heard, first: state.first, operations: errands, is_alive }
     }
 
-    /// Waits until a request should be sent before the next regular heartbeat: an operation is queued, the consumer has
-    /// resumed polling, or it has left.
+    /// Waits until there is a reason to contact the coordinator before the next regular heartbeat: an operation is
+    /// queued, the consumer has resumed polling, or the consumer has left the group.
     pub(crate) async fn until_request_due(&self) {
         let has_news = || {
             let state = self.state.lock();

@@ -14,7 +14,7 @@ rpc_messages!(
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
     pub(crate) enum JoinKind {
         First,
-        /// A rejoin after an eviction, which never takes a static name from an active member.
+        /// A rejoin after an eviction. It fails if an active member now has the same `group.instance.id`.
         Again,
         /// A reservation of the group for exclusive use, as by a work queue.
         Alone,
@@ -25,11 +25,11 @@ rpc_messages!(
     pub(crate) enum MemberOp {
         Subscribe(BTreeSet<TopicId>),
         Release(Vec<TopicIdPartition>),
-        /// Records the group's start offset in a partition without a commit.
+        /// Records the offset at which the group starts consuming a partition that has no committed offset.
         Begin(TopicIdPartition, Offset),
         /// Commits offsets, with metadata.
         Commit(Vec<Commit>, String),
-        /// Commits offsets and appends an atomic batch. Either both are applied or neither.
+        /// Commits offsets and appends record batches atomically: either both happen or neither does.
         CommitWith(Vec<Commit>, Vec<PartitionBatch>),
     }
 
@@ -66,7 +66,7 @@ rpc_messages!(
         pub(crate) place: TopicIdPartition,
         /// The group's committed offset.
         pub(crate) committed: Option<Offset>,
-        /// The group's recorded start offset, which applies if there is no committed offset.
+        /// The offset at which the group first started consuming the partition. Used if there is no committed offset.
         pub(crate) begun: Option<Offset>,
         /// The metadata stored with the committed offset.
         pub(crate) metadata: String,

@@ -25,8 +25,8 @@ use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicId;
 
-/// The membership and assignment state of one group. It must live as long as any caller holds a member ID that it
-/// issued.
+/// The membership and assignment state of one group. Member IDs are unique only within one state machine, so it must
+/// not be replaced while a caller still holds one of its IDs.
 #[derive(Debug)]
 pub(crate) struct GroupStateMachine {
     group: String,
@@ -35,9 +35,11 @@ pub(crate) struct GroupStateMachine {
     generation: u32,
     /// Increases whenever a member's next poll may return something new.
     version: u64,
-    /// The next generation is higher than this one, which an earlier coordinator may have reached.
+    /// The highest generation that the group may have reached under an earlier coordinator. The next generation must
+    /// exceed it.
     generation_floor: u32,
-    /// Counts the polls that changed a member.
+    /// Number of polls that changed a member's generation, granted it partitions or reported revocations. Used to
+    /// detect that the group must be persisted again.
     member_changes: u64,
     /// Active members, and static members that have left but whose assignments are kept.
     members: BTreeMap<MemberId, Member>,
@@ -54,7 +56,8 @@ pub(crate) struct GroupStateMachine {
 /// The result of a member's poll: its generation and the changes to its assignment.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Heartbeat {
-    /// The latest generation that the member has caught up with.
+    /// The latest group generation that the member has advanced to. It lags behind the group's while the member has
+    /// revoked partitions to release.
     pub(crate) generation: u32,
     /// Newly assigned partitions. Each assignment is reported once.
     pub(crate) assigned: Vec<TopicIdPartition>,
@@ -150,13 +153,15 @@ impl GroupStateMachine {
         }
     }
 
-    /// Sets the starting generation, so that numbering continues above that of an earlier coordinator.
+    /// Sets the group's starting generation, so that new generations are higher than those of an earlier coordinator.
     pub(crate) fn begin_at(&mut self, generation: u32) {
         self.generation = generation;
     }
 
-    /// Restores stored members, each with its lease, into a group that has none. The generation stays as it was stored,
-    /// unless the assignment has to change because members or topics are gone.
+    /// Puts stored members back into a group that has none. Each member comes with the time that it has to reconnect
+    /// before it is evicted.
+    ///
+    /// The stored generation is kept, unless the assignment has to change because members or topics are gone.
     pub(crate) fn restore(
         &mut self,
         now: Duration,
@@ -178,11 +183,11 @@ impl GroupStateMachine {
         self.rebalance(now);
     }
 
-    /// Ends the lease of a restored member. Returns all partitions that it owns, and those whose revocation it was
-    /// notified of.
+    /// Reactivates a restored member that has reconnected. Returns all partitions that the member owns, and the ones
+    /// that it was already told to release.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if the lease has expired.
+    /// [`Error::Evicted`] if the member was evicted because it did not reconnect in time.
     pub(crate) fn resume(&mut self, now: Duration, id: MemberId) -> Result<Heartbeat> {
         let member = self.active_member(id)?;
         (member.lease_ends, member.presence) = (None, Presence::Here { last_poll: now });
@@ -196,7 +201,8 @@ impl GroupStateMachine {
         self.members.iter().map(|(id, member)| (*id, member))
     }
 
-    /// Returns a number that rises whenever the state to be stored may have changed. A plain heartbeat leaves it alone.
+    /// Returns a counter that increases whenever the state to be persisted may have changed. A heartbeat that changes
+    /// no assignment does not increase it.
     pub(crate) fn revision(&self) -> u64 {
         self.version + self.member_changes
     }
@@ -243,8 +249,8 @@ impl GroupStateMachine {
         Ok(id)
     }
 
-    /// Works like [`join`](Self::join) for a member that was evicted, but does not take its static name back from an
-    /// active member. Otherwise the two would evict each other forever.
+    /// Adds a member that was evicted earlier. Unlike [`join`](Self::join), this never replaces an active member with
+    /// the same static name (`group.instance.id`), because the two would then evict each other forever.
     ///
     /// # Errors
     /// [`Error::Evicted`] if an active member has the static name, and the errors of [`join`](Self::join).
@@ -325,7 +331,7 @@ impl GroupStateMachine {
         assignor: Assignor,
     ) -> Result<()> {
         let member = self.active_member(id)?;
-        debug_assert!(member.spec.is_guest, "{id} is a native member and cannot change its assignor");
+        debug_assert!(member.spec.is_guest, "{id} is not a Kafka client and cannot change its assignor");
         let is_other = member.spec.assignor != assignor;
         member.spec.assignor = assignor;
         self.subscribe(now, id, topics)?;
@@ -335,8 +341,8 @@ impl GroupStateMachine {
         Ok(())
     }
 
-    /// Updates the topic metadata and rebalances if it changed. Partitions of deleted topics are revoked in the usual
-    /// way.
+    /// Updates the topic metadata, and rebalances if the metadata changed. Partitions of deleted topics are revoked
+    /// like any others: their owners must still release them.
     pub(crate) fn topics_changed(&mut self, now: Duration, topics: &Topics) {
         if self.topics != *topics {
             self.topics.clone_from(topics);
@@ -368,7 +374,8 @@ impl GroupStateMachine {
         }
     }
 
-    /// Evicts a member whose atomic batch was rejected, unless it is already gone. Returns the error for that member.
+    /// Evicts a member because its atomic write of records and offsets was rejected, unless the member is already gone.
+    /// Returns the error to report to that member.
     pub(crate) fn evict_after_rejected_batch(&mut self, now: Duration, id: MemberId) -> Error {
         if self.is_here(id) {
             self.remove(id, REFUSED);
@@ -377,9 +384,11 @@ impl GroupStateMachine {
         self.evicted(id)
     }
 
-    /// Evicts and returns the members that missed a poll, release or lease deadline. Also removes static members that
-    /// did not return in time, without reporting them. A member that polls after its deadline but before this call
-    /// stays. The call is cheap if no deadline has passed.
+    /// Evicts and returns the members that did not poll, release revoked partitions, or reconnect after a restore in
+    /// time. Also removes static members that left and whose session timeout has ended; these are not in the result.
+    ///
+    /// A member that polls after its deadline but before this call stays in the group. The call is cheap if no deadline
+    /// has passed.
     pub(crate) fn tick(&mut self, now: Duration) -> Vec<Evicted> {
         if now < self.tick_at {
             return Vec::new();
@@ -420,16 +429,17 @@ impl GroupStateMachine {
         self.members.get(&id).is_some_and(Member::is_here)
     }
 
-    /// Returns whether the member lacks part of its target assignment while a native consumer still has partitions to
-    /// release.
+    /// Returns whether the member may be waiting for a Headwater `Consumer` to release partitions. That is the case if
+    /// the member lacks part of its target assignment and such a consumer has unreleased revoked partitions.
     pub(crate) fn waits_for_native_members(&self, id: MemberId) -> bool {
         let lacks_some = |member: &Member| member.target.iter().any(|partition| !member.owned.contains(partition));
         self.members.get(&id).is_some_and(lacks_some)
             && self.members.values().any(|member| !member.spec.is_guest && member.is_revoking())
     }
 
-    /// Returns whether a Kafka client may commit for `partition`, which it may have assigned to itself. It may unless a
-    /// native consumer owns the partition. Conflicts between Kafka clients are caught earlier, by the generation check.
+    /// Returns whether a Kafka client may commit an offset for `partition`. The client need not own the partition,
+    /// because Kafka clients can assign partitions manually. The commit is refused only if a Headwater `Consumer` owns
+    /// the partition. Conflicts between Kafka clients are caught earlier, by the generation check.
     ///
     /// # Errors
     /// [`Error::Evicted`] if the member is no longer in the group.
@@ -509,8 +519,8 @@ impl GroupStateMachine {
         }
     }
 
-    /// Returns the assignor of the native members, which all use the same one. If there are only Kafka clients, returns
-    /// the oldest one's.
+    /// Returns the group's assignor. If the group has Headwater consumers, this is the assignor that they all share. If
+    /// it has only Kafka clients, this is the assignor of the oldest client.
     fn assignor(&self) -> Option<Assignor> {
         let decides = self.members.values().find(|member| !member.spec.is_guest);
         decides.or_else(|| self.members.values().next()).map(|member| member.spec.assignor)
@@ -547,8 +557,11 @@ impl GroupStateMachine {
         Error::Evicted { group: self.group.clone(), reason, may_rejoin: reason != REPLACED }
     }
 
-    /// Advances the member to the current generation and grants it the unowned partitions of its target. Does nothing
-    /// while the member has partitions to release. With an eager assignor, grants nothing while any member has.
+    /// Advances the member to the group's generation, and gives it the partitions of its target assignment that have no
+    /// owner. Returns those partitions.
+    ///
+    /// Does nothing while the member still has revoked partitions to release. With an eager assignor, no partitions are
+    /// granted until all members have released theirs.
     fn grant(&mut self, id: MemberId) -> Vec<TopicIdPartition> {
         let is_barred =
             self.assignor().is_some_and(Assignor::is_eager) && self.members.values().any(Member::is_revoking);
@@ -618,8 +631,8 @@ impl GroupStateMachine {
         self.tick_at = self.next_deadline().unwrap_or(Duration::MAX);
     }
 
-    /// Builds the assignor's input. An owned partition counts as held until its owner is notified of a revocation.
-    /// Target partitions that no member holds count as pending.
+    /// Builds the assignor's input. A member's `held` partitions are those that it owns and has not been told to
+    /// release. Its `pending` partitions are those in its target assignment that no member holds.
     fn subscriptions(&self) -> Vec<MemberSubscription<'_>> {
         let stays = |partition| {
             let owner = self.owners.get(partition)?;

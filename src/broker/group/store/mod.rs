@@ -22,19 +22,22 @@ pub(crate) const MEMBERS_TOPIC: &str = "__group_members";
 const VERSION: u16 = 1; // F-35
 /// Maximum number of update bytes in one record. Larger updates are split.
 const PART_BYTES: usize = 32 << 10;
-/// The approximate size of a record, its batch header and its frame without key and value.
+/// Approximate number of bytes that one record adds to the log besides its key and value, including the batch and frame
+/// headers.
 const RECORD_OVERHEAD: u64 = 100;
-/// The log is rewritten when it is this much larger than four times the state.
+/// Slack before the changelog is rewritten: a rewrite is due when the log exceeds `4 * size of the stored groups` plus
+/// this many bytes.
 const SPARE_BYTES: u64 = 1 << 20;
 
-/// The stored groups of one broker, or of one term of a cluster's coordinator.
+/// The persisted members of all groups. In a cluster, the coordinator opens a new store in each Raft term.
 #[derive(Debug)]
 pub(crate) struct MembershipStore {
     registry: Arc<Registry>,
-    /// Empty until the topic exists. A broker without Kafka clients and without a cluster never creates it.
+    /// The changelog, unset until its topic exists. A standalone broker without Kafka clients never creates the topic.
     journal: OnceLock<Changelog>,
     is_closed: AtomicBool,
-    /// Guards the table and the order of appends (CHANGELOG-1). It is taken under a group's locks.
+    /// The stored groups. Updates are appended to the changelog under this lock, so the table and the changelog see
+    /// them in the same order. Lock order: a group's locks, then this lock.
     table: Mutex<Table>,
 }
 
@@ -50,14 +53,15 @@ struct Table {
 #[derive(Debug, Default)]
 struct Entry {
     group: StoredGroup,
-    /// The end of the group's last update in the log.
+    /// The changelog offset that follows the group's latest update.
     end: Offset,
     /// The uptime at which the group was last updated or loaded.
     updated_at: Duration,
 }
 
 impl MembershipStore {
-    /// Loads the stored groups. A cluster's coordinator always opens the topic, to fence its predecessor (CHANGELOG-4).
+    /// Loads the stored groups. In a cluster this always opens the topic, because becoming its writer stops the
+    /// previous coordinator from writing (invariant CHANGELOG-4).
     ///
     /// # Errors
     /// The errors of [`Changelog::open`].
@@ -108,7 +112,8 @@ impl MembershipStore {
         if self.is_closed.load(Ordering::Acquire) { Err(not_coordinator()) } else { Ok(()) }
     }
 
-    /// Returns whether another node has claimed the log, or an update failed to replicate.
+    /// Returns whether this store can no longer write, because another node has become the changelog's writer or an
+    /// update failed to replicate.
     pub(crate) fn is_lost(&self) -> bool {
         self.journal.get().is_some_and(Changelog::is_lost)
     }
@@ -120,7 +125,7 @@ impl MembershipStore {
         groups.map(|(name, entry)| (name.clone(), entry.group.clone())).collect()
     }
 
-    /// Reads from a group, if it is stored.
+    /// Calls `read` with the stored state of the named group. Returns `None` if the group is not stored.
     pub(crate) fn read<R>(&self, name: &str, read: impl FnOnce(&StoredGroup) -> R) -> Option<R> {
         self.table.lock().groups.get(name).map(|entry| read(&entry.group))
     }
@@ -131,8 +136,8 @@ impl MembershipStore {
         self.table.lock().groups.get(name).map_or(0, |entry| entry.end)
     }
 
-    /// Persists a group's partition ownership. A group that has only ever had in-process members of a standalone broker
-    /// is not stored.
+    /// Persists a group's partition ownership. Writes nothing if `new` has no members and the group is not stored yet,
+    /// as for a group that has only Headwater consumers on a standalone broker.
     ///
     /// # Errors
     /// The errors of [`update`](Self::update).
@@ -293,7 +298,7 @@ fn record_size(key: &[u8], value: Option<&[u8]>) -> u64 {
 struct Replay {
     groups: BTreeMap<String, StoredGroup>,
     log_bytes: u64,
-    /// The parts of the update that is being read.
+    /// The bytes read so far of an update that spans several records.
     update: Vec<u8>,
     /// The group name and part index that the next record must have to continue the current update.
     expected: Option<(String, u32)>,

@@ -129,7 +129,7 @@ impl Table for QuotaTable {
     }
 }
 
-/// Lets the linger timer wake the tasks whose throttle time has passed.
+/// Lets the timer thread that flushes lingering producer batches also wake throttled tasks once their delay has passed.
 impl PendingBatch for QuotaManager {
     fn submit_now(&self) {}
 

@@ -14,7 +14,8 @@ const OF_CLIENT: u8 = 2; // F-25
 const OF_PRINCIPAL_CLIENT: u8 = 3; // F-25
 const OF_TOPIC: u8 = 4; // F-25
 
-/// The name length that denotes the default quota, which applies to entities without their own (F-25).
+/// A reserved name length that marks the default quota in a record key (format rule F-25). The default quota applies to
+/// principals or clients without a quota of their own.
 const EACH: u32 = u32::MAX;
 /// The encoding of an absent limit (F-25).
 const NO_LIMIT: u64 = u64::MAX;
