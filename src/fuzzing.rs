@@ -19,19 +19,19 @@ use crate::broker::auth::principal::Principal;
 use crate::common::config::{CleanupPolicy, Start, TopicConfig};
 use crate::common::record::Record;
 use crate::common::types::Timestamp;
-use crate::kafka::context::Session;
-use crate::kafka::context::connection_state::Peer;
-use crate::kafka::context::executor::{Host, Task};
-use crate::kafka::context::server_state::Served;
-use crate::kafka::context::settings::{Limits, PortSettings};
-use crate::kafka::framing::{Connection, Refusal};
+use crate::kafka::context::RequestContext;
+use crate::kafka::context::connection_state::ConnectionState;
+use crate::kafka::context::executor::{Executor, Task};
+use crate::kafka::context::server_state::ServerState;
+use crate::kafka::context::settings::{Limits, ListenerSettings};
+use crate::kafka::framing::{Connection, FrameError};
 use crate::kafka::handlers::{answer, served};
 use crate::kafka::protocol::messages::arbitrary::Known;
 use crate::kafka::protocol::messages::fuzz_client;
 use crate::kafka::protocol::messages::header::RequestHeader;
 use crate::kafka::protocol::wire::Reader;
-use crate::log::writer::Appending;
-use crate::net::security::auth_state::Standing;
+use crate::log::writer::EncodedBatch;
+use crate::net::security::auth_state::AuthState;
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
 
@@ -47,13 +47,13 @@ pub const TARGETS: [Target; 4] = [("frame", frame), ("request", request), ("batc
 /// reads.
 pub fn frame(mut input: &[u8]) {
     let count = usize::from(byte(&mut input) % 8);
-    let cuts = run(&mut input, count);
+    let cuts = take_bytes(&mut input, count);
     let mut stream = Vec::new();
     while !input.is_empty() {
         // Pieces with the high bit clear get a correct length prefix. The others are raw bytes, which may contain a
         // wrong length.
         let len = byte(&mut input);
-        let piece = run(&mut input, usize::from(len & 0x7f));
+        let piece = take_bytes(&mut input, usize::from(len & 0x7f));
         if len < 0x80 {
             stream.extend(u32::try_from(piece.len()).expect("a piece is at most 127 bytes").to_be_bytes());
         }
@@ -65,13 +65,13 @@ pub fn frame(mut input: &[u8]) {
 
 /// Feeds `stream` to a connection in reads of the lengths in `cuts`. Returns the decoded requests and the error, if
 /// any.
-fn received(mut stream: &[u8], cuts: &[u8]) -> (Vec<String>, Option<Refusal>) {
+fn received(mut stream: &[u8], cuts: &[u8]) -> (Vec<String>, Option<FrameError>) {
     const FRAME_MAX: usize = 100;
     let (mut connection, mut found, mut come) = (Connection::new(FRAME_MAX), Vec::new(), 0);
     let mut cuts = cuts.iter().cycle();
     while !stream.is_empty() {
         let len = cuts.next().map_or(stream.len(), |len| usize::from(*len).clamp(1, stream.len()));
-        connection.room().extend(run(&mut stream, len));
+        connection.room().extend(take_bytes(&mut stream, len));
         come += len;
         assert!(connection.room().capacity() <= 2 * come + (64 << 10), "too much memory for {come} bytes");
         loop {
@@ -100,17 +100,17 @@ pub fn request(mut input: &[u8]) {
     let broker = broker.max_topics(20).open().expect("open the broker");
     let mut known = known(&broker);
     let limits = Limits { request_bytes: 1 << 20, fetch_bytes: 1 << 20, ..Limits::default() };
-    let port = Arc::new(PortSettings { limits, ..PortSettings::default() });
-    let served_broker = Arc::new(Served::new(&broker, Box::new(Simulation(clock))));
+    let port = Arc::new(ListenerSettings { limits, ..ListenerSettings::default() });
+    let served_broker = Arc::new(ServerState::new(&broker, Box::new(Simulation(clock))));
     let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
-    let somebody = || Standing::known(Principal::anonymous());
-    let peers = [50_000, 50_001].map(|from| Arc::new(Peer::new(at(from), at(9092), somebody())));
+    let somebody = || AuthState::known(Principal::anonymous());
+    let peers = [50_000, 50_001].map(|from| Arc::new(ConnectionState::new(at(from), at(9092), somebody())));
     let apis = served();
     while !input.is_empty() {
         let (api, how) = (byte(&mut input), byte(&mut input));
         let (key, versions) = &apis[usize::from(api) % apis.len()];
         let len = usize::from(byte(&mut input));
-        let bytes = run(&mut input, len);
+        let bytes = take_bytes(&mut input, len);
         let (is_raw, peer) = (how & 0x80 != 0, &peers[usize::from(how >> 6 & 1)]);
         let api_version = versions.start() + i16::from(how & 0x3f) % (versions.end() - versions.start() + 1);
         // Produce advertises versions 0 to 2, but has no request schema for them.
@@ -120,10 +120,11 @@ pub fn request(mut input: &[u8]) {
             fuzz_client::body(*key, api_version, bytes, &known)
         };
         let header = RequestHeader { api_key: *key, api_version, correlation_id: 7, client_id: None };
-        let session = Session::new(Arc::clone(&served_broker), Arc::clone(&port), Arc::clone(peer), "fuzzing".into());
+        let session =
+            RequestContext::new(Arc::clone(&served_broker), Arc::clone(&port), Arc::clone(peer), "fuzzing".into());
         let mut reader = Reader::new(&body);
         // A request that would block on another client is dropped, as if its client had disconnected.
-        let answered = now(answer(&session, &header, &mut reader));
+        let answered = poll_once(answer(&session, &header, &mut reader));
         if let Some(Ok(Some(pieces))) = answered {
             fuzz_client::learn(*key, api_version, &pieces, &mut known);
         }
@@ -160,7 +161,7 @@ fn known(broker: &Broker) -> Known {
 /// An executor without sockets or threads. Sleeping advances the manual clock and returns immediately.
 struct Simulation(Clock);
 
-impl Host for Simulation {
+impl Executor for Simulation {
     fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         work();
         Box::pin(ready(()))
@@ -189,7 +190,7 @@ fn poll_once<F: Future>(future: F) -> Option<F::Output> {
 /// validation reported.
 pub fn batch(mut input: &[u8]) {
     let how = byte(&mut input);
-    let changes = run(&mut input, 3 * usize::from(how & 3));
+    let changes = take_bytes(&mut input, 3 * usize::from(how & 3));
     let mut bytes = if how & 4 != 0 {
         input.to_vec()
     } else {
@@ -197,7 +198,7 @@ pub fn batch(mut input: &[u8]) {
         let mut batch = BatchBuilder::new();
         while batch.is_empty() || !input.is_empty() {
             let (time, len) = (byte(&mut input), usize::from(byte(&mut input) % 32));
-            let mut record = Record::new(run(&mut input, len));
+            let mut record = Record::new(take_bytes(&mut input, len));
             if time & 1 == 0 {
                 record = record.key(&input[..input.len().min(3)]).header("h", "x");
             }
@@ -209,9 +210,9 @@ pub fn batch(mut input: &[u8]) {
             None => plain,
         }
     };
-    damage(&mut bytes, changes);
+    corrupt(&mut bytes, changes);
     if how & 8 == 0 {
-        bytes = with_sums(bytes);
+        bytes = with_valid_length_and_crc(bytes);
     }
     // Parse the batch in the way that the log's read path does.
     if let Ok(view) = BatchView::parse(&bytes) {
@@ -222,7 +223,7 @@ pub fn batch(mut input: &[u8]) {
     let broker = Broker::in_memory().expect("open the broker");
     let topic = broker.topic("t").create().expect("created");
     let partition = topic.partition(0).expect("partition 0 exists");
-    let appending = Appending { bytes: &mut bytes, count: checked.count, max_timestamp: checked.max_timestamp };
+    let appending = EncodedBatch { bytes: &mut bytes, count: checked.count, max_timestamp: checked.max_timestamp };
     // The append may be rejected because of the batch's producer sequence number.
     if partition.append(appending).is_err() {
         return;
@@ -269,11 +270,11 @@ fn with_valid_length_and_crc(mut batch: Vec<u8>) -> Vec<u8> {
 /// Checks that compressed data round-trips, and that any other input either fails or stays within the size limit.
 pub fn inflate(mut input: &[u8]) {
     let how = byte(&mut input);
-    let changes = run(&mut input, 3 * usize::from(how >> 2 & 3));
+    let changes = take_bytes(&mut input, 3 * usize::from(how >> 2 & 3));
     let codec = CODECS[usize::from(how & 3)];
     let is_raw = how & 0x80 != 0;
     let mut packed = if is_raw { input.to_vec() } else { pack_bytes(input, codec) };
-    damage(&mut packed, changes);
+    corrupt(&mut packed, changes);
     let mut head = BatchBuilder::new();
     head.push(&Record::new(""), Timestamp(0)).expect("the record fits");
     let bytes = around(&head.take(), codec, &packed);

@@ -230,7 +230,8 @@ impl ClusterConfig {
             |setting, value: u32, limit: String| Err(Error::InvalidConfig { setting, value: value.to_string(), limit });
         const RULES_AGE_MIN: Duration = Duration::from_secs(2);
         if self.rules_max_age < RULES_AGE_MIN {
-            let (value, limit) = (format!("{:?}", self.rules_max_age), "must be at least 2 seconds".into());
+            let (value, limit) =
+                (format!("{:?}", self.rules_max_age), "`max_auth_staleness` must be at least 2 seconds".into());
             return Err(Error::InvalidConfig { setting: "rules_max_age", value, limit });
         }
         if ![3, 5].contains(&self.replication_factor) {

@@ -170,7 +170,7 @@ fn segment_rolls_when_first_record_reaches_segment_age() {
         match appends {
             // The segment rolls because of its age. A timestamp far in the future does not cause a roll by itself.
             true => {
-                drop(unsynced_producer(&topic).send(Record::new("third").timestamp(Timestamp(i64::MAX))).expect("sent"))
+                unsynced_producer(&topic).send(Record::new("third").timestamp(Timestamp(i64::MAX))).expect("sent");
             }
             false => assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_rolled, 1),
         }

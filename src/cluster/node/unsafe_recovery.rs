@@ -44,7 +44,7 @@ const MISSED_TERMS_MAX: u64 = 1_000_000;
 pub(crate) fn recover(home: &BrokerContext, known: Option<Identity>, lost: &str, cluster: u128) -> Result<Identity> {
     let refuse = |limit| Err(Error::InvalidConfig { setting: "recover_alone", value: lost.into(), limit });
     let Some(known) = known else {
-        return refuse("this directory belongs to no cluster, so there is nothing to recover".into());
+        return refuse("this directory belongs to no cluster, so `force_new_cluster` has nothing to recover".into());
     };
     let current = format!("{:032x}", known.cluster);
     if current != lost {

@@ -89,7 +89,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns the unread bytes.
-    #[cfg(test)]
+    #[cfg(any(test, fuzzing))]
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.rest
     }

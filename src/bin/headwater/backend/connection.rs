@@ -126,7 +126,7 @@ impl SecurityOptions {
 
     #[cfg(not(feature = "tls"))]
     fn wrap(&self) -> Result<Wrap, Failure> {
-        if self.speaks_tls() {
+        if self.uses_tls() {
             return Err(Failure::usage(crate::exit::NO_TLS));
         }
         Ok(Box::new(|_, socket| Ok(Box::new(socket))))

@@ -31,7 +31,7 @@ use kafka_protocol::messages as oracle;
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Message as _};
 use peak_alloc::PeakAlloc;
 
-use messages::sample::{Entropy, Sample};
+use messages::arbitrary::{Entropy, Sample};
 use messages::*;
 use wire::{Message, Reader, Writer};
 

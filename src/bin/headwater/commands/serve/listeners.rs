@@ -97,14 +97,18 @@ pub(crate) struct OpenListeners {
 
 impl Listeners {
     /// Opens every `--listen` address and calls `on_listening` with each bound address.
-    pub(crate) fn open(&self, broker: &Broker, mut tell: impl FnMut(SocketAddr)) -> Result<OpenListeners, Failure> {
+    pub(crate) fn open(
+        &self,
+        broker: &Broker,
+        mut on_listening: impl FnMut(SocketAddr),
+    ) -> Result<OpenListeners, Failure> {
         if self.advertised.len() > 1 && self.advertised.len() != self.listen.len() {
             return Err(Failure::usage("wrong number of --advertised options; pass one in total, or one per --listen"));
         }
         #[cfg(feature = "tls")]
         let mut open = OpenListeners { ports: Vec::new(), tls: self.tls()?, reload_error: None };
         #[cfg(not(feature = "tls"))]
-        let mut open = OpenListeners { ports: Vec::new(), complaint: None };
+        let mut open = OpenListeners { ports: Vec::new(), reload_error: None };
         let mut asks_for_users = false;
         for (at, ListenerSpec { protocol, address }) in self.listen.iter().enumerate() {
             let Protocol { has_tls, has_sasl: has_logins } = protocol.unwrap_or(self.default_protocol());
@@ -130,7 +134,7 @@ impl Listeners {
                 asks_for_users = true;
             }
             let port = port.listen(address).map_err(|error| explain_insecure(address, error))?;
-            tell(port.addr());
+            on_listening(port.addr());
             open.ports.push(port);
         }
         if asks_for_users && broker.users().list().is_ok_and(|users| users.is_empty()) {
