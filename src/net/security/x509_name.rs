@@ -1,7 +1,7 @@
 //! Formats a certificate's subject as an RFC 2253 name, which Kafka uses as the principal: `CN=billing,O=Example,C=CH`.
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
-use x509_parser::asn1_rs::{Tag, ToDer};
+use x509_parser::asn1_rs::{Class, Tag, ToDer};
 use x509_parser::nom::Parser;
 use x509_parser::prelude::{AttributeTypeAndValue, X509CertificateParser};
 
@@ -35,11 +35,12 @@ pub(crate) fn subject(certificate: &CertificateDer<'_>) -> Option<String> {
 }
 
 fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
-    let (id, value) = (attribute.attr_type().to_id_string(), attribute.attr_value());
+    let (id, value) = (dotted(attribute.attr_type().as_bytes()), attribute.attr_value());
     let name = NAMES.iter().find(|(known, _)| *known == id).map(|(_, name)| *name);
+    let is_text = value.class() == Class::Universal && value.header.is_primitive() && TEXTS.contains(&value.tag());
     let mut formatted = format!("{}=", name.unwrap_or(&id));
     match str::from_utf8(value.data) {
-        Ok(text) if name.is_some() && TEXTS.contains(&value.tag()) => push_escaped(&mut formatted, text),
+        Ok(text) if name.is_some() && is_text => push_escaped(&mut formatted, text),
         _ => {
             formatted.push('#');
             formatted.extend(value.to_der_vec().ok()?.iter().map(|byte| format!("{byte:02x}")));
@@ -59,6 +60,17 @@ fn push_escaped(words: &mut String, text: &str) {
             _ => words.push(letter),
         }
     }
+}
+
+/// Formats the content of a DER object ID as dotted numbers (X.690, section 8.19).
+///
+/// The library's own formatting splits the first byte instead of the first number, and is wrong from `2.40` on.
+fn dotted(id: &[u8]) -> String {
+    let number = |bytes: &[u8]| bytes.iter().fold(0_u128, |number, byte| number << 7 | u128::from(byte & 0x7f));
+    let mut numbers = id.split_inclusive(|byte| byte & 0x80 == 0).map(number);
+    let Some(first) = numbers.next() else { return String::new() };
+    let root = (first / 40).min(2);
+    numbers.fold(format!("{root}.{}", first - 40 * root), |dotted, number| format!("{dotted}.{number}"))
 }
 
 #[cfg(test)]
@@ -91,10 +103,10 @@ mod tests {
     fn uncommon_attributes_and_string_types_are_formatted() {
         let attributes = vec![
             (DnType::CustomDnType(vec![0, 9, 2342, 19_200_300, 100, 1, 25]), "example".into()),
-            (DnType::CustomDnType(vec![2, 25, u64::MAX]), "a".into()),
+            (DnType::CustomDnType(vec![2, 999, u64::MAX]), "a".into()),
             (DnType::CommonName, DnValue::UniversalString("a".try_into().unwrap())),
         ];
-        let expected = "CN=#1c0400000061,2.25.18446744073709551615=#0c0161,DC=example";
+        let expected = "CN=#1c0400000061,2.999.18446744073709551615=#0c0161,DC=example";
         assert_eq!(of(attributes).as_deref(), Some(expected));
     }
 
