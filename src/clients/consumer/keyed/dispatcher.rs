@@ -183,7 +183,8 @@ impl<'r, E> Dispatcher<'r, E> {
                 || !is_known_idle && state.schedule.is_idle()
                 || leaving.iter().any(|it| it.tracks.iter().all(|track| state.schedule.has_ended(*track)))
         };
-        crate::ring::wait_any(&news, deadline.earlier(group), || {
+        let quota = consumer.fetcher.throttled().map_or_else(Deadline::never, |(_, left)| Deadline::after(left));
+        crate::ring::wait_any(&news, deadline.earlier(group).earlier(quota), || {
             let has_news = settings.stop.is_stopped()
                 || consumer.has_changes()
                 || has_room && consumer.fetcher.is_ready()
