@@ -127,9 +127,16 @@ impl JoinedGroup {
 
     /// Returns where the group should resume in partitions that have no committed offset, for example because the
     /// offset expired. Includes only the positions that this broker knows.
-    fn resume_points(&self) -> ResumePoints {
-        let offsets = self.groups.read_only_offsets().ok().flatten();
-        offsets.map(|offsets| offsets.resume_points(&self.spec.name)).unwrap_or_default()
+    ///
+    /// # Errors
+    /// The error from reading the offsets log.
+    fn resume_points(&self) -> Result<ResumePoints> {
+        match self.groups.read_only_offsets() {
+            Ok(Some(offsets)) => Ok(offsets.resume_points(&self.spec.name)),
+            // There is no offsets log yet, or this is a cluster client, which has no copy of it.
+            Ok(None) | Err(Error::UnknownTopic { .. } | Error::Unsupported { .. }) => Ok(ResumePoints::default()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the offset at which the group starts in a partition without a committed offset. `offset` is the
@@ -515,7 +522,7 @@ impl Consumer {
         &mut self,
         topic: &Topic,
         place: TopicIdPartition,
-        resume_points: &OnceCell<ResumePoints>,
+        resume_points: &OnceCell<Result<ResumePoints>>,
     ) -> Result<(TopicPartition, Offset)> {
         let partition = topic.partition(place.1)?;
         let log = partition.log();
@@ -534,7 +541,12 @@ impl Consumer {
                 (None, Start::Offset(offset)) if log.check_offset(offset).is_err() => offset,
                 (None, _) => {
                     let begin = || {
-                        let resume = resume_points.get_or_init(|| joined.resume_points()).of(place);
+                        let resume = match resume_points.get_or_init(|| joined.resume_points()) {
+                            Ok(points) => points.of(place),
+                            // Starting at the end could skip records that a returning group has not read.
+                            Err(error) if self.start == Start::Latest => return Err(error.clone()),
+                            Err(_) => None,
+                        };
                         joined.begin_at(topic, place, (self.start, start()?), resume)
                     };
                     let begun = joined.member().begin(place, begin)?;

@@ -130,7 +130,7 @@ pub(crate) const MOVED: &str = "another node of the cluster coordinates the grou
 
 /// Maps an eviction reason received from another node to the equal constant, or to `UNKNOWN` if it is not recognized.
 pub(crate) fn reason(words: &str) -> &'static str {
-    let known = [STALLED, HELD_ON, REPLACED, REFUSED, LEFT, MOVED];
+    let known = [STALLED, HELD_ON, REPLACED, REFUSED, NOT_RESUMED, LEFT, MOVED];
     known.into_iter().find(|known| *known == words).unwrap_or(UNKNOWN)
 }
 
