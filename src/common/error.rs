@@ -35,7 +35,7 @@ pub enum Error {
     },
     /// A record or batch exceeds the topic's `max.message.bytes`.
     #[error(
-        "a record of {size} bytes is too large for {topic}: max.message.bytes is {limit}; split it, or raise the limit with `Topic::alter`"
+        "a record of {size} bytes is too large for {topic}: max.message.bytes is {limit}; split the record, or raise that setting of the topic"
     )]
     RecordTooLarge {
         /// The topic.
@@ -104,7 +104,7 @@ pub enum Error {
         holder: Option<u32>,
     },
     /// The directory is not a Headwater data directory. Its contents were not changed.
-    #[error("{} is not a Headwater data directory ({reason}) and was not changed; check the path, or use an empty directory", path.display())]
+    #[error("{} is not a Headwater data directory ({reason}) and was not changed; check the path (a new broker needs an empty directory)", path.display())]
     NotADataDirectory {
         /// The directory.
         path: PathBuf,
@@ -114,7 +114,7 @@ pub enum Error {
     /// The data directory belongs to a cluster node, so a standalone broker cannot open it.
     #[doc(alias = "ClusterDataDirectory")]
     #[error(
-        "{} belongs to a cluster node, and a standalone broker would not replicate its writes; open it with `Broker::builder().cluster(..)` or `headwater serve --node --cluster`, or connect to a running node; `headwater dump` and `headwater verify` read its files without a broker",
+        "{} belongs to a cluster node, and a standalone broker would not replicate its writes; open it with `Broker::builder().cluster(..)` or `headwater serve --node NAME --cluster ADDR`, or connect to a running node; `headwater dump` and `headwater verify` read its files without a broker",
         path.display()
     )]
     MemberDirectory {

@@ -144,7 +144,9 @@ impl From<Error> for Failure {
         };
         let words = match error {
             Error::UnknownTopic { topic } => {
-                format!("topic {topic:?} does not exist; create it with `headwater topics create {topic}`")
+                format!(
+                    "topic {topic:?} does not exist; see `headwater topics list`, or run `headwater topics create {topic}`"
+                )
             }
             Error::TopicExists { topic } => format!("topic {topic:?} already exists"),
             Error::Locked { path, holder } => {

@@ -344,7 +344,7 @@ impl TopicConfig {
         (setting.parse)(self, value).ok_or_else(|| Error::InvalidConfig {
             setting: setting.name,
             value: value.chars().take(100).collect(),
-            limit: format!("{} is expected", setting.expects),
+            limit: format!("expected {}", setting.expects),
         })
     }
 

@@ -27,7 +27,7 @@ impl<S: Read + Write + Send> Stream for S {}
 #[non_exhaustive]
 pub enum ClientError {
     /// The connection could not be opened, or it broke.
-    #[error("the connection to {address} failed: {source}")]
+    #[error("the connection to {address} failed: {source}; check the address, and that the broker is running")]
     Io {
         /// The broker's address.
         address: String,

@@ -13,7 +13,7 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
         "K" => 10,
         "M" => 20,
         "G" => 30,
-        _ => return Err(format!("unknown size suffix {unit:?}; use K, M or G")),
+        _ => return Err(format!("unknown size suffix in {text:?}; use K, M or G, such as 64M")),
     };
     let number: u64 =
         number.parse().map_err(|_| format!("{text:?} is not a valid size; use a whole number such as 4096 or 64M"))?;

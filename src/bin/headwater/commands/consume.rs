@@ -42,7 +42,7 @@ pub(crate) struct Consume {
 /// The options that select which records of a topic to read.
 #[derive(Args)]
 pub(crate) struct RangeOptions {
-    /// Start position: an offset, a time such as 2013-06-01 (UTC) or -1h, earliest or latest. A consumer group's
+    /// Start position: an offset, a time such as 2013-06-01 (UTC) or -1h, earliest or latest. With `consume --group`, a
     /// committed offset takes precedence, unless it has been deleted from the log [default: earliest]
     #[arg(long, value_name = "POSITION", value_parser = parse_position, allow_hyphen_values = true)]
     from: Option<Start>,

@@ -319,7 +319,7 @@ fn assignment_follows_topic_and_partition_changes() {
     scene.group.may_commit(lone, (ORDERS, 1)).expect("it is the member's until its release");
     scene.release(lone, &[0, 1]);
     let refusal = scene.group.may_commit(lone, (ORDERS, 1)).expect_err("it is gone").to_string();
-    assert!(refusal.starts_with("00000000000000000000000000000001-1 "), "{refusal}");
+    assert!(refusal.starts_with("cannot commit 00000000000000000000000000000001-1:"), "{refusal}");
 }
 
 #[test]
