@@ -233,7 +233,7 @@ pub enum Error {
     },
     /// A single-producer memory topic or queue already has a producer.
     #[error(
-        "{topic} allows a single producer and already has one; drop that producer first, or create the topic without `single_producer`"
+        "{topic} allows a single producer and already has one; drop that producer first, or do not set `single_producer`"
     )]
     ProducerInUse {
         /// The topic or queue.

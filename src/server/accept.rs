@@ -7,13 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::kafka::context::connection_state::ConnectionState;
 use crate::net::security::auth_state::AuthState;
 use crate::net::task::{caught, unless};
-use crate::server::connection::CloseReason;
+use crate::server::connection::{CloseReason, shutdown_signal};
 use crate::server::http_connection::serve_http;
 use crate::server::kafka_connection::serve_kafka;
 use crate::server::listener_state::{ConnectionPermit, ListenerState, count};
@@ -33,7 +32,7 @@ pub(super) async fn accept(listening: Listening) {
     let Listening { listener, place } = &listening;
     let door = &place.door;
     let mut shut = door.is_shut.subscribe();
-    while let Some(accepted) = unless(until_true(&mut shut), listener.accept()).await {
+    while let Some(accepted) = unless(shutdown_signal(&mut shut), listener.accept()).await {
         let Ok((stream, address)) = accepted else {
             sleep(ACCEPT_PAUSE).await;
             continue;
@@ -89,7 +88,7 @@ async fn serve(socket: &mut TcpStream, address: SocketAddr, door: &ListenerState
     let reached = socket.local_addr()?;
     let late = Instant::now() + door.caps.frame_timeout;
     let mut shut = door.is_shut.subscribe();
-    let accepting = unless(until_true(&mut shut), timeout_at(late, door.encryption.accept(socket)));
+    let accepting = unless(shutdown_signal(&mut shut), timeout_at(late, door.encryption.accept(socket)));
     let Some(accepted) = accepting.await else { return Ok(()) };
     let (mut stream, principal) = accepted.map_err(|_| CloseReason::Late)?.map_err(|_| CloseReason::Denied)?;
     // With SASL, the principal comes from the login and not from the client certificate.
@@ -101,10 +100,4 @@ async fn serve(socket: &mut TcpStream, address: SocketAddr, door: &ListenerState
     };
     stream.send_close_notify().await;
     served
-}
-
-/// Completes when the listener starts shutting down.
-pub(super) async fn until_true(is_shut: &mut watch::Receiver<bool>) {
-    // An error means that the listener was dropped, which also counts as shutdown.
-    let _ = is_shut.wait_for(|is_shut| *is_shut).await;
 }

@@ -5,6 +5,7 @@ use std::io::{self, IoSlice};
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::kafka::framing::FrameError;
@@ -71,4 +72,10 @@ pub(super) async fn in_time<T>(
         Some(late) => timeout_at(late, future).await.map_err(|_| CloseReason::Late)?,
         None => future.await,
     }
+}
+
+/// Completes when the listener starts shutting down.
+pub(super) async fn shutdown_signal(is_shut: &mut watch::Receiver<bool>) {
+    // An error means that the listener was dropped, which also counts as shutdown.
+    let _ = is_shut.wait_for(|is_shut| *is_shut).await;
 }

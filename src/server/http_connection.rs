@@ -16,10 +16,9 @@ use crate::net::http::endpoints::HttpHandler;
 use crate::net::http::{self, Request, Response};
 use crate::net::stream::Stream;
 use crate::net::task::unless;
-use crate::server::accept::until_true;
-use crate::server::connection::{CloseReason, send};
-use crate::server::kafka_connection::BUFFER_FREE;
+use crate::server::connection::{CloseReason, send, shutdown_signal};
 use crate::server::listener_state::{ConnectionPermit, ListenerState, count};
+use crate::server::memory_pool::BUFFER_FREE;
 use crate::server::memory_pool::PAGES_BYTES;
 
 /// Response header that makes a browser prompt for a user name and password.
@@ -41,7 +40,7 @@ pub(super) async fn serve_http(
             Ok(None) => {}
             Err(page) => return send_bytes(stream, page.to_bytes(None), door).await,
         }
-        match unless(until_true(&mut shut), unless(sleep_until(late), stream.read_buf(&mut come))).await {
+        match unless(shutdown_signal(&mut shut), unless(sleep_until(late), stream.read_buf(&mut come))).await {
             None | Some(Some(Ok(0))) => return Ok(()),
             Some(read) => read.ok_or(CloseReason::Late)??,
         };
@@ -100,7 +99,7 @@ pub(super) async fn sample_periodically(place: ConnectionPermit, pages: Arc<dyn 
     while let Some(served) = place.door.served.upgrade() {
         served.blocking(|| pages.sample(served.broker())).await;
         drop(served);
-        if unless(until_true(&mut shut), sleep(interval)).await.is_none() {
+        if unless(shutdown_signal(&mut shut), sleep(interval)).await.is_none() {
             return;
         }
     }

@@ -22,12 +22,10 @@ use crate::kafka::framing::{Connection, FrameError};
 use crate::kafka::handlers::{FETCH, UNAUTHENTICATED_APIS, sasl};
 use crate::net::stream::Stream;
 use crate::net::task::unless;
-use crate::server::accept::until_true;
-use crate::server::connection::{CloseReason, in_time, send};
+use crate::server::connection::{CloseReason, in_time, send, shutdown_signal};
 use crate::server::listener_state::{ListenerState, count};
+use crate::server::memory_pool::BUFFER_FREE;
 
-/// Largest buffer that a connection may use without reserving memory from the shared pool.
-pub(super) const BUFFER_FREE: usize = 64 << 10;
 /// Time for which an idle connection keeps its read buffer. The next request usually arrives sooner.
 const BUFFER_KEPT: Duration = Duration::from_secs(1);
 /// Largest factor by which a reused read buffer may exceed the size that the request needs.
@@ -120,7 +118,7 @@ async fn handle_next_request(stream: &mut Stream<'_>, inbox: &mut ReadBuffer<'_>
     if !is_last && !pause.is_zero() {
         // The response carried the throttle time. Read nothing from the client until that time has passed.
         let quiet = unless(disconnected(stream.socket(), true), sleep(pause));
-        let _ = unless(until_true(&mut inbox.shut), quiet).await;
+        let _ = unless(shutdown_signal(&mut inbox.shut), quiet).await;
     }
     Ok(!is_last)
 }
@@ -164,7 +162,7 @@ impl ReadBuffer<'_> {
             let more = Duration::from_secs((self.connection.pending() / RATE_MIN) as u64);
             let late = since + self.door.caps.frame_timeout + more;
             let reading = stream.read_buf(self.connection.room());
-            let read = unless(until_true(&mut self.shut), unless(sleep_until(late), reading)).await;
+            let read = unless(shutdown_signal(&mut self.shut), unless(sleep_until(late), reading)).await;
             match read {
                 None | Some(Some(Ok(0))) => return Ok(false),
                 Some(read) => read.ok_or(CloseReason::Late)??,
@@ -179,7 +177,7 @@ impl ReadBuffer<'_> {
         let caps = &self.door.caps;
         let patience = if self.is_new { caps.frame_timeout } else { caps.idle_timeout };
         let reading = timeout(BUFFER_KEPT.min(patience), stream.read_buf(self.connection.room()));
-        match unless(until_true(&mut self.shut), reading).await {
+        match unless(shutdown_signal(&mut self.shut), reading).await {
             None => return Ok(false),
             Some(Ok(read)) => {
                 self.is_new = false;
@@ -190,7 +188,7 @@ impl ReadBuffer<'_> {
         self.peer.drop_cached();
         self.connection.shrink();
         self.memory = None;
-        match unless(until_true(&mut self.shut), timeout(patience, stream.socket().readable())).await {
+        match unless(shutdown_signal(&mut self.shut), timeout(patience, stream.socket().readable())).await {
             None => Ok(false),
             Some(Ok(ready)) => Ok(ready.map(|()| true)?),
             // An idle timeout is a normal close, but a client that never sent anything counts as timed out.
@@ -224,7 +222,7 @@ impl ReadBuffer<'_> {
             return Ok(true);
         }
         let reserving = self.door.memory.wait_for(u32::try_from(wanted).unwrap_or(u32::MAX));
-        let Some(reserved) = unless(until_true(&mut self.shut), reserving).await else { return Ok(false) };
+        let Some(reserved) = unless(shutdown_signal(&mut self.shut), reserving).await else { return Ok(false) };
         self.memory = reserved?;
         Ok(true)
     }

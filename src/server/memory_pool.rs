@@ -7,8 +7,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::server::connection::CloseReason;
-use crate::server::kafka_connection::BUFFER_FREE;
 
+/// Largest buffer that a connection may use without reserving memory from the shared pool.
+pub(super) const BUFFER_FREE: usize = 64 << 10;
 /// The part of the pool that is set aside for small requests, as a divisor: 8 means one eighth.
 const SHORT_SHARE: usize = 8;
 /// Maximum time that a connection waits for pool memory.

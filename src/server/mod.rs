@@ -1,8 +1,8 @@
 //! Listeners that serve the Kafka protocol and HTTP to other processes.
 
+mod connection;
 mod memory_pool;
 mod listener_state;
-mod connection;
 mod kafka_connection;
 mod http_connection;
 mod accept;

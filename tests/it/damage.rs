@@ -98,7 +98,7 @@ fn corruption_error_names_location_and_seek_skips_it() {
     );
     assert!((17_000..=20_000).contains(&position) && !reason.is_empty(), "{position} {reason}");
     let text = damage.to_string();
-    assert!(text.contains(&format!("offsets {from} to {to}")) && text.contains("OnDamage::Skip"), "{text}");
+    assert!(text.contains(&format!("offsets {from} to {to}")) && text.contains("OnCorruption::Skip"), "{text}");
     // Every poll returns the error again, and the position stays before the corrupt batch.
     for _ in 0..3 {
         assert_eq!(consumer.position(&partition), Some(from));
