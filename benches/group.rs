@@ -105,7 +105,7 @@ impl Case {
             session_timeout: Duration::from_secs(45),
             rebalance_timeout: Duration::from_secs(300),
             assignor: self.assignor,
-            is_guest: false,
+            is_kafka_client: false,
         }
     }
 

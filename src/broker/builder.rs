@@ -362,7 +362,7 @@ impl BrokerBuilder {
         let meta = data_dir::check(&fs, &dir)?;
         make(&dir.join(TOPICS))?;
         data_dir::sync_names(&*fs, &dir)?;
-        let housekeeper = Maintenance::new(
+        let maintenance = Maintenance::new(
             Arc::clone(&fs),
             &dir,
             clock.clone(),
@@ -373,9 +373,9 @@ impl BrokerBuilder {
         let limiter = Arc::new(QuotaManager::new(clock.clone()));
         let watcher: Weak<QuotaManager> = Arc::downgrade(&limiter);
         clock.watch(watcher);
-        let home = Arc::new(BrokerContext {
+        let context = Arc::new(BrokerContext {
             meta,
-            housekeeper,
+            maintenance,
             alerts: Arc::new(Alerts::new()),
             producer_ids: ProducerIds::new(Arc::clone(&fs), dir.clone()),
             replication: OnceLock::new(),
@@ -389,15 +389,15 @@ impl BrokerBuilder {
             guard: Arc::new(AccessControl::new(guard)),
             limiter,
             workers: Workers::new(),
-            lingerer: Arc::new(partition::linger::linger_timer()),
+            linger_timer: Arc::new(partition::linger::linger_timer()),
             closer: Worker::new("headwater-close", |close: Box<dyn FnOnce() + Send>| close()),
             is_closed: AtomicBool::new(false),
             lock: Mutex::new(Some(lock)),
         });
-        let registry = Arc::new(Registry::new(home, policy));
-        let rulebook = AclTable(Arc::clone(&registry.home().guard));
+        let registry = Arc::new(Registry::new(context, policy));
+        let rulebook = AclTable(Arc::clone(&registry.context().guard));
         let acls = Arc::new(StateStore::open(Arc::clone(&registry), rulebook)?);
-        let tariff = QuotaTable(Arc::clone(&registry.home().limiter));
+        let tariff = QuotaTable(Arc::clone(&registry.context().limiter));
         let quotas = Arc::new(StateStore::open(Arc::clone(&registry), tariff)?);
         let groups = Arc::new(GroupCoordinator::new(Arc::clone(&registry), offsets_retention));
         let broker = Broker {

@@ -142,7 +142,7 @@ impl Broker {
             let (is, resource) = (is.to_string(), format!("the identity of {principal}"));
             return Err(Error::Denied { principal: is, operation: Operation::All.as_str(), resource });
         }
-        let guard = &self.registry.home().guard;
+        let guard = &self.registry.context().guard;
         if !guard.is_super(&principal) && !guard.wait_until_current(Deadline::after(ACL_REFRESH_TIMEOUT)) {
             return Err(Error::OutOfTouch);
         }
@@ -312,8 +312,8 @@ impl Broker {
     /// [`Error::Closed`].
     pub fn housekeep(&self) -> Result<HousekeepingReport> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
-        self.registry.home().check_open()?;
-        self.registry.home().housekeeper.pass()
+        self.registry.context().check_open()?;
+        self.registry.context().maintenance.pass()
     }
 
     /// Writes a consistent copy of the data directory to `target`, while the broker goes on working. Blocks until the
@@ -354,19 +354,20 @@ impl Broker {
     /// - [`Error::Denied`] without `Alter` on the cluster; [`Error::Closed`]; [`Error::Io`].
     pub fn backup(&self, target: impl AsRef<Path>) -> Result<BackupReport> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
-        let home = self.registry.home();
-        home.check_open()?;
-        if home.is_node()? {
+        let context = self.registry.context();
+        context.check_open()?;
+        if context.is_node()? {
             return Err(backup::unsupported_in_cluster());
         }
-        let backup = Backup { from: &home.fs, to: &self.backup_fs, on_damage: home.on_damage, min_free: home.min_free };
-        backup.run(&home.dir, target.as_ref())
+        let backup =
+            Backup { from: &context.fs, to: &self.backup_fs, on_damage: context.on_damage, min_free: context.min_free };
+        backup.run(&context.dir, target.as_ref())
     }
 
     /// Returns the data directory. A relative path is returned as the absolute path that it resolved to when the broker
     /// opened.
     pub fn data_dir(&self) -> &Path {
-        &self.registry.home().dir
+        &self.registry.context().dir
     }
 
     /// Returns the identity used to authorize this handle.
@@ -411,10 +412,10 @@ impl Broker {
 
     /// Returns the hooks through which a cluster attaches to this broker.
     pub(crate) fn cluster_hooks(&self) -> ClusterHooks<'_> {
-        let home = self.registry.home();
+        let context = self.registry.context();
         ClusterHooks {
-            replication: &home.replication,
-            producer_ids: &home.producer_ids.store,
+            replication: &context.replication,
+            producer_ids: &context.producer_ids.store,
             group_transport: &self.groups.transport,
         }
     }

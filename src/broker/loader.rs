@@ -32,13 +32,13 @@ struct BrokerLoader {
 impl Broker {
     /// Schedules housekeeping for the stored topics and offsets, if any need it.
     pub(super) fn resume_housekeeping(&self, is_node: bool) {
-        let home = self.registry.home();
-        let has_topics = home.meta.topics().iter().any(|(_, entry)| has_cleanup(&entry.config));
+        let context = self.registry.context();
+        let has_topics = context.meta.topics().iter().any(|(_, entry)| has_cleanup(&entry.config));
         if is_node || has_topics || Changelog::exists(&self.registry, OFFSETS_TOPIC) {
             let (registry, groups) = (Arc::clone(&self.registry), Arc::clone(&self.groups));
             let loader = self.service(|| BrokerLoader { registry, groups, is_node, is_ended: AtomicBool::new(false) });
             let loader: Weak<BrokerLoader> = Arc::downgrade(&loader);
-            home.housekeeper.load_soon(loader);
+            context.maintenance.load_soon(loader);
         }
     }
 }
@@ -55,9 +55,9 @@ impl Loader for BrokerLoader {
     /// A running cluster node needs further calls, because it may become the group coordinator at any time and must
     /// then open the committed offsets.
     fn load(&self) -> Result<bool> {
-        let home = self.registry.home();
+        let context = self.registry.context();
         // A node cannot open partitions until it has joined the cluster and has a quorum.
-        if self.is_node && !home.replication.get().is_some_and(|others| others.has_majority()) {
+        if self.is_node && !context.replication.get().is_some_and(|others| others.has_majority()) {
             return Ok(false);
         }
         if self.is_ended() {
@@ -71,17 +71,18 @@ impl Loader for BrokerLoader {
         let is_wanted = |entry: &Entry| has_cleanup(&entry.config) || committed.contains(&entry.id);
         // A partition holds two file descriptors. A quarter of the limit is left for segment rolls, connections and the
         // application.
-        let open = home.housekeeper.open();
+        let open = context.maintenance.open_partitions();
         let mut room =
-            home.fs.descriptor_limit().map_or(u64::MAX, |limit| limit / 8 * 3).saturating_sub(open.len() as u64);
+            context.fs.descriptor_limit().map_or(u64::MAX, |limit| limit / 8 * 3).saturating_sub(open.len() as u64);
         let open: BTreeSet<_> = open.into_iter().map(|partition| partition.log().partition_key().0).collect();
-        for (name, entry) in home.meta.topics().into_iter().filter(|(_, it)| is_wanted(it) && !open.contains(&it.id)) {
+        for (name, entry) in context.meta.topics().into_iter().filter(|(_, it)| is_wanted(it) && !open.contains(&it.id))
+        {
             if self.is_ended() {
                 return Ok(true);
             }
             let Some(left) = room.checked_sub(entry.config.partitions.into()) else {
                 let limit = format!("too low to open topic {name} for housekeeping; raise it with `ulimit -n`");
-                let value = home.fs.descriptor_limit().unwrap_or_default().to_string();
+                let value = context.fs.descriptor_limit().unwrap_or_default().to_string();
                 failed.get_or_insert(Error::InvalidConfig { setting: "the limit of open files", value, limit });
                 continue;
             };
@@ -103,6 +104,6 @@ impl BrokerService for BrokerLoader {
     }
 
     fn wait_ended(&self) {
-        self.registry.home().housekeeper.stop_loading();
+        self.registry.context().maintenance.stop_loading();
     }
 }

@@ -50,26 +50,26 @@ impl Broker {
             let closing = Arc::new(Closing { done: Notify::new(), outcome: OnceLock::new() });
             let (registry, theirs) = (Arc::clone(&self.registry), Arc::clone(&closing));
             // Release: pairs with the Acquire in `BrokerContext::check_open`.
-            registry.home().is_closed.store(true, Ordering::Release);
+            registry.context().is_closed.store(true, Ordering::Release);
             self.services.stop_services();
-            registry.home().housekeeper.end();
-            registry.home().limiter.wakeup().notify_all();
+            registry.context().maintenance.end();
+            registry.context().limiter.wakeup().notify_all();
             let services = Arc::clone(&self.services);
             let close = move || {
-                if registry.home().replication.get().is_some() {
-                    registry.gather();
+                if registry.context().replication.get().is_some() {
+                    registry.submit_pending_batches();
                     services.services().iter().for_each(|service| service.settle());
                 }
                 let closed = registry.close();
                 services.services().iter().for_each(|service| service.wait_ended());
-                registry.home().lock.lock().take();
+                registry.context().lock.lock().take();
                 let is_first = theirs.outcome.set(closed).is_ok();
                 debug_assert!(is_first, "a broker was closed twice");
                 theirs.done.notify_all();
             };
-            if self.registry.home().fs.allows_threads() {
+            if self.registry.context().fs.allows_threads() {
                 // If no thread can be started, close on this thread, even though that may exceed the timeout.
-                let refused = self.registry.home().closer.submit(Box::new(close));
+                let refused = self.registry.context().closer.submit(Box::new(close));
                 refused.err().into_iter().for_each(|close| close());
             } else {
                 close();
@@ -79,7 +79,7 @@ impl Broker {
         // These run user code (destructors of values and task wakers), so they stay outside `get_or_init`, on which
         // other threads may be blocked.
         self.memory.close();
-        self.registry.home().alerts.close();
+        self.registry.context().alerts.close();
         closing
     }
 }

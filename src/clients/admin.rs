@@ -141,7 +141,7 @@ impl Broker {
     /// - Any error from reading the committed offsets.
     #[doc(alias = "listGroups")]
     pub fn groups(&self) -> Result<Vec<GroupListing>> {
-        self.registry().home().check_open()?;
+        self.registry().context().check_open()?;
         let GroupAdminResponse::Listed(mut listed) = self.send_group_admin(GroupAdminRequest::List)? else {
             return Err(unexpected_response());
         };
@@ -153,11 +153,11 @@ impl Broker {
     }
 
     /// Runs an admin request on the group coordinator, which is either this broker or another node.
-    fn send_group_admin(&self, inquiry: GroupAdminRequest) -> Result<GroupAdminResponse> {
-        self.registry().home().check_not_cluster_client()?;
-        match self.handle_group_admin(&inquiry) {
-            Err(Error::NotCoordinator { .. }) if self.registry().home().replication.get().is_some() => {
-                self.all_groups().ask(inquiry)
+    fn send_group_admin(&self, request: GroupAdminRequest) -> Result<GroupAdminResponse> {
+        self.registry().context().check_not_cluster_client()?;
+        match self.handle_group_admin(&request) {
+            Err(Error::NotCoordinator { .. }) if self.registry().context().replication.get().is_some() => {
+                self.all_groups().ask(request)
             }
             found => found,
         }
@@ -168,18 +168,18 @@ impl Broker {
     /// # Errors
     /// Returns [`Error::NotCoordinator`] if another node coordinates the groups, and the errors of the [`GroupHandle`]
     /// methods.
-    pub(crate) fn handle_group_admin(&self, inquiry: &GroupAdminRequest) -> Result<GroupAdminResponse> {
+    pub(crate) fn handle_group_admin(&self, request: &GroupAdminRequest) -> Result<GroupAdminResponse> {
         let groups = self.all_groups();
         groups.check_coordinates()?;
-        Ok(match inquiry {
+        Ok(match request {
             GroupAdminRequest::List => GroupAdminResponse::Listed(self.list_groups()?),
             GroupAdminRequest::Describe(group) => GroupAdminResponse::Described {
                 live: groups.live(group).map(|live| live.describe()).filter(|live| !live.members.is_empty()),
-                now: self.registry().home().clock.uptime(),
-                is_taken: groups.reserved_groups().contains(group),
+                now: self.registry().context().clock.uptime(),
+                is_reserved: groups.reserved_groups().contains(group),
             },
-            GroupAdminRequest::Forget { group, places } => {
-                GroupAdminResponse::Forgotten(self.delete_group_offsets(group, places.as_deref())?)
+            GroupAdminRequest::DeleteOffsets { group, places } => {
+                GroupAdminResponse::OffsetsDeleted(self.delete_group_offsets(group, places.as_deref())?)
             }
             GroupAdminRequest::Set { group, commits, metadata } => {
                 let offsets = groups.offsets()?;
@@ -187,7 +187,7 @@ impl Broker {
                 let notes: Vec<OffsetAndMetadata<'_>> = commits.iter().map(note).collect();
                 let end = groups.while_empty(group, || offsets.commit_with_metadata(group, &notes))?;
                 offsets.rewrite_if_due();
-                offsets.journal().sync_to(end)?;
+                offsets.changelog().sync_to(end)?;
                 GroupAdminResponse::Set
             }
         })
@@ -222,7 +222,7 @@ impl Broker {
             Some(places) => offsets.remove(group, places),
         })?;
         offsets.rewrite_if_due();
-        offsets.journal().sync_to(removed.end)?;
+        offsets.changelog().sync_to(removed.end)?;
         if places.is_none() {
             groups.delete_stored(group)?;
         }
@@ -230,7 +230,7 @@ impl Broker {
         // without that state.
         if let Some(queues) = table_if_any(self, group)? {
             let end = groups.while_empty(group, || queues.reset_partitions(group, &meant))?;
-            queues.journal().sync_to(end)?;
+            queues.changelog().sync_to(end)?;
         }
         Ok(removed.offsets)
     }
@@ -289,7 +289,9 @@ impl GroupHandle {
     pub fn describe(&self) -> Result<GroupDescription> {
         let offsets = self.offsets()?;
         let found = self.broker.send_group_admin(GroupAdminRequest::Describe(self.name.clone()))?;
-        let GroupAdminResponse::Described { live, now, is_taken } = found else { return Err(unexpected_response()) };
+        let GroupAdminResponse::Described { live, now, is_reserved: is_taken } = found else {
+            return Err(unexpected_response());
+        };
         if live.is_none() && !is_taken && offsets.is_empty() {
             return Err(self.unknown());
         }
@@ -448,7 +450,7 @@ impl GroupHandle {
         let offsets = self.offsets()?;
         if let Some(queues) = table_if_any(&self.broker, &self.name)? {
             let places: Vec<_> = offsets.iter().map(|at| self.partition_key(&at.partition)).collect::<Result<_>>()?;
-            queues.journal().sync_to(queues.reset_partitions(&self.name, &places)?)?;
+            queues.changelog().sync_to(queues.reset_partitions(&self.name, &places)?)?;
         }
         for at in offsets.into_iter().filter(|at| at.offset > at.log.end) {
             // Skip the group name check, because Kafka clients may use any name.
@@ -480,8 +482,9 @@ impl GroupHandle {
     fn remove(&self, places: Option<&[TopicIdPartition]>) -> Result<usize> {
         self.check(Operation::Delete)?;
         let places = places.map(<[_]>::to_vec);
-        let found = self.broker.send_group_admin(GroupAdminRequest::Forget { group: self.name.clone(), places })?;
-        if let GroupAdminResponse::Forgotten(offsets) = found { Ok(offsets) } else { Err(unexpected_response()) }
+        let found =
+            self.broker.send_group_admin(GroupAdminRequest::DeleteOffsets { group: self.name.clone(), places })?;
+        if let GroupAdminResponse::OffsetsDeleted(offsets) = found { Ok(offsets) } else { Err(unexpected_response()) }
     }
 
     pub(crate) fn broker(&self) -> &Broker {
@@ -491,7 +494,7 @@ impl GroupHandle {
     /// Checks that the caller may perform `operation` on the group and that the broker is open.
     fn check(&self, operation: Operation) -> Result<()> {
         self.broker.caller().check(operation, &Resource::group(self.name.as_str()))?;
-        self.broker.registry().home().check_open()
+        self.broker.registry().context().check_open()
     }
 
     /// Opens a topic after checking that the caller may read it.

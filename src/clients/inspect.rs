@@ -235,7 +235,7 @@ struct PartitionScan<'a> {
     dir: PathBuf,
     owner: Owner,
     control: Option<Control>,
-    see: &'a mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
+    callback: &'a mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
     /// The report so far. Its `offsets.end` is the next expected offset.
     report: PartitionReport,
 }
@@ -282,7 +282,7 @@ impl<'a> PartitionScan<'a> {
             torn: None,
             behind_torn: None,
         };
-        Ok(Self { fs, dir, owner, control, see, report })
+        Ok(Self { fs, dir, owner, control, callback: see, report })
     }
 
     fn run(&mut self) -> Result<(), ScanAbort> {
@@ -499,7 +499,7 @@ impl<'a> PartitionScan<'a> {
             match record {
                 Ok(record) => {
                     self.report.records += 1;
-                    if (self.see)(Item::Record(record)).is_break() {
+                    if (self.callback)(Item::Record(record)).is_break() {
                         return Err(ScanAbort::Requested);
                     }
                 }
@@ -525,7 +525,7 @@ impl<'a> PartitionScan<'a> {
         self.report.offsets.end = to;
         self.report.damaged += 1;
         let partition = self.report.partition.clone();
-        match (self.see)(Item::Damage(Corruption { partition, path: path.into(), position, from, to, reason })) {
+        match (self.callback)(Item::Damage(Corruption { partition, path: path.into(), position, from, to, reason })) {
             ControlFlow::Continue(()) => Ok(()),
             ControlFlow::Break(()) => Err(ScanAbort::Requested),
         }

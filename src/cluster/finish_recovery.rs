@@ -86,7 +86,7 @@ mod tests {
         let topic = node.topic("orders").create().expect("made").id();
         let offsets = node.all_groups().offsets().expect("it coordinates");
         let end = offsets.commit("billing:v2", &[Commit { topic, partition: 0, offset: 7 }]).expect("noted");
-        offsets.journal().sync_to(end).expect("decided");
+        offsets.changelog().sync_to(end).expect("decided");
         let lost = node.cluster().expect("a cluster").status().cluster.expect("it has one");
         node.close(Duration::from_secs(30)).expect("closed");
         let left = open(cluster.force_new_cluster(lost)).expect("it goes on");

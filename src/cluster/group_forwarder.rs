@@ -53,9 +53,9 @@ async fn ask<T: DeserializeOwned>(
     courier: &Arc<impl CoordinatorClient>,
     coordinator: NodeId,
     request: &Request,
-    patience: Duration,
+    timeout: Duration,
 ) -> Option<T> {
-    decode(&courier.ask(coordinator, request, patience).await?)
+    decode(&courier.ask(coordinator, request, timeout).await?)
 }
 
 /// A guard for a consumer's mailbox (its queue of messages to and from the group coordinator). Dropping the guard
@@ -72,29 +72,29 @@ impl Drop for ForwardedMailbox {
 /// Relays messages between a consumer's mailbox and the group coordinator, until the consumer leaves the group or its
 /// membership fails.
 pub(crate) async fn forward_mailbox(courier: Arc<impl CoordinatorClient>, carried: ForwardedMailbox) {
-    let post = &*carried.0;
+    let mailbox = &*carried.0;
     loop {
-        let seat = courier.new_session_id();
-        let Some((coordinator, member)) = open_session(&courier, post, seat).await else { return };
-        match run_heartbeats(&courier, post, coordinator, seat, member).await {
+        let session = courier.new_session_id();
+        let Some((coordinator, member)) = open_session(&courier, mailbox, session).await else { return };
+        match run_heartbeats(&courier, mailbox, coordinator, session, member).await {
             Ok(coordinator) => {
                 // If these requests are lost, the coordinator expires the session later.
-                let last = Request::Heartbeat { seat, call: post.next_request(), hold_ms: 0 };
+                let last = Request::Heartbeat { session_id: session, call: mailbox.next_request(), hold_ms: 0 };
                 let _: Option<Result<HeartbeatResponse, CoordinatorError>> =
                     ask(&courier, coordinator, &last, ATTEMPT_TIMEOUT).await;
-                let _: Option<()> = ask(&courier, coordinator, &Request::CloseSession(seat), ATTEMPT_TIMEOUT).await;
+                let _: Option<()> = ask(&courier, coordinator, &Request::CloseSession(session), ATTEMPT_TIMEOUT).await;
                 if let Some(next) = courier.coordinator().filter(|next| *next != coordinator) {
-                    let _: Option<()> = ask(&courier, next, &Request::CloseSession(seat), ATTEMPT_TIMEOUT).await;
+                    let _: Option<()> = ask(&courier, next, &Request::CloseSession(session), ATTEMPT_TIMEOUT).await;
                 }
                 return;
             }
             // An exclusive reader keeps its position and reserves the group again, unless another reader is faster.
             Err(CoordinatorError::NotCoordinator | CoordinatorError::Evicted { .. })
-                if post.arrival == JoinKind::Alone =>
+                if mailbox.join_kind == JoinKind::Exclusive =>
             {
-                post.reset_for_new_coordinator()
+                mailbox.reset_for_new_coordinator()
             }
-            Err(refused) => return post.end(refused.into_error(&post.group)),
+            Err(refused) => return mailbox.end(refused.into_error(&mailbox.group)),
         }
     }
 }
@@ -125,11 +125,19 @@ pub(crate) async fn send_admin_request(
 
 /// Opens a member session on the current coordinator, retrying if the coordinator changes. Returns `None` if the
 /// consumer has left or the join has failed.
-async fn open_session(courier: &Arc<impl CoordinatorClient>, post: &Mailbox, seat: u64) -> Option<(NodeId, MemberId)> {
+async fn open_session(
+    courier: &Arc<impl CoordinatorClient>,
+    mailbox: &Mailbox,
+    session: u64,
+) -> Option<(NodeId, MemberId)> {
     let since = Instant::now();
-    let request =
-        Request::OpenSession { seat, group: post.group.clone(), spec: post.spec.clone(), arrival: post.arrival };
-    while !post.has_left() {
+    let request = Request::OpenSession {
+        session_id: session,
+        group: mailbox.group.clone(),
+        spec: mailbox.spec.clone(),
+        arrival: mailbox.join_kind,
+    };
+    while !mailbox.has_left() {
         let coordinator = courier.coordinator();
         let seated: Option<Result<u64, CoordinatorError>> = match coordinator {
             Some(coordinator) => ask(courier, coordinator, &request, BEGIN_MAX).await,
@@ -138,11 +146,11 @@ async fn open_session(courier: &Arc<impl CoordinatorClient>, post: &Mailbox, sea
         match (coordinator, seated) {
             (Some(coordinator), Some(Ok(member))) => return Some((coordinator, MemberId(member))),
             (_, Some(Err(refused))) if refused != CoordinatorError::NotCoordinator => {
-                post.end(refused.into_error(&post.group));
+                mailbox.end(refused.into_error(&mailbox.group));
                 return None;
             }
-            _ if post.arrival != JoinKind::Again && since.elapsed() > courier.proposals().request_timeout() => {
-                post.end(courier.proposals().timeout_error());
+            _ if mailbox.join_kind != JoinKind::Rejoin && since.elapsed() > courier.proposals().request_timeout() => {
+                mailbox.end(courier.proposals().timeout_error());
                 return None;
             }
             _ => sleep(PAUSE).await,
@@ -158,33 +166,33 @@ async fn open_session(courier: &Arc<impl CoordinatorClient>, post: &Mailbox, sea
 /// The reason why the consumer is no longer a member.
 async fn run_heartbeats(
     courier: &Arc<impl CoordinatorClient>,
-    post: &Mailbox,
+    mailbox: &Mailbox,
     mut coordinator: NodeId,
-    seat: u64,
+    session: u64,
     member: MemberId,
 ) -> Result<NodeId, CoordinatorError> {
-    let hold = HOLD_MAX.min(post.spec.poll_timeout / 3);
+    let hold = HOLD_MAX.min(mailbox.spec.poll_timeout / 3);
     let hold_ms = u32::try_from(hold.as_millis()).expect("the hold time is at most one second");
     let (mut heard, mut refused_since) = (Instant::now(), None);
-    while !post.has_left() {
-        let call = post.next_request();
+    while !mailbox.has_left() {
+        let call = mailbox.next_request();
         let has_time = call.operations.is_empty();
-        let request = Request::Heartbeat { seat, call, hold_ms };
+        let request = Request::Heartbeat { session_id: session, call, hold_ms };
         let asking =
             ask::<Result<HeartbeatResponse, CoordinatorError>>(courier, coordinator, &request, hold + ATTEMPT_TIMEOUT);
         let answer = match has_time {
-            true => unless(post.until_request_due(), asking).await,
+            true => unless(mailbox.until_request_due(), asking).await,
             false => Some(asking.await),
         };
-        let is_member = post.arrival != JoinKind::Alone;
+        let is_member = mailbox.join_kind != JoinKind::Exclusive;
         match answer {
             Some(Some(Err(CoordinatorError::NotCoordinator))) if is_member => {
                 // The next heartbeat asks the coordinator to resume the session.
-                post.reset_for_new_coordinator();
+                mailbox.reset_for_new_coordinator();
                 refused_since.get_or_insert_with(Instant::now);
             }
             Some(Some(answer)) => {
-                post.apply_response(member, answer?);
+                mailbox.apply_response(member, answer?);
                 (heard, refused_since) = (Instant::now(), None);
                 continue;
             }
@@ -219,7 +227,7 @@ impl CoordinatorClient for Node {
     }
 
     fn new_session_id(&self) -> u64 {
-        self.sessions().new_id(&self.config().name, || self.registry().home().fs.random())
+        self.sessions().new_id(&self.config().name, || self.registry().context().fs.random())
     }
 
     fn proposals(&self) -> &Arc<Proposals> {

@@ -22,7 +22,7 @@ fn epoch(term: u64) -> i32 {
 }
 
 impl ClusterView for Node {
-    fn seat(&self) -> Option<NodeIdentity> {
+    fn identity(&self) -> Option<NodeIdentity> {
         let identity = self.identity()?;
         Some(NodeIdentity { cluster: identity.cluster, node: wire_id(identity.node) })
     }
@@ -51,13 +51,15 @@ impl ClusterView for Node {
         if shard as usize >= self.rafts().len() {
             return Leadership { leader: None, epoch: -1, replicas: Vec::new(), in_sync: Vec::new() };
         }
-        let (outline, counted) = (self.shard_info(shard), self.in_sync(shard));
+        let (shard_info, counted) = (self.shard_info(shard), self.in_sync(shard));
         // Kafka's tools expect the leader to be in the ISR, and learners not to be listed as replicas.
-        let is_in_sync = |id: &NodeId| counted.contains(id) || outline.leader == Some(*id);
-        let in_sync = outline.voters.iter().copied().filter(is_in_sync).map(wire_id).collect();
-        let replicas = outline.voters.into_iter().map(wire_id).collect();
-        match outline.leader.filter(|leader| !self.is(*leader) || self.has_quorum(shard)) {
-            Some(leader) => Leadership { leader: Some(wire_id(leader)), epoch: epoch(outline.term), replicas, in_sync },
+        let is_in_sync = |id: &NodeId| counted.contains(id) || shard_info.leader == Some(*id);
+        let in_sync = shard_info.voters.iter().copied().filter(is_in_sync).map(wire_id).collect();
+        let replicas = shard_info.voters.into_iter().map(wire_id).collect();
+        match shard_info.leader.filter(|leader| !self.is(*leader) || self.has_quorum(shard)) {
+            Some(leader) => {
+                Leadership { leader: Some(wire_id(leader)), epoch: epoch(shard_info.term), replicas, in_sync }
+            }
             // Report no epoch: this term may never get a leader, and clients would then reject an earlier epoch.
             None => Leadership { leader: None, epoch: -1, replicas, in_sync },
         }

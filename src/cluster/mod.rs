@@ -116,10 +116,10 @@ impl Broker {
         if let Some(running) = self.service_if_started::<RunningNode>() {
             return Ok(ClusterHandle(HandleKind::Member(Arc::clone(&running.node))));
         }
-        let visitor = self.service_if_started::<ClusterClient>().ok_or_else(|| Error::Unsupported {
+        let client = self.service_if_started::<ClusterClient>().ok_or_else(|| Error::Unsupported {
             what: "this broker is not part of a cluster; open it with `Broker::builder().cluster(..)`".into(),
         })?;
-        Ok(ClusterHandle(HandleKind::Visitor(Arc::clone(&visitor.connection))))
+        Ok(ClusterHandle(HandleKind::Visitor(Arc::clone(&client.connection))))
     }
 }
 
@@ -150,7 +150,7 @@ impl ClusterHandle {
     pub fn status(&self) -> ClusterStatus {
         match &self.0 {
             HandleKind::Member(node) => ClusterStatus::of(node),
-            HandleKind::Visitor(guide) => guide.status(),
+            HandleKind::Visitor(connection) => connection.status(),
         }
     }
 
@@ -224,7 +224,7 @@ impl fmt::Debug for ClusterHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             HandleKind::Member(node) => node.fmt(f),
-            HandleKind::Visitor(guide) => guide.fmt(f),
+            HandleKind::Visitor(connection) => connection.fmt(f),
         }
     }
 }
@@ -253,8 +253,8 @@ impl RunningNode {
         let cluster = cluster.clone().listening_on(acceptor.address().port());
         let node = Node::open(broker, cluster, peers)?;
         let producers = Arc::new(ClusterProducerIds::new(broker.registry()));
-        let keeper: Weak<ClusterProducerIds> = Arc::downgrade(&producers);
-        broker.cluster_hooks().set_producer_ids(keeper);
+        let store: Weak<ClusterProducerIds> = Arc::downgrade(&producers);
+        broker.cluster_hooks().set_producer_ids(store);
         let crew = TaskSet::new();
         let service = Arc::new(NodeService(Arc::clone(&node)));
         crew.spawn(serve(acceptor, service, security, Limits::default()));
@@ -272,18 +272,18 @@ impl RunningNode {
     /// Attaches the node to the broker: the node stops when the broker closes, and the broker sends its consumer group
     /// RPCs through the node.
     pub(crate) fn attach(self, broker: &Broker) {
-        let carrier: Weak<Self> = Arc::downgrade(&broker.service(|| self));
-        broker.cluster_hooks().set_group_transport(carrier);
+        let transport: Weak<Self> = Arc::downgrade(&broker.service(|| self));
+        broker.cluster_hooks().set_group_transport(transport);
     }
 }
 
 impl GroupTransport for RunningNode {
-    fn start_session(&self, post: Arc<Mailbox>) {
-        self.tasks.spawn_forwarder(&self.node, post);
+    fn start_session(&self, mailbox: Arc<Mailbox>) {
+        self.tasks.spawn_forwarder(&self.node, mailbox);
     }
 
-    fn ask(&self, inquiry: GroupAdminRequest) -> Result<GroupAdminResponse> {
-        self.tasks.ask(&self.node, inquiry)
+    fn ask(&self, request: GroupAdminRequest) -> Result<GroupAdminResponse> {
+        self.tasks.ask(&self.node, request)
     }
 }
 
@@ -303,11 +303,11 @@ impl BrokerService for RunningNode {
 
 impl RunningNode {
     /// Waits up to the given timeout for pending proposals, then stops every task that writes to this node.
-    fn stop(&self, patience: Duration) {
+    fn stop(&self, timeout: Duration) {
         let has_ended = self.tasks.end(self.node.router(), END_WAIT, |runtime| {
             // Block only if the node owns its runtime. Otherwise this thread may be needed to complete the proposals.
             if let Some(runtime) = runtime {
-                self.node.proposals().wait_answered(Deadline::after(patience));
+                self.node.proposals().wait_answered(Deadline::after(timeout));
                 self.retire(runtime);
             }
             self.node.proposals().end(&Error::Closed { what: "the broker" });

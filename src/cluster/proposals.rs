@@ -81,7 +81,7 @@ impl Drop for PendingGuard {
 pub(crate) struct ProposalQueue {
     places: Arc<ResumePoints>,
     waiting: Mutex<VecDeque<Proposal>>,
-    news: tokio::sync::Notify,
+    queued: tokio::sync::Notify,
     /// True while this node is in contact with a quorum of the shard's voters.
     has_majority: AtomicBool,
     are_all_in_sync: AtomicBool,
@@ -224,7 +224,7 @@ impl Proposals {
             ProposalQueue {
                 places,
                 waiting,
-                news,
+                queued: news,
                 has_majority,
                 are_all_in_sync,
                 term,
@@ -277,17 +277,17 @@ impl Proposals {
         let asked = Proposal { item, since: Instant::now(), responder: Some(asker), _open: open };
         // Hold the lock until the proposal is queued, so that a concurrent `end` finds it there.
         let ended = self.ended.lock();
-        let refusal = match (self.queues.get().and_then(|lines| lines.get(shard as usize)), &*ended) {
+        let rejection = match (self.queues.get().and_then(|lines| lines.get(shard as usize)), &*ended) {
             (Some(line), None) => {
                 line.waiting.lock().push_back(asked);
                 drop(ended);
-                return line.news.notify_one();
+                return line.queued.notify_one();
             }
             (_, Some(reason)) => reason.clone(),
             (None, None) => self.timeout_error(),
         };
         drop(ended);
-        asked.complete(Err(refusal));
+        asked.complete(Err(rejection));
     }
 
     /// Closes the queues. Queued and future proposals fail with `reason`.
@@ -373,7 +373,7 @@ impl ProposalQueue {
             if !taken.is_empty() {
                 return taken;
             }
-            self.news.notified().await;
+            self.queued.notified().await;
         }
     }
 
@@ -416,9 +416,9 @@ impl Replication for Proposals {
         self.put(shard, item, Responder::Batch { completion, count });
     }
 
-    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<PartitionBatch>, completion: Arc<Completion>) {
-        let count = parcels.first().map_or(0, |first| first.count);
-        self.put(0, Item::Atomic { expected, parcels }, Responder::Batch { completion, count });
+    fn submit_atomic(&self, expected: Option<Offset>, batches: Vec<PartitionBatch>, completion: Arc<Completion>) {
+        let count = batches.first().map_or(0, |first| first.count);
+        self.put(0, Item::Atomic { expected, batches }, Responder::Batch { completion, count });
     }
 
     fn change(&self, shard: u32, change: ControlCommand) -> Result<bool> {

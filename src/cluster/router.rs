@@ -64,12 +64,12 @@ pub(crate) struct Topology {
 
 impl Router {
     /// Creates a router whose tasks run on the current tokio runtime.
-    pub(crate) fn new(peers: RpcClient, seeds: Vec<String>, patience: Duration, ahead: usize) -> Arc<Self> {
+    pub(crate) fn new(peers: RpcClient, seeds: Vec<String>, timeout: Duration, ahead: usize) -> Arc<Self> {
         let (known, doubt) = Default::default();
         Arc::new(Self {
             peers,
             seeds,
-            request_timeout: patience,
+            request_timeout: timeout,
             ahead,
             tasks: Tasks::new(),
             known,
@@ -130,9 +130,9 @@ impl Router {
         address: &str,
         lane: Lane,
         request: &Request,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Vec<u8>, CallError> {
-        self.peers.call(address, lane, encode(request), patience).await
+        self.peers.call(address, lane, encode(request), timeout).await
     }
 
     /// Sends a request to one node. On failure, signals that the cached metadata may be stale and returns `None`, so
@@ -142,9 +142,9 @@ impl Router {
         address: &str,
         lane: Lane,
         request: &Request,
-        patience: Duration,
+        timeout: Duration,
     ) -> Option<Vec<u8>> {
-        let answer = self.call(address, lane, request, patience).await;
+        let answer = self.call(address, lane, request, timeout).await;
         if answer.is_err() {
             self.rpc_failed.notify_one();
         }
@@ -159,7 +159,7 @@ impl Router {
         &self,
         shard: ShardId,
         request: &Request,
-        patience: Duration,
+        timeout: Duration,
         late: Instant,
         accept: impl Fn(T) -> Option<R>,
     ) -> Result<R> {
@@ -169,7 +169,7 @@ impl Router {
                 if left.is_zero() {
                     return Err(self.unreachable_error());
                 }
-                let answer = self.try_at(&address, Lane::Bulk, request, patience.min(left)).await;
+                let answer = self.try_at(&address, Lane::Bulk, request, timeout.min(left)).await;
                 if let Some(accepted) = answer.and_then(|answer| decode(&answer)).and_then(&accept) {
                     return Ok(accepted);
                 }
@@ -273,8 +273,8 @@ impl RemotePartition {
                 let read = ClientRequest::Read { place: self.place, from, bytes, hold_ms: hold.as_millis() as u32 };
                 let lane = if is_behind { Lane::Bulk } else { Lane::LongPoll };
                 // After a failure allow more time: the next batch may be much larger than the requested size.
-                let patience = if failing.is_some() { BULK_TIMEOUT } else { attempt_timeout(bytes as usize) + hold };
-                routes.try_at(address, lane, &Request::Client(read), patience).await
+                let timeout = if failing.is_some() { BULK_TIMEOUT } else { attempt_timeout(bytes as usize) + hold };
+                routes.try_at(address, lane, &Request::Client(read), timeout).await
             };
             let Some(answer) = unless(feed.until_reader_dropped(), asking).await else { return };
             match answer.and_then(|answer| decode(&answer)) {

@@ -68,14 +68,14 @@ fn outside_of_tasks<R: Send>(work: impl FnOnce() -> R + Send) -> R {
 
 /// Shuts down a runtime after waiting for its aborted tasks to exit. A task that is blocked on disk I/O still runs to
 /// its next `await`, and would panic there if the timer driver were already gone.
-fn shut_down_runtime(runtime: Runtime, routes: &Router, patience: Duration) {
-    let late = Deadline::after(patience);
+fn shut_down_runtime(runtime: Runtime, routes: &Router, timeout: Duration) {
+    let late = Deadline::after(timeout);
     while runtime.metrics().num_alive_tasks() > 0 && late.left().is_some() {
         routes.disconnect();
         // tokio has no notification for the exit of the last task, so poll.
         std::thread::park_timeout(Duration::from_millis(1));
     }
-    runtime.shutdown_timeout(patience);
+    runtime.shutdown_timeout(timeout);
 }
 
 fn runtime(address: &str) -> Result<Runtime> {
@@ -102,13 +102,13 @@ impl TaskSet {
     }
 
     /// Spawns a task that forwards a consumer's mailbox to the group coordinator.
-    pub(crate) fn spawn_forwarder(&self, courier: &Arc<impl CoordinatorClient>, post: Arc<Mailbox>) {
+    pub(crate) fn spawn_forwarder(&self, coordinator: &Arc<impl CoordinatorClient>, mailbox: Arc<Mailbox>) {
         {
             let mut posts = self.mailboxes.lock();
-            posts.retain(|post| post.strong_count() > 0);
-            posts.push(Arc::downgrade(&post));
+            posts.retain(|mailbox| mailbox.strong_count() > 0);
+            posts.push(Arc::downgrade(&mailbox));
         }
-        self.spawn(forward_mailbox(Arc::clone(courier), ForwardedMailbox(post)));
+        self.spawn(forward_mailbox(Arc::clone(coordinator), ForwardedMailbox(mailbox)));
     }
 
     /// Sends an admin request to the group coordinator and blocks until the response arrives.
@@ -117,24 +117,24 @@ impl TaskSet {
     /// As [`send_admin_request`], or [`Error::Closed`].
     pub(crate) fn ask(
         &self,
-        courier: &Arc<impl CoordinatorClient>,
-        inquiry: GroupAdminRequest,
+        coordinator: &Arc<impl CoordinatorClient>,
+        request: GroupAdminRequest,
     ) -> Result<GroupAdminResponse> {
         let found: Arc<AdminResultSlot> = Arc::new((OnceLock::new(), Notify::new()));
-        let (courier, theirs) = (Arc::clone(courier), AdminResponder(Arc::clone(&found)));
-        self.spawn(async move { theirs.complete(send_admin_request(&courier, inquiry).await) });
+        let (coordinator, theirs) = (Arc::clone(coordinator), AdminResponder(Arc::clone(&found)));
+        self.spawn(async move { theirs.complete(send_admin_request(&coordinator, request).await) });
         found.1.wait(Deadline::never(), || found.0.get().cloned()).expect("there is no deadline")
     }
 
     /// Makes all local consumers leave their groups, so that the groups rebalance without waiting for a session
     /// timeout.
     pub(crate) fn leave_groups(&self) {
-        self.mailboxes.lock().iter().filter_map(Weak::upgrade).for_each(|post| post.leave());
+        self.mailboxes.lock().iter().filter_map(Weak::upgrade).for_each(|mailbox| mailbox.leave());
     }
 
     /// Calls `before` and then stops all tasks. `before` receives the runtime if this set owns one. Returns `false`
     /// without doing anything if the tasks were already stopped.
-    pub(crate) fn end(&self, routes: &Router, patience: Duration, before: impl FnOnce(Option<&Runtime>)) -> bool {
+    pub(crate) fn end(&self, routes: &Router, timeout: Duration, before: impl FnOnce(Option<&Runtime>)) -> bool {
         if self.tasks.is_empty() {
             return false;
         }
@@ -142,7 +142,7 @@ impl TaskSet {
         before(runtime.as_ref());
         self.tasks.abort();
         if let Some(runtime) = runtime {
-            outside_of_tasks(|| shut_down_runtime(runtime, routes, patience));
+            outside_of_tasks(|| shut_down_runtime(runtime, routes, timeout));
         }
         true
     }
@@ -166,16 +166,16 @@ mod tests {
 
     #[test]
     fn task_blocked_on_disk_at_shutdown_does_not_panic() {
-        let ((crew, runtime), (tell, told)) = (start("", async { Ok(TaskSet::new()) }).expect("started"), channel());
-        crew.own(runtime);
-        crew.spawn(async move {
+        let ((tasks, runtime), (tell, told)) = (start("", async { Ok(TaskSet::new()) }).expect("started"), channel());
+        tasks.own(runtime);
+        tasks.spawn(async move {
             let witness = Witness(tell);
             witness.0.send(false).expect("the test waits");
             blocking(|| std::thread::sleep(Duration::from_millis(200)));
             tokio::time::sleep(Duration::from_secs(600)).await;
         });
         told.recv().expect("it has begun");
-        crew.end(&Router::nowhere(), Duration::from_secs(60), |_| ());
+        tasks.end(&Router::nowhere(), Duration::from_secs(60), |_| ());
         assert_eq!(told.recv(), Ok(false));
     }
 }

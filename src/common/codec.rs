@@ -189,8 +189,8 @@ mod tests {
         Bytes.encode(&vec![0xff], &mut bytes).expect("bytes");
         assert_eq!(bytes, b"before text\xff");
         assert_eq!(Bytes.decode(&bytes), Ok(bytes.clone()));
-        let refusal = Utf8.decode(&bytes).expect_err("0xff is invalid in UTF-8");
-        assert_eq!(refusal.to_string(), "invalid utf-8 sequence of 1 bytes from index 11");
+        let rejection = Utf8.decode(&bytes).expect_err("0xff is invalid in UTF-8");
+        assert_eq!(rejection.to_string(), "invalid utf-8 sequence of 1 bytes from index 11");
         let shared: Arc<dyn Codec<String>> = Arc::new(Utf8);
         assert_eq!(shared.decode(b"text"), Ok("text".to_owned()));
     }
@@ -216,8 +216,8 @@ mod tests {
         Postcard.encode(&value, &mut bytes).expect("a value");
         assert_eq!(Codec::<(u64, String, Option<Vec<f64>>)>::decode(&Postcard, &bytes), Ok(value));
         for end in 0..bytes.len() {
-            let refusal = Codec::<(u64, String, Option<Vec<f64>>)>::decode(&Postcard, &bytes[..end]);
-            assert!(refusal.is_err(), "cut at {end}");
+            let rejection = Codec::<(u64, String, Option<Vec<f64>>)>::decode(&Postcard, &bytes[..end]);
+            assert!(rejection.is_err(), "cut at {end}");
         }
         assert!(Codec::<bool>::decode(&Postcard, &[2]).is_err());
     }

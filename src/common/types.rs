@@ -195,8 +195,8 @@ mod tests {
         for (name, rule) in
             [("", "empty"), (".", "as names"), ("..", "as names"), ("a/b", "ASCII"), ("é", "ASCII"), (&long, "249")]
         {
-            let refusal = TopicName::new(name).expect_err(name).to_string();
-            assert!(refusal.contains(rule), "{name:?} was rejected with {refusal:?}");
+            let rejection = TopicName::new(name).expect_err(name).to_string();
+            assert!(rejection.contains(rule), "{name:?} was rejected with {rejection:?}");
         }
         assert!(TopicName::new(&"x".repeat(249)).is_ok());
     }

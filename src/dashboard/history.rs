@@ -44,7 +44,7 @@ struct Rates {
 pub(super) struct History {
     last: Option<Duration>,
     /// The number of intervals sampled so far, up to the number of samples kept.
-    looks: usize,
+    sample_count: usize,
     all: Series,
     topics: HashMap<TopicName, Series>,
 }
@@ -78,7 +78,7 @@ impl History {
             return;
         }
         self.last = Some(now);
-        self.looks = (self.looks + usize::from(elapsed.is_some())).min(MAX_SAMPLES);
+        self.sample_count = (self.sample_count + usize::from(elapsed.is_some())).min(MAX_SAMPLES);
         let open: HashSet<&TopicName> = flows.keys().collect();
         self.topics.retain(|name, _| open.contains(name));
         let mut sum = Rates::default();
@@ -99,7 +99,7 @@ impl History {
 
     /// Returns the number of intervals that the history covers.
     pub(super) fn sample_count(&self) -> usize {
-        self.looks
+        self.sample_count
     }
 
     pub(super) fn all(&self) -> RateHistory {

@@ -102,7 +102,7 @@ impl ListenerBuilder {
             node: self.broker.cluster().ok().and_then(|cluster| cluster.downgrade()),
             sampler: Sampler::new(&self.broker)?,
         };
-        self.serve_pages(Arc::new(pages), address)
+        self.serve_http(Arc::new(pages), address)
     }
 }
 
@@ -123,7 +123,7 @@ impl HttpHandler for Dashboard {
             }
             self.handle_api(&broker.for_caller(caller.clone()), request).map_err(|error| error_response(&error))
         });
-        page.unwrap_or_else(|refusal| refusal).with_headers(HEADERS)
+        page.unwrap_or_else(|rejection| rejection).with_headers(HEADERS)
     }
 
     fn interval(&self) -> Option<Duration> {
@@ -184,6 +184,6 @@ fn error_response(error: &Error) -> Response {
         Error::Closed { .. } => "503 Service Unavailable",
         _ => "500 Internal Server Error",
     };
-    let refusal = ErrorBody { kind: error.kind(), error: error.to_string() };
-    json(&refusal).with_status(status)
+    let rejection = ErrorBody { kind: error.kind(), error: error.to_string() };
+    json(&rejection).with_status(status)
 }

@@ -62,13 +62,13 @@ impl Sampler {
 
     /// Samples the counters of all open partitions and collects new alerts.
     pub(super) fn sample(&self, broker: &Broker) {
-        let home = broker.registry().home();
+        let context = broker.registry().context();
         let mut flows: HashMap<TopicName, TopicCounters> = HashMap::new();
-        for partition in home.housekeeper.open() {
+        for partition in context.maintenance.open_partitions() {
             flows.entry(partition.name().topic.clone()).or_default().add(&partition.metrics());
         }
-        self.history.lock().sample(home.clock.uptime(), flows);
-        self.alerts(home.clock.now());
+        self.history.lock().sample(context.clock.uptime(), flows);
+        self.alerts(context.clock.now());
     }
 
     /// Returns the recent alerts, newest first. Alerts that arrived since the last call get the timestamp `now`.
@@ -90,7 +90,7 @@ impl Sampler {
     /// The same errors as [`Broker::snapshot`].
     pub(super) fn snapshot(&self, broker: &Broker) -> Result<Arc<MetricsSnapshot>> {
         broker.caller().check(Operation::Describe, &Resource::CLUSTER)?;
-        let clock = &broker.registry().home().clock;
+        let clock = &broker.registry().context().clock;
         let mut latest = self.latest.lock();
         let began = clock.uptime();
         if let Some(CachedSnapshot { snapshot, .. }) = latest.as_ref().filter(|latest| began < latest.fresh_until) {

@@ -19,7 +19,7 @@ pub(crate) const FIRST_SHARD: u32 = 0;
 /// The cluster metadata and operations that Kafka request handlers need.
 pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     /// Returns this node's cluster ID and node ID, or `None` if it has not joined a cluster yet.
-    fn seat(&self) -> Option<NodeIdentity>;
+    fn identity(&self) -> Option<NodeIdentity>;
     /// Returns the nodes that clients can reach, ordered by node ID.
     fn all(&self) -> Vec<Node>;
     /// Returns the configured number of replicas per partition. A cluster with fewer nodes has fewer replicas.

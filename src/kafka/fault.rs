@@ -203,7 +203,7 @@ pub(crate) struct FaultInjector {
     is_active: AtomicBool,
     /// The injected faults, in order. Lock order: this lock first, then the topic registry's locks.
     lines: Mutex<Vec<FaultEntry>>,
-    news: Arc<Notify>,
+    fired: Arc<Notify>,
 }
 
 #[derive(Debug)]
@@ -221,7 +221,7 @@ impl FaultEntry {
 impl FaultInjector {
     /// Creates an injector with no faults.
     pub(crate) fn new() -> Self {
-        Self { is_active: AtomicBool::new(false), lines: Mutex::default(), news: Arc::new(Notify::new()) }
+        Self { is_active: AtomicBool::new(false), lines: Mutex::default(), fired: Arc::new(Notify::new()) }
     }
 
     /// Adds a fault.
@@ -229,7 +229,7 @@ impl FaultInjector {
     /// # Errors
     /// Fails if the fault could never fire.
     pub(crate) fn add(&self, served: &ServerState, fault: Fault) -> Result<()> {
-        let struck = FaultHits::new(&self.news);
+        let struck = FaultHits::new(&self.fired);
         let refuse =
             |setting, value: String, limit: &str| Err(Error::InvalidConfig { setting, value, limit: limit.into() });
         match &fault.kind {
@@ -270,7 +270,7 @@ impl FaultInjector {
         let mut lines = self.lines.lock();
         lines.clear();
         self.update(&lines);
-        self.news.notify_all();
+        self.fired.notify_all();
     }
 
     pub(crate) fn list(&self) -> Vec<InjectedFault> {
@@ -287,7 +287,7 @@ impl FaultInjector {
     /// once. Returns false if the deadline passes first.
     pub(crate) fn wait_struck(&self, deadline: Deadline) -> bool {
         let is_done = |line: &FaultEntry| line.left().map_or(line.struck.count() > 0, |left| left == 0);
-        self.news.wait(deadline, || self.lines.lock().iter().all(is_done).then_some(())).is_some()
+        self.fired.wait(deadline, || self.lines.lock().iter().all(is_done).then_some(())).is_some()
     }
 
     fn update(&self, lines: &[FaultEntry]) {

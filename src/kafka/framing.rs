@@ -158,8 +158,8 @@ mod tests {
         for length in [-1, 0, i32::MIN, 1001, i32::MAX, i32::from_be_bytes(*b"GET "), 0x1603_0102] {
             let mut connection = Connection::new(1000);
             connection.room().extend(length.to_be_bytes());
-            let refusal = connection.next_request().unwrap_err();
-            assert_eq!(refusal, FrameError::Length { length, max: 1000 });
+            let rejection = connection.next_request().unwrap_err();
+            assert_eq!(rejection, FrameError::Length { length, max: 1000 });
         }
     }
 

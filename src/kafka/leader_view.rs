@@ -68,18 +68,18 @@ impl View {
 #[derive(Debug)]
 pub(crate) struct FaultHits {
     count: AtomicU64,
-    news: Arc<Notify>,
+    changed: Arc<Notify>,
 }
 
 impl FaultHits {
     pub(crate) fn new(news: &Arc<Notify>) -> Arc<Self> {
-        Arc::new(Self { count: AtomicU64::new(0), news: Arc::clone(news) })
+        Arc::new(Self { count: AtomicU64::new(0), changed: Arc::clone(news) })
     }
 
     pub(crate) fn add(&self) {
         // Relaxed: `notify_all` has the fence that publishes the count to waiters.
         self.count.fetch_add(1, Ordering::Relaxed);
-        self.news.notify_all();
+        self.changed.notify_all();
     }
 
     pub(crate) fn count(&self) -> u64 {

@@ -233,7 +233,7 @@ impl LagThreshold {
 /// replayed when it subscribes, get additional capacity.
 const CAPACITY: usize = 256;
 /// The maximum number of alerts that are retained for replay to later subscribers.
-const KEPT_MAX: usize = 4096;
+const RETAINED_MAX: usize = 4096;
 
 /// The broker's alert channel, which delivers every alert to all subscribers.
 #[derive(Debug)]
@@ -294,7 +294,7 @@ impl Alerts {
         }
         let topics = {
             let mut listeners = self.listeners.lock();
-            if is_kept && listeners.kept.len() < KEPT_MAX {
+            if is_kept && listeners.kept.len() < RETAINED_MAX {
                 listeners.kept.push(alert.clone());
             }
             listeners.topics.clone()

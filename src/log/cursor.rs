@@ -302,7 +302,7 @@ impl Cursor {
 
     /// Returns whether the cursor has stopped at a corrupt range that is still being repaired.
     pub(crate) fn awaits_repair(&self) -> bool {
-        self.awaited.is_some_and(|suspect| self.log.spec.workers.repair_queue.is_awaited(suspect))
+        self.awaited.is_some_and(|candidate| self.log.spec.workers.repair_queue.is_awaited(candidate))
     }
 
     /// Returns the next batch like [`next`](Self::next). If the cursor reaches a corrupt segment that is being
@@ -310,8 +310,8 @@ impl Cursor {
     pub(crate) fn next_by(&mut self, visible: Offset, deadline: Deadline) -> Result<Option<Fetched>> {
         loop {
             let found = self.next_when_repaired(visible);
-            let Some(suspect) = self.awaited.take() else { return found };
-            if !self.log.spec.workers.repair_queue.wait(suspect, deadline) {
+            let Some(candidate) = self.awaited.take() else { return found };
+            if !self.log.spec.workers.repair_queue.wait(candidate, deadline) {
                 return self.next(visible);
             }
         }

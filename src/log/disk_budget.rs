@@ -29,7 +29,7 @@ pub(crate) struct Budget {
     /// Whether the last maintenance run deleted all it could and still did not free enough space.
     is_cleanup_exhausted: AtomicBool,
     /// The maintenance thread, or `None` on a file system without threads.
-    housekeeping: Option<Arc<Worker<WakeReason>>>,
+    maintenance: Option<Arc<Worker<WakeReason>>>,
 }
 
 /// The reason for waking the maintenance thread.
@@ -72,7 +72,7 @@ impl Budget {
             refused: AtomicU64::new(0),
             is_cleanup_requested: AtomicBool::new(false),
             is_cleanup_exhausted: AtomicBool::new(false),
-            housekeeping,
+            maintenance: housekeeping,
         }
     }
 
@@ -156,7 +156,7 @@ impl Budget {
     /// [starts](Self::clear_cleanup_request).
     pub(crate) fn request_cleanup(&self) {
         // Relaxed: if a request is missed, the next periodic run covers it.
-        if let Some(housekeeping) = &self.housekeeping
+        if let Some(housekeeping) = &self.maintenance
             && !self.is_cleanup_requested.swap(true, Ordering::Relaxed)
         {
             let asked = match self.pause() {

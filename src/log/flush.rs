@@ -240,12 +240,12 @@ impl Flush {
     pub(crate) fn sync_to(&self, log: &Log, offset: Offset) -> Result<()> {
         // Relaxed: only a hint for the writer's choice of write pattern.
         self.awaited.fetch_add(1, Ordering::Relaxed);
-        self.reach(log, offset)
+        self.sync_to_uncounted(log, offset)
     }
 
     /// Blocks until all records below `offset` are fsynced, without counting the call in `syncs_awaited`. Background
     /// flushes use this.
-    pub(crate) fn reach(&self, log: &Log, offset: Offset) -> Result<()> {
+    pub(crate) fn sync_to_uncounted(&self, log: &Log, offset: Offset) -> Result<()> {
         if self.durable() >= offset {
             return Ok(());
         }
@@ -260,7 +260,7 @@ impl Flush {
             // The directory needs an fsync until the first one after opening has run.
             self.lead_until(log, |state| !state.needs_dir_sync)?;
         }
-        self.reach(log, end)
+        self.sync_to_uncounted(log, end)
     }
 
     /// Fsyncs the sealed segments and closes their files. This is needed when the log rolls and no append follows,
@@ -391,8 +391,8 @@ impl Flush {
 
     fn settle(&self, log: &Log, end: Offset, segments: &[Arc<Segment>]) -> io::Result<()> {
         {
-            let mut journal = self.control.lock();
-            if !journal.is_unsettled {
+            let mut changelog = self.control.lock();
+            if !changelog.is_unsettled {
                 return Ok(());
             }
             // Always move the recovery point to the log end: a later recovery that started before a hole would truncate
@@ -400,11 +400,11 @@ impl Flush {
             // next segment.
             let next = RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME };
             let recovery_point = point_at(end, segments).unwrap_or(next);
-            journal.write(log, recovery_point, ShutdownState::Open)?;
+            changelog.write(log, recovery_point, ShutdownState::Open)?;
         }
         self.sync_control_file()?;
-        let mut journal = self.control.lock();
-        (journal.is_unsettled, journal.is_marked_open) = (false, true);
+        let mut changelog = self.control.lock();
+        (changelog.is_unsettled, changelog.is_marked_open) = (false, true);
         Ok(())
     }
 
@@ -413,11 +413,11 @@ impl Flush {
     fn sync_control_file(&self) -> io::Result<()> {
         let mut has_failed = self.control_sync_failed.lock();
         let file = {
-            let mut journal = self.control.lock();
-            if *has_failed && !journal.is_abandoned {
-                journal.checkpoint.write_again()?;
+            let mut changelog = self.control.lock();
+            if *has_failed && !changelog.is_abandoned {
+                changelog.checkpoint.write_again()?;
             }
-            journal.checkpoint.file()
+            changelog.checkpoint.file()
         };
         let synced = file.sync_data();
         *has_failed = synced.is_err();
@@ -438,16 +438,16 @@ impl Flush {
     /// after a segment was sealed, and otherwise in the background. A failure is harmless: an older recovery point is
     /// still true.
     fn checkpoint(&self, log: &Log, recovery_point: RecoveryPoint, is_to_be_synced: bool) {
-        let mut journal = self.control.lock();
-        if journal.write(log, recovery_point, ShutdownState::Open).is_err() {
+        let mut changelog = self.control.lock();
+        if changelog.write(log, recovery_point, ShutdownState::Open).is_err() {
             return;
         }
         if is_to_be_synced {
-            drop(journal);
+            drop(changelog);
             let _ = self.sync_control_file();
-        } else if journal.sync_due.is_none() {
-            journal.sync_due = Some(log.spec.clock.uptime() + CHECKPOINT_INTERVAL);
-            drop(journal);
+        } else if changelog.sync_due.is_none() {
+            changelog.sync_due = Some(log.spec.clock.uptime() + CHECKPOINT_INTERVAL);
+            drop(changelog);
             if !log.schedule_checkpoint(CHECKPOINT_INTERVAL) {
                 self.control.lock().sync_due = None; // the next sync tries again
             }
@@ -457,8 +457,8 @@ impl Flush {
     /// Syncs the control file if that was scheduled for `now` or earlier.
     pub(crate) fn sync_checkpoint(&self, now: Duration) {
         let is_due = {
-            let mut journal = self.control.lock();
-            journal.sync_due.take_if(|due| *due <= now).is_some() && !journal.is_abandoned
+            let mut changelog = self.control.lock();
+            changelog.sync_due.take_if(|due| *due <= now).is_some() && !changelog.is_abandoned
         };
         if is_due {
             let _ = self.sync_control_file();
@@ -480,12 +480,12 @@ impl Flush {
     /// append after opening.
     pub(crate) fn mark_open(&self, log: &Log) -> Result<()> {
         let written = {
-            let mut journal = self.control.lock();
-            if journal.is_marked_open || seeded_bug!("clean_flag_kept") {
+            let mut changelog = self.control.lock();
+            if changelog.is_marked_open || seeded_bug!("clean_flag_kept") {
                 return Ok(());
             }
-            let recovery_point = journal.recovery_point;
-            journal.write(log, recovery_point, ShutdownState::Open)
+            let recovery_point = changelog.recovery_point;
+            changelog.write(log, recovery_point, ShutdownState::Open)
         };
         let marked = written.and_then(|()| self.sync_control_file());
         marked.map_err(|e| Error::io("mark as open", log.spec.dir.join(CONTROL), e))?;
@@ -501,22 +501,22 @@ impl Flush {
         }
         let segments: Vec<_> = self.state.lock().unsynced.iter().cloned().collect();
         let written = {
-            let mut journal = self.control.lock();
-            if journal.is_clean {
+            let mut changelog = self.control.lock();
+            if changelog.is_clean {
                 return Ok(()); // nothing was appended
             }
-            if segments.first().is_some_and(|first| Some(first.base_offset()) == journal.frozen) {
+            if segments.first().is_some_and(|first| Some(first.base_offset()) == changelog.frozen) {
                 return Ok(());
             }
             let end = log.end();
             let recovery_point = match point_at(end, &segments) {
-                _ if end == journal.recovery_point.offset => journal.recovery_point,
+                _ if end == changelog.recovery_point.offset => changelog.recovery_point,
                 Some(recovery_point) => recovery_point,
                 // If the end position is unknown, the log stays marked as open and recovery finds the end.
                 None => return Ok(()),
             };
-            let written = journal.write(log, recovery_point, ShutdownState::Clean);
-            journal.is_abandoned = true;
+            let written = changelog.write(log, recovery_point, ShutdownState::Clean);
+            changelog.is_abandoned = true;
             written
         };
         match written.and_then(|()| self.sync_control_file()) {
@@ -539,12 +539,12 @@ impl Flush {
         let unknown = || io::Error::new(io::ErrorKind::InvalidData, "the last segment cannot be read to its end");
         let write = || {
             let not_before = not_before.ok_or_else(unknown)?;
-            let mut journal = self.control.lock();
-            let left = if journal.is_clean { ShutdownState::Clean } else { ShutdownState::Open };
-            let is_behind = journal.recovery_point.offset < start;
-            let recovery_point = if is_behind { not_before } else { journal.recovery_point };
-            journal.first_segment = journal.first_segment.max(first);
-            journal.write_with_start(log, start, recovery_point, left)
+            let mut changelog = self.control.lock();
+            let left = if changelog.is_clean { ShutdownState::Clean } else { ShutdownState::Open };
+            let is_behind = changelog.recovery_point.offset < start;
+            let recovery_point = if is_behind { not_before } else { changelog.recovery_point };
+            changelog.first_segment = changelog.first_segment.max(first);
+            changelog.write_with_start(log, start, recovery_point, left)
         };
         let sync = || if seeded_bug!("start_not_synced") { Ok(()) } else { self.sync_control_file() };
         let noted = write().and_then(|()| sync());
@@ -558,9 +558,9 @@ impl Flush {
     /// Returns the base offset of the segment in which recovery would start, according to the last write of the control
     /// file. Returns `None` if the log has failed, or if data left by a crashed process has not been fsynced yet.
     pub(crate) fn recovery_segment(&self) -> Option<Offset> {
-        let journal = self.control.lock();
-        let is_known = !journal.is_unsettled && !journal.is_failed;
-        is_known.then_some(journal.recovery_point.segment)
+        let changelog = self.control.lock();
+        let is_known = !changelog.is_unsettled && !changelog.is_failed;
+        is_known.then_some(changelog.recovery_point.segment)
     }
 
     /// Fsyncs the sealed segments and moves the recovery point past them.
@@ -573,22 +573,22 @@ impl Flush {
         // The directory needs an fsync until the first one after opening, which also covers data left by a crashed
         // process.
         self.lead_until(log, |state| state.unsynced.len() <= 1 && !state.needs_dir_sync && self.durable() >= base)?;
-        let mut journal = self.control.lock();
-        if journal.is_unsettled || journal.recovery_point.segment >= base {
+        let mut changelog = self.control.lock();
+        if changelog.is_unsettled || changelog.recovery_point.segment >= base {
             return Ok(());
         }
         let behind = RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME };
-        let written = journal.write(log, behind, ShutdownState::Open);
+        let written = changelog.write(log, behind, ShutdownState::Open);
         written.map_err(|e| Error::io("write the recovery point to", log.spec.dir.join(CONTROL), e))
     }
 
     /// Persists the current recovery point, so that no later recovery starts before it.
     pub(crate) fn persist_recovery_point(&self, log: &Log) -> Result<()> {
         let written = {
-            let mut journal = self.control.lock();
-            let recovery_point = journal.recovery_point;
-            let left = if journal.is_clean { ShutdownState::Clean } else { ShutdownState::Open };
-            journal.write(log, recovery_point, left)
+            let mut changelog = self.control.lock();
+            let recovery_point = changelog.recovery_point;
+            let left = if changelog.is_clean { ShutdownState::Clean } else { ShutdownState::Open };
+            changelog.write(log, recovery_point, left)
         };
         let held = written.and_then(|()| self.sync_control_file());
         held.map_err(|e| Error::io("write the recovery point to", log.spec.dir.join(CONTROL), e))
@@ -628,10 +628,10 @@ impl Flush {
         {
             // Record the failure so that the next open does not trust the page cache. An error is ignored here: the
             // caller already gets one, and after a reboot recovery reads from the disk anyway.
-            let mut journal = self.control.lock();
-            journal.is_failed = true;
-            let recovery_point = journal.recovery_point;
-            let _ = journal.write(log, recovery_point, ShutdownState::Fenced);
+            let mut changelog = self.control.lock();
+            changelog.is_failed = true;
+            let recovery_point = changelog.recovery_point;
+            let _ = changelog.write(log, recovery_point, ShutdownState::Fenced);
         }
         drop(self.state.lock());
         self.leader_done.notify_all();

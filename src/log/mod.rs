@@ -220,7 +220,7 @@ impl Log {
         if is_unsettled {
             log.flush.settle_first();
         }
-        let writer = LogWriter::new(Arc::clone(&log), tail, &recovered.spares);
+        let writer = LogWriter::new(Arc::clone(&log), tail, &recovered.preallocated);
         if is_unsettled || log.flush.durable() < log.end() {
             // Fsync the records that a crashed process left in the page cache, so that readers of durable records can
             // see them.
@@ -520,9 +520,9 @@ impl Log {
     /// Queues the segment that contains `offset` for repair if this log is a replica. Returns the queue entry if the
     /// reader should wait for the repair, and `None` if it should not.
     fn report_corruption(&self, offset: Offset) -> Option<RepairCandidate> {
-        let suspect = self.repair_candidate(offset);
-        (self.is_replica() && self.spec.workers.repair_queue.report(suspect) == RepairStatus::Awaited)
-            .then_some(suspect)
+        let candidate = self.repair_candidate(offset);
+        (self.is_replica() && self.spec.workers.repair_queue.report(candidate) == RepairStatus::Awaited)
+            .then_some(candidate)
     }
 
     /// Returns whether the segment of `offset` is being repaired. The partition's readers are notified when the repair

@@ -56,12 +56,18 @@ pub(crate) struct ProxyLog {
     start: AtomicU64,
     end: AtomicU64,
     /// Wakes readers when batches or an error have arrived.
-    news: Arc<Notify>,
+    data_arrived: Arc<Notify>,
 }
 
 impl ProxyLog {
     pub(crate) fn new(source: Arc<dyn RemoteFetcher>, news: Arc<Notify>) -> Self {
-        Self { ahead: source.read_ahead(), source, start: AtomicU64::new(0), end: AtomicU64::new(0), news }
+        Self {
+            ahead: source.read_ahead(),
+            source,
+            start: AtomicU64::new(0),
+            end: AtomicU64::new(0),
+            data_arrived: news,
+        }
     }
 
     /// Returns the last log start offset that a replica reported.
@@ -237,13 +243,13 @@ impl PrefetchBuffer {
             state.bytes += batches.iter().map(|batch| batch.bytes.len()).sum::<usize>();
             state.ready.extend(batches);
         }
-        self.remote.news.notify_all();
+        self.remote.data_arrived.notify_all();
     }
 
     /// Ends the prefetching with `error` and wakes the reader. An earlier error takes precedence.
     pub(crate) fn fail(&self, error: Error) {
         self.state.lock().failure.get_or_insert(error);
-        self.remote.news.notify_all();
+        self.remote.data_arrived.notify_all();
     }
 }
 

@@ -39,15 +39,15 @@ impl RepairQueue {
     }
 
     /// Adds a segment to the queue unless it is already there, and returns its repair status.
-    pub(crate) fn report(&self, suspect: RepairCandidate) -> RepairStatus {
-        let outlook = *self.all.lock().entry(suspect).or_insert(RepairStatus::Awaited);
+    pub(crate) fn report(&self, candidate: RepairCandidate) -> RepairStatus {
+        let outlook = *self.all.lock().entry(candidate).or_insert(RepairStatus::Awaited);
         self.changed.notify_all();
         outlook
     }
 
     /// Returns whether readers should wait for the segment's repair.
-    pub(crate) fn is_awaited(&self, suspect: RepairCandidate) -> bool {
-        self.all.lock().get(&suspect) == Some(&RepairStatus::Awaited)
+    pub(crate) fn is_awaited(&self, candidate: RepairCandidate) -> bool {
+        self.all.lock().get(&candidate) == Some(&RepairStatus::Awaited)
     }
 
     /// Returns the partitions that have a segment whose repair is overdue.
@@ -55,13 +55,13 @@ impl RepairQueue {
         let all = self.all.lock();
         all.iter()
             .filter(|(_, outlook)| **outlook == RepairStatus::Overdue)
-            .map(|(suspect, _)| suspect.partition_key)
+            .map(|(candidate, _)| candidate.partition_key)
             .collect()
     }
 
     /// Blocks until the segment's repair finishes or becomes overdue. Returns `false` if `deadline` passes first.
-    pub(crate) fn wait(&self, suspect: RepairCandidate, deadline: Deadline) -> bool {
-        self.changed.wait(deadline, || (!self.is_awaited(suspect)).then_some(())).is_some()
+    pub(crate) fn wait(&self, candidate: RepairCandidate, deadline: Deadline) -> bool {
+        self.changed.wait(deadline, || (!self.is_awaited(candidate)).then_some(())).is_some()
     }
 
     /// Waits until the queue is not empty, and returns all candidates.
@@ -71,14 +71,14 @@ impl RepairQueue {
     }
 
     /// Marks the segment's repair as overdue, so that readers stop waiting for it.
-    pub(crate) fn set_overdue(&self, suspect: RepairCandidate) {
-        self.all.lock().insert(suspect, RepairStatus::Overdue);
+    pub(crate) fn set_overdue(&self, candidate: RepairCandidate) {
+        self.all.lock().insert(candidate, RepairStatus::Overdue);
         self.changed.notify_all();
     }
 
     /// Removes a segment that is now intact or deleted from the queue, and wakes its readers.
-    pub(crate) fn clear(&self, suspect: RepairCandidate) {
-        self.all.lock().remove(&suspect);
+    pub(crate) fn clear(&self, candidate: RepairCandidate) {
+        self.all.lock().remove(&candidate);
         self.changed.notify_all();
     }
 }

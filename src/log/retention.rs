@@ -162,8 +162,8 @@ impl Log {
     }
 
     /// Deletes the preallocated segment files. Returns whether any were deleted.
-    pub(crate) fn delete_spares(&self) -> bool {
-        self.segments.delete_spares(self)
+    pub(crate) fn delete_preallocated(&self) -> bool {
+        self.segments.delete_preallocated(self)
     }
 
     /// Advances the log start offset to `offset`, which may be inside a segment or batch. Returns the log start offset,

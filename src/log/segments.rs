@@ -19,7 +19,7 @@ use crate::storage::segment::{FIRST_FRAME, Segment};
 
 /// The number of preallocated segment files to keep ready. One is not enough, because a segment can fill in tens of
 /// milliseconds.
-const SPARES_AHEAD: usize = 2;
+const PREALLOCATED_AHEAD: usize = 2;
 
 /// The segments of one log.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub(crate) struct Segments {
     log_start: AtomicU64,
     /// The lock that serializes the removal and replacement of segments. It may be held during I/O. Readers and the
     /// appender never take it.
-    arranging: Mutex<()>,
+    edit_lock: Mutex<()>,
     deleted_segments: Counter,
     deleted_bytes: Counter,
     /// How far the oldest segment's largest timestamp was in the future at the last retention check, in milliseconds;
@@ -35,7 +35,7 @@ pub(crate) struct Segments {
     ahead_ms: AtomicU64,
     /// The segments in offset order. This lock protects only the list; a file is opened under its slot's own lock.
     slots: RwLock<Vec<Arc<Slot>>>,
-    spares: Mutex<Spares>,
+    preallocated: Mutex<PreallocatedPool>,
     append_times: AppendTimes,
 }
 
@@ -101,7 +101,7 @@ impl SegmentEntry {
 
 /// The pool of preallocated files that will become segments.
 #[derive(Debug, Default)]
-struct Spares {
+struct PreallocatedPool {
     /// The files that are ready for use, oldest first.
     ready: Vec<PreallocatedSegment>,
     /// The sequence numbers of preallocated files that may already exist on disk, possibly incomplete. They are reused
@@ -117,7 +117,7 @@ struct Spares {
     is_slow: bool,
 }
 
-impl Spares {
+impl PreallocatedPool {
     /// Returns the number of the next file to create. No other caller gets the same number.
     fn number(&mut self) -> u64 {
         self.left_over.pop().unwrap_or_else(|| {
@@ -133,12 +133,12 @@ impl Segments {
         let slot = |base: &Offset| Slot::new(*base, 0, Weak::new());
         Self {
             log_start: AtomicU64::new(log_start),
-            arranging: Mutex::new(()),
+            edit_lock: Mutex::new(()),
             deleted_segments: Counter::new(),
             deleted_bytes: Counter::new(),
             ahead_ms: AtomicU64::new(0),
             slots: RwLock::new(bases.iter().map(slot).collect()),
-            spares: Mutex::default(),
+            preallocated: Mutex::default(),
             append_times: AppendTimes::default(),
         }
     }
@@ -321,7 +321,7 @@ impl Segments {
 
     /// Takes the lock that keeps other threads from removing or replacing segments. Appending a segment stays possible.
     pub(crate) fn lock_for_edit(&self) -> impl Drop + '_ {
-        self.arranging.lock()
+        self.edit_lock.lock()
     }
 
     /// Returns the segments whose base offset is below `first`.
@@ -365,16 +365,16 @@ impl Segments {
 
     /// Adopts the preallocated files that an earlier run left in the directory.
     pub(crate) fn take_left_over(&self, numbers: &[u64]) {
-        let mut spares = self.spares.lock();
+        let mut spares = self.preallocated.lock();
         spares.left_over = numbers.to_vec();
         spares.next_number = numbers.iter().max().map_or(0, |last| last + 1);
     }
 
     /// Returns a file of `bytes` bytes for the next segment. If no preallocated file fits, creates one and allocates
     /// its first `allocate` bytes.
-    pub(crate) fn take_spare(&self, log: &Log, bytes: u64, allocate: u64) -> Result<PreallocatedSegment> {
+    pub(crate) fn take_preallocated(&self, log: &Log, bytes: u64, allocate: u64) -> Result<PreallocatedSegment> {
         let (number, of_other_size) = {
-            let mut spares = self.spares.lock();
+            let mut spares = self.preallocated.lock();
             if spares.ready.first().is_some_and(|spare| spare.bytes() == bytes) {
                 return Ok(spares.ready.remove(0));
             }
@@ -385,12 +385,12 @@ impl Segments {
         for spare in of_other_size {
             let _ = log.spec.fs.remove(spare.path());
         }
-        self.make_spare(log, number, bytes, allocate, |_| Ok(()))
+        self.create_preallocated(log, number, bytes, allocate, |_| Ok(()))
     }
 
     /// Returns a preallocated file to the pool after a failed roll.
-    pub(crate) fn give_back(&self, spare: PreallocatedSegment) {
-        self.spares.lock().ready.insert(0, spare);
+    pub(crate) fn return_to_pool(&self, spare: PreallocatedSegment) {
+        self.preallocated.lock().ready.insert(0, spare);
     }
 
     /// Preallocates segment files until enough are ready. Errors are ignored, because the appender will hit them too
@@ -398,23 +398,23 @@ impl Segments {
     pub(crate) fn prepare(&self, log: &Log) {
         loop {
             let (number, is_streaming) = {
-                let mut spares = self.spares.lock();
+                let mut spares = self.preallocated.lock();
                 // Before the first roll it is unknown whether the log will ever need a second segment.
                 let is_needed = self.slots.read().len() > 1 && !spares.is_slow;
                 // Preallocation must not cause records to be deleted.
                 let has_room = log.spec.budget.is_below_mark(log.spec.settings.segment_bytes());
-                if !is_needed || !has_room || spares.is_abandoned || spares.ready.len() >= SPARES_AHEAD {
+                if !is_needed || !has_room || spares.is_abandoned || spares.ready.len() >= PREALLOCATED_AHEAD {
                     return;
                 }
                 (spares.number(), spares.is_streaming)
             };
             let bytes = log.spec.settings.segment_bytes();
-            let made = self.make_spare(log, number, bytes, bytes, |spare| {
+            let made = self.create_preallocated(log, number, bytes, bytes, |spare| {
                 spare.allocate_all()?;
                 if is_streaming { Ok(()) } else { spare.warm(&*log.spec.fs) }
             });
             match made {
-                Ok(spare) => self.spares.lock().ready.push(spare),
+                Ok(spare) => self.preallocated.lock().ready.push(spare),
                 Err(_) => return,
             }
         }
@@ -422,7 +422,7 @@ impl Segments {
 
     /// Creates the preallocated file with this number. On failure, the next attempt reuses the number and any partial
     /// file.
-    fn make_spare(
+    fn create_preallocated(
         &self,
         log: &Log,
         number: u64,
@@ -437,46 +437,46 @@ impl Segments {
         let made = taken.and_then(|_taken| {
             let made = PreallocatedSegment::make(&**fs, dir, number, bytes, allocate)
                 .and_then(|mut spare| finish(&mut spare).map(|()| spare));
-            made.map_err(|e| log.space_error("create", &FileName::Spare(number).path(dir), e, allocate))
+            made.map_err(|e| log.space_error("create", &FileName::Preallocated(number).path(dir), e, allocate))
         });
         if made.is_err() {
-            self.spares.lock().left_over.push(number);
+            self.preallocated.lock().left_over.push(number);
         }
         made
     }
 
     /// Stops the preallocation of segment files.
     pub(crate) fn abandon(&self) {
-        self.spares.lock().is_abandoned = true;
+        self.preallocated.lock().is_abandoned = true;
     }
 
     /// Returns whether the directory may belong to another broker by now.
     pub(crate) fn is_abandoned(&self) -> bool {
-        self.spares.lock().is_abandoned
+        self.preallocated.lock().is_abandoned
     }
 
     /// Deletes the preallocated files that are not in use. Returns whether any were deleted.
-    pub(crate) fn delete_spares(&self, log: &Log) -> bool {
+    pub(crate) fn delete_preallocated(&self, log: &Log) -> bool {
         let (ready, left_over) = {
-            let mut spares = self.spares.lock();
+            let mut spares = self.preallocated.lock();
             if spares.is_abandoned {
                 return false;
             }
             (std::mem::take(&mut spares.ready), std::mem::take(&mut spares.left_over))
         };
         let ready = ready.into_iter().map(|spare| spare.path().to_path_buf());
-        let paths = ready.chain(left_over.into_iter().map(|number| FileName::Spare(number).path(&log.spec.dir)));
+        let paths = ready.chain(left_over.into_iter().map(|number| FileName::Preallocated(number).path(&log.spec.dir)));
         paths.filter(|path| log.spec.fs.remove(path).is_ok()).count() > 0
     }
 
     /// Closes the preallocated files that are ready, without deleting them.
-    pub(crate) fn release_spares(&self) {
-        self.spares.lock().ready.clear();
+    pub(crate) fn close_preallocated(&self) {
+        self.preallocated.lock().ready.clear();
     }
 
     /// Records the current write pattern, which decides whether and how segments are preallocated.
     pub(crate) fn set_write_pattern(&self, is_streaming: bool, is_slow: bool) {
-        let mut spares = self.spares.lock();
+        let mut spares = self.preallocated.lock();
         (spares.is_streaming, spares.is_slow) = (is_streaming, is_slow);
     }
 }

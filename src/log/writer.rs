@@ -101,7 +101,7 @@ impl LogWriter {
         let base_offset = self.end;
         let span = Span { base_offset, end_offset: base_offset + u64::from(count), max_timestamp };
         batch::patch(bytes, base_offset, EPOCH);
-        let pace = self.pace(bytes.len() as u64);
+        let pace = self.write_pattern(bytes.len() as u64);
         self.make_room(bytes.len())?;
         let Self { log, current, .. } = self;
         let current = current.as_mut().expect("`make_room` provides an active segment");
@@ -183,7 +183,7 @@ impl LogWriter {
     }
 
     /// Returns the write pattern for the next append: streaming, or with blocking fsyncs between appends.
-    fn pace(&mut self, bytes: u64) -> WritePattern {
+    fn write_pattern(&mut self, bytes: u64) -> WritePattern {
         let awaited = self.log.flush.syncs_awaited();
         // No producer waits for the fsync of a replica.
         if bytes >= STREAM_BATCH_BYTES || self.log.is_replica() {
@@ -216,7 +216,7 @@ impl LogWriter {
         let LogSpec { fs, owner, settings, .. } = &log.spec;
         // A batch that is larger than a segment gets one that fits it (F-12).
         let bytes = settings.segment_bytes().max(frame::end_of(FIRST_FRAME, len as u64).next_multiple_of(PAGE));
-        let spare = log.segments.take_spare(log, bytes, FIRST_FRAME + len as u64)?;
+        let spare = log.segments.take_preallocated(log, bytes, FIRST_FRAME + len as u64)?;
         let (generation, base_offset) = (fs.random(), self.end);
         let header = Header { generation, base_offset, bytes, owner: *owner, compacted: None };
         let failed = |e| log.space_error("create a segment in", &log.spec.dir, e, bytes);
@@ -225,7 +225,7 @@ impl LogWriter {
         let replaces = self.segment() == Some(base_offset);
         let sync_header = || if replaces { fs.open(spare.path())?.sync_data() } else { Ok(()) };
         if let Err(error) = spare.write_header(&header).and_then(|()| sync_header()) {
-            log.segments.give_back(spare);
+            log.segments.return_to_pool(spare);
             return Err(failed(error));
         }
         // Seal the old segment before the new one is renamed into place. A crash in between then leaves a log that ends
@@ -233,12 +233,12 @@ impl LogWriter {
         if let Some(current) = self.current.as_mut().filter(|_| !replaces)
             && let Err(error) = current.seal()
         {
-            log.segments.give_back(spare);
+            log.segments.return_to_pool(spare);
             return Err(write_failed(log, current, 0, error));
         }
         self.current.take_if(|_| !replaces);
         let next = SegmentWriter::create(&**fs, spare, header).map_err(|(spare, error)| {
-            log.segments.give_back(spare);
+            log.segments.return_to_pool(spare);
             failed(error)
         })?;
         event!(target: "headwater::log::writer", DEBUG, "created a new segment", partition = log.partition(), base_offset = base_offset);

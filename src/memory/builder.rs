@@ -52,9 +52,9 @@ const CAPACITY_MIN: usize = 2;
 const CAPACITY_MAX: usize = 1 << 30;
 
 impl<H: Handle> Builder<H> {
-    pub(crate) fn new(directory: Arc<MemoryRegistry>, name: &str, refusal: Option<Error>) -> Self {
+    pub(crate) fn new(directory: Arc<MemoryRegistry>, name: &str, rejection: Option<Error>) -> Self {
         Self {
-            denied: refusal,
+            denied: rejection,
             registry: directory,
             name: name.into(),
             capacity: CAPACITY_DEFAULT,
@@ -144,8 +144,8 @@ impl<H: Handle> Builder<H> {
     }
 
     fn build(self, mode: OpenMode) -> Result<H> {
-        if let Some(refusal) = self.denied {
-            return Err(refusal);
+        if let Some(rejection) = self.denied {
+            return Err(rejection);
         }
         let name = TopicName::new_for_users(&self.name)?;
         let directory = Arc::clone(&self.registry);

@@ -21,8 +21,8 @@ pub enum SendErrorKind {
 }
 
 impl SendErrorKind {
-    pub(super) fn new(refusal: PushError, topic: &TopicName) -> Self {
-        match refusal {
+    pub(super) fn new(rejection: PushError, topic: &TopicName) -> Self {
+        match rejection {
             PushError::Full => Self::Full(topic.clone()),
             PushError::Closed => Self::Closed(topic.clone()),
         }

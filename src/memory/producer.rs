@@ -69,7 +69,7 @@ impl<T> Queue<T> {
 impl<T> Producer<T> {
     fn new(channel: &Channel<T>) -> Result<Self> {
         let topic = || channel.name.as_str().into();
-        let writer = channel.ring.writer(channel.wait).map_err(|refusal| match refusal {
+        let writer = channel.ring.writer(channel.wait).map_err(|rejection| match rejection {
             PushError::Full => Error::ProducerInUse { topic: topic() },
             PushError::Closed => Error::TopicClosed { topic: topic() },
         })?;
@@ -137,7 +137,7 @@ impl<T> Producer<T> {
     /// topic was closed before the value was published and the value is dropped.
     #[inline]
     pub fn send_with(&mut self, make: impl FnOnce() -> T) -> Result<(), SendErrorKind> {
-        self.reserve(Deadline::never()).map_err(|refusal| self.error_kind(refusal))?;
+        self.reserve(Deadline::never()).map_err(|rejection| self.error_kind(rejection))?;
         Permit(self).send(make()).map_err(|error| error.refused)
     }
 
@@ -147,7 +147,7 @@ impl<T> Producer<T> {
     /// Fails if the topic is full or closed. Either `make` was not called, or the topic was closed before the value was
     /// published and the value is dropped.
     pub fn try_send_with(&mut self, make: impl FnOnce() -> T) -> Result<(), SendErrorKind> {
-        self.writer.try_reserve().map_err(|refusal| self.error_kind(refusal))?;
+        self.writer.try_reserve().map_err(|rejection| self.error_kind(rejection))?;
         Permit(self).send(make()).map_err(|error| error.refused)
     }
 
@@ -170,7 +170,7 @@ impl<T> Producer<T> {
     /// # Errors
     /// Fails if the topic is so full that no value was sent, or if it is closed.
     pub fn try_send_batch(&mut self, values: &mut Vec<T>) -> Result<usize, SendErrorKind> {
-        self.writer.try_put_all(&mut VecInput::new(values)).map_err(|refusal| self.error_kind(refusal))
+        self.writer.try_put_all(&mut VecInput::new(values)).map_err(|rejection| self.error_kind(rejection))
     }
 
     /// Sends all values like [`send_batch`](Self::send_batch), but blocks for at most `timeout` in total.
@@ -214,7 +214,7 @@ impl<T> Producer<T> {
     pub async fn reserve_async(&mut self) -> Result<Permit<'_, T>, SendErrorKind> {
         match self.reserve_credit_async().await {
             Ok(()) => Ok(Permit(self)),
-            Err(refusal) => Err(self.error_kind(refusal)),
+            Err(rejection) => Err(self.error_kind(rejection)),
         }
     }
 
@@ -255,7 +255,7 @@ impl<T> Producer<T> {
     fn put_reserved(&mut self, value: T, reserved: Result<(), PushError>) -> Result<(), SendError<T>> {
         match reserved {
             Ok(()) => self.put(value),
-            Err(refusal) => Err(self.send_error(value, refusal)),
+            Err(rejection) => Err(self.send_error(value, rejection)),
         }
     }
 
@@ -264,7 +264,7 @@ impl<T> Producer<T> {
             OnFull::Reject => self.try_put_all(values),
             OnFull::Block | OnFull::DropOldest => self.writer.put_all(values, deadline),
         };
-        settled.map_err(|refusal| self.error_kind(refusal))
+        settled.map_err(|rejection| self.error_kind(rejection))
     }
 
     async fn put_all_async(&mut self, values: &mut impl BatchInput<T>) -> Result<(), SendErrorKind> {
@@ -272,7 +272,7 @@ impl<T> Producer<T> {
             OnFull::Reject => self.try_put_all(values),
             OnFull::Block | OnFull::DropOldest => self.writer.put_all_async(values).await,
         };
-        settled.map_err(|refusal| self.error_kind(refusal))
+        settled.map_err(|rejection| self.error_kind(rejection))
     }
 
     /// Sends all values without blocking, and fails with `Full` if any remain.
@@ -282,13 +282,13 @@ impl<T> Producer<T> {
     }
 
     #[cold]
-    fn send_error(&self, value: T, refusal: PushError) -> SendError<T> {
-        SendError { value, refused: self.error_kind(refusal) }
+    fn send_error(&self, value: T, rejection: PushError) -> SendError<T> {
+        SendError { value, refused: self.error_kind(rejection) }
     }
 
     #[cold]
-    fn error_kind(&self, refusal: PushError) -> SendErrorKind {
-        SendErrorKind::new(refusal, &self.channel.name)
+    fn error_kind(&self, rejection: PushError) -> SendErrorKind {
+        SendErrorKind::new(rejection, &self.channel.name)
     }
 }
 
@@ -311,7 +311,7 @@ impl<T: Copy> Producer<T> {
     pub fn try_send_slice(&mut self, values: &[T]) -> Result<usize, SendSliceError> {
         let mut rest = values;
         let settled = self.writer.try_put_all(&mut SliceInput::new(&mut rest));
-        settled.map_err(|refusal| SendSliceError::new(values.len() - rest.len(), self.error_kind(refusal)))
+        settled.map_err(|rejection| SendSliceError::new(values.len() - rest.len(), self.error_kind(rejection)))
     }
 
     /// Sends copies of all values like [`send_slice`](Self::send_slice), but blocks for at most `timeout` in total.

@@ -52,7 +52,7 @@ impl Broker {
     /// [`Error::Denied`](crate::Error::Denied), [`Error::Closed`](crate::Error::Closed).
     pub fn alerts(&self) -> Result<memory::Consumer<Alert>> {
         self.check_operator(Operation::Describe)?;
-        let alerts = self.registry().home().alerts.subscribe()?;
+        let alerts = self.registry().context().alerts.subscribe()?;
         self.watch();
         Ok(alerts)
     }
@@ -101,8 +101,8 @@ impl Broker {
         // Load the offsets committed before this restart now, because a housekeeping pass opens nothing.
         let _ = self.all_groups().offsets_if_any();
         let watch = self.service(|| AlertMonitor { broker: self.detached(), state: Mutex::default() });
-        let chore: Weak<AlertMonitor> = Arc::downgrade(&watch);
-        self.registry().home().housekeeper.add_task(chore);
+        let task: Weak<AlertMonitor> = Arc::downgrade(&watch);
+        self.registry().context().maintenance.add_task(task);
         watch
     }
 }
@@ -161,7 +161,7 @@ impl BrokerService for AlertMonitor {
     fn end(&self) {}
 
     fn wait_ended(&self) {
-        self.broker.registry().home().housekeeper.remove_task(self);
+        self.broker.registry().context().maintenance.remove_task(self);
     }
 }
 
@@ -169,7 +169,7 @@ impl MaintenanceTask for AlertMonitor {
     fn run_maintenance(&self, _: &mut HousekeepingReport) -> Result<()> {
         let snapshot = self.broker.collect_metrics();
         let alerts = self.state.lock().compare(&snapshot);
-        alerts.into_iter().for_each(|alert| self.broker.registry().home().alerts.raise(alert));
+        alerts.into_iter().for_each(|alert| self.broker.registry().context().alerts.raise(alert));
         #[cfg(feature = "metrics")]
         if self.state.lock().is_recording {
             recorder::record(&snapshot);

@@ -276,7 +276,7 @@ impl Broker {
     #[doc(alias = "unready")]
     pub fn readiness_problems(&self) -> Result<Vec<NotReadyReason>> {
         self.check_operator(Operation::Describe)?;
-        let partitions = self.registry().home().housekeeper.open();
+        let partitions = self.registry().context().maintenance.open_partitions();
         Ok(self.unready_of(partitions.iter(), &self.disk()))
     }
 
@@ -289,18 +289,19 @@ impl Broker {
     /// Checks that the caller may perform `operation` on the cluster resource, and that the broker is open.
     fn check_operator(&self, operation: Operation) -> Result<()> {
         self.caller().check(operation, &Resource::CLUSTER)?;
-        self.registry().home().check_open()
+        self.registry().context().check_open()
     }
 
     /// Builds a metrics snapshot without checking permissions or opening any topic.
     fn collect_metrics(&self) -> MetricsSnapshot {
-        let home = self.registry().home();
-        let open: Open = home.housekeeper.open().into_iter().map(|open| (open.log().partition_key(), open)).collect();
-        let listed = home.meta.topics();
+        let context = self.registry().context();
+        let open: Open =
+            context.maintenance.open_partitions().into_iter().map(|open| (open.log().partition_key(), open)).collect();
+        let listed = context.meta.topics();
         let names: BTreeMap<TopicId, TopicName> = listed.iter().map(|(name, entry)| (entry.id, name.clone())).collect();
         let disk = self.disk();
         MetricsSnapshot {
-            at: home.clock.now(),
+            at: context.clock.now(),
             unready: self.unready_of(open.values(), &disk),
             disk,
             topics: listed.into_iter().map(|listed| TopicSnapshot::new(listed, &open)).collect(),
@@ -311,8 +312,8 @@ impl Broker {
                 .collect(),
             memory_topics: self.memory_metrics(),
             ports: self.ports().into_iter().filter_map(ListenerSnapshot::new).collect(),
-            members_evicted: home.alerts.evicted(),
-            records_skipped: home.alerts.skipped(),
+            members_evicted: context.alerts.evicted(),
+            records_skipped: context.alerts.skipped(),
         }
     }
 
@@ -321,23 +322,23 @@ impl Broker {
         open: impl Iterator<Item = &'a Arc<Partition>>,
         disk: &DiskSnapshot,
     ) -> Vec<NotReadyReason> {
-        let home = self.registry().home();
+        let context = self.registry().context();
         let opening = self.registry().opening().map(NotReadyReason::Opening);
         let fenced = open.filter(|partition| is_fenced(partition)).map(|it| NotReadyReason::Fenced(it.name().clone()));
-        let wanted_bytes = home.housekeeper.budget().last_rejected();
+        let wanted_bytes = context.maintenance.budget().last_rejected();
         let is_full = wanted_bytes > 0 && !disk.has_room(wanted_bytes);
         let full = is_full.then_some(NotReadyReason::DiskFull { wanted_bytes });
-        let is_alone = home.replication.get().is_some_and(|others| !others.has_majority());
+        let is_alone = context.replication.get().is_some_and(|others| !others.has_majority());
         let alone = is_alone.then_some(NotReadyReason::NoMajority);
         opening.into_iter().chain(fenced).chain(full).chain(alone).collect()
     }
 
     fn disk(&self) -> DiskSnapshot {
-        let home = self.registry().home();
-        let budget = home.housekeeper.budget();
+        let context = self.registry().context();
+        let budget = context.maintenance.budget();
         DiskSnapshot {
-            free_bytes: home.fs.free_space(&home.dir).ok(),
-            min_free_bytes: home.min_free,
+            free_bytes: context.fs.free_space(&context.dir).ok(),
+            min_free_bytes: context.min_free,
             budget_bytes: budget.limit(),
             used_bytes: budget.limit().map(|_| budget.used()),
         }
@@ -345,15 +346,15 @@ impl Broker {
 
     fn group_snapshots(&self, names: &BTreeMap<TopicId, TopicName>, open: &Open) -> Vec<GroupSnapshot> {
         let groups = self.all_groups();
-        let (mut live, taken) = (groups.look(), groups.reserved_groups());
+        let (mut live, taken) = (groups.group_views(), groups.reserved_groups());
         let mut offsets: BTreeMap<String, BTreeMap<TopicIdPartition, Offset>> = BTreeMap::new();
-        offsets.extend(live.iter_mut().map(|(group, look)| (group.clone(), std::mem::take(&mut look.begun))));
+        offsets.extend(live.iter_mut().map(|(group, look)| (group.clone(), std::mem::take(&mut look.start_offsets))));
         offsets.extend(taken.iter().map(|group| (group.clone(), BTreeMap::new())));
         let committed = groups.offsets_if_open().map(|offsets| offsets.all()).unwrap_or_default();
         for (group, place, offset) in committed.into_iter().filter(|(_, (topic, _), _)| names.contains_key(topic)) {
             offsets.entry(group.to_string()).or_default().insert(place, offset);
         }
-        let now = self.registry().home().clock.uptime();
+        let now = self.registry().context().clock.uptime();
         let partition = |(place, offset)| self.group_partition(place, offset, names, open.get(&place));
         let snapshot = |(group, offsets): (String, BTreeMap<_, _>)| {
             let mut partitions: Vec<_> = offsets.into_iter().filter_map(partition).collect();
@@ -389,7 +390,7 @@ impl Broker {
             partition: TopicPartition { topic: names.get(&topic)?.clone(), partition },
             offset,
             lag: open.map(|(log, index, end)| index.lag(log, offset..end, Counted::NotAborted)),
-            oldest_unread_age: next.map(|time| self.registry().home().clock.since(time)),
+            oldest_unread_age: next.map(|time| self.registry().context().clock.since(time)),
         })
     }
 

@@ -25,12 +25,12 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 /// the time `Listener::close` sees the registration end.
 pub(super) struct Listening {
     pub(super) listener: TcpListener,
-    pub(super) place: ConnectionPermit,
+    pub(super) permit: ConnectionPermit,
 }
 
 pub(super) async fn accept(listening: Listening) {
-    let Listening { listener, place } = &listening;
-    let door = &place.door;
+    let Listening { listener, permit: place } = &listening;
+    let door = &place.listener;
     let mut shut = door.is_shut.subscribe();
     while let Some(accepted) = unless(shutdown_signal(&mut shut), listener.accept()).await {
         let Ok((stream, address)) = accepted else {
@@ -47,12 +47,12 @@ pub(super) async fn accept(listening: Listening) {
         let id = theirs.id;
         let task = tokio::spawn(async move {
             let mut stream = stream;
-            let ended = caught(serve(&mut stream, address, &theirs.door)).await.map_err(CloseReason::from);
-            let counts = &theirs.door.counts;
+            let ended = caught(serve(&mut stream, address, &theirs.listener)).await.map_err(CloseReason::from);
+            let counts = &theirs.listener.counts;
             match ended.flatten() {
-                Err(CloseReason::Refused(refusal)) => {
+                Err(CloseReason::Refused(rejection)) => {
                     count(&counts.malformed);
-                    event!(target: "headwater::network::transport", WARN, "connection closed: invalid request", peer = address, reason = refusal);
+                    event!(target: "headwater::network::transport", WARN, "connection closed: invalid request", peer = address, reason = rejection);
                 }
                 Err(CloseReason::Late) => {
                     count(&counts.late);
@@ -83,20 +83,20 @@ pub(super) async fn accept(listening: Listening) {
 }
 
 /// Performs the TLS handshake if configured, then serves the connection until it closes, fails or times out.
-async fn serve(socket: &mut TcpStream, address: SocketAddr, door: &ListenerState) -> Result<(), CloseReason> {
+async fn serve(socket: &mut TcpStream, address: SocketAddr, listener: &ListenerState) -> Result<(), CloseReason> {
     socket.set_nodelay(true)?;
     let reached = socket.local_addr()?;
-    let late = Instant::now() + door.caps.frame_timeout;
-    let mut shut = door.is_shut.subscribe();
-    let accepting = unless(shutdown_signal(&mut shut), timeout_at(late, door.encryption.accept(socket)));
+    let late = Instant::now() + listener.limits.frame_timeout;
+    let mut shut = listener.is_shut.subscribe();
+    let accepting = unless(shutdown_signal(&mut shut), timeout_at(late, listener.encryption.accept(socket)));
     let Some(accepted) = accepting.await else { return Ok(()) };
     let (mut stream, principal) = accepted.map_err(|_| CloseReason::Late)?.map_err(|_| CloseReason::Denied)?;
     // With SASL, the principal comes from the login and not from the client certificate.
-    let standing = if door.settings.sasl.is_some() { AuthState::default() } else { AuthState::known(principal) };
+    let standing = if listener.settings.sasl.is_some() { AuthState::default() } else { AuthState::known(principal) };
     let peer = Arc::new(ConnectionState::new(address, reached, standing));
-    let served = match &door.settings.pages {
-        Some(pages) => Box::pin(serve_http(&mut stream, &peer, door, &**pages)).await,
-        None => serve_kafka(&mut stream, &peer, door).await,
+    let served = match &listener.settings.pages {
+        Some(pages) => Box::pin(serve_http(&mut stream, &peer, listener, &**pages)).await,
+        None => serve_kafka(&mut stream, &peer, listener).await,
     };
     stream.send_close_notify().await;
     served

@@ -28,8 +28,8 @@ pub(super) enum CloseReason {
 }
 
 impl From<FrameError> for CloseReason {
-    fn from(refusal: FrameError) -> Self {
-        Self::Refused(refusal)
+    fn from(rejection: FrameError) -> Self {
+        Self::Refused(rejection)
     }
 }
 

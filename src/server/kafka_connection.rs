@@ -39,18 +39,18 @@ const UNAUTHENTICATED_FRAME_MAX: usize = 64 << 10;
 pub(super) async fn serve_kafka(
     stream: &mut Stream<'_>,
     peer: &Arc<ConnectionState>,
-    door: &ListenerState,
+    listener: &ListenerState,
 ) -> Result<(), CloseReason> {
-    door.connections.lock().add(peer);
-    let request_bytes = door.settings.limits.request_bytes;
+    listener.connections.lock().add(peer);
+    let request_bytes = listener.settings.limits.request_bytes;
     let mut inbox = ReadBuffer {
         connection: Connection::new(request_bytes.min(UNAUTHENTICATED_FRAME_MAX)),
         peer,
-        door,
-        shut: door.is_shut.subscribe(),
+        listener,
+        shut: listener.is_shut.subscribe(),
         memory: None,
         is_new: true,
-        login_by: Some(Instant::now() + door.caps.frame_timeout),
+        login_by: Some(Instant::now() + listener.limits.frame_timeout),
     };
     while !peer.is_known() {
         if !handle_next_request(stream, &mut inbox).await? {
@@ -65,24 +65,24 @@ pub(super) async fn serve_kafka(
 
 /// Reads and handles one request. Returns `false` if the connection should close.
 async fn handle_next_request(stream: &mut Stream<'_>, inbox: &mut ReadBuffer<'_>) -> Result<bool, CloseReason> {
-    let (door, peer, late) = (inbox.door, inbox.peer, inbox.login_by);
+    let (listener, peer, late) = (inbox.listener, inbox.peer, inbox.login_by);
     if !in_time(late, inbox.receive(stream)).await? {
         return Ok(false);
     }
     // The broker has closed.
-    let Some(served) = door.served.upgrade() else { return Ok(false) };
-    count(&door.counts.requests);
+    let Some(served) = listener.server.upgrade() else { return Ok(false) };
+    count(&listener.counts.requests);
     if peer.expects_token() {
         let Some(token) = inbox.connection.next_token()? else { return Ok(false) };
-        let session = RequestContext::new(served, Arc::clone(&door.settings), Arc::clone(peer), "".into());
+        let session = RequestContext::new(served, Arc::clone(&listener.settings), Arc::clone(peer), "".into());
         let answer = sasl::answer_token(&session, token).await.ok_or(CloseReason::Denied)?;
         drop(session);
-        in_time(late, send(stream, answer, door.caps.idle_timeout)).await?;
+        in_time(late, send(stream, answer, listener.limits.idle_timeout)).await?;
         return Ok(true);
     }
     let Some(mut request) = inbox.connection.next_request()? else { return Ok(false) };
     peer.set_client_id(&request.client_id);
-    let session = RequestContext::new(served, Arc::clone(&door.settings), Arc::clone(peer), request.client_id);
+    let session = RequestContext::new(served, Arc::clone(&listener.settings), Arc::clone(peer), request.client_id);
     if !session.is_served() && !UNAUTHENTICATED_APIS.contains(&request.header.api_key) {
         return Err(CloseReason::Denied);
     }
@@ -98,15 +98,15 @@ async fn handle_next_request(stream: &mut Stream<'_>, inbox: &mut ReadBuffer<'_>
     }
     // Boxed because the handler's future is large and most connections are idle.
     let waits = request.header.api_key == FETCH;
-    let answering = Box::pin(fault::answer(&door.script, &session, &request.header, &mut request.body));
+    let answering = Box::pin(fault::answer(&listener.faults, &session, &request.header, &mut request.body));
     let Some(answer) = unless(disconnected(stream.socket(), waits), answering).await else { return Ok(false) };
     let (is_last, pause) = (session.is_last(), session.pause());
     // Release the broker before writing, so that a slow client cannot keep the data directory locked.
     drop(session);
     match answer {
         Ok(Some(answer)) => {
-            let _memory = inbox.reserve_answer(answer.memory()).await?;
-            in_time(late, send(stream, answer, door.caps.idle_timeout)).await?;
+            let _memory = inbox.reserve_response(answer.memory()).await?;
+            in_time(late, send(stream, answer, listener.limits.idle_timeout)).await?;
         }
         Ok(None) => {}
         Err(Disconnect::Malformed(error)) => return Err(FrameError::from(error).into()),
@@ -127,7 +127,7 @@ async fn handle_next_request(stream: &mut Stream<'_>, inbox: &mut ReadBuffer<'_>
 struct ReadBuffer<'a> {
     connection: Connection,
     peer: &'a Arc<ConnectionState>,
-    pub(super) door: &'a ListenerState,
+    pub(super) listener: &'a ListenerState,
     shut: watch::Receiver<bool>,
     /// Pool memory reserved for a buffer larger than [`BUFFER_FREE`].
     pub(super) memory: Option<OwnedSemaphorePermit>,
@@ -160,7 +160,7 @@ impl ReadBuffer<'_> {
             }
             let since = *begun.get_or_insert_with(Instant::now);
             let more = Duration::from_secs((self.connection.pending() / RATE_MIN) as u64);
-            let late = since + self.door.caps.frame_timeout + more;
+            let late = since + self.listener.limits.frame_timeout + more;
             let reading = stream.read_buf(self.connection.room());
             let read = unless(shutdown_signal(&mut self.shut), unless(sleep_until(late), reading)).await;
             match read {
@@ -174,7 +174,7 @@ impl ReadBuffer<'_> {
     /// Waits for the first bytes of a request. Returns `false` if the connection should close. Releases the read buffer
     /// if the connection stays idle for [`BUFFER_KEPT`].
     async fn wait_idle(&mut self, stream: &mut Stream<'_>) -> Result<bool, CloseReason> {
-        let caps = &self.door.caps;
+        let caps = &self.listener.limits;
         let patience = if self.is_new { caps.frame_timeout } else { caps.idle_timeout };
         let reading = timeout(BUFFER_KEPT.min(patience), stream.read_buf(self.connection.room()));
         match unless(shutdown_signal(&mut self.shut), reading).await {
@@ -221,18 +221,18 @@ impl ReadBuffer<'_> {
         if wanted == 0 {
             return Ok(true);
         }
-        let reserving = self.door.memory.wait_for(u32::try_from(wanted).unwrap_or(u32::MAX));
+        let reserving = self.listener.memory.wait_for(u32::try_from(wanted).unwrap_or(u32::MAX));
         let Some(reserved) = unless(shutdown_signal(&mut self.shut), reserving).await else { return Ok(false) };
         self.memory = reserved?;
         Ok(true)
     }
 
     /// Reserves pool memory for a response of `bytes` bytes. The caller holds the permit until the response is written.
-    async fn reserve_answer(&mut self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, CloseReason> {
+    async fn reserve_response(&mut self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, CloseReason> {
         if bytes <= BUFFER_FREE {
             return Ok(None);
         }
-        let memory = &self.door.memory;
+        let memory = &self.listener.memory;
         let max = memory.longest;
         let wanted = u32::try_from(bytes >> 10).ok().filter(|_| bytes <= max);
         let wanted = wanted.ok_or(FrameError::Answer { bytes, max })?;

@@ -23,7 +23,7 @@ use crate::ring::Notify;
 use crate::server::memory_pool::MemoryPool;
 
 /// Maximum number of HTTP responses that one listener generates concurrently.
-pub(super) const PAGES_MAX: usize = 4;
+pub(super) const HTTP_RESPONSES_MAX: usize = 4;
 
 /// Connection limits and timeouts of a listener.
 #[derive(Clone, Debug)]
@@ -55,10 +55,10 @@ impl Default for ConnectionLimits {
 pub(crate) struct ListenerState {
     /// The state shared by the broker's listeners. A connection upgrades this weak reference only while it handles a
     /// request, so idle connections do not keep the broker open.
-    pub(super) served: Weak<ServerState>,
+    pub(super) server: Weak<ServerState>,
     pub(super) settings: Arc<ListenerSettings>,
     pub(super) encryption: Encryption,
-    pub(super) caps: ConnectionLimits,
+    pub(super) limits: ConnectionLimits,
     /// The memory pool shared by all listeners of the broker.
     pub(super) memory: MemoryPool,
     /// Permits that limit how many HTTP responses are generated concurrently.
@@ -67,10 +67,10 @@ pub(crate) struct ListenerState {
     /// The listener's tasks and connection counts. Leaf lock: no other lock is taken while it is held.
     pub(super) connections: Mutex<Connections>,
     /// Notified when a connection or listener task ends.
-    pub(super) left: Notify,
+    pub(super) task_ended: Notify,
     pub(crate) counts: Counts,
     /// Faults injected into this listener for testing.
-    pub(crate) script: FaultInjector,
+    pub(crate) faults: FaultInjector,
 }
 
 /// The running tasks of a listener: its accept loop and its connections.
@@ -122,7 +122,7 @@ impl ListenerState {
 
     /// Waits until all connections and the accept loop have ended. Returns `false` if the deadline passes first.
     pub(crate) fn wait_empty(&self, deadline: Deadline) -> bool {
-        self.left.wait(deadline, || self.connections.lock().tasks.is_empty().then_some(())).is_some()
+        self.task_ended.wait(deadline, || self.connections.lock().tasks.is_empty().then_some(())).is_some()
     }
 
     /// Aborts all remaining connection tasks, including those with a request in flight.
@@ -136,8 +136,8 @@ impl ListenerState {
     ///
     /// # Errors
     /// [`Error::Closed`] if the broker is closed.
-    pub(crate) fn served(&self) -> Result<Arc<ServerState>, Error> {
-        self.served.upgrade().ok_or(Error::Closed { what: "the broker" })
+    pub(crate) fn server(&self) -> Result<Arc<ServerState>, Error> {
+        self.server.upgrade().ok_or(Error::Closed { what: "the broker" })
     }
 
     /// Returns the listener's current counters.
@@ -163,7 +163,7 @@ impl ListenerState {
         let mut inside = self.connections.lock();
         if let Some(address) = address {
             let from_there = inside.by_address.get(&address).copied().unwrap_or(0);
-            if inside.connections >= self.caps.connections || from_there >= self.caps.connections_per_address {
+            if inside.connections >= self.limits.connections || from_there >= self.limits.connections_per_address {
                 return None;
             }
             inside.connections += 1;
@@ -172,7 +172,7 @@ impl ListenerState {
         inside.last += 1;
         let id = inside.last;
         inside.tasks.insert(id, None);
-        Some(ConnectionPermit { door: Arc::clone(self), id, address })
+        Some(ConnectionPermit { listener: Arc::clone(self), id, address })
     }
 }
 
@@ -189,14 +189,14 @@ impl ListenerStats for ListenerState {
 /// Registration of one task with its listener. Dropping it frees the connection slot, also after a panic or a runtime
 /// shutdown.
 pub(super) struct ConnectionPermit {
-    pub(super) door: Arc<ListenerState>,
+    pub(super) listener: Arc<ListenerState>,
     pub(super) id: u64,
     address: Option<IpAddr>,
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut inside = self.door.connections.lock();
+        let mut inside = self.listener.connections.lock();
         inside.tasks.remove(&self.id);
         if let Some(address) = self.address {
             inside.connections -= 1;
@@ -206,6 +206,6 @@ impl Drop for ConnectionPermit {
             }
         }
         drop(inside);
-        self.door.left.notify_all();
+        self.listener.task_ended.notify_all();
     }
 }

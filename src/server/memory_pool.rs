@@ -11,11 +11,11 @@ use crate::server::connection::CloseReason;
 /// Largest buffer that a connection may use without reserving memory from the shared pool.
 pub(super) const BUFFER_FREE: usize = 64 << 10;
 /// The part of the pool that is set aside for small requests, as a divisor: 8 means one eighth.
-const SHORT_SHARE: usize = 8;
+const SMALL_SHARE_DIVISOR: usize = 8;
 /// Maximum time that a connection waits for pool memory.
-const ROOM_MAX: Duration = Duration::from_secs(30);
+const RESERVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Memory budget for all HTTP responses that are being written.
-pub(super) const PAGES_BYTES: usize = 16 << 20;
+pub(super) const HTTP_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Memory budget, counted in KiB, for all requests and responses larger than [`BUFFER_FREE`].
 ///
@@ -25,31 +25,31 @@ pub(super) const PAGES_BYTES: usize = 16 << 20;
 pub(super) struct MemoryPool {
     /// Maximum size of one request or response, in bytes.
     pub(super) longest: usize,
-    room: Arc<Semaphore>,
+    general: Arc<Semaphore>,
     /// The part of the pool that is set aside for small requests. A request counts as small if it needs at most a
     /// quarter of this part.
     short: Arc<Semaphore>,
     short_max: u32,
     /// Separate budget for HTTP responses, so that Kafka traffic cannot delay them or make them fail.
-    pub(super) pages: Arc<Semaphore>,
+    pub(super) http: Arc<Semaphore>,
 }
 
 impl MemoryPool {
     pub(super) fn new(bytes: usize) -> Self {
-        let share = bytes / SHORT_SHARE;
+        let share = bytes / SMALL_SHARE_DIVISOR;
         let room = |bytes: usize| Arc::new(Semaphore::new(bytes >> 10));
         Self {
             longest: (bytes - share).max(BUFFER_FREE),
-            room: room(bytes - share),
+            general: room(bytes - share),
             short: room(share),
             short_max: u32::try_from(share >> 12).unwrap_or(u32::MAX),
-            pages: room(PAGES_BYTES),
+            http: room(HTTP_RESPONSE_BYTES),
         }
     }
 
     /// Reserves `kib` KiB without waiting. Returns `None` if that much is not free.
     pub(super) fn take(&self, kib: u32) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.room).try_acquire_many_owned(kib).ok()
+        Arc::clone(&self.general).try_acquire_many_owned(kib).ok()
     }
 
     /// Reserves `kib` KiB, waiting at most 30 seconds, which is a Kafka client's default request timeout.
@@ -57,8 +57,8 @@ impl MemoryPool {
         if let Some(taken) = self.take(kib) {
             return Ok(Some(taken));
         }
-        let line = if kib <= self.short_max { &self.short } else { &self.room };
-        let taken = timeout(ROOM_MAX, Arc::clone(line).acquire_many_owned(kib)).await;
+        let line = if kib <= self.short_max { &self.short } else { &self.general };
+        let taken = timeout(RESERVE_TIMEOUT, Arc::clone(line).acquire_many_owned(kib)).await;
         taken.map(Result::ok).map_err(|_| CloseReason::Late)
     }
 }

@@ -112,7 +112,7 @@ impl Broker {
             broker: self.clone(),
             settings: ListenerSettings::default(),
             encryption: Encryption::default(),
-            caps: ConnectionLimits::default(),
+            limits: ConnectionLimits::default(),
             is_insecure_allowed: false,
         }
     }
@@ -126,7 +126,7 @@ impl Broker {
 #[doc(alias = "Port")]
 pub struct Listener {
     address: SocketAddr,
-    door: Arc<ListenerState>,
+    state: Arc<ListenerState>,
 }
 
 impl Listener {
@@ -137,7 +137,7 @@ impl Listener {
 
     /// Returns the listener's connection and request counters since it was opened.
     pub fn metrics(&self) -> ListenerMetrics {
-        self.door.metrics()
+        self.state.metrics()
     }
 
     /// Injects a fault into this listener, to test how clients handle it: see [`Fault`]. A listener without faults has
@@ -161,7 +161,7 @@ impl Listener {
     /// and the errors of [`TopicBuilder::open`](crate::TopicBuilder::open). [`Error::Closed`].
     #[doc(alias = "script")]
     pub fn inject_fault(&self, fault: Fault) -> Result<()> {
-        self.door.script.add(&*self.door.served()?, fault)
+        self.state.faults.add(&*self.state.server()?, fault)
     }
 
     /// The former name of [`inject_fault`](Self::inject_fault).
@@ -172,12 +172,12 @@ impl Listener {
 
     /// Returns the injected faults in order, each with how often it has triggered and how many triggers remain.
     pub fn faults(&self) -> Vec<InjectedFault> {
-        self.door.script.list()
+        self.state.faults.list()
     }
 
     /// Removes all injected faults, whether or not they have triggered.
     pub fn clear_faults(&self) {
-        self.door.script.clear();
+        self.state.faults.clear();
     }
 
     /// Blocks until every injected fault has triggered its configured number of times, or once if it repeats forever. A
@@ -200,7 +200,7 @@ impl Listener {
     /// # Errors
     /// [`Error::Timeout`].
     pub fn wait_for_faults(&self, timeout: Duration) -> Result<()> {
-        if self.door.script.wait_struck(Deadline::after(timeout)) {
+        if self.state.faults.wait_struck(Deadline::after(timeout)) {
             return Ok(());
         }
         let way_out = "`faults` lists the ones that no request has triggered";
@@ -213,11 +213,11 @@ impl Listener {
     /// # Errors
     /// [`Error::Timeout`] if a connection was aborted.
     pub fn close(self, timeout: Duration) -> Result<()> {
-        self.door.shut();
-        if self.door.wait_empty(Deadline::after(timeout)) {
+        self.state.shut();
+        if self.state.wait_empty(Deadline::after(timeout)) {
             return Ok(());
         }
-        self.door.clear();
+        self.state.clear();
         let way_out = "the remaining connections were aborted, and their clients will retry";
         Err(Error::Timeout { what: "the requests in flight to finish", after: timeout, way_out })
     }
@@ -225,7 +225,7 @@ impl Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        self.door.shut();
+        self.state.shut();
     }
 }
 
@@ -265,7 +265,7 @@ pub struct ListenerBuilder {
     pub(crate) broker: Broker,
     pub(crate) settings: ListenerSettings,
     pub(crate) encryption: Encryption,
-    caps: ConnectionLimits,
+    limits: ConnectionLimits,
     is_insecure_allowed: bool,
 }
 
@@ -307,14 +307,14 @@ impl ListenerBuilder {
     /// Sets the maximum number of open connections. Further connections are closed immediately. Default: 4,096.
     #[doc(alias = "max.connections")]
     pub fn max_connections(mut self, connections: usize) -> Self {
-        self.caps.connections = connections;
+        self.limits.connections = connections;
         self
     }
 
     /// Sets the maximum number of open connections from one IP address. Default: 2,048.
     #[doc(alias = "max.connections.per.ip")]
     pub fn max_connections_per_address(mut self, connections: usize) -> Self {
-        self.caps.connections_per_address = connections;
+        self.limits.connections_per_address = connections;
         self
     }
 
@@ -330,14 +330,14 @@ impl ListenerBuilder {
     /// minutes.
     #[doc(alias = "connections.max.idle.ms")]
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
-        self.caps.idle_timeout = timeout;
+        self.limits.idle_timeout = timeout;
         self
     }
 
     /// Sets how long a request may take to arrive after its first byte; each 64 KiB adds one second. A new connection
     /// must also start its first request within this time. Default: 30 seconds.
     pub fn frame_timeout(mut self, timeout: Duration) -> Self {
-        self.caps.frame_timeout = timeout;
+        self.limits.frame_timeout = timeout;
         self
     }
 
@@ -385,12 +385,12 @@ impl ListenerBuilder {
         self.check()?;
         // Clients act as their own principals and not as this handle's, so opening a listener needs cluster permission.
         self.broker.caller().check(Operation::Alter, &Resource::CLUSTER)?;
-        self.broker.registry().home().check_not_cluster_client()?;
+        self.broker.registry().context().check_not_cluster_client()?;
         if self.settings.sasl.is_some() {
             // Load the users now, so that the first login does not wait for them.
             users::credential_store(&self.broker)?;
         }
-        let mut refusal = None;
+        let mut rejection = None;
         for address in resolved(address)? {
             if !is_loopback(&address) && !self.is_secure() && !self.is_insecure_allowed {
                 return Err(Error::InvalidConfig {
@@ -405,10 +405,12 @@ impl ListenerBuilder {
             let ports = self.broker.service(Listeners::default);
             match ports.listen(&self, address)? {
                 Ok(port) => return Ok(port),
-                Err(source) => refusal = Some(Error::Listen { address: address.to_string(), source: Arc::new(source) }),
+                Err(source) => {
+                    rejection = Some(Error::Listen { address: address.to_string(), source: Arc::new(source) })
+                }
             }
         }
-        Err(refusal.expect("at least one address was tried"))
+        Err(rejection.expect("at least one address was tried"))
     }
 
     /// Returns whether the listener both encrypts traffic and authenticates every client.
@@ -430,7 +432,7 @@ impl ListenerBuilder {
         // the certificate proves the name.
         let is_local = !self.encryption.is_on() && addresses.iter().all(is_loopback);
         let names = is_local.then(|| AllowedHosts::new(self.settings.advertised.as_ref()));
-        self.serve_pages(Arc::new(Monitoring { allowed_hosts: names }), &addresses[..])
+        self.serve_http(Arc::new(Monitoring { allowed_hosts: names }), &addresses[..])
     }
 
     /// The former name of [`serve_metrics`](Self::serve_metrics).
@@ -443,7 +445,7 @@ impl ListenerBuilder {
     ///
     /// # Errors
     /// As [`Broker::listen`].
-    pub(crate) fn serve_pages(
+    pub(crate) fn serve_http(
         mut self,
         pages: Arc<dyn HttpHandler>,
         address: impl ToSocketAddrs,
@@ -502,11 +504,11 @@ enum State {
         transport: Transport,
         /// The state shared by the broker's listeners. Only this field and the requests in flight hold strong
         /// references to it.
-        served: Arc<ServerState>,
-        doors: Vec<Weak<ListenerState>>,
+        server: Arc<ServerState>,
+        listeners: Vec<Weak<ListenerState>>,
     },
     /// The broker has closed. Connection tasks may still be ending.
-    Ended { doors: Vec<Weak<ListenerState>> },
+    Ended { listeners: Vec<Weak<ListenerState>> },
 }
 
 impl Listeners {
@@ -515,27 +517,27 @@ impl Listeners {
     fn listen(&self, builder: &ListenerBuilder, address: SocketAddr) -> Result<std::io::Result<Listener>> {
         let mut state = self.0.lock();
         // Check under the lock, so that a concurrent broker close also stops this listener.
-        builder.broker.registry().home().check_open()?;
+        builder.broker.registry().context().check_open()?;
         if matches!(*state, State::Unused) {
-            let transport = match Transport::start(builder.broker.registry().home().request_memory) {
+            let transport = match Transport::start(builder.broker.registry().context().request_memory) {
                 Ok(transport) => transport,
                 Err(error) => return Ok(Err(error)),
             };
             let served = Arc::new(ServerState::new(&builder.broker, transport.host()));
-            *state = State::Running { transport, served, doors: Vec::new() };
+            *state = State::Running { transport, server: served, listeners: Vec::new() };
         }
-        let State::Running { transport, served, doors } = &mut *state else {
+        let State::Running { transport, server: served, listeners: doors } = &mut *state else {
             return Err(Error::Closed { what: "the broker" });
         };
-        let ListenerBuilder { settings, encryption, caps, .. } = builder.clone();
-        let door = Arc::new(transport.new_listener_state(served, settings, encryption, caps));
-        doors.retain(|door| door.strong_count() > 0);
-        doors.push(Arc::downgrade(&door));
-        let listening = transport.listen(address, &door);
+        let ListenerBuilder { settings, encryption, limits: caps, .. } = builder.clone();
+        let listener = Arc::new(transport.new_listener_state(served, settings, encryption, caps));
+        doors.retain(|listener| listener.strong_count() > 0);
+        doors.push(Arc::downgrade(&listener));
+        let listening = transport.listen(address, &listener);
         if let Ok(address) = &listening
             && builder.settings.pages.is_none()
         {
-            let gauge: Weak<ListenerState> = Arc::downgrade(&door);
+            let gauge: Weak<ListenerState> = Arc::downgrade(&listener);
             builder.broker.add_port(*address, gauge);
             ClientGroups::start(served);
             if let Some(nodes) = served.nodes() {
@@ -545,7 +547,7 @@ impl Listeners {
                 nodes.announce(host, port);
             }
         }
-        Ok(listening.map(|address| Listener { address, door }))
+        Ok(listening.map(|address| Listener { address, state: listener }))
     }
 }
 
@@ -553,9 +555,9 @@ impl BrokerService for Listeners {
     fn end(&self) {
         let mut state = self.0.lock();
         match std::mem::take(&mut *state) {
-            State::Unused => *state = State::Ended { doors: Vec::new() },
-            State::Running { transport, served, doors } => {
-                *state = State::Ended { doors };
+            State::Unused => *state = State::Ended { listeners: Vec::new() },
+            State::Running { transport, server: served, listeners: doors } => {
+                *state = State::Ended { listeners: doors };
                 // Dropping the last reference to `served` can drop the broker, which must not happen under the lock.
                 drop(state);
                 transport.end();
@@ -568,11 +570,11 @@ impl BrokerService for Listeners {
     fn wait_ended(&self) {
         let deadline = Deadline::after(END_WAIT);
         let doors = match &*self.0.lock() {
-            State::Ended { doors } => doors.clone(),
+            State::Ended { listeners: doors } => doors.clone(),
             State::Unused | State::Running { .. } => Vec::new(),
         };
-        for door in doors.iter().filter_map(Weak::upgrade) {
-            door.wait_empty(deadline);
+        for listener in doors.iter().filter_map(Weak::upgrade) {
+            listener.wait_empty(deadline);
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::ring::Notify;
 use crate::server::accept::{Listening, accept};
 use crate::server::http_connection::sample_periodically;
-use crate::server::listener_state::{ConnectionLimits, Counts, ListenerState, PAGES_MAX};
+use crate::server::listener_state::{ConnectionLimits, Counts, HTTP_RESPONSES_MAX, ListenerState};
 use crate::server::memory_pool::MemoryPool;
 
 /// The `listen` backlog: connections that the kernel queues until they are accepted.
@@ -31,7 +31,7 @@ const BACKLOG: u32 = 1024;
 /// Maximum number of requests that block on disk I/O, each on its own thread. Further requests wait asynchronously.
 const BLOCKED_MAX: usize = 128;
 /// Threads allowed in addition to [`BLOCKED_MAX`], so that the async workers always have a thread to run on.
-const THREADS_SPARE: usize = 32;
+const EXTRA_THREADS: usize = 32;
 
 /// The runtime and memory pool shared by a broker's listeners.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl Transport {
     pub(crate) fn start(memory: usize) -> io::Result<Self> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let builder = &mut Builder::new_multi_thread();
-        let builder = builder.worker_threads(cores.clamp(2, 4)).max_blocking_threads(BLOCKED_MAX + THREADS_SPARE);
+        let builder = builder.worker_threads(cores.clamp(2, 4)).max_blocking_threads(BLOCKED_MAX + EXTRA_THREADS);
         let runtime = builder.thread_name("headwater-network").enable_all().build()?;
         Ok(Self { runtime, memory: MemoryPool::new(memory) })
     }
@@ -64,17 +64,17 @@ impl Transport {
         // A larger request could never reserve its memory.
         settings.limits.request_bytes = settings.limits.request_bytes.min(self.memory.longest);
         ListenerState {
-            served: Arc::downgrade(served),
+            server: Arc::downgrade(served),
             settings: Arc::new(settings),
             encryption,
             memory: self.memory.clone(),
-            http_permits: Semaphore::new(PAGES_MAX),
-            caps,
+            http_permits: Semaphore::new(HTTP_RESPONSES_MAX),
+            limits: caps,
             is_shut: watch::Sender::new(false),
             connections: Mutex::default(),
-            left: Notify::new(),
+            task_ended: Notify::new(),
             counts: Counts::default(),
-            script: FaultInjector::new(),
+            faults: FaultInjector::new(),
         }
     }
 
@@ -99,7 +99,7 @@ impl Transport {
         let listener = socket.listen(BACKLOG)?;
         let address = listener.local_addr()?;
         let place = door.enter(None).expect("the accept task is exempt from connection limits");
-        self.runtime.spawn(accept(Listening { listener, place }));
+        self.runtime.spawn(accept(Listening { listener, permit: place }));
         if let Some(pages) = &door.settings.pages
             && let Some(interval) = pages.interval()
         {

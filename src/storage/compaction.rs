@@ -104,7 +104,7 @@ pub(crate) struct RecordFilter<'a> {
     /// The latest offset of each key in a part of the log that ends at `scanned_to`.
     pub(crate) last: &'a OffsetMap,
     /// The end of the range that the key map covers. Records at or after this offset are always kept.
-    pub(crate) known_to: Offset,
+    pub(crate) scanned_to: Offset,
     /// The base offset of each producer ID's last batch.
     pub(crate) producers: &'a HashMap<i64, Offset>,
     /// The transactions that were aborted or whose outcome is unknown. All other transactions with records before
@@ -161,7 +161,7 @@ impl RecordFilter<'_> {
     pub(crate) fn judge(&self, batch: &BatchView<'_>, scratch: &mut Scratch) -> Result<BatchRetention, Unreadable> {
         let header = batch.header();
         scratch.out.clear();
-        if header.base_offset >= self.known_to {
+        if header.base_offset >= self.scanned_to {
             Ok(BatchRetention::Same)
         } else if header.is_control() {
             self.judge_marker(batch, scratch)
@@ -212,7 +212,7 @@ impl RecordFilter<'_> {
             let Some(record) = records.next() else { break };
             let record = record.map_err(|_| Unreadable)?;
             if self.keeps(header, &record, hashes.next().copied().flatten()) {
-                kept.note(header, &record, header.last_offset() < self.known_to);
+                kept.note(header, &record, header.last_offset() < self.scanned_to);
                 continue;
             }
             if out.is_empty() {
@@ -277,7 +277,7 @@ impl RecordFilter<'_> {
 
     fn keeps(&self, header: &BatchHeader, record: &RecordView<'_>, key: Option<Hash>) -> bool {
         let offset = record.offset;
-        if offset >= self.known_to {
+        if offset >= self.scanned_to {
             return true;
         }
         // A record without a key was written before compaction was enabled and can never be superseded.
@@ -294,7 +294,7 @@ impl RecordFilter<'_> {
     fn keeps_header(&self, header: &BatchHeader) -> bool {
         let id = header.producer_id;
         let is_last_of_producer = || self.producers.get(&id).is_none_or(|last| *last <= header.base_offset);
-        header.end_offset() == self.known_to || id >= 0 && !header.is_control() && is_last_of_producer()
+        header.end_offset() == self.scanned_to || id >= 0 && !header.is_control() && is_last_of_producer()
     }
 }
 
@@ -564,7 +564,7 @@ mod tests {
 
         fn judge(&self, date: Option<Timestamp>) -> RecordFilter<'_> {
             let Self { last, producers, uncommitted } = self;
-            RecordFilter { last, known_to: BASE + 10_000, producers, uncommitted, now: NOW, delete_horizon: date }
+            RecordFilter { last, scanned_to: BASE + 10_000, producers, uncommitted, now: NOW, delete_horizon: date }
         }
     }
 
@@ -644,7 +644,7 @@ mod tests {
     fn records_beyond_offset_map_and_last_header_are_kept() {
         let bytes = batch_of(&[(1, Some(vec![1]), 0), (1, None, 0), (1, Some(vec![2]), 0)], 0, -1);
         let case = Case::new(&[1], &[]);
-        let judge = RecordFilter { known_to: BASE + 1, ..case.judge(Some(NOW)) };
+        let judge = RecordFilter { scanned_to: BASE + 1, ..case.judge(Some(NOW)) };
         let (verdict, out) = judged(&judge, &bytes);
         assert_eq!(verdict, BatchRetention::Changed { removed: 1 });
         assert_eq!(records(&out).len(), 2);
@@ -653,7 +653,7 @@ mod tests {
             None,
             "the tombstone is beyond the offset map"
         );
-        let (verdict, out) = judged(&RecordFilter { known_to: BASE + 3, ..case.judge(None) }, &bytes);
+        let (verdict, out) = judged(&RecordFilter { scanned_to: BASE + 3, ..case.judge(None) }, &bytes);
         assert_eq!((verdict, records(&out).len()), (BatchRetention::Changed { removed: 3 }, 0));
         assert_eq!(BatchHeader::parse(&out).expect("sane").end_offset(), BASE + 3);
     }

@@ -289,7 +289,7 @@ mod tests {
             slot[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
         })
         .expect("there");
-        let refusal = ControlFile::open(&disk, dir, OWNER).expect_err("version 2");
-        assert!(matches!(refusal, Error::UnsupportedVersion { found: 2, supported: 1, .. }), "{refusal}");
+        let rejection = ControlFile::open(&disk, dir, OWNER).expect_err("version 2");
+        assert!(matches!(rejection, Error::UnsupportedVersion { found: 2, supported: 1, .. }), "{rejection}");
     }
 }

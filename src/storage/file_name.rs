@@ -25,7 +25,7 @@ pub(crate) enum FileName {
     /// A snapshot of the producer state at an offset (F-20).
     Producers(Offset),
     /// A preallocated segment file, by sequence number (F-15).
-    Spare(u64),
+    Preallocated(u64),
     /// An unfinished compaction output, by the base offset of the first segment that it will replace (F-22).
     Cleaned(Offset),
     /// A finished and fsynced compaction output. It replaces the segments that it covers, and recovery completes an
@@ -38,7 +38,7 @@ impl FileName {
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let digits = |text: &str| text.bytes().all(|b| b.is_ascii_digit()).then(|| text.parse::<u64>().ok()).flatten();
         if let Some(number) = name.strip_prefix("spare-").and_then(|rest| rest.strip_suffix(".log")) {
-            return digits(number).map(Self::Spare);
+            return digits(number).map(Self::Preallocated);
         }
         let (base, extension) = name.split_once('.')?;
         let base = (base.len() == DIGITS).then(|| digits(base)).flatten()?;
@@ -58,7 +58,7 @@ impl FileName {
             Self::Segment(base) => format!("{base:020}.log"),
             Self::Index(base) => format!("{base:020}.index"),
             Self::Producers(offset) => format!("{offset:020}.producers"),
-            Self::Spare(number) => format!("spare-{number}.log"),
+            Self::Preallocated(number) => format!("spare-{number}.log"),
             Self::Cleaned(base) => format!("{base:020}.cleaned"),
             Self::Swap(base) => format!("{base:020}.swap"),
         })
@@ -76,17 +76,17 @@ mod tests {
             FileName::Segment(u64::MAX),
             FileName::Index(42),
             FileName::Producers(8),
-            FileName::Spare(7),
+            FileName::Preallocated(7),
             FileName::Cleaned(42),
             FileName::Swap(42),
         ] {
             let path = name.path(Path::new("d"));
             assert_eq!(FileName::parse(path.file_name().and_then(|n| n.to_str()).expect("a name")), Some(name));
         }
-        for stranger in
+        for untrusted in
             ["control", "42.log", "99999999999999999999.log", "+0000000000000000001.log", "spare-.log", "x.log"]
         {
-            assert_eq!(FileName::parse(stranger), None, "{stranger}");
+            assert_eq!(FileName::parse(untrusted), None, "{untrusted}");
         }
     }
 }

@@ -83,7 +83,7 @@ impl Quarantine {
         // Remove a partial copy, which would be mistaken for a complete one.
         copy_sparse(&*from, &*to, position).inspect_err(|_| _ = fs.remove(&copy))?;
         fs.sync_dir(&self.dir)?;
-        self.dir.parent().map_or(Ok(()), |home| fs.sync_dir(home)).map(|()| Some(copy))
+        self.dir.parent().map_or(Ok(()), |context| fs.sync_dir(context)).map(|()| Some(copy))
     }
 }
 

@@ -121,7 +121,7 @@ pub(crate) struct Recovered {
     /// Whether this recovery has already durably marked the log as open in the control file.
     pub(crate) is_marked_open: bool,
     /// The sequence numbers of the existing preallocated segment files.
-    pub(crate) spares: Vec<u64>,
+    pub(crate) preallocated: Vec<u64>,
     pub(crate) report: RecoveryReport,
 }
 
@@ -132,7 +132,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     let (mut checkpoint, control) = ControlFile::open(fs, dir, site.owner)?;
     let mut listing = list(site)?;
     listing.finish_compaction(site)?;
-    let Listing { mut bases, spares, has_snapshot, .. } = listing;
+    let Listing { mut bases, preallocated: spares, has_snapshot, .. } = listing;
     let is_rebuilt = control.is_none() && !bases.is_empty();
     let ended = ended(control.as_ref(), bases.is_empty(), boot_id);
     let mut control = control.unwrap_or_else(|| rebuilt(&bases, boot_id));
@@ -178,7 +178,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
         end,
         checkpoint,
         is_marked_open: false,
-        spares,
+        preallocated: spares,
         report,
     };
     if recovered.checkpoint.has_producers && !has_snapshot {
@@ -192,7 +192,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
         ShutdownKind::Closed => recovered.truncate(site, keep, reason)?,
         // All data is still in the page cache. The log's first fsync makes it durable; see `Flush::settle`.
         ShutdownKind::ProcessDied => {
-            recovered.drop_used_spares(site)?;
+            recovered.remove_used_preallocated(site)?;
             recovered.truncate(site, keep, reason)?;
             if let Some((tail, torn)) = recovered.tail.as_ref().zip(recovered.report.torn.as_ref()) {
                 tail.file.sync_data().map_err(|e| Error::io("sync", &torn.path, e))?;
@@ -200,7 +200,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
         }
         ShutdownKind::New | ShutdownKind::MachineDied | ShutdownKind::Fenced => {
             if !seeded_bug!("spare_reused") {
-                recovered.drop_spares(site)?;
+                recovered.remove_preallocated(site)?;
             }
             recovered.truncate(site, keep, reason)?;
             recovered.settle(site, control, boot_id)?;
@@ -245,7 +245,7 @@ fn rebuilt(bases: &[Offset], boot_id: u128) -> Control {
 #[derive(Default)]
 struct Listing {
     bases: Vec<Offset>,
-    spares: Vec<u64>,
+    preallocated: Vec<u64>,
     /// Base offsets of compaction outputs that were still being written.
     cleaned: Vec<Offset>,
     /// Base offsets of finished compaction outputs that have not yet replaced their input segments.
@@ -260,7 +260,7 @@ fn list(site: RecoveryContext<'_>) -> Result<Listing> {
     for name in names {
         match FileName::parse(&name) {
             Some(FileName::Segment(base)) => listing.bases.push(base),
-            Some(FileName::Spare(number)) => listing.spares.push(number),
+            Some(FileName::Preallocated(number)) => listing.preallocated.push(number),
             Some(FileName::Cleaned(base)) => listing.cleaned.push(base),
             Some(FileName::Swap(base)) => listing.swaps.push(base),
             Some(FileName::Producers(_)) => listing.has_snapshot = true,
@@ -269,7 +269,7 @@ fn list(site: RecoveryContext<'_>) -> Result<Listing> {
     }
     listing.swaps.sort_unstable();
     listing.bases.sort_unstable();
-    listing.spares.sort_unstable();
+    listing.preallocated.sort_unstable();
     Ok(listing)
 }
 
@@ -394,15 +394,15 @@ impl Recovered {
     /// Removes the preallocated files that already have a segment header. Such a file may be a used segment whose
     /// rename was lost, even if the machine has not rebooted. [`remove_preallocated`](Self::remove_preallocated)
     /// explains why it must not be reused.
-    fn drop_used_spares(&mut self, site: RecoveryContext<'_>) -> Result<()> {
-        for number in std::mem::take(&mut self.spares) {
-            let path = FileName::Spare(number).path(site.dir);
+    fn remove_used_preallocated(&mut self, site: RecoveryContext<'_>) -> Result<()> {
+        for number in std::mem::take(&mut self.preallocated) {
+            let path = FileName::Preallocated(number).path(site.dir);
             let is_used = || has_bytes(&*site.fs.open_read(&path)?, 0, FIRST_FRAME);
             if is_used().map_err(|e| Error::io("read", &path, e))? {
-                remove(site, FileName::Spare(number))?;
+                remove(site, FileName::Preallocated(number))?;
                 sync_dir(site)?;
             } else {
-                self.spares.push(number);
+                self.preallocated.push(number);
             }
         }
         Ok(())
@@ -413,9 +413,9 @@ impl Recovered {
     /// After a power failure, such a file may really be a segment that holds frames, because its rename was lost.
     /// Reusing it is unsafe: only a new header invalidates the old frames, and a second power failure could persist the
     /// rename but lose that header.
-    fn drop_spares(&mut self, site: RecoveryContext<'_>) -> Result<()> {
-        for number in self.spares.drain(..) {
-            let path = FileName::Spare(number).path(site.dir);
+    fn remove_preallocated(&mut self, site: RecoveryContext<'_>) -> Result<()> {
+        for number in self.preallocated.drain(..) {
+            let path = FileName::Preallocated(number).path(site.dir);
             site.fs.remove(&path).map_err(|e| Error::io("remove", &path, e))?;
         }
         Ok(())
@@ -610,7 +610,7 @@ impl<'a> LogScan<'a> {
                     return self.stop_at(at, file, header, "the next segment does not start at the expected offset");
                 }
                 ScanStop::Broken(reason) if self.is_corrupt(&*file, &header)? => {
-                    match self.next_whole(&*file, &header)? {
+                    match self.next_valid_batch(&*file, &header)? {
                         // A valid batch follows, so this is corruption and not a torn tail.
                         Some((position, offset)) => {
                             self.leave_corrupt(offset, reason)?;
@@ -638,7 +638,7 @@ impl<'a> LogScan<'a> {
     }
 
     /// Returns the byte position and base offset of the next valid batch after the invalid frame.
-    fn next_whole(&self, file: &dyn File, header: &Header) -> Result<Option<(u64, Offset)>> {
+    fn next_valid_batch(&self, file: &dyn File, header: &Header) -> Result<Option<(u64, Offset)>> {
         let next = FrameScanner::new(file, header).next_valid_batch(self.end.position, self.end.offset);
         next.map_err(|e| self.unreadable(header, e))
     }

@@ -17,26 +17,26 @@ fn assert_stores_nothing(attempt: impl FnOnce(&Broker, Commit, &[PartitionBatch]
     let invoices = node.topic("invoices").atomic_batches().create().expect("create the topic");
     let (mut producer, mut output) = (invoices.producer().expect("a producer"), AtomicBatch::new());
     output.push(&mut producer, Record::new("twice")).expect("add the record");
-    let parcels = output.partition_batches(invoices.home()).expect("sealed");
-    attempt(&node, Commit { topic: invoices.id(), partition: 0, offset: 1 }, &parcels);
+    let batches = output.partition_batches(invoices.context()).expect("sealed");
+    attempt(&node, Commit { topic: invoices.id(), partition: 0, offset: 1 }, &batches);
     assert_eq!(producer.send(Record::new("first")).expect("sent").offset, 0);
 }
 
 #[test]
 fn replaced_coordinator_stores_no_atomic_batch() {
-    assert_stores_nothing(|node, commit, parcels| {
+    assert_stores_nothing(|node, commit, batches| {
         let [old, _next] = [(); 2].map(|()| Offsets::open(node.registry()).expect("claimed"));
-        let end = old.commit_with("billing", &[commit], parcels).expect("the fence is not detected yet");
-        assert_eq!(old.journal().sync_to(end).expect_err("fenced").kind(), "not_coordinator");
+        let end = old.commit_with("billing", &[commit], batches).expect("the fence is not detected yet");
+        assert_eq!(old.changelog().sync_to(end).expect_err("fenced").kind(), "not_coordinator");
     });
 }
 
 #[test]
 fn commit_of_unowned_partition_stores_nothing_and_evicts_member() {
-    assert_stores_nothing(|node, commit, parcels| {
+    assert_stores_nothing(|node, commit, batches| {
         node.all_groups().offsets().expect("this node is the coordinator");
         let member = node.all_groups().admit("billing", JoinSpec::exclusive(), JoinKind::First).expect("a member");
-        assert_eq!(member.commit_with(&[commit], parcels).expect_err("rejected").kind(), "evicted");
-        assert!(!member.is_here(), "the member's next commit would skip these records (ATOMIC-4)");
+        assert_eq!(member.commit_with(&[commit], batches).expect_err("rejected").kind(), "evicted");
+        assert!(!member.is_active(), "the member's next commit would skip these records (ATOMIC-4)");
     });
 }

@@ -283,8 +283,8 @@ fn append_batches_up_to_64_kib_and_rejects_oversized_change() {
     assert_eq!((batches(&table), end), (4, 100), "70 changes of 2 KB take three more batches");
 
     let huge = Change { key: "k".into(), value: Some(vec![0; 262_080]) };
-    let refusal = table.journal.append([encode("other", Some(1)), huge]).expect_err("too large");
-    assert!(matches!(&refusal, Error::RecordTooLarge { topic, limit: 262_080, .. } if topic == TOPIC), "{refusal}");
+    let rejection = table.journal.append([encode("other", Some(1)), huge]).expect_err("too large");
+    assert!(matches!(&rejection, Error::RecordTooLarge { topic, limit: 262_080, .. } if topic == TOPIC), "{rejection}");
     assert_eq!(table.journal.log().end(), 100, "a rejected append writes nothing");
 }
 
@@ -295,10 +295,10 @@ fn undecodable_record_reports_offsets_or_version() {
     table.set("fine", Some(1)).expect("recorded");
     table.journal.append([Change { key: "short".into(), value: Some(vec![1]) }]).expect("recorded");
     let registry = table.broker.registry();
-    let refusal = Table::open(&fs.kill()).err().expect("a value is too short");
-    assert!(matches!(&refusal, Error::Damaged(damage) if (damage.from, damage.to) == (1, 2)), "{refusal}");
-    assert!(refusal.to_string().contains("a value is too short"), "{refusal}");
+    let rejection = Table::open(&fs.kill()).err().expect("a value is too short");
+    assert!(matches!(&rejection, Error::Damaged(damage) if (damage.from, damage.to) == (1, 2)), "{rejection}");
+    assert!(rejection.to_string().contains("a value is too short"), "{rejection}");
     let later = Changelog::open(registry, TOPIC, |_, _| Err(RecordDecodeError::Version { found: 3, supported: 2 }));
-    let refusal = later.expect_err("a later version");
-    assert!(matches!(refusal, Error::UnsupportedVersion { found: 3, supported: 2, .. }), "{refusal}");
+    let rejection = later.expect_err("a later version");
+    assert!(matches!(rejection, Error::UnsupportedVersion { found: 3, supported: 2, .. }), "{rejection}");
 }

@@ -98,9 +98,9 @@ fn active_group_without_commits_keeps_offsets_across_restart() {
     assert_eq!(world.expire(&[]), 0, "a week after the group was last active");
     world.clock.advance(WEEK / 8);
     world.clock.advance(Duration::from_millis(1));
-    let end = world.offsets.journal().end();
+    let end = world.offsets.changelog().end();
     assert_eq!(world.expire(&[]), 1);
-    assert_eq!(world.offsets.journal().end() - end, 3, "a resume point and two tombstones: commit, liveness");
+    assert_eq!(world.offsets.changelog().end() - end, 3, "a resume point and two tombstones: commit, liveness");
     let (_, world) = world.restart(&fs);
     assert_eq!(world.offset("quiet", 0), None);
 }
@@ -109,12 +109,12 @@ fn active_group_without_commits_keeps_offsets_across_restart() {
 fn liveness_is_persisted_about_twice_a_day() {
     let (_, world) = world();
     world.commit("g", 0, 5);
-    let before = world.offsets.journal().end();
+    let before = world.offsets.changelog().end();
     for _ in 0..1000 {
         world.clock.advance(Duration::from_secs(60));
         world.expire(&["g"]);
     }
-    let records = world.offsets.journal().end() - before;
+    let records = world.offsets.changelog().end() - before;
     assert!((1..=2).contains(&records), "{records} records in 17 hours");
 }
 
@@ -200,7 +200,7 @@ fn removal_affects_only_named_offsets_and_is_durable() {
     assert_eq!(world.offsets.remove_group("nobody").expect("nothing to do").offsets, 0);
     let removed = world.offsets.remove_topic(other).expect("removed");
     assert_eq!(removed.offsets, 2);
-    world.offsets.journal().sync_to(removed.end).expect("synced");
+    world.offsets.changelog().sync_to(removed.end).expect("synced");
     let after = open(&fs.crash(0), &world.clock);
     for world in [&world, &after] {
         let left = |group| world.offsets.of_group(group).len();
@@ -220,10 +220,10 @@ fn commit_persists_epoch_and_size_limited_metadata() {
         |metadata| OffsetAndMetadata { leader_epoch: Some(3), metadata, ..OffsetAndMetadata::from(commit(0, 5)) };
     world.offsets.commit_with_metadata("g", &[note(&longest)]).expect("at the limit");
     let too_long = format!("{longest}x");
-    let refusal =
+    let rejection =
         world.offsets.commit_with_metadata("g", &[note("fine"), note(&too_long)]).expect_err("over the limit");
     assert_eq!(
-        refusal.to_string(),
+        rejection.to_string(),
         "offset.metadata.max.bytes = 4097 is rejected: commit metadata must be at most 4096 bytes"
     );
     let (_, world) = world.restart(&fs);
@@ -245,7 +245,7 @@ fn random_operations_match_model_across_rewrites_and_restarts() {
         groups.iter().flat_map(|group| of(group)).collect()
     }
     fn sync(world: &World) -> Result<()> {
-        world.offsets.journal().sync_to(world.offsets.journal().end())
+        world.offsets.changelog().sync_to(world.offsets.changelog().end())
     }
     let (mut fs, mut world) = world();
     let mut wanted = Table::new();
@@ -271,9 +271,9 @@ fn random_operations_match_model_across_rewrites_and_restarts() {
                 wanted.extend(commits.iter().map(|commit| ((group.clone(), commit.partition), commit.offset)));
             }
         }
-        let end = world.offsets.journal().end();
+        let end = world.offsets.changelog().end();
         world.offsets.rewrite_if_due();
-        rewrites += u32::from(world.offsets.journal().end() > end);
+        rewrites += u32::from(world.offsets.changelog().end() > end);
         assert_eq!(table(&world), wanted, "round {round}");
         if round % 10 == 9 {
             (fs, world) = world.restart(&fs);

@@ -111,8 +111,8 @@ fn cli_explains_client_certificate_and_protocol_mismatches() {
 
     let (_daemon, address) = files.serve(&format!("PLAINTEXT://127.0.0.1:0 {tls}"));
     assert_eq!(files.run("topics list", &["--broker", &address]).0, 0);
-    refused(&address, own, 6, "leave out --tls");
-    refused(&address, "topics list --user admin --password-file admin.pw", 6, "leave out --user");
+    refused(&address, own, 6, "omit the --tls");
+    refused(&address, "topics list --user admin --password-file admin.pw", 6, "omit --user");
     let (code, listed, _) = files.run("acls list --json", &["--broker", &address]);
     assert_eq!((code, &*listed), (0, ""), "there must be no ACLs");
     refused(&address, "topics list --tls-ca nofile.pem", 3, "nofile.pem");

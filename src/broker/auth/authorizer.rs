@@ -237,7 +237,7 @@ pub(crate) struct AccessControlConfig {
 pub(crate) enum Strictness {
     /// Enforcement starts when the first ACL is added, and continues even if all ACLs are removed later.
     #[default]
-    WithTheFirstRule,
+    AfterFirstAcl,
     FromTheStart,
 }
 

@@ -93,7 +93,7 @@ impl QuotaType {
         }
     }
 
-    fn in_words(self) -> &'static str {
+    fn display_name(self) -> &'static str {
         match self {
             Self::Produce => "bytes sent",
             Self::Fetch => "bytes read",
@@ -124,7 +124,7 @@ struct State {
 
 /// Headroom in the cleanup threshold for rate limiters. After a cleanup, the threshold is twice the number of remaining
 /// limiters plus this constant.
-const BUCKETS_SPARE: usize = 1024;
+const CLEANUP_HEADROOM: usize = 1024;
 
 impl QuotaManager {
     pub(crate) fn new(clock: Clock) -> Self {
@@ -210,7 +210,7 @@ impl State {
         if self.buckets.len() >= self.buckets_max {
             // Keep limiters that are still throttling, so that a client cannot reset its usage by reconnecting.
             self.buckets.retain(|_, bucket| Arc::strong_count(bucket) > 1 || !bucket.left(now).is_zero());
-            self.buckets_max = 2 * self.buckets.len() + BUCKETS_SPARE;
+            self.buckets_max = 2 * self.buckets.len() + CLEANUP_HEADROOM;
         }
         let new =
             || Arc::new(RateLimiter { pays: pays.clone(), measure, per_second, throttled_until: AtomicU64::new(0) });
@@ -314,7 +314,7 @@ impl Meter {
             self.seen = version;
         }
         if let Some(none) = self.buckets.iter().find(|bucket| bucket.per_second == 0) {
-            return Err(Error::NoQuota { who: none.pays.to_string(), what: self.measure.in_words() });
+            return Err(Error::NoQuota { who: none.pays.to_string(), what: self.measure.display_name() });
         }
         Ok(self.slowest().map_or(Duration::ZERO, |(left, _)| left))
     }
@@ -374,7 +374,7 @@ impl Meter {
 
     fn throttled(&self) -> Error {
         let (retry_after, bucket) = self.slowest().expect("a throttled meter has a rate limiter");
-        let (who, what) = (bucket.pays.to_string(), bucket.measure.in_words());
+        let (who, what) = (bucket.pays.to_string(), bucket.measure.display_name());
         Error::Throttled { who, what, per_second: bucket.per_second, retry_after }
     }
 

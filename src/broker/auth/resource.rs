@@ -70,7 +70,7 @@ numbered! {
 
 impl ResourceKind {
     /// Returns the name of the resource type for use in messages.
-    fn in_words(self) -> &'static str {
+    fn display_name(self) -> &'static str {
         match self {
             Self::Topic => "topic",
             Self::Group => "group",
@@ -138,7 +138,7 @@ impl fmt::Display for Resource<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.kind {
             ResourceKind::Cluster => f.write_str("the cluster"),
-            kind => write!(f, "{} {:?}", kind.in_words(), self.name),
+            kind => write!(f, "{} {:?}", kind.display_name(), self.name),
         }
     }
 }
@@ -203,7 +203,7 @@ impl From<Resource<'_>> for ResourcePattern {
 
 impl fmt::Display for ResourcePattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = self.kind.in_words();
+        let kind = self.kind.display_name();
         match self.matches {
             PatternType::Literal if self.kind == ResourceKind::Cluster => f.write_str("the cluster"),
             PatternType::Literal if self.name == Self::EVERY => write!(f, "every {kind}"),

@@ -62,12 +62,12 @@ fn acls() -> impl Strategy<Value = Vec<Acl>> {
     let who = (proptest::sample::select(&PRINCIPALS), proptest::option::of(proptest::sample::select(&HOSTS)));
     // One ACL in four denies. With more, almost nothing would be allowed.
     let what = (proptest::sample::select(&OPERATIONS), 0..4);
-    let acl = (pattern, who, what).prop_map(|(resource, (principal, host), (operation, dice))| Acl {
+    let acl = (pattern, who, what).prop_map(|(resource, (principal, host), (operation, rng))| Acl {
         resource,
         principal: Principal::user(principal),
         host: host.map(IpAddr::from),
         operation,
-        permission: if dice == 0 { Permission::Deny } else { Permission::Allow },
+        permission: if rng == 0 { Permission::Deny } else { Permission::Allow },
     });
     proptest::collection::vec(acl, 0..12)
 }

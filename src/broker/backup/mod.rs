@@ -40,7 +40,7 @@ const CUT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of times that the last phase of a backup is repeated because retention or compaction removed records
 /// before they were copied. Beyond this limit, the backup omits the records that retention deleted during the last
 /// attempt.
-const OVERTAKEN_MAX: u32 = 8;
+const RESYNC_ROUNDS_MAX: u32 = 8;
 
 /// The result of [`Broker::backup`](crate::Broker::backup).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -184,7 +184,7 @@ impl<'a> DirectoryCopy<'a> {
             })?;
             let is_overtaken = self.resyncs() > resyncs_before;
             overtaken += u32::from(is_overtaken);
-            if !has_new_transactions && (!is_overtaken || overtaken > OVERTAKEN_MAX || deadline.left().is_none()) {
+            if !has_new_transactions && (!is_overtaken || overtaken > RESYNC_ROUNDS_MAX || deadline.left().is_none()) {
                 return self.finish();
             }
         }
@@ -193,7 +193,7 @@ impl<'a> DirectoryCopy<'a> {
     /// Returns how often the backup had to resynchronize a partition with its source, because retention or compaction
     /// removed records that were not copied yet. Internal topics do not count.
     fn resyncs(&self) -> u64 {
-        self.partitions.iter().filter(|copy| !copy.name().topic.is_internal()).map(PartitionCopy::overtaken).sum()
+        self.partitions.iter().filter(|copy| !copy.name().topic.is_internal()).map(PartitionCopy::resync_count).sum()
     }
 
     /// Chooses the offsets at which the backup of the internal topics and of the partitions with recent transactions

@@ -53,7 +53,7 @@ pub(super) struct PartitionCopy<'a> {
     seen: BatchKinds,
     /// Whether the initial copy contained transactional batches.
     had_transactions: bool,
-    overtaken: u64,
+    resync_count: u64,
 }
 
 /// A segment file found in the directory of the partition that is being backed up.
@@ -90,7 +90,7 @@ impl<'a> PartitionCopy<'a> {
             gaps,
             seen,
             had_transactions: false,
-            overtaken: 0,
+            resync_count: 0,
         })
     }
 
@@ -119,8 +119,8 @@ impl<'a> PartitionCopy<'a> {
 
     /// Returns how often [`follow`](Self::follow) could not just copy new records, and had to resynchronize the whole
     /// partition with its source.
-    pub(super) fn overtaken(&self) -> u64 {
-        self.overtaken
+    pub(super) fn resync_count(&self) -> u64 {
+        self.resync_count
     }
 
     /// Copies the partition's current contents for the first time. Later calls of other methods copy only the changes.
@@ -145,7 +145,9 @@ impl<'a> PartitionCopy<'a> {
             }
             _ => true,
         };
-        if self.survey()?.is_some_and(|listed| listed.iter().all(is_current)) && !self.has_start_moved()? {
+        if self.list_source_segments()?.is_some_and(|listed| listed.iter().all(is_current))
+            && !self.has_start_moved()?
+        {
             return Ok(false);
         }
         self.resync().map(|()| true)
@@ -161,7 +163,7 @@ impl<'a> PartitionCopy<'a> {
         if self.copy_appended()? && self.end >= durable {
             return Ok(());
         }
-        self.overtaken += 1;
+        self.resync_count += 1;
         self.resync()
     }
 
@@ -221,10 +223,10 @@ impl<'a> PartitionCopy<'a> {
     fn try_resync(&mut self) -> Result<bool> {
         // If the second survey only adds new plain segments, then the segments, the log start and the snapshots all
         // existed together between the two.
-        let Some(first) = self.survey()? else { return Ok(false) };
+        let Some(first) = self.list_source_segments()? else { return Ok(false) };
         let control = self.control()?;
         let Some(snapshots) = self.read_snapshots()? else { return Ok(false) };
-        let Some(mut listed) = self.survey()? else { return Ok(false) };
+        let Some(mut listed) = self.list_source_segments()? else { return Ok(false) };
         let is_compacted = |segment: &Listed| segment.header.is_ok_and(|header| header.compacted.is_some());
         if !listed.starts_with(&first) || listed[first.len()..].iter().any(is_compacted) {
             return Ok(false);
@@ -386,7 +388,7 @@ impl<'a> PartitionCopy<'a> {
     }
 
     /// Lists the source's segments with their headers, or returns `None` if one disappears meanwhile.
-    fn survey(&self) -> Result<Option<Vec<Listed>>> {
+    fn list_source_segments(&self) -> Result<Option<Vec<Listed>>> {
         let read = |(base, path): (Offset, PathBuf)| {
             Ok(self.open(base, &path)?.map(|(_, header)| Listed { base, path, header }))
         };

@@ -31,7 +31,7 @@ use crate::ring::Notify;
 pub(crate) struct GroupView {
     pub(crate) group: GroupDescription,
     /// The offset at which the group started consuming each partition that had no committed offset.
-    pub(crate) begun: BTreeMap<TopicIdPartition, Offset>,
+    pub(crate) start_offsets: BTreeMap<TopicIdPartition, Offset>,
 }
 
 /// The thread that checks the timeouts of groups whose members wait asynchronously.
@@ -68,7 +68,7 @@ struct State {
     waiting: BTreeMap<MemberId, usize>,
     /// The offset at which the group started consuming each partition that had no committed offset. If the partition
     /// moves, its next owner starts at this offset too, instead of skipping to a newer log end.
-    begun: BTreeMap<TopicIdPartition, Offset>,
+    start_offsets: BTreeMap<TopicIdPartition, Offset>,
     topics: Topics,
     topics_version: Option<u64>,
     /// Uptime at which the timer is scheduled to fire.
@@ -76,7 +76,7 @@ struct State {
     /// Evictions for which no alert has been raised yet.
     evicted: Vec<Evicted>,
     /// The session ID of each member that is a Headwater `Consumer` in a cluster. Kafka clients have no entry.
-    seats: BTreeMap<MemberId, u64>,
+    session_ids: BTreeMap<MemberId, u64>,
     /// The state machine's revision when the group was last persisted.
     saved: Option<u64>,
 }
@@ -97,12 +97,12 @@ impl ActiveGroup {
         let state = State {
             coordinator,
             waiting: BTreeMap::new(),
-            begun: BTreeMap::new(),
+            start_offsets: BTreeMap::new(),
             topics: Topics::default(),
             topics_version: None,
             timer_due: None,
             evicted: Vec::new(),
-            seats: BTreeMap::new(),
+            session_ids: BTreeMap::new(),
             saved: None,
         };
         Self {
@@ -160,15 +160,15 @@ impl ActiveGroup {
         self.with(|state, now| {
             for (id, owner) in stored.members {
                 let Some(lease) = lease(id, &owner) else { continue };
-                state.seats.extend(owner.seat.map(|seat| (id, seat)));
+                state.session_ids.extend(owner.session_id.map(|session| (id, session)));
                 if !owner.member.is_away {
-                    handles.push((owner.seat, Arc::new(LocalMember { group: Arc::clone(self), id })));
+                    handles.push((owner.session_id, Arc::new(LocalMember { group: Arc::clone(self), id })));
                 }
                 members.push((id, owner.member, lease));
             }
             // Resumed in-process members do not resend their start offsets, so load those from the offsets table.
-            if !state.seats.is_empty() {
-                state.begun.extend(self.offsets.starts_of(&self.name));
+            if !state.session_ids.is_empty() {
+                state.start_offsets.extend(self.offsets.starts_of(&self.name));
             }
             self.refresh_topics(state, now);
             state.coordinator.restore(now, stored.generation, members, &state.topics);
@@ -200,14 +200,15 @@ impl ActiveGroup {
     /// # Errors
     /// The errors of [`MembershipStore::update`].
     pub(crate) fn save(&self) -> Result<()> {
-        let State { coordinator, seats, saved, .. } = &mut *self.state.lock();
+        let State { coordinator, session_ids: sessions, saved, .. } = &mut *self.state.lock();
         if *saved == Some(coordinator.revision()) {
             return self.store.check_open();
         }
-        seats.retain(|id, _| coordinator.is_here(*id));
-        let members = coordinator.all_members().filter(|(id, member)| member.spec.is_guest || seats.contains_key(id));
+        sessions.retain(|id, _| coordinator.is_active(*id));
         let members =
-            members.map(|(id, member)| (id, Owner { seat: seats.get(&id).copied(), member: member.snapshot() }));
+            coordinator.all_members().filter(|(id, member)| member.spec.is_kafka_client || sessions.contains_key(id));
+        let members = members
+            .map(|(id, member)| (id, Owner { session_id: sessions.get(&id).copied(), member: member.snapshot() }));
         let ownership = Ownership { generation: coordinator.generation(), members: members.collect() };
         self.store.put_ownership(&self.name, ownership)?;
         *saved = Some(coordinator.revision());
@@ -230,7 +231,7 @@ impl ActiveGroup {
 
     /// Returns the offset at which the group started consuming each partition of its subscribed topics. Kafka clients
     /// choose a start offset without reporting it, so an unknown start offset is returned as 0.
-    pub(crate) fn begun(&self) -> BTreeMap<TopicIdPartition, Offset> {
+    pub(crate) fn start_offsets(&self) -> BTreeMap<TopicIdPartition, Offset> {
         self.with(|state, now| {
             self.refresh_topics(state, now);
             let members = state.coordinator.describe().members;
@@ -238,7 +239,7 @@ impl ActiveGroup {
             let theirs = state.topics.iter().filter(|(topic, _)| topics.contains(topic));
             let places =
                 theirs.flat_map(|(topic, shape)| (0..shape.partitions).map(move |partition| (topic, partition)));
-            places.map(|place| (place, state.begun.get(&place).copied().unwrap_or(0))).collect()
+            places.map(|place| (place, state.start_offsets.get(&place).copied().unwrap_or(0))).collect()
         })
     }
 
@@ -246,7 +247,7 @@ impl ActiveGroup {
     pub(crate) fn view(&self) -> GroupView {
         let mut state = self.state.lock();
         state.touch_waiting(self.now());
-        GroupView { group: state.coordinator.describe(), begun: state.begun.clone() }
+        GroupView { group: state.coordinator.describe(), start_offsets: state.start_offsets.clone() }
     }
 
     /// Runs `act` if the group has no members, and blocks joins until it returns.
@@ -261,7 +262,7 @@ impl ActiveGroup {
         }
         let done = act()?;
         // `act` may have set or deleted committed offsets, so the recorded start offsets no longer apply.
-        state.begun.clear();
+        state.start_offsets.clear();
         Ok(done)
     }
 
@@ -305,7 +306,7 @@ impl ActiveGroup {
         let has_evicted = !evicted.is_empty();
         for Evicted { member, reason } in evicted {
             let (group, member) = (self.name.clone(), member.to_string());
-            self.registry.home().alerts.raise(Alert::MemberEvicted { group, member, reason });
+            self.registry.context().alerts.raise(Alert::MemberEvicted { group, member, reason });
         }
         (result, has_evicted)
     }
@@ -318,7 +319,7 @@ impl ActiveGroup {
         }
         let shape =
             |(name, entry): (TopicName, Entry)| (entry.id, TopicShape { name, partitions: entry.config.partitions });
-        state.topics = self.registry.home().meta.topics().into_iter().map(shape).collect();
+        state.topics = self.registry.context().meta.topics().into_iter().map(shape).collect();
         state.topics_version = Some(version);
         state.coordinator.topics_changed(now, &state.topics);
     }
@@ -341,7 +342,7 @@ impl ActiveGroup {
 
     /// Schedules the timer for the group's next deadline, if any member is waiting for records.
     fn set_timer(self: &Arc<Self>) {
-        if !self.registry.home().fs.allows_threads() {
+        if !self.registry.context().fs.allows_threads() {
             return;
         }
         let mut state = self.state.lock();
@@ -356,7 +357,7 @@ impl ActiveGroup {
     }
 
     fn now(&self) -> Duration {
-        self.registry.home().clock.uptime()
+        self.registry.context().clock.uptime()
     }
 }
 
@@ -434,14 +435,14 @@ impl LocalMember {
 
     /// Records the session ID of a Headwater consumer in a cluster. The member is persisted with this ID, so that it
     /// can continue its session at the next coordinator.
-    pub(crate) fn set_seat(&self, seat: u64) {
+    pub(crate) fn set_session_id(&self, session: u64) {
         let mut state = self.group.state.lock();
-        state.seats.insert(self.id, seat);
+        state.session_ids.insert(self.id, session);
         state.saved = None;
     }
 
     /// Returns the member's group.
-    pub(crate) fn live_group(&self) -> &Arc<ActiveGroup> {
+    pub(crate) fn active_group(&self) -> &Arc<ActiveGroup> {
         &self.group
     }
 
@@ -489,20 +490,20 @@ impl LocalMember {
         if let Some(committed) = self.committed(place) {
             return Ok(committed);
         }
-        if let Some(begun) = self.begun(place) {
+        if let Some(begun) = self.start_offset(place) {
             return Ok(begun);
         }
         // `start` may read files, so it runs without the lock. There is no race, because this member owns the
         // partition.
         let offset = start()?;
-        self.group.state.lock().begun.insert(place, offset);
+        self.group.state.lock().start_offsets.insert(place, offset);
         Ok(offset)
     }
 
     /// Returns the offset at which the group started consuming a partition that had no committed offset, if one was
     /// recorded.
-    pub(crate) fn begun(&self, place: TopicIdPartition) -> Option<Offset> {
-        self.group.state.lock().begun.get(&place).copied()
+    pub(crate) fn start_offset(&self, place: TopicIdPartition) -> Option<Offset> {
+        self.group.state.lock().start_offsets.get(&place).copied()
     }
 
     /// Appends commits for the partitions that this member owns, without an fsync. Returns the changelog offset to wait
@@ -512,8 +513,8 @@ impl LocalMember {
     /// [`Error::Evicted`] or an append error. No offset is committed in that case.
     pub(crate) fn commit(&self, commits: &[Commit]) -> Result<(Offset, Option<Error>)> {
         self.group.with(|state, _| {
-            let (allowed, refusal) = state.allow(self.id, commits)?;
-            Ok((self.group.offsets.commit(&self.group.name, &allowed)?, refusal))
+            let (allowed, rejection) = state.allow(self.id, commits)?;
+            Ok((self.group.offsets.commit(&self.group.name, &allowed)?, rejection))
         })
     }
 
@@ -523,12 +524,12 @@ impl LocalMember {
     /// # Errors
     /// Any failure evicts the member and returns [`Error::Evicted`] (invariant ATOMIC-4). Nothing is committed or
     /// appended.
-    pub(crate) fn commit_with(&self, commits: &[Commit], parcels: &[PartitionBatch]) -> Result<Offset> {
-        let checked = check_partition_batches(parcels);
+    pub(crate) fn commit_with(&self, commits: &[Commit], batches: &[PartitionBatch]) -> Result<Offset> {
+        let checked = check_partition_batches(batches);
         self.group.with(|state, now| {
             let may_commit = |commit: &Commit| state.coordinator.may_commit(self.id, (commit.topic, commit.partition));
             let allowed = checked.and_then(|()| commits.iter().try_for_each(may_commit));
-            let noted = allowed.and_then(|()| self.group.offsets.commit_with(&self.group.name, commits, parcels));
+            let noted = allowed.and_then(|()| self.group.offsets.commit_with(&self.group.name, commits, batches));
             noted.map_err(|_| state.coordinator.evict_after_rejected_batch(now, self.id))
         })
     }
@@ -562,8 +563,8 @@ impl LocalMember {
     }
 
     /// Returns whether the member is still active in the group.
-    pub(crate) fn is_here(&self) -> bool {
-        self.group.state.lock().coordinator.is_here(self.id)
+    pub(crate) fn is_active(&self) -> bool {
+        self.group.state.lock().coordinator.is_active(self.id)
     }
 
     /// Evicts the group's timed-out members, without needing a poll.
@@ -604,17 +605,17 @@ impl LocalMember {
 impl State {
     /// Returns the commits for partitions that `member` owns, and the error for the first one that it does not own.
     fn allow(&self, member: MemberId, commits: &[Commit]) -> Result<(Vec<Commit>, Option<Error>)> {
-        let mut refusal = None;
+        let mut rejection = None;
         let mut allowed = Vec::with_capacity(commits.len());
         for commit in commits {
             match self.coordinator.may_commit(member, (commit.topic, commit.partition)) {
                 Ok(()) => allowed.push(*commit),
                 Err(_) if seeded_bug!("commit_of_anybody_taken") => allowed.push(*commit),
                 Err(error @ Error::Evicted { .. }) => return Err(error),
-                Err(error) => refusal = refusal.or(Some(error)),
+                Err(error) => rejection = rejection.or(Some(error)),
             }
         }
-        Ok((allowed, refusal))
+        Ok((allowed, rejection))
     }
 }
 

@@ -204,7 +204,7 @@ fn pools(table: &Table<'_>, loads: &mut [usize]) -> Vec<Pool> {
 
 impl Stack {
     /// Returns whether the next partition to move is one that the member does not own yet.
-    fn has_spare(&self) -> bool {
+    fn has_unowned(&self) -> bool {
         self.partitions.len() > self.held
     }
 
@@ -244,7 +244,7 @@ impl Pool {
         }
         // Heap entries with an outdated load are skipped, because each move pushes fresh ones. Among the most loaded
         // members, one with a partition that it does not own yet gives first.
-        let rank = |stack: &Stack, load, place| (load, stack.has_spare(), place);
+        let rank = |stack: &Stack, load, place| (load, stack.has_unowned(), place);
         let places = || self.readers.iter().zip(&self.stacks).enumerate();
         let givers = places().filter(|(_, (_, stack))| !stack.partitions.is_empty());
         let mut most: BinaryHeap<_> =

@@ -59,7 +59,7 @@ impl ExclusiveGroup {
     /// An append, fsync or replication error.
     pub(crate) fn commit_durably(&self, commits: &[Commit], metadata: &'static str) -> Result<()> {
         match self {
-            Self::Local(reserved) => reserved.offsets.journal().sync_to(reserved.commit(commits, metadata)?),
+            Self::Local(reserved) => reserved.offsets.changelog().sync_to(reserved.commit(commits, metadata)?),
             Self::Remote(away) => away.commit(commits, metadata)?.wait(),
         }
     }

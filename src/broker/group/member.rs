@@ -48,7 +48,7 @@ pub(crate) struct JoinSpec {
     pub(crate) assignor: Assignor,
     /// Whether the member is a Kafka client rather than a Headwater `Consumer`. A Kafka client's assignor is used only
     /// while all members are Kafka clients, so its choice never prevents a Headwater consumer from joining.
-    pub(crate) is_guest: bool,
+    pub(crate) is_kafka_client: bool,
 }
 
 impl JoinSpec {
@@ -63,7 +63,7 @@ impl JoinSpec {
             session_timeout: never,
             rebalance_timeout: never,
             assignor: Assignor::default(),
-            is_guest: false,
+            is_kafka_client: false,
         }
     }
 
@@ -173,7 +173,7 @@ impl Member {
     pub(crate) fn snapshot(&self) -> MemberSnapshot {
         MemberSnapshot {
             spec: self.spec.clone(),
-            is_away: !self.is_here(),
+            is_away: !self.is_active(),
             generation: self.generation,
             target: self.target.iter().copied().collect(),
             owned: self.owned.clone(),
@@ -186,7 +186,7 @@ impl Member {
         }
     }
 
-    pub(crate) fn is_here(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         matches!(self.presence, Presence::Here { .. })
     }
 
@@ -204,7 +204,7 @@ impl Member {
     /// counts as settled.
     pub(crate) fn is_settled(&self, generation: u32) -> bool {
         let has_its_share = self.owned.len() == self.target.len() && !self.is_revoking();
-        !self.is_here() || (has_its_share && self.generation == generation)
+        !self.is_active() || (has_its_share && self.generation == generation)
     }
 
     /// Revokes the owned partitions that are not in the target assignment. Cancels the revocation of partitions that
@@ -244,7 +244,7 @@ impl Member {
 
     /// Marks a static member as having left, keeping its target assignment until `until`. Returns the partitions that
     /// it owned.
-    pub(crate) fn go_away(&mut self, until: Duration) -> BTreeSet<TopicIdPartition> {
+    pub(crate) fn mark_left(&mut self, until: Duration) -> BTreeSet<TopicIdPartition> {
         self.presence = Presence::Away { until };
         self.revoked.clear();
         std::mem::take(&mut self.owned)

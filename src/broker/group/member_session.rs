@@ -30,7 +30,7 @@ pub(crate) struct MemberSession {
 #[derive(Debug)]
 pub(crate) enum Reader {
     Member(Arc<LocalMember>),
-    Sole(GroupReservation),
+    Exclusive(GroupReservation),
 }
 
 #[derive(Debug, Default)]
@@ -77,8 +77,8 @@ impl MemberSession {
     /// Returns the member's group, or `None` for an exclusive reader, which is not persisted.
     pub(crate) fn group(&self) -> Option<&Arc<ActiveGroup>> {
         match &self.reader {
-            Reader::Member(member) => Some(member.live_group()),
-            Reader::Sole(_) => None,
+            Reader::Member(member) => Some(member.active_group()),
+            Reader::Exclusive(_) => None,
         }
     }
 
@@ -91,7 +91,7 @@ impl MemberSession {
     pub(crate) fn id(&self) -> MemberId {
         match &self.reader {
             Reader::Member(member) => member.id(),
-            Reader::Sole(_) => MemberId(0),
+            Reader::Exclusive(_) => MemberId(0),
         }
     }
 
@@ -100,7 +100,7 @@ impl MemberSession {
         if let Reader::Member(member) = &self.reader {
             member.leave();
             // If this fails the term is over, and the next coordinator evicts the member when its lease ends.
-            let _ = member.live_group().save();
+            let _ = member.active_group().save();
         }
     }
 
@@ -120,21 +120,21 @@ impl MemberSession {
         let mut state = self.state.lock();
         state.unacknowledged.retain(|number, _| *number > call.last_response);
         state.commits.retain(|number, _| *number >= call.first);
-        for (number, errand) in (call.first..).zip(&call.operations) {
+        for (number, operation) in (call.first..).zip(&call.operations) {
             if number < state.done {
                 continue;
             }
-            match (errand, &self.reader) {
+            match (operation, &self.reader) {
                 (MemberOp::Commit(commits, metadata), reader) => {
                     let commitment = match reader.commit(commits, metadata) {
-                        Ok((end, refusal)) => CommitStatus::Pending(end, refusal.map(CoordinatorError::from)),
+                        Ok((end, rejection)) => CommitStatus::Pending(end, rejection.map(CoordinatorError::from)),
                         Err(error @ (Error::Evicted { .. } | Error::NotCoordinator { .. })) => return Err(error),
                         Err(error) => CommitStatus::Known(Err(error.into())),
                     };
                     state.commits.insert(number, commitment);
                 }
-                (MemberOp::CommitWith(commits, parcels), Reader::Member(member)) => {
-                    state.commits.insert(number, CommitStatus::Pending(member.commit_with(commits, parcels)?, None));
+                (MemberOp::CommitWith(commits, batches), Reader::Member(member)) => {
+                    state.commits.insert(number, CommitStatus::Pending(member.commit_with(commits, batches)?, None));
                 }
                 (MemberOp::Subscribe(topics), Reader::Member(member)) => member.subscribe(topics.clone())?,
                 (MemberOp::Release(places), Reader::Member(member)) => member.release(places),
@@ -142,7 +142,7 @@ impl MemberSession {
                     let begun = member.begin(*place, || Ok(*offset))?;
                     member.offsets().record_start(member.group(), *place, begun);
                 }
-                (_, Reader::Sole(_)) => {}
+                (_, Reader::Exclusive(_)) => {}
             }
             state.done = number + 1;
         }
@@ -155,15 +155,15 @@ impl MemberSession {
     /// [`CoordinatorError::NotCoordinator`] if a member's commit could not be replicated. The member then resends it to
     /// the next coordinator.
     pub(crate) async fn until_committed(&self) -> Result<(), CoordinatorError> {
-        while let Some((number, end, refusal)) = self.next_pending_commit() {
+        while let Some((number, end, rejection)) = self.next_pending_commit() {
             let offsets = self.reader.offsets();
-            let synced = offsets.journal().until_synced(end).await;
+            let synced = offsets.changelog().until_synced(end).await;
             // The writer fence is lost, so the changelog accepts no later commit (ATOMIC-4) and the groups end.
             if synced.is_err() && self.group().is_some() {
                 return Err(CoordinatorError::NotCoordinator);
             }
             let outcome =
-                synced.map_err(|_| CoordinatorError::NotCoordinator).and_then(|()| refusal.map_or(Ok(()), Err));
+                synced.map_err(|_| CoordinatorError::NotCoordinator).and_then(|()| rejection.map_or(Ok(()), Err));
             self.state.lock().commits.insert(number, CommitStatus::Known(outcome));
             offsets.schedule_rewrite_if_due();
         }
@@ -173,7 +173,7 @@ impl MemberSession {
     fn next_pending_commit(&self) -> Option<(u64, Offset, Option<CoordinatorError>)> {
         let state = self.state.lock();
         state.commits.iter().find_map(|(number, commitment)| match commitment {
-            CommitStatus::Pending(end, refusal) => Some((*number, *end, refusal.clone())),
+            CommitStatus::Pending(end, rejection) => Some((*number, *end, rejection.clone())),
             CommitStatus::Known(_) => None,
         })
     }
@@ -195,21 +195,21 @@ impl MemberSession {
         let number = state.number;
         match &self.reader {
             // A consumer that has stopped polling gets no heartbeat, so that its poll timeout can expire.
-            Reader::Member(member) if call.is_alive || !member.is_here() => {
+            Reader::Member(member) if call.is_alive || !member.is_active() => {
                 state.seen = member.version();
                 let heartbeat = member.sync()?;
                 state.generation = heartbeat.generation;
                 state.unacknowledged.insert(number, heartbeat);
             }
             Reader::Member(member) => state.seen = member.version(),
-            Reader::Sole(reserved) if !reserved.is_valid() => {
+            Reader::Exclusive(reserved) if !reserved.is_valid() => {
                 return Err(Error::NotCoordinator { what: "the groups".into() });
             }
-            Reader::Sole(reserved) if number == 1 => {
+            Reader::Exclusive(reserved) if number == 1 => {
                 let assigned = reserved.committed().into_iter().map(|(place, ..)| place).collect();
                 state.unacknowledged.insert(number, Heartbeat { assigned, ..Heartbeat::default() });
             }
-            Reader::Sole(_) => {}
+            Reader::Exclusive(_) => {}
         }
         let assigned =
             state.unacknowledged.values().flat_map(|told| &told.assigned).map(|place| self.reader.granted(*place));
@@ -231,31 +231,31 @@ impl Reader {
     fn group(&self) -> &str {
         match self {
             Self::Member(member) => member.group(),
-            Self::Sole(reserved) => reserved.group(),
+            Self::Exclusive(reserved) => reserved.group(),
         }
     }
 
     fn offsets(&self) -> &Offsets {
         match self {
             Self::Member(member) => member.offsets(),
-            Self::Sole(reserved) => reserved.offsets(),
+            Self::Exclusive(reserved) => reserved.offsets(),
         }
     }
 
     fn commit(&self, commits: &[Commit], metadata: &str) -> Result<(Offset, Option<Error>)> {
         match self {
             Self::Member(member) => member.commit(commits),
-            Self::Sole(reserved) => Ok((reserved.commit(commits, metadata)?, None)),
+            Self::Exclusive(reserved) => Ok((reserved.commit(commits, metadata)?, None)),
         }
     }
 
     fn granted(&self, place: TopicIdPartition) -> Granted {
         let begun = match self {
-            Self::Member(member) => member.begun(place),
-            Self::Sole(_) => None,
+            Self::Member(member) => member.start_offset(place),
+            Self::Exclusive(_) => None,
         };
         let noted = self.offsets().committed_with_metadata(self.group(), place);
         let (committed, metadata) = noted.map(|noted| (noted.offset, noted.metadata)).unzip();
-        Granted { place, committed, begun, metadata: metadata.unwrap_or_default() }
+        Granted { place, committed, start_offset: begun, metadata: metadata.unwrap_or_default() }
     }
 }

@@ -119,15 +119,15 @@ impl Membership {
             Self::Local(member) => member,
             Self::Remote(away) => return away.commit(commits, "")?.wait(),
         };
-        let (end, refusal) = member.commit(commits)?;
+        let (end, rejection) = member.commit(commits)?;
         let offsets = member.offsets();
         if acks != Acks::Appended {
             offsets.rewrite_if_due();
-            offsets.journal().sync_to(end)?;
+            offsets.changelog().sync_to(end)?;
         } else {
             offsets.schedule_rewrite_if_due();
         }
-        refusal.map_or(Ok(()), Err)
+        rejection.map_or(Ok(()), Err)
     }
 
     /// Async variant of [`commit`](Self::commit).
@@ -136,12 +136,12 @@ impl Membership {
             Self::Local(member) => member,
             Self::Remote(away) => return away.commit(commits, "")?.until().await,
         };
-        let (end, refusal) = member.commit(commits)?;
+        let (end, rejection) = member.commit(commits)?;
         member.offsets().schedule_rewrite_if_due();
         if acks != Acks::Appended {
-            member.offsets().journal().until_synced(end).await?;
+            member.offsets().changelog().until_synced(end).await?;
         }
-        refusal.map_or(Ok(()), Err)
+        rejection.map_or(Ok(()), Err)
     }
 
     /// Marks the member as waiting for records until the guard is dropped. A waiting member does not hit its poll

@@ -32,7 +32,7 @@ pub(crate) struct Ownership {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Owner {
     /// The session ID of a Headwater consumer, or `None` for a Kafka client.
-    pub(crate) seat: Option<u64>,
+    pub(crate) session_id: Option<u64>,
     pub(crate) member: MemberSnapshot,
 }
 
@@ -69,13 +69,13 @@ pub(crate) struct ClassicMember {
     pub(crate) assignment: Vec<u8>,
     /// The client's member ID and partitions in the broker's own group state machine. Set once the client has received
     /// an assignment, and only if the broker computes the assignments instead of the leader client.
-    pub(crate) guest: Option<StoredGuest>,
+    pub(crate) adapted: Option<StoredAdaptedMember>,
 }
 
 /// The extra state of a classic-protocol client whose partitions the broker assigns. It refers to the client's
 /// [`Owner`] entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct StoredGuest {
+pub(crate) struct StoredAdaptedMember {
     pub(crate) owner: MemberId,
     /// The partitions of the member's last assignment.
     pub(crate) assigned: BTreeSet<TopicIdPartition>,
@@ -232,14 +232,14 @@ macro_rules! struct_fields {
 struct_fields! {
     TopicId { 0 }
     MemberId { 0 }
-    JoinSpec { instance, topics, poll_timeout, session_timeout, rebalance_timeout, assignor, is_guest }
+    JoinSpec { instance, topics, poll_timeout, session_timeout, rebalance_timeout, assignor, is_kafka_client }
     MemberSnapshot { spec, is_away, generation, target, owned, revoking }
-    Owner { seat, member }
+    Owner { session_id, member }
     ClassicGroup { generation, is_stable, protocol_type, protocol, leader }
     ClassicMember {
-        instance, client_id, client_host, session_timeout, rebalance_timeout, protocols, topics, assignment, guest
+        instance, client_id, client_host, session_timeout, rebalance_timeout, protocols, topics, assignment, adapted
     }
-    StoredGuest { owner, assigned, in_use }
+    StoredAdaptedMember { owner, assigned, in_use }
     ConsumerMember { owner, instance, client_id, client_host, topics, epoch, previous_epoch, in_use }
 }
 

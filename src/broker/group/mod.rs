@@ -99,10 +99,10 @@ struct State {
     reserved: BTreeMap<String, u64>,
     /// Whether a Kafka listener has been opened. Without one, Kafka clients restored from the membership store cannot
     /// reconnect.
-    has_kafka_port: bool,
+    has_kafka_listener: bool,
     /// On a cluster node, any one member session ID that this process issued. Its high bits identify the node and the
     /// process, which reveals the stored sessions of this node's earlier processes.
-    own_seat: Option<u64>,
+    own_session_id: Option<u64>,
 }
 
 impl GroupCoordinator {
@@ -137,15 +137,15 @@ impl GroupCoordinator {
         *self.loaded_state.lock() = Some(Arc::clone(&caretaker));
         drop(opening);
         // Register for housekeeping, which expires the loaded offsets.
-        let chore: Weak<OffsetExpiry> = Arc::downgrade(&caretaker);
-        self.registry.home().housekeeper.add_task(chore);
+        let task: Weak<OffsetExpiry> = Arc::downgrade(&caretaker);
+        self.registry.context().maintenance.add_task(task);
         Ok(caretaker)
     }
 
     /// Returns the loaded offsets and stored members without blocking on other nodes. In a cluster, the caller must
     /// first load them by calling [`offsets`](Self::offsets).
     fn cached_state(&self) -> Result<Arc<OffsetExpiry>> {
-        if self.registry.home().replication.get().is_none() {
+        if self.registry.context().replication.get().is_none() {
             return self.load();
         }
         self.unload_if_term_changed();
@@ -164,18 +164,18 @@ impl GroupCoordinator {
     /// Returns the Raft term in which this node became the coordinator, 0 on a standalone broker, or `None` if this
     /// node is not the coordinator.
     fn term(&self) -> Option<u64> {
-        self.registry.home().replication.get().map_or(Some(0), |replication| replication.term())
+        self.registry.context().replication.get().map_or(Some(0), |replication| replication.term())
     }
 
     /// Evicts the members of all groups and unloads the offsets if this node's Raft term as coordinator has ended, or
     /// if the node can no longer write the offsets or membership changelog.
     pub(crate) fn unload_if_term_changed(&self) {
-        if self.registry.home().replication.get().is_none() {
+        if self.registry.context().replication.get().is_none() {
             return;
         }
         let (_caretaker, ended) = {
             let mut caretaker = self.loaded_state.lock();
-            let is_lost = |now: &OffsetExpiry| now.offsets.journal().is_lost() || now.store.is_lost();
+            let is_lost = |now: &OffsetExpiry| now.offsets.changelog().is_lost() || now.store.is_lost();
             let Some(old) = caretaker.take_if(|now| Some(now.term) != self.term() || is_lost(now)) else { return };
             // Close the store first, so that the evictions below are not persisted.
             old.store.close();
@@ -227,11 +227,11 @@ impl GroupCoordinator {
     /// loading the committed offsets.
     pub(crate) fn join(&self, group: &str, spec: JoinSpec) -> Result<Arc<Membership>> {
         check_name("group name", group)?;
-        let Some(carrier) = self.transport.get() else {
+        let Some(transport) = self.transport.get() else {
             return self.admit(group, spec, JoinKind::First).map(|member| Arc::new(Membership::Local(member)));
         };
         spec.check()?;
-        let away = self.join_remote(carrier, group, spec, JoinKind::First)?;
+        let away = self.join_remote(transport, group, spec, JoinKind::First)?;
         away.wait_joined()?;
         Ok(Arc::new(Membership::Remote(away)))
     }
@@ -240,9 +240,9 @@ impl GroupCoordinator {
     ///
     /// # Errors
     /// The errors of [`GroupTransport::ask`], and [`Error::NotCoordinator`] if no transport is set.
-    pub(crate) fn ask(&self, inquiry: GroupAdminRequest) -> Result<GroupAdminResponse> {
+    pub(crate) fn ask(&self, request: GroupAdminRequest) -> Result<GroupAdminResponse> {
         match self.transport.get().map(Weak::upgrade) {
-            Some(Some(carrier)) => carrier.ask(inquiry),
+            Some(Some(transport)) => transport.ask(request),
             Some(None) => Err(Error::Closed { what: "the broker" }),
             None => Err(not_coordinator()),
         }
@@ -254,20 +254,20 @@ impl GroupCoordinator {
     /// The errors of [`GroupStateMachine::rejoin`](state_machine::GroupStateMachine::rejoin).
     pub(crate) fn rejoin(&self, part: &Membership, spec: JoinSpec) -> Result<Arc<Membership>> {
         Ok(Arc::new(match self.transport.get() {
-            None => Membership::Local(self.admit(part.group(), spec, JoinKind::Again)?),
-            Some(carrier) => Membership::Remote(self.join_remote(carrier, part.group(), spec, JoinKind::Again)?),
+            None => Membership::Local(self.admit(part.group(), spec, JoinKind::Rejoin)?),
+            Some(transport) => Membership::Remote(self.join_remote(transport, part.group(), spec, JoinKind::Rejoin)?),
         }))
     }
 
     fn join_remote(
         &self,
-        carrier: &Weak<dyn GroupTransport>,
+        transport: &Weak<dyn GroupTransport>,
         group: &str,
         spec: JoinSpec,
         arrival: JoinKind,
     ) -> Result<RemoteMember> {
-        let carrier = carrier.upgrade().ok_or(Error::Closed { what: "the broker" })?;
-        Ok(RemoteMember::new(group, spec, arrival, &*carrier))
+        let transport = transport.upgrade().ok_or(Error::Closed { what: "the broker" })?;
+        Ok(RemoteMember::new(group, spec, arrival, &*transport))
     }
 
     /// Adds a member to a group that this node coordinates. The group name is not validated, because Kafka clients may
@@ -286,16 +286,16 @@ impl GroupCoordinator {
             }
             state.live.retain(|_, group| group.strong_count() > 0);
             let live = state.live.get(group).and_then(Weak::upgrade);
-            live.unwrap_or_else(|| self.make_live(&caretaker, &mut state, group))
+            live.unwrap_or_else(|| self.activate_group(&caretaker, &mut state, group))
         };
         match arrival {
-            JoinKind::Again => group.rejoin(spec),
-            JoinKind::First | JoinKind::Alone => group.join(spec),
+            JoinKind::Rejoin => group.rejoin(spec),
+            JoinKind::First | JoinKind::Exclusive => group.join(spec),
         }
     }
 
     /// Creates an active group without members. Its generation starts no lower than the one in the membership store.
-    fn make_live(&self, caretaker: &OffsetExpiry, state: &mut State, group: &str) -> Arc<ActiveGroup> {
+    fn activate_group(&self, caretaker: &OffsetExpiry, state: &mut State, group: &str) -> Arc<ActiveGroup> {
         let (registry, timer) = (Arc::clone(&self.registry), Arc::clone(&self.timer));
         let (offsets, store) = (Arc::clone(&caretaker.offsets), Arc::clone(&caretaker.store));
         let stored = store.read(group, |stored| stored.ownership.generation).unwrap_or(0);
@@ -313,8 +313,8 @@ impl GroupCoordinator {
     /// the committed offsets.
     pub(crate) fn take(self: &Arc<Self>, group: &str) -> Result<ExclusiveGroup> {
         check_name("group name", group)?;
-        let Some(carrier) = self.transport.get() else { return self.reserve(group).map(ExclusiveGroup::Local) };
-        let away = self.join_remote(carrier, group, JoinSpec::exclusive(), JoinKind::Alone)?;
+        let Some(transport) = self.transport.get() else { return self.reserve(group).map(ExclusiveGroup::Local) };
+        let away = self.join_remote(transport, group, JoinSpec::exclusive(), JoinKind::Exclusive)?;
         away.wait_joined()?;
         Ok(ExclusiveGroup::Remote(away))
     }
@@ -364,7 +364,7 @@ impl GroupCoordinator {
     ///
     /// The coordinator's lock is held for the whole call. Otherwise this call's temporary `Arc` could keep a group
     /// alive after its last member left, and a new member would join that stale group.
-    pub(crate) fn look(&self) -> BTreeMap<String, GroupView> {
+    pub(crate) fn group_views(&self) -> BTreeMap<String, GroupView> {
         let state = self.state.lock();
         let live = state.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?.view())));
         live.filter(|(_, look)| !look.group.members.is_empty()).collect()
@@ -407,7 +407,7 @@ impl Drop for GroupCoordinator {
     fn drop(&mut self) {
         // Deregister, or a running housekeeping pass would keep the broker alive and its directory locked.
         if let Some(caretaker) = &*self.loaded_state.lock() {
-            self.registry.home().housekeeper.remove_task(&**caretaker);
+            self.registry.context().maintenance.remove_task(&**caretaker);
         }
     }
 }
@@ -429,7 +429,7 @@ impl MaintenanceTask for OffsetExpiry {
         // least one set.
         let (live, mut uncommitted) = (self.state.lock().all_live(), Vec::new());
         for (name, group) in live {
-            let begun = group.begun().into_iter();
+            let begun = group.start_offsets().into_iter();
             uncommitted.extend(begun.filter(|((topic, at), _)| self.offsets.committed(&name, *topic, *at).is_none()));
         }
         let mut passed = self.offsets.min_committed();
@@ -438,8 +438,8 @@ impl MaintenanceTask for OffsetExpiry {
         }
         // The table may hold commits that Raft has not committed. Wait for them, so that retention cannot delete the
         // input of an atomic batch before its output is durable.
-        let journal = self.offsets.journal();
-        if journal.log().is_replica() && journal.sync_to(journal.end()).is_err() {
+        let changelog = self.offsets.changelog();
+        if changelog.log().is_replica() && changelog.sync_to(changelog.end()).is_err() {
             return BTreeMap::new();
         }
         passed
@@ -460,7 +460,7 @@ impl MaintenanceTask for OffsetExpiry {
         {
             // Hold the lock throughout, so that no member can join a group while its offsets expire.
             let state = self.state.lock();
-            let now = self.registry.home().clock.now();
+            let now = self.registry.context().clock.now();
             let has_members = |group: &str| state.live.get(group).is_some_and(|live| live.strong_count() > 0);
             let is_live = |group: &str| has_members(group) || state.reserved.contains_key(group);
             kept.offsets_expired += offsets.expire(now, self.retention, is_live)? as u64;

@@ -28,17 +28,17 @@ pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// Maximum size of a commit's metadata, in bytes.
 pub(crate) const METADATA_BYTES_MAX: usize = 4096;
 /// Entries copied per lock acquisition during a changelog rewrite. This bounds how long a commit can be blocked.
-const ENTRIES_PER_PORTION: usize = 256;
+const ENTRIES_PER_CHUNK: usize = 256;
 
 /// The committed offsets of all groups.
 #[derive(Debug)]
 pub(crate) struct Offsets {
-    journal: Changelog,
+    changelog: Changelog,
     clock: Clock,
     /// The in-memory offsets. Changes are appended to the changelog under this lock, so the table and the changelog see
     /// them in the same order. Lock order: this lock, then the partition's append lock.
     table: Mutex<Table>,
-    housekeeper: Arc<Maintenance>,
+    maintenance: Arc<Maintenance>,
     alerts: Arc<Alerts>,
 }
 
@@ -107,7 +107,7 @@ impl Offsets {
         registry: &Registry,
         journal: impl FnOnce(&mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>) -> Result<Changelog>,
     ) -> Result<Self> {
-        let clock = registry.home().clock.clone();
+        let clock = registry.context().clock.clone();
         let mut table = Table::default();
         // Version 1 commits have no timestamp. They count as made now, so that they never expire early.
         let now = clock.now();
@@ -115,9 +115,9 @@ impl Offsets {
             table.read(Entry::decode(key, value, now)?);
             Ok(())
         })?;
-        let housekeeper = Arc::clone(&registry.home().housekeeper);
-        let alerts = Arc::clone(&registry.home().alerts);
-        Ok(Self { journal, clock, table: Mutex::new(table), housekeeper, alerts })
+        let maintenance = Arc::clone(&registry.context().maintenance);
+        let alerts = Arc::clone(&registry.context().alerts);
+        Ok(Self { changelog: journal, clock, table: Mutex::new(table), maintenance, alerts })
     }
 
     /// Returns a group's committed offset in a partition.
@@ -196,8 +196,8 @@ impl Offsets {
     /// and aborted records. Consumers never receive those records, so they would otherwise delay deletion.
     pub(crate) fn min_committed(&self) -> BTreeMap<TopicIdPartition, Offset> {
         let is_waiting = |it: &Arc<Partition>| it.log().settings().config().retention.until_consumed;
-        for partition in self.housekeeper.open().into_iter().filter(is_waiting) {
-            if self.skip_unreadable(&partition).is_err() && self.journal.sync_to(self.journal.end()).is_err() {
+        for partition in self.maintenance.open_partitions().into_iter().filter(is_waiting) {
+            if self.skip_unreadable(&partition).is_err() && self.changelog.sync_to(self.changelog.end()).is_err() {
                 // The table may be ahead of the disk.
                 return BTreeMap::new();
             }
@@ -239,7 +239,7 @@ impl Offsets {
                 let moved = Entry::Commit { key, committed: Some(Committed { offset, ..committed }) };
                 let end = self.apply(&mut table, vec![moved])?;
                 drop(table);
-                self.journal.sync_to(end)?;
+                self.changelog.sync_to(end)?;
             }
         }
         Ok(())
@@ -279,13 +279,13 @@ impl Offsets {
     ///
     /// # Errors
     /// The errors of [`Changelog::append_with`].
-    pub(crate) fn commit_with(&self, group: &str, commits: &[Commit], parcels: &[PartitionBatch]) -> Result<Offset> {
+    pub(crate) fn commit_with(&self, group: &str, commits: &[Commit], batches: &[PartitionBatch]) -> Result<Offset> {
         let group: Arc<str> = group.into();
         let mut table = self.table.lock();
         let committed_at = self.clock.now().max(table.latest);
         let entries: Vec<_> =
             commits.iter().map(|commit| OffsetAndMetadata::from(*commit).entry(&group, committed_at)).collect();
-        let end = self.journal.append_with(entries.iter().map(Entry::encode), parcels)?;
+        let end = self.changelog.append_with(entries.iter().map(Entry::encode), batches)?;
         entries.into_iter().for_each(|entry| table.read(entry));
         Ok(end)
     }
@@ -383,8 +383,8 @@ impl Offsets {
     }
 
     /// Returns the changelog that stores the commits, so that callers can wait for durability.
-    pub(crate) fn journal(&self) -> &Changelog {
-        &self.journal
+    pub(crate) fn changelog(&self) -> &Changelog {
+        &self.changelog
     }
 
     /// Rewrites the changelog if most of it is obsolete, blocking on the disk. A failure is harmless, and a later call
@@ -398,7 +398,7 @@ impl Offsets {
     /// Asks the maintenance thread to rewrite the changelog if most of its records are obsolete. Does not block.
     pub(crate) fn schedule_rewrite_if_due(&self) {
         if self.is_mostly_old() {
-            self.housekeeper.request_pass();
+            self.maintenance.request_pass();
         }
     }
 
@@ -407,7 +407,7 @@ impl Offsets {
             let table = self.table.lock();
             table.commits.len() + table.alive_until.len() + table.resumes.len()
         };
-        self.journal.needs_rewrite(live)
+        self.changelog.needs_rewrite(live)
     }
 
     /// Rewrites the changelog from the table, in key order and in chunks. Calls the callback before each chunk, so that
@@ -415,12 +415,12 @@ impl Offsets {
     pub(crate) fn rewrite(&self, mut let_others_go: impl FnMut()) -> Result<()> {
         let (mut commit, mut group): (Option<Key>, Option<Arc<str>>) = (None, None);
         let mut resume: Option<Key> = None;
-        self.journal.rewrite(|| {
+        self.changelog.rewrite(|| {
             let_others_go();
             let table = self.table.lock();
-            let commits = next_chunk(&table.commits, &mut commit, ENTRIES_PER_PORTION);
-            let groups = next_chunk(&table.alive_until, &mut group, ENTRIES_PER_PORTION - commits.len());
-            let room = ENTRIES_PER_PORTION - commits.len() - groups.len();
+            let commits = next_chunk(&table.commits, &mut commit, ENTRIES_PER_CHUNK);
+            let groups = next_chunk(&table.alive_until, &mut group, ENTRIES_PER_CHUNK - commits.len());
+            let room = ENTRIES_PER_CHUNK - commits.len() - groups.len();
             let resumes = next_chunk(&table.resumes, &mut resume, room);
             let is_last = resumes.len() < room;
             let resumes = resumes.into_iter().map(|(key, it)| Entry::Resume { key: key.clone(), resume: Some(*it) });
@@ -429,7 +429,7 @@ impl Offsets {
                 .map(|(key, committed)| Entry::Commit { key: key.clone(), committed: Some(committed.clone()) });
             let groups =
                 groups.into_iter().map(|(group, until)| Entry::Alive { group: Arc::clone(group), until: Some(*until) });
-            self.journal.append(commits.chain(groups).chain(resumes).map(|entry| entry.encode()))?;
+            self.changelog.append(commits.chain(groups).chain(resumes).map(|entry| entry.encode()))?;
             // Unlock fairly, or this thread would retake the lock before a waiting committer wakes up.
             MutexGuard::unlock_fair(table);
             Ok(if is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
@@ -438,7 +438,7 @@ impl Offsets {
 
     /// Appends entries to the changelog and applies them to the table. Returns the changelog's end offset.
     fn apply(&self, table: &mut Table, entries: Vec<Entry>) -> Result<Offset> {
-        let end = self.journal.append(entries.iter().map(Entry::encode))?;
+        let end = self.changelog.append(entries.iter().map(Entry::encode))?;
         entries.into_iter().for_each(|entry| table.read(entry));
         Ok(end)
     }

@@ -20,12 +20,13 @@ const EMPTY_GROUP_RETENTION: Duration = Duration::from_secs(600);
 impl GroupCoordinator {
     /// Puts the stored members back into their groups. Called before any member can join.
     pub(super) fn restore(&self, caretaker: &OffsetExpiry) {
-        let (mut restored, now) = (Restored::default(), self.registry.home().clock.uptime());
-        let own_seat = self.state.lock().own_seat;
-        let is_gone = |seat: Option<u64>| seat.zip(own_seat).is_some_and(|(seat, own)| is_predecessor(seat, own));
+        let (mut restored, now) = (Restored::default(), self.registry.context().clock.uptime());
+        let own_seat = self.state.lock().own_session_id;
+        let is_gone =
+            |session: Option<u64>| session.zip(own_seat).is_some_and(|(session, own)| is_predecessor(session, own));
         for (name, mut stored) in caretaker.store.groups_with_members() {
-            stored.ownership.members.retain(|_, owner| !is_gone(owner.seat));
-            restored.add(now, &name, stored, || self.make_live(caretaker, &mut self.state.lock(), &name));
+            stored.ownership.members.retain(|_, owner| !is_gone(owner.session_id));
+            restored.add(now, &name, stored, || self.activate_group(caretaker, &mut self.state.lock(), &name));
         }
         let client_led = restored.clients.iter().filter(|(_, clients)| clients.is_client_led);
         self.state.lock().reserved.extend(client_led.map(|(name, _)| (name.clone(), caretaker.term)));
@@ -49,11 +50,11 @@ impl GroupCoordinator {
     /// opens the directory of a stopped broker would always find members, and could never reset or delete the group.
     pub(crate) fn evict_unreachable_clients(&self, group: &str) -> Result<()> {
         let Some(caretaker) = self.loaded_state.lock().clone() else { return Ok(()) };
-        if self.registry.home().replication.get().is_some() || self.state.lock().has_kafka_port {
+        if self.registry.context().replication.get().is_some() || self.state.lock().has_kafka_listener {
             caretaker.expire_restored();
             return Ok(());
         }
-        if self.live(group).is_some_and(|live| live.describe().members.iter().any(|member| !member.is_guest)) {
+        if self.live(group).is_some_and(|live| live.describe().members.iter().any(|member| !member.is_kafka_client)) {
             return Ok(());
         }
         self.evict_restored(group)
@@ -66,14 +67,14 @@ impl GroupCoordinator {
     /// An append or fsync error.
     pub(crate) fn evict_restored(&self, group: &str) -> Result<()> {
         let Some(caretaker) = self.loaded() else { return Ok(()) };
-        let (clients, seats): (_, Vec<_>) = {
-            let Restored { clients, seats } = &mut *caretaker.restored.lock();
-            (clients.remove(group), seats.extract_if(.., |_, member| member.group() == group).collect())
+        let (clients, sessions): (_, Vec<_>) = {
+            let Restored { clients, sessions } = &mut *caretaker.restored.lock();
+            (clients.remove(group), sessions.extract_if(.., |_, member| member.group() == group).collect())
         };
-        seats.iter().for_each(|(_, member)| member.dismiss());
+        sessions.iter().for_each(|(_, member)| member.dismiss());
         match clients {
             Some(clients) => caretaker.evict_clients(group, clients)?,
-            None if seats.is_empty() => return Ok(()),
+            None if sessions.is_empty() => return Ok(()),
             None => caretaker.save(group)?,
         }
         // Fsync, so that the members cannot return after a power failure and overwrite the offsets that the caller is
@@ -92,13 +93,13 @@ impl GroupCoordinator {
 impl GroupCoordinator {
     /// Records that a Kafka listener is open, so restored Kafka clients can reconnect.
     pub(crate) fn expect_kafka_clients(&self) {
-        self.state.lock().has_kafka_port = true;
+        self.state.lock().has_kafka_listener = true;
     }
 
     /// Records a member session ID that this process issued. The coordinator compares stored session IDs with it, and
     /// does not restore consumers that belonged to an earlier process of this node.
-    pub(crate) fn set_own_seat(&self, seat: u64) {
-        self.state.lock().own_seat = Some(seat);
+    pub(crate) fn set_own_session_id(&self, session: u64) {
+        self.state.lock().own_session_id = Some(session);
     }
 
     /// Returns the membership store for the coordinator's current Raft term, if it is loaded.
@@ -138,10 +139,10 @@ impl GroupCoordinator {
     }
 
     /// Removes and returns the restored Headwater consumers whose session IDs satisfy `matches`.
-    pub(crate) fn take_restored_seats(&self, matches: impl Fn(u64) -> bool) -> Vec<Arc<LocalMember>> {
+    pub(crate) fn take_restored_sessions(&self, matches: impl Fn(u64) -> bool) -> Vec<Arc<LocalMember>> {
         let Some(caretaker) = self.loaded() else { return Vec::new() };
-        let seats = &mut caretaker.restored.lock().seats;
-        seats.extract_if(.., |seat, _| matches(*seat)).map(|(_, member)| member).collect()
+        let sessions = &mut caretaker.restored.lock().sessions;
+        sessions.extract_if(.., |session, _| matches(*session)).map(|(_, member)| member).collect()
     }
 
     /// Persists a group's partition ownership, even if its last member has just left. Does not wait for the disk.
@@ -158,13 +159,13 @@ impl OffsetExpiry {
     /// Drops the restored members that did not reconnect in time, so that their groups no longer stay active or
     /// reserved.
     pub(super) fn expire_restored(&self) {
-        let now = self.registry.home().clock.uptime();
-        let (clients, seats): (Vec<_>, Vec<_>) = {
-            let Restored { clients, seats } = &mut *self.restored.lock();
+        let now = self.registry.context().clock.uptime();
+        let (clients, sessions): (Vec<_>, Vec<_>) = {
+            let Restored { clients, sessions } = &mut *self.restored.lock();
             let clients = clients.extract_if(.., |_, clients| clients.expires_at <= now).collect();
-            (clients, seats.extract_if(.., |_, member| !member.is_here()).collect())
+            (clients, sessions.extract_if(.., |_, member| !member.is_active()).collect())
         };
-        drop(seats);
+        drop(sessions);
         for (group, clients) in clients {
             // If this fails, the next start restores them and expires them again.
             let _ = self.evict_clients(&group, clients);

@@ -23,8 +23,8 @@ pub(crate) const NODE_SHIFT: u32 = 40;
 pub(crate) const PROCESS_SHIFT: u32 = 24;
 
 /// Returns whether the first session ID was issued by the same node as `current`, but by an earlier process.
-pub(crate) fn is_predecessor(seat: u64, current: u64) -> bool {
-    seat >> NODE_SHIFT == current >> NODE_SHIFT && seat >> PROCESS_SHIFT != current >> PROCESS_SHIFT
+pub(crate) fn is_predecessor(session: u64, current: u64) -> bool {
+    session >> NODE_SHIFT == current >> NODE_SHIFT && session >> PROCESS_SHIFT != current >> PROCESS_SHIFT
 }
 
 /// The members of all groups that were loaded from the membership store and have not reconnected yet. Dropping a
@@ -34,7 +34,7 @@ pub(crate) struct Restored {
     /// Kafka clients, by group.
     pub(crate) clients: BTreeMap<String, RestoredClients>,
     /// Headwater consumers in a cluster, by session ID.
-    pub(crate) seats: BTreeMap<u64, Arc<LocalMember>>,
+    pub(crate) sessions: BTreeMap<u64, Arc<LocalMember>>,
 }
 
 /// The restored Kafka clients of one group.
@@ -59,14 +59,16 @@ impl Restored {
     ) {
         let StoredGroup { ownership, clients } = stored;
         let classic = clients.classic_members.values();
-        let sessions: BTreeMap<MemberId, Duration> =
-            classic.clone().filter_map(|member| Some((member.guest.as_ref()?.owner, member.session_timeout))).collect();
+        let sessions: BTreeMap<MemberId, Duration> = classic
+            .clone()
+            .filter_map(|member| Some((member.adapted.as_ref()?.owner, member.session_timeout)))
+            .collect();
         let mut longest = classic.map(|member| member.session_timeout).max().unwrap_or_default();
         let is_client_led = clients.classic.leader.is_some() && !clients.classic_members.is_empty();
         let mut members = BTreeMap::new();
         if !is_client_led {
             let restored = make_live().restore(ownership, |id, owner| {
-                if owner.seat.is_some() {
+                if owner.session_id.is_some() {
                     return Some(MEMBER_SESSION_TIMEOUT);
                 }
                 let is_consumer = || clients.consumer_members.values().any(|member| member.owner == id);
@@ -78,7 +80,7 @@ impl Restored {
             });
             for (seat, member) in restored {
                 match seat {
-                    Some(seat) => self.seats.insert(seat, member),
+                    Some(seat) => self.sessions.insert(seat, member),
                     None => members.insert(member.id(), member),
                 };
             }

@@ -311,23 +311,23 @@ impl World {
         self.topics.iter().map(|(id, shape)| (*id, shape.clone())).collect()
     }
 
-    fn spec(&self, seat: usize, topics: BTreeSet<TopicId>, assignor: Assignor) -> JoinSpec {
+    fn spec(&self, session: usize, topics: BTreeSet<TopicId>, assignor: Assignor) -> JoinSpec {
         JoinSpec {
-            instance: SEATS[seat].map(String::from),
+            instance: SEATS[session].map(String::from),
             topics,
             poll_timeout: POLL_TIMEOUT,
             session_timeout: SESSION_TIMEOUT,
             rebalance_timeout: REBALANCE_TIMEOUT,
             assignor,
-            is_guest: false,
+            is_kafka_client: false,
         }
     }
 
-    fn join(&mut self, seat: usize, topics: BTreeSet<TopicId>) {
-        let spec = self.spec(seat, topics.clone(), self.assignor);
+    fn join(&mut self, session: usize, topics: BTreeSet<TopicId>) {
+        let spec = self.spec(session, topics.clone(), self.assignor);
         let shapes = self.shapes();
-        self.silent.extend(self.seats[seat].take());
-        let replaced = self.index_of_name(SEATS[seat]);
+        self.silent.extend(self.seats[session].take());
+        let replaced = self.index_of_name(SEATS[session]);
         let id = self.coordinator.join(self.now, spec, &shapes).expect("the assignors match");
         self.counts.count("joins", 1);
         if let Some(replaced) = replaced {
@@ -336,7 +336,7 @@ impl World {
         }
         let client =
             Client { id, topics, generation: 0, held: BTreeSet::new(), told: BTreeSet::new(), last_poll: self.now };
-        self.seats[seat] = Some(client);
+        self.seats[session] = Some(client);
     }
 
     /// Returns the ID of the active member that has the static name `name`.
@@ -346,21 +346,22 @@ impl World {
         self.live().map(|client| client.id).find(|id| *id == named.id)
     }
 
-    fn be_refused(&mut self, seat: usize) {
+    fn be_refused(&mut self, session: usize) {
         let other = if self.assignor == Assignor::Range { Assignor::Sticky } else { Assignor::Range };
         let before = self.coordinator.describe();
         // Any assignor is accepted if the group is empty or its only member is being replaced.
-        if before.members.iter().all(|member| SEATS[seat].is_some() && member.instance.as_deref() == SEATS[seat]) {
+        if before.members.iter().all(|member| SEATS[session].is_some() && member.instance.as_deref() == SEATS[session])
+        {
             return;
         }
-        let spec = self.spec(seat, BTreeSet::new(), other);
-        let refusal = self.coordinator.join(self.now, spec, &Topics::default()).expect_err("they do not agree");
-        assert!(matches!(refusal, Error::InconsistentGroup { .. }), "{refusal}");
+        let spec = self.spec(session, BTreeSet::new(), other);
+        let rejection = self.coordinator.join(self.now, spec, &Topics::default()).expect_err("they do not agree");
+        assert!(matches!(rejection, Error::InconsistentGroup { .. }), "{rejection}");
         assert_eq!(format!("{before:?}"), format!("{:?}", self.coordinator.describe()), "a refusal changed something");
     }
 
-    fn poll(&mut self, seat: usize) {
-        let Some(mut client) = self.seats[seat].take() else { return };
+    fn poll(&mut self, session: usize) {
+        let Some(mut client) = self.seats[session].take() else { return };
         let news = self.coordinator.poll(self.now, client.id).expect("a live member");
         client.last_poll = self.now;
         assert!(news.generation >= client.generation, "{client:?} goes back to generation {}", news.generation);
@@ -386,15 +387,15 @@ impl World {
         }
         self.counts.count("grants", news.assigned.len());
         self.counts.count("revocations", news.revoke.len());
-        self.seats[seat] = Some(client);
-        let again = self.coordinator.poll(self.now, self.seats[seat].as_ref().expect("it sits there").id);
+        self.seats[session] = Some(client);
+        let again = self.coordinator.poll(self.now, self.seats[session].as_ref().expect("it sits there").id);
         let again = again.expect("a live member");
         assert!(again.assigned.is_empty() && again.revoke.is_empty(), "told twice: {again:?}");
     }
 
-    fn release(&mut self, seat: usize, most: usize) {
+    fn release(&mut self, session: usize, most: usize) {
         let shapes = self.topics.clone();
-        let Some(client) = &mut self.seats[seat] else { return };
+        let Some(client) = &mut self.seats[session] else { return };
         let mut some: Vec<_> = client.told.iter().copied().take(most).collect();
         client.told.retain(|partition| !some.contains(partition));
         client.held.retain(|partition| !some.contains(partition));
@@ -407,14 +408,14 @@ impl World {
         self.coordinator.release(client.id, &some).expect("a live member");
     }
 
-    fn subscribe(&mut self, seat: usize, topics: &BTreeSet<TopicId>) {
-        let Some(client) = &mut self.seats[seat] else { return };
+    fn subscribe(&mut self, session: usize, topics: &BTreeSet<TopicId>) {
+        let Some(client) = &mut self.seats[session] else { return };
         client.topics.clone_from(topics);
         self.coordinator.subscribe(self.now, client.id, topics.clone()).expect("a live member");
     }
 
-    fn leave(&mut self, seat: usize, leave: fn(&mut GroupStateMachine, Duration, MemberId)) {
-        let Some(client) = self.seats[seat].take() else { return };
+    fn leave(&mut self, session: usize, leave: fn(&mut GroupStateMachine, Duration, MemberId)) {
+        let Some(client) = self.seats[session].take() else { return };
         self.counts.count("left", 1);
         leave(&mut self.coordinator, self.now, client.id);
         self.ghosts.push(client);
@@ -472,8 +473,8 @@ impl World {
 
     /// Moves a removed member to the list of former members.
     fn bury(&mut self, id: MemberId) {
-        let seat = self.seats.iter_mut().find_map(|seat| seat.take_if(|client| client.id == id));
-        self.ghosts.extend(seat);
+        let session = self.seats.iter_mut().find_map(|session| session.take_if(|client| client.id == id));
+        self.ghosts.extend(session);
         self.ghosts.extend(self.silent.extract_if(.., |client| client.id == id));
         let excess = self.ghosts.len().saturating_sub(8);
         self.ghosts.drain(..excess);
@@ -499,8 +500,8 @@ impl World {
         for client in self.live() {
             let foreign = all.iter().find(|partition| !client.held.contains(partition));
             if let Some(foreign) = foreign {
-                let refusal = self.coordinator.may_commit(client.id, *foreign).expect_err("another's");
-                assert!(matches!(refusal, Error::Revoked { .. }), "{refusal}");
+                let rejection = self.coordinator.may_commit(client.id, *foreign).expect_err("another's");
+                assert!(matches!(rejection, Error::Revoked { .. }), "{rejection}");
             }
         }
         for ghost in self.ghosts.clone() {
@@ -511,10 +512,10 @@ impl World {
                 self.coordinator.subscribe(self.now, ghost.id, BTreeSet::new()),
             ];
             refusals.extend(some.iter().map(|partition| self.coordinator.may_commit(ghost.id, *partition)));
-            for refusal in refusals {
+            for rejection in refusals {
                 assert!(
-                    matches!(refusal, Err(Error::Evicted { .. })),
-                    "{ghost:?} was removed, but its call was not rejected: {refusal:?}"
+                    matches!(rejection, Err(Error::Evicted { .. })),
+                    "{ghost:?} was removed, but its call was not rejected: {rejection:?}"
                 );
                 self.counts.count("late", 1);
             }
@@ -555,9 +556,9 @@ impl World {
     }
 
     fn do_their_part(&mut self) {
-        for seat in 0..SEATS.len() {
-            self.release(seat, usize::MAX);
-            self.poll(seat);
+        for session in 0..SEATS.len() {
+            self.release(session, usize::MAX);
+            self.poll(session);
         }
     }
 
@@ -603,10 +604,10 @@ impl World {
 
     /// Returns each member's partitions, keyed by static name or else by member ID.
     fn shares(&self) -> BTreeMap<String, BTreeSet<TopicIdPartition>> {
-        let name = |(seat, client): (&Option<&str>, &Client)| {
-            (seat.map_or_else(|| client.id.to_string(), String::from), client.held.clone())
+        let name = |(session, client): (&Option<&str>, &Client)| {
+            (session.map_or_else(|| client.id.to_string(), String::from), client.held.clone())
         };
-        let seated = SEATS.iter().zip(&self.seats).filter_map(|(seat, client)| Some((seat, client.as_ref()?)));
+        let seated = SEATS.iter().zip(&self.seats).filter_map(|(session, client)| Some((session, client.as_ref()?)));
         seated.map(name).collect()
     }
 }

@@ -120,7 +120,7 @@ impl Appender {
         let Some(claim) = BatchSequence::of(&batch).map_err(invalid)? else { return self.write(appending) };
         let now = self.producers.clock.now();
         let checked = claim.check(&batch).and_then(|()| self.producers.states.check(&claim, now));
-        match checked.map_err(|refusal| refusal.into_error(self.log.partition(), &claim))? {
+        match checked.map_err(|rejection| rejection.into_error(self.log.partition(), &claim))? {
             SequenceCheck::Duplicate { base_offset } => Ok(base_offset),
             SequenceCheck::Append => {
                 self.producers.ensure_initial_snapshot(&self.log)?;

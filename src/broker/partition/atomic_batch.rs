@@ -65,12 +65,12 @@ impl PartitionBatch {
 ///
 /// # Errors
 /// [`Error::NotAtomic`], [`Error::InvalidRecord`].
-pub(crate) fn check_partition_batches(parcels: &[PartitionBatch]) -> Result<()> {
-    if let Some(parcel) = parcels.iter().find(|parcel| !parcel.place.0.is_in_first_shard()) {
-        return Err(Error::NotAtomic { topic: parcel.place.0.to_string() });
+pub(crate) fn check_partition_batches(batches: &[PartitionBatch]) -> Result<()> {
+    if let Some(batch) = batches.iter().find(|batch| !batch.place.0.is_in_first_shard()) {
+        return Err(Error::NotAtomic { topic: batch.place.0.to_string() });
     }
-    let bytes: usize = parcels.iter().map(|parcel| parcel.batch.len()).sum();
-    if bytes <= ATOMIC_BYTES_MAX && parcels.iter().all(PartitionBatch::is_plain) {
+    let bytes: usize = batches.iter().map(|batch| batch.batch.len()).sum();
+    if bytes <= ATOMIC_BYTES_MAX && batches.iter().all(PartitionBatch::is_plain) {
         return Ok(());
     }
     Err(Error::InvalidRecord { what: "an atomic batch that is too large, or not made of plain record batches".into() })

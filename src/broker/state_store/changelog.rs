@@ -50,10 +50,10 @@ const BATCH_BYTES: usize = 64 << 10;
 /// Initial slack before the changelog is rewritten: a rewrite is due when the log has more than
 /// `4 * keys in the table + slack` records. The slack doubles after each rewrite, up to a maximum, so that a busy table
 /// does not constantly wait for the disk.
-const RECORDS_SPARE: u64 = 4096;
+const REWRITE_SLACK_RECORDS: u64 = 4096;
 /// The maximum slack, in records, before the changelog is rewritten. This is about 8 MiB, which takes about 10 ms to
 /// replay.
-const RECORDS_SPARE_MAX: u64 = 64 << 10;
+const REWRITE_SLACK_RECORDS_MAX: u64 = 64 << 10;
 
 /// The changelog of one table.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ struct Count {
     /// The number of records since the start of the last rewrite.
     records: u64,
     /// The current slack: a rewrite is due when the log has more than `4 * keys in the table + slack` records.
-    spare: u64,
+    slack: u64,
     is_rewriting: bool,
     /// After a failed rewrite, the record count to exceed before the next attempt.
     retry_at: u64,
@@ -148,7 +148,7 @@ pub(crate) fn after_version(
 impl Changelog {
     /// Returns whether the changelog topic exists. [`open`](Self::open) creates it if necessary.
     pub(crate) fn exists(registry: &Registry, name: &str) -> bool {
-        TopicName::new(name).is_ok_and(|name| registry.home().meta.find(&name).is_some())
+        TopicName::new(name).is_ok_and(|name| registry.context().meta.find(&name).is_some())
     }
 
     /// Opens or creates the changelog as its writer, and calls `each` with every key and value in log order.
@@ -174,7 +174,7 @@ impl Changelog {
             max_message_bytes: TopicConfig::batch_bytes_limit(SEGMENT_BYTES),
             ..TopicConfig::default()
         };
-        registry.home().check_not_cluster_client()?;
+        registry.context().check_not_cluster_client()?;
         registry.topic(&TopicName::new(name)?, OpenMode::OpenOrCreate, &config)
     }
 
@@ -188,7 +188,7 @@ impl Changelog {
         name: &str,
         each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
-        registry.home().check_not_cluster_client()?;
+        registry.context().check_not_cluster_client()?;
         let topic = registry.topic(&TopicName::new(name)?, OpenMode::Open, &TopicConfig::default())?;
         Self::load(registry, topic, false, each)
     }
@@ -198,22 +198,22 @@ impl Changelog {
     fn load(
         registry: &Registry,
         topic: Topic,
-        keeps: bool,
+        is_writer: bool,
         mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
         let partition = Arc::clone(topic.partition(0)?);
         // Fence earlier writers before reading, so that the replay misses none of their records.
-        let claim = (keeps && partition.is_replicated()).then(|| WriterFence::new(&partition)).transpose()?;
+        let claim = (is_writer && partition.is_replicated()).then(|| WriterFence::new(&partition)).transpose()?;
         // A follower does not wait for repair: it may run in an async task, and it retries later.
-        let repair_timeout = if keeps { REPAIR_WAIT } else { Duration::ZERO };
+        let repair_timeout = if is_writer { REPAIR_WAIT } else { Duration::ZERO };
         let (records, end) = read(partition.log(), partition.log().start(), repair_timeout, &mut each)?;
         let role = match claim {
             Some(claim) => Role::Writer(claim),
-            None if keeps => Role::Standalone,
+            None if is_writer => Role::Standalone,
             None => Role::Follower(Mutex::new(end)),
         };
-        let count = Mutex::new(Count { records, spare: RECORDS_SPARE, is_rewriting: false, retry_at: 0 });
-        let (clock, builder) = (registry.home().clock.clone(), Mutex::new(BatchBuilder::new()));
+        let count = Mutex::new(Count { records, slack: REWRITE_SLACK_RECORDS, is_rewriting: false, retry_at: 0 });
+        let (clock, builder) = (registry.context().clock.clone(), Mutex::new(BatchBuilder::new()));
         Ok(Self { _topic: topic, partition, role, clock, builder, count })
     }
 
@@ -291,10 +291,10 @@ impl Changelog {
     pub(crate) fn append_with(
         &self,
         changes: impl IntoIterator<Item = Change>,
-        parcels: &[PartitionBatch],
+        batches: &[PartitionBatch],
     ) -> Result<Offset> {
         let claim =
-            self.claim().ok_or_else(|| Error::NotCoordinator { what: self.partition.name().topic.to_string() })?;
+            self.fence().ok_or_else(|| Error::NotCoordinator { what: self.partition.name().topic.to_string() })?;
         let (mut builder, now) = (BatchBuilder::new(), self.clock.now());
         let all_fit = changes
             .into_iter()
@@ -305,7 +305,7 @@ impl Changelog {
             });
         }
         let count = builder.count();
-        let end = claim.append_with(PartitionBatch::new(self.log().partition_key(), &mut builder), parcels)?;
+        let end = claim.append_with(PartitionBatch::new(self.log().partition_key(), &mut builder), batches)?;
         self.count.lock().records += u64::from(count);
         Ok(end)
     }
@@ -366,7 +366,7 @@ impl Changelog {
     /// during a rewrite and for a while after a failed one.
     pub(crate) fn needs_rewrite(&self, live: usize) -> bool {
         let count = self.count.lock();
-        let limit = (count.spare + 4 * live as u64).max(count.retry_at);
+        let limit = (count.slack + 4 * live as u64).max(count.retry_at);
         !count.is_rewriting && count.records > limit
     }
 
@@ -388,7 +388,7 @@ impl Changelog {
                 Role::Writer(claim) => claim.wait(self.end())?,
                 // CHANGELOG-3. Avoid `sync_to`, which would make the log expect frequent fsyncs and switch from mapped
                 // stores to `pwrite`.
-                Role::Standalone => self.log().flush().reach(self.log(), self.end())?,
+                Role::Standalone => self.log().flush().sync_to_uncounted(self.log(), self.end())?,
                 // `append_at` has already waited for a quorum.
                 Role::Follower(_) => {}
             }
@@ -400,7 +400,7 @@ impl Changelog {
 
     /// Returns the offset of the next change.
     pub(crate) fn end(&self) -> Offset {
-        self.claim().map_or_else(|| self.log().end(), WriterFence::end)
+        self.fence().map_or_else(|| self.log().end(), WriterFence::end)
     }
 
     /// Returns the offset that a caller must [wait](Self::sync_to) for so that the changes before `end` have left this
@@ -409,12 +409,12 @@ impl Changelog {
     ///
     /// Returns `None` unless this node is the writer of a replicated changelog.
     pub(crate) fn backlog_before(&self, end: Offset) -> Option<Offset> {
-        self.claim().map(|_| end.saturating_sub(Offset::from(writer_fence::GAP) - 1))
+        self.fence().map(|_| end.saturating_sub(Offset::from(writer_fence::GAP) - 1))
     }
 
     /// Returns whether this node has stopped being the writer. Its table is then stale, and appends fail.
     pub(crate) fn is_lost(&self) -> bool {
-        self.claim().is_some_and(WriterFence::is_lost)
+        self.fence().is_some_and(WriterFence::is_lost)
     }
 
     /// Confirms with a quorum that this node is still the changelog's writer, and thus that its in-memory table is
@@ -430,7 +430,7 @@ impl Changelog {
         }
     }
 
-    fn claim(&self) -> Option<&WriterFence> {
+    fn fence(&self) -> Option<&WriterFence> {
         if let Role::Writer(claim) = &self.role { Some(claim) } else { None }
     }
 
@@ -440,7 +440,7 @@ impl Changelog {
     /// [`Error::Fenced`] if the partition has failed. [`Error::NotCoordinator`] if another node has taken over, or
     /// [`Error::Timeout`] without a quorum; the records may or may not be committed.
     pub(crate) fn sync_to(&self, end: Offset) -> Result<()> {
-        match self.claim() {
+        match self.fence() {
             None => self.log().sync_to(end),
             Some(claim) => claim.wait(end),
         }
@@ -451,7 +451,7 @@ impl Changelog {
     /// # Errors
     /// See [`sync_to`](Self::sync_to).
     pub(crate) async fn until_synced(&self, end: Offset) -> Result<()> {
-        match self.claim() {
+        match self.fence() {
             None => until_durable(self.log(), end).await,
             Some(claim) => claim.until(end).await,
         }
@@ -465,17 +465,17 @@ impl Changelog {
 
 /// Guard for the running rewrite. Dropping it updates the counters and allows the next rewrite.
 struct Rewriting<'a> {
-    journal: &'a Changelog,
+    changelog: &'a Changelog,
     /// The number of records in the log when the rewrite began. A successful rewrite deletes all of them.
     old: u64,
     has_succeeded: bool,
 }
 
 impl<'a> Rewriting<'a> {
-    fn begin(journal: &'a Changelog) -> Option<Self> {
-        let mut count = journal.count.lock();
+    fn begin(changelog: &'a Changelog) -> Option<Self> {
+        let mut count = changelog.count.lock();
         let is_first = !std::mem::replace(&mut count.is_rewriting, true);
-        is_first.then(|| Self { journal, old: count.records, has_succeeded: false })
+        is_first.then(|| Self { changelog, old: count.records, has_succeeded: false })
     }
 
     fn succeed(mut self) {
@@ -485,13 +485,13 @@ impl<'a> Rewriting<'a> {
 
 impl Drop for Rewriting<'_> {
     fn drop(&mut self) {
-        let mut count = self.journal.count.lock();
+        let mut count = self.changelog.count.lock();
         count.is_rewriting = false;
         if self.has_succeeded {
             (count.records, count.retry_at) = (count.records - self.old, 0);
-            count.spare = (2 * count.spare).min(RECORDS_SPARE_MAX);
+            count.slack = (2 * count.slack).min(REWRITE_SLACK_RECORDS_MAX);
         } else {
-            count.retry_at = count.records + RECORDS_SPARE;
+            count.retry_at = count.records + REWRITE_SLACK_RECORDS;
         }
     }
 }

@@ -71,7 +71,7 @@ impl<T: Table> StateStore<T> {
     /// # Errors
     /// See [`Changelog::open`].
     pub(crate) fn open(registry: Arc<Registry>, table: T) -> Result<Self> {
-        let journal = match Changelog::exists(&registry, T::TOPIC) && !registry.home().is_node()? {
+        let journal = match Changelog::exists(&registry, T::TOPIC) && !registry.context().is_node()? {
             true => Some(read(&registry, &table)?),
             false => None,
         };
@@ -92,56 +92,56 @@ impl<T: Table> StateStore<T> {
     /// - If only the fsync fails, the change is in effect but may be lost in a power failure.
     /// - [`Error::Timeout`] if the cluster has no quorum. The change may still be committed.
     pub(crate) fn change(&self, mut decide: impl FnMut(&T) -> Result<Vec<T::Entry>>) -> Result<()> {
-        self.registry.home().check_not_cluster_client()?;
-        if self.registry.home().replication.get().is_some() {
+        self.registry.context().check_not_cluster_client()?;
+        if self.registry.context().replication.get().is_some() {
             return self.change_replicated(decide);
         }
-        let (journal, end) = {
-            let mut journal = self.changelog.lock();
+        let (changelog, end) = {
+            let mut changelog = self.changelog.lock();
             let entries = decide(&self.table)?;
             if entries.is_empty() {
                 return Ok(());
             }
-            let journal = match &mut *journal {
-                Some(journal) => journal,
+            let changelog = match &mut *changelog {
+                Some(changelog) => changelog,
                 none => none.insert(read(&self.registry, &self.table)?),
             };
-            let end = journal.append(entries.iter().map(T::encode))?;
+            let end = changelog.append(entries.iter().map(T::encode))?;
             self.table.apply(entries);
-            (Arc::clone(journal), end)
+            (Arc::clone(changelog), end)
         };
-        if journal.needs_rewrite(self.table.len()) {
+        if changelog.needs_rewrite(self.table.len()) {
             // A failed rewrite is harmless and is retried later.
-            let _ = self.rewrite(&journal);
+            let _ = self.rewrite(&changelog);
         }
-        journal.sync_to(end)
+        changelog.sync_to(end)
     }
 
     /// Implements [`change`](Self::change) for a cluster, using a conditional append that is retried on conflict.
     fn change_replicated(&self, mut decide: impl FnMut(&T) -> Result<Vec<T::Entry>>) -> Result<()> {
         loop {
             let (known, entries) = {
-                let mut journal = self.changelog.lock();
-                self.apply_new_records(&mut journal)?;
+                let mut changelog = self.changelog.lock();
+                self.apply_new_records(&mut changelog)?;
                 let entries = decide(&self.table)?;
-                (journal.as_ref().map(|journal| (Arc::clone(journal), journal.read_to())), entries)
+                (changelog.as_ref().map(|changelog| (Arc::clone(changelog), changelog.read_to())), entries)
             };
             if entries.is_empty() {
                 return Ok(());
             }
-            let Some((journal, read_to)) = known else {
+            let Some((changelog, read_to)) = known else {
                 Changelog::ensure_topic(&self.registry, T::TOPIC)?;
                 continue;
             };
-            match journal.append_at(read_to, entries.iter().map(T::encode)) {
+            match changelog.append_at(read_to, entries.iter().map(T::encode)) {
                 // Another writer appended first. Wait for its records, then decide again.
-                Err(Error::UnexpectedOffset { end, .. }) => journal.wait_until_local(end)?,
+                Err(Error::UnexpectedOffset { end, .. }) => changelog.wait_until_local(end)?,
                 appended => {
                     appended?;
                     self.apply_new_records(&mut self.changelog.lock())?;
-                    if journal.needs_rewrite(self.table.len()) {
+                    if changelog.needs_rewrite(self.table.len()) {
                         // A failed rewrite is harmless and is retried later.
-                        let _ = self.rewrite_replicated(&journal);
+                        let _ = self.rewrite_replicated(&changelog);
                     }
                     return Ok(());
                 }
@@ -149,20 +149,20 @@ impl<T: Table> StateStore<T> {
         }
     }
 
-    fn rewrite_replicated(&self, journal: &Changelog) -> Result<()> {
-        journal.rewrite(|| {
+    fn rewrite_replicated(&self, changelog: &Changelog) -> Result<()> {
+        changelog.rewrite(|| {
             let (read_to, entries) = {
                 let mut order = self.changelog.lock();
                 self.apply_new_records(&mut order)?;
-                (journal.read_to(), self.table.entries())
+                (changelog.read_to(), self.table.entries())
             };
-            journal.append_at(read_to, entries.iter().map(T::encode))?;
+            changelog.append_at(read_to, entries.iter().map(T::encode))?;
             Ok(ControlFlow::Break(()))
         })
     }
 
     /// Applies the new changelog records to the table. The caller holds the changelog lock.
-    fn apply_new_records(&self, journal: &mut Option<Arc<Changelog>>) -> Result<()> {
+    fn apply_new_records(&self, changelog: &mut Option<Arc<Changelog>>) -> Result<()> {
         let (mut keys, mut entries) = (BTreeSet::new(), Vec::new());
         let each = |key: &[u8], value: Option<&[u8]>| {
             entries.push(T::decode(key, value)?);
@@ -170,11 +170,11 @@ impl<T: Table> StateStore<T> {
             Ok(())
         };
         let mut caught_up = Replay::Incremental;
-        let journal = match journal {
-            Some(journal) if !journal.is_behind() => return Ok(()),
-            Some(journal) => {
-                caught_up = journal.catch_up(each)?;
-                journal
+        let changelog = match changelog {
+            Some(changelog) if !changelog.is_behind() => return Ok(()),
+            Some(changelog) => {
+                caught_up = changelog.catch_up(each)?;
+                changelog
             }
             None if !Changelog::exists(&self.registry, T::TOPIC) => return Ok(()),
             none => none.insert(Arc::new(Changelog::follow(&self.registry, T::TOPIC, each)?)),
@@ -185,7 +185,7 @@ impl<T: Table> StateStore<T> {
             entries.splice(..0, gone.filter_map(|key| T::decode(&key, None).ok()).collect::<Vec<_>>());
         }
         // Do not call `apply` for an empty changelog: a table that never had entries differs from an emptied one.
-        if journal.read_to() > 0 {
+        if changelog.read_to() > 0 {
             self.table.apply(entries);
         }
         Ok(())
@@ -194,15 +194,15 @@ impl<T: Table> StateStore<T> {
     /// Forces a rewrite of the changelog and returns the new log start offset.
     #[cfg(test)]
     pub(crate) fn rewrite_now(&self) -> Result<crate::common::types::Offset> {
-        let journal = self.changelog.lock().clone().expect("the changelog exists");
-        self.rewrite(&journal)?;
-        Ok(journal.log().start())
+        let changelog = self.changelog.lock().clone().expect("the changelog exists");
+        self.rewrite(&changelog)?;
+        Ok(changelog.log().start())
     }
 
-    fn rewrite(&self, journal: &Changelog) -> Result<()> {
-        journal.rewrite(|| {
+    fn rewrite(&self, changelog: &Changelog) -> Result<()> {
+        changelog.rewrite(|| {
             let _order = self.changelog.lock();
-            journal.append(self.table.entries().iter().map(T::encode))?;
+            changelog.append(self.table.entries().iter().map(T::encode))?;
             Ok(ControlFlow::Break(()))
         })
     }
@@ -220,13 +220,13 @@ impl<T: Table + Send + Sync> ReplicatedStore for StateStore<T> {
 
 fn read<T: Table>(registry: &Registry, table: &T) -> Result<Arc<Changelog>> {
     let mut entries = Vec::new();
-    let journal = Changelog::open(registry, T::TOPIC, |key, value| {
+    let changelog = Changelog::open(registry, T::TOPIC, |key, value| {
         entries.push(T::decode(key, value)?);
         Ok(())
     })?;
     // Do not call `apply` for an empty changelog: a table that never had entries differs from an emptied one.
-    if journal.end() > 0 {
+    if changelog.end() > 0 {
         table.apply(entries);
     }
-    Ok(Arc::new(journal))
+    Ok(Arc::new(changelog))
 }

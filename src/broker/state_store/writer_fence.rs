@@ -56,7 +56,7 @@ enum Payload {
         max_timestamp: Timestamp,
     },
     /// Batches for several partitions that are committed atomically. The first one is the changelog's own batch.
-    Parcels(Vec<PartitionBatch>),
+    Atomic(Vec<PartitionBatch>),
 }
 
 impl WriterFence {
@@ -108,8 +108,8 @@ impl WriterFence {
     ///
     /// # Errors
     /// See [`append`](Self::append).
-    pub(crate) fn append_with(&self, batch: PartitionBatch, parcels: &[PartitionBatch]) -> Result<Offset> {
-        self.enqueue(batch.count, Payload::Parcels([&[batch], parcels].concat()))
+    pub(crate) fn append_with(&self, batch: PartitionBatch, batches: &[PartitionBatch]) -> Result<Offset> {
+        self.enqueue(batch.count, Payload::Atomic([&[batch], batches].concat()))
     }
 
     /// Queues a payload of `count` records directly after the previous one and returns its end offset.
@@ -135,9 +135,9 @@ impl WriterFence {
                     let count = (end - at) as u32;
                     self.partition.submit_at(at, AppendRequest { bytes, count, max_timestamp, completion });
                 }
-                Payload::Parcels(parcels) => {
+                Payload::Atomic(batches) => {
                     let replicated = self.partition.replicated().expect("only a replicated log has a writer fence");
-                    replicated.by.submit_atomic(Some(at), parcels, completion);
+                    replicated.by.submit_atomic(Some(at), batches, completion);
                 }
             }
         }

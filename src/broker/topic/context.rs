@@ -57,10 +57,10 @@ pub(crate) struct BrokerContext {
     pub(crate) limiter: Arc<QuotaManager>,
     /// The list of topics.
     pub(crate) meta: MetadataStore,
-    pub(crate) housekeeper: Arc<Maintenance>,
+    pub(crate) maintenance: Arc<Maintenance>,
     pub(crate) alerts: Arc<Alerts>,
     pub(crate) workers: Workers,
-    pub(crate) lingerer: Arc<LingerTimer>,
+    pub(crate) linger_timer: Arc<LingerTimer>,
     pub(crate) producer_ids: ProducerIds,
     /// Interface to the cluster; unset on a standalone broker. Set before any topic is opened.
     pub(crate) replication: OnceLock<Arc<dyn Replication>>,
@@ -133,7 +133,7 @@ impl BrokerContext {
         }
         // Try every topic, even if one fails.
         let removed: Vec<_> = deleted.into_iter().map(|id| self.remove_deleted_topic(id)).collect();
-        self.housekeeper.measure();
+        self.maintenance.measure();
         removed.into_iter().collect()
     }
 

@@ -49,7 +49,7 @@ struct Inner {
     /// The open partitions. This field is declared before the broker context, so that the partitions are dropped before
     /// the data directory lock is released.
     partitions: PartitionList,
-    home: Arc<BrokerContext>,
+    context: Arc<BrokerContext>,
 }
 
 /// Append-only list of a topic's open partitions, which can grow while other threads read it.
@@ -107,14 +107,14 @@ impl Drop for PartitionList {
 
 impl Topic {
     /// Opens all partitions of a topic, creating any that do not exist.
-    pub(crate) fn open(home: Arc<BrokerContext>, name: TopicName, entry: Entry, is_new: bool) -> Result<Self> {
+    pub(crate) fn open(context: Arc<BrokerContext>, name: TopicName, entry: Entry, is_new: bool) -> Result<Self> {
         let Entry { id, config } = entry;
         let count = config.partitions;
         let settings = Arc::new(Settings::new(config));
-        let partitions = open_partitions(&home, &name, id, &settings, 0..count, is_new)?;
-        home.housekeeper.expect_work(&settings.config());
+        let partitions = open_partitions(&context, &name, id, &settings, 0..count, is_new)?;
+        context.maintenance.expect_work(&settings.config());
         let (altering, is_deleted) = (Mutex::new(()), AtomicBool::new(false));
-        let inner = Arc::new(Inner { name, id, settings, altering, is_deleted, partitions, home });
+        let inner = Arc::new(Inner { name, id, settings, altering, is_deleted, partitions, context });
         Ok(Self { inner, caller: Caller::default() })
     }
 
@@ -132,7 +132,7 @@ impl Topic {
     pub(crate) fn meter(&self, measure: QuotaType) -> Meter {
         let payer = |principal: &Principal| QuotaKey { principal: principal.clone(), client: "".into() };
         let payer = self.caller.principal().map(payer);
-        Meter::new(&self.home().limiter, measure, payer, Some(self.name().clone()))
+        Meter::new(&self.context().limiter, measure, payer, Some(self.name().clone()))
     }
 
     /// Returns this topic as a resource for [authorization checks](Caller::check).
@@ -185,7 +185,7 @@ impl Topic {
     /// - [`Error::TopicDeleted`], [`Error::Denied`] or [`Error::Closed`].
     /// - [`Error::StorageFull`] or [`Error::Io`]. The old configuration stays in effect.
     pub fn alter(&self, mut change: impl FnMut(&mut TopicConfig)) -> Result<()> {
-        let Inner { name, id, home, .. } = &*self.inner;
+        let Inner { name, id, context, .. } = &*self.inner;
         loop {
             // `change` is user code, so no lock is held while it runs.
             let before = self.config();
@@ -202,7 +202,7 @@ impl Topic {
             after.check_after(&before, name)?;
             self.check_open()?;
             let after = Arc::new(after);
-            let is_altered = match home.replication.get() {
+            let is_altered = match context.replication.get() {
                 None => self.alter_from(&before, after)?,
                 Some(replication) => {
                     replication.change(0, ControlCommand::Alter { name: name.clone(), id: *id, before, after })?
@@ -219,7 +219,7 @@ impl Topic {
     /// # Errors
     /// See [`alter`](Self::alter).
     pub(crate) fn alter_from(&self, before: &TopicConfig, after: Arc<TopicConfig>) -> Result<bool> {
-        let Inner { name, id, settings, altering, partitions, home, .. } = &*self.inner;
+        let Inner { name, id, settings, altering, partitions, context, .. } = &*self.inner;
         {
             let _altering = altering.lock();
             self.check_open()?;
@@ -229,15 +229,15 @@ impl Topic {
             // Create the partition files before updating the topic list, so that every listed partition exists.
             let range = before.partitions..after.partitions;
             let is_more = !range.is_empty();
-            let added = open_partitions(home, name, *id, settings, range, true)?;
-            home.meta.change(name, Entry { id: *id, config: Arc::clone(&after) })?;
+            let added = open_partitions(context, name, *id, settings, range, true)?;
+            context.meta.change(name, Entry { id: *id, config: Arc::clone(&after) })?;
             if is_more {
                 partitions.add(added);
             }
             settings.alter(Arc::clone(&after));
         }
-        home.housekeeper.expect_work(&after);
-        home.meta.notify_changed();
+        context.maintenance.expect_work(&after);
+        context.meta.notify_changed();
         Ok(true)
     }
 
@@ -308,8 +308,8 @@ impl Topic {
         })
     }
 
-    pub(crate) fn home(&self) -> &Arc<BrokerContext> {
-        &self.inner.home
+    pub(crate) fn context(&self) -> &Arc<BrokerContext> {
+        &self.inner.context
     }
 
     /// In a cluster, rejects a send that would exceed this node's disk budget.
@@ -317,13 +317,13 @@ impl Topic {
     /// The check happens before replication, because replicas cannot reject a committed batch and must wait for space.
     /// A standalone broker checks the budget when it appends instead.
     pub(crate) fn check_budget(&self, bytes: impl FnOnce() -> usize) -> Result<()> {
-        let home = self.home();
-        if home.replication.get().is_none() {
+        let context = self.context();
+        if context.replication.get().is_none() {
             return Ok(());
         }
         let needed = bytes() as u64;
-        home.housekeeper.budget().admit(needed).map_err(|BudgetExceeded { limit, left }| {
-            let (path, min_free) = (home.topics_dir(), home.min_free);
+        context.maintenance.budget().admit(needed).map_err(|BudgetExceeded { limit, left }| {
+            let (path, min_free) = (context.topics_dir(), context.min_free);
             Error::StorageFull { path, free: left, needed, min_free, budget: Some(limit) }
         })
     }
@@ -332,7 +332,7 @@ impl Topic {
     pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_budget(|| encoded_len(record))?;
         if let Some(timestamp) = record.timestamp
-            && let Some(window) = self.inner.settings.timestamp_window(&self.home().clock)
+            && let Some(window) = self.inner.settings.timestamp_window(&self.context().clock)
         {
             window.check(timestamp, self.name())?;
         }
@@ -345,7 +345,7 @@ impl Topic {
 
     /// Returns an error if the broker is closed or the topic has been deleted.
     pub(crate) fn check_open(&self) -> Result<()> {
-        self.inner.home.check_open()?;
+        self.inner.context.check_open()?;
         self.check_not_deleted()
     }
 
@@ -377,7 +377,7 @@ impl Topic {
     }
 
     /// Makes all producers of this topic submit their pending batches.
-    pub(crate) fn gather(&self) {
+    pub(crate) fn submit_pending_batches(&self) {
         self.inner.partitions.iter().for_each(|partition| partition.submit_pending_batches());
     }
 
@@ -392,7 +392,7 @@ impl Topic {
 
 /// Opens the partitions in `range`. If one fails to open, those opened so far are shut down without an fsync.
 fn open_partitions(
-    home: &BrokerContext,
+    context: &BrokerContext,
     name: &TopicName,
     id: TopicId,
     settings: &Arc<Settings>,
@@ -403,33 +403,33 @@ fn open_partitions(
     if range.is_empty() {
         return Ok(opened);
     }
-    let replication = home.replication.get();
-    let had_transactions = home.meta.find(&TopicName::new(TRANSACTION_TOPIC)?).is_some();
+    let replication = context.replication.get();
+    let had_transactions = context.meta.find(&TopicName::new(TRANSACTION_TOPIC)?).is_some();
     for partition in range {
-        let dir = partition_dir(&home.topics_dir(), id, partition);
-        home.fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
+        let dir = partition_dir(&context.topics_dir(), id, partition);
+        context.fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
         let named = TopicPartition { topic: name.clone(), partition };
         let spec = LogSpec {
-            fs: Arc::clone(&home.fs),
-            quarantine: Arc::new(Quarantine::new(home.dir.join("quarantine"), named.clone())),
+            fs: Arc::clone(&context.fs),
+            quarantine: Arc::new(Quarantine::new(context.dir.join("quarantine"), named.clone())),
             partition: named,
             owner: Owner { topic: id, partition },
             settings: Arc::clone(settings),
-            clock: home.clock.clone(),
+            clock: context.clock.clone(),
             // A replica that skipped corrupt data would diverge and could replicate the gap to other nodes.
-            on_damage: if replication.is_some() { OnCorruption::Refuse } else { home.on_damage },
-            min_free: home.min_free,
-            budget: Arc::clone(home.housekeeper.budget()),
-            alerts: Arc::clone(&home.alerts),
-            workers: home.workers.clone(),
+            on_damage: if replication.is_some() { OnCorruption::Refuse } else { context.on_damage },
+            min_free: context.min_free,
+            budget: Arc::clone(context.maintenance.budget()),
+            alerts: Arc::clone(&context.alerts),
+            workers: context.workers.clone(),
             is_new,
             is_replica: replication.is_some(),
             remote: None,
             dir,
         };
-        let partition = Partition::open(spec, home.clock.clone(), replication.cloned())?;
+        let partition = Partition::open(spec, context.clock.clone(), replication.cloned())?;
         if !replication.is_some_and(|others| others.is_cluster_client()) {
-            home.housekeeper.register_partition(&partition);
+            context.maintenance.register_partition(&partition);
         }
         if had_transactions {
             partition.transactions().expect_before(partition.log().end());
@@ -437,8 +437,8 @@ fn open_partitions(
         opened.partitions.push(partition);
     }
     // Make the partitions' directory entries durable before any record in them is acknowledged.
-    let topics = home.topics_dir();
-    home.fs.sync_dir(&topics).map_err(|e| Error::io("sync", &topics, e))?;
+    let topics = context.topics_dir();
+    context.fs.sync_dir(&topics).map_err(|e| Error::io("sync", &topics, e))?;
     Ok(opened)
 }
 

@@ -159,10 +159,10 @@ impl Maintenance {
     }
 
     /// Registers a task to run in every pass, after retention and disk budget enforcement.
-    pub(crate) fn add_task(&self, chore: Weak<dyn MaintenanceTask>) {
+    pub(crate) fn add_task(&self, task: Weak<dyn MaintenanceTask>) {
         let mut chores = self.tasks.lock();
-        if !chores.iter().any(|known| known.ptr_eq(&chore)) {
-            chores.push(chore);
+        if !chores.iter().any(|known| known.ptr_eq(&task)) {
+            chores.push(task);
         }
         drop(chores);
         self.tick_within(self.interval);
@@ -207,8 +207,8 @@ impl Maintenance {
     }
 
     /// Unregisters a task. Blocks until any running tasks have finished.
-    pub(crate) fn remove_task(&self, chore: &dyn MaintenanceTask) {
-        self.tasks.lock().retain(|known| !std::ptr::addr_eq(known.as_ptr(), chore));
+    pub(crate) fn remove_task(&self, task: &dyn MaintenanceTask) {
+        self.tasks.lock().retain(|known| !std::ptr::addr_eq(known.as_ptr(), task));
     }
 
     /// Requests a pass soon. Requests made before the pass starts are coalesced.
@@ -262,8 +262,9 @@ impl Maintenance {
         // Read this before locking `next_tick`, because a running loader takes that lock.
         let has_loader = self.loader.lock().is_some();
         let mut next_tick = self.next_tick.lock();
-        let has_chore = has_loader || self.tasks.lock().iter().any(|chore| chore.strong_count() > 0);
-        let intervals = self.open().into_iter().filter_map(|open| self.interval_for(&open.log().settings().config()));
+        let has_chore = has_loader || self.tasks.lock().iter().any(|task| task.strong_count() > 0);
+        let intervals =
+            self.open_partitions().into_iter().filter_map(|open| self.interval_for(&open.log().settings().config()));
         *next_tick = None;
         if let Some(interval) = intervals.chain(has_chore.then_some(self.interval)).min() {
             self.schedule(&mut next_tick, interval);
@@ -276,7 +277,7 @@ impl Maintenance {
     }
 
     /// Returns the open partitions.
-    pub(crate) fn open(&self) -> Vec<Arc<Partition>> {
+    pub(crate) fn open_partitions(&self) -> Vec<Arc<Partition>> {
         self.partitions.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
@@ -421,7 +422,7 @@ impl Maintenance {
     }
 
     fn compacts_any(&self) -> bool {
-        self.open().iter().any(|partition| partition.log().settings().config().cleanup_policy.compacts())
+        self.open_partitions().iter().any(|partition| partition.log().settings().config().cleanup_policy.compacts())
     }
 
     /// Compacts each partition that is due. A failure in one partition does not stop work on the others.
@@ -452,8 +453,7 @@ impl Maintenance {
 
     fn run_tasks(&self, kept: &mut HousekeepingReport) -> Result<()> {
         let chores = self.tasks.lock();
-        let seen_to: Vec<_> =
-            chores.iter().filter_map(Weak::upgrade).map(|chore| chore.run_maintenance(kept)).collect();
+        let seen_to: Vec<_> = chores.iter().filter_map(Weak::upgrade).map(|task| task.run_maintenance(kept)).collect();
         seen_to.into_iter().collect()
     }
 
@@ -466,7 +466,7 @@ impl Maintenance {
             return BTreeMap::new();
         }
         let chores = self.tasks.lock();
-        chores.iter().filter_map(Weak::upgrade).flat_map(|chore| chore.consumed_offsets()).collect()
+        chores.iter().filter_map(Weak::upgrade).flat_map(|task| task.consumed_offsets()).collect()
     }
 
     /// Frees disk space until usage drops to the budget's threshold.
@@ -477,7 +477,9 @@ impl Maintenance {
         let Some(limit) = self.budget.limit() else { return Ok(()) };
         let mut used = self.measure();
         let mark = Budget::mark(limit);
-        if used > mark && wards.iter().filter_map(Weak::upgrade).filter(|open| open.log().delete_spares()).count() > 0 {
+        if used > mark
+            && wards.iter().filter_map(Weak::upgrade).filter(|open| open.log().delete_preallocated()).count() > 0
+        {
             used = self.measure();
         }
         if used <= mark {
@@ -593,13 +595,13 @@ mod tests {
             fs.create_dir(dir).expect("create directory");
         }
         let (clock, interval) = (Clock::manual(Timestamp(0)), Duration::MAX);
-        let housekeeper = Maintenance::new(Arc::clone(&fs) as Arc<dyn Fs>, dir, clock, interval, Some(80 << 10), 0);
+        let maintenance = Maintenance::new(Arc::clone(&fs) as Arc<dyn Fs>, dir, clock, interval, Some(80 << 10), 0);
         let file = partition.join("0.log");
         fs.create(&file).and_then(|file| file.allocate(0..76 << 10)).expect("allocate file");
-        housekeeper.pass().expect("maintenance pass");
-        assert!(!housekeeper.budget.pause().is_zero(), "expected a backoff after a pass that freed nothing");
+        maintenance.pass().expect("maintenance pass");
+        assert!(!maintenance.budget.pause().is_zero(), "expected a backoff after a pass that freed nothing");
         fs.remove(&file).expect("remove file");
-        housekeeper.pass().expect("maintenance pass");
-        assert!(housekeeper.budget.pause().is_zero());
+        maintenance.pass().expect("maintenance pass");
+        assert!(maintenance.budget.pause().is_zero());
     }
 }

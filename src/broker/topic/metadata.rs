@@ -421,7 +421,7 @@ mod tests {
             parse(Path::new("d/meta"), &bytes).expect_err("a byte was changed");
         }
         let later = text.replacen("meta 2", "meta 3", 1);
-        let refusal = parse(Path::new("d/meta"), later.as_bytes()).expect_err("version 3");
-        assert!(matches!(refusal, Error::UnsupportedVersion { found: 3, .. }), "{refusal}");
+        let rejection = parse(Path::new("d/meta"), later.as_bytes()).expect_err("version 3");
+        assert!(matches!(rejection, Error::UnsupportedVersion { found: 3, .. }), "{rejection}");
     }
 }

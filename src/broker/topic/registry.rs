@@ -23,7 +23,7 @@ use crate::ring::Notify;
 /// The topics of one broker.
 #[derive(Debug)]
 pub(crate) struct Registry {
-    home: Arc<BrokerContext>,
+    context: Arc<BrokerContext>,
     policy: Policy,
     /// The open topics. This lock is held while a topic is opened, created or deleted, so no topic is opened twice.
     topics: Mutex<Topics>,
@@ -49,48 +49,48 @@ struct Topics {
 
 impl Registry {
     /// Creates the registry and removes any remaining files of deleted topics.
-    pub(crate) fn new(home: Arc<BrokerContext>, policy: Policy) -> Self {
+    pub(crate) fn new(context: Arc<BrokerContext>, policy: Policy) -> Self {
         // Ignore errors: leftover files only waste space.
-        let _ = home.remove_deleted();
-        Self { home, policy, topics: Mutex::default(), opening: Mutex::default() }
+        let _ = context.remove_deleted();
+        Self { context, policy, topics: Mutex::default(), opening: Mutex::default() }
     }
 
     /// Returns the state shared by the broker's topics.
-    pub(crate) fn home(&self) -> &Arc<BrokerContext> {
-        &self.home
+    pub(crate) fn context(&self) -> &Arc<BrokerContext> {
+        &self.context
     }
 
     /// Returns the names of all topics, sorted.
     pub(crate) fn names(&self) -> Vec<TopicName> {
-        self.home.meta.topics().into_iter().map(|(name, _)| name).collect()
+        self.context.meta.topics().into_iter().map(|(name, _)| name).collect()
     }
 
     /// Returns the name and ID of every topic, sorted by name.
     pub(crate) fn names_with_ids(&self) -> Vec<(TopicName, TopicId)> {
-        self.home.meta.topics().into_iter().map(|(name, entry)| (name, entry.id)).collect()
+        self.context.meta.topics().into_iter().map(|(name, entry)| (name, entry.id)).collect()
     }
 
     /// Returns the IDs of all topics.
     pub(crate) fn ids(&self) -> BTreeSet<TopicId> {
-        self.home.meta.topics().into_iter().map(|(_, entry)| entry.id).collect()
+        self.context.meta.topics().into_iter().map(|(_, entry)| entry.id).collect()
     }
 
     /// Returns a counter that increases whenever a topic is created, deleted or altered.
     pub(crate) fn version(&self) -> u64 {
-        self.home.meta.version()
+        self.context.meta.version()
     }
 
     /// Returns the notifier that fires whenever the [version](Self::version) changes.
     pub(crate) fn changed(&self) -> &Notify {
-        self.home.meta.changed()
+        self.context.meta.changed()
     }
 
     /// Wakes the waiters on [`changed`](Self::changed) after `time`, even if no topic has changed.
     pub(crate) fn wake_after(self: &Arc<Self>, time: Duration) {
-        if self.home.fs.allows_threads() {
+        if self.context.fs.allows_threads() {
             let this: Weak<Self> = Arc::downgrade(self);
             // If the timer thread is unavailable, the waiters wake at the next change instead.
-            let _ = self.home.lingerer.submit_at(Deadline::after(time), this);
+            let _ = self.context.linger_timer.submit_at(Deadline::after(time), this);
         }
     }
 
@@ -106,7 +106,7 @@ impl Registry {
         if topics.is_closed {
             return Err(Error::Closed { what: "the broker" });
         }
-        if let Some(entry) = self.home.meta.find(name) {
+        if let Some(entry) = self.context.meta.find(name) {
             if want == OpenMode::Create {
                 return Err(Error::TopicExists { topic: name.to_string() });
             }
@@ -115,7 +115,7 @@ impl Registry {
             }
             let _opening = span!(target: "headwater::registry", "open", topic = name);
             *self.opening.lock() = Some(name.clone());
-            let opened = Topic::open(Arc::clone(&self.home), name.clone(), entry, false);
+            let opened = Topic::open(Arc::clone(&self.context), name.clone(), entry, false);
             *self.opening.lock() = None;
             let topic = opened?;
             topics.open.insert(name.clone(), topic.clone());
@@ -126,13 +126,13 @@ impl Registry {
         }
         config.check()?;
         let limit = self.policy.topics_max;
-        if !name.is_internal() && self.home.meta.count() >= limit {
+        if !name.is_internal() && self.context.meta.count() >= limit {
             return Err(Error::TooManyTopics { topic: name.to_string(), limit });
         }
-        let fs = &self.home.fs;
+        let fs = &self.context.fs;
         let id = config.id_from((u128::from(fs.random()) << 64) | u128::from(fs.random()));
         let config = Arc::new(config.clone());
-        if let Some(replication) = self.home.replication.get() {
+        if let Some(replication) = self.context.replication.get() {
             drop(topics);
             match replication.change(0, ControlCommand::Create { name: name.clone(), id, config: Arc::clone(&config) })
             {
@@ -144,7 +144,7 @@ impl Registry {
         }
         let topic = self.create_local(&mut topics, name, Entry { id, config })?;
         drop(topics);
-        self.home.meta.notify_changed();
+        self.context.meta.notify_changed();
         Ok(topic)
     }
 
@@ -163,7 +163,8 @@ impl Registry {
         if want != OpenMode::Create {
             caller.check(Operation::Describe, &resource)?;
         }
-        let is_made = want == OpenMode::Create || want == OpenMode::OpenOrCreate && self.home.meta.find(name).is_none();
+        let is_made =
+            want == OpenMode::Create || want == OpenMode::OpenOrCreate && self.context.meta.find(name).is_none();
         if is_made && !caller.may(Operation::Create, &Resource::CLUSTER) {
             caller.check(Operation::Create, &resource)?;
         }
@@ -175,13 +176,13 @@ impl Registry {
         let id = entry.id;
         // Create the files before updating the list, so that every listed topic exists on disk.
         let unlisted = |error| MetadataWriteError { error, is_unchanged: true };
-        let opened = Topic::open(Arc::clone(&self.home), name.clone(), entry.clone(), true).map_err(unlisted);
-        let made = opened.and_then(|topic| self.home.meta.add(name, entry).map(|()| topic));
+        let opened = Topic::open(Arc::clone(&self.context), name.clone(), entry.clone(), true).map_err(unlisted);
+        let made = opened.and_then(|topic| self.context.meta.add(name, entry).map(|()| topic));
         let topic = made.map_err(|MetadataWriteError { error, is_unchanged }| {
-            self.home.meta.mark_for_removal(id);
+            self.context.meta.mark_for_removal(id);
             if is_unchanged {
                 // Files that cannot be removed now are retried at the next topic deletion or the next open.
-                let _ = self.home.remove_deleted_topic(id);
+                let _ = self.context.remove_deleted_topic(id);
             }
             error
         })?;
@@ -198,14 +199,14 @@ impl Registry {
     /// - [`Error::UnknownTopic`] or [`Error::TopicDeleted`].
     /// - [`Error::Io`], [`Error::StorageFull`] or [`Error::Closed`] if this node failed to apply the command.
     pub(crate) fn apply(&self, change: &ControlCommand) -> Result<bool> {
-        let listed = |name| self.home.meta.find(name).map(|entry| entry.id);
+        let listed = |name| self.context.meta.find(name).map(|entry| entry.id);
         match change {
             ControlCommand::Create { name, id, config } => {
                 let mut topics = self.topics.lock();
                 match listed(name) {
                     Some(there) if there == *id => return Ok(true),
                     Some(_) => return Err(Error::TopicExists { topic: name.to_string() }),
-                    None if let Some(other) = self.home.meta.name_of(*id) => {
+                    None if let Some(other) = self.context.meta.name_of(*id) => {
                         return Err(Error::TopicExists { topic: other.to_string() });
                     }
                     None => {
@@ -213,7 +214,7 @@ impl Registry {
                     }
                 }
                 drop(topics);
-                self.home.meta.notify_changed();
+                self.context.meta.notify_changed();
                 Ok(true)
             }
             ControlCommand::Delete { name, id } if listed(name) == Some(*id) => self.delete_local(name).map(|()| true),
@@ -256,14 +257,14 @@ impl Registry {
             let is_gone =
                 |name: &TopicName, topic: &mut Topic| listed.get(name).is_none_or(|entry| entry.id != topic.id());
             let gone = topics.open.extract_if(.., is_gone).map(|(_, topic)| topic).collect();
-            self.home.meta.mirror(listed);
+            self.context.meta.mirror(listed);
             gone
         };
-        self.home.meta.notify_changed();
+        self.context.meta.notify_changed();
         for topic in gone {
             topic.delete_with(|| Ok(()))?;
             topic.end_deleted();
-            self.home.remove_deleted_topic(topic.id())?;
+            self.context.remove_deleted_topic(topic.id())?;
         }
         Ok(())
     }
@@ -274,7 +275,7 @@ impl Registry {
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], or any error from opening the topic.
     pub(crate) fn partition(&self, (id, partition): PartitionKey) -> Result<Arc<Partition>> {
         let unknown = || Error::UnknownTopic { topic: id.to_string() };
-        let name = self.home.meta.name_of(id).ok_or_else(unknown)?;
+        let name = self.context.meta.name_of(id).ok_or_else(unknown)?;
         let topic = self.topic(&name, OpenMode::Open, &TopicConfig::default())?;
         // The topic may have been deleted and recreated under the same name since the lookup.
         if topic.id() == id { topic.partition(partition).cloned() } else { Err(unknown()) }
@@ -305,7 +306,7 @@ impl Registry {
     /// normally unchanged. If the state on disk is unknown, the topic behaves as deleted until the next open of the
     /// directory settles the outcome.
     pub(crate) fn delete(&self, name: &TopicName) -> Result<()> {
-        match (self.home.replication.get(), self.home.meta.find(name)) {
+        match (self.context.replication.get(), self.context.meta.find(name)) {
             (Some(replication), Some(Entry { id, .. })) => {
                 replication.change(0, ControlCommand::Delete { name: name.clone(), id }).map(drop)
             }
@@ -320,18 +321,18 @@ impl Registry {
                 return Err(Error::Closed { what: "the broker" });
             }
             if seeded_bug!("deletion_files_before_list")
-                && let Some(entry) = self.home.meta.find(name)
+                && let Some(entry) = self.context.meta.find(name)
             {
-                let _ = self.home.remove_dirs(entry.id);
+                let _ = self.context.remove_dirs(entry.id);
             }
-            let delete = || self.home.meta.delete(name);
+            let delete = || self.context.meta.delete(name);
             let (_, deletion) = match topics.open.get(name) {
                 Some(topic) => topic.delete_with(delete)?,
                 None => delete()?,
             };
             (topics.open.remove(name), deletion)
         };
-        self.home.meta.notify_changed();
+        self.context.meta.notify_changed();
         if let Some(topic) = &topic {
             topic.end_deleted();
         }
@@ -339,16 +340,16 @@ impl Registry {
             Deletion::Unknown(error) => Err(error),
             // Remove the files outside the lock, because that can be slow. Failures are retried later.
             Deletion::Done => {
-                let _ = self.home.remove_deleted();
+                let _ = self.context.remove_deleted();
                 Ok(())
             }
         }
     }
 
     /// Makes the producers of all open topics submit their pending batches.
-    pub(crate) fn gather(&self) {
+    pub(crate) fn submit_pending_batches(&self) {
         let open: Vec<Topic> = self.topics.lock().open.values().cloned().collect();
-        open.iter().for_each(Topic::gather);
+        open.iter().for_each(Topic::submit_pending_batches);
     }
 
     /// Closes every open topic, even if some fail, and returns the first error.

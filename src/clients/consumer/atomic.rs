@@ -89,8 +89,8 @@ impl Batch<'_> {
                 format!("an atomic batch can commit at most {ATOMIC_COMMITS_MAX} partitions; lower max.poll.records");
             return Err(Error::InvalidRecord { what });
         }
-        let parcels = output.partition_batches(registry.home())?;
-        away.send_commit(MemberOp::CommitWith(commits(&Vec::from_iter(&done)), parcels))
+        let batches = output.partition_batches(registry.context())?;
+        away.send_commit(MemberOp::CommitWith(commits(&Vec::from_iter(&done)), batches))
     }
 
     /// Rewinds the consumer to the start of this batch, and builds the error that hands the `output` records back. If

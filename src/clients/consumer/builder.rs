@@ -47,7 +47,15 @@ impl GroupSpec {
     pub(crate) fn join(&self, topics: BTreeSet<TopicId>) -> JoinSpec {
         let Self { name: _, instance, assignor, poll_timeout, session_timeout, rebalance_timeout } = self.clone();
         let rebalance_timeout = rebalance_timeout.unwrap_or(poll_timeout);
-        JoinSpec { instance, topics, assignor, poll_timeout, session_timeout, rebalance_timeout, is_guest: false }
+        JoinSpec {
+            instance,
+            topics,
+            assignor,
+            poll_timeout,
+            session_timeout,
+            rebalance_timeout,
+            is_kafka_client: false,
+        }
     }
 }
 
@@ -316,7 +324,7 @@ impl ConsumerBuilder {
             return refuse("max.poll.interval.ms", "it must be at least 1");
         }
         if let Some(broker) = &self.broker {
-            broker.registry().home().check_acks(self.commit_acks)?;
+            broker.registry().context().check_acks(self.commit_acks)?;
         }
         Consumer::new(self)
     }

@@ -38,7 +38,7 @@ pub(crate) struct Fetcher {
     /// and uses it for each partition that is assigned later.
     coordinator: Option<Arc<dyn TransactionCoordinator>>,
     /// Index in `assigned` of the next partition to read (round-robin).
-    turn: usize,
+    next_partition: usize,
     batches: Vec<FetchedBatch>,
     entries: Vec<Entry>,
     skipped: Vec<Corruption>,
@@ -134,7 +134,7 @@ impl ByteRange {
 
 impl Assigned {
     /// Returns whether the partition can be read now, that is, it is neither paused nor throttled.
-    fn is_due(&mut self) -> Result<bool> {
+    fn is_readable(&mut self) -> Result<bool> {
         self.topic.check_open()?;
         Ok(!self.is_paused && self.meter.throttle_time()?.is_zero())
     }
@@ -150,7 +150,7 @@ impl Assigned {
 
     /// Returns whether the open transaction that blocks this `read_committed` reader may have ended, or `None` if no
     /// transaction blocks the reader.
-    fn blocked_has_news(&self) -> Option<bool> {
+    fn can_unblock(&self) -> Option<bool> {
         self.filter.as_ref()?.can_unblock(self.partition.log(), &self.cursor)
     }
 
@@ -184,7 +184,7 @@ impl Fetcher {
             limits,
             isolation_level: IsolationLevel::ReadUncommitted,
             coordinator: None,
-            turn: 0,
+            next_partition: 0,
             batches: Vec::new(),
             entries: Vec::new(),
             skipped: Vec::new(),
@@ -245,7 +245,7 @@ impl Fetcher {
             is_theirs(topic, partition)
         });
         self.assigned = kept;
-        self.turn = 0;
+        self.next_partition = 0;
         let left = |Assigned { topic, partition, position, .. }: Assigned| PartitionOffset {
             topic: topic.id(),
             partition,
@@ -274,7 +274,7 @@ impl Fetcher {
     /// Returns whether a fetch may find records or report that a topic is closed.
     pub(crate) fn is_ready(&self) -> bool {
         let has_next = |assigned: &Assigned| match assigned.partition.log() {
-            _ if let Some(has_news) = assigned.blocked_has_news() => has_news,
+            _ if let Some(has_news) = assigned.can_unblock() => has_news,
             log if log.remote().is_some() => assigned.rest.is_some() || assigned.cursor.has_received(),
             log => assigned.position < log.visible_end(self.visibility) && !assigned.cursor.awaits_repair(),
         };
@@ -288,11 +288,11 @@ impl Fetcher {
     /// Schedules a timer that wakes the waiters of `limiter` when the remaining throttle time, `left`, has passed.
     /// Without the timer, nothing would wake a throttled async consumer.
     pub(crate) fn wake_after(&self, left: Duration, limiter: &Arc<QuotaManager>) {
-        let Some(home) = self.assigned.first().map(|assigned| assigned.topic.home()) else { return };
+        let Some(context) = self.assigned.first().map(|assigned| assigned.topic.context()) else { return };
         let limiter: Weak<QuotaManager> = Arc::downgrade(limiter);
-        if home.fs.allows_threads() {
+        if context.fs.allows_threads() {
             // If the timer thread cannot start, the next notification wakes the task instead.
-            let _ = home.lingerer.submit_at(Deadline::after(left), limiter);
+            let _ = context.linger_timer.submit_at(Deadline::after(left), limiter);
         }
     }
 
@@ -310,9 +310,9 @@ impl Fetcher {
         self.release_fetched();
         let mut bytes = 0;
         for _ in 0..self.assigned.len() {
-            let at = self.turn;
-            self.turn = (self.turn + 1) % self.assigned.len();
-            let is_due = self.assigned[at].is_due();
+            let at = self.next_partition;
+            self.next_partition = (self.next_partition + 1) % self.assigned.len();
+            let is_due = self.assigned[at].is_readable();
             let fetched = is_due.and_then(|is_due| if is_due { self.fetch_from(at, &mut bytes) } else { Ok(()) });
             self.assigned[at].record_bytes_read();
             if let Err(error) = fetched {
@@ -321,7 +321,7 @@ impl Fetcher {
                 if self.entries.is_empty() && self.skipped.is_empty() {
                     return Err(error);
                 }
-                self.turn = at;
+                self.next_partition = at;
                 break;
             }
             if self.entries.len() >= self.limits.records || bytes >= self.limits.bytes {
@@ -419,7 +419,7 @@ impl Fetcher {
     }
 
     /// Returns an owned handle to the record at `index` in the last fetch. The handle stays valid after the next fetch.
-    pub(crate) fn hold(&self, index: usize) -> Option<PinnedRecord> {
+    pub(crate) fn pin_record(&self, index: usize) -> Option<PinnedRecord> {
         let entry = *self.entries.get(index)?;
         Some(PinnedRecord { fetched: self.batches[entry.batch as usize].fetched.clone(), entry })
     }
@@ -489,7 +489,7 @@ impl Fetcher {
             None => assigned.partition.transactions().skip_released(assigned.position),
         };
         let next = log.time_of_next(position, log.visible_end(self.visibility))?;
-        Ok(next.map(|time| assigned.topic.home().clock.since(time)))
+        Ok(next.map(|time| assigned.topic.context().clock.since(time)))
     }
 
     /// Validates `offset` for a commit. It must be in the log and must not exceed the partition's position.
@@ -544,7 +544,7 @@ impl Fetcher {
     }
 
     fn lag_of(&self, assigned: &Assigned) -> u64 {
-        if assigned.blocked_has_news() == Some(false) {
+        if assigned.can_unblock() == Some(false) {
             return 0;
         }
         let log = assigned.partition.log();

@@ -182,7 +182,7 @@ impl JoinedGroup {
         if !offsets.is_empty() {
             let partition = TopicPartition { topic: topic.name().clone(), partition: place.1 };
             let (group, count) = (self.spec.name.clone(), offsets.end - offsets.start);
-            topic.home().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
+            topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
         }
     }
 }
@@ -206,7 +206,7 @@ impl Consumer {
             subscription.caller.permit(group_read.chain(topics_read).map(|resource| (Operation::Read, resource)))?;
         subscription.open(registry.as_deref())?;
         if let Some(registry) = &registry {
-            registry.home().check_open()?;
+            registry.context().check_open()?;
             subscription.refresh(registry)?;
         }
         let joined = match (&broker, group) {
@@ -220,8 +220,9 @@ impl Consumer {
         };
         let mut fetcher = Fetcher::new(visibility, limits);
         if isolation_level == IsolationLevel::ReadCommitted {
-            let home = registry.as_deref().map(Registry::home).or(subscription.topics().next().map(Topic::home));
-            fetcher.read_committed(home.and_then(|home| home.transaction_coordinator()));
+            let context =
+                registry.as_deref().map(Registry::context).or(subscription.topics().next().map(Topic::context));
+            fetcher.read_committed(context.and_then(|context| context.transaction_coordinator()));
         }
         let mut consumer = Self {
             fetcher,
@@ -620,7 +621,7 @@ impl Consumer {
     fn has_changes(&self) -> bool {
         self.joined.as_ref().is_some_and(|joined| joined.member().version() != joined.seen)
             || self.registry.as_ref().is_some_and(|registry| {
-                self.subscription.needs_refresh(registry) || registry.home().check_open().is_err()
+                self.subscription.needs_refresh(registry) || registry.context().check_open().is_err()
             })
     }
 

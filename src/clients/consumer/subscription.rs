@@ -98,7 +98,7 @@ impl Subscription {
 
     /// Returns whether [`refresh`](Self::refresh) may find a change.
     pub(crate) fn needs_refresh(&self, registry: &Registry) -> bool {
-        let is_due = |at| registry.home().clock.uptime() >= at;
+        let is_due = |at| registry.context().clock.uptime() >= at;
         self.seen != Some((registry.version(), self.caller.version())) || self.retry_at.is_some_and(is_due)
     }
 
@@ -138,7 +138,7 @@ impl Subscription {
         self.unreported.extend(news.map(|(name, error)| (name.clone(), error.clone())));
         self.unopened = found.unopened;
         self.retry_at = (!self.unopened.is_empty()).then(|| {
-            let retry_at = registry.home().clock.uptime().saturating_add(RETRY_AFTER);
+            let retry_at = registry.context().clock.uptime().saturating_add(RETRY_AFTER);
             registry.wake_after(RETRY_AFTER);
             retry_at
         });

@@ -299,15 +299,15 @@ impl Accumulator {
             open.in_flight.clone()
         });
         let appended = unsettled.iter().all(|batch| batch.done().wait(deadline, || batch.end()).is_some());
-        let (refusal, end) = {
+        let (rejection, end) = {
             let mut open = self.open.lock();
             open.collect_completed();
             (open.first_error.take(), open.end)
         };
         // Wait for the acks of the appended batches even if other batches were rejected.
         self.partition.wait_for(self.collecting.acks, end)?;
-        if let Some(refusal) = refusal {
-            return Err(refusal);
+        if let Some(rejection) = rejection {
+            return Err(rejection);
         }
         if !appended {
             let way_out = "records in flight may still be appended; flush again";
@@ -331,7 +331,7 @@ impl Accumulator {
 impl Open {
     /// Removes the completed batches from `in_flight`, recording their end offset or their error.
     fn collect_completed(&mut self) {
-        let Self { in_flight: unsettled, end, first_error: refusal, .. } = self;
+        let Self { in_flight: unsettled, end, first_error: rejection, .. } = self;
         unsettled.retain(|batch| match batch.end() {
             None => true,
             Some(Ok(batch_end)) => {
@@ -339,7 +339,7 @@ impl Open {
                 false
             }
             Some(Err(error)) => {
-                refusal.get_or_insert(error);
+                rejection.get_or_insert(error);
                 false
             }
         });

@@ -47,7 +47,7 @@ pub struct AtomicBatch {
     /// The topics that the batch writes to. They all belong to one broker.
     topics: BTreeMap<TopicId, Topic>,
     /// The completed record batches, each for one partition. Batches for the same partition are in send order.
-    parcels: Vec<PartitionBatch>,
+    batches: Vec<PartitionBatch>,
     /// The record batch that is still being filled for each partition.
     open: BTreeMap<PartitionKey, BatchBuilder>,
     /// The total encoded size of all batches.
@@ -89,8 +89,8 @@ impl AtomicBatch {
             producer.advance_sticky_partition();
         }
         let topic = &producer.topic;
-        topic.home().replication.get().ok_or(NO_CLUSTER)?;
-        self.check_same_broker(topic.home())?;
+        topic.context().replication.get().ok_or(NO_CLUSTER)?;
+        self.check_same_broker(topic.context())?;
         if !id.is_in_first_shard() {
             return Err(Error::NotAtomic { topic: topic.name().to_string() });
         }
@@ -109,7 +109,7 @@ impl AtomicBatch {
 
         let open = self.open.entry((id, partition)).or_insert_with(BatchBuilder::new);
         if open.len() + size - HEADER_LEN > limit {
-            self.parcels.push(PartitionBatch::new((id, partition), open));
+            self.batches.push(PartitionBatch::new((id, partition), open));
         }
         let before = if open.is_empty() { 0 } else { open.len() };
         let pushed = open.push(record, producer.collecting.clock.now());
@@ -144,11 +144,13 @@ impl AtomicBatch {
     }
 
     fn submit(&mut self) -> Result<Option<Arc<Completion>>> {
-        let Some(home) = self.topics.values().next().map(|topic| Arc::clone(topic.home())) else { return Ok(None) };
+        let Some(context) = self.topics.values().next().map(|topic| Arc::clone(topic.context())) else {
+            return Ok(None);
+        };
         let completion = Arc::new(Completion::new());
-        home.replication.get().ok_or(NO_CLUSTER)?.submit_atomic(
+        context.replication.get().ok_or(NO_CLUSTER)?.submit_atomic(
             None,
-            self.partition_batches(&home)?,
+            self.partition_batches(&context)?,
             Arc::clone(&completion),
         );
         Ok(Some(completion))
@@ -160,18 +162,18 @@ impl AtomicBatch {
     /// # Errors
     /// Returns [`Error::InvalidRecord`] if this atomic batch belongs to another broker, [`Error::TopicDeleted`] or
     /// [`Error::Closed`].
-    pub(crate) fn partition_batches(&mut self, home: &Arc<BrokerContext>) -> Result<Vec<PartitionBatch>> {
-        self.check_same_broker(home)?;
+    pub(crate) fn partition_batches(&mut self, context: &Arc<BrokerContext>) -> Result<Vec<PartitionBatch>> {
+        self.check_same_broker(context)?;
         self.topics.values().try_for_each(Topic::check_open)?;
         self.seal();
-        Ok(self.parcels.clone())
+        Ok(self.batches.clone())
     }
 
     /// Builds the error that returns this batch's records to the caller.
     pub(crate) fn fail_with(&mut self, error: Error) -> AtomicBatchError {
         self.seal();
         let mut records = Vec::new();
-        for PartitionBatch { place: (topic, partition), batch, .. } in &self.parcels {
+        for PartitionBatch { place: (topic, partition), batch, .. } in &self.batches {
             let name = TopicPartition { topic: self.topics[topic].name().clone(), partition: *partition };
             let batch = BatchView::parse(batch).expect("a batch encoded by this module is valid");
             records.extend(batch.records().flatten().map(|record| (name.clone(), record.to_owned_record())));
@@ -181,11 +183,11 @@ impl AtomicBatch {
 
     fn seal(&mut self) {
         let begun = self.open.iter_mut().filter(|(_, open)| !open.is_empty());
-        self.parcels.extend(begun.map(|(place, open)| PartitionBatch::new(*place, open)));
+        self.batches.extend(begun.map(|(place, open)| PartitionBatch::new(*place, open)));
     }
 
-    fn check_same_broker(&self, home: &Arc<BrokerContext>) -> Result<()> {
-        if self.topics.values().next().is_none_or(|topic| Arc::ptr_eq(topic.home(), home)) {
+    fn check_same_broker(&self, context: &Arc<BrokerContext>) -> Result<()> {
+        if self.topics.values().next().is_none_or(|topic| Arc::ptr_eq(topic.context(), context)) {
             return Ok(());
         }
         let what =

@@ -148,11 +148,11 @@ impl ProducerBuilder {
     /// - [`Error::NoCluster`] if [`Acks::Replicated`] is used on a standalone broker.
     pub fn build_idempotent(self, name: &str) -> Result<IdempotentProducer> {
         let Self { topic, acks, partitioner, on_throttle, .. } = self;
-        let home = topic.home();
-        home.check_acks(acks)?;
+        let context = topic.context();
+        context.check_acks(acks)?;
         let permit = topic.caller().permit([(Operation::Write, topic.resource())])?;
-        home.check_open()?;
-        let identity = home.producer_ids.open(topic.id(), name)?;
+        context.check_open()?;
+        let identity = context.producer_ids.open(topic.id(), name)?;
         let partitions = topic.partition_count();
         for partition in 0..partitions {
             topic.partition(partition)?.raise_epoch(&identity)?;
@@ -257,7 +257,7 @@ impl IdempotentProducer {
     /// - [`Error::Fenced`] if the partition has failed and cannot be fsynced.
     pub fn last_sequence(&self, partition: PartitionId) -> Result<Option<u64>> {
         self.permit.check()?;
-        self.topic.home().check_open()?;
+        self.topic.context().check_open()?;
         let partition = self.topic.partition(partition)?;
         let standing = partition.producer_entry(&self.identity)?;
         partition.wait_for(self.acks, standing.end)?;
@@ -290,7 +290,7 @@ impl IdempotentProducer {
 
     fn choose_partition(&self, number: u64, record: &Record<'_>) -> Result<PartitionId> {
         self.permit.check()?;
-        self.topic.home().check_open()?;
+        self.topic.context().check_open()?;
         self.topic.check_record(record)?;
         if let Some(partition) = record.partition {
             return Ok(partition);
@@ -360,14 +360,14 @@ impl IdempotentProducer {
     /// epoch in every partition counted here.
     fn check_epoch_for_new_partitions(&mut self) -> Result<()> {
         let partitions = self.topic.partition_count();
-        self.topic.home().producer_ids.check(self.topic.id(), &self.name, &self.identity)?;
+        self.topic.context().producer_ids.check(self.topic.id(), &self.name, &self.identity)?;
         self.partitions = partitions;
         Ok(())
     }
 
     /// Encodes as many records as fit into the next batch, and returns their number.
     fn fill(&mut self, opened: &Partition, some: &[Numbered<'_, '_>]) -> Result<usize> {
-        let (limit, now) = (self.limit(), self.topic.home().clock.now());
+        let (limit, now) = (self.limit(), self.topic.context().clock.now());
         self.builder.clear();
         for (count, Numbered { number, record, .. }) in some.iter().enumerate() {
             let number = number.to_be_bytes();

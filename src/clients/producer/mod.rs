@@ -178,21 +178,21 @@ impl ProducerBuilder {
                 limit: format!("it must be at least {BATCH_BYTES_MIN}"),
             });
         }
-        let home = self.topic.home();
-        home.check_acks(self.acks)?;
+        let context = self.topic.context();
+        context.check_acks(self.acks)?;
         let permit = self.topic.caller().permit([(Operation::Write, self.topic.resource())])?;
         self.topic.check_open()?;
         let collecting = BatchingConfig {
             acks: self.acks,
             linger: self.linger,
             batch_bytes: self.batch_bytes as usize,
-            clock: home.clock.clone(),
-            lingerer: Arc::clone(&home.lingerer),
-            allows_threads: home.fs.allows_threads(),
+            clock: context.clock.clone(),
+            lingerer: Arc::clone(&context.linger_timer),
+            allows_threads: context.fs.allows_threads(),
         };
         let partitions = self.topic.partition_count();
         // Start at a random partition, so that many short-lived producers do not all write to partition 0.
-        let sticky = (home.fs.random() % u64::from(partitions)) as PartitionId;
+        let sticky = (context.fs.random() % u64::from(partitions)) as PartitionId;
         let accumulators = vec![None; partitions as usize];
         let meter = self.topic.meter(QuotaType::Produce);
         let Self { topic, partitioner, on_throttle, .. } = self;
@@ -283,7 +283,7 @@ impl Producer {
         self.charge_quota(records)?;
         let acks = self.collecting.acks;
         let mut ends = Vec::with_capacity(partitions.len());
-        let mut refusal = None;
+        let mut rejection = None;
         for partition in partitions {
             let accumulator = self.accumulator(partition)?;
             let mine = (0..records.len()).filter(|at| chosen[*at] == partition);
@@ -292,14 +292,14 @@ impl Producer {
             });
             ends.extend(end.map(|end| (Arc::clone(accumulator.partition()), end)));
             if let Err(error) = sent_all {
-                refusal = Some(error);
+                rejection = Some(error);
                 break;
             }
         }
         self.advance_sticky_partition();
         // Wait for the acks of the appended records even if other records were rejected.
         ends.iter().try_for_each(|(partition, end)| partition.wait_for(acks, *end))?;
-        refusal.map_or(Ok(()), Err)
+        rejection.map_or(Ok(()), Err)
     }
 
     /// Appends one record to `partition` only if the log end offset equals `expected`. Blocks until the record is as
@@ -364,7 +364,7 @@ impl Producer {
 
     fn send_if(&mut self, partition: PartitionId, expected: Offset, records: &[Record<'_>]) -> Result<Offset> {
         self.permit.check()?;
-        self.topic.home().check_open()?;
+        self.topic.context().check_open()?;
         records.iter().try_for_each(|record| self.topic.check_record(record))?;
         self.charge_quota(records)?;
         let acks = self.collecting.acks;

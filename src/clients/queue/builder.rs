@@ -91,7 +91,7 @@ impl QueueRegistry {
     fn table(opened: &mut Opened, broker: &Broker, queue: &str) -> Result<Arc<Table>> {
         let open = || Table::open(broker.registry(), queue).map(Arc::new);
         match &opened.table {
-            _ if broker.registry().home().replication.get().is_some() => open(),
+            _ if broker.registry().context().replication.get().is_some() => open(),
             Some(table) => Ok(Arc::clone(table)),
             None => Ok(Arc::clone(opened.table.insert(open()?))),
         }
@@ -203,13 +203,13 @@ impl QueueBuilder {
     /// Returns the queue if it is already open in this broker, and otherwise opens it.
     pub(crate) fn find_or_open(self) -> Result<Arc<Shared>> {
         let settings = self.settings()?;
-        self.broker.registry().home().check_acks(self.ack_acks)?;
-        self.broker.registry().home().check_open()?;
+        self.broker.registry().context().check_acks(self.ack_acks)?;
+        self.broker.registry().context().check_open()?;
         let directory = self.broker.extension(QueueRegistry::default);
         let mut opened = directory.opened.lock();
         opened.queues.retain(|_, queue| queue.strong_count() > 0);
         let open = opened.queues.get(&self.name).and_then(Weak::upgrade);
-        if let Some(open) = open.filter(|open| !open.table.journal().is_lost()) {
+        if let Some(open) = open.filter(|open| !open.table.changelog().is_lost()) {
             self.check_same(&open.settings, &settings)?;
             return Ok(open);
         }
@@ -282,7 +282,7 @@ impl QueueBuilder {
 
     fn open(&self, settings: Settings, opened: &mut Opened) -> Result<Shared> {
         let registry = self.broker.registry();
-        registry.home().check_not_cluster_client()?;
+        registry.context().check_not_cluster_client()?;
         let open = |name: &TopicName| registry.topic(name, OpenMode::Open, &TopicConfig::default());
         let sources = settings.topics.iter().map(open).collect::<Result<Vec<Topic>>>()?;
         // Reserve the group before opening the state store, which another node may still be writing.
@@ -317,7 +317,7 @@ impl QueueBuilder {
                     committed,
                     expired,
                     deliveries_max: settings.max_deliveries.unwrap_or(u32::MAX),
-                    window: settings.max_in_flight,
+                    max_in_flight: settings.max_in_flight,
                 };
                 lines.push(QueuePartition::open(spec)?);
             }
@@ -325,7 +325,7 @@ impl QueueBuilder {
         if !taken_over.is_empty() {
             // Persist the reset before marking the commits as the queue's own. In the other order, a crash would
             // restore the old state.
-            table.journal().sync_to(table.journal().end())?;
+            table.changelog().sync_to(table.changelog().end())?;
             membership.commit_durably(&taken_over, BY_QUEUE)?;
         }
         for line in &lines {
@@ -334,7 +334,7 @@ impl QueueBuilder {
         let open_letters =
             |name: &TopicName| DeadLetters::open(registry, name.clone(), &self.name, sources, Arc::clone(&table));
         let dead = settings.dead_letter.as_ref().map(open_letters).transpose()?;
-        let home = Arc::clone(registry.home());
-        Ok(Shared::new(Parts { settings, membership, home, lines, table, dead }))
+        let context = Arc::clone(registry.context());
+        Ok(Shared::new(Parts { settings, membership, context, partitions: lines, table, dead }))
     }
 }

@@ -30,7 +30,7 @@ const PREFIX: &str = "headwater.dead.";
 const REDRIVE_BATCH_MAX: usize = 256;
 
 /// Size allowance for the headers that a dead letter adds to a record, in bytes.
-const LETTER_HEADERS: u32 = 2 << 10;
+const DEAD_LETTER_HEADER_BYTES: u32 = 2 << 10;
 
 /// Access to one queue's dead-letter topic: writes failed jobs to it, and sends them back to their source topics
 /// (redrive).
@@ -126,7 +126,7 @@ impl DeadLetters {
             let partition = opened.topic.partition(partition)?;
             // Sync first: only durable dead letters may be redriven.
             partition.log().sync_to(partition.log().end())?;
-            let mut reader = Reader::new(self.registry.home(), Arc::clone(partition), table.saved(*row).base());
+            let mut reader = Reader::new(self.registry.context(), Arc::clone(partition), table.saved(*row).base());
             while sent < max {
                 let most = usize::try_from(max - sent).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
                 let before = reader.position();
@@ -137,7 +137,7 @@ impl DeadLetters {
                 let ours = records.iter().map(JobRecord::view).filter(|letter| is_from(letter, &self.queue));
                 sent += send_back(&self.sources, &ours.collect::<Vec<_>>())?;
                 let end = table.append(*row, &[StateUpdate::Base(position)])?;
-                table.journal().sync_to(end)?;
+                table.changelog().sync_to(end)?;
             }
         }
         Ok(sent)
@@ -149,7 +149,7 @@ impl Opened {
     fn new(registry: &Registry, name: &TopicName, queue: &str, sources: &[Topic], table: &Table) -> Result<Self> {
         let largest = sources.iter().map(|source| source.config().max_message_bytes).max().unwrap_or(0);
         let mut segment_bytes = sources.iter().map(|source| source.config().segment_bytes).max().unwrap_or(0);
-        let wanted = largest.saturating_add(LETTER_HEADERS);
+        let wanted = largest.saturating_add(DEAD_LETTER_HEADER_BYTES);
         while TopicConfig::batch_bytes_limit(segment_bytes) < wanted && segment_bytes < SEGMENT_BYTES_MAX {
             segment_bytes = (segment_bytes * 2).min(SEGMENT_BYTES_MAX);
         }

@@ -40,14 +40,14 @@ use crate::common::types::{Offset, PartitionId, TopicName};
 #[must_use = "a dropped job is redelivered"]
 pub struct Delivery {
     shared: Arc<Shared>,
-    line: usize,
+    partition_index: usize,
     taken: Taken,
-    is_answered: bool,
+    is_settled: bool,
 }
 
 impl Delivery {
     pub(crate) fn new(shared: &Arc<Shared>, job: Job) -> Self {
-        Self { shared: Arc::clone(shared), line: job.line, taken: job.taken, is_answered: false }
+        Self { shared: Arc::clone(shared), partition_index: job.partition_index, taken: job.taken, is_settled: false }
     }
 
     /// Returns the job's record, borrowed from the log.
@@ -57,12 +57,12 @@ impl Delivery {
 
     /// Returns the topic of the job's record.
     pub fn topic(&self) -> &TopicName {
-        self.shared.lines[self.line].topic().name()
+        self.shared.partitions[self.partition_index].topic().name()
     }
 
     /// Returns the partition of the job's record.
     pub fn partition(&self) -> PartitionId {
-        self.shared.lines[self.line].partition().name().partition
+        self.shared.partitions[self.partition_index].partition().name().partition
     }
 
     /// Returns the offset of the job's record.
@@ -101,12 +101,12 @@ impl Delivery {
     /// As [`ack`](Self::ack).
     pub async fn ack_async(mut self) -> Result<()> {
         let end = self.append_ack()?;
-        self.shared.until_safe(end).await
+        self.shared.wait_for_async(end).await
     }
 
     fn append_ack(&mut self) -> Result<Offset> {
         let end = self.shared.ack(self.place())?;
-        self.is_answered = true;
+        self.is_settled = true;
         Ok(end)
     }
 
@@ -119,7 +119,7 @@ impl Delivery {
     /// later.
     pub fn retry(mut self) -> Result<()> {
         self.shared.retry(self.place(), None)?;
-        self.is_answered = true;
+        self.is_settled = true;
         Ok(())
     }
 
@@ -131,7 +131,7 @@ impl Delivery {
     /// As [`retry`](Self::retry).
     pub fn retry_after(mut self, delay: Duration) -> Result<()> {
         self.shared.retry(self.place(), Some(delay))?;
-        self.is_answered = true;
+        self.is_settled = true;
         Ok(())
     }
 
@@ -143,7 +143,7 @@ impl Delivery {
     /// if the dead letter cannot be written; the job is not redelivered, and later `take` calls retry the write.
     pub fn reject(mut self) -> Result<()> {
         self.shared.reject(self.place())?;
-        self.is_answered = true;
+        self.is_settled = true;
         Ok(())
     }
 
@@ -157,12 +157,15 @@ impl Delivery {
     }
 
     pub(crate) fn place(&self) -> DeliveryRef {
-        DeliveryRef { line: self.line, answered: DeliveryId { offset: self.offset(), delivery: self.taken.delivery } }
+        DeliveryRef {
+            partition_index: self.partition_index,
+            delivery_id: DeliveryId { offset: self.offset(), delivery: self.taken.delivery },
+        }
     }
 
     /// Records that `Queue::ack_all` has handled this delivery, so that dropping the delivery does not retry the job.
-    pub(crate) fn set_answered(&mut self) {
-        self.is_answered = true;
+    pub(crate) fn set_settled(&mut self) {
+        self.is_settled = true;
     }
 
     pub(crate) fn is_of(&self, shared: &Arc<Shared>) -> bool {
@@ -172,7 +175,7 @@ impl Delivery {
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        if !self.is_answered {
+        if !self.is_settled {
             self.shared.drop_job(self.place());
         }
     }
@@ -181,7 +184,7 @@ impl Drop for Delivery {
 impl fmt::Debug for Delivery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Delivery")
-            .field("partition", self.shared.lines[self.line].partition().name())
+            .field("partition", self.shared.partitions[self.partition_index].partition().name())
             .field("offset", &self.offset())
             .field("deliveries", &self.delivery_count())
             .finish_non_exhaustive()

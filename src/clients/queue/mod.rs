@@ -196,7 +196,7 @@ impl Queue {
 
     /// Waits asynchronously until the next records are on disk, so that `take_now` does not block on an fsync.
     async fn until_durable(&self) -> Result<()> {
-        for line in self.shared.lines.iter() {
+        for line in self.shared.partitions.iter() {
             if let Some((log, end)) = line.to_be_synced() {
                 until_durable(log, end).await?;
             }
@@ -223,7 +223,7 @@ impl Queue {
     /// As [`ack_all`](Self::ack_all).
     pub async fn ack_all_async(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
         let (noted_to, problem) = self.append_acks(jobs)?;
-        self.shared.until_safe(noted_to).await?;
+        self.shared.wait_for_async(noted_to).await?;
         problem.map_or(Ok(()), Err)
     }
 
@@ -237,16 +237,17 @@ impl Queue {
         }
         let mut by_line: BTreeMap<usize, Vec<DeliveryId>> = BTreeMap::new();
         for place in jobs.iter().map(Delivery::place) {
-            by_line.entry(place.line).or_default().push(place.answered);
+            by_line.entry(place.partition_index).or_default().push(place.delivery_id);
         }
         let (mut noted_to, mut problem) = (0, None);
         for (line, answers) in by_line {
             match self.shared.ack_partition(line, &answers) {
                 Ok((end, expired)) => {
-                    let late = expired.first().map(|late| self.shared.lines[line].expired(self.name(), late.offset));
+                    let late =
+                        expired.first().map(|late| self.shared.partitions[line].expired(self.name(), late.offset));
                     problem = problem.or(late);
                     noted_to = end.max(noted_to);
-                    jobs.iter_mut().filter(|job| job.place().line == line).for_each(Delivery::set_answered);
+                    jobs.iter_mut().filter(|job| job.place().partition_index == line).for_each(Delivery::set_settled);
                 }
                 Err(error) => problem = problem.or(Some(error)),
             }

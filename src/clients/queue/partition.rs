@@ -42,7 +42,7 @@ pub(crate) struct QueuePartition {
     row: RowId,
     clock: Clock,
     /// Maximum number of unfinished jobs (`max_in_flight`).
-    window: usize,
+    max_in_flight: usize,
     /// Serializes offset commits, so that an older offset cannot overwrite a newer one. Lock order: take this lock
     /// before the lock of the committed-offsets table.
     committing: Mutex<()>,
@@ -69,7 +69,7 @@ pub(crate) struct QueuePartitionSpec {
     /// The group's last position, if its committed offset has expired.
     pub(crate) expired: Option<Offset>,
     pub(crate) deliveries_max: u32,
-    pub(crate) window: usize,
+    pub(crate) max_in_flight: usize,
 }
 
 /// A job that was delivered to a worker.
@@ -109,8 +109,17 @@ pub(crate) struct PendingDeadLetter {
 impl QueuePartition {
     /// Opens the partition, resuming from the state store and the group's committed offset.
     pub(crate) fn open(spec: QueuePartitionSpec) -> Result<Self> {
-        let QueuePartitionSpec { queue, topic, partition, table, row, committed, expired, deliveries_max, window } =
-            spec;
+        let QueuePartitionSpec {
+            queue,
+            topic,
+            partition,
+            table,
+            row,
+            committed,
+            expired,
+            deliveries_max,
+            max_in_flight: window,
+        } = spec;
         let partition = Arc::clone(topic.partition(partition)?);
         let mut saved = table.saved(row);
         let start = partition.log().start();
@@ -120,12 +129,24 @@ impl QueuePartition {
         let missed = saved.undone_in(&deleted);
         saved.add(&StateUpdate::Base(committed.unwrap_or(0).max(start)));
         let state = State::new(saved, deliveries_max);
-        let reader = Reader::new(topic.home(), Arc::clone(&partition), state.next());
-        let clock = topic.home().clock.clone();
+        let reader = Reader::new(topic.context(), Arc::clone(&partition), state.next());
+        let clock = topic.context().clock.clone();
         let jobs = Mutex::new(Jobs { state, committed });
         let (reader, committing) = (Mutex::new(reader), Mutex::new(()));
         let skipped = Counter::new();
-        let line = Self { queue, topic, partition, table, row, clock, window, committing, reader, jobs, skipped };
+        let line = Self {
+            queue,
+            topic,
+            partition,
+            table,
+            row,
+            clock,
+            max_in_flight: window,
+            committing,
+            reader,
+            jobs,
+            skipped,
+        };
         line.report_skip(deleted, missed, DELETED);
         Ok(line)
     }
@@ -135,7 +156,7 @@ impl QueuePartition {
         if count > 0 {
             self.skipped.add(count);
             let (group, partition) = (self.queue.clone(), self.partition.name().clone());
-            self.topic.home().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
+            self.topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
         }
     }
 
@@ -162,8 +183,8 @@ impl QueuePartition {
         let mut problem = None;
         loop {
             {
-                let (mut jobs, now) = self.ticked();
-                let is_full = jobs.state.len() >= self.window;
+                let (mut jobs, now) = self.lock_and_tick();
+                let is_full = jobs.state.len() >= self.max_in_flight;
                 if jobs.state.ready_len() >= max || is_full || problem.is_some() {
                     return self.deliver(&mut jobs.state, max, now.saturating_add(visibility), problem);
                 }
@@ -171,7 +192,7 @@ impl QueuePartition {
             match self.read_more(max) {
                 Ok(true) => {}
                 Ok(false) => {
-                    let (mut jobs, now) = self.ticked();
+                    let (mut jobs, now) = self.lock_and_tick();
                     return self.deliver(&mut jobs.state, max, now.saturating_add(visibility), None);
                 }
                 // Deliver the jobs that are already loaded before reporting the error.
@@ -212,10 +233,10 @@ impl QueuePartition {
         let room = {
             let jobs = self.jobs.lock();
             // Another worker may have filled the window meanwhile. Reading no records would skip the rest of the batch.
-            if jobs.state.ready_len() >= wanted || jobs.state.len() >= self.window {
+            if jobs.state.ready_len() >= wanted || jobs.state.len() >= self.max_in_flight {
                 return Ok(true);
             }
-            self.window - jobs.state.len()
+            self.max_in_flight - jobs.state.len()
         };
         if reader.wants_sync() {
             let log = self.partition.log();
@@ -249,7 +270,7 @@ impl QueuePartition {
         let is_gone = self.topic.check_open().is_err();
         let can_read =
             || !is_waiting && self.unread(&jobs) > 0 && !self.partition.log().awaits_repair(jobs.state.next());
-        is_gone || is_due || jobs.state.has_work() || (jobs.state.len() < self.window && can_read())
+        is_gone || is_due || jobs.state.has_work() || (jobs.state.len() < self.max_in_flight && can_read())
     }
 
     /// Returns the clock uptime at which the next timeout or retry delay ends.
@@ -268,7 +289,7 @@ impl QueuePartition {
     pub(crate) fn to_be_synced(&self) -> Option<(&Arc<Log>, Offset)> {
         let jobs = self.jobs.lock();
         let log = self.partition.log();
-        let is_waited_for = jobs.state.ready_len() == 0 && jobs.state.len() < self.window;
+        let is_waited_for = jobs.state.ready_len() == 0 && jobs.state.len() < self.max_in_flight;
         (is_waited_for && wants_sync(log, jobs.state.next())).then(|| (log, log.end()))
     }
 
@@ -281,8 +302,8 @@ impl QueuePartition {
     /// # Errors
     /// Any error from the changelog append. No job is acked then.
     pub(crate) fn ack(&self, answers: &[DeliveryId]) -> Result<Acked> {
-        let (mut jobs, now) = self.ticked();
-        let was_full = jobs.state.len() >= self.window;
+        let (mut jobs, now) = self.lock_and_tick();
+        let was_full = jobs.state.len() >= self.max_in_flight;
         let (held, expired): (Vec<DeliveryId>, Vec<DeliveryId>) =
             answers.iter().partition(|answer| jobs.state.is_held(answer.offset, answer.delivery, now));
         let mut notes: Vec<StateUpdate> = Vec::new();
@@ -299,8 +320,8 @@ impl QueuePartition {
         Ok(Acked {
             end,
             expired,
-            has_made_room: was_full && jobs.state.len() < self.window,
-            wants_commit: jobs.to_be_committed(CommitPolicy::WhenWorthIt).is_some(),
+            has_made_room: was_full && jobs.state.len() < self.max_in_flight,
+            wants_commit: jobs.to_be_committed(CommitPolicy::AfterEnoughProgress).is_some(),
         })
     }
 
@@ -315,7 +336,7 @@ impl QueuePartition {
         delay: Duration,
         reason: Reason,
     ) -> Result<Option<RetryOutcome>> {
-        let (mut jobs, now) = self.ticked();
+        let (mut jobs, now) = self.lock_and_tick();
         let DeliveryId { offset, delivery } = answered;
         if !jobs.state.is_held(offset, delivery, now) {
             return Ok(None);
@@ -332,7 +353,7 @@ impl QueuePartition {
 
     /// Marks a job for the dead-letter topic. Returns `false` if the delivery has timed out.
     pub(crate) fn reject(&self, answered: DeliveryId) -> bool {
-        let (mut jobs, now) = self.ticked();
+        let (mut jobs, now) = self.lock_and_tick();
         let is_held = jobs.state.is_held(answered.offset, answered.delivery, now);
         if is_held {
             jobs.state.mark_failed(answered.offset, Reason::Rejected);
@@ -342,7 +363,7 @@ impl QueuePartition {
 
     /// Resets a delivery's visibility timeout to `by` from now. Returns `false` if the delivery has timed out.
     pub(crate) fn extend(&self, answered: DeliveryId, by: Duration) -> bool {
-        let (mut jobs, now) = self.ticked();
+        let (mut jobs, now) = self.lock_and_tick();
         let is_held = jobs.state.is_held(answered.offset, answered.delivery, now);
         if is_held {
             jobs.state.extend(answered.offset, now.saturating_add(by));
@@ -353,7 +374,7 @@ impl QueuePartition {
     /// Claims a job that is due for the dead-letter topic: the one at `wanted`, or else the oldest. The caller must
     /// report the result with [`end_dead_letter`](Self::end_dead_letter).
     pub(crate) fn begin_dead_letter(&self, wanted: Option<Offset>) -> Option<PendingDeadLetter> {
-        let (mut jobs, _) = self.ticked();
+        let (mut jobs, _) = self.lock_and_tick();
         let (offset, reason) = jobs.state.begin_dead_letter(wanted)?;
         let (record, deliveries) = jobs.state.job(offset).expect("the claimed job exists");
         Some(PendingDeadLetter { record: record.clone(), deliveries, reason })
@@ -395,12 +416,12 @@ impl QueuePartition {
 
     /// Returns whether the partition has reached `max_in_flight`.
     pub(crate) fn is_full(&self) -> bool {
-        self.jobs.lock().state.len() >= self.window
+        self.jobs.lock().state.len() >= self.max_in_flight
     }
 
     /// Returns the number of jobs in each phase, and the number of unread records.
     pub(crate) fn count(&self) -> (Count, u64) {
-        let (jobs, _) = self.ticked();
+        let (jobs, _) = self.lock_and_tick();
         let (count, next) = (jobs.state.count(), jobs.state.next());
         drop(jobs);
         (count, self.committed_from(next))
@@ -437,7 +458,7 @@ impl QueuePartition {
 
     /// Locks `jobs` and applies the visibility timeouts and retry delays that have ended. Returns the lock guard and
     /// the broker's current uptime.
-    fn ticked(&self) -> (MutexGuard<'_, Jobs>, Duration) {
+    fn lock_and_tick(&self) -> (MutexGuard<'_, Jobs>, Duration) {
         let mut jobs = self.jobs.lock();
         let now = self.clock.uptime();
         jobs.state.tick(now);
@@ -452,7 +473,7 @@ impl QueuePartition {
 impl Jobs {
     /// Returns the offset to commit, or `None` if no commit is due.
     fn to_be_committed(&self, eagerness: CommitPolicy) -> Option<Offset> {
-        let prefix = self.state.prefix();
+        let prefix = self.state.first_unfinished();
         // Always make the first commit: it creates the group, which retention may have to wait for.
         let Some(committed) = self.committed else { return Some(prefix) };
         let behind = prefix.saturating_sub(committed);
@@ -465,5 +486,5 @@ impl Jobs {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CommitPolicy {
     Now,
-    WhenWorthIt,
+    AfterEnoughProgress,
 }

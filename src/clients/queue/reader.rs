@@ -102,10 +102,10 @@ pub(crate) struct Read {
 }
 
 impl Reader {
-    pub(crate) fn new(home: &BrokerContext, partition: Arc<Partition>, position: Offset) -> Self {
+    pub(crate) fn new(context: &BrokerContext, partition: Arc<Partition>, position: Offset) -> Self {
         let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
         cursor.resume();
-        let filter = ReadCommittedFilter::new(home.transaction_coordinator());
+        let filter = ReadCommittedFilter::new(context.transaction_coordinator());
         Self { partition, cursor, filter, skipped: Vec::new(), position, rest: None }
     }
 

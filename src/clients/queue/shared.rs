@@ -48,12 +48,12 @@ pub(crate) struct Settings {
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) membership: ExclusiveGroup,
-    pub(crate) home: Arc<BrokerContext>,
-    pub(crate) lines: Arc<[QueuePartition]>,
+    pub(crate) context: Arc<BrokerContext>,
+    pub(crate) partitions: Arc<[QueuePartition]>,
     pub(crate) table: Arc<Table>,
     pub(crate) dead: Option<DeadLetters>,
     /// Round-robin counter that selects the partition to read first.
-    turn: AtomicUsize,
+    next_partition: AtomicUsize,
     /// Notified when a job is returned to the queue, or a full partition has room again.
     changed: Notify,
     /// The earliest time at which a timer is scheduled to wake tasks waiting in `take_async`. No other lock is taken
@@ -78,36 +78,36 @@ struct Counters {
 pub(crate) struct Parts {
     pub(crate) settings: Settings,
     pub(crate) membership: ExclusiveGroup,
-    pub(crate) home: Arc<BrokerContext>,
-    pub(crate) lines: Vec<QueuePartition>,
+    pub(crate) context: Arc<BrokerContext>,
+    pub(crate) partitions: Vec<QueuePartition>,
     pub(crate) table: Arc<Table>,
     pub(crate) dead: Option<DeadLetters>,
 }
 
 /// A delivered job, with the index of its queue partition.
 pub(crate) struct Job {
-    pub(crate) line: usize,
+    pub(crate) partition_index: usize,
     pub(crate) taken: Taken,
 }
 
 /// Identifies one delivery within a queue: the partition's index and the delivery ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct DeliveryRef {
-    pub(crate) line: usize,
-    pub(crate) answered: DeliveryId,
+    pub(crate) partition_index: usize,
+    pub(crate) delivery_id: DeliveryId,
 }
 
 impl Shared {
     pub(crate) fn new(parts: Parts) -> Self {
-        let Parts { settings, membership, home, lines, table, dead } = parts;
+        let Parts { settings, membership, context, partitions: lines, table, dead } = parts;
         Self {
             settings,
             membership,
-            home,
-            lines: lines.into(),
+            context,
+            partitions: lines.into(),
             table,
             dead,
-            turn: AtomicUsize::new(0),
+            next_partition: AtomicUsize::new(0),
             changed: Notify::new(),
             wake_at: Mutex::new(None),
             timer: Worker::new("headwater-queue", |this: Weak<Self>| this.upgrade().iter().for_each(Self::on_timer)),
@@ -126,21 +126,21 @@ impl Shared {
     }
 
     fn clock(&self) -> &Clock {
-        &self.home.clock
+        &self.context.clock
     }
 
     /// Delivers up to `max` jobs that are ready now. An error in one partition or in the dead-letter topic is returned
     /// only if no job can be delivered.
     pub(crate) fn take_now(self: &Arc<Self>, max: usize) -> Result<Vec<Job>> {
-        self.home.check_open()?;
+        self.context.check_open()?;
         let mut problem = self.write_due_dead_letters().err();
         let mut jobs = Vec::new();
         // Relaxed: the counter only affects fairness.
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        for at in 0..self.lines.len() {
-            let line = (turn.wrapping_add(at)) % self.lines.len();
-            match self.lines[line].take(max - jobs.len(), self.settings.visibility_timeout) {
-                Ok(taken) => jobs.extend(taken.into_iter().map(|taken| Job { line, taken })),
+        let turn = self.next_partition.fetch_add(1, Ordering::Relaxed);
+        for at in 0..self.partitions.len() {
+            let line = (turn.wrapping_add(at)) % self.partitions.len();
+            match self.partitions[line].take(max - jobs.len(), self.settings.visibility_timeout) {
+                Ok(taken) => jobs.extend(taken.into_iter().map(|taken| Job { partition_index: line, taken })),
                 Err(error) => problem = problem.or(Some(error)),
             }
             if jobs.len() >= max {
@@ -170,10 +170,10 @@ impl Shared {
     /// Sets the background timer for the earliest time at which a job may have to be dead-lettered, for example because
     /// its last allowed delivery times out. The dead letter is then written even if no worker calls `take`.
     fn set_timer(self: &Arc<Self>) {
-        if self.dead.is_none() || !self.home.fs.allows_threads() || self.clock().is_manual() {
+        if self.dead.is_none() || !self.context.fs.allows_threads() || self.clock().is_manual() {
             return;
         }
-        let Some(next) = self.lines.iter().filter_map(QueuePartition::next_dead_letter).min() else { return };
+        let Some(next) = self.partitions.iter().filter_map(QueuePartition::next_dead_letter).min() else { return };
         let now = self.clock().uptime();
         let next = next.max(now).saturating_add(TIMER_DELAY);
         let (mut timer_at, due) = (self.timer_at.lock(), Deadline::after(next - now));
@@ -186,7 +186,7 @@ impl Shared {
     fn on_timer(self: &Arc<Self>) {
         // Otherwise an earlier deadline has replaced this one.
         let is_due = self.timer_at.lock().take_if(|at| *at <= self.clock().uptime()).is_some();
-        if is_due && self.home.check_open().is_ok() {
+        if is_due && self.context.check_open().is_ok() {
             // A failure is counted, and retried after `DEAD_LETTER_RETRY`.
             let _ = self.write_due_dead_letters();
             self.set_timer();
@@ -195,12 +195,12 @@ impl Shared {
 
     /// Returns whether [`take_now`](Self::take_now) has work to do, or would fail because the broker is closed.
     pub(crate) fn has_work(&self) -> bool {
-        self.home.check_open().is_err() || self.lines.iter().any(QueuePartition::has_work)
+        self.context.check_open().is_err() || self.partitions.iter().any(QueuePartition::has_work)
     }
 
     /// Returns the clock uptime at which the next timeout or retry delay ends in any partition.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
-        self.lines.iter().filter_map(QueuePartition::next_tick).min()
+        self.partitions.iter().filter_map(QueuePartition::next_tick).min()
     }
 
     /// Returns the time until the next timeout or retry delay ends.
@@ -210,12 +210,12 @@ impl Shared {
 
     /// Returns all notifications that can make a job available: appends to each partition, and changes in the queue.
     pub(crate) fn notifications(&self) -> Vec<&Notify> {
-        let appended = self.lines.iter().map(|line| line.partition().visibility_notify(Default::default()));
+        let appended = self.partitions.iter().map(|line| line.partition().visibility_notify(Default::default()));
         appended.chain([&self.changed]).collect()
     }
 
     pub(crate) fn partitions(&self) -> Vec<Arc<Partition>> {
-        self.lines.iter().map(|line| Arc::clone(line.partition())).collect()
+        self.partitions.iter().map(|line| Arc::clone(line.partition())).collect()
     }
 
     /// Returns the notifier that is signalled when a job is put back for redelivery, or a partition drops below
@@ -228,7 +228,7 @@ impl Shared {
     /// ends. Those tasks have no timer of their own.
     pub(crate) fn wake_at_next_tick(self: &Arc<Self>) {
         let Some(next) = self.next_tick() else { return };
-        if !self.home.fs.allows_threads() {
+        if !self.context.fs.allows_threads() {
             return;
         }
         let mut wake_at = self.wake_at.lock();
@@ -238,7 +238,7 @@ impl Shared {
         let due = Deadline::after(next.saturating_sub(self.clock().uptime()));
         let holder: Weak<dyn PendingBatch> = Arc::downgrade(&(Arc::clone(self) as Arc<dyn PendingBatch>));
         // If no thread can be started, the next notification wakes the task.
-        if self.home.lingerer.submit_at(due, holder).is_ok() {
+        if self.context.linger_timer.submit_at(due, holder).is_ok() {
             *wake_at = Some(next);
         }
     }
@@ -247,10 +247,13 @@ impl Shared {
     ///
     /// # Errors
     /// [`Error::DeliveryExpired`], or any error from the changelog append.
-    pub(crate) fn ack(&self, DeliveryRef { line, answered }: DeliveryRef) -> Result<Offset> {
+    pub(crate) fn ack(
+        &self,
+        DeliveryRef { partition_index: line, delivery_id: answered }: DeliveryRef,
+    ) -> Result<Offset> {
         let (end, expired) = self.ack_partition(line, &[answered])?;
         if !expired.is_empty() {
-            return Err(self.lines[line].expired(self.name(), answered.offset));
+            return Err(self.partitions[line].expired(self.name(), answered.offset));
         }
         Ok(end)
     }
@@ -258,11 +261,11 @@ impl Shared {
     /// Acks several jobs of one partition without syncing. Returns the changelog offset to sync, and the deliveries
     /// that had timed out.
     pub(crate) fn ack_partition(&self, line: usize, answers: &[DeliveryId]) -> Result<(Offset, Vec<DeliveryId>)> {
-        let line = &self.lines[line];
+        let line = &self.partitions[line];
         let Acked { end, expired, has_made_room, wants_commit } = line.ack(answers)?;
         self.counters.acked.add((answers.len() - expired.len()) as u64);
         if wants_commit {
-            line.commit(&self.membership, CommitPolicy::WhenWorthIt);
+            line.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
         }
         if has_made_room {
             self.changed.notify_all();
@@ -272,21 +275,21 @@ impl Shared {
 
     /// Blocks until the changelog up to `end` is as durable as the queue's ack setting requires.
     pub(crate) fn wait_for(&self, end: Offset) -> Result<()> {
-        self.awaited(end).map_or(Ok(()), |end| self.table.journal().sync_to(end))
+        self.required_sync_offset(end).map_or(Ok(()), |end| self.table.changelog().sync_to(end))
     }
 
     /// Async version of [`wait_for`](Self::wait_for).
-    pub(crate) async fn until_safe(&self, end: Offset) -> Result<()> {
-        let Some(end) = self.awaited(end) else { return Ok(()) };
-        self.table.journal().until_synced(end).await
+    pub(crate) async fn wait_for_async(&self, end: Offset) -> Result<()> {
+        let Some(end) = self.required_sync_offset(end) else { return Ok(()) };
+        self.table.changelog().until_synced(end).await
     }
 
     /// Returns the offset up to which the changelog must be fsynced before an ack call may return, or `None` if the
     /// call need not wait. `end` is the changelog offset just after the ack.
-    fn awaited(&self, end: Offset) -> Option<Offset> {
+    fn required_sync_offset(&self, end: Offset) -> Option<Offset> {
         match self.settings.ack_acks {
             Acks::Synced | Acks::Replicated if !seeded_bug!("queue_acks_before_sync") => Some(end),
-            _ => self.table.journal().backlog_before(end),
+            _ => self.table.changelog().backlog_before(end),
         }
     }
 
@@ -295,22 +298,31 @@ impl Shared {
     ///
     /// # Errors
     /// [`Error::DeliveryExpired`], or any error from appending to the changelog or the dead-letter topic.
-    pub(crate) fn retry(&self, DeliveryRef { line, answered }: DeliveryRef, delay: Option<Duration>) -> Result<()> {
+    pub(crate) fn retry(
+        &self,
+        DeliveryRef { partition_index: line, delivery_id: answered }: DeliveryRef,
+        delay: Option<Duration>,
+    ) -> Result<()> {
         let delay = delay.unwrap_or_else(|| self.backoff(answered.delivery));
-        let fate = self.lines[line].schedule_retry(answered, delay, Reason::Retried)?;
+        let fate = self.partitions[line].schedule_retry(answered, delay, Reason::Retried)?;
         self.changed.notify_all();
         match fate {
-            None => Err(self.lines[line].expired(self.name(), answered.offset)),
+            None => Err(self.partitions[line].expired(self.name(), answered.offset)),
             Some(RetryOutcome::Again) => Ok(()),
-            Some(RetryOutcome::Exhausted) => self.write_dead_letter(&self.lines[line], Some(answered.offset)).map(drop),
+            Some(RetryOutcome::Exhausted) => {
+                self.write_dead_letter(&self.partitions[line], Some(answered.offset)).map(drop)
+            }
         }
     }
 
     /// Handles a delivery that was dropped without an ack, retry or reject. Writes nothing: the delivery was recorded
     /// when the job was taken.
-    pub(crate) fn drop_job(self: &Arc<Self>, DeliveryRef { line, answered }: DeliveryRef) {
+    pub(crate) fn drop_job(
+        self: &Arc<Self>,
+        DeliveryRef { partition_index: line, delivery_id: answered }: DeliveryRef,
+    ) {
         // Apply the backoff, so that a job that makes workers panic does not keep them busy.
-        let rested = self.lines[line].schedule_retry(answered, self.backoff(answered.delivery), Reason::Dropped);
+        let rested = self.partitions[line].schedule_retry(answered, self.backoff(answered.delivery), Reason::Dropped);
         debug_assert!(rested.is_ok(), "nothing is written when a job is dropped: {rested:?}");
         if self.is_last(answered.delivery) {
             self.set_timer();
@@ -319,7 +331,7 @@ impl Shared {
     }
 
     fn backoff(&self, delivery: u32) -> Duration {
-        self.settings.backoff.delay(delivery, self.home.fs.random())
+        self.settings.backoff.delay(delivery, self.context.fs.random())
     }
 
     /// Moves a job to the dead-letter topic, and waits until the job's removal from the queue is as durable as
@@ -328,13 +340,16 @@ impl Shared {
     /// # Errors
     /// [`Error::InvalidConfig`] without a dead-letter topic, [`Error::DeliveryExpired`], or any error from appending to
     /// the changelog or the dead-letter topic.
-    pub(crate) fn reject(&self, DeliveryRef { line, answered }: DeliveryRef) -> Result<()> {
+    pub(crate) fn reject(
+        &self,
+        DeliveryRef { partition_index: line, delivery_id: answered }: DeliveryRef,
+    ) -> Result<()> {
         if self.dead.is_none() {
             let limit =
                 "`reject` needs a dead-letter topic, so the job will be redelivered; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         }
-        let line = &self.lines[line];
+        let line = &self.partitions[line];
         if !line.reject(answered) {
             return Err(line.expired(self.name(), answered.offset));
         }
@@ -342,8 +357,12 @@ impl Shared {
         self.write_dead_letter(line, Some(answered.offset))?.map_or(Ok(()), |end| self.wait_for(end))
     }
 
-    pub(crate) fn extend(self: &Arc<Self>, DeliveryRef { line, answered }: DeliveryRef, by: Duration) -> Result<()> {
-        let line = &self.lines[line];
+    pub(crate) fn extend(
+        self: &Arc<Self>,
+        DeliveryRef { partition_index: line, delivery_id: answered }: DeliveryRef,
+        by: Duration,
+    ) -> Result<()> {
+        let line = &self.partitions[line];
         if !line.extend(answered, by) {
             return Err(line.expired(self.name(), answered.offset));
         }
@@ -358,7 +377,7 @@ impl Shared {
     /// Writes a bounded number of due dead letters. Continues after a failure, and returns the first error.
     fn write_due_dead_letters(&self) -> Result<()> {
         let mut problem = None;
-        for line in self.lines.iter() {
+        for line in self.partitions.iter() {
             for _ in 0..DEAD_LETTERS_PER_PASS {
                 match self.write_dead_letter(line, None) {
                     Ok(Some(_)) => {}
@@ -387,14 +406,14 @@ impl Shared {
             Ok(_) => self.counters.dead_lettered.add(1),
             Err(_) => self.counters.dead_letters_refused.add(1),
         }
-        line.commit(&self.membership, CommitPolicy::WhenWorthIt);
+        line.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
         self.changed.notify_all();
         ended.map(Some)
     }
 
     /// Sends up to `max` dead letters back to their source topics.
     pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
-        self.home.check_open()?;
+        self.context.check_open()?;
         let Some(dead) = &self.dead else {
             let limit = "`redrive` needs a dead-letter topic; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
@@ -406,7 +425,11 @@ impl Shared {
 
     /// Returns a handle that reads the queue's metrics without keeping the queue open.
     pub(crate) fn gauge(&self) -> Gauge {
-        Gauge { lines: Arc::downgrade(&self.lines), counters: Arc::clone(&self.counters), clock: self.clock().clone() }
+        Gauge {
+            partitions: Arc::downgrade(&self.partitions),
+            counters: Arc::clone(&self.counters),
+            clock: self.clock().clone(),
+        }
     }
 }
 
@@ -414,7 +437,7 @@ impl Shared {
 /// handle is dropped.
 #[derive(Clone)]
 pub(crate) struct Gauge {
-    lines: Weak<[QueuePartition]>,
+    partitions: Weak<[QueuePartition]>,
     counters: Arc<Counters>,
     clock: Clock,
 }
@@ -430,7 +453,7 @@ impl Gauge {
             ..QueueMetrics::default()
         };
         let mut oldest = None;
-        for line in &*self.lines.upgrade()? {
+        for line in &*self.partitions.upgrade()? {
             let (count, unread) = line.count();
             metrics.ready += count.ready + unread;
             metrics.in_flight += count.taken;
@@ -462,7 +485,7 @@ impl PendingBatch for Shared {
 impl Drop for Shared {
     /// Commits the final offsets for lag metrics. The queue itself recovers from the changelog.
     fn drop(&mut self) {
-        for line in self.lines.iter() {
+        for line in self.partitions.iter() {
             line.commit(&self.membership, CommitPolicy::Now);
         }
     }

@@ -33,7 +33,7 @@ pub(crate) struct State<R> {
     /// is read from the log, so they matter only for offsets from `next` on.
     saved: PersistedState,
     jobs: BTreeMap<Offset, Job<R>>,
-    places: PhaseIndex,
+    phase_index: PhaseIndex,
     expired: u64,
 }
 
@@ -132,7 +132,7 @@ impl<R> State<R> {
             next: saved.base(),
             saved,
             jobs: BTreeMap::new(),
-            places: PhaseIndex::default(),
+            phase_index: PhaseIndex::default(),
             expired: 0,
         }
     }
@@ -154,7 +154,7 @@ impl<R> State<R> {
     }
 
     /// Returns the offset of the oldest unfinished job, or `next` if there is none. All earlier offsets are finished.
-    pub(crate) fn prefix(&self) -> Offset {
+    pub(crate) fn first_unfinished(&self) -> Offset {
         self.jobs.first_key_value().map_or(self.next, |(offset, _)| *offset)
     }
 
@@ -171,7 +171,7 @@ impl<R> State<R> {
             return;
         }
         let Attempts { deliveries, retry_delay: rest } =
-            self.saved.tries(offset).unwrap_or(Attempts { deliveries: 0, retry_delay: None });
+            self.saved.attempts(offset).unwrap_or(Attempts { deliveries: 0, retry_delay: None });
         let left = rest.map_or(Duration::ZERO, |rest| rest.left(wall));
         let phase = if deliveries >= self.deliveries_max {
             Phase::Failed { reason: Reason::Interrupted, due: None }
@@ -181,7 +181,7 @@ impl<R> State<R> {
             Phase::Delayed { due: now.saturating_add(left) }
         };
         self.jobs.insert(offset, Job { record, deliveries, phase });
-        self.places.enter(offset, phase);
+        self.phase_index.enter(offset, phase);
     }
 
     /// Advances `next` to `offset`. The log must have no unread records before `offset`.
@@ -192,7 +192,7 @@ impl<R> State<R> {
 
     /// Processes all visibility timeouts and delays that have ended by `now`.
     pub(crate) fn tick(&mut self, now: Duration) {
-        while let Some((_, offset)) = self.places.timers.first().copied().filter(|(time, _)| *time <= now) {
+        while let Some((_, offset)) = self.phase_index.timers.first().copied().filter(|(time, _)| *time <= now) {
             let used_up = self.is_used_up(offset);
             let phase = match self.phase(offset) {
                 Phase::Taken { .. } => {
@@ -208,30 +208,30 @@ impl<R> State<R> {
 
     /// Returns the time of the earliest timer, when [`tick`](Self::tick) next has work.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
-        self.places.timers.first().map(|(time, _)| *time)
+        self.phase_index.timers.first().map(|(time, _)| *time)
     }
 
     /// Returns the earliest time at which a job may have to be dead-lettered even if no worker acts, for example
     /// because its last allowed delivery times out. Takes time linear in the number of jobs.
     pub(crate) fn next_dead_letter(&self) -> Option<Duration> {
         let is_last = |offset| self.is_used_up(offset) || matches!(self.phase(offset), Phase::Failed { .. });
-        let timer = || self.places.timers.iter().find(|(_, offset)| is_last(*offset)).map(|(time, _)| *time);
-        self.places.failed.first().map(|_| Duration::ZERO).or_else(timer)
+        let timer = || self.phase_index.timers.iter().find(|(_, offset)| is_last(*offset)).map(|(time, _)| *time);
+        self.phase_index.failed.first().map(|_| Duration::ZERO).or_else(timer)
     }
 
     /// Returns up to `max` ready jobs, oldest first, each with the number of its next delivery.
     pub(crate) fn ready(&self, max: usize) -> impl Iterator<Item = (Offset, u32)> {
-        self.places.ready.iter().take(max).map(|offset| (*offset, self.jobs[offset].deliveries.saturating_add(1)))
+        self.phase_index.ready.iter().take(max).map(|offset| (*offset, self.jobs[offset].deliveries.saturating_add(1)))
     }
 
     /// Returns the number of ready jobs.
     pub(crate) fn ready_len(&self) -> usize {
-        self.places.ready.len()
+        self.phase_index.ready.len()
     }
 
     /// Returns whether a job is ready or a dead letter is due.
     pub(crate) fn has_work(&self) -> bool {
-        !self.places.ready.is_empty() || !self.places.failed.is_empty()
+        !self.phase_index.ready.is_empty() || !self.phase_index.failed.is_empty()
     }
 
     /// Marks a ready job as held by a worker until `until`, and returns its record.
@@ -261,7 +261,7 @@ impl<R> State<R> {
     /// Removes a finished job.
     pub(crate) fn finish(&mut self, offset: Offset) {
         let job = self.jobs.remove(&offset).unwrap_or_else(|| no_job(offset));
-        self.places.leave(offset, job.phase);
+        self.phase_index.leave(offset, job.phase);
     }
 
     /// Schedules a job for redelivery at `due`, or for the dead-letter topic if it has reached the delivery limit.
@@ -283,8 +283,8 @@ impl<R> State<R> {
     /// claim it meanwhile.
     pub(crate) fn begin_dead_letter(&mut self, wanted: Option<Offset>) -> Option<(Offset, Reason)> {
         let offset = match wanted {
-            Some(offset) => Some(offset).filter(|offset| self.places.failed.contains(offset)),
-            None => self.places.failed.first().copied(),
+            Some(offset) => Some(offset).filter(|offset| self.phase_index.failed.contains(offset)),
+            None => self.phase_index.failed.first().copied(),
         }?;
         let Phase::Failed { reason, .. } = self.phase(offset) else { return None };
         self.enter(offset, Phase::DeadLettering { reason });
@@ -311,7 +311,7 @@ impl<R> State<R> {
     /// Counts the jobs in each phase. O(jobs).
     pub(crate) fn count(&self) -> Count {
         let jobs = self.jobs.len() as u64;
-        let done = self.next - self.prefix() - jobs;
+        let done = self.next - self.first_unfinished() - jobs;
         let done_beyond = done + self.saved.done_beyond();
         let mut count = Count { done_beyond, expired: self.expired, ..Count::default() };
         for job in self.jobs.values() {
@@ -336,8 +336,8 @@ impl<R> State<R> {
     /// Sets a job's phase, and moves the job to the index for that phase (invariant QUEUE-2).
     fn enter(&mut self, offset: Offset, phase: Phase) -> &mut Job<R> {
         let job = self.jobs.get_mut(&offset).unwrap_or_else(|| no_job(offset));
-        self.places.leave(offset, std::mem::replace(&mut job.phase, phase));
-        self.places.enter(offset, phase);
+        self.phase_index.leave(offset, std::mem::replace(&mut job.phase, phase));
+        self.phase_index.enter(offset, phase);
         job
     }
 }
@@ -383,7 +383,7 @@ impl<R> State<R> {
     /// Asserts that every job's offset is below `next` (invariant QUEUE-1), and that every job is in exactly the index
     /// that its phase requires (invariant QUEUE-2).
     pub(crate) fn check(&self) {
-        let PhaseIndex { ready, timers, failed: doomed } = &self.places;
+        let PhaseIndex { ready, timers, failed: doomed } = &self.phase_index;
         for (offset, job) in &self.jobs {
             let timed = timers.iter().filter(|(_, timed)| timed == offset).count();
             let places = (ready.contains(offset), timed, doomed.contains(offset));

@@ -32,12 +32,12 @@ const KIND_TAKEN: u8 = 3; // F-21
 const KIND_DELAYED: u8 = 4; // F-21
 
 /// Size of the largest encoded update, which is one with a retry delay.
-const NOTE_LEN_MAX: usize = 29;
+const UPDATE_LEN_MAX: usize = 29;
 
 const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("it is not a valid queue state record");
 
 /// Maximum number of updates per changelog record, which keeps records far below the size limit.
-const NOTES_PER_RECORD: usize = 1024;
+const UPDATES_PER_RECORD: usize = 1024;
 
 /// Identifies one partition of one queue in the changelog.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -97,7 +97,7 @@ pub(crate) struct PersistedState {
     /// The finished offsets after `base`.
     done: Ranges,
     /// The jobs that were delivered but are not finished.
-    tries: BTreeMap<Offset, Attempts>,
+    attempts: BTreeMap<Offset, Attempts>,
 }
 
 impl PersistedState {
@@ -111,8 +111,8 @@ impl PersistedState {
     }
 
     /// Returns a job's delivery count and retry delay, or `None` if it was never delivered or is finished.
-    pub(crate) fn tries(&self, offset: Offset) -> Option<Attempts> {
-        self.tries.get(&offset).copied()
+    pub(crate) fn attempts(&self, offset: Offset) -> Option<Attempts> {
+        self.attempts.get(&offset).copied()
     }
 
     /// Returns the number of finished offsets after the base offset.
@@ -139,7 +139,7 @@ impl PersistedState {
     }
 
     fn add_tries(&mut self, offset: Offset, tries: Attempts) {
-        let known = self.tries.entry(offset).or_insert(tries);
+        let known = self.attempts.entry(offset).or_insert(tries);
         // The higher delivery count wins. For equal counts, the later retry deadline wins.
         *known = match known.deliveries.cmp(&tries.deliveries) {
             std::cmp::Ordering::Less => tries,
@@ -153,14 +153,14 @@ impl PersistedState {
         match note {
             StateUpdate::Tried(offset, _) => {
                 if self.is_done(*offset) {
-                    self.tries.remove(offset);
+                    self.attempts.remove(offset);
                 }
                 return;
             }
             StateUpdate::Done(range) => {
-                let tried: Vec<_> = self.tries.range(range.clone()).map(|(offset, _)| *offset).collect();
+                let tried: Vec<_> = self.attempts.range(range.clone()).map(|(offset, _)| *offset).collect();
                 for offset in tried {
-                    self.tries.remove(&offset);
+                    self.attempts.remove(&offset);
                 }
             }
             StateUpdate::Begin(_) | StateUpdate::Base(_) => {}
@@ -168,7 +168,7 @@ impl PersistedState {
         let base = self.done.end_of(self.base).unwrap_or(self.base);
         self.base = base;
         self.done.remove_below(base);
-        while let Some(first) = self.tries.first_entry().filter(|first| *first.key() < base) {
+        while let Some(first) = self.attempts.first_entry().filter(|first| *first.key() < base) {
             first.remove();
         }
     }
@@ -177,7 +177,7 @@ impl PersistedState {
     pub(crate) fn to_updates(&self) -> Vec<StateUpdate> {
         let base = std::iter::once(StateUpdate::Base(self.base));
         let done = self.done.iter().map(StateUpdate::Done);
-        let tries = self.tries.iter().map(|(offset, tries)| StateUpdate::Tried(*offset, *tries));
+        let tries = self.attempts.iter().map(|(offset, tries)| StateUpdate::Tried(*offset, *tries));
         if seeded_bug!("queue_forgets_sparse_acks") {
             return base.chain(tries).collect();
         }
@@ -248,8 +248,8 @@ pub(crate) fn encode_key(key: &Key) -> Vec<u8> {
 
 /// Encodes updates as changelog record values, using as many records as needed.
 pub(crate) fn encode_values(notes: &[StateUpdate]) -> impl Iterator<Item = Vec<u8>> {
-    notes.chunks(NOTES_PER_RECORD).map(|notes| {
-        let mut bytes = Vec::with_capacity(2 + NOTE_LEN_MAX * notes.len());
+    notes.chunks(UPDATES_PER_RECORD).map(|notes| {
+        let mut bytes = Vec::with_capacity(2 + UPDATE_LEN_MAX * notes.len());
         bytes.extend_from_slice(&VALUE_VERSION.to_le_bytes());
         notes.iter().for_each(|note| encode_note(note, &mut bytes));
         bytes
@@ -381,7 +381,7 @@ mod tests {
             for offset in 0..60 {
                 prop_assert_eq!(saved.is_done(offset), naive.is_done(offset), "offset {}", offset);
                 let tries = naive.tries.get(&offset).copied().filter(|_| !naive.is_done(offset));
-                prop_assert_eq!(saved.tries(offset), tries, "offset {}", offset);
+                prop_assert_eq!(saved.attempts(offset), tries, "offset {}", offset);
             }
             prop_assert!(!saved.is_done(saved.base()), "{:?}", saved);
         }

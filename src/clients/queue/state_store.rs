@@ -25,7 +25,7 @@ const ROWS_AT_ONCE: usize = 16;
 /// The queue state store: one row per queue partition, backed by a changelog.
 #[derive(Debug)]
 pub(crate) struct Table {
-    journal: Changelog,
+    changelog: Changelog,
     rows: Mutex<Rows>,
 }
 
@@ -77,14 +77,14 @@ impl Table {
     /// As [`Changelog::open`].
     pub(crate) fn open(registry: &Registry, queue: &str) -> Result<Self> {
         let mut rows = Rows::default();
-        let journal = Changelog::open(registry, &topic_of(registry, queue), |key, value| {
+        let changelog = Changelog::open(registry, &topic_of(registry, queue), |key, value| {
             let RowId(row) = rows.id(&decode_key(key)?);
             // Tombstones are never written to this changelog. Ignore any that appear.
             let notes = value.map_or(Ok(Vec::new()), decode_value)?;
             notes.iter().for_each(|note| rows.rows[row].saved.add(note));
             Ok(())
         })?;
-        Ok(Self { journal, rows: Mutex::new(rows.of_topics(&registry.ids())) })
+        Ok(Self { changelog, rows: Mutex::new(rows.of_topics(&registry.ids())) })
     }
 
     /// Returns whether the changelog exists. [`open`](Self::open) creates it otherwise.
@@ -92,7 +92,7 @@ impl Table {
         Changelog::exists(registry, &topic_of(registry, queue))
     }
 
-    /// Discards the state that `queue` has for these partitions. Returns the [changelog](Self::journal) offset to sync.
+    /// Discards the state that `queue` has for these partitions. Returns the [changelog](Self::changelog) offset to sync.
     ///
     /// # Errors
     /// As [`append`](Self::append). Some partitions may have been reset.
@@ -117,7 +117,7 @@ impl Table {
         self.rows.lock().rows[row.0].saved.clone()
     }
 
-    /// Appends updates without syncing and applies them to the row. Returns the [changelog](Self::journal) offset to
+    /// Appends updates without syncing and applies them to the row. Returns the [changelog](Self::changelog) offset to
     /// sync.
     ///
     /// # Errors
@@ -126,7 +126,7 @@ impl Table {
         let mut rows = self.rows.lock();
         let Row { key, saved } = &mut rows.rows[row.0];
         let changes = encode_values(notes).map(|value| Change { key: key.clone(), value: Some(value) });
-        let end = self.journal.append(changes)?;
+        let end = self.changelog.append(changes)?;
         notes.iter().for_each(|note| saved.add(note));
         Ok(end)
     }
@@ -141,7 +141,7 @@ impl Table {
     /// holding a lock.
     pub(crate) fn compact_if_needed(&self) {
         let live = self.rows.lock().rows.len();
-        if self.journal.needs_rewrite(live) {
+        if self.changelog.needs_rewrite(live) {
             // A failed rewrite is harmless, and a later call retries it.
             let _ = self.rewrite();
         }
@@ -149,7 +149,7 @@ impl Table {
 
     fn rewrite(&self) -> Result<()> {
         let mut next = 0;
-        self.journal.rewrite(|| {
+        self.changelog.rewrite(|| {
             let rows = self.rows.lock();
             let some = rows.rows.iter().skip(next).take(ROWS_AT_ONCE);
             let changes: Vec<Change> = some
@@ -158,20 +158,20 @@ impl Table {
                     values.into_iter().map(|value| Change { key: key.clone(), value: Some(value) })
                 })
                 .collect();
-            self.journal.append(changes)?;
+            self.changelog.append(changes)?;
             next += ROWS_AT_ONCE;
             Ok(if next < rows.rows.len() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         })
     }
 
     /// Returns the changelog, so that callers can sync it.
-    pub(crate) fn journal(&self) -> &Changelog {
-        &self.journal
+    pub(crate) fn changelog(&self) -> &Changelog {
+        &self.changelog
     }
 }
 
 fn topic_of(registry: &Registry, queue: &str) -> String {
-    match registry.home().replication.get() {
+    match registry.context().replication.get() {
         None => QUEUE_TOPIC.into(),
         Some(_) => format!("{QUEUE_TOPIC}.{queue}"),
     }

@@ -194,7 +194,7 @@ impl Harness {
         if self.done.contains(&offset) {
             return;
         }
-        let tries = self.saved.tries(offset);
+        let tries = self.saved.attempts(offset);
         let deliveries = tries.map_or(0, |tries| tries.deliveries);
         let rest = tries.and_then(|tries| tries.retry_delay);
         let left = rest.map_or(0, |rest| (rest.not_before.0 - self.wall).clamp(0, rest.delay_ms as i64) as u64);
@@ -267,7 +267,7 @@ impl Harness {
     fn check(&self) {
         self.state.check();
         let prefix = self.jobs.first().map_or(self.state.next(), |job| job.offset);
-        assert_eq!(self.state.prefix(), prefix);
+        assert_eq!(self.state.first_unfinished(), prefix);
         assert_eq!(self.state.len(), self.jobs.len());
         let count = self.state.count();
         let waits = |is_so: fn(&Wait) -> bool| self.jobs.iter().filter(|job| is_so(&job.wait)).count() as u64;
@@ -294,7 +294,7 @@ impl Harness {
         self.done.sort_unstable();
         assert_eq!(self.done, self.log, "each record is finished exactly once");
         assert_eq!(self.state.len(), 0);
-        assert!(self.log.last().is_none_or(|last| self.state.prefix() == last + 1), "{:?}", self.state);
+        assert!(self.log.last().is_none_or(|last| self.state.first_unfinished() == last + 1), "{:?}", self.state);
     }
 }
 

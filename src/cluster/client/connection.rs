@@ -67,8 +67,8 @@ impl Replication for ClusterConnection {
         self.proposals.submit(shard, place, expected, submission);
     }
 
-    fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<PartitionBatch>, completion: Arc<Completion>) {
-        self.proposals.submit_atomic(expected, parcels, completion);
+    fn submit_atomic(&self, expected: Option<Offset>, batches: Vec<PartitionBatch>, completion: Arc<Completion>) {
+        self.proposals.submit_atomic(expected, batches, completion);
     }
 
     fn change(&self, shard: u32, change: ControlCommand) -> Result<bool> {
@@ -98,9 +98,9 @@ impl CoordinatorClient for ClusterConnection {
         self.routes.known().leaders.first().copied().flatten()
     }
 
-    async fn ask(self: &Arc<Self>, coordinator: NodeId, request: &Request, patience: Duration) -> Option<Vec<u8>> {
+    async fn ask(self: &Arc<Self>, coordinator: NodeId, request: &Request, timeout: Duration) -> Option<Vec<u8>> {
         let address = self.routes.known().members.get(&coordinator).cloned()?;
-        self.routes.try_at(&address, Lane::LongPoll, request, patience).await
+        self.routes.try_at(&address, Lane::LongPoll, request, timeout).await
     }
 
     fn new_session_id(&self) -> u64 {

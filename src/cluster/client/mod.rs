@@ -132,7 +132,7 @@ impl ClusterClientBuilder {
     /// connection. [`Error::InvalidConfig`] if there are no seeds, no security is chosen, or `read_ahead` is out of
     /// range.
     pub fn open(self) -> Result<Broker> {
-        let Self { seeds, security, request_timeout: patience, read_ahead } = self;
+        let Self { seeds, security, request_timeout: timeout, read_ahead } = self;
         let refuse = |setting, value: String, limit: &str| Error::InvalidConfig { setting, value, limit: limit.into() };
         let Some(first) = seeds.first().cloned() else {
             return Err(refuse("seeds", "none".into(), "give the address of at least one node"));
@@ -145,19 +145,19 @@ impl ClusterClientBuilder {
             return Err(refuse("read_ahead", read_ahead.to_string(), "must be from 1 byte to 64 MiB"));
         }
         let broker = Broker::builder().in_memory().max_topics(usize::MAX).open()?;
-        let (visitor, runtime) = task_set::start(&first, async {
+        let (client, runtime) = task_set::start(&first, async {
             let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: Hello::CLIENT }, security);
-            let fs = Arc::clone(&broker.registry().home().fs);
+            let fs = Arc::clone(&broker.registry().context().fs);
             ClusterClient::start(
                 &broker,
-                ClusterConnection::new(fs, Router::new(peers, seeds, patience, read_ahead as usize)),
+                ClusterConnection::new(fs, Router::new(peers, seeds, timeout, read_ahead as usize)),
             )
             .await
         })?;
-        visitor.tasks.own(runtime);
-        let visitor = broker.service(|| visitor);
-        let carrier: Weak<ClusterClient> = Arc::downgrade(&visitor);
-        broker.cluster_hooks().set_group_transport(carrier);
+        client.tasks.own(runtime);
+        let client = broker.service(|| client);
+        let transport: Weak<ClusterClient> = Arc::downgrade(&client);
+        broker.cluster_hooks().set_group_transport(transport);
         Ok(broker)
     }
 }
@@ -175,8 +175,8 @@ impl ClusterClient {
     async fn start(broker: &Broker, guide: Arc<ClusterConnection>) -> Result<Self> {
         broker.cluster_hooks().set_replication(Arc::clone(&guide) as _);
         let nobody = Arc::new(NoProducerIds);
-        let keeper: Weak<NoProducerIds> = Arc::downgrade(&nobody);
-        broker.cluster_hooks().set_producer_ids(keeper);
+        let store: Weak<NoProducerIds> = Arc::downgrade(&nobody);
+        broker.cluster_hooks().set_producer_ids(store);
         let (mirror, mut seen) = (MetadataCache::new(&guide, broker.registry()), None);
         let shards = mirror.begin(&mut seen).await?;
         let places = || Arc::new(ResumePoints::new(&ShardSnapshot::default()));
@@ -187,17 +187,17 @@ impl ClusterClient {
         Ok(Self { connection: guide, tasks: crew, _producer_ids: nobody })
     }
 
-    fn stop(&self, patience: Duration) {
+    fn stop(&self, timeout: Duration) {
         self.tasks.end(&self.connection.routes, END_WAIT, |_| {
-            self.connection.proposals().wait_answered(Deadline::after(patience));
+            self.connection.proposals().wait_answered(Deadline::after(timeout));
             self.connection.proposals().end(&Error::Closed { what: "the broker" });
         });
     }
 }
 
 impl GroupTransport for ClusterClient {
-    fn start_session(&self, post: Arc<Mailbox>) {
-        self.tasks.spawn_forwarder(&self.connection, post);
+    fn start_session(&self, mailbox: Arc<Mailbox>) {
+        self.tasks.spawn_forwarder(&self.connection, mailbox);
     }
 
     /// Always fails, because group admin requests are only available on nodes.
@@ -293,10 +293,10 @@ impl MetadataCache {
         seen: &mut Option<TopicListVersion>,
         after: u64,
         hold: Duration,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<u32>> {
         let request = Request::Client(ClientRequest::Metadata { seen: *seen, after, hold_ms: hold.as_millis() as u32 });
-        let answer = match self.connection.routes.call(address, Lane::LongPoll, &request, hold + patience).await {
+        let answer = match self.connection.routes.call(address, Lane::LongPoll, &request, hold + timeout).await {
             Err(error) if matches!(error.source, Failure::Refused(_)) => {
                 return Err(Error::Unsupported { what: error.to_string() });
             }
@@ -374,19 +374,19 @@ impl MetadataCache {
     }
 
     async fn commit(&self, shard: ShardId, number: u64, asked: &[Proposal]) -> Result<ApplyResult> {
-        let guide = &self.connection;
+        let connection = &self.connection;
         let items = asked.iter().map(|asked| asked.item.clone()).collect();
-        let (visitor, after) = (guide.client_id(), self.horizon.index());
-        let request = Request::Client(ClientRequest::Propose { shard, visitor, number, after, items });
+        let (client, after) = (connection.client_id(), self.horizon.index());
+        let request = Request::Client(ClientRequest::Propose { shard, client_id: client, number, after, items });
         let accept = |proposed: Proposed| match proposed {
             Ok((entry, decided)) => Some(Ok((entry.index, decided))),
             Err(Fault::Refused(what)) => Some(Err(Error::Unsupported { what })),
             Err(Fault::NotLeader(_) | Fault::NotReady) => None,
         };
-        let late = asked[0].since + guide.proposals().request_timeout();
-        let patience = ATTEMPT_TIMEOUT + attempt_timeout(asked.iter().map(|asked| asked.item.weight()).sum());
-        let decided = guide.routes.call_any(shard, &request, patience, late, accept).await;
-        let (index, decided) = decided.map_err(|_| guide.proposals().timeout_error())??;
+        let late = asked[0].since + connection.proposals().request_timeout();
+        let timeout = ATTEMPT_TIMEOUT + attempt_timeout(asked.iter().map(|asked| asked.item.weight()).sum());
+        let decided = connection.routes.call_any(shard, &request, timeout, late, accept).await;
+        let (index, decided) = decided.map_err(|_| connection.proposals().timeout_error())??;
         if shard == 0 && asked.iter().any(Proposal::is_change) {
             // Wait until the change is visible in the local cache. After a timeout it becomes visible a little later.
             self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, index.max(*wanted)) < index);
@@ -470,7 +470,7 @@ mod tests {
             let append =
                 Item::Append { place: (place.0.0, place.1), expected: None, count: 1, max_timestamp: 0, batch };
             let shard = shard_of("", place, status.shards.len());
-            let propose = ClientRequest::Propose { shard, visitor: 7, number: 1, after: 0, items: vec![append] };
+            let propose = ClientRequest::Propose { shard, client_id: 7, number: 1, after: 0, items: vec![append] };
             let propose = Request::Client(propose);
             for _ in 0..3 {
                 let decided: Option<Proposed> = decode(&ask(&propose).await);
@@ -492,7 +492,7 @@ mod tests {
             let propose = async |shard, item| {
                 number.set(number.get() + 1);
                 let visit =
-                    ClientRequest::Propose { shard, visitor: 7, number: number.get(), after: 0, items: vec![item] };
+                    ClientRequest::Propose { shard, client_id: 7, number: number.get(), after: 0, items: vec![item] };
                 let request = encode(&Request::Client(visit));
                 let answer = peers.call(address, Lane::Bulk, request, Duration::from_secs(30)).await.expect("answered");
                 decode::<Proposed>(&answer).expect("readable").map(|(_, ApplyResult(mut results))| results.remove(0))

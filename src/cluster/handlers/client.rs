@@ -46,8 +46,8 @@ fn refused(error: Error) -> Fault {
 fn checked(mut items: Vec<Item>) -> Result<Vec<Item>> {
     let mut unpacked_left = UNPACKED_BYTES;
     for item in &mut items {
-        if let Item::Atomic { parcels, .. } = item {
-            check_partition_batches(parcels)?;
+        if let Item::Atomic { batches, .. } = item {
+            check_partition_batches(batches)?;
         }
         // Other items are validated when they are applied, with the same result on every node.
         let Item::Append { count, max_timestamp, batch, .. } = item else { continue };
@@ -70,8 +70,8 @@ impl Node {
             ClientRequest::Metadata { seen, after, hold_ms } => {
                 encode(&self.metadata(seen, after, hold(hold_ms)).await)
             }
-            ClientRequest::Propose { shard, visitor, number, after, items } => {
-                let origin = RequestId { node: visitor | RequestId::CLIENT_BIT, incarnation: 0, number };
+            ClientRequest::Propose { shard, client_id: client, number, after, items } => {
+                let origin = RequestId { node: client | RequestId::CLIENT_BIT, incarnation: 0, number };
                 encode(&self.propose_for(shard, origin, after, items).await)
             }
             ClientRequest::Read { place, from, bytes, hold_ms } => {
@@ -105,7 +105,8 @@ impl Node {
         // Read these before the list, so that the list covers `applied` and is at least as new as `version`.
         let (applied, version) = (ledger.applied().index(), self.registry().version());
         let seen_now = now(version);
-        let topics = || self.registry().home().meta.topics().iter().map(|(name, entry)| listed(name, entry)).collect();
+        let topics =
+            || self.registry().context().meta.topics().iter().map(|(name, entry)| listed(name, entry)).collect();
         let topics = (seen != Some(seen_now)).then(|| blocking(topics));
         // PLACE-2: the list must not be ahead of `applied` either.
         ledger.catalog().horizon().filter(|horizon| *horizon <= applied)?;
@@ -114,7 +115,7 @@ impl Node {
             seen: seen_now,
             applied,
             members: self.members().into_iter().map(|(id, member)| (id, member.address)).collect(),
-            leaders: self.shard_infos().map(|outline| outline.leader).collect(),
+            leaders: self.shard_infos().map(|shard_info| shard_info.leader).collect(),
             topics,
         })
     }
@@ -123,7 +124,7 @@ impl Node {
         let late = Instant::now() + attempt_timeout(items.iter().map(Item::weight).sum());
         let listed = self.metadata_state().filter(|_| (shard as usize) < self.rafts().len()).ok_or(Fault::NotReady)?;
         timeout(ATTEMPT_TIMEOUT, listed.applied().until(after)).await.map_err(|_| Fault::NotReady)?;
-        let meta = &self.registry().home().meta;
+        let meta = &self.registry().context().meta;
         let is_allowed = |item: &Item| {
             item.shard_for_client(self.rafts().len(), |topic| meta.is_internal(topic)).is_some_and(|its| its == shard)
         };
@@ -137,7 +138,7 @@ impl Node {
         }
         let command = Command {
             origin,
-            at: self.registry().home().clock.now().0,
+            at: self.registry().context().clock.now().0,
             // Use this node's applied index, which is known to exist, and not the client's value.
             after: listed.applied().index(),
             items,
@@ -159,7 +160,7 @@ impl Node {
 
     /// Returns the deduplication state that a partition keeps for a named producer, including every acknowledged write.
     /// Fails unless this node is the partition's leader.
-    pub(crate) async fn standing(
+    pub(crate) async fn producer_state(
         &self,
         at: RawPartitionKey,
         ids: &[i64],

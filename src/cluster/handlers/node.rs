@@ -66,28 +66,28 @@ impl Node {
             Request::Fetch { place, from, until, .. } => encode(&blocking(|| self.fetch(place, from, until))),
             Request::Refetch { place, from, until } => encode(&blocking(|| self.refetch(place, from, until))),
             Request::Probe(_) => encode(&self.greeting()),
-            Request::Bootstrap { charter, founders } => encode(&self.accept_bootstrap(charter, founders)),
+            Request::Bootstrap { charter, initial_members } => encode(&self.accept_bootstrap(charter, initial_members)),
             Request::Join { name, address, attempt } => encode(&self.admit_node(name, address, attempt).await),
             Request::CommitMetadata(item) => {
                 let decided = self.commit_item(0, item).await;
                 encode(&decided.map_err(|error| Fault::Refused(error.to_string())))
             }
-            Request::OpenSession { seat, group, spec, arrival } => {
-                encode(&self.run_blocking(|| self.sessions().open(self.groups(), seat, &group, spec, arrival)).await)
+            Request::OpenSession { session_id: session, group, spec, arrival } => {
+                encode(&self.run_blocking(|| self.sessions().open(self.groups(), session, &group, spec, arrival)).await)
             }
             // Without a quorum, do not respond: a new coordinator may be reassigning this member's partitions.
             Request::Heartbeat { .. } if self.leads(0) && !self.has_quorum(0) => Vec::new(),
-            Request::Heartbeat { seat, call, hold_ms } => {
+            Request::Heartbeat { session_id: session, call, hold_ms } => {
                 let answering = async {
-                    if !self.sessions().is_open(seat) {
-                        self.run_blocking(|| self.sessions().resume(self.groups(), seat, &call)).await?;
+                    if !self.sessions().is_open(session) {
+                        self.run_blocking(|| self.sessions().resume(self.groups(), session, &call)).await?;
                     }
-                    self.sessions().heartbeat(seat, &call, hold_ms).await
+                    self.sessions().heartbeat(session, &call, hold_ms).await
                 };
                 encode(&answering.await)
             }
-            Request::CloseSession(seat) => {
-                self.run_blocking(|| self.sessions().close(self.groups(), seat)).await;
+            Request::CloseSession(session) => {
+                self.run_blocking(|| self.sessions().close(self.groups(), session)).await;
                 encode(&())
             }
             Request::TransferLeadership { shard, last } => encode(&self.take_over(shard, last).await),
@@ -103,11 +103,11 @@ impl Node {
             Request::DescribeShard(replica) => encode(&blocking(|| self.describe(replica))),
             Request::Applied { node, name, from } => {
                 if !self.is(node) && name == self.config().name {
-                    self.set_missed_by(from);
+                    self.set_rejoin_address(from);
                 }
                 encode(&(self.applied(node), FEATURE_LEVEL))
             }
-            Request::ProducerState { place, ids, epoch } => encode(&self.standing(place, &ids, epoch).await),
+            Request::ProducerState { place, ids, epoch } => encode(&self.producer_state(place, &ids, epoch).await),
             Request::HasLeft(node) => {
                 encode(&self.metadata_state().is_some_and(|ledger| ledger.members().was_removed(node)))
             }
@@ -152,18 +152,18 @@ impl Node {
         self.replica(replica)?;
         // Report no leader without a quorum, because a partitioned leader still believes that it leads.
         let is_in_touch = self.has_quorum(replica.shard);
-        let (outline, partitions) = (self.local_shard_info(replica.shard), self.partitions_of(replica.shard));
+        let (shard_info, partitions) = (self.local_shard_info(replica.shard), self.partitions_of(replica.shard));
         let offsets = partitions
             .iter()
             .map(|partition| partition.log())
             .map(|log| (raw(log.partition_key()), log.start()..log.end()));
-        Some(ShardInfo { leader: outline.leader.filter(|_| is_in_touch), offsets: offsets.collect(), ..outline })
+        Some(ShardInfo { leader: shard_info.leader.filter(|_| is_in_touch), offsets: offsets.collect(), ..shard_info })
     }
 
-    fn accept_bootstrap(&self, charter: BootstrapConfig, founders: Vec<(String, String)>) -> Result<(), Fault> {
-        let accepted = self.accept(Identity { initial_members: founders, ..Identity::new(charter.clone()) });
+    fn accept_bootstrap(&self, bootstrap: BootstrapConfig, founders: Vec<(String, String)>) -> Result<(), Fault> {
+        let accepted = self.accept(Identity { initial_members: founders, ..Identity::new(bootstrap.clone()) });
         let accepted = accepted.map_err(|error| Fault::Refused(error.to_string()))?;
-        let is_it = (accepted.cluster, accepted.node) == (charter.cluster, charter.node);
+        let is_it = (accepted.cluster, accepted.node) == (bootstrap.cluster, bootstrap.node);
         if is_it { Ok(()) } else { Err(Fault::Refused("this node already has a different cluster or node ID".into())) }
     }
 

@@ -28,7 +28,7 @@ impl AccessCache {
     /// The error from opening the table of users.
     pub(crate) fn of(broker: &Broker) -> Result<Self> {
         let [acls, quotas] = broker.access_stores();
-        let guard = Arc::clone(&broker.registry().home().guard);
+        let guard = Arc::clone(&broker.registry().context().guard);
         Ok(Self { guard, auth_stores: [acls, users::credential_store(broker)?], quotas })
     }
 

@@ -77,12 +77,12 @@ mod tests {
     #[test]
     fn checkpoint_must_cover_the_purged_entries() {
         let broker = Broker::in_memory().expect("opened");
-        let home = broker.registry().home();
+        let context = broker.registry().context();
         let id = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
-        let is_accepted = |purged| check_snapshot(&*home.fs, &home.dir, 0, purged).is_ok();
+        let is_accepted = |purged| check_snapshot(&*context.fs, &context.dir, 0, purged).is_ok();
         assert_eq!([None, id(0)].map(is_accepted), [true, false], "without a file");
-        home.make_dir(&home.dir.join(CLUSTER)).expect("created");
-        ShardSnapshot { applied: id(7), ..ShardSnapshot::default() }.write(home, 0).expect("written");
+        context.make_dir(&context.dir.join(CLUSTER)).expect("created");
+        ShardSnapshot { applied: id(7), ..ShardSnapshot::default() }.write(context, 0).expect("written");
         assert_eq!([None, id(7), id(8)].map(is_accepted), [true, true, false]);
     }
 }

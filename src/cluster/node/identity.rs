@@ -53,8 +53,8 @@ impl Identity {
     ///
     /// # Errors
     /// [`Error::NotADataDirectory`] if the file is corrupt, [`Error::UnsupportedVersion`], [`Error::Io`].
-    pub(crate) fn read(home: &BrokerContext) -> Result<Option<Self>> {
-        Self::read_in(&*home.fs, &home.dir)
+    pub(crate) fn read(context: &BrokerContext) -> Result<Option<Self>> {
+        Self::read_in(&*context.fs, &context.dir)
     }
 
     /// Reads the identity file from a data directory that need not be open.
@@ -82,10 +82,10 @@ impl Identity {
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::StorageFull`].
-    pub(crate) fn write(&self, home: &BrokerContext) -> Result<()> {
-        let dir = home.dir.join(CLUSTER);
-        home.make_dir(&dir)?;
-        replace_file(&*home.fs, &dir, "identity.new", &dir.join(IDENTITY), print(self).as_bytes())
+    pub(crate) fn write(&self, context: &BrokerContext) -> Result<()> {
+        let dir = context.dir.join(CLUSTER);
+        context.make_dir(&dir)?;
+        replace_file(&*context.fs, &dir, "identity.new", &dir.join(IDENTITY), print(self).as_bytes())
     }
 }
 

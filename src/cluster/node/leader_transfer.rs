@@ -36,22 +36,23 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Node {
     /// Transfers the leadership of `shard` from this node to the node `heir`. Returns whether `heir` became the leader.
-    pub(crate) async fn transfer_leadership(&self, shard: ShardId, heir: NodeId) -> bool {
+    pub(crate) async fn transfer_leadership(&self, shard: ShardId, successor: NodeId) -> bool {
         let handing = async {
             // Check the target before blocking proposals: it may lag, be down, or have a full disk.
-            let has = self.rafts()[shard as usize].metrics().borrow().replication.as_ref()?.get(&heir).copied()??;
+            let has =
+                self.rafts()[shard as usize].metrics().borrow().replication.as_ref()?.get(&successor).copied()??;
             let last = self.open_shards().wal.extent(shard).last.map_or(0, |last| last.index);
             (has.index + LAG_MAX >= last).then_some(())?;
-            self.probe(heir).await.filter(|greeting| greeting.can_lead)?;
-            self.is_ready(shard, heir).await.then_some(())?;
-            let address = self.address_of(shard, heir)?;
+            self.probe(successor).await.filter(|greeting| greeting.can_lead)?;
+            self.is_ready(shard, successor).await.then_some(())?;
+            let address = self.address_of(shard, successor)?;
             let _held = self.shard(shard).gate.write().await; // TRANSFER-1
             // After this call, every proposal that passed the gate is in the log. Do not wait for them to be applied: a
             // full disk may be the reason for the transfer.
             self.rafts()[shard as usize].with_raft_state(|_| ()).await.ok()?;
             let last = self.open_shards().wal.extent(shard).last.map(|last| last.index);
             let is_there = self.until(shard, |metrics| {
-                let replicated = metrics.replication.as_ref().and_then(|all| *all.get(&heir)?);
+                let replicated = metrics.replication.as_ref().and_then(|all| *all.get(&successor)?);
                 match metrics.state == ServerState::Leader {
                     false => Some(false),
                     true => (replicated.map(|replicated| replicated.index) >= last).then_some(true),
@@ -60,7 +61,7 @@ impl Node {
             is_there.await.then_some(())?;
             let lead = Request::TransferLeadership { shard, last };
             self.ask::<Result<(), Fault>>(&address, Lane::Control, &lead, TRANSFER_TIMEOUT).await?.ok()?;
-            self.until(shard, |metrics| (metrics.current_leader == Some(heir)).then_some(())).await;
+            self.until(shard, |metrics| (metrics.current_leader == Some(successor)).then_some(())).await;
             Some(())
         };
         timeout(TRANSFER_TIMEOUT, handing).await.is_ok_and(|done| done.is_some())
@@ -69,8 +70,8 @@ impl Node {
     /// Returns whether `node` has all records of `shard` and has applied nearly as much of its log as this node.
     pub(crate) async fn is_ready(&self, shard: ShardId, node: NodeId) -> bool {
         let applied = self.shard(shard).state.applied().index();
-        let outline = self.fetch_shard_info(shard, node).await;
-        outline.is_some_and(|outline| outline.is_complete && outline.applied_index() + LAG_MAX >= applied)
+        let shard_info = self.fetch_shard_info(shard, node).await;
+        shard_info.is_some_and(|shard_info| shard_info.is_complete && shard_info.applied_index() + LAG_MAX >= applied)
     }
 
     /// Campaigns as the target of a leadership transfer, once the local log reaches index `last`.

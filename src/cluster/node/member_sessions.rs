@@ -37,7 +37,7 @@ pub(crate) struct MemberSessions {
 #[derive(Debug)]
 struct SessionEntry {
     /// The member's session. `None` while the join is in progress.
-    seat: Option<Arc<MemberSession>>,
+    session: Option<Arc<MemberSession>>,
     called: Instant,
 }
 
@@ -67,26 +67,31 @@ impl MemberSessions {
         self.drop_stale();
         match self.sessions.lock().entry(number) {
             Entry::Occupied(taken) => {
-                return taken.get().seat.as_ref().map(|seat| seat.id().0).ok_or(CoordinatorError::NotCoordinator);
+                return taken
+                    .get()
+                    .session
+                    .as_ref()
+                    .map(|session| session.id().0)
+                    .ok_or(CoordinatorError::NotCoordinator);
             }
             // The placeholder makes a concurrent retry fail with a retriable error until the join has finished.
-            Entry::Vacant(free) => _ = free.insert(SessionEntry { seat: None, called: Instant::now() }),
+            Entry::Vacant(free) => _ = free.insert(SessionEntry { session: None, called: Instant::now() }),
         }
         let reader = groups.offsets().and_then(|_| match arrival {
-            JoinKind::Alone => groups.reserve(group).map(Reader::Sole),
-            JoinKind::First | JoinKind::Again => {
+            JoinKind::Exclusive => groups.reserve(group).map(Reader::Exclusive),
+            JoinKind::First | JoinKind::Rejoin => {
                 // The same number is restored if an earlier coordinator's response to this request was lost.
                 dismiss_restored(groups, |restored| restored == number || is_predecessor(restored, number));
                 let member = groups.admit(group, spec, arrival)?;
-                member.set_seat(number);
+                member.set_session_id(number);
                 Ok(Reader::Member(member))
             }
         });
         match reader {
             Ok(reader) => {
-                let seat = Arc::new(MemberSession::new(reader));
-                let id = seat.id().0;
-                self.sessions.lock().insert(number, SessionEntry { seat: Some(seat), called: Instant::now() });
+                let session = Arc::new(MemberSession::new(reader));
+                let id = session.id().0;
+                self.sessions.lock().insert(number, SessionEntry { session: Some(session), called: Instant::now() });
                 Ok(id)
             }
             Err(error) => {
@@ -122,15 +127,15 @@ impl MemberSessions {
         let mut taken = self.sessions.lock();
         let Entry::Vacant(free) = taken.entry(number) else { return Ok(()) };
         let evicted = || CoordinatorError::Evicted { reason: MOVED.into(), may_rejoin: true };
-        let member = groups.take_restored_seats(|restored| restored == number).pop().ok_or_else(evicted)?;
+        let member = groups.take_restored_sessions(|restored| restored == number).pop().ok_or_else(evicted)?;
         // The previous coordinator may have committed this atomic batch, which must not be written twice (ATOMIC-4).
-        if call.operations.iter().any(|errand| matches!(errand, MemberOp::CommitWith(..))) {
+        if call.operations.iter().any(|operation| matches!(operation, MemberOp::CommitWith(..))) {
             drop(taken);
             dismiss(&member);
             return Err(evicted());
         }
-        let seat = Some(Arc::new(MemberSession::resume(member)?));
-        free.insert(SessionEntry { seat, called: Instant::now() });
+        let session = Some(Arc::new(MemberSession::resume(member)?));
+        free.insert(SessionEntry { session, called: Instant::now() });
         Ok(())
     }
 
@@ -144,31 +149,31 @@ impl MemberSessions {
         call: &HeartbeatRequest,
         hold_ms: u32,
     ) -> Result<HeartbeatResponse, CoordinatorError> {
-        let seat = self.find(number).ok_or(CoordinatorError::NotCoordinator)?;
+        let session = self.find(number).ok_or(CoordinatorError::NotCoordinator)?;
         let answering = async {
-            blocking(|| seat.apply(call))?;
-            seat.until_committed().await?;
-            let (mut answer, is_news) = seat.respond(call)?;
+            blocking(|| session.apply(call))?;
+            session.until_committed().await?;
+            let (mut answer, is_news) = session.respond(call)?;
             if !is_news {
                 // On timeout the member gets a response without changes.
-                let _ = timeout(Duration::from_millis(hold_ms.into()), seat.until_changed()).await;
-                answer = seat.respond(call)?.0;
+                let _ = timeout(Duration::from_millis(hold_ms.into()), session.until_changed()).await;
+                answer = session.respond(call)?.0;
             }
-            if let Some(group) = seat.group() {
+            if let Some(group) = session.group() {
                 group.persist().await.map_err(|_| CoordinatorError::NotCoordinator)?;
             }
             Ok(answer)
         };
         // The end of a term evicts every member here, but the next coordinator restores them, so the member should
         // retry.
-        answering.await.map_err(|refused| if seat.is_stale() { CoordinatorError::NotCoordinator } else { refused })
+        answering.await.map_err(|refused| if session.is_stale() { CoordinatorError::NotCoordinator } else { refused })
     }
 
     fn find(&self, number: u64) -> Option<Arc<MemberSession>> {
         let mut taken = self.sessions.lock();
         let taken = taken.get_mut(&number)?;
         taken.called = Instant::now();
-        taken.seat.clone()
+        taken.session.clone()
     }
 
     /// Closes a session and removes its member from the group. This also works for a member that joined under a
@@ -176,7 +181,7 @@ impl MemberSessions {
     /// members.
     pub(crate) fn close(&self, groups: &GroupCoordinator, number: u64) {
         let is_restored = !self.is_open(number);
-        self.close_matching(|seat, _| seat == number);
+        self.close_matching(|session, _| session == number);
         if is_restored && groups.offsets().is_ok() {
             dismiss_restored(groups, |restored| restored == number);
         }
@@ -184,9 +189,9 @@ impl MemberSessions {
 
     /// Expires sessions that have stopped sending heartbeats, and evicts members that have stopped polling.
     pub(crate) fn expire(&self) {
-        self.close_matching(|_, taken| taken.seat.is_some() && taken.called.elapsed() >= MEMBER_SESSION_TIMEOUT);
-        let there: Vec<_> = self.sessions.lock().values().filter_map(|taken| taken.seat.clone()).collect();
-        there.iter().for_each(|seat| seat.tick());
+        self.close_matching(|_, taken| taken.session.is_some() && taken.called.elapsed() >= MEMBER_SESSION_TIMEOUT);
+        let there: Vec<_> = self.sessions.lock().values().filter_map(|taken| taken.session.clone()).collect();
+        there.iter().for_each(|session| session.tick());
     }
 
     fn drop_stale(&self) {
@@ -195,24 +200,24 @@ impl MemberSessions {
 
     /// Closes the sessions for which `is_gone` returns true, and persists that their members have left their groups.
     fn close_matching(&self, is_gone: impl Fn(u64, &SessionEntry) -> bool) {
-        let gone: Vec<_> = self.sessions.lock().extract_if(.., |seat, taken| is_gone(*seat, taken)).collect();
+        let gone: Vec<_> = self.sessions.lock().extract_if(.., |session, taken| is_gone(*session, taken)).collect();
         // Leaving notifies other members, so do it outside the lock. A held heartbeat may keep a session alive briefly.
-        gone.into_iter().filter_map(|(_, taken)| taken.seat).for_each(|seat| seat.leave());
+        gone.into_iter().filter_map(|(_, taken)| taken.session).for_each(|session| session.leave());
     }
 }
 
 impl SessionEntry {
     fn is_stale(&self) -> bool {
-        self.seat.as_ref().is_some_and(|seat| seat.is_stale())
+        self.session.as_ref().is_some_and(|session| session.is_stale())
     }
 }
 
 fn dismiss_restored(groups: &GroupCoordinator, matches: impl Fn(u64) -> bool) {
-    groups.take_restored_seats(matches).iter().for_each(|member| dismiss(member));
+    groups.take_restored_sessions(matches).iter().for_each(|member| dismiss(member));
 }
 
 fn dismiss(member: &LocalMember) {
     member.dismiss();
     // If this fails the term is over, and the next coordinator evicts the member when its lease ends.
-    let _ = member.live_group().save();
+    let _ = member.active_group().save();
 }

@@ -103,7 +103,7 @@ pub(crate) struct Node {
     refusal: Mutex<Option<String>>,
     /// The address of a member whose cluster still lists a node with this node's name, typically because this node lost
     /// its disk. This node can rejoin through that address. The lock guards only this field.
-    missed_by: Mutex<Option<String>>,
+    rejoin_address: Mutex<Option<String>>,
 }
 
 /// A node's Raft log and per-shard state, opened once the node has an identity.
@@ -134,19 +134,19 @@ impl Node {
     /// node's files.
     pub(crate) fn open(broker: &Broker, settings: ClusterConfig, peers: RpcClient) -> Result<Arc<Self>> {
         let registry = broker.registry();
-        let home = registry.home();
+        let context = registry.context();
         // Until the members are known, the node can only route to itself.
         let seeds = vec![settings.address.clone()];
         let routes = Router::new(peers.clone(), seeds, settings.request_timeout, READ_AHEAD_DEFAULT as usize);
         let proposals = Arc::new(Proposals::new(Arc::clone(&routes)));
-        let mut known = Identity::read(home)?;
+        let mut known = Identity::read(context)?;
         if let Some(lost) = &settings.lost {
-            known = Some(recover(home, known, lost, random_id(home))?);
+            known = Some(recover(context, known, lost, random_id(context))?);
         }
         if known.is_none() && !registry.names().is_empty() {
             return Err(Error::InvalidConfig {
                 setting: "data_dir",
-                value: home.dir.display().to_string(),
+                value: context.dir.display().to_string(),
                 limit: "the directory has topics, but a new node must start without topics; use an empty directory"
                     .into(),
             });
@@ -176,7 +176,7 @@ impl Node {
             failure: Mutex::new(None),
             failed: Notify::new(),
             refusal: Mutex::new(None),
-            missed_by: Mutex::new(None),
+            rejoin_address: Mutex::new(None),
         });
         if let Some(known) = known {
             let id = known.node;
@@ -194,20 +194,20 @@ impl Node {
         if self.open_shards.get().is_some() {
             return Ok(());
         }
-        let home = self.registry.home();
+        let context = self.registry.context();
         blocking(|| {
             // A node that has started before may have voted, so a missing Raft log is an error after the first start.
-            let wal = Arc::new(Wal::open(home, identity.incarnation == 0, self.settings.log_segment_bytes)?);
+            let wal = Arc::new(Wal::open(context, identity.incarnation == 0, self.settings.log_segment_bytes)?);
             for shard in 0..identity.shards {
-                check_snapshot(&*home.fs, &home.dir, shard, wal.extent(shard).purged)?;
+                check_snapshot(&*context.fs, &context.dir, shard, wal.extent(shard).purged)?;
             }
-            start_reserve::adjust(home);
+            start_reserve::adjust(context);
             if identity.is_recovering {
-                force_single_member(home, &wal, &identity, &self.settings)?;
+                force_single_member(context, &wal, &identity, &self.settings)?;
                 identity.remote.clear();
             }
             let identity = Identity { incarnation: identity.incarnation + 1, ..identity };
-            identity.write(home)?;
+            identity.write(context)?;
             let mut ledgers = vec![ShardState::open(&self.registry, 0, None)?];
             for shard in 1..identity.shards {
                 ledgers.push(ShardState::open(&self.registry, shard, Some(&ledgers[0]))?);
@@ -366,13 +366,13 @@ impl Node {
         let failure = failure.or_else(|| self.open_shards.get()?.wal.failure().map(|error| error.to_string()));
         let failure = failure.or_else(|| self.failed_partition().map(|error| error.to_string()))?;
         let cause = io::Error::other(format!("a replica has failed ({failure}); check the disk and restart the node"));
-        Some(Error::io("replicate into", &self.registry.home().dir, cause))
+        Some(Error::io("replicate into", &self.registry.context().dir, cause))
     }
 
     /// Returns the error of a partition whose write or fsync has failed. A background fsync fails outside any Raft entry, so
     /// the replica would not notice before the next append.
     fn failed_partition(&self) -> Option<Error> {
-        self.registry.home().housekeeper.open().iter().find_map(|partition| {
+        self.registry.context().maintenance.open_partitions().iter().find_map(|partition| {
             let fence = partition.log().failure().filter(|fence| matches!(fence, LogFailure::Failed { .. }))?;
             Some(fence.error(partition.name()))
         })
@@ -431,26 +431,26 @@ impl Node {
 
     /// Returns the addresses to contact for joining, excluding this node's own.
     pub(crate) fn seeds(&self) -> Vec<String> {
-        let seeds = self.settings.seeds.iter().cloned().chain(self.missed_by.lock().clone());
+        let seeds = self.settings.seeds.iter().cloned().chain(self.rejoin_address.lock().clone());
         seeds.filter(|seed| *seed != self.settings.address).collect()
     }
 
     /// Records `address` as a seed for rejoining. The member at that address still lists a node with this node's name,
     /// so this node has probably lost its disk. Applies only to a node that is configured to bootstrap alone, which may
     /// have no other seed.
-    pub(crate) fn set_missed_by(&self, address: String) {
+    pub(crate) fn set_rejoin_address(&self, address: String) {
         if self.settings.expect == 1 {
-            *self.missed_by.lock() = Some(address);
+            *self.rejoin_address.lock() = Some(address);
         }
     }
 
-    pub(crate) fn is_missed(&self) -> bool {
-        self.missed_by.lock().is_some()
+    pub(crate) fn has_rejoin_address(&self) -> bool {
+        self.rejoin_address.lock().is_some()
     }
 
     /// Returns a random 128-bit ID.
     pub(crate) fn random_id(&self) -> u128 {
-        random_id(self.registry.home())
+        random_id(self.registry.context())
     }
 
     /// Returns the node's identity, or `None` before it has bootstrapped or joined a cluster.
@@ -469,7 +469,7 @@ impl Node {
         if let Some(accepted) = &*accepted {
             return Ok(accepted.clone());
         }
-        blocking(|| identity.write(self.registry.home()))?;
+        blocking(|| identity.write(self.registry.context()))?;
         *accepted = Some(identity.clone());
         self.set_refusal(None);
         Ok(identity)
@@ -483,7 +483,7 @@ impl Node {
             let mut identity = before.clone();
             change(&mut identity);
             if identity != before {
-                identity.write(self.registry.home())?;
+                identity.write(self.registry.context())?;
                 *self.identity.lock() = Some(identity);
             }
             Ok(())
@@ -551,9 +551,9 @@ impl Node {
         address: &str,
         lane: Lane,
         request: &Request,
-        patience: Duration,
+        timeout: Duration,
     ) -> Option<T> {
-        decode(&self.routes.call(address, lane, request, patience).await.ok()?)
+        decode(&self.routes.call(address, lane, request, timeout).await.ok()?)
     }
 
     pub(crate) fn address_of(&self, shard: ShardId, node: NodeId) -> Option<String> {
@@ -581,9 +581,9 @@ impl Node {
 }
 
 /// Returns the first Raft log entry of a new cluster, which makes the initial members the voters (NODE-4).
-fn first_entry(founders: &[(String, String)]) -> Entry {
+fn first_entry(initial_members: &[(String, String)]) -> Entry {
     let nodes: BTreeMap<NodeId, BasicNode> =
-        (1..).zip(founders).map(|(id, (_, address))| (id, BasicNode::new(address))).collect();
+        (1..).zip(initial_members).map(|(id, (_, address))| (id, BasicNode::new(address))).collect();
     let membership = openraft::Membership::new(vec![nodes.keys().copied().collect()], nodes);
     Entry { log_id: LogId::default(), payload: EntryPayload::Membership(membership) }
 }

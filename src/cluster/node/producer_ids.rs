@@ -29,7 +29,7 @@ pub(crate) struct ClusterProducerIds {
 
 #[derive(Debug)]
 struct CachedTable {
-    journal: Changelog,
+    changelog: Changelog,
     table: Table,
 }
 
@@ -39,8 +39,8 @@ impl ClusterProducerIds {
     }
 
     fn read(&self) -> Result<CachedTable> {
-        let mut table = Table::new(self.registry.home().fs.random());
-        let journal = Changelog::open(&self.registry, TOPIC, |_, value| {
+        let mut table = Table::new(self.registry.context().fs.random());
+        let changelog = Changelog::open(&self.registry, TOPIC, |_, value| {
             let line = value.and_then(|value| std::str::from_utf8(value).ok());
             let read = line.and_then(|line| match line.strip_prefix("next ") {
                 Some(next) => next.parse().ok().map(|next| table.next = next),
@@ -51,7 +51,7 @@ impl ClusterProducerIds {
         // Drop the names that belong to deleted topics.
         let topics = self.registry.ids();
         table.names.retain(|(topic, _), _| topics.contains(topic));
-        Ok(CachedTable { journal, table })
+        Ok(CachedTable { changelog, table })
     }
 }
 
@@ -59,7 +59,7 @@ impl ProducerIdStore for ClusterProducerIds {
     fn change(&self, change: &mut dyn FnMut(&mut Table) -> Result<()>) -> Result<()> {
         let mut slot = self.cached.lock();
         loop {
-            let CachedTable { journal, table } = match &mut *slot {
+            let CachedTable { changelog, table } = match &mut *slot {
                 Some(kept) => kept,
                 none => none.insert(self.read()?),
             };
@@ -70,15 +70,15 @@ impl ProducerIdStore for ClusterProducerIds {
             // Write the next ID even if it is unchanged: a successful write proves that no other node changed the
             // table.
             let changes = changelog_records(after.next, news);
-            match journal.append(changes).and_then(|end| journal.sync_to(end)) {
+            match changelog.append(changes).and_then(|end| changelog.sync_to(end)) {
                 Ok(()) => {
                     *table = after;
-                    if journal.needs_rewrite(table.names.len() + 1) {
+                    if changelog.needs_rewrite(table.names.len() + 1) {
                         let all =
                             || table.names.iter().map(|((topic, name), identity)| (*topic, name.as_str(), identity));
                         // A failed rewrite is harmless, and is retried after a later change.
-                        let _ = journal.rewrite(|| {
-                            journal.append(changelog_records(table.next, all())).map(|_| ControlFlow::Break(()))
+                        let _ = changelog.rewrite(|| {
+                            changelog.append(changelog_records(table.next, all())).map(|_| ControlFlow::Break(()))
                         });
                     }
                     return Ok(());

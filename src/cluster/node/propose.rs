@@ -60,8 +60,8 @@ impl Node {
         if self.is(leader) {
             return Some(self.propose_here(shard, command).await);
         }
-        let patience = attempt_timeout(command.weight());
-        self.ask(&self.address_of(shard, leader)?, Lane::Bulk, &Request::Propose(shard, command), patience).await
+        let timeout = attempt_timeout(command.weight());
+        self.ask(&self.address_of(shard, leader)?, Lane::Bulk, &Request::Propose(shard, command), timeout).await
     }
 
     /// Notifies the local follower that `entry` is committed, ahead of the leader's own notification, so that the

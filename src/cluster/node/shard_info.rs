@@ -63,15 +63,18 @@ impl Node {
 
     /// Returns whether a partition of the shard has a corrupt segment here that could not be repaired in time.
     pub(crate) fn has_unrepaired_segment(&self, shard: ShardId) -> bool {
-        let home = self.registry().home();
-        home.workers.repair_queue.overdue().into_iter().any(|place| {
-            home.meta.name_of(place.0).is_some_and(|name| shard_of(name.as_str(), place, self.rafts().len()) == shard)
+        let context = self.registry().context();
+        context.workers.repair_queue.overdue().into_iter().any(|place| {
+            context
+                .meta
+                .name_of(place.0)
+                .is_some_and(|name| shard_of(name.as_str(), place, self.rafts().len()) == shard)
         })
     }
 
     /// Overrides the local replica's shard info with another node's report. `None` removes the override.
-    pub(crate) fn set_remote_info(&self, shard: ShardId, outline: Option<ShardInfo>) {
-        *self.shard(shard).remote_info.lock() = outline;
+    pub(crate) fn set_remote_info(&self, shard: ShardId, shard_info: Option<ShardInfo>) {
+        *self.shard(shard).remote_info.lock() = shard_info;
         self.shard_changes().notify_all();
     }
 

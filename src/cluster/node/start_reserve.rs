@@ -15,8 +15,8 @@ const BYTES: u64 = 256 << 10;
 /// there is enough free space. Called at each start.
 ///
 /// A failure is ignored: the writes that need the space report a full disk themselves.
-pub(crate) fn adjust(home: &BrokerContext) {
-    let (fs, dir) = (&*home.fs, home.dir.join(CLUSTER));
+pub(crate) fn adjust(context: &BrokerContext) {
+    let (fs, dir) = (&*context.fs, context.dir.join(CLUSTER));
     let path = dir.join(NAME);
     let adjust = || -> io::Result<()> {
         let free = fs.free_space(&dir)?;
@@ -24,7 +24,7 @@ pub(crate) fn adjust(home: &BrokerContext) {
             fs.remove(&path)?;
             // ext4 reuses freed blocks only after a journal commit.
             fs.sync_dir(&dir)?;
-        } else if free >= home.min_free.saturating_add(2 * BYTES) {
+        } else if free >= context.min_free.saturating_add(2 * BYTES) {
             let file = fs.open(&path).or_else(|_| fs.create(&path))?;
             file.allocate(0..BYTES)?;
             file.sync_data()?;

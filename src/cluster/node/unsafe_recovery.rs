@@ -41,7 +41,7 @@ const MISSED_TERMS_MAX: u64 = 1_000_000;
 /// # Errors
 /// [`Error::InvalidConfig`] if the node does not belong to cluster `lost`, and any error from writing the identity
 /// file.
-pub(crate) fn recover(home: &BrokerContext, known: Option<Identity>, lost: &str, cluster: u128) -> Result<Identity> {
+pub(crate) fn recover(context: &BrokerContext, known: Option<Identity>, lost: &str, cluster: u128) -> Result<Identity> {
     let refuse = |limit| Err(Error::InvalidConfig { setting: "recover_alone", value: lost.into(), limit });
     let Some(known) = known else {
         return refuse("this directory belongs to no cluster, so `force_new_cluster` has nothing to recover".into());
@@ -53,13 +53,13 @@ pub(crate) fn recover(home: &BrokerContext, known: Option<Identity>, lost: &str,
         ));
     }
     let alone = Identity { cluster, is_recovering: true, initial_members: Vec::new(), ..known };
-    alone.write(home)?; // RECOVERY-1
+    alone.write(context)?; // RECOVERY-1
     Ok(alone)
 }
 
 /// Appends Raft entries that make this node the only voter of every shard and the only member of the cluster.
 pub(crate) fn force_single_member(
-    home: &BrokerContext,
+    context: &BrokerContext,
     wal: &Wal,
     identity: &Identity,
     settings: &ClusterConfig,
@@ -67,9 +67,9 @@ pub(crate) fn force_single_member(
     let node = identity.node;
     for shard in 0..identity.shards {
         if identity.remote.contains(&shard) {
-            discard_shard(home, shard, identity.shards)?;
+            discard_shard(context, shard, identity.shards)?;
         }
-        let last = last_of(home, wal, shard)?;
+        let last = last_of(context, wal, shard)?;
         let term = last.map(|last| last.leader_id.term).max(wal.vote(shard).map(|vote| vote.leader_id.term));
         // Skip past the terms of elections that this node missed, because entries of other shards may refer to them.
         let term = term.unwrap_or(0) + MISSED_TERMS_MAX;
@@ -80,9 +80,9 @@ pub(crate) fn force_single_member(
             let (name, address) = (settings.name.clone(), settings.address.clone());
             let origin = RequestId { node, incarnation: identity.incarnation + 1, number: 0 };
             let items = vec![Item::ForceSingleMember { node, name, address }];
-            payloads.push(EntryPayload::Normal(Command { origin, at: home.clock.now().0, after: 0, items }));
-            let lost =
-                required_metadata_index(home, wal, identity.shards)?.saturating_sub(last.map_or(0, |last| last.index));
+            payloads.push(EntryPayload::Normal(Command { origin, at: context.clock.now().0, after: 0, items }));
+            let lost = required_metadata_index(context, wal, identity.shards)?
+                .saturating_sub(last.map_or(0, |last| last.index));
             payloads.extend((0..lost).map(|_| EntryPayload::Blank)); // RECOVERY-3
         }
         let indexes = last.map_or(0, |last| last.index + 1)..;
@@ -97,21 +97,21 @@ pub(crate) fn force_single_member(
 /// Empties the partitions of a shard that this node had not fully copied (RECOVERY-4). Their files are moved to the
 /// `quarantine` directory. No local Raft entry describes the partial copy, so leaving it in place would confuse its
 /// records with new ones.
-fn discard_shard(home: &BrokerContext, shard: ShardId, shards: ShardId) -> Result<()> {
-    for (name, (topic, partition)) in partitions_in(&home.meta, shard, shards as usize) {
-        let quarantine = Quarantine::new(home.dir.join("quarantine"), TopicPartition { topic: name, partition });
-        quarantine.move_files(&*home.fs, &partition_dir(&home.topics_dir(), topic, partition), |_| true)?;
+fn discard_shard(context: &BrokerContext, shard: ShardId, shards: ShardId) -> Result<()> {
+    for (name, (topic, partition)) in partitions_in(&context.meta, shard, shards as usize) {
+        let quarantine = Quarantine::new(context.dir.join("quarantine"), TopicPartition { topic: name, partition });
+        quarantine.move_files(&*context.fs, &partition_dir(&context.topics_dir(), topic, partition), |_| true)?;
     }
-    let mut checkpoint = ShardSnapshot::read(home, shard)?;
+    let mut checkpoint = ShardSnapshot::read(context, shard)?;
     checkpoint.partitions.iter_mut().for_each(|point| point.start = point.end);
-    checkpoint.write(home, shard)
+    checkpoint.write(context, shard)
 }
 
 /// Returns the highest metadata log index on which any other shard depends.
-fn required_metadata_index(home: &BrokerContext, wal: &Wal, shards: ShardId) -> Result<u64> {
+fn required_metadata_index(context: &BrokerContext, wal: &Wal, shards: ShardId) -> Result<u64> {
     let mut last = 0;
     for shard in 1..shards {
-        last = last.max(ShardSnapshot::read(home, shard)?.after);
+        last = last.max(ShardSnapshot::read(context, shard)?.after);
         let Extent { purged, last: end } = wal.extent(shard);
         let (mut next, end) = (purged.map_or(0, |purged| purged.index + 1), end.map_or(0, |end| end.index + 1));
         while next < end {
@@ -128,8 +128,8 @@ fn required_metadata_index(home: &BrokerContext, wal: &Wal, shards: ShardId) -> 
 }
 
 /// Returns the last log ID of a shard. If an installed snapshot is ahead of the log, first purges the log up to it.
-fn last_of(home: &BrokerContext, wal: &Wal, shard: ShardId) -> Result<Option<LogId>> {
-    let (last, noted) = (wal.extent(shard).last, ShardSnapshot::read(home, shard)?.applied);
+fn last_of(context: &BrokerContext, wal: &Wal, shard: ShardId) -> Result<Option<LogId>> {
+    let (last, noted) = (wal.extent(shard).last, ShardSnapshot::read(context, shard)?.applied);
     if let Some(noted) = noted.filter(|noted| last.is_none_or(|last| last.index < noted.index)) {
         wal.purge(shard, noted)?;
         return Ok(Some(noted));
@@ -146,8 +146,8 @@ mod tests {
     #[test]
     fn recovery_pads_metadata_log_for_dependent_entries() {
         let broker = Broker::in_memory().expect("opened");
-        let home = broker.registry().home();
-        let wal = Wal::open(home, true, 1 << 20).expect("opened");
+        let context = broker.registry().context();
+        let wal = Wal::open(context, true, 1 << 20).expect("opened");
         let entry = |index, after| {
             let origin = RequestId { node: 1, incarnation: 1, number: index };
             let payload = EntryPayload::Normal(Command { origin, at: 0, after, items: Vec::new() });
@@ -157,7 +157,7 @@ mod tests {
         wal.append(1, [entry(0, 40), entry(1, 2)]).expect("written");
         let identity =
             Identity { is_recovering: true, ..Identity::new(BootstrapConfig { cluster: 7, shards: 2, node: 1 }) };
-        force_single_member(home, &wal, &identity, &ClusterConfig::new("a", "127.0.0.1:1")).expect("written");
+        force_single_member(context, &wal, &identity, &ClusterConfig::new("a", "127.0.0.1:1")).expect("written");
         assert!(wal.extent(0).last.is_some_and(|last| last.index >= 40), "{:?}", wal.extent(0)); // RECOVERY-3
     }
 }

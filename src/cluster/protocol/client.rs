@@ -31,7 +31,7 @@ pub(crate) enum ClientRequest {
     Metadata { seen: Option<TopicListVersion>, after: u64, hold_ms: u32 },
     /// Proposes `items` to a shard. A replica applies them only after it has applied the metadata log up to `after`, so
     /// that their topics exist. Response: [`Proposed`](crate::cluster::protocol::node::Proposed).
-    Propose { shard: ShardId, visitor: NodeId, number: u64, after: u64, items: Vec<Item> },
+    Propose { shard: ShardId, client_id: NodeId, number: u64, after: u64, items: Vec<Item> },
     /// Fetches about `bytes` of batches from offset `from`, or one larger batch. If there are none yet, the node may
     /// wait `hold_ms` for some. Response: `FetchResponse`.
     Read { place: RawPartitionKey, from: Offset, bytes: u32, hold_ms: u32 },

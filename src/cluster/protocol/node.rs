@@ -66,7 +66,7 @@ pub(crate) enum Request {
     /// `Result<(), Fault>`.
     Bootstrap {
         charter: BootstrapConfig,
-        founders: Vec<(String, String)>,
+        initial_members: Vec<(String, String)>,
     },
     /// Asks to join the cluster. Response: `Result<BootstrapConfig, Fault>`.
     Join {
@@ -79,7 +79,7 @@ pub(crate) enum Request {
     CommitMetadata(Item),
     /// Joins a consumer to a group, under a session ID that the consumer generated. Response: `Result<u64, Refused>`.
     OpenSession {
-        seat: u64,
+        session_id: u64,
         group: String,
         spec: JoinSpec,
         arrival: JoinKind,
@@ -87,7 +87,7 @@ pub(crate) enum Request {
     /// A group member's heartbeat. If there is nothing new, the coordinator may wait `hold_ms` before it responds.
     /// Response: `Result<HeartbeatResponse, Refused>`.
     Heartbeat {
-        seat: u64,
+        session_id: u64,
         call: HeartbeatRequest,
         hold_ms: u32,
     },

@@ -9,12 +9,12 @@ use crate::ring::Notify;
 #[derive(Debug)]
 pub(crate) struct AppliedIndex {
     index: AtomicU64,
-    news: Notify,
+    advanced: Notify,
 }
 
 impl AppliedIndex {
     pub(crate) fn new(index: u64) -> Self {
-        Self { index: AtomicU64::new(index), news: Notify::symmetric() }
+        Self { index: AtomicU64::new(index), advanced: Notify::symmetric() }
     }
 
     pub(crate) fn index(&self) -> u64 {
@@ -26,11 +26,11 @@ impl AppliedIndex {
     pub(crate) fn advance(&self, index: u64) {
         // Release: pairs with the Acquire in `index`.
         self.index.fetch_max(index, Ordering::Release);
-        self.news.notify_all();
+        self.advanced.notify_all();
     }
 
     /// Waits until the index is at least `index`.
     pub(crate) async fn until(&self, index: u64) {
-        self.news.until(|| (self.index() >= index).then_some(())).await;
+        self.advanced.until(|| (self.index() >= index).then_some(())).await;
     }
 }

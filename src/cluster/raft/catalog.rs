@@ -81,7 +81,7 @@ impl Catalog {
         if self.horizon().is_some() {
             return;
         }
-        let (list, count) = (self.registry.home().meta.topics(), self.topics.lock().len());
+        let (list, count) = (self.registry.context().meta.topics(), self.topics.lock().len());
         if list.len() == count && list.iter().all(is_decided) {
             self.horizon.advance(index);
         }
@@ -144,7 +144,7 @@ impl Catalog {
     pub(crate) fn list_ahead(&self, checkpoint: &ShardSnapshot) -> Result<()> {
         let topics = topics_of(checkpoint)?;
         self.horizon.advance(checkpoint.index());
-        for (name, Entry { id, .. }) in self.registry.home().meta.topics() {
+        for (name, Entry { id, .. }) in self.registry.context().meta.topics() {
             if topics.get(&name).is_none_or(|entry| entry.id != id) {
                 self.registry.apply(&ControlCommand::Delete { name, id })?;
             }
@@ -160,7 +160,7 @@ impl Catalog {
     /// Replaces the catalog with the broker's persisted topic list. Use this when the list has changes whose Raft
     /// entries this node will never apply.
     pub(crate) fn adopt_list(&self) {
-        let topics = self.registry.home().meta.topics().into_iter().collect();
+        let topics = self.registry.context().meta.topics().into_iter().collect();
         *self.topics.lock() = topics;
     }
 }

@@ -133,7 +133,7 @@ pub(crate) enum Item {
     /// start at that offset, nothing is appended. The result on success is `expected`, or 0 if it is not set.
     Atomic {
         expected: Option<Offset>,
-        parcels: Vec<PartitionBatch>,
+        batches: Vec<PartitionBatch>,
     },
 }
 
@@ -236,7 +236,7 @@ impl Item {
         const SMALL: usize = 64;
         match self {
             Self::Append { batch, .. } => batch.len() + SMALL,
-            Self::Atomic { parcels, .. } => parcels.iter().map(|parcel| parcel.batch.len() + SMALL).sum(),
+            Self::Atomic { batches, .. } => batches.iter().map(|parcel| parcel.batch.len() + SMALL).sum(),
             _ => 4 * SMALL,
         }
     }
@@ -255,7 +255,7 @@ impl Item {
             | Self::Admit { place: at, .. } => {
                 vec![place(*at)]
             }
-            Self::Atomic { parcels, .. } => parcels.iter().map(|parcel| parcel.place).collect(),
+            Self::Atomic { batches, .. } => batches.iter().map(|batch| batch.place).collect(),
             _ => Vec::new(),
         }
     }
@@ -346,8 +346,8 @@ impl ApplyError {
 }
 
 impl From<ApplyError> for Error {
-    fn from(refusal: ApplyError) -> Self {
-        refusal.explain().unwrap_or_else(Self::from)
+    fn from(rejection: ApplyError) -> Self {
+        rejection.explain().unwrap_or_else(Self::from)
     }
 }
 

@@ -56,11 +56,11 @@ impl Placement {
     /// Changes the preferred leader of one shard. Returns `None` if no such change improves the leader balance.
     fn move_leader(&mut self) -> Option<()> {
         let leads = |member: NodeId| self.voters.iter().filter(|voters| voters[0] == member).count();
-        let (shard, heir) = self.voters.iter().enumerate().rev().find_map(|(shard, voters)| {
-            let heir = (0..voters.len()).min_by_key(|at| leads(voters[*at]))?;
-            (leads(voters[0]) > leads(voters[heir]) + 1).then_some((shard, heir))
+        let (shard, successor) = self.voters.iter().enumerate().rev().find_map(|(shard, voters)| {
+            let successor = (0..voters.len()).min_by_key(|at| leads(voters[*at]))?;
+            (leads(voters[0]) > leads(voters[successor]) + 1).then_some((shard, successor))
         })?;
-        self.voters[shard].swap(0, heir);
+        self.voters[shard].swap(0, successor);
         Some(())
     }
 

@@ -57,12 +57,12 @@ impl ClientCommands {
 
     /// Returns the last command of client `id`, unless it has been evicted.
     pub(crate) fn find(&self, id: NodeId) -> Option<&LastCommand> {
-        self.0.iter().rfind(|(visitor, _)| *visitor == id).map(|(_, answered)| answered)
+        self.0.iter().rfind(|(client, _)| *client == id).map(|(_, answered)| answered)
     }
 
     /// Records the last command of client `id`. If the table is full, evicts the least recently active client.
     pub(crate) fn record(&mut self, id: NodeId, answered: LastCommand) {
-        let known = self.0.iter().rposition(|(visitor, _)| *visitor == id);
+        let known = self.0.iter().rposition(|(client, _)| *client == id);
         if let Some(at) = known.or_else(|| (self.0.len() >= Self::COUNT_MAX).then_some(0)) {
             self.0.remove(at);
         }
@@ -141,8 +141,8 @@ impl ShardSnapshot {
     ///
     /// # Errors
     /// [`Error::NotADataDirectory`] if the file is corrupt, [`Error::UnsupportedVersion`], [`Error::Io`].
-    pub(crate) fn read(home: &BrokerContext, shard: ShardId) -> Result<Self> {
-        Self::read_in(&*home.fs, &home.dir, shard)
+    pub(crate) fn read(context: &BrokerContext, shard: ShardId) -> Result<Self> {
+        Self::read_in(&*context.fs, &context.dir, shard)
     }
 
     /// Reads a shard's snapshot file from a data directory that need not be open.
@@ -178,7 +178,7 @@ impl ShardSnapshot {
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::StorageFull`]. The previous snapshot then stays valid.
-    pub(crate) fn write(&self, home: &BrokerContext, shard: ShardId) -> Result<()> {
+    pub(crate) fn write(&self, context: &BrokerContext, shard: ShardId) -> Result<()> {
         let codec = |error: postcard::Error| Error::Codec {
             what: format!("the snapshot of shard {shard}"),
             reason: error.to_string(),
@@ -188,8 +188,8 @@ impl ShardSnapshot {
         bytes.extend_from_slice(MAGIC);
         bytes.extend_from_slice(&crc32fast::hash(&body).to_le_bytes());
         bytes.extend_from_slice(&body);
-        let path = path(&home.dir, shard);
-        replace_file(&*home.fs, &home.dir.join("cluster"), &format!("shard-{shard}.new"), &path, &bytes)
+        let path = path(&context.dir, shard);
+        replace_file(&*context.fs, &context.dir.join("cluster"), &format!("shard-{shard}.new"), &path, &bytes)
     }
 }
 
@@ -216,33 +216,36 @@ mod tests {
     #[test]
     fn version_1_snapshot_has_empty_placement() {
         let broker = Broker::in_memory().expect("opened");
-        let (home, body) = (broker.registry().home(), [0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
-        let dir = home.dir.join("cluster");
-        home.make_dir(&dir).expect("made");
+        let (context, body) = (broker.registry().context(), [0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
+        let dir = context.dir.join("cluster");
+        context.make_dir(&dir).expect("made");
         let bytes = [&b"HWSHARD\x01"[..], &crc32fast::hash(&body).to_le_bytes(), &body].concat();
-        replace_file(&*home.fs, &dir, "new", &path(&home.dir, 1), &bytes).expect("written");
-        assert_eq!(ShardSnapshot::read(home, 1).expect("read"), ShardSnapshot { after: 3, ..ShardSnapshot::default() });
+        replace_file(&*context.fs, &dir, "new", &path(&context.dir, 1), &bytes).expect("written");
+        assert_eq!(
+            ShardSnapshot::read(context, 1).expect("read"),
+            ShardSnapshot { after: 3, ..ShardSnapshot::default() }
+        );
     }
 
     #[test]
     fn snapshot_round_trips_and_detects_any_flipped_byte() {
         let broker = Broker::in_memory().expect("opened");
-        let home = broker.registry().home();
-        home.make_dir(&home.dir.join("cluster")).expect("made");
+        let context = broker.registry().context();
+        context.make_dir(&context.dir.join("cluster")).expect("made");
         let written = ShardSnapshot { now: 1_700_000_000_000, after: 3, ..ShardSnapshot::default() };
-        written.write(home, 7).expect("written");
-        assert_eq!(ShardSnapshot::read(home, 7).expect("read"), written);
-        assert_eq!(ShardSnapshot::read(home, 8).expect("there is none"), ShardSnapshot::default());
+        written.write(context, 7).expect("written");
+        assert_eq!(ShardSnapshot::read(context, 7).expect("read"), written);
+        assert_eq!(ShardSnapshot::read(context, 8).expect("there is none"), ShardSnapshot::default());
 
         // F-28.
-        let path = path(&home.dir, 7);
-        let bytes = home.fs.read(&path).expect("read");
+        let path = path(&context.dir, 7);
+        let bytes = context.fs.read(&path).expect("read");
         let (head, body) = bytes.split_at(12);
         assert_eq!(head, [&b"HWSHARD\x02"[..], &crc32fast::hash(body).to_le_bytes()].concat());
         for at in 0..bytes.len() {
-            let file = home.fs.open(&path).expect("opened");
+            let file = context.fs.open(&path).expect("opened");
             file.write_at(&[bytes[at] ^ 1], at as u64).expect("written");
-            assert!(ShardSnapshot::read(home, 7).is_err(), "byte {at}");
+            assert!(ShardSnapshot::read(context, 7).is_err(), "byte {at}");
             file.write_at(&bytes[at..=at], at as u64).expect("written");
         }
     }

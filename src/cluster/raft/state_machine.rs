@@ -58,14 +58,14 @@ pub(crate) struct ShardState {
     applied: Arc<AppliedIndex>,
     /// The index of the last applied metadata entry that commands for other shards may depend on. Every entry counts
     /// except an append to a user topic. Used only in the metadata shard.
-    binding: AppliedIndex,
+    dependency_index: AppliedIndex,
     /// The index of the last snapshot that is on disk.
     snapshot_index: Arc<AppliedIndex>,
     /// Held while a snapshot is written, so that an older snapshot never replaces a newer one.
     snapshot_lock: Mutex<()>,
     /// The state that entries modify. Locked while items are applied.
     state: Mutex<State>,
-    supplier: OnceLock<Weak<dyn RecordFetcher>>,
+    fetcher: OnceLock<Weak<dyn RecordFetcher>>,
     /// The member list, in the metadata shard. It has its own lock, so that heartbeats do not wait for an entry to
     /// apply.
     members: Mutex<Members>,
@@ -128,7 +128,7 @@ impl ShardState {
     /// # Errors
     /// As [`ShardSnapshot::read`].
     pub(crate) fn open(registry: &Arc<Registry>, shard: ShardId, first: Option<&Self>) -> Result<Arc<Self>> {
-        let checkpoint = ShardSnapshot::read(registry.home(), shard)?;
+        let checkpoint = ShardSnapshot::read(registry.context(), shard)?;
         let (places, index) = (Arc::new(ResumePoints::new(&checkpoint)), checkpoint.index());
         let catalog = match first {
             Some(first) => Arc::clone(&first.catalog),
@@ -165,7 +165,7 @@ impl ShardState {
             places,
             metadata_applied: listed,
             applied: progress,
-            binding: AppliedIndex::new(index),
+            dependency_index: AppliedIndex::new(index),
             snapshot_index: noted,
             snapshot_lock: Mutex::default(),
             state,
@@ -174,7 +174,7 @@ impl ShardState {
             placement: Mutex::new(placement),
             writing: RwLock::default(),
             unchecked,
-            supplier: OnceLock::new(),
+            fetcher: OnceLock::new(),
             space: DiskFullRetry::default(),
         }))
     }
@@ -201,7 +201,7 @@ impl ShardState {
     /// higher index would delay them.
     pub(crate) async fn prerequisite(&self, told: u64) -> u64 {
         let horizon = self.catalog.until_horizon().await; // PLACE-2
-        horizon.max(if self.applied.index() < told { told } else { self.binding.index() })
+        horizon.max(if self.applied.index() < told { told } else { self.dependency_index.index() })
     }
 
     /// Returns the index of the shard's last snapshot on disk.
@@ -213,7 +213,7 @@ impl ShardState {
     fn save_snapshot(&self, checkpoint: &ShardSnapshot) -> Result<()> {
         let _noting = self.snapshot_lock.lock();
         if checkpoint.index() >= self.snapshot_index.index() {
-            checkpoint.write(self.registry.home(), self.shard)?;
+            checkpoint.write(self.registry.context(), self.shard)?;
             self.snapshot_index.advance(checkpoint.index());
         }
         Ok(())
@@ -253,7 +253,7 @@ impl ShardState {
     /// Applies one committed entry and advances the applied index.
     async fn apply(&self, entry: Entry) -> Result<ApplyResult> {
         if self.shard == 0 && !self.is_only_records(&entry) {
-            self.binding.advance(entry.log_id.index);
+            self.dependency_index.advance(entry.log_id.index);
         }
         let decided = match entry.payload {
             EntryPayload::Blank => ApplyResult::default(),
@@ -332,7 +332,7 @@ impl ShardState {
             if start >= end {
                 self.space.retry(|| partition.skip_to(end)).await?;
             } else if log.end() < end {
-                let supplier = self.supplier.get().and_then(Weak::upgrade);
+                let supplier = self.fetcher.get().and_then(Weak::upgrade);
                 let supplier = supplier.ok_or(Error::Closed { what: "the cluster" })?;
                 if !supplier.supply(Arc::clone(&partition), at, end).await {
                     return Ok(false);
@@ -419,7 +419,7 @@ impl ShardState {
     /// at any time, and errors caused by that are not failures of this node.
     fn explain(&self, (topic, _): PartitionKey, error: Error) -> Error {
         let is_said = matches!(error, Error::UnknownTopic { .. } | Error::TopicDeleted { .. });
-        match is_said || self.registry.home().meta.name_of(topic).is_some() {
+        match is_said || self.registry.context().meta.name_of(topic).is_some() {
             true => error,
             false => Error::TopicDeleted { topic: topic.to_string() },
         }
@@ -441,8 +441,8 @@ impl ShardState {
     }
 
     /// Sets the source from which missing records are fetched.
-    pub(crate) fn set_supplier(&self, supplier: Weak<dyn RecordFetcher>) {
-        let is_first = self.supplier.set(supplier).is_ok();
+    pub(crate) fn set_fetcher(&self, supplier: Weak<dyn RecordFetcher>) {
+        let is_first = self.fetcher.set(supplier).is_ok();
         assert!(is_first, "the shard's record fetcher was set twice");
     }
 
@@ -498,7 +498,7 @@ impl ShardState {
                 });
                 appended.map_err(|error| self.explain(at, error))
             }
-            Item::Atomic { expected, parcels } => self.append_all(state, expected, parcels),
+            Item::Atomic { expected, batches } => self.append_all(state, expected, batches),
             Item::Bootstrap { members } => Ok(u64::from(self.members.lock().bootstrap(members))),
             Item::ConfirmJoin { node } => Ok(u64::from(self.members.lock().confirm_join(node))),
             Item::RegisterNode { name, address, attempt } => Ok(self.members.lock().register(name, address, attempt)),
@@ -525,9 +525,9 @@ impl ShardState {
 
     /// Appends the record batches of an atomic multi-partition write. If a full disk interrupted an earlier attempt,
     /// skips the batches that are already appended.
-    fn append_all(&self, state: &mut State, expected: Option<Offset>, parcels: Vec<PartitionBatch>) -> Result<u64> {
+    fn append_all(&self, state: &mut State, expected: Option<Offset>, batches: Vec<PartitionBatch>) -> Result<u64> {
         for PartitionBatch { place: (topic, at), count, max_timestamp, batch } in
-            parcels.into_iter().skip(state.batches_done)
+            batches.into_iter().skip(state.batches_done)
         {
             let expected = expected.filter(|_| state.batches_done == 0);
             match self.apply_item(state, Item::Append { place: (topic.0, at), expected, count, max_timestamp, batch }) {
@@ -602,7 +602,7 @@ impl ShardState {
         *self.members.lock() = checkpoint.members.clone();
         *self.placement.lock() = checkpoint.placement.clone();
         drop(state);
-        self.binding.advance(checkpoint.index());
+        self.dependency_index.advance(checkpoint.index());
         self.applied.advance(checkpoint.index());
         Ok(())
     }
@@ -715,7 +715,7 @@ impl RaftStateMachine<Types> for StateMachine {
             self.0.catalog.until_horizon().await;
         }
         let (checkpoint, dirty) = blocking(|| self.0.capture());
-        Builder { ledger: Arc::clone(&self.0), checkpoint, dirty }
+        Builder { state: Arc::clone(&self.0), snapshot: checkpoint, dirty }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<ShardSnapshot>, StorageError> {
@@ -732,7 +732,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
-        let read = blocking(|| ShardSnapshot::read(self.0.registry.home(), self.0.shard));
+        let read = blocking(|| ShardSnapshot::read(self.0.registry.context(), self.0.shard));
         let checkpoint = read.map_err(|error| StorageIOError::read_snapshot(None, AnyError::new(&error)))?;
         Ok(checkpoint.applied.is_some().then(|| snapshot(checkpoint)))
     }
@@ -741,8 +741,8 @@ impl RaftStateMachine<Types> for StateMachine {
 /// A captured snapshot that still has to be persisted, after its partition logs are fsynced.
 #[derive(Debug)]
 pub(crate) struct Builder {
-    ledger: Arc<ShardState>,
-    checkpoint: ShardSnapshot,
+    state: Arc<ShardState>,
+    snapshot: ShardSnapshot,
     dirty: Vec<(Arc<Log>, Offset)>,
 }
 
@@ -750,20 +750,20 @@ impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
         let build = || {
             for (log, end) in &self.dirty {
-                match log.sync_local(*end).map_err(|error| self.ledger.explain(log.partition_key(), error)) {
+                match log.sync_local(*end).map_err(|error| self.state.explain(log.partition_key(), error)) {
                     Err(Error::TopicDeleted { .. }) => {}
                     synced => synced?,
                 }
             }
             if seeded_bug!("cluster_purged_before_checkpoint") {
-                self.ledger.snapshot_index.advance(self.checkpoint.index());
+                self.state.snapshot_index.advance(self.snapshot.index());
                 return Ok(());
             }
-            self.ledger.save_snapshot(&self.checkpoint)
+            self.state.save_snapshot(&self.snapshot)
         };
-        let built = self.ledger.space.retry(build).await;
+        let built = self.state.space.retry(build).await;
         built.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
-        Ok(snapshot(self.checkpoint.clone()))
+        Ok(snapshot(self.snapshot.clone()))
     }
 }
 

@@ -34,14 +34,14 @@ fn broker(machine: &Simulated) -> Broker {
     let builder = Broker::builder().fs(machine.clone()).data_dir("/data").min_free_bytes(0);
     let broker = builder.for_node().open().expect("the broker opens");
     // A directory with a Raft log and no identity does not open again.
-    let (home, dir) = (broker.registry().home(), broker.data_dir().join(CLUSTER));
-    home.make_dir(&dir).expect("made");
-    replace_file(&*home.fs, &dir, "identity.new", &dir.join(IDENTITY), b"").expect("written");
+    let (context, dir) = (broker.registry().context(), broker.data_dir().join(CLUSTER));
+    context.make_dir(&dir).expect("made");
+    replace_file(&*context.fs, &dir, "identity.new", &dir.join(IDENTITY), b"").expect("written");
     broker
 }
 
 fn wal(broker: &Broker, is_new: bool) -> Wal {
-    Wal::open(broker.registry().home(), is_new, SEGMENT_BYTES).expect("the log opens")
+    Wal::open(broker.registry().context(), is_new, SEGMENT_BYTES).expect("the log opens")
 }
 
 struct Stores;
@@ -66,7 +66,7 @@ fn shard_resumes_only_after_metadata_reaches_snapshot_dependency() {
     let broker = broker(&Simulated::memory());
     let first = ShardState::open(broker.registry(), 0, None).expect("the ledger opens");
     first.applied().advance(4);
-    let home = broker.registry().home();
+    let home = broker.registry().context();
     home.make_dir(&home.dir.join("cluster")).expect("made");
     ShardSnapshot { after: 5, ..ShardSnapshot::default() }.write(home, 1).expect("written");
     let mut machine = StateMachine(ShardState::open(broker.registry(), 1, Some(&first)).expect("the ledger opens"));

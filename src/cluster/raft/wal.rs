@@ -122,25 +122,25 @@ impl Wal {
     ///
     /// # Errors
     /// As [`Log::open`]. Also [`Error::Damaged`] for records of a newer release.
-    pub(crate) fn open(home: &BrokerContext, is_new: bool, segment_bytes: u64) -> Result<Self> {
-        let dir = home.dir.join("cluster").join("log");
-        home.make_dir(&dir)?;
+    pub(crate) fn open(context: &BrokerContext, is_new: bool, segment_bytes: u64) -> Result<Self> {
+        let dir = context.dir.join("cluster").join("log");
+        context.make_dir(&dir)?;
         let partition = TopicPartition { topic: TopicName::new(NAME)?, partition: 0 };
         // Its records have timestamp 0. Rolling by age would need a new segment at every start, also on a full disk.
         let config = TopicConfig { segment_bytes, segment_age: Duration::MAX, ..TopicConfig::default() };
         let (log, writer) = Log::open(LogSpec {
-            fs: Arc::clone(&home.fs),
+            fs: Arc::clone(&context.fs),
             dir,
-            quarantine: Arc::new(Quarantine::new(home.dir.join("quarantine"), partition.clone())),
+            quarantine: Arc::new(Quarantine::new(context.dir.join("quarantine"), partition.clone())),
             partition,
             owner: Owner { topic: TopicId(0), partition: 0 },
             on_damage: crate::common::config::OnCorruption::Refuse,
-            min_free: home.min_free,
-            budget: Arc::clone(home.housekeeper.budget()),
-            alerts: Arc::clone(&home.alerts),
+            min_free: context.min_free,
+            budget: Arc::clone(context.maintenance.budget()),
+            alerts: Arc::clone(&context.alerts),
             settings: Arc::new(Settings::new(Arc::new(config))),
-            clock: home.clock.clone(),
-            workers: home.workers.clone(),
+            clock: context.clock.clone(),
+            workers: context.workers.clone(),
             is_new,
             is_replica: false,
             remote: None,
@@ -150,7 +150,7 @@ impl Wal {
         let synced = Arc::downgrade(&log);
         // An error either fails the log, which wakes the waiters, or the flush thread retries until the fsync succeeds.
         let sync = move |end| drop(synced.upgrade().map(|log| log.sync_to(end).inspect_err(|_| log.request_flush())));
-        let syncer = match home.fs.allows_threads() {
+        let syncer = match context.fs.allows_threads() {
             true => Syncer::Thread(Worker::new("headwater-wal", sync)),
             false => Syncer::Tasks { delay: Mutex::default() },
         };
@@ -527,8 +527,8 @@ mod tests {
     #[test]
     fn shard_state_survives_restart() {
         let broker = Broker::in_memory().expect("opened");
-        let home = broker.registry().home();
-        let wal = Wal::open(home, true, 1 << 20).expect("opened");
+        let context = broker.registry().context();
+        let wal = Wal::open(context, true, 1 << 20).expect("opened");
         wal.save_vote(1, Vote::new(3, 2)).expect("noted");
         let entry = |index| Entry { log_id: id(index), payload: EntryPayload::Blank };
         wal.append(1, (0..5).map(entry)).expect("appended");
@@ -536,7 +536,7 @@ mod tests {
         wal.purge(1, id(0)).expect("noted");
         wal.close().expect("closed");
         drop(wal);
-        let wal = Wal::open(home, false, 1 << 20).expect("opened");
+        let wal = Wal::open(context, false, 1 << 20).expect("opened");
         assert_eq!(wal.vote(1), Some(Vote::new(3, 2)));
         assert_eq!(wal.extent(1), Extent { purged: Some(id(0)), last: Some(id(2)) });
         assert_eq!(wal.read(1, 0..9, usize::MAX).expect("read"), [entry(1), entry(2)]);
@@ -546,7 +546,7 @@ mod tests {
     #[test]
     fn entries_evicted_from_cache_are_read_from_disk() {
         let broker = Broker::in_memory().expect("opened");
-        let wal = Wal::open(broker.registry().home(), true, 4 << 20).expect("opened");
+        let wal = Wal::open(broker.registry().context(), true, 4 << 20).expect("opened");
         let entry = |index: u64| {
             let batch = vec![index as u8; RECENT_BYTES / 4].into();
             let items = vec![Item::Append { place: (7, 0), expected: None, count: 1, max_timestamp: 0, batch }];

@@ -87,9 +87,9 @@ struct Waiting {
 impl RpcConnection {
     /// Creates a connection that is not started yet. Pass the returned receiver to [`run`](Self::run).
     pub(super) fn new(address: &str) -> (Arc<Self>, UnboundedReceiver<QueuedFrame>) {
-        let (outbox, parcels) = unbounded_channel();
+        let (outbox, batches) = unbounded_channel();
         let room = Arc::new(Semaphore::new(WAITING_BYTES_MAX));
-        (Arc::new(Self { address: address.into(), outbox, room, state: Mutex::default() }), parcels)
+        (Arc::new(Self { address: address.into(), outbox, room, state: Mutex::default() }), batches)
     }
 
     pub(super) fn has_ended(&self) -> bool {

@@ -95,7 +95,7 @@ impl Frame {
 
 /// Computes a frame's CRC-32C, or returns 0 over TLS. The checksum field in `head` must be zero.
 fn checksum(head: &[u8; HEAD_BYTES], body: &[u8], integrity: Integrity) -> u32 {
-    if integrity == Integrity::Sealed {
+    if integrity == Integrity::Tls {
         return 0;
     }
     let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
@@ -173,25 +173,25 @@ pub(super) async fn write(
     mut outbox: UnboundedReceiver<QueuedFrame>,
     is_wanted: impl Fn(&Frame) -> bool,
 ) -> io::Result<Infallible> {
-    let mut parcels = Vec::new();
+    let mut batches = Vec::new();
     loop {
-        match timeout(ALIVE_EVERY, outbox.recv_many(&mut parcels, FRAMES_AT_ONCE)).await {
+        match timeout(ALIVE_EVERY, outbox.recv_many(&mut batches, FRAMES_AT_ONCE)).await {
             Ok(0) => return Err(io::ErrorKind::BrokenPipe.into()),
-            Ok(_) => parcels.retain(|(frame, _)| is_wanted(frame)),
-            Err(_) => parcels.push((Frame::bare(Kind::Alive, 0), None)),
+            Ok(_) => batches.retain(|(frame, _)| is_wanted(frame)),
+            Err(_) => batches.push((Frame::bare(Kind::Alive, 0), None)),
         }
-        write_all(&mut stream, integrity, &parcels).await?;
-        parcels.clear();
+        write_all(&mut stream, integrity, &batches).await?;
+        batches.clear();
     }
 }
 
 async fn write_all(
     stream: &mut (impl AsyncWrite + Unpin),
     integrity: Integrity,
-    parcels: &[QueuedFrame],
+    batches: &[QueuedFrame],
 ) -> io::Result<()> {
-    let heads: Vec<_> = parcels.iter().map(|(frame, _)| frame.head(integrity)).collect();
-    let frames = heads.iter().zip(parcels);
+    let heads: Vec<_> = batches.iter().map(|(frame, _)| frame.head(integrity)).collect();
+    let frames = heads.iter().zip(batches);
     let mut slices: Vec<_> =
         frames.flat_map(|(head, (frame, _))| [IoSlice::new(head), IoSlice::new(&frame.body)]).collect();
     let mut rest = &mut slices[..];
@@ -250,8 +250,8 @@ mod tests {
     fn idle_connection_sends_keepalives() {
         run(async {
             let (here, there) = duplex(100);
-            let (outbox, parcels) = unbounded_channel();
-            let writing = tokio::spawn(write(here, Integrity::Checksums, parcels, |frame| frame.correlation != 1));
+            let (outbox, batches) = unbounded_channel();
+            let writing = tokio::spawn(write(here, Integrity::Checksums, batches, |frame| frame.correlation != 1));
             let mut frames = FrameReader::new(there, Integrity::Checksums);
             for _ in 0..10 {
                 assert_eq!(frames.next().await.unwrap().kind, Kind::Alive);
@@ -281,11 +281,11 @@ mod tests {
         fn frames_round_trip(frames in prop::collection::vec(any_frame(), 1..9), cut in 10_usize..2000) {
             let found = run(async {
                 let (here, there) = duplex(cut);
-                let (outbox, parcels) = unbounded_channel();
+                let (outbox, batches) = unbounded_channel();
                 for frame in &frames {
                     outbox.send((frame.clone(), None)).unwrap();
                 }
-                tokio::spawn(write(here, Integrity::Checksums, parcels, |_| true));
+                tokio::spawn(write(here, Integrity::Checksums, batches, |_| true));
                 let mut reader = FrameReader::new(there, Integrity::Checksums);
                 let mut found = Vec::new();
                 while found.len() < frames.len() {
@@ -308,7 +308,7 @@ mod tests {
         fn arbitrary_bytes_do_not_panic(kind in 0_u8..6, length in 0_u32..100, bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             let head = [&length.to_le_bytes()[..], &[0; 4], &[kind]].concat();
             let bytes = [head, bytes].concat();
-            let mut reader = FrameReader::new(&bytes[..], Integrity::Sealed);
+            let mut reader = FrameReader::new(&bytes[..], Integrity::Tls);
             while run(reader.next()).is_ok() {}
         }
     }

@@ -106,7 +106,7 @@ pub(super) async fn server_handshake(
     let admitted = hello.and_then(|hello| admits(&hello).map(|()| hello));
     let (verdict, detail) = admitted.map_or_else(HandshakeError::encode, |_| (ADMITTED, 0));
     send(stream, &[&[verdict][..], &detail.to_le_bytes()].concat()).await?;
-    admitted.map_err(|refusal| io::Error::new(io::ErrorKind::PermissionDenied, refusal))
+    admitted.map_err(|rejection| io::Error::new(io::ErrorKind::PermissionDenied, rejection))
 }
 
 fn decode_hello(bytes: &[u8]) -> io::Result<Hello> {

@@ -29,14 +29,14 @@ pub(super) enum Integrity {
     /// A CRC-32C in each frame.
     Checksums,
     /// TLS record authentication, which makes a checksum unnecessary.
-    Sealed,
+    Tls,
 }
 
 impl PeerSecurity {
     pub(super) fn integrity(&self) -> Integrity {
         match self {
             #[cfg(feature = "tls")]
-            Self::Tls(_) => Integrity::Sealed,
+            Self::Tls(_) => Integrity::Tls,
             Self::Insecure => Integrity::Checksums,
         }
     }

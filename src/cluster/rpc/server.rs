@@ -132,11 +132,11 @@ async fn serve_connection(
     let places = for_visitors.iter().filter(|_| is_visitor).map(|room| room.try_acquire());
     let _places = places.collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
     let (reading, writing) = split(stream);
-    let (outbox, parcels) = unbounded_channel();
+    let (outbox, batches) = unbounded_channel();
     let room = Arc::new(Semaphore::new(FLIGHT_BYTES_MAX));
     let desk = RequestPool { service, caller: Caller { address, hello }, room, outbox };
     let reading = desk.read(FrameReader::new(reading, security.integrity()));
-    first(reading, frame::write(writing, security.integrity(), parcels, |_| true)).await
+    first(reading, frame::write(writing, security.integrity(), batches, |_| true)).await
 }
 
 /// The shared state of the request tasks of one connection.
@@ -243,12 +243,12 @@ mod tests {
             });
             client_handshake(&mut greedy, Hello { cluster: 0, node: 0 }).await.unwrap().unwrap();
             let (reading, writing) = split(greedy);
-            let (outbox, parcels) = unbounded_channel();
+            let (outbox, batches) = unbounded_channel();
             for correlation in 0..REQUESTS as u64 {
                 outbox.send((Frame::bare(Kind::Request, correlation), None)).unwrap();
             }
             let integrity = PeerSecurity::Insecure.integrity();
-            tokio::spawn(frame::write(writing, integrity, parcels, |_| true));
+            tokio::spawn(frame::write(writing, integrity, batches, |_| true));
             // The paused clock advances only once all tasks are idle.
             sleep(Duration::from_secs(60)).await;
             let begun = service.0.load(Ordering::Relaxed);

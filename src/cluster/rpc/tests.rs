@@ -171,9 +171,9 @@ fn handshake_rejects_node_of_another_cluster() {
     simulate(&Arc::default(), PeerSecurity::Insecure, async {
         let peers = RpcClient::new(Arc::new(TurmoilNet), Hello { cluster: 8, node: 0 }, PeerSecurity::Insecure);
         let error = peers.call(SERVER, Lane::Control, b"n".into(), LONG).await.unwrap_err();
-        let refusal = HandshakeError::OtherCluster { cluster: CLUSTER };
+        let rejection = HandshakeError::OtherCluster { cluster: CLUSTER };
         assert!(
-            matches!(error, CallError { was_sent: false, source: Failure::Refused(r), .. } if r == refusal),
+            matches!(error, CallError { was_sent: false, source: Failure::Refused(r), .. } if r == rejection),
             "{error}"
         );
         peers.set_hello(Hello { cluster: CLUSTER, node: 5 });
@@ -181,7 +181,7 @@ fn handshake_rejects_node_of_another_cluster() {
         // A new identity is checked even if the old one was accepted.
         peers.set_hello(Hello { cluster: 8, node: 5 });
         let error = peers.call(SERVER, Lane::Control, b"n".into(), LONG).await.unwrap_err();
-        assert!(matches!(error.source, Failure::Refused(r) if r == refusal), "{error}");
+        assert!(matches!(error.source, Failure::Refused(r) if r == rejection), "{error}");
     });
 }
 
@@ -309,7 +309,7 @@ mod tls {
             let signed = &shown[index];
             Tls::pem_bytes(&signed.certificate, &signed.key, &believed[index].certificate).unwrap()
         });
-        let stranger = ours.anonymous_client();
+        let untrusted = ours.anonymous_client();
         simulate(&Arc::default(), PeerSecurity::Tls(ours.tls("server")), async move {
             let call = async |security| peers(security).call(SERVER, Lane::Control, b"ea".into(), LONG).await;
             assert_eq!(call(PeerSecurity::Tls(good)).await.unwrap(), b"a");
@@ -324,7 +324,7 @@ mod tls {
 
             let stream = TurmoilNet.connect(SERVER).await.unwrap();
             let name = ServerName::try_from("server").unwrap();
-            let mut stream = TlsConnector::from(stranger).connect(name, stream).await.unwrap();
+            let mut stream = TlsConnector::from(untrusted).connect(name, stream).await.unwrap();
             client_handshake(&mut stream, Hello { cluster: CLUSTER, node: 1 }).await.unwrap_err();
         });
     }

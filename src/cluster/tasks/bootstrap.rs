@@ -43,7 +43,7 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
         tokio::time::sleep(3 * isr_monitor::INTERVAL).await; // NODE-2
     }
     loop {
-        let (mut new, mut refusal) = (Vec::new(), None);
+        let (mut new, mut rejection) = (Vec::new(), None);
         if founders.contains(address) {
             new.push((name.clone(), address.clone()));
         }
@@ -52,13 +52,13 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
             if greeting.cluster.is_some() {
                 has_met_a_member = true;
                 match join(node, &seed, attempt).await {
-                    Some(Ok(charter)) => {
+                    Some(Ok(bootstrap)) => {
                         // The cluster may have ACLs or users that this node has not loaded yet.
                         node.access_cache().set_stale(true);
                         return node
-                            .accept(Identity { remote: (1..charter.shards).collect(), ..Identity::new(charter) });
+                            .accept(Identity { remote: (1..bootstrap.shards).collect(), ..Identity::new(bootstrap) });
                     }
-                    Some(Err(Fault::Refused(reason))) => refusal = Some(reason),
+                    Some(Err(Fault::Refused(reason))) => rejection = Some(reason),
                     Some(Err(Fault::NotLeader(_) | Fault::NotReady)) | None => {}
                 }
             } else if greeting.node == 0 && greeting.expect == *expect && founders.contains(&seed) {
@@ -72,17 +72,17 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
         new.dedup();
         let namesakes = new.windows(2).find(|pair| pair[0].0 == pair[1].0);
         if let Some([(name, one), (_, other)]) = namesakes {
-            refusal = Some(format!("{one} and {other} are both named {name:?}: give one of them another name"));
+            rejection = Some(format!("{one} and {other} are both named {name:?}: give one of them another name"));
         } else if !has_met_a_member
-            && !node.is_missed()
+            && !node.has_rejoin_address()
             && new.len() == *expect as usize
             && new[0] == (name.clone(), address.clone())
         {
             let (cluster, shards) = (node.random_id(), node.config().shards_for(new.len()));
-            let charter = BootstrapConfig { cluster, shards, node: 1 };
-            return node.accept(Identity { initial_members: new, ..Identity::new(charter) });
+            let bootstrap = BootstrapConfig { cluster, shards, node: 1 };
+            return node.accept(Identity { initial_members: new, ..Identity::new(bootstrap) });
         }
-        node.set_refusal(refusal);
+        node.set_refusal(rejection);
         tokio::time::sleep(ROUND).await;
     }
 }
@@ -99,14 +99,15 @@ async fn join(node: &Node, seed: &str, attempt: u64) -> Option<Result<BootstrapC
 /// # Errors
 /// [`Error::Io`](crate::Error::Io) if the completion cannot be persisted.
 pub(crate) async fn complete_bootstrap(node: &Node, identity: &Identity) -> Result<()> {
-    let founders = &identity.initial_members;
+    let initial_members = &identity.initial_members;
     let mut most_since = None;
     while node.shard(0).state.members().last_id == 0 {
         let placed = assign_identities(node, identity).await;
-        let is_late = placed > founders.len() / 2 && most_since.get_or_insert_with(Instant::now).elapsed() > BEGIN_MAX;
+        let is_late =
+            placed > initial_members.len() / 2 && most_since.get_or_insert_with(Instant::now).elapsed() > BEGIN_MAX;
         for (shard, raft) in (0..).zip(node.rafts()) {
             let has_leader = raft.metrics().borrow().current_leader.is_some();
-            let is_first = placed == founders.len() && u64::from(shard) % placed as u64 + 1 == identity.node;
+            let is_first = placed == initial_members.len() && u64::from(shard) % placed as u64 + 1 == identity.node;
             if is_first || is_late || has_leader {
                 raft.runtime_config().elect(true); // NODE-4
             }
@@ -119,7 +120,7 @@ pub(crate) async fn complete_bootstrap(node: &Node, identity: &Identity) -> Resu
         if timeout(ROUND, node.until(0, |now| now.current_leader.map(drop))).await.is_ok() {
             node.rafts()[0].runtime_config().elect(true); // The current leader may stop before it commits.
             // A failure is retried in the next iteration.
-            let _ = node.commit_item(0, Item::Bootstrap { members: founders.clone() }).await;
+            let _ = node.commit_item(0, Item::Bootstrap { members: initial_members.clone() }).await;
         }
     }
     node.rafts().iter().for_each(|raft| raft.runtime_config().elect(true));
@@ -152,7 +153,7 @@ async fn assign_identities(node: &Node, identity: &Identity) -> usize {
     }
     for (id, address) in new {
         let charter = BootstrapConfig { cluster: identity.cluster, shards: identity.shards, node: id };
-        let request = Request::Bootstrap { charter, founders: identity.initial_members.clone() };
+        let request = Request::Bootstrap { charter, initial_members: identity.initial_members.clone() };
         let taken: Option<Result<(), Fault>> = node.ask(address, Lane::Control, &request, RPC_TIMEOUT).await;
         placed += usize::from(taken.is_some_and(|taken| taken.is_ok()));
     }
@@ -212,7 +213,7 @@ mod tests {
         /// Returns the request with which the first member assigns `node` its identity.
         fn place(&self, node: NodeId) -> Request {
             let charter = BootstrapConfig { cluster: 7, shards: 2, node };
-            Request::Bootstrap { charter, founders: self.0.clone() }
+            Request::Bootstrap { charter, initial_members: self.0.clone() }
         }
 
         /// Sends a request to `node`, as the first member did before it lost its disk. Returns whether the response was
@@ -232,11 +233,11 @@ mod tests {
     #[test]
     fn initial_member_wiped_before_first_vote_keeps_its_id() {
         for given in [&[2][..], &[2, 3]] {
-            let founders = Founders::new();
-            let _others = [founders.open(1), founders.open(2)];
+            let initial_members = Founders::new();
+            let _others = [initial_members.open(1), initial_members.open(2)];
             // These are the first member's last requests before it loses its disk.
-            given.iter().for_each(|node| assert!(founders.tell(*node, &founders.place(*node))));
-            let first = founders.open(0);
+            given.iter().for_each(|node| assert!(initial_members.tell(*node, &initial_members.place(*node))));
+            let first = initial_members.open(0);
             first.topic("orders").create().unwrap_or_else(|error| panic!("{given:?} had their identities: {error}"));
             let members = || first.cluster().expect("a cluster").status().members;
             // The topic may be committed before the member list.
@@ -249,13 +250,13 @@ mod tests {
     /// The forgotten vote may have elected a leader that has acknowledged writes.
     #[test]
     fn initial_member_wiped_after_vote_gets_new_id() {
-        let founders = Founders::new();
-        let _others = [founders.open(1), founders.open(2)];
-        [2, 3].iter().for_each(|node| assert!(founders.tell(*node, &founders.place(*node))));
+        let initial_members = Founders::new();
+        let _others = [initial_members.open(1), initial_members.open(2)];
+        [2, 3].iter().for_each(|node| assert!(initial_members.tell(*node, &initial_members.place(*node))));
         let vote = VoteRequest::new(Vote::new(1, 1), Some(LogId::default()));
         let vote = Request::Vote(Replica { shard: 0, node: 2 }, vote);
-        while !founders.tell(2, &vote) {} // Its replicas may not have started yet.
-        let first = founders.open(0);
+        while !initial_members.tell(2, &vote) {} // Its replicas may not have started yet.
+        let first = initial_members.open(0);
         first.topic("orders").create().expect("the others have begun without it");
         assert_eq!(first.cluster().expect("a cluster").status().node, Some(4));
     }

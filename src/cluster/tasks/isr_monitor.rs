@@ -32,7 +32,7 @@ pub(crate) async fn run(node: Arc<Node>) {
         node.proposals().set_has_older_member(levels.values().any(|level| *level < FEATURE_LEVEL));
         for (shard, mark) in node.shard_ids().zip(&mut marks) {
             let applied = answers.iter().filter_map(|(id, applied, _)| Some((*id, *applied.get(&shard)?))).collect();
-            let in_sync = mark.judge(&applied, node.leader_of(shard));
+            let in_sync = mark.check_in_sync(&applied, node.leader_of(shard));
             let ShardInfo { voters, learners, .. } = node.shard_info(shard);
             let are_all_in_sync = !in_sync.is_empty() && voters.iter().chain(&learners).all(|id| in_sync.contains(id));
             node.proposals().queue(shard).set_all_in_sync(are_all_in_sync);
@@ -84,7 +84,7 @@ struct IsrThreshold(Option<u64>);
 
 impl IsrThreshold {
     /// Returns the replicas that have reached the threshold, then advances the threshold for the next check.
-    fn judge(&mut self, applied: &BTreeMap<NodeId, u64>, leader: Option<NodeId>) -> Vec<NodeId> {
+    fn check_in_sync(&mut self, applied: &BTreeMap<NodeId, u64>, leader: Option<NodeId>) -> Vec<NodeId> {
         let is_led = leader.is_some_and(|leader| applied.contains_key(&leader));
         let furthest = applied.values().copied().max().filter(|_| is_led);
         let Some(mark) = self.0.or(furthest) else { return Vec::new() };
@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn replica_is_in_sync_if_it_reached_previous_maximum() {
         let mut mark = IsrThreshold::default();
-        let mut judge = |applied: &[(NodeId, u64)]| mark.judge(&applied.iter().copied().collect(), Some(1));
+        let mut judge = |applied: &[(NodeId, u64)]| mark.check_in_sync(&applied.iter().copied().collect(), Some(1));
         assert!(judge(&[(3, 5)]).is_empty(), "no replica is in sync before the leader has responded");
         assert_eq!(judge(&[(1, 100), (2, 100), (3, 5)]), [1, 2]);
         assert_eq!(judge(&[(1, 900), (2, 100), (3, 99)]), [1, 2]);

@@ -52,9 +52,10 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
     let identity = node.identity().expect("a node with open shards has an identity");
     for shard in &node.open_shards().shards {
         let supplier: Weak<Node> = Arc::downgrade(node);
-        shard.state.set_supplier(supplier);
+        shard.state.set_fetcher(supplier);
     }
-    node.groups().set_own_seat(node.sessions().new_id(&node.config().name, || node.registry().home().fs.random()));
+    node.groups()
+        .set_own_session_id(node.sessions().new_id(&node.config().name, || node.registry().context().fs.random()));
     node.start(&identity).await?;
     // Dropping the set aborts these tasks when this function ends.
     let mut tasks = JoinSet::new();
@@ -181,7 +182,7 @@ async fn reconcile(node: Arc<Node>, id: NodeId) {
 /// Sends the proposals queued for `shard` to its leader, one command at a time.
 async fn propose(node: Arc<Node>, shard: ShardId) {
     let Some(Identity { node: id, incarnation, .. }) = node.identity() else { return };
-    let clock = node.registry().home().clock.clone();
+    let clock = node.registry().context().clock.clone();
     let line = node.proposals().queue(shard);
     for number in 1.. {
         let asked = line.take().await;

@@ -49,7 +49,7 @@ fn next_metadata_change(node: &Node) -> Option<Item> {
     if placement != before {
         return Some(Item::Place(placement));
     }
-    let is_out = |id: &NodeId| node.shard_infos().all(|outline| outline.has_removed(*id));
+    let is_out = |id: &NodeId| node.shard_infos().all(|shard_info| shard_info.has_removed(*id));
     let mut leaving = node.members().into_iter().filter(|(_, member)| member.is_leaving).map(|(id, _)| id);
     leaving.find(is_out).map(|node| Item::CompleteRemoval { node })
 }
@@ -138,8 +138,8 @@ fn transfer_targets(node: &Node, shard: ShardId) -> Vec<NodeId> {
 /// Transfers a shard's leadership to the first of `heirs` that can take it. Returns whether a transfer succeeded.
 async fn transfer_to_any(node: &Node, shard: ShardId, heirs: &[NodeId]) -> bool {
     let now = node.local_shard_info(shard);
-    for heir in heirs.iter().filter(|heir| **heir != now.node && now.voters.contains(heir)) {
-        if node.transfer_leadership(shard, *heir).await {
+    for successor in heirs.iter().filter(|successor| **successor != now.node && now.voters.contains(successor)) {
+        if node.transfer_leadership(shard, *successor).await {
             return true;
         }
     }

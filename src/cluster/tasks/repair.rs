@@ -50,40 +50,40 @@ struct RepairState {
 
 /// Repairs the segments that reads report as corrupt, for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>) {
-    let home = node.registry().home();
-    let (suspects, mut cases) = (&home.workers.repair_queue, BTreeMap::new());
+    let context = node.registry().context();
+    let (suspects, mut cases) = (&context.workers.repair_queue, BTreeMap::new());
     loop {
-        for suspect in suspects.until_any().await {
+        for candidate in suspects.until_any().await {
             let now = Instant::now();
             let new = RepairState { since: now, due: now, pause: PAUSE, tries_unmixed: 0, damage: None };
-            let case = cases.entry(suspect).or_insert(new);
+            let case = cases.entry(candidate).or_insert(new);
             if now < case.due {
                 continue;
             }
-            match try_to_repair(&node, suspect, case).await {
+            match try_to_repair(&node, candidate, case).await {
                 Ok(true) | Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => {
-                    cases.remove(&suspect);
-                    suspects.clear(suspect);
+                    cases.remove(&candidate);
+                    suspects.clear(candidate);
                     // The segment may have held access settings, which are otherwise reloaded only after the next
                     // commit.
                     let _ = blocking(|| node.access_cache().catch_up());
                 }
                 failed => {
                     (case.due, case.pause) = (Instant::now() + case.pause, PAUSE_MAX.min(2 * case.pause));
-                    if case.since.elapsed() < node.config().request_timeout || !suspects.is_awaited(suspect) {
+                    if case.since.elapsed() < node.config().request_timeout || !suspects.is_awaited(candidate) {
                         continue;
                     }
                     let reason = failed
                         .map_or_else(|error| error.to_string(), |_| "no other member could supply the records".into());
                     if let Some(damage) = case.damage.clone() {
-                        home.alerts.raise(Alert::RepairOverdue { damage, reason });
+                        context.alerts.raise(Alert::RepairOverdue { damage, reason });
                     }
-                    suspects.set_overdue(suspect);
+                    suspects.set_overdue(candidate);
                 }
             }
             // Wake the consumers that are waiting on the partition.
             let _ = blocking(|| {
-                node.registry().partition(suspect.partition_key).map(|partition| partition.notify_waiters())
+                node.registry().partition(candidate.partition_key).map(|partition| partition.notify_waiters())
             });
         }
         sleep(PAUSE).await;
@@ -96,7 +96,7 @@ async fn try_to_repair(
     RepairCandidate { partition_key: place, base }: RepairCandidate,
     case: &mut RepairState,
 ) -> Result<bool> {
-    let home = node.registry().home();
+    let home = node.registry().context();
     let Some(log) = blocking(|| own_log(node, place))? else { return Ok(true) };
     let Some(damage) = blocking(|| log.find_corruption(base))? else { return Ok(true) };
     case.damage = Some(Arc::clone(&damage));
@@ -226,7 +226,7 @@ impl RepairSources<'_> {
 pub(crate) async fn scrub(node: Arc<Node>) {
     while let Some(interval) = node.config().scrub_interval {
         sleep(interval.max(SCRUB_PAUSE)).await;
-        for (_, topic) in node.registry().home().meta.topics() {
+        for (_, topic) in node.registry().context().meta.topics() {
             for partition in 0..topic.config.partitions {
                 let log = || own_log(&node, (topic.id, partition)).ok().flatten();
                 // Fix the end offset up front, because producers may append faster than the scrub reads.

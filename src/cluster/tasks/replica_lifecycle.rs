@@ -130,7 +130,7 @@ impl ReplicaLifecycle {
         node.rafts()[*shard as usize].runtime_config().elect(false);
         let ledger = &node.shard(*shard).state;
         let is_done = ledger.space().retry(|| ledger.discard(&node.partitions_of(*shard))).await?;
-        blocking(|| node.registry().home().housekeeper.measure());
+        blocking(|| node.registry().context().maintenance.measure());
         // Take a snapshot, because after a restart no leader would report the commit index to this replica.
         let _ = node.rafts()[*shard as usize].trigger().snapshot().await;
         Ok(is_done)
@@ -171,8 +171,8 @@ impl ReplicaLifecycle {
         let mut members: Vec<NodeId> = node.members().into_keys().collect();
         members.sort_by_key(|id| (Some(*id) != known.leader, !known.voters.contains(id)));
         for member in members {
-            if let Some(outline) = node.fetch_shard_info(*shard, member).await.filter(ShardInfo::is_from_leader) {
-                return Some(outline);
+            if let Some(shard_info) = node.fetch_shard_info(*shard, member).await.filter(ShardInfo::is_from_leader) {
+                return Some(shard_info);
             }
         }
         None
@@ -183,7 +183,7 @@ impl Node {
     /// Returns the partitions of a shard, opening them if needed. Skips any that fail to open; their users get the
     /// error.
     pub(crate) fn partitions_of(&self, shard: ShardId) -> Vec<Arc<Partition>> {
-        let places = partitions_in(&self.registry().home().meta, shard, self.rafts().len());
+        let places = partitions_in(&self.registry().context().meta, shard, self.rafts().len());
         places.filter_map(|(_, at)| self.registry().partition(at).ok()).collect()
     }
 }

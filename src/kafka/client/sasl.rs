@@ -130,7 +130,7 @@ mod tests {
         let port = broker.port().sasl(Sasl::scram()).allow_insecure().listen("127.0.0.1:0").expect("a port");
         let names = ["root", "shop"];
         names.iter().for_each(|name| broker.users().add(name, "open sesame").expect("added"));
-        broker.registry().home().guard.set_stale(true);
+        broker.registry().context().guard.set_stale(true);
         let is_served = names.map(|name| {
             let dial = |address: &str, _| Ok(Box::new(TcpStream::connect(address)?) as _);
             let mechanism = SaslMechanism::ScramSha256;

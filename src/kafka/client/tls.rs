@@ -103,7 +103,7 @@ impl<S: Stream> Write for Secured<S> {
 /// Converts a rustls error into a [`Mismatch`] if one explains it. Other errors are unchanged.
 fn explained(error: io::Error) -> io::Error {
     let mismatch = match error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>()) {
-        Some(TlsError::InvalidCertificate(why)) => Mismatch::Certificate { why: in_words(why) },
+        Some(TlsError::InvalidCertificate(why)) => Mismatch::Certificate { why: describe_certificate_error(why) },
         Some(TlsError::InvalidMessage(_)) => Mismatch::SpeaksNoTls,
         Some(TlsError::AlertReceived(_)) => Mismatch::WantsCertificate,
         _ => return error,
@@ -111,7 +111,7 @@ fn explained(error: io::Error) -> io::Error {
     io::Error::other(mismatch)
 }
 
-fn in_words(why: &CertificateError) -> String {
+fn describe_certificate_error(why: &CertificateError) -> String {
     match why {
         CertificateError::UnknownIssuer => "it is not signed by a trusted CA".into(),
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "it has expired".into(),

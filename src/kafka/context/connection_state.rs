@@ -48,7 +48,7 @@ impl ConnectionState {
 
     /// Returns whether the client has authenticated.
     pub(crate) fn is_known(&self) -> bool {
-        self.auth_state.lock().is_known()
+        self.auth_state.lock().is_authenticated()
     }
 
     /// Returns whether the next frame is a raw SASL token rather than a request.

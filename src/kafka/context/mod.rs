@@ -63,7 +63,7 @@ impl RequestContext {
         peer: Arc<ConnectionState>,
         client_id: Arc<str>,
     ) -> Self {
-        let guard = Arc::clone(&served.broker.registry().home().guard);
+        let guard = Arc::clone(&served.broker.registry().context().guard);
         let caller = Caller::at(peer.auth_state.lock().principal(), peer.address.ip(), guard);
         Self { served, port, peer, caller, client_id, is_last: AtomicBool::new(false), pause: AtomicU64::new(0) }
     }
@@ -91,7 +91,7 @@ impl RequestContext {
 
     /// Returns the broker's clock.
     pub(crate) fn clock(&self) -> &Clock {
-        &self.registry().home().clock
+        &self.registry().context().clock
     }
 
     /// Opens the topic with this name. Never creates it: only the Metadata handler auto-creates topics.
@@ -145,7 +145,7 @@ impl RequestContext {
     /// Returns whether this node's copy of the users and ACLs is too old to authorize the client. This happens when the
     /// node has had no contact with a quorum for too long. Super users are exempt.
     pub(crate) fn is_auth_stale(&self) -> bool {
-        let guard = &self.registry().home().guard;
+        let guard = &self.registry().context().guard;
         guard.is_stale() && !self.caller.principal().is_some_and(|principal| guard.is_super(principal))
     }
 
@@ -167,7 +167,7 @@ impl RequestContext {
 
     /// Returns this node's ID, or -1 if the cluster has not assigned one yet.
     pub(crate) fn node_id(&self) -> i32 {
-        self.served.nodes.as_ref().map_or(NODE_ID, |nodes| nodes.seat().map_or(-1, |seat| seat.node))
+        self.served.nodes.as_ref().map_or(NODE_ID, |nodes| nodes.identity().map_or(-1, |session| session.node))
     }
 
     /// Returns the cluster view, or `None` on a standalone broker.
@@ -211,8 +211,8 @@ impl RequestContext {
 
     /// Returns the cluster ID in the form that Kafka clients expect.
     pub(crate) fn cluster_id(&self) -> Cow<'_, str> {
-        let seat = self.served.nodes.as_ref().and_then(|nodes| nodes.seat());
-        seat.map_or(Cow::Borrowed(&self.served.cluster_id), |seat| Cow::Owned(cluster_id(seat.cluster)))
+        let session = self.served.nodes.as_ref().and_then(|nodes| nodes.identity());
+        session.map_or(Cow::Borrowed(&self.served.cluster_id), |session| Cow::Owned(cluster_id(session.cluster)))
     }
 
     /// Returns the host and port to advertise: the configured address, or else the one that this client connected to.
@@ -244,7 +244,7 @@ impl RequestContext {
     pub(crate) fn meter(&self, measure: QuotaType, topic: Option<&TopicName>) -> Meter {
         let payer = |who: &Principal| QuotaKey { principal: who.clone(), client: Arc::clone(&self.client_id) };
         let payer = self.caller.principal().map(payer);
-        Meter::new(&self.registry().home().limiter, measure, payer, topic.cloned())
+        Meter::new(&self.registry().context().limiter, measure, payer, topic.cloned())
     }
 
     /// Charges `amount` to the client's quota, and throttles the client if the quota is exceeded.

@@ -55,13 +55,13 @@ impl ServerState {
     pub(crate) fn new(broker: &Broker, host: Box<dyn Executor>) -> Self {
         let nodes = broker.service_if_started::<Membership>().map(|membership| Arc::clone(&membership.0));
         let broker = broker.detached();
-        let home = broker.registry().home();
+        let context = broker.registry().context();
         // If the data directory is not writable, use a random cluster ID for this run.
-        let id = home.meta.cluster_id().unwrap_or_else(|_| home.fs.random().into());
+        let id = context.meta.cluster_id().unwrap_or_else(|_| context.fs.random().into());
         let cluster_id = cluster_id(id);
         let moves = Arc::new(Moves(Notify::new()));
         let watcher: Weak<Moves> = Arc::downgrade(&moves);
-        home.clock.watch(watcher);
+        context.clock.watch(watcher);
         let (names, extensions) = Default::default();
         let leaders = Leaders::new(nodes.clone());
         Self { broker, nodes, cluster_id, host, names, extensions, moves, leaders }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use crate::broker::group::GroupCoordinator;
 use crate::broker::group::active::LocalMember;
 use crate::broker::group::member::{JoinSpec, MemberId};
-use crate::broker::group::membership_record::{ClassicMember, StoredGuest};
+use crate::broker::group::membership_record::{ClassicMember, StoredAdaptedMember};
 use crate::broker::group::offsets::OffsetAndMetadata;
 use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::state_machine::Heartbeat;
@@ -50,7 +50,7 @@ pub(crate) struct ClassicAdapter {
     /// no assignment has changed.
     seen: Option<(u64, u64)>,
     /// The members, by their [`Member::number`].
-    guests: BTreeMap<u64, AdaptedMember>,
+    members: BTreeMap<u64, AdaptedMember>,
 }
 
 #[derive(Debug)]
@@ -93,7 +93,7 @@ impl ClassicAdapter {
             generation: -1,
             release_deadline: Duration::ZERO,
             seen: None,
-            guests: BTreeMap::new(),
+            members: BTreeMap::new(),
         }
     }
 
@@ -110,13 +110,13 @@ impl ClassicAdapter {
     ) -> Vec<String> {
         let mut evicted = Vec::new();
         for (id, member) in classic.members() {
-            let Some(StoredGuest { owner, assigned, in_use }) = stored[id].guest.clone() else { continue };
+            let Some(StoredAdaptedMember { owner, assigned, in_use }) = stored[id].adapted.clone() else { continue };
             let resumed = owners.remove(&owner).and_then(|membership| Some((membership.resume().ok()?, membership)));
             let Some((heard, membership)) = resumed else {
                 evicted.push(id.to_owned());
                 continue;
             };
-            let mut guest = AdaptedMember {
+            let mut adapted = AdaptedMember {
                 membership,
                 assignor: assignor(classic.protocol()).unwrap_or_default(),
                 topics: member.topics.clone(),
@@ -125,17 +125,17 @@ impl ClassicAdapter {
                 in_use,
                 leaving: BTreeSet::new(),
             };
-            guest.apply(heard);
-            self.guests.insert(member.number, guest);
+            adapted.apply(heard);
+            self.members.insert(member.number, adapted);
         }
         evicted
     }
 
     /// Returns a member's partition ownership in the form that is persisted, or `None` if the member has not taken part
     /// in an assignment yet.
-    pub(crate) fn snapshot(&self, member: &Member) -> Option<StoredGuest> {
-        let AdaptedMember { membership, sent: told, in_use: in_hand, .. } = self.guests.get(&member.number)?;
-        Some(StoredGuest { owner: membership.id(), assigned: told.clone(), in_use: in_hand.clone() })
+    pub(crate) fn snapshot(&self, member: &Member) -> Option<StoredAdaptedMember> {
+        let AdaptedMember { membership, sent: told, in_use: in_hand, .. } = self.members.get(&member.number)?;
+        Some(StoredAdaptedMember { owner: membership.id(), assigned: told.clone(), in_use: in_hand.clone() })
     }
 
     /// Returns the encoded assignments of the current generation by member ID, or `None` while waiting for in-process
@@ -149,20 +149,20 @@ impl ClassicAdapter {
             self.generation = classic.generation();
             self.release_deadline = now.saturating_add(RELEASE_TIMEOUT);
         }
-        while self.listen()? {}
-        let waits = |guest: &AdaptedMember| guest.membership.waits_for_native_members();
-        if now < self.release_deadline && self.guests.values().any(waits) {
+        while self.poll_assignments()? {}
+        let waits = |adapted: &AdaptedMember| adapted.membership.waits_for_native_members();
+        if now < self.release_deadline && self.members.values().any(waits) {
             return Ok(None);
         }
         let names: BTreeMap<TopicId, String> =
             self.registry.names_with_ids().into_iter().map(|(name, id)| (id, name.to_string())).collect();
         let mut shares = BTreeMap::new();
         for (id, member) in classic.members() {
-            let Some(guest) = self.guests.get_mut(&member.number) else { continue };
-            guest.sent.clone_from(&guest.share);
-            guest.in_use.extend(&guest.share);
+            let Some(adapted) = self.members.get_mut(&member.number) else { continue };
+            adapted.sent.clone_from(&adapted.share);
+            adapted.in_use.extend(&adapted.share);
             let version = Subscription::version(member.metadata(classic.protocol()));
-            shares.insert(id.to_owned(), encode_assignment(&guest.share, &names, version));
+            shares.insert(id.to_owned(), encode_assignment(&adapted.share, &names, version));
         }
         Ok(Some(shares))
     }
@@ -173,28 +173,28 @@ impl ClassicAdapter {
     /// # Errors
     /// As [`assign`](Self::assign).
     pub(crate) fn needs_rebalance(&mut self, classic: &Classic) -> Result<bool> {
-        if classic.members().len() < self.guests.len() {
-            self.keep(classic);
+        if classic.members().len() < self.members.len() {
+            self.remove_departed(classic);
         }
-        let Some(guest) = self.guests.values().next() else { return Ok(false) };
-        let seen = (guest.membership.version(), self.registry.version());
+        let Some(adapted) = self.members.values().next() else { return Ok(false) };
+        let seen = (adapted.membership.version(), self.registry.version());
         if self.seen == Some(seen) {
             return Ok(false);
         }
         if self.seen.is_none_or(|(_, topics)| topics != seen.1) {
             let ids = self.ids();
-            for guest in self.guests.values() {
-                guest.membership.subscribe_with_assignor(guest.wanted(&ids), guest.assignor)?;
+            for adapted in self.members.values() {
+                adapted.membership.subscribe_with_assignor(adapted.wanted(&ids), adapted.assignor)?;
             }
         }
-        while self.listen()? {}
+        while self.poll_assignments()? {}
         self.seen = Some(seen);
-        Ok(self.guests.values().any(|guest| guest.share != guest.sent))
+        Ok(self.members.values().any(|adapted| adapted.share != adapted.sent))
     }
 
     /// Evicts timed-out in-process consumers, even if no other consumer is polling.
     pub(crate) fn tick(&self) {
-        self.guests.values().take(1).for_each(|guest| guest.membership.tick());
+        self.members.values().take(1).for_each(|adapted| adapted.membership.tick());
     }
 
     /// Appends a client's offset commits to the offsets changelog, without fsync. Returns the changelog position up to
@@ -202,51 +202,51 @@ impl ClassicAdapter {
     ///
     /// # Errors
     /// Fails if the append fails.
-    pub(crate) fn note(
+    pub(crate) fn commit_offsets(
         &self,
         classic: &Classic,
         member: &str,
         notes: &[OffsetAndMetadata<'_>],
     ) -> Result<(Offset, Vec<bool>)> {
         let number = classic.members().find(|(id, _)| *id == member).map(|(_, member)| member.number);
-        match number.and_then(|number| self.guests.get(&number)) {
-            Some(guest) => guest.membership.commit_for_kafka_client(notes),
+        match number.and_then(|number| self.members.get(&number)) {
+            Some(adapted) => adapted.membership.commit_for_kafka_client(notes),
             // The member owns no partitions yet.
             None => Ok((0, vec![false; notes.len()])),
         }
     }
 
     /// Removes the members that are no longer in the classic group.
-    fn keep(&mut self, classic: &Classic) {
+    fn remove_departed(&mut self, classic: &Classic) {
         let there: BTreeSet<u64> = classic.members().map(|(_, member)| member.number).collect();
-        self.guests.retain(|number, _| there.contains(number));
+        self.members.retain(|number, _| there.contains(number));
     }
 
     /// Registers new clients with the [`GroupCoordinator`] and updates the subscriptions of the others. A revoked
     /// partition is released once its client has rejoined without claiming it.
     fn sync_members(&mut self, classic: &Classic) -> Result<()> {
-        self.keep(classic);
+        self.remove_departed(classic);
         let ids = self.ids();
         let assignor = assignor(classic.protocol()).unwrap_or_default();
         for (_, member) in classic.members() {
             let in_hand = owned_partitions(member, classic.protocol(), assignor, &ids);
-            if let Some(guest) = self.guests.get_mut(&member.number) {
-                guest.topics.clone_from(&member.topics);
-                guest.assignor = assignor;
-                guest.in_use = in_hand;
-                let (stays, given_up) = guest.leaving.iter().partition(|place| guest.in_use.contains(place));
-                guest.leaving = stays;
-                guest.membership.release(&Vec::<TopicIdPartition>::from_iter::<BTreeSet<_>>(given_up));
-                guest.membership.subscribe_with_assignor(guest.wanted(&ids), assignor)?;
+            if let Some(adapted) = self.members.get_mut(&member.number) {
+                adapted.topics.clone_from(&member.topics);
+                adapted.assignor = assignor;
+                adapted.in_use = in_hand;
+                let (stays, given_up) = adapted.leaving.iter().partition(|place| adapted.in_use.contains(place));
+                adapted.leaving = stays;
+                adapted.membership.release(&Vec::<TopicIdPartition>::from_iter::<BTreeSet<_>>(given_up));
+                adapted.membership.subscribe_with_assignor(adapted.wanted(&ids), assignor)?;
             } else {
-                let guest = self.invite(member, assignor, in_hand, &ids)?;
-                self.guests.insert(member.number, guest);
+                let adapted = self.register_member(member, assignor, in_hand, &ids)?;
+                self.members.insert(member.number, adapted);
             }
         }
         Ok(())
     }
 
-    fn invite(
+    fn register_member(
         &self,
         member: &Member,
         assignor: Assignor,
@@ -262,7 +262,7 @@ impl ClassicAdapter {
             session_timeout: never,
             rebalance_timeout: never,
             assignor,
-            is_guest: true,
+            is_kafka_client: true,
         };
         Ok(AdaptedMember {
             membership: self.groups.admit(&self.group, spec, JoinKind::First)?,
@@ -277,10 +277,10 @@ impl ClassicAdapter {
 
     /// Fetches each member's newly assigned and revoked partitions from the [`GroupCoordinator`], and applies them.
     /// Returns whether anything changed.
-    fn listen(&mut self) -> Result<bool> {
+    fn poll_assignments(&mut self) -> Result<bool> {
         let mut is_news = false;
-        for guest in self.guests.values_mut() {
-            is_news |= guest.listen()?;
+        for adapted in self.members.values_mut() {
+            is_news |= adapted.poll_assignment()?;
         }
         Ok(is_news)
     }
@@ -291,7 +291,7 @@ impl ClassicAdapter {
 }
 
 impl AdaptedMember {
-    fn listen(&mut self) -> Result<bool> {
+    fn poll_assignment(&mut self) -> Result<bool> {
         let heard = self.membership.sync()?;
         let is_news = !heard.assigned.is_empty() || !heard.revoke.is_empty();
         self.apply(heard);

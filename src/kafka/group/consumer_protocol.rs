@@ -169,7 +169,7 @@ impl ConsumerProtocolGroup {
     ///
     /// # Errors
     /// The outer error means that the group is unavailable to Kafka clients. The inner error rejects only this member.
-    pub(crate) fn beat(
+    pub(crate) fn heartbeat(
         &mut self,
         groups: &Arc<GroupCoordinator>,
         registry: &Registry,
@@ -197,7 +197,7 @@ impl ConsumerProtocolGroup {
                 session_timeout: SESSION_TIMEOUT,
                 rebalance_timeout,
                 assignor: beat.assignor.unwrap_or_default(),
-                is_guest: true,
+                is_kafka_client: true,
             };
             let member = Member {
                 membership: groups.admit(group, spec, JoinKind::First)?,
@@ -259,7 +259,7 @@ impl ConsumerProtocolGroup {
             member.membership.tick();
         }
         let before = self.members.len();
-        self.members.retain(|_, member| member.membership.is_here());
+        self.members.retain(|_, member| member.membership.is_active());
         self.is_changed |= self.members.len() != before;
     }
 }
@@ -302,7 +302,7 @@ impl Member {
             self.membership.subscribe(wanted.collect())?;
             self.topics_version = topics_version;
         }
-        let epoch = self.listen()?;
+        let epoch = self.poll_assignment()?;
         if epoch != self.epoch {
             // The client's own epoch stays valid, however many responses it misses.
             (self.last_epoch, self.epoch) = (if joins { self.epoch } else { beat.epoch }, epoch);
@@ -314,7 +314,7 @@ impl Member {
 
     /// Fetches this member's newly assigned and revoked partitions from the [`GroupCoordinator`], and applies them.
     /// Returns the member's epoch.
-    fn listen(&mut self) -> Result<i32> {
+    fn poll_assignment(&mut self) -> Result<i32> {
         loop {
             let heard = self.membership.sync()?;
             if heard.assigned.is_empty() && heard.revoke.is_empty() {

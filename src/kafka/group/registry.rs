@@ -130,7 +130,7 @@ impl ClientGroups {
     }
 
     fn is_node(&self) -> bool {
-        self.registry.home().replication.get().is_some()
+        self.registry.context().replication.get().is_some()
     }
 
     fn new(broker: &Broker) -> Self {
@@ -138,7 +138,7 @@ impl ClientGroups {
         Self {
             groups: Arc::clone(broker.all_groups()),
             registry: Arc::clone(broker.registry()),
-            clock: broker.registry().home().clock.clone(),
+            clock: broker.registry().context().clock.clone(),
             timer: Worker::new("headwater-clients", |groups: Weak<Self>| {
                 groups.upgrade().iter().for_each(Self::run_maintenance);
             }),
@@ -223,7 +223,7 @@ impl ClientGroups {
         self.tick();
         let mut table = self.table.lock();
         let has_work = !table.groups.is_empty() || self.is_node();
-        table.is_ticking = has_work && self.registry.home().check_open().is_ok() && self.schedule_tick();
+        table.is_ticking = has_work && self.registry.context().check_open().is_ok() && self.schedule_tick();
     }
 
     fn schedule_tick(self: &Arc<Self>) -> bool {
@@ -244,7 +244,7 @@ pub(crate) struct ClientGroup {
     clock: Clock,
     store: Arc<MembershipStore>,
     /// Notified whenever the response to a waiting request may be ready.
-    news: Notify,
+    response_ready: Notify,
     /// The group's state. Lock order: this lock first, then the locks inside the [`GroupCoordinator`]. A thread may
     /// wake in-process consumers while it holds this lock, because those consumers never take it.
     state: Mutex<State>,
@@ -254,7 +254,7 @@ pub(crate) struct ClientGroup {
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) classic: Classic,
-    pub(crate) modern: ConsumerProtocolGroup,
+    pub(crate) consumer_protocol: ConsumerProtocolGroup,
     backing: Backing,
     groups: Arc<GroupCoordinator>,
     registry: Arc<Registry>,
@@ -268,11 +268,11 @@ pub(crate) struct State {
 #[derive(Debug)]
 enum Backing {
     /// The group has no classic-protocol members.
-    Nobody,
+    Unused,
     /// The broker computes the assignments.
-    Guests(ClassicAdapter),
+    BrokerAssigned(ClassicAdapter),
     /// The clients compute the assignments, and have exclusive use of the group.
-    Alone(#[allow(dead_code, reason = "dropping it releases the reservation")] GroupReservation),
+    ClientAssigned(#[allow(dead_code, reason = "dropping it releases the reservation")] GroupReservation),
 }
 
 impl ClientGroup {
@@ -282,15 +282,20 @@ impl ClientGroup {
         let stored = store.read(name, |stored| stored.clients.classic.clone()).unwrap_or_default();
         let state = State {
             classic: Classic::restore(Duration::ZERO, &stored, &BTreeMap::new()),
-            modern: ConsumerProtocolGroup::default(),
-            backing: Backing::Nobody,
+            consumer_protocol: ConsumerProtocolGroup::default(),
+            backing: Backing::Unused,
             groups: Arc::clone(&all.groups),
             registry: Arc::clone(&all.registry),
             name: name.into(),
             store: Arc::clone(store),
             is_unsaved: false,
         };
-        Self { clock: all.clock.clone(), store: Arc::clone(store), news: Notify::new(), state: Mutex::new(state) }
+        Self {
+            clock: all.clock.clone(),
+            store: Arc::clone(store),
+            response_ready: Notify::new(),
+            state: Mutex::new(state),
+        }
     }
 
     /// Calls `act` with the locked state and the current time, and then wakes the waiting requests. Pending assignment
@@ -305,7 +310,7 @@ impl ClientGroup {
             state.reconcile(now);
             result
         };
-        self.news.notify_all();
+        self.response_ready.notify_all();
         result
     }
 
@@ -341,7 +346,7 @@ impl ClientGroup {
             state.prepare(&mut joining)?;
             Ok::<_, Error>(state.classic.join(now, joining))
         })??;
-        self.answer(ticket, Classic::joined).await
+        self.await_response(ticket, Classic::joined).await
     }
 
     /// Handles SyncGroup, and waits for the leader's assignment.
@@ -353,7 +358,7 @@ impl ClientGroup {
         ask: impl FnOnce(&mut Classic, Duration) -> Result<Ticket, GroupError>,
     ) -> Result<Result<Vec<u8>, GroupError>> {
         let ticket = self.request(|state, now| ask(&mut state.classic, now))?;
-        self.answer(ticket, Classic::synced).await
+        self.await_response(ticket, Classic::synced).await
     }
 
     /// Appends a member's offset commits to the offsets changelog, without fsync. A commit is rejected if an in-process
@@ -372,14 +377,14 @@ impl ClientGroup {
             Ok((end, noted.into_iter().map(|is_noted| if is_noted { 0 } else { refusal }).collect()))
         };
         // Commit under the group lock, so that the partitions cannot be reassigned in the meantime.
-        self.request(|state, now| match state.modern.check(caller.member, caller.generation) {
+        self.request(|state, now| match state.consumer_protocol.check(caller.member, caller.generation) {
             Ok(member) => member
                 .membership
                 .commit_for_kafka_client(notes)
                 .map(|noted| codes(noted, error_code::STALE_MEMBER_EPOCH)),
             Err(MemberError::UnknownMember) => match state.classic.may_commit(now, caller) {
                 Ok(()) => {
-                    let noted = state.note(caller.member, notes)?;
+                    let noted = state.commit_offsets(caller.member, notes)?;
                     Ok(codes(noted, error_code::REBALANCE_IN_PROGRESS))
                 }
                 Err(refusal) => Ok(Err(refusal.code())),
@@ -392,8 +397,10 @@ impl ClientGroup {
     ///
     /// # Errors
     /// As [`ConsumerProtocolGroup::heartbeat`].
-    pub(crate) fn beat(&self, beat: MemberHeartbeat) -> Result<Result<HeartbeatResult, MemberError>> {
-        self.request(|State { modern, groups, registry, name, .. }, _| modern.beat(groups, registry, name, beat))?
+    pub(crate) fn heartbeat(&self, beat: MemberHeartbeat) -> Result<Result<HeartbeatResult, MemberError>> {
+        self.request(|State { consumer_protocol: modern, groups, registry, name, .. }, _| {
+            modern.heartbeat(groups, registry, name, beat)
+        })?
     }
 
     /// Handles a KIP-848 heartbeat, and waits until its changes are durable. A heartbeat that changes nothing is
@@ -401,25 +408,28 @@ impl ClientGroup {
     ///
     /// # Errors
     /// As [`heartbeat`](Self::heartbeat) and [`persist`](Self::persist).
-    pub(crate) async fn beat_durably(&self, beat: MemberHeartbeat) -> Result<Result<HeartbeatResult, MemberError>> {
+    pub(crate) async fn heartbeat_durably(
+        &self,
+        beat: MemberHeartbeat,
+    ) -> Result<Result<HeartbeatResult, MemberError>> {
         let (member, epoch, is_update) = (beat.member.clone(), beat.epoch, beat.is_update());
-        let heard = self.beat(beat)?;
+        let heard = self.heartbeat(beat)?;
         if heard.as_ref().is_ok_and(|heard| is_update || !heard.is_unchanged(epoch)) {
-            self.persist().await.inspect_err(|_| self.state.lock().modern.repeat_assignment(&member))?;
+            self.persist().await.inspect_err(|_| self.state.lock().consumer_protocol.repeat_assignment(&member))?;
         }
         Ok(heard)
     }
 
     /// Waits until `ask` yields the response to a JoinGroup or SyncGroup request. Before a successful response is
     /// returned, the group's state is persisted.
-    async fn answer<R>(
+    async fn await_response<R>(
         &self,
         ticket: Result<Ticket, GroupError>,
         ask: impl Fn(&Classic, &Ticket) -> Option<Result<R, GroupError>>,
     ) -> Result<Result<R, GroupError>> {
         let response = match ticket {
-            Ok(ticket) => self.news.until(|| ask(&self.state.lock().classic, &ticket)).await,
-            Err(refusal) => Err(refusal),
+            Ok(ticket) => self.response_ready.until(|| ask(&self.state.lock().classic, &ticket)).await,
+            Err(rejection) => Err(rejection),
         };
         self.store.check_open()?;
         if response.is_ok() {
@@ -435,14 +445,14 @@ impl State {
         let stored = self.store.read(&self.name, |stored| stored.clients.clone()).unwrap_or_default();
         let mut owners = restored.members;
         self.classic = Classic::restore(now, &stored.classic, &stored.classic_members);
-        self.modern = ConsumerProtocolGroup::restore(stored.consumer_members, &mut owners);
-        self.backing = reserved.map_or(Backing::Nobody, Backing::Alone);
-        if !restored.is_client_led && !self.classic.is_deserted() {
-            let mut guests = ClassicAdapter::new(Arc::clone(&self.groups), Arc::clone(&self.registry), &self.name);
-            for evicted in guests.restore(&self.classic, &stored.classic_members, &mut owners) {
+        self.consumer_protocol = ConsumerProtocolGroup::restore(stored.consumer_members, &mut owners);
+        self.backing = reserved.map_or(Backing::Unused, Backing::ClientAssigned);
+        if !restored.is_client_led && !self.classic.is_empty() {
+            let mut adapter = ClassicAdapter::new(Arc::clone(&self.groups), Arc::clone(&self.registry), &self.name);
+            for evicted in adapter.restore(&self.classic, &stored.classic_members, &mut owners) {
                 self.classic.leave(now, &evicted, None).expect("the member was just restored");
             }
-            self.backing = Backing::Guests(guests);
+            self.backing = Backing::BrokerAssigned(adapter);
         }
     }
 
@@ -452,14 +462,14 @@ impl State {
     /// Partition ownership is written before the clients' protocol state. After a crash between the two writes, the
     /// group can be restored with newer ownership and older protocol state, but not the other way around.
     fn save(&mut self) -> Result<Offset> {
-        self.is_unsaved |= self.classic.take_changed() | self.modern.take_changed();
+        self.is_unsaved |= self.classic.take_changed() | self.consumer_protocol.take_changed();
         self.groups.save(&self.store, &self.name)?;
         if self.is_unsaved {
             let (classic, classic_members) = self.classic.snapshot(|member| match &self.backing {
-                Backing::Guests(guests) => guests.snapshot(member),
-                Backing::Alone(_) | Backing::Nobody => None,
+                Backing::BrokerAssigned(adapter) => adapter.snapshot(member),
+                Backing::ClientAssigned(_) | Backing::Unused => None,
             });
-            let clients = Clients { classic, classic_members, consumer_members: self.modern.snapshot() };
+            let clients = Clients { classic, classic_members, consumer_members: self.consumer_protocol.snapshot() };
             self.store.update(&self.name, |stored| stored.clients.update_to(&clients))?;
             self.is_unsaved = false;
         }
@@ -471,12 +481,12 @@ impl State {
     /// A group also stays after this node has lost the coordinator role. Its members then get `NOT_COORDINATOR` instead
     /// of `UNKNOWN_MEMBER_ID`.
     fn is_needed(&self) -> bool {
-        !self.is_deserted() || self.is_unsaved || self.store.check_open().is_err()
+        !self.is_empty() || self.is_unsaved || self.store.check_open().is_err()
     }
 
     /// Returns whether the group has no members, and no client that has been given a member ID but has yet to join.
-    pub(crate) fn is_deserted(&self) -> bool {
-        self.classic.is_deserted() && self.modern.is_empty()
+    pub(crate) fn is_empty(&self) -> bool {
+        self.classic.is_empty() && self.consumer_protocol.is_empty()
     }
 
     /// Prepares the group for a JoinGroup request. The first member's assignors determine whether the broker or a
@@ -489,19 +499,23 @@ impl State {
         // Pending members do not count, because they may never join.
         if self.classic.members().len() == 0 {
             // Release the previous reservation first.
-            self.backing = Backing::Nobody;
+            self.backing = Backing::Unused;
             self.backing = if joining.protocol_type == "consumer" && joining.protocols.iter().all(is_known) {
                 if self.groups.reserved_groups().contains(&self.name) {
                     return Err(Error::GroupInUse { group: self.name.clone() });
                 }
                 self.classic.set_leader_kind(Leader::Server);
-                Backing::Guests(ClassicAdapter::new(Arc::clone(&self.groups), Arc::clone(&self.registry), &self.name))
+                Backing::BrokerAssigned(ClassicAdapter::new(
+                    Arc::clone(&self.groups),
+                    Arc::clone(&self.registry),
+                    &self.name,
+                ))
             } else {
                 self.classic.set_leader_kind(Leader::Member);
-                Backing::Alone(self.groups.reserve(&self.name)?)
+                Backing::ClientAssigned(self.groups.reserve(&self.name)?)
             };
         }
-        if matches!(self.backing, Backing::Guests(_)) {
+        if matches!(self.backing, Backing::BrokerAssigned(_)) {
             joining.protocols.retain(is_known);
         }
         Ok(())
@@ -512,17 +526,17 @@ impl State {
         for member in self.classic.tick(now) {
             let reason = "it sent no heartbeat within session.timeout.ms, or no SyncGroup request in time";
             let group = self.name.clone();
-            self.registry.home().alerts.raise(Alert::MemberEvicted { group, member, reason });
+            self.registry.context().alerts.raise(Alert::MemberEvicted { group, member, reason });
         }
-        self.modern.tick();
-        if let Backing::Guests(guests) = &self.backing {
-            guests.tick();
+        self.consumer_protocol.tick();
+        if let Backing::BrokerAssigned(adapter) = &self.backing {
+            adapter.tick();
         }
     }
 
     /// Returns the approximate memory use of the group, in bytes.
     fn bytes(&self) -> usize {
-        self.name.len() + ENTRY_BYTES + self.classic.bytes() + self.modern.bytes()
+        self.name.len() + ENTRY_BYTES + self.classic.bytes() + self.consumer_protocol.bytes()
     }
 
     /// Advances a group whose partitions the broker assigns. Completes a rebalance that is waiting for its assignment,
@@ -530,18 +544,18 @@ impl State {
     fn reconcile(&mut self, now: Duration) {
         if self.store.check_open().is_err() {
             self.classic.dismiss_all();
-            self.modern = ConsumerProtocolGroup::default();
+            self.consumer_protocol = ConsumerProtocolGroup::default();
         }
-        if self.classic.is_deserted() {
-            self.backing = Backing::Nobody;
+        if self.classic.is_empty() {
+            self.backing = Backing::Unused;
         }
-        let Backing::Guests(guests) = &mut self.backing else { return };
+        let Backing::BrokerAssigned(adapter) = &mut self.backing else { return };
         let moved = if self.classic.awaits_server() {
-            guests.assign(now, &self.classic).map(|shares| {
+            adapter.assign(now, &self.classic).map(|shares| {
                 shares.into_iter().for_each(|shares| self.classic.set_assignments(now, shares));
             })
         } else {
-            guests.needs_rebalance(&self.classic).map(|is_news| {
+            adapter.needs_rebalance(&self.classic).map(|is_news| {
                 if is_news && self.classic.phase() == Phase::Stable {
                     self.classic.rebalance(now);
                 }
@@ -550,14 +564,14 @@ impl State {
         if moved.is_err() {
             // A queue holds the group, or its offsets are unreadable. The clients get that error when they rejoin.
             self.classic.dismiss_all();
-            self.backing = Backing::Nobody;
+            self.backing = Backing::Unused;
         }
     }
 
-    fn note(&self, member: &str, notes: &[OffsetAndMetadata<'_>]) -> Result<(Offset, Vec<bool>)> {
+    fn commit_offsets(&self, member: &str, notes: &[OffsetAndMetadata<'_>]) -> Result<(Offset, Vec<bool>)> {
         match &self.backing {
-            Backing::Guests(guests) => guests.note(&self.classic, member, notes),
-            Backing::Alone(_) | Backing::Nobody => {
+            Backing::BrokerAssigned(adapter) => adapter.commit_offsets(&self.classic, member, notes),
+            Backing::ClientAssigned(_) | Backing::Unused => {
                 Ok((self.groups.cached_offsets()?.commit_with_metadata(&self.name, notes)?, vec![true; notes.len()]))
             }
         }

@@ -181,7 +181,7 @@ fn gone(acl: &Acl) -> DeleteAclsMatchingAcl<'static> {
 /// Authorizes an ACL request. While authorization is not enabled, only super users are allowed.
 fn check_allowed(session: &RequestContext, operation: Operation) -> Result<(), ApiError> {
     check(session, operation, &Resource::CLUSTER).map_err(denied)?;
-    let guard = &session.registry().home().guard;
+    let guard = &session.registry().context().guard;
     if !session.caller().principal().is_some_and(|principal| guard.may_change_access(principal)) {
         let message = "No Authorizer is configured: the broker was not opened to deny by default, and has no ACLs yet.";
         return Err(ApiError::new(error_code::SECURITY_DISABLED, message));

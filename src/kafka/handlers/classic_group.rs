@@ -107,13 +107,13 @@ pub(crate) async fn join_group(
         return refused(code(&error), member_id);
     }
     let groups = ClientGroups::of(session);
-    if let Err(refusal) = groups.check_room() {
-        return refused(refusal.code(), member_id);
+    if let Err(rejection) = groups.check_room() {
+        return refused(rejection.code(), member_id);
     }
     match async { groups.find_or_make(&request.group_id)?.join(joining).await }.await {
         Ok(Ok(joined)) => Some(joined.into()),
         Ok(Err(GroupError::MemberIdRequired(fresh))) => refused(error_code::MEMBER_ID_REQUIRED, fresh),
-        Ok(Err(refusal)) => refused(refusal.code(), member_id),
+        Ok(Err(rejection)) => refused(rejection.code(), member_id),
         Err(error) => refused(code(&error), member_id),
     }
 }
@@ -137,7 +137,7 @@ pub(crate) async fn sync_group(
     let synced = async {
         let group = find_group(session, &request.group_id).await?;
         if !request.assignments.is_empty() {
-            ClientGroups::of(session).check_room().map_err(|refusal| refusal.code())?;
+            ClientGroups::of(session).check_room().map_err(|rejection| rejection.code())?;
         }
         outcome(group.sync(|classic, now| classic.sync(now, caller, kind.zip(name), shares.collect())).await)
     };
@@ -235,7 +235,7 @@ pub(crate) fn client(session: &RequestContext) -> Client {
 
 /// Generates a unique member ID, prefixed with the instance ID or the client ID.
 pub(crate) fn fresh_id(session: &RequestContext, instance: Option<&str>) -> String {
-    let fs = &session.registry().home().fs;
+    let fs = &session.registry().context().fs;
     let (high, low) = (fs.random(), fs.random());
     let (a, b, c, d, e) = (high >> 32, (high >> 16) & 0xffff, high & 0xffff, low >> 48, low & 0xffff_ffff_ffff);
     format!("{}-{a:08x}-{b:04x}-{c:04x}-{d:04x}-{e:012x}", short(instance.unwrap_or(session.client_id())))
@@ -252,7 +252,7 @@ pub(crate) fn code(error: &Error) -> i16 {
 }
 
 fn outcome<T>(result: Result<Result<T, GroupError>>) -> Result<T, i16> {
-    result.map_err(|error| code(&error))?.map_err(|refusal| refusal.code())
+    result.map_err(|error| code(&error))?.map_err(|rejection| rejection.code())
 }
 
 impl GroupError {

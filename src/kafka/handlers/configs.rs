@@ -96,7 +96,7 @@ struct IgnoredConfig {
     why: &'static str,
 }
 
-const fn idle(name: &'static str, kind: Kind, value: &'static str, why: &'static str) -> IgnoredConfig {
+const fn ignored(name: &'static str, kind: Kind, value: &'static str, why: &'static str) -> IgnoredConfig {
     IgnoredConfig { name, kind, value, is_only_value: false, why }
 }
 
@@ -108,27 +108,27 @@ const fn only(name: &'static str, kind: Kind, value: &'static str, why: &'static
 const LONG_MAX: &str = "9223372036854775807";
 
 const IGNORED_CONFIGS: [IgnoredConfig; 21] = [
-    idle("compression.type", Kind::Text, "producer", "Batches are stored as the producer compressed them."),
-    idle("compression.gzip.level", Kind::Int, "-1", "Batches are stored as the producer compressed them."),
-    idle("compression.lz4.level", Kind::Int, "9", "Batches are stored as the producer compressed them."),
-    idle("compression.zstd.level", Kind::Int, "3", "Batches are stored as the producer compressed them."),
-    idle("min.insync.replicas", Kind::Int, "1", "A cluster commits every write on a quorum of replicas."),
-    idle("unclean.leader.election.enable", Kind::Boolean, "false", "A leader must have all committed data."),
-    idle("leader.replication.throttled.replicas", Kind::List, "", "Replication is not throttled per topic."),
-    idle("follower.replication.throttled.replicas", Kind::List, "", "Replication is not throttled per topic."),
-    idle("index.interval.bytes", Kind::Int, "4096", "Indexes are managed automatically."),
-    idle("segment.index.bytes", Kind::Int, "10485760", "Indexes are managed automatically."),
-    idle("segment.jitter.ms", Kind::Long, "0", "Segments roll without jitter."),
-    idle("preallocate", Kind::Boolean, "true", "Segments are always preallocated."),
-    idle("file.delete.delay.ms", Kind::Long, "0", "Segment files are deleted without a delay."),
-    idle("message.format.version", Kind::Text, "3.0-IV1", "Only record format v2 is supported."),
-    idle("message.downconversion.enable", Kind::Boolean, "false", "Only record format v2 is supported."),
+    ignored("compression.type", Kind::Text, "producer", "Batches are stored as the producer compressed them."),
+    ignored("compression.gzip.level", Kind::Int, "-1", "Batches are stored as the producer compressed them."),
+    ignored("compression.lz4.level", Kind::Int, "9", "Batches are stored as the producer compressed them."),
+    ignored("compression.zstd.level", Kind::Int, "3", "Batches are stored as the producer compressed them."),
+    ignored("min.insync.replicas", Kind::Int, "1", "A cluster commits every write on a quorum of replicas."),
+    ignored("unclean.leader.election.enable", Kind::Boolean, "false", "A leader must have all committed data."),
+    ignored("leader.replication.throttled.replicas", Kind::List, "", "Replication is not throttled per topic."),
+    ignored("follower.replication.throttled.replicas", Kind::List, "", "Replication is not throttled per topic."),
+    ignored("index.interval.bytes", Kind::Int, "4096", "Indexes are managed automatically."),
+    ignored("segment.index.bytes", Kind::Int, "10485760", "Indexes are managed automatically."),
+    ignored("segment.jitter.ms", Kind::Long, "0", "Segments roll without jitter."),
+    ignored("preallocate", Kind::Boolean, "true", "Segments are always preallocated."),
+    ignored("file.delete.delay.ms", Kind::Long, "0", "Segment files are deleted without a delay."),
+    ignored("message.format.version", Kind::Text, "3.0-IV1", "Only record format v2 is supported."),
+    ignored("message.downconversion.enable", Kind::Boolean, "false", "Only record format v2 is supported."),
     only("message.timestamp.type", Kind::Text, "CreateTime", "Records keep the producer's timestamps."),
     only("remote.storage.enable", Kind::Boolean, "false", "Tiered storage is not supported."),
-    idle("remote.copy.disable", Kind::Boolean, "false", "Tiered storage is not supported."),
-    idle("remote.log.delete.on.disable", Kind::Boolean, "false", "Tiered storage is not supported."),
-    idle("local.retention.bytes", Kind::Long, "-2", "Tiered storage is not supported."),
-    idle("local.retention.ms", Kind::Long, "-2", "Tiered storage is not supported."),
+    ignored("remote.copy.disable", Kind::Boolean, "false", "Tiered storage is not supported."),
+    ignored("remote.log.delete.on.disable", Kind::Boolean, "false", "Tiered storage is not supported."),
+    ignored("local.retention.bytes", Kind::Long, "-2", "Tiered storage is not supported."),
+    ignored("local.retention.ms", Kind::Long, "-2", "Tiered storage is not supported."),
 ];
 
 /// Returns the Kafka type of the topic setting `name`.
@@ -324,7 +324,7 @@ fn unsupported(resource_type: i8) -> ApiError {
 fn topic_config(registry: &Registry, name: &str) -> Result<Arc<TopicConfig>, ApiError> {
     let name =
         TopicName::new(name).map_err(|error| ApiError::new(error_code::INVALID_TOPIC_EXCEPTION, error.to_string()))?;
-    let entry = registry.home().meta.find(&name);
+    let entry = registry.context().meta.find(&name);
     let unknown = || ApiError::new(error_code::UNKNOWN_TOPIC_OR_PARTITION, format!("Topic {name} does not exist."));
     entry.map(|entry| entry.config).ok_or_else(unknown)
 }
@@ -395,7 +395,7 @@ fn broker_entries(
         ("delete.topic.enable", "true".into(), Kind::Boolean),
         ("message.max.bytes", defaults.max_message_bytes.to_string(), Kind::Int),
         ("log.segment.bytes", defaults.segment_bytes.to_string(), Kind::Int),
-        ("log.dirs", registry.home().dir.display().to_string(), Kind::Text),
+        ("log.dirs", registry.context().dir.display().to_string(), Kind::Text),
     ];
     let described = rows.into_iter().map(|(name, value, kind)| {
         let mut entry = entry(name, &value, SET_AT_START, kind);

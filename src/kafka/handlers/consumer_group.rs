@@ -48,7 +48,7 @@ pub(crate) async fn consumer_group_heartbeat(
     let groups = ClientGroups::of(session);
     if epoch < 0 {
         let leave = |state: &mut crate::kafka::group::registry::State, _| {
-            state.modern.leave(&request.member_id, epoch == LEAVES)
+            state.consumer_protocol.leave(&request.member_id, epoch == LEAVES)
         };
         let left = async {
             let group = find_group(session, &request.group_id).await?;
@@ -97,12 +97,12 @@ pub(crate) async fn consumer_group_heartbeat(
     if let Err(error) = session.blocking(|| session.groups().prepare_store()).await {
         return refused(code(&error), &error.to_string());
     }
-    if let Err(refusal) = groups.check_room()
+    if let Err(rejection) = groups.check_room()
         && beat.topics.is_some()
     {
-        return refused(refusal.code(), "the memory limit for group members is reached; retry later");
+        return refused(rejection.code(), "the memory limit for group members is reached; retry later");
     }
-    match async { groups.find_or_make(&request.group_id)?.beat_durably(beat).await }.await {
+    match async { groups.find_or_make(&request.group_id)?.heartbeat_durably(beat).await }.await {
         Ok(Ok(HeartbeatResult { epoch, share })) => Some(ConsumerGroupHeartbeatResponse {
             member_id: Some(member.into()),
             member_epoch: epoch,
@@ -174,7 +174,7 @@ fn describe(session: &RequestContext, load_error: Option<i16>, group_id: String)
         return DescribedGroup { error_code, group_id: group_id.into(), ..Default::default() };
     }
     let client_group = ClientGroups::of(session).find(&group_id);
-    let client_group = client_group.filter(|group| group.with(|state, _| !state.modern.is_empty()));
+    let client_group = client_group.filter(|group| group.with(|state, _| !state.consumer_protocol.is_empty()));
     let live = session.groups().live(&group_id).map(|live| live.describe());
     let (Some(client_group), Some(live)) = (client_group, live) else {
         return DescribedGroup {
@@ -200,7 +200,7 @@ fn describe(session: &RequestContext, load_error: Option<i16>, group_id: String)
     };
     let describe = |state: &mut crate::kafka::group::registry::State, _| {
         let member = |described: &MemberDescription| {
-            let modern = state.modern.members().find(|(_, member)| member.membership.id() == described.id);
+            let modern = state.consumer_protocol.members().find(|(_, member)| member.membership.id() == described.id);
             let subscribed = described.topics.iter().filter_map(|topic| names.get(topic)).cloned().map(Into::into);
             let member = consumer_groups::Member {
                 member_id: described.id.to_string().into(),

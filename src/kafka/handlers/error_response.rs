@@ -65,7 +65,7 @@ impl<'a> TopicFilter<'a> {
     pub(crate) fn new(session: &RequestContext, topic: Option<&'a str>) -> Self {
         let Some(name) = topic else { return Self::All };
         let known = TopicName::new_for_users(name).ok();
-        let entry = known.and_then(|known| session.registry().home().meta.find(&known));
+        let entry = known.and_then(|known| session.registry().context().meta.find(&known));
         Self::One { name, id: entry.map(|entry| entry.id) }
     }
 

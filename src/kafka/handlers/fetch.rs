@@ -44,7 +44,7 @@ pub(crate) async fn fetch(
     request: FetchRequest<'_>,
     version: i16,
 ) -> Option<FetchResponse<'static>> {
-    let refusal = match () {
+    let rejection = match () {
         // Only follower brokers send a replica ID, and replication does not use Fetch here (CVE-2018-1288).
         () if request.replica_id.max(request.replica_state.replica_id) >= 0 => {
             Some(error_code::CLUSTER_AUTHORIZATION_FAILED)
@@ -67,7 +67,7 @@ pub(crate) async fn fetch(
         }
         _ => Ok(()),
     };
-    let refusal = refusal.or(settled.err());
+    let rejection = rejection.or(settled.err());
     let mut reader =
         Reader { transactions: transactions.clone(), knows_zstd: version >= ZSTD_FROM, named: HashSet::new() };
     let mut topics: Vec<_> =
@@ -77,12 +77,12 @@ pub(crate) async fn fetch(
         topics.iter().for_each(|topic| session.throttle(topic.meter.cached_throttle_time()));
         return Some(FetchResponse::default());
     }
-    if refusal.is_none() {
+    if rejection.is_none() {
         let wait = Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(session.limits().wait);
         // Stop waiting when a transaction times out, so that the next fetch can abort it.
         let book = transactions.as_ref().and_then(|transactions| transactions.coordinator().ok().flatten());
-        let patience = book.and_then(|book| book.next_timeout(session.clock().now()));
-        let wait = patience.map_or(wait, |patience| wait.min(patience.max(TXN_WAIT_MIN)));
+        let timeout = book.and_then(|book| book.next_timeout(session.clock().now()));
+        let wait = timeout.map_or(wait, |timeout| wait.min(timeout.max(TXN_WAIT_MIN)));
         read(session, &mut topics, &mut room, wait).await;
         // Keep the segments open for the next request, which usually continues in them. Reopening, mapping and faulting
         // them in again would cost a third of the response time.
@@ -93,13 +93,13 @@ pub(crate) async fn fetch(
             session.charge(&mut topic.meter, bytes);
         }
     }
-    let responses = match refusal {
+    let responses = match rejection {
         // Versions before 7 have no top-level error code.
         Some(code) if version < 7 => topics.into_iter().map(|topic| topic.refuse(code)).collect(),
         Some(_) => Vec::new(),
         None => topics.into_iter().map(|topic| topic.answer(is_committed)).collect(),
     };
-    Some(FetchResponse { error_code: refusal.unwrap_or(0), responses, ..Default::default() })
+    Some(FetchResponse { error_code: rejection.unwrap_or(0), responses, ..Default::default() })
 }
 
 /// Minimum wait of a fetch that ends early because a transaction is about to time out. Without this minimum, clients

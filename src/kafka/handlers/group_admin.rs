@@ -66,7 +66,7 @@ impl GroupSummary {
         let seen = clients.map(|group| {
             group.with(|state, _| {
                 let protocol_type = state.classic.protocol_type().to_owned();
-                (by_classic(&state.classic), protocol_type, !state.modern.is_empty())
+                (by_classic(&state.classic), protocol_type, !state.consumer_protocol.is_empty())
             })
         });
         let (phase, protocol_type, is_modern) = seen.unwrap_or_default();
@@ -156,7 +156,7 @@ fn describe(session: &RequestContext, group: String, version: i16) -> DescribedG
             }));
             modern.extend(
                 state
-                    .modern
+                    .consumer_protocol
                     .members()
                     .map(|(id, member)| (member.membership.id(), (id.to_owned(), member.client.clone()))),
             );
@@ -164,7 +164,7 @@ fn describe(session: &RequestContext, group: String, version: i16) -> DescribedG
     }
     let names = names(session);
     let others = session.groups().live(&group).map(|live| live.describe().members).unwrap_or_default();
-    let is_classic = |member: &MemberDescription| member.is_guest && !modern.contains_key(&member.id);
+    let is_classic = |member: &MemberDescription| member.is_kafka_client && !modern.contains_key(&member.id);
     members.extend(others.iter().filter(|member| !is_classic(member)).map(|member| {
         let own = || {
             (

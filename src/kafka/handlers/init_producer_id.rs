@@ -62,7 +62,7 @@ pub(crate) async fn init_producer_id(
     if session.node_id() < 0 {
         return refused(error_code::COORDINATOR_LOAD_IN_PROGRESS);
     }
-    let ids = &session.registry().home().producer_ids;
+    let ids = &session.registry().context().producer_ids;
     match session.blocking(|| ids.unnamed()).await {
         Ok(producer_id) => Some(InitProducerIdResponse { producer_id, producer_epoch: 0, ..Default::default() }),
         // Kafka sends this code when it has no producer IDs ready to allocate, so every client retries it.

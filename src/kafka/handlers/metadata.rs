@@ -104,7 +104,7 @@ fn of_topic(session: &RequestContext, is_asked: bool, error_code: i16, name: Opt
 
 /// Returns all non-internal topics that the client may describe.
 pub(crate) fn listed(session: &RequestContext) -> Vec<(TopicName, Entry)> {
-    let mut topics = session.registry().home().meta.topics();
+    let mut topics = session.registry().context().meta.topics();
     topics.retain(|(name, _)| !name.is_internal() && may_describe(session, name.as_str()));
     topics
 }
@@ -157,7 +157,7 @@ fn find(session: &RequestContext, name: &str, may_create: bool) -> MetadataRespo
     if !may_describe(session, name) {
         return refused(error_code::TOPIC_AUTHORIZATION_FAILED);
     }
-    let meta = &session.registry().home().meta;
+    let meta = &session.registry().context().meta;
     let entry = TopicName::new_for_users(name).map_err(Error::from).and_then(|valid| {
         if let Some(entry) = meta.find(&valid) {
             return Ok((valid, entry));
@@ -214,14 +214,14 @@ pub(crate) async fn describe_cluster(
 ) -> Option<DescribeClusterResponse<'static>> {
     const BROKERS: i8 = 1;
     const CONTROLLERS: i8 = 2;
-    let refusal = match request.endpoint_type {
+    let rejection = match request.endpoint_type {
         BROKERS => None,
         CONTROLLERS => {
             Some((error_code::MISMATCHED_ENDPOINT_TYPE, "this is a broker endpoint, not a controller endpoint"))
         }
         _ => Some((error_code::UNSUPPORTED_ENDPOINT_TYPE, "only the broker endpoint type is supported")),
     };
-    if let Some((error_code, message)) = refusal {
+    if let Some((error_code, message)) = rejection {
         let error_message = Some(Cow::Borrowed(message));
         return Some(DescribeClusterResponse { error_code, error_message, ..Default::default() });
     }

@@ -144,7 +144,7 @@ async fn note(
         // transaction changelog is ignored, because its transactions will never complete.
         match Transactions::if_any(session.broker()) {
             // In a cluster, another node may have an intact copy.
-            Err(error @ Error::Damaged(_)) if session.broker().registry().home().replication.get().is_some() => {
+            Err(error @ Error::Damaged(_)) if session.broker().registry().context().replication.get().is_some() => {
                 return Err(error);
             }
             Ok(_) | Err(Error::Damaged(_) | Error::UnsupportedVersion { .. }) => {}
@@ -171,7 +171,7 @@ async fn note(
         group.commit(caller, &notes).map_err(failed)??
     };
     offsets.schedule_rewrite_if_due();
-    offsets.journal().until_synced(end).await.map_err(failed)?;
+    offsets.changelog().until_synced(end).await.map_err(failed)?;
     Ok(codes)
 }
 
@@ -409,7 +409,7 @@ fn delete(
     }
     let removed = offsets.remove(group, &places).map_err(failed)?;
     offsets.rewrite_if_due();
-    offsets.journal().sync_to(removed.end).map_err(failed)?;
+    offsets.changelog().sync_to(removed.end).map_err(failed)?;
     Ok(topics)
 }
 

@@ -171,7 +171,7 @@ pub(crate) async fn produce(
                         ProduceError::of_all(error_code::REQUEST_TIMED_OUT, "timed out waiting for a quorum"),
                     )
                 }
-                Err(refusal) => refused(index, refusal),
+                Err(rejection) => refused(index, rejection),
             });
         }
         let TopicProduceData { name, topic_id, .. } = data;
@@ -193,7 +193,7 @@ pub(crate) async fn produce(
         }
     }
     if !undecided.is_empty() {
-        let patience = Duration::from_millis(request.timeout_ms.try_into().unwrap_or(0));
+        let timeout = Duration::from_millis(request.timeout_ms.try_into().unwrap_or(0));
         let all_decided = async {
             for (place, batch) in &undecided {
                 let answer = &mut responses[place.0].partition_responses[place.1];
@@ -204,7 +204,7 @@ pub(crate) async fn produce(
             }
         };
         // A batch that times out may still commit. The producer retries, and idempotence prevents a duplicate.
-        let _ = session.timeout(patience, all_decided).await;
+        let _ = session.timeout(timeout, all_decided).await;
     }
     if request.acks != 0 {
         return Some(ProduceResponse { responses, ..Default::default() });
@@ -301,7 +301,7 @@ fn check_records(
     checked: &ValidatedBatch,
     unpacked_left: &mut usize,
 ) -> Result<(), ProduceError> {
-    let (window, needs_key) = (settings.timestamp_window(&topic.home().clock), settings.compacts());
+    let (window, needs_key) = (settings.timestamp_window(&topic.context().clock), settings.compacts());
     let check_timestamp = |timestamp| window.map_or(Ok(()), |window| window.check(timestamp, topic.name()));
     let error = match check_timestamp(checked.max_timestamp).and_then(|()| check_timestamp(checked.min_timestamp)) {
         Err(error) => error,

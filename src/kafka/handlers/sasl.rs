@@ -62,7 +62,7 @@ pub(crate) async fn sasl_authenticate(
     };
     let Some(proof) = session.auth_state().take_exchange() else {
         // An already authenticated client keeps its connection.
-        if !session.auth_state().is_known() {
+        if !session.auth_state().is_authenticated() {
             session.reject_client();
         }
         return refused(error_code::ILLEGAL_SASL_STATE, "send SaslHandshake before SaslAuthenticate");
@@ -225,7 +225,7 @@ mod tests {
                 answer
             });
             assert_eq!(refusals[0].error_code, error_code::SASL_AUTHENTICATION_FAILED);
-            assert!(refusals.iter().all(|refusal| *refusal == refusals[0]), "{refusals:?}");
+            assert!(refusals.iter().all(|rejection| *rejection == refusals[0]), "{refusals:?}");
         }
     }
 

@@ -78,7 +78,7 @@ fn create(
         check(session, Operation::Create, &Resource::topic(&*wanted.name)).map_err(denied)?;
     }
     let name = TopicName::new_for_users(&wanted.name).map_err(Error::from)?;
-    if registry.home().meta.find(&name).is_some() {
+    if registry.context().meta.find(&name).is_some() {
         return Err(ApiError::new(error_code::TOPIC_ALREADY_EXISTS, format!("Topic '{name}' already exists.")));
     }
     let default = registry.policy().on_demand.clone().unwrap_or_default();
@@ -181,8 +181,8 @@ fn check_brokers(session: &RequestContext, brokers: &[i32]) -> Result<(), ApiErr
         all if all.len() <= known.len() && all.iter().all(is_known) => return Ok(()),
         several if several.iter().any(is_known) && session.limits().any_replication_factor => return Ok(()),
         [first, ..] => {
-            let stranger = brokers.iter().find(|broker| !is_known(broker)).unwrap_or(first);
-            format!("The manual partition assignment includes broker {stranger}, but no such broker is registered.")
+            let untrusted = brokers.iter().find(|broker| !is_known(broker)).unwrap_or(first);
+            format!("The manual partition assignment includes broker {untrusted}, but no such broker is registered.")
         }
     };
     Err(ApiError::new(error_code::INVALID_REPLICA_ASSIGNMENT, message))
@@ -255,7 +255,7 @@ fn delete(session: &RequestContext, topic: &DeleteTopicState<'_>) -> Result<(Top
         let message = "This server does not host this topic-partition.";
         ApiError::new(error_code::UNKNOWN_TOPIC_OR_PARTITION, message)
     };
-    let entry = registry.home().meta.find(&name).ok_or_else(unknown)?;
+    let entry = registry.context().meta.find(&name).ok_or_else(unknown)?;
     registry.delete(&name)?;
     Ok((name, entry.id))
 }

@@ -31,7 +31,7 @@ type Need = (Operation, Resource<'static>);
 /// Kafka's authorization error codes for a topic, a group, the cluster and a transactional ID.
 const CODES: [i16; 4] = [29, 30, 31, 53];
 
-fn told<T: Debug>(answer: impl Future<Output = Option<T>>) -> String {
+fn response_text<T: Debug>(answer: impl Future<Output = Option<T>>) -> String {
     format!("{:?}", run(answer).expect("an answer"))
 }
 
@@ -80,7 +80,7 @@ macro_rules! cases {
             needs: vec![$((Operation::$operation, $resource)),*],
             ask: |session| {
                 let request = $message::$request { $($field: $value,)* ..Default::default() };
-                told($handler(session, request, $version))
+                response_text($handler(session, request, $version))
             },
         }),*]
     };
@@ -304,10 +304,10 @@ fn lists_omit_resources_without_describe_permission() {
         ..Default::default()
     };
     for (answer, theirs) in [
-        (told(metadata_handlers::metadata(&session, all, 9)), "orders"),
-        (told(metadata_handlers::describe_topic_partitions(&session, pages, 0)), "orders"),
-        (told(offset_commit::offset_fetch(&session, offsets, 8)), "orders"),
-        (told(admin_handlers::list_groups(&session, group_admin::ListGroupsRequest::default(), 5)), "billing"),
+        (response_text(metadata_handlers::metadata(&session, all, 9)), "orders"),
+        (response_text(metadata_handlers::describe_topic_partitions(&session, pages, 0)), "orders"),
+        (response_text(offset_commit::offset_fetch(&session, offsets, 8)), "orders"),
+        (response_text(admin_handlers::list_groups(&session, group_admin::ListGroupsRequest::default(), 5)), "billing"),
     ] {
         assert!(answer.contains(theirs), "{answer}");
         assert!(!answer.contains("salaries") && !answer.contains("payroll"), "{answer}");

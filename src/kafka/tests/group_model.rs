@@ -49,8 +49,8 @@ enum At {
 }
 
 impl Classic {
-    fn new(group: &Arc<ClientGroup>, seat: usize, protocol: &'static str) -> Self {
-        let (name, id) = (format!("c{seat}"), String::new());
+    fn new(group: &Arc<ClientGroup>, session: usize, protocol: &'static str) -> Self {
+        let (name, id) = (format!("c{session}"), String::new());
         Self { group: Arc::clone(group), name, protocol, id, generation: -1, at: At::Out, owned: Places::new() }
     }
 
@@ -63,7 +63,7 @@ impl Classic {
             At::Out => self.join(given),
             At::Joining(ticket) => match self.group.with(|state, _| state.classic.joined(ticket)) {
                 None => {}
-                Some(Err(refusal)) => self.refused(refusal),
+                Some(Err(rejection)) => self.refused(rejection),
                 Some(Ok(joined)) => {
                     assert_eq!(joined.leader, "", "the server leads");
                     (self.id, self.generation) = (joined.member, joined.generation);
@@ -71,13 +71,13 @@ impl Classic {
                     let synced = self.group.with(|state, now| state.classic.sync(now, caller, None, BTreeMap::new()));
                     match synced {
                         Ok(ticket) => self.at = At::Syncing(ticket),
-                        Err(refusal) => self.refused(refusal),
+                        Err(rejection) => self.refused(rejection),
                     }
                 }
             },
             At::Syncing(ticket) => match self.group.with(|state, _| state.classic.synced(ticket)) {
                 None => {}
-                Some(Err(refusal)) => self.refused(refusal),
+                Some(Err(rejection)) => self.refused(rejection),
                 Some(Ok(share)) => {
                     let share = read_share(&share);
                     let gives_up = self.owned.iter().any(|place| !share.contains(place));
@@ -87,8 +87,8 @@ impl Classic {
             },
             At::Member => {
                 let caller = Caller { member: &self.id, instance: None, generation: self.generation };
-                if let Err(refusal) = self.group.with(|state, now| state.classic.heartbeat(now, caller)) {
-                    self.refused(refusal);
+                if let Err(rejection) = self.group.with(|state, now| state.classic.heartbeat(now, caller)) {
+                    self.refused(rejection);
                 }
             }
         }
@@ -135,12 +135,12 @@ impl Classic {
         match joined {
             Ok(ticket) => self.at = At::Joining(ticket),
             Err(GroupError::MemberIdRequired(id)) => self.id = id,
-            Err(refusal) => self.refused(refusal),
+            Err(rejection) => self.refused(rejection),
         }
     }
 
-    fn refused(&mut self, refusal: GroupError) {
-        if refusal != GroupError::RebalanceInProgress {
+    fn refused(&mut self, rejection: GroupError) {
+        if rejection != GroupError::RebalanceInProgress {
             // The client has lost its partitions.
             self.owned.clear();
             self.id.clear();
@@ -161,20 +161,20 @@ impl Classic {
 }
 
 /// Model of a KIP-848 client.
-struct Modern {
+struct ConsumerProtocolClient {
     group: Arc<ClientGroup>,
     id: String,
     epoch: i32,
     owned: BTreeSet<(TopicId, u32)>,
     /// The assignment received, which the client applies in its next step.
-    told: Option<BTreeSet<(TopicId, u32)>>,
+    assignment: Option<BTreeSet<(TopicId, u32)>>,
 }
 
-impl Modern {
+impl ConsumerProtocolClient {
     fn take_step(&mut self) {
         let joins = self.epoch == 0;
-        let has_news = self.told.is_some();
-        self.owned = self.told.take().unwrap_or_else(|| std::mem::take(&mut self.owned));
+        let has_news = self.assignment.is_some();
+        self.owned = self.assignment.take().unwrap_or_else(|| std::mem::take(&mut self.owned));
         let beat = MemberHeartbeat {
             member: self.id.clone(),
             epoch: self.epoch,
@@ -185,9 +185,9 @@ impl Modern {
             assignor: None,
             owned: (joins || has_news).then(|| self.owned.clone()),
         };
-        match self.group.beat(beat).expect("no queue has the group") {
+        match self.group.heartbeat(beat).expect("no queue has the group") {
             Ok(heard) => {
-                (self.epoch, self.told) = (heard.epoch, heard.share);
+                (self.epoch, self.assignment) = (heard.epoch, heard.share);
             }
             Err(MemberError::UnknownMember | MemberError::Epoch) => self.forget(),
             Err(fence) => panic!("{fence:?}"),
@@ -195,18 +195,18 @@ impl Modern {
     }
 
     fn leave(&mut self) {
-        let _ = self.group.with(|state, _| state.modern.leave(&self.id, true));
+        let _ = self.group.with(|state, _| state.consumer_protocol.leave(&self.id, true));
         self.forget();
     }
 
     fn forget(&mut self) {
-        (self.epoch, self.owned, self.told) = (0, BTreeSet::new(), None);
+        (self.epoch, self.owned, self.assignment) = (0, BTreeSet::new(), None);
     }
 }
 
 const SESSION: Duration = Duration::from_secs(10);
 const REBALANCE: Duration = Duration::from_secs(20);
-const SEATS: usize = 3;
+const MEMBER_SLOTS: usize = 3;
 /// Number of one-second rounds without a change after which the group counts as stable.
 const QUIET: u32 = 8;
 
@@ -214,10 +214,10 @@ const QUIET: u32 = 8;
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Classic(usize),
-    Modern(usize),
+    ConsumerProtocol(usize),
     Consumer(usize),
     LeaveClassic(usize),
-    LeaveModern(usize),
+    LeaveConsumerProtocol(usize),
     LeaveConsumer(usize),
     /// An offset commit, which is also attempted by clients that have stopped sending heartbeats.
     Commit(usize),
@@ -227,13 +227,13 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        20 => (0..SEATS).prop_map(Step::Classic),
-        5 => (0..SEATS).prop_map(Step::Modern),
-        5 => (0..SEATS).prop_map(Step::Consumer),
-        1 => (0..SEATS).prop_map(Step::LeaveClassic),
-        1 => (0..SEATS).prop_map(Step::LeaveModern),
-        1 => (0..SEATS).prop_map(Step::LeaveConsumer),
-        4 => (0..SEATS).prop_map(Step::Commit),
+        20 => (0..MEMBER_SLOTS).prop_map(Step::Classic),
+        5 => (0..MEMBER_SLOTS).prop_map(Step::ConsumerProtocol),
+        5 => (0..MEMBER_SLOTS).prop_map(Step::Consumer),
+        1 => (0..MEMBER_SLOTS).prop_map(Step::LeaveClassic),
+        1 => (0..MEMBER_SLOTS).prop_map(Step::LeaveConsumerProtocol),
+        1 => (0..MEMBER_SLOTS).prop_map(Step::LeaveConsumer),
+        4 => (0..MEMBER_SLOTS).prop_map(Step::Commit),
         3 => (1..11_u64).prop_map(Step::Pass),
         1 => Just(Step::Grow),
     ]
@@ -244,7 +244,7 @@ struct World {
     clock: Clock,
     all: Arc<ClientGroups>,
     classics: Vec<Classic>,
-    moderns: Vec<Modern>,
+    consumer_protocol_clients: Vec<ConsumerProtocolClient>,
     consumers: Vec<Option<Consumer>>,
     given: u32,
     partitions: u32,
@@ -252,7 +252,7 @@ struct World {
 }
 
 impl World {
-    fn new(protocols: [&'static str; SEATS]) -> Self {
+    fn new(protocols: [&'static str; MEMBER_SLOTS]) -> Self {
         let clock = Clock::manual(Timestamp(0));
         let broker =
             Broker::builder().fs(crate::platform::fs::Simulated::memory()).data_dir("/memory").min_free_bytes(0);
@@ -263,32 +263,42 @@ impl World {
         broker.all_groups().prepare_store().expect("there is room");
         let group = all.find_or_make("billing").expect("the broker coordinates");
         let classics = protocols.iter().enumerate().map(|(seat, name)| Classic::new(&group, seat, name)).collect();
-        let modern = |seat| Modern {
+        let modern = |seat| ConsumerProtocolClient {
             group: Arc::clone(&group),
             id: format!("m{seat}"),
             epoch: 0,
             owned: BTreeSet::new(),
-            told: None,
+            assignment: None,
         };
-        let moderns = (0..SEATS).map(modern).collect();
-        let consumers = (0..SEATS).map(|_| None).collect();
-        Self { broker, clock, all, classics, moderns, consumers, given: 0, partitions: 4, counts: BTreeMap::new() }
+        let moderns = (0..MEMBER_SLOTS).map(modern).collect();
+        let consumers = (0..MEMBER_SLOTS).map(|_| None).collect();
+        Self {
+            broker,
+            clock,
+            all,
+            classics,
+            consumer_protocol_clients: moderns,
+            consumers,
+            given: 0,
+            partitions: 4,
+            counts: BTreeMap::new(),
+        }
     }
 
     fn take(&mut self, step: Step) {
         match step {
-            Step::Classic(seat) => self.classics[seat].take_step(&mut self.given),
-            Step::Modern(seat) => self.moderns[seat].take_step(),
-            Step::Consumer(seat) => {
+            Step::Classic(session) => self.classics[session].take_step(&mut self.given),
+            Step::ConsumerProtocol(session) => self.consumer_protocol_clients[session].take_step(),
+            Step::Consumer(session) => {
                 let build = || self.broker.consumer("billing", Start::Earliest).topics(["orders", "bills"]).build();
-                let consumer = self.consumers[seat]
+                let consumer = self.consumers[session]
                     .get_or_insert_with(|| build().expect("Kafka clients do not exclude consumers"));
                 consumer.poll(Duration::ZERO).expect("a member, or one again");
             }
-            Step::LeaveClassic(seat) => self.classics[seat].leave(),
-            Step::LeaveModern(seat) => self.moderns[seat].leave(),
-            Step::LeaveConsumer(seat) => self.consumers[seat] = None,
-            Step::Commit(seat) => self.commit(seat),
+            Step::LeaveClassic(session) => self.classics[session].leave(),
+            Step::LeaveConsumerProtocol(session) => self.consumer_protocol_clients[session].leave(),
+            Step::LeaveConsumer(session) => self.consumers[session] = None,
+            Step::Commit(session) => self.commit(session),
             Step::Pass(seconds) => {
                 self.clock.advance(Duration::from_secs(seconds));
                 self.all.tick();
@@ -303,8 +313,8 @@ impl World {
         self.compare();
     }
 
-    fn commit(&mut self, seat: usize) {
-        let client = &self.classics[seat];
+    fn commit(&mut self, session: usize) {
+        let client = &self.classics[session];
         let orders = self.broker.topic("orders").open().expect("it is there").id();
         let Some((_, partition)) = client.owned.iter().find(|(topic, _)| topic == "orders") else { return };
         let notes = [OffsetAndMetadata::from(Commit { topic: orders, partition: *partition, offset: 0 })];
@@ -330,18 +340,22 @@ impl World {
             let (name, _) = names.iter().find(|(_, listed)| listed == id).expect("no topic goes");
             (name.to_string(), *partition)
         };
-        for client in &self.moderns {
-            let is_member = client.group.with(|state, _| state.modern.members().any(|(id, _)| id == client.id));
+        for client in &self.consumer_protocol_clients {
+            let is_member =
+                client.group.with(|state, _| state.consumer_protocol.members().any(|(id, _)| id == client.id));
             if is_member {
                 own(client.owned.iter().map(named).collect(), &client.id);
             }
         }
         let live = self.broker.all_groups().live("billing").map(|live| live.describe().members).unwrap_or_default();
-        for (seat, consumer) in self.consumers.iter().enumerate() {
+        for (session, consumer) in self.consumers.iter().enumerate() {
             let Some(consumer) = consumer else { continue };
             if live.iter().any(|member| Some(member.id.to_string()) == consumer.member_id()) {
                 let places = consumer.positions().into_iter();
-                own(places.map(|(place, _)| (place.topic.to_string(), place.partition)).collect(), &format!("p{seat}"));
+                own(
+                    places.map(|(place, _)| (place.topic.to_string(), place.partition)).collect(),
+                    &format!("p{session}"),
+                );
             }
         }
         owners
@@ -359,11 +373,11 @@ impl World {
         let mut quiet = 0;
         for round in 0..200 {
             let before = self.owners();
-            for seat in 0..SEATS {
+            for session in 0..MEMBER_SLOTS {
                 // A join takes several steps within one second.
-                (0..4).for_each(|_| self.take(Step::Classic(seat)));
-                self.take(Step::Modern(seat));
-                self.take(Step::Consumer(seat));
+                (0..4).for_each(|_| self.take(Step::Classic(session)));
+                self.take(Step::ConsumerProtocol(session));
+                self.take(Step::Consumer(session));
             }
             self.take(Step::Pass(1));
             quiet = if self.owners() == before { quiet + 1 } else { 0 };
@@ -396,7 +410,7 @@ fn read_share(bytes: &[u8]) -> Places {
 }
 
 #[allow(clippy::print_stdout, reason = "the seed of a run that fails is to be seen")]
-fn live(seed: u64, protocols: [&'static str; SEATS]) {
+fn live(seed: u64, protocols: [&'static str; MEMBER_SLOTS]) {
     println!("seed {seed}");
     let mut bytes = [0; 32];
     bytes[..8].copy_from_slice(&u64::to_le_bytes(seed));
@@ -419,10 +433,10 @@ fn live(seed: u64, protocols: [&'static str; SEATS]) {
 
 #[test]
 fn eager_clients_and_others_share_a_group() {
-    live(1, ["range"; SEATS]);
+    live(1, ["range"; MEMBER_SLOTS]);
 }
 
 #[test]
 fn cooperative_clients_and_others_share_a_group() {
-    live(2, ["cooperative-sticky"; SEATS]);
+    live(2, ["cooperative-sticky"; MEMBER_SLOTS]);
 }

@@ -45,11 +45,11 @@ fn log_stays_bounded_and_keeps_the_latest_state() {
     let (broker, store) = open(&fs.crash(0), &clock);
     assert_eq!((generation(&store, "quiet"), generation(&store, "busy")), (Some(3), Some(40)));
     let mut bytes = 0;
-    let journal = Changelog::open(broker.registry(), MEMBERS_TOPIC, |_, value| {
+    let changelog = Changelog::open(broker.registry(), MEMBERS_TOPIC, |_, value| {
         bytes += value.map_or(0, <[u8]>::len);
         Ok(())
     });
-    journal.unwrap();
+    changelog.unwrap();
     assert!(bytes < 2 << 20, "the log still has {bytes} of 2.6 million bytes");
 }
 

@@ -67,12 +67,12 @@ fn run<T>(asking: impl Future<Output = T>) -> T {
         if let Poll::Ready(answer) = asking.as_mut().poll(&mut Context::from_waker(&waker)) {
             return answer;
         }
-        std::thread::park_timeout(PATIENCE);
-        assert!(since.elapsed() < PATIENCE, "the request did not complete");
+        std::thread::park_timeout(TIMEOUT);
+        assert!(since.elapsed() < TIMEOUT, "the request did not complete");
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates a broker with a manual clock and topic `orders`, which has two partitions with one record each.
 fn broker() -> (Broker, Clock) {
@@ -328,7 +328,7 @@ fn local_consumer_takes_over_from_dead_client() {
     assert!(here.poll(Duration::ZERO).expect("a member").is_none());
     clock.advance(Duration::from_secs(10));
     // No request arrives: the group timer evicts the client.
-    assert!(here.poll(PATIENCE).expect("a member").is_some());
+    assert!(here.poll(TIMEOUT).expect("a member").is_some());
     assert_eq!(beat(&session, &client), code::UNKNOWN_MEMBER_ID);
 }
 
@@ -349,8 +349,8 @@ fn client_side_assignor_reserves_group() {
     assert_eq!(&*share.assignment, b"as it came");
     assert_eq!(committed(&session, commit(Some(&leader), 0, 1)), 0);
 
-    let refusal = broker.consumer("billing", Start::Earliest).topics(["orders"]).build().expect_err("they lead");
-    assert_eq!(refusal.kind(), "group_in_use");
+    let rejection = broker.consumer("billing", Start::Earliest).topics(["orders"]).build().expect_err("they lead");
+    assert_eq!(rejection.kind(), "group_in_use");
     let other: JoinGroupResponse<'_> = run(ask(&session, joining("", "range"), 3));
     assert_eq!(other.error_code, code::INCONSISTENT_GROUP_PROTOCOL);
     let listed: ListGroupsResponse<'_> = run(ask(&session, ListGroupsRequest::default(), 5));
@@ -452,7 +452,7 @@ fn member_metadata_memory_is_bounded() {
             if run(ask::<_, JoinGroupResponse<'_>>(&session, other, 4)).error_code == expected {
                 return;
             }
-            assert!(since.elapsed() < PATIENCE, "never {expected}");
+            assert!(since.elapsed() < TIMEOUT, "never {expected}");
         }
     };
     until(code::COORDINATOR_NOT_AVAILABLE);

@@ -366,12 +366,12 @@ fn changelog_rewrite_preserves_transaction_state() {
     for _ in 0..4_400 {
         assert_eq!((loader.add(&session), loader.end(&session, true)), (0, 0));
     }
-    let journal = first.registry().topic(
+    let changelog = first.registry().topic(
         &TopicName::new("__transaction_state").expect("a name"),
         OpenMode::Open,
         &TopicConfig::default(),
     );
-    let held = journal.expect("it is there").offsets(0).expect("one partition");
+    let held = changelog.expect("it is there").offsets(0).expect("one partition");
     assert!(held.start > 0, "{held:?}");
     drop(session);
     first.close(Duration::from_secs(5)).expect("closed");

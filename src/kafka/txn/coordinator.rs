@@ -63,13 +63,13 @@ pub(crate) struct Transactions {
 /// The state of all transactions, and the changelog that persists it.
 #[derive(Debug)]
 pub(crate) struct TransactionCoordinator {
-    journal: Changelog,
+    changelog: Changelog,
     /// The Raft term in which this node became coordinator: 0 on a standalone broker, `None` if another node
     /// coordinates.
     term: Option<u64>,
     /// Partitions whose local replica has caught up with the previous coordinator's writes. This lock guards no other
     /// data.
-    level: Mutex<BTreeSet<TopicIdPartition>>,
+    caught_up: Mutex<BTreeSet<TopicIdPartition>>,
     /// The state of every transaction.
     ///
     /// Writers hold this lock while they append to the changelog, so the table and the changelog see changes in the
@@ -78,11 +78,11 @@ pub(crate) struct TransactionCoordinator {
 }
 
 /// The result of an attempt to complete a transaction.
-enum Carried {
+enum CompletionResult {
     /// This call completed the transaction.
-    Out,
+    Completed,
     /// The transaction was already complete, as far as this node knows.
-    Before,
+    AlreadyComplete,
 }
 
 impl Transactions {
@@ -97,7 +97,7 @@ impl Transactions {
         }
         let mut are_none = this.are_none.lock();
         if *are_none || !Changelog::exists(broker.registry(), TOPIC) {
-            *are_none = !is_shared(broker.registry());
+            *are_none = !is_cluster_node(broker.registry());
             return Ok(None);
         }
         this.read(broker).map(Some)
@@ -135,7 +135,7 @@ impl Transactions {
         let known = self.coordinator.read().clone();
         let book = match known {
             Some(book) if book.is_readable(&registry) => Some(book),
-            known if !is_shared(&registry) => known,
+            known if !is_cluster_node(&registry) => known,
             _ => self.follow(&registry)?,
         };
         book.iter().try_for_each(|book| book.catch_up(&registry))?;
@@ -165,7 +165,7 @@ impl Transactions {
     /// Returns whether this cluster node lacks a valid copy of the transaction state, for example after losing the
     /// coordinator role. The next read then replays the whole changelog, which blocks on disk I/O.
     pub(crate) fn needs_reload(&self) -> bool {
-        let Some(registry) = self.registry.upgrade().filter(|registry| is_shared(registry)) else { return false };
+        let Some(registry) = self.registry.upgrade().filter(|registry| is_cluster_node(registry)) else { return false };
         let tells = self.coordinator.read().as_ref().is_some_and(|book| book.is_readable(&registry));
         !tells && Changelog::exists(&registry, TOPIC)
     }
@@ -179,7 +179,7 @@ impl Transactions {
         match self.coordinator() {
             Ok(Some(book)) => book.next_timeout(now) != Some(Duration::ZERO),
             Ok(None) => {
-                let is_shared = self.registry.upgrade().is_some_and(|registry| is_shared(&registry));
+                let is_shared = self.registry.upgrade().is_some_and(|registry| is_cluster_node(&registry));
                 is_shared || self.are_none.try_lock().is_some_and(|are_none| *are_none)
             }
             Err(_) => false,
@@ -192,7 +192,7 @@ impl Transactions {
     /// Fails if the changelog cannot be read.
     pub(crate) fn settle(broker: &Broker) -> Result<()> {
         // In a cluster, catching up is enough: a task on the coordinator's node handles timeouts.
-        if is_shared(broker.registry()) {
+        if is_cluster_node(broker.registry()) {
             return Self::of(broker).coordinator().map(drop);
         }
         Self::if_any(broker)?.iter().for_each(|book| book.expire(broker));
@@ -214,7 +214,7 @@ impl Transactions {
         *self.coordinator.write() = Some(Arc::clone(&book));
         if book.is_alone() {
             book.complete_all(broker);
-            broker.registry().home().transaction_coordinator().inspect(|coordinator| coordinator.start_timer());
+            broker.registry().context().transaction_coordinator().inspect(|coordinator| coordinator.start_timer());
         }
         Ok(book)
     }
@@ -236,7 +236,7 @@ impl Transactions {
         let known = self.coordinator.read().clone();
         match known.filter(|book| book.is_current_term(&registry)) {
             Some(book) => {
-                let now = registry.home().clock.now();
+                let now = registry.context().clock.now();
                 let table = book.table.read();
                 table.deadlines.iter().any(|(name, deadline)| *deadline <= now || table.awaits_completion(name))
                     || table.expired_ids(now).next().is_some()
@@ -248,19 +248,19 @@ impl Transactions {
 
     /// Returns whether the changelog has records that [`coordinator`](Self::coordinator) has not applied yet.
     pub(crate) fn is_behind(&self) -> bool {
-        self.needs_reload() || self.coordinator.read().as_ref().is_some_and(|book| book.journal.is_behind())
+        self.needs_reload() || self.coordinator.read().as_ref().is_some_and(|book| book.changelog.is_behind())
     }
 }
 
 /// Returns whether the broker is a cluster node.
-fn is_shared(registry: &Registry) -> bool {
-    registry.home().replication.get().is_some()
+fn is_cluster_node(registry: &Registry) -> bool {
+    registry.context().replication.get().is_some()
 }
 
 /// Returns the Raft term in which this node became coordinator: 0 on a standalone broker, `None` if another node
 /// coordinates.
 fn term(registry: &Registry) -> Option<u64> {
-    registry.home().replication.get().map_or(Some(0), |replication| replication.term())
+    registry.context().replication.get().map_or(Some(0), |replication| replication.term())
 }
 
 /// Maps a coordinator error to a Kafka error code. The code is retriable unless a retry cannot succeed.
@@ -276,11 +276,11 @@ impl TransactionCoordinator {
     fn open(broker: &Broker, term: u64) -> Result<Arc<Self>> {
         let registry = broker.registry();
         let mut table = Table::default();
-        let journal = Changelog::open(registry, TOPIC, |key, value| {
+        let changelog = Changelog::open(registry, TOPIC, |key, value| {
             table.apply(TxnRecord::decode(key, value)?);
             Ok(())
         })?;
-        let book = Self::new(journal, Some(term), table);
+        let book = Self::new(changelog, Some(term), table);
         if !book.is_current_term(registry) {
             return Err(Error::NotCoordinator { what: "the transactions".into() });
         }
@@ -300,15 +300,15 @@ impl TransactionCoordinator {
     /// Loads a read-only copy of the transaction state, on a node that is not the coordinator.
     fn follow(registry: &Registry) -> Result<Arc<Self>> {
         let mut table = Table::default();
-        let journal = Changelog::follow(registry, TOPIC, |key, value| {
+        let changelog = Changelog::follow(registry, TOPIC, |key, value| {
             table.apply(TxnRecord::decode(key, value)?);
             Ok(())
         })?;
-        Ok(Self::new(journal, None, table))
+        Ok(Self::new(changelog, None, table))
     }
 
-    fn new(journal: Changelog, term: Option<u64>, table: Table) -> Arc<Self> {
-        Arc::new(Self { journal, term, level: Mutex::default(), table: RwLock::new(table) })
+    fn new(changelog: Changelog, term: Option<u64>, table: Table) -> Arc<Self> {
+        Arc::new(Self { changelog, term, caught_up: Mutex::default(), table: RwLock::new(table) })
     }
 
     fn is_alone(&self) -> bool {
@@ -317,13 +317,13 @@ impl TransactionCoordinator {
 
     /// Returns whether this node's coordinator role and term are unchanged since the state was loaded.
     fn is_current_term(&self, registry: &Registry) -> bool {
-        self.term == term(registry) && !self.journal.is_lost()
+        self.term == term(registry) && !self.changelog.is_lost()
     }
 
     /// Returns whether readers may use this state. A read-only copy is always usable. A coordinator's own state is
     /// usable only until the node loses that role.
     fn is_readable(&self, registry: &Registry) -> bool {
-        self.journal.follows() || self.is_current_term(registry)
+        self.changelog.follows() || self.is_current_term(registry)
     }
 
     /// Returns the error code to send for a rejected request. Before returning a fatal code, confirms that this node is
@@ -331,7 +331,7 @@ impl TransactionCoordinator {
     pub(crate) fn refuse(&self, code: i16) -> i16 {
         match code {
             error_code::PRODUCER_FENCED | error_code::INVALID_PRODUCER_ID_MAPPING | error_code::INVALID_TXN_STATE => {
-                self.journal.confirm().map_or_else(failed, |()| code)
+                self.changelog.confirm().map_or_else(failed, |()| code)
             }
             code => code,
         }
@@ -339,14 +339,14 @@ impl TransactionCoordinator {
 
     /// Applies the changelog records that the coordinator on another node has written since the last call.
     fn catch_up(&self, registry: &Registry) -> Result<()> {
-        if !self.journal.is_behind() {
+        if !self.changelog.is_behind() {
             return Ok(());
         }
         let mut ended = Vec::new();
         {
             let mut table = self.table.write();
             let mut lines = Vec::new();
-            let caught_up = self.journal.catch_up(|key, value| {
+            let caught_up = self.changelog.catch_up(|key, value| {
                 lines.push(TxnRecord::decode(key, value)?);
                 Ok(())
             })?;
@@ -398,10 +398,10 @@ impl TransactionCoordinator {
         if changed.is_empty() {
             return Ok(());
         }
-        let end = self.journal.append(changed.iter().map(|(name, producer)| metadata_record(name, producer)))?;
+        let end = self.changelog.append(changed.iter().map(|(name, producer)| metadata_record(name, producer)))?;
         changed.into_iter().for_each(|(name, producer)| table.put(&name, Some(producer)));
         drop(table);
-        self.journal.sync_to(end)
+        self.changelog.sync_to(end)
     }
 
     /// Handles InitProducerId for a transactional ID: fences any previous producer, aborts its open transaction, and
@@ -415,7 +415,7 @@ impl TransactionCoordinator {
         claim: ProducerIdAndEpoch<'_>,
         timeout: Duration,
     ) -> Result<(i64, i16), i16> {
-        let fresh = broker.registry().home().producer_ids.unnamed().map_err(failed)?;
+        let fresh = broker.registry().context().producer_ids.unnamed().map_err(failed)?;
         // A producer that reinitializes sends its current ID and epoch.
         let before = (claim.id >= 0).then_some((claim.id, claim.epoch));
         let check = |producer: &TransactionMetadata| match before {
@@ -438,11 +438,11 @@ impl TransactionCoordinator {
                 Some(producer) if producer.epoch < i16::MAX - 1 => (producer.id, producer.epoch + 1),
                 _ => (fresh, 0),
             };
-            let began = broker.registry().home().clock.now();
+            let began = broker.registry().context().clock.now();
             let producer = TransactionMetadata { began, before, ..TransactionMetadata::new(id, epoch, timeout) };
-            (self.note(&mut table, claim.name, producer).map_err(failed)?, id, epoch)
+            (self.write_metadata(&mut table, claim.name, producer).map_err(failed)?, id, epoch)
         };
-        self.journal.sync_to(end).map_err(failed)?;
+        self.changelog.sync_to(end).map_err(failed)?;
         Ok((id, epoch))
     }
 
@@ -468,7 +468,7 @@ impl TransactionCoordinator {
                 let epoch = producer.epoch.saturating_add(1);
                 let fenced =
                     TransactionMetadata { stage: TransactionState::Aborting, epoch, before, ..producer.clone() };
-                self.note(&mut table, name, fenced).map_err(failed)?;
+                self.write_metadata(&mut table, name, fenced).map_err(failed)?;
             }
         }
         self.complete(broker, name).map(drop).map_err(failed)
@@ -476,8 +476,8 @@ impl TransactionCoordinator {
 
     /// Writes a transactional ID's metadata to the changelog and the table, without fsync. Returns the changelog offset
     /// up to which the caller must fsync.
-    fn note(&self, table: &mut Table, name: &str, producer: TransactionMetadata) -> Result<Offset> {
-        let end = self.journal.append([metadata_record(name, &producer)])?;
+    fn write_metadata(&self, table: &mut Table, name: &str, producer: TransactionMetadata) -> Result<Offset> {
+        let end = self.changelog.append([metadata_record(name, &producer)])?;
         table.put(name, Some(producer));
         Ok(end)
     }
@@ -503,7 +503,8 @@ impl TransactionCoordinator {
                     return Err(error_code::CONCURRENT_TRANSACTIONS);
                 }
                 TransactionState::Fresh | TransactionState::Committed | TransactionState::Aborted => {
-                    (producer.stage, producer.began) = (TransactionState::Open, broker.registry().home().clock.now());
+                    (producer.stage, producer.began) =
+                        (TransactionState::Open, broker.registry().context().clock.now());
                     producer.before = None;
                 }
             }
@@ -513,11 +514,11 @@ impl TransactionCoordinator {
                 && known.commits == producer.commits;
             match is_same {
                 // Another request may have written the same change without having synced it yet.
-                true => self.journal.end(),
-                false => self.note(&mut table, claim.name, producer).map_err(failed)?,
+                true => self.changelog.end(),
+                false => self.write_metadata(&mut table, claim.name, producer).map_err(failed)?,
             }
         };
-        self.journal.sync_to(end).map_err(failed)
+        self.changelog.sync_to(end).map_err(failed)
     }
 
     /// Adds partitions to the producer's transaction before the producer writes to them.
@@ -547,10 +548,10 @@ impl TransactionCoordinator {
     /// The caller then records each log end offset as the start of a new transaction. On a lagging replica, that offset
     /// could lie before the marker of the producer's previous transaction.
     fn catch_up_partitions(&self, partitions: &[&Arc<Partition>]) -> Result<()> {
-        let is_level = |partition: &Partition| self.level.lock().contains(&partition.log().partition_key());
+        let is_level = |partition: &Partition| self.caught_up.lock().contains(&partition.log().partition_key());
         let behind: Vec<_> = partitions.iter().copied().filter(|partition| !is_level(partition)).collect();
         catch_up(&behind)?;
-        self.level.lock().extend(behind.iter().map(|partition| partition.log().partition_key()));
+        self.caught_up.lock().extend(behind.iter().map(|partition| partition.log().partition_key()));
         Ok(())
     }
 
@@ -639,7 +640,9 @@ impl TransactionCoordinator {
             let producer = table.find(claim)?.clone();
             match producer.stage {
                 TransactionState::Open => {
-                    _ = self.note(&mut table, claim.name, TransactionMetadata { stage, ..producer }).map_err(failed)?
+                    _ = self
+                        .write_metadata(&mut table, claim.name, TransactionMetadata { stage, ..producer })
+                        .map_err(failed)?
                 }
                 // A retry: an earlier attempt has finished, has failed midway, or is still running.
                 known if known == stage || known == done => {}
@@ -652,9 +655,9 @@ impl TransactionCoordinator {
             }
         }
         match self.complete(broker, claim.name).map_err(failed)? {
-            Carried::Out => Ok(()),
+            CompletionResult::Completed => Ok(()),
             // The last transaction had this outcome, but a newer coordinator may know of a later one.
-            Carried::Before => self.journal.confirm().map_err(failed),
+            CompletionResult::AlreadyComplete => self.changelog.confirm().map_err(failed),
         }
     }
 
@@ -669,30 +672,33 @@ impl TransactionCoordinator {
     pub(crate) fn decide(&self, name: &str, stage: TransactionState) {
         let mut table = self.table.write();
         let producer = table.producers.get(name).cloned().expect("the transactional ID exists");
-        let end = self.note(&mut table, name, TransactionMetadata { stage, ..producer }).expect("append succeeds");
+        let end =
+            self.write_metadata(&mut table, name, TransactionMetadata { stage, ..producer }).expect("append succeeds");
         drop(table); // CHANGELOG-5
-        self.journal.sync_to(end).expect("synced");
+        self.changelog.sync_to(end).expect("synced");
     }
 
     /// Carries out a commit or abort that has been decided: commits the transaction's group offsets (on commit only),
     /// writes its markers, and persists the final state.
-    fn complete(&self, broker: &Broker, name: &str) -> Result<Carried> {
+    fn complete(&self, broker: &Broker, name: &str) -> Result<CompletionResult> {
         let Some(ending) = self.table.read().producers.get(name).map(|producer| Arc::clone(&producer.ending)) else {
-            return Ok(Carried::Before);
+            return Ok(CompletionResult::AlreadyComplete);
         };
         let _ending = ending.lock();
         let (producer, noted_to) = {
             let table = self.table.read();
-            let Some(producer) = table.producers.get(name).cloned() else { return Ok(Carried::Before) };
-            (producer, self.journal.end())
+            let Some(producer) = table.producers.get(name).cloned() else {
+                return Ok(CompletionResult::AlreadyComplete);
+            };
+            (producer, self.changelog.end())
         };
         let (outcome, stage) = match producer.stage {
             TransactionState::Committing => (Outcome::Committed, TransactionState::Committed),
             TransactionState::Aborting => (Outcome::Aborted, TransactionState::Aborted),
             // Another thread has completed the transaction.
-            _ => return Ok(Carried::Before),
+            _ => return Ok(CompletionResult::AlreadyComplete),
         };
-        self.journal.sync_to(noted_to)?; // TXN-2
+        self.changelog.sync_to(noted_to)?; // TXN-2
         self.commit(broker, name)?;
         let marked = self.mark(broker.registry(), &producer, outcome)?;
         let ended =
@@ -705,15 +711,15 @@ impl TransactionCoordinator {
                 changes.extend(table.abort(place, *offset, (producer.id, producer.partitions[&place]), start));
             }
             changes.push(metadata_record(name, &ended));
-            let end = self.journal.append(changes)?;
+            let end = self.changelog.append(changes)?;
             table.put(name, Some(ended));
             end
         };
-        self.journal.sync_to(end)?;
+        self.changelog.sync_to(end)?;
         // The last stable offset has advanced, so wake `read_committed` readers.
         marked.iter().for_each(|(partition, _)| partition.notify_waiters());
         self.compact_changelog(broker);
-        Ok(Carried::Out)
+        Ok(CompletionResult::Completed)
     }
 
     /// Commits a transaction's pending group offsets, if the transaction is committing.
@@ -725,7 +731,7 @@ impl TransactionCoordinator {
         commit_offsets(broker, &producer)?;
         // Clear the offsets, so that a retry of the remaining steps cannot overwrite newer commits of the group.
         let committed = TransactionMetadata { commits: BTreeMap::new(), ..producer };
-        self.note(&mut self.table.write(), name, committed).map(drop)
+        self.write_metadata(&mut self.table.write(), name, committed).map(drop)
     }
 
     /// Writes a transaction's markers and waits until they are on disk (TXN-4). Returns each partition that still
@@ -766,12 +772,12 @@ impl TransactionCoordinator {
 
     fn compact_changelog(&self, broker: &Broker) {
         let live = self.table.read().len();
-        if self.journal.needs_rewrite(live) {
+        if self.changelog.needs_rewrite(live) {
             // If the rewrite fails, the changelog is still valid, only longer.
-            let _ = self.journal.rewrite(|| {
+            let _ = self.changelog.rewrite(|| {
                 let mut table = self.table.write();
                 table.forget(broker.registry());
-                self.journal.append(table.changes()).map(|_| ControlFlow::Break(()))
+                self.changelog.append(table.changes()).map(|_| ControlFlow::Break(()))
             });
         }
     }
@@ -782,23 +788,23 @@ impl TransactionCoordinator {
         if self.term.is_none() {
             return;
         }
-        let home = broker.registry().home();
-        let obsolete = home.housekeeper.open().into_iter().filter_map(|partition| {
+        let context = broker.registry().context();
+        let obsolete = context.maintenance.open_partitions().into_iter().filter_map(|partition| {
             let log = partition.log();
             Some((log.partition_key(), self.oldest_needed_marker(log)?))
         });
         let obsolete: Vec<_> = obsolete.collect();
         let end = {
             let mut table = self.table.write();
-            let mut changes = table.remove_expired_ids(home.clock.now());
+            let mut changes = table.remove_expired_ids(context.clock.now());
             obsolete.into_iter().for_each(|(place, before)| changes.extend(table.prune_aborted(place, before)));
             if changes.is_empty() {
                 return;
             }
-            self.journal.append(changes)
+            self.changelog.append(changes)
         };
         // If the write fails, the removed entries reappear after the next restart and are removed again.
-        let _ = end.and_then(|end| self.journal.sync_to(end));
+        let _ = end.and_then(|end| self.changelog.sync_to(end));
         self.compact_changelog(broker);
     }
 
@@ -830,7 +836,7 @@ impl TransactionCoordinator {
     }
 
     fn abort_timed_out(&self, broker: &Broker) {
-        let now = broker.registry().home().clock.now();
+        let now = broker.registry().context().clock.now();
         let late: Vec<_> = {
             let table = self.table.read();
             table.deadlines.iter().filter(|(_, deadline)| **deadline <= now).map(|(name, _)| name.clone()).collect()
@@ -899,5 +905,5 @@ fn commit_offsets(broker: &Broker, producer: &TransactionMetadata) -> Result<()>
         end = offsets.commit_with_metadata(group, &notes)?;
     }
     offsets.schedule_rewrite_if_due();
-    offsets.journal().sync_to(end)
+    offsets.changelog().sync_to(end)
 }

@@ -185,7 +185,7 @@ impl Table {
     /// Removes expired transactional IDs and the aborted transactions of deleted topics. The changelog keeps these
     /// entries until it is rewritten.
     pub(crate) fn forget(&mut self, registry: &Registry) {
-        self.remove_expired_ids(registry.home().clock.now());
+        self.remove_expired_ids(registry.context().clock.now());
         let topics = registry.ids();
         self.aborted.retain(|(topic, _), _| topics.contains(topic));
     }

@@ -30,17 +30,17 @@ impl Broker {
     /// Sets up the transaction coordinator of a newly opened broker. A standalone broker also finishes the transactions
     /// that were committing, aborting or timed out at the restart, and starts the timeout timer.
     pub(crate) fn start_transaction_coordinator(&self, is_node: bool) {
-        let home = self.registry().home();
+        let context = self.registry().context();
         let timer = self.service(|| TransactionTimer {
             ticker: Arc::new(Ticker {
                 state: Mutex::new(Some(TickState { broker: self.detached(), cleanup_at: Duration::ZERO })),
                 worker: Worker::new("headwater-transactions", Ticker::run),
             }),
             transactions: Transactions::of(self),
-            home: Arc::clone(home),
+            context: Arc::clone(context),
             started: Once::new(),
         });
-        home.transaction_coordinator.get_or_init(|| Arc::<TransactionTimer>::downgrade(&timer));
+        context.transaction_coordinator.get_or_init(|| Arc::<TransactionTimer>::downgrade(&timer));
         if !is_node && Changelog::exists(self.registry(), TRANSACTION_TOPIC) {
             timer.ticker.tick();
             // Start the timer even if the transaction changelog could not be read, so that the next tick retries.
@@ -54,7 +54,7 @@ impl Broker {
 struct TransactionTimer {
     ticker: Arc<Ticker>,
     transactions: Arc<Transactions>,
-    home: Arc<BrokerContext>,
+    context: Arc<BrokerContext>,
     started: Once,
 }
 
@@ -87,18 +87,18 @@ impl Ticker {
     fn tick(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         let TickState { broker, cleanup_at } = state.as_mut()?;
-        let home = broker.registry().home();
-        home.check_open().ok()?;
+        let context = broker.registry().context();
+        context.check_open().ok()?;
         let Ok(Some(book)) = Transactions::if_any(broker) else { return Some(TICK_MAX) };
         if !seeded_bug!("timer_never_aborts_transactions") {
             book.expire(broker);
         }
-        if home.clock.uptime() >= *cleanup_at {
-            *cleanup_at = home.clock.uptime().saturating_add(CLEANUP_INTERVAL);
+        if context.clock.uptime() >= *cleanup_at {
+            *cleanup_at = context.clock.uptime().saturating_add(CLEANUP_INTERVAL);
             book.clean_up(broker);
         }
         // A deadline in the past belongs to a failed abort, which is retried after `TICK_MAX`.
-        let next = book.next_timeout(home.clock.now()).filter(|next| !next.is_zero());
+        let next = book.next_timeout(context.clock.now()).filter(|next| !next.is_zero());
         Some(next.map_or(TICK_MAX, |next| next.min(TICK_MAX)))
     }
 }
@@ -112,7 +112,7 @@ impl ClockObserver for Ticker {
 impl TransactionCoordinator for TransactionTimer {
     fn last_stable_offset(&self, partition: TopicIdPartition, end: Offset) -> Result<Offset> {
         // A cluster client (`Broker::connect`) cannot read the cluster's internal topics.
-        if self.home.check_not_cluster_client().is_err() {
+        if self.context.check_not_cluster_client().is_err() {
             return Ok(end);
         }
         Ok(self.transactions.coordinator()?.map_or(end, |book| book.stable_end(partition, end)))
@@ -121,9 +121,9 @@ impl TransactionCoordinator for TransactionTimer {
     fn start_timer(&self) {
         self.started.call_once(|| {
             let ticker = Arc::downgrade(&self.ticker);
-            if self.home.clock.is_manual() {
-                self.home.clock.watch(ticker);
-            } else if self.home.fs.allows_threads() {
+            if self.context.clock.is_manual() {
+                self.context.clock.watch(ticker);
+            } else if self.context.fs.allows_threads() {
                 // If the thread cannot be started, client requests still abort timed-out transactions.
                 let _ = self.ticker.worker.submit(ticker);
             }

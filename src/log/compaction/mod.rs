@@ -100,7 +100,7 @@ pub(crate) struct Compactor {
     is_abandoned: AtomicBool,
     /// The lock that is held while a file is created, renamed or removed. `abandon` waits for it, so that no file
     /// changes after the broker has unlocked the directory.
-    names: Mutex<()>,
+    file_changes: Mutex<()>,
     /// The state that is kept between compactions. A running compaction holds this lock throughout. Other compactions
     /// and repairs do not wait for the lock; they give up if it is taken.
     memory: Mutex<CompactorState>,
@@ -112,7 +112,7 @@ impl Compactor {
     pub(crate) fn abandon(&self) {
         // Release: pairs with the Acquire in `is_abandoned`.
         self.is_abandoned.store(true, Ordering::Release);
-        drop(self.names.lock());
+        drop(self.file_changes.lock());
     }
 
     fn is_abandoned(&self) -> bool {
@@ -303,20 +303,20 @@ struct Run<'a> {
     awaiting_before: HashSet<i64>,
     /// The producer IDs whose retained transactional records still await their marker, at the end of the last fully
     /// scanned segment; see [`Scratch::awaiting_marker`].
-    awaiting_behind: HashSet<i64>,
+    awaiting_after: HashSet<i64>,
     /// Whether retention deleted a segment while this run was rewriting it.
     ///
     /// The output is then discarded, so the segments that were being merged with the deleted one keep their superseded
     /// records. The run must stop: if it compacted later segments, their tombstones could expire before the old values
     /// that they delete.
-    is_overtaken: bool,
+    is_input_deleted: bool,
 }
 
 /// The result of a pass's key scan: the last offset of each key.
 struct KeyScan {
     last: OffsetMap,
     /// The offset up to which keys were scanned.
-    known_to: Offset,
+    scanned_to: Offset,
 }
 
 /// An output file in progress, and the consecutive segments that it will replace.
@@ -347,8 +347,8 @@ impl<'a> Run<'a> {
             done: Compacted::default(),
             kept: 1.0,
             awaiting_before: HashSet::new(),
-            awaiting_behind: HashSet::new(),
-            is_overtaken: false,
+            awaiting_after: HashSet::new(),
+            is_input_deleted: false,
         }
     }
 
@@ -466,12 +466,12 @@ impl<'a> Run<'a> {
         loop {
             let lesson = self.scan_keys(&sources, from..end)?;
             self.rewrite(&sources, &lesson)?;
-            if lesson.known_to >= end || self.is_overtaken {
+            if lesson.scanned_to >= end || self.is_input_deleted {
                 return Ok(());
             }
             sources = self.sources()?;
             sources.retain(|source| source.offsets.end <= end);
-            from = lesson.known_to;
+            from = lesson.scanned_to;
         }
     }
 
@@ -485,7 +485,7 @@ impl<'a> Run<'a> {
         let dirty = &sources[sources.partition_point(|source| source.offsets.end <= from)..];
         let fs = &self.log.spec.fs;
         let last = OffsetMap::new(known_to - from, self.policy.memory_bytes, [fs.random(), fs.random()]);
-        let mut lesson = KeyScan { last, known_to };
+        let mut lesson = KeyScan { last, scanned_to: known_to };
         let mut hashed = Vec::new();
         for source in dirty.iter().filter(|source| !source.known.is_skipped) {
             let walked = self.scan_batches(source, |batch, _| {
@@ -503,7 +503,7 @@ impl<'a> Run<'a> {
                 lesson.last.prefetch(hashed.iter().map(|(hash, _)| *hash));
                 for (hash, offset) in &hashed {
                     if !lesson.last.insert(*hash, *offset) {
-                        lesson.known_to = *offset;
+                        lesson.scanned_to = *offset;
                         return Err(Stop::Enough);
                     }
                 }
@@ -606,19 +606,19 @@ impl<'a> Run<'a> {
         let retention = i64::try_from(self.policy.delete_retention.as_millis()).unwrap_or(i64::MAX);
         let mut judge = RecordFilter {
             last: &lesson.last,
-            known_to: lesson.known_to,
+            scanned_to: lesson.scanned_to,
             producers,
             uncommitted,
             now: self.due_date(),
             delete_horizon: Some(Timestamp(self.now.0.saturating_add(retention))),
         };
-        self.awaiting_behind.clear();
+        self.awaiting_after.clear();
         let mut group = None;
         for (at, source) in sources.iter().enumerate() {
-            if source.offsets.start >= lesson.known_to || self.is_overtaken {
+            if source.offsets.start >= lesson.scanned_to || self.is_input_deleted {
                 break;
             }
-            self.awaiting_before.clone_from(&self.awaiting_behind);
+            self.awaiting_before.clone_from(&self.awaiting_after);
             let changes = if self.is_skipped(source) { Err(Stop::Unreadable) } else { self.changes(source, &judge) };
             let taken = match changes {
                 Ok(true) => self.take(&mut group, source, &judge),
@@ -662,7 +662,7 @@ impl<'a> Run<'a> {
         });
         match walked {
             Ok(()) => {
-                self.awaiting_behind = scratch.awaiting_marker;
+                self.awaiting_after = scratch.awaiting_marker;
                 Ok(false)
             }
             Err(Stop::Enough) => Ok(true),
@@ -702,7 +702,7 @@ impl<'a> Run<'a> {
             if open.output.len() + self.expected(source) <= limit && self.add(open, source, judge, Some(limit))? {
                 return Ok(());
             }
-            self.finish_up_to(group.take(), judge.known_to)?;
+            self.finish_up_to(group.take(), judge.scanned_to)?;
         }
         let mut open = self.begin(source)?;
         let added = self.add(&mut open, source, judge, None);
@@ -759,7 +759,7 @@ impl<'a> Run<'a> {
                 if source.is_dirty() && source.known.bytes > 0 {
                     self.kept = (group.output.len() - before) as f64 / source.known.bytes as f64;
                 }
-                self.awaiting_behind = scratch.awaiting_marker;
+                self.awaiting_after = scratch.awaiting_marker;
                 // Merging two segments is worthwhile even if neither changes.
                 group.is_worth_it |= changed || !group.bases.is_empty();
                 group.bases.push(source.offsets.start);
@@ -777,13 +777,13 @@ impl<'a> Run<'a> {
     }
 
     fn finish(&mut self, group: Option<SegmentGroup>, lesson: &KeyScan) -> Result<()> {
-        self.finish_up_to(group, lesson.known_to)
+        self.finish_up_to(group, lesson.scanned_to)
     }
 
     /// Finishes the group's output file and swaps it in for its input segments.
     fn finish_up_to(&mut self, group: Option<SegmentGroup>, known_to: Offset) -> Result<()> {
         let Some(group) = group else { return Ok(()) };
-        if !group.is_worth_it || self.is_overtaken {
+        if !group.is_worth_it || self.is_input_deleted {
             self.discard(Some(group));
             return Ok(());
         }
@@ -805,7 +805,7 @@ impl<'a> Run<'a> {
             }
             // Retention has deleted an input segment in the meantime.
             Ok(None) => {
-                self.is_overtaken = true;
+                self.is_input_deleted = true;
                 Ok(())
             }
             Err(error) => {
@@ -902,7 +902,7 @@ impl Log {
     /// because another broker may own the directory by now.
     pub(super) fn with_names<R>(&self, change: impl FnOnce() -> R) -> Result<R> {
         let compactor = &self.compactor;
-        let _names = compactor.names.lock();
+        let _names = compactor.file_changes.lock();
         compactor.check()?;
         Ok(change())
     }

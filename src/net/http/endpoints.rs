@@ -32,8 +32,8 @@ pub(crate) struct Monitoring {
 
 impl HttpHandler for Monitoring {
     fn handle(&self, broker: &Broker, _caller: &Caller, request: &Request) -> Response {
-        if let Some(Err(refusal)) = self.allowed_hosts.as_ref().map(|names| names.check(request)) {
-            return refusal;
+        if let Some(Err(rejection)) = self.allowed_hosts.as_ref().map(|names| names.check(request)) {
+            return rejection;
         }
         match &*request.path {
             "/metrics" => match broker.snapshot() {

@@ -11,7 +11,7 @@ use crate::net::security::scram::Exchange;
 #[derive(Debug, Default)]
 pub(crate) struct AuthState {
     login: Option<Login>,
-    proof: Option<SaslExchange>,
+    exchange: Option<SaslExchange>,
 }
 
 /// The identity with which a client has authenticated.
@@ -37,7 +37,7 @@ pub(crate) struct SaslExchange {
 impl AuthState {
     /// Creates the state for a client that needs no SASL login.
     pub(crate) fn known(principal: Principal) -> Self {
-        Self { login: Some(Login { principal, mechanism: None, until: None }), proof: None }
+        Self { login: Some(Login { principal, mechanism: None, until: None }), exchange: None }
     }
 
     /// Returns the client's principal, or the anonymous principal before it has authenticated.
@@ -46,7 +46,7 @@ impl AuthState {
     }
 
     /// Returns whether the client has authenticated and has not failed a re-authentication since.
-    pub(crate) fn is_known(&self) -> bool {
+    pub(crate) fn is_authenticated(&self) -> bool {
         self.login.is_some()
     }
 
@@ -54,22 +54,22 @@ impl AuthState {
     /// during re-authentication and after the session expires.
     pub(crate) fn is_served(&self, uptime: Duration) -> bool {
         let is_valid = |login: &Login| login.until.is_none_or(|until| uptime < until);
-        self.proof.is_none() && self.login.as_ref().is_some_and(is_valid)
+        self.exchange.is_none() && self.login.as_ref().is_some_and(is_valid)
     }
 
     /// Returns whether the next frame is a raw SASL token instead of a Kafka request.
     pub(crate) fn expects_token(&self) -> bool {
-        self.proof.as_ref().is_some_and(|proof| proof.is_bare)
+        self.exchange.as_ref().is_some_and(|proof| proof.is_bare)
     }
 
     /// Stores the SASL exchange that the client's next token continues.
     pub(crate) fn begin(&mut self, proof: SaslExchange) {
-        self.proof = Some(proof);
+        self.exchange = Some(proof);
     }
 
     /// Takes the SASL exchange in progress, to process its next token.
     pub(crate) fn take_exchange(&mut self) -> Option<SaslExchange> {
-        self.proof.take()
+        self.exchange.take()
     }
 
     /// Records a successful login. Returns `None` if a re-authentication changes the user or mechanism, because work

@@ -283,9 +283,9 @@ mod tests {
         let node = authority.tls("node-a");
         for clients in [ClientAuth::Required, ClientAuth::Requested, ClientAuth::None] {
             shake(node.client_config(), node.server_config(clients)).unwrap();
-            let stranger = shake(authority.anonymous_client(), node.server_config(clients));
-            let refused = stranger == Err(rustls::Error::NoCertificatesPresented);
-            assert_eq!(refused, clients == ClientAuth::Required, "{clients:?}: {stranger:?}");
+            let untrusted = shake(authority.anonymous_client(), node.server_config(clients));
+            let refused = untrusted == Err(rustls::Error::NoCertificatesPresented);
+            assert_eq!(refused, clients == ClientAuth::Required, "{clients:?}: {untrusted:?}");
         }
         let other = Authority::new("another").tls("node-a");
         shake(authority.anonymous_client(), other.server_config(ClientAuth::None)).unwrap_err();

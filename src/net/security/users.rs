@@ -134,7 +134,7 @@ struct Opened(Mutex<Option<Arc<StateStore<Credentials>>>>);
 /// # Errors
 /// As [`StateStore::open`]; [`Error::Closed`].
 pub(crate) fn credential_store(broker: &Broker) -> Result<Arc<StateStore<Credentials>>> {
-    broker.registry().home().check_open()?;
+    broker.registry().context().check_open()?;
     let opened = broker.extension(Opened::default);
     let mut opened = opened.0.lock();
     if let Some(ledger) = &*opened {

@@ -703,9 +703,9 @@ mod tests {
         let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
         let file = create(&dir.path().join("file"));
         file.write_at(b"here", 0).expect("write");
-        let refusal = file.allocate(0..1 << 60).expect_err("the allocation exceeds the free space");
-        assert_eq!(refusal.kind(), io::ErrorKind::StorageFull, "{refusal}");
-        assert!(refusal.raw_os_error().is_some(), "{refusal} has lost its OS error code");
+        let rejection = file.allocate(0..1 << 60).expect_err("the allocation exceeds the free space");
+        assert_eq!(rejection.kind(), io::ErrorKind::StorageFull, "{rejection}");
+        assert!(rejection.raw_os_error().is_some(), "{rejection} has lost its OS error code");
         assert_eq!(file.len().expect("len"), 4, "the failed allocation changed the file's length");
     }
 

@@ -95,9 +95,9 @@ fn queue_delivers_each_value_once_in_producer_order() {
 
 /// A writer whose log can be read without the combiner lock. It uses a std mutex, which loom does not model. That mutex
 /// is never contended, because the combiner lock is held around it.
-struct Journal(StdArc<StdMutex<Vec<u32>>>);
+struct RecordingWriter(StdArc<StdMutex<Vec<u32>>>);
 
-impl Writer for Journal {
+impl Writer for RecordingWriter {
     type Item = u32;
 
     fn write(&mut self, item: u32) {
@@ -107,13 +107,13 @@ impl Writer for Journal {
     fn end_run(&mut self) {}
 }
 
-fn journal() -> (Arc<Combiner<Journal>>, StdArc<StdMutex<Vec<u32>>>) {
+fn recording_combiner() -> (Arc<Combiner<RecordingWriter>>, StdArc<StdMutex<Vec<u32>>>) {
     let log = StdArc::default();
-    (Arc::new(Combiner::new(2, Journal(StdArc::clone(&log)))), log)
+    (Arc::new(Combiner::new(2, RecordingWriter(StdArc::clone(&log)))), log)
 }
 
 fn two_submitters() {
-    let (combiner, log) = journal();
+    let (combiner, log) = recording_combiner();
     let submitters = [1, 2].map(|thread: u32| {
         let combiner = Arc::clone(&combiner);
         spawn(move || (0..2).for_each(|n| combiner.submit(thread * 10 + n)))
@@ -124,7 +124,7 @@ fn two_submitters() {
 
 /// Two threads call `with` and one calls `submit`. This covers a holder that relies on another thread's announcement.
 fn two_waiters_and_a_submitter() {
-    let (combiner, log) = journal();
+    let (combiner, log) = recording_combiner();
     let threads = [0, 1, 2].map(|thread: u32| {
         let combiner = Arc::clone(&combiner);
         spawn(move || match thread {
@@ -138,7 +138,7 @@ fn two_waiters_and_a_submitter() {
 
 /// One thread calls `submit` and then `with`, while another may be preempted between claiming and publishing its item.
 fn submit_then_with() {
-    let (combiner, log) = journal();
+    let (combiner, log) = recording_combiner();
     let other = Arc::clone(&combiner);
     let first = spawn(move || other.submit(10));
     let other = Arc::clone(&combiner);

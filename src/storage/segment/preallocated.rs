@@ -30,7 +30,7 @@ impl PreallocatedSegment {
     /// Creates or reuses the file `spare-<number>.log`, sets its size to `bytes`, and allocates blocks for the first
     /// `allocate` bytes.
     pub(crate) fn make(fs: &dyn Fs, dir: &Path, number: u64, bytes: u64, allocate: u64) -> io::Result<Self> {
-        let path = FileName::Spare(number).path(dir);
+        let path = FileName::Preallocated(number).path(dir);
         let file = match fs.create(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => fs.open(&path)?,
             created => created?,

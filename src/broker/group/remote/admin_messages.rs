@@ -16,7 +16,7 @@ rpc_messages!(
         /// Describes the members of the named group.
         Describe(String),
         /// Deletes the group's committed offsets in `places`, or in all partitions if that is `None`.
-        Forget { group: String, places: Option<Vec<TopicIdPartition>> },
+        DeleteOffsets { group: String, places: Option<Vec<TopicIdPartition>> },
         /// Overwrites the group's committed offsets, and stores `metadata` with each.
         Set { group: String, commits: Vec<Commit>, metadata: String },
     }
@@ -31,10 +31,10 @@ rpc_messages!(
             /// The coordinator's uptime, against which the members' poll times are measured.
             now: Duration,
             /// Whether the group is reserved for exclusive use.
-            is_taken: bool,
+            is_reserved: bool,
         },
         /// The number of committed offsets that were deleted.
-        Forgotten(usize),
+        OffsetsDeleted(usize),
         Set,
     }
 );
@@ -44,7 +44,7 @@ impl GroupAdminRequest {
     pub(crate) fn group(&self) -> &str {
         match self {
             Self::List => "",
-            Self::Describe(group) | Self::Forget { group, .. } | Self::Set { group, .. } => group,
+            Self::Describe(group) | Self::DeleteOffsets { group, .. } | Self::Set { group, .. } => group,
         }
     }
 }

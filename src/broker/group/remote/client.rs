@@ -44,26 +44,26 @@ pub(crate) struct RemoteMember(Arc<Mailbox>);
 pub(crate) struct Mailbox {
     pub(crate) group: String,
     pub(crate) spec: JoinSpec,
-    pub(crate) arrival: JoinKind,
+    pub(crate) join_kind: JoinKind,
     /// Increases with every response from the coordinator, and when the membership ends.
     version: AtomicU64,
     /// Wakes the consumer when `version` increases.
     changed: Notify,
     /// Wakes the transport when there is something to send.
-    calls: Notify,
+    request_due: Notify,
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    standing: MemberStatus,
+    status: MemberStatus,
     generation: u32,
     assigned: Vec<TopicIdPartition>,
     revoke: Vec<TopicIdPartition>,
     /// Cached offsets of the partitions that the member owns.
     granted: BTreeMap<TopicIdPartition, Granted>,
     /// Sequence number of the last response received.
-    heard: u64,
+    last_response: u64,
     /// Operations that the coordinator has not acknowledged.
     operations: VecDeque<MemberOp>,
     /// Sequence number of the first unacknowledged operation.
@@ -89,15 +89,15 @@ enum MemberStatus {
 /// The eventual result of a commit that was sent to the coordinator.
 #[derive(Debug)]
 pub(crate) struct Outcome {
-    known: OnceLock<Result<()>>,
-    news: Notify,
+    result: OnceLock<Result<()>>,
+    completed: Notify,
 }
 
 impl Outcome {
     fn complete(&self, outcome: Result<()>) {
         // A lost response can deliver the same result twice, so a second `set` is ignored.
-        let _ = self.known.set(outcome);
-        self.news.notify_all();
+        let _ = self.result.set(outcome);
+        self.completed.notify_all();
     }
 
     /// Blocks until the commit's result is known.
@@ -106,7 +106,7 @@ impl Outcome {
     /// The reason why the commit failed. After [`Error::Evicted`] it may still have been applied, if the coordinator
     /// was lost.
     pub(crate) fn wait(&self) -> Result<()> {
-        self.news.wait(Deadline::never(), || self.known.get().cloned()).expect("there is no deadline")
+        self.completed.wait(Deadline::never(), || self.result.get().cloned()).expect("there is no deadline")
     }
 
     /// Async variant of [`wait`](Self::wait).
@@ -114,20 +114,20 @@ impl Outcome {
     /// # Errors
     /// The errors of [`wait`](Self::wait).
     pub(crate) async fn until(&self) -> Result<()> {
-        self.news.until(|| self.known.get().cloned()).await
+        self.completed.until(|| self.result.get().cloned()).await
     }
 }
 
 impl RemoteMember {
     /// Creates a member and starts joining the group through the given transport, without waiting for the result.
-    pub(crate) fn new(group: &str, spec: JoinSpec, arrival: JoinKind, carrier: &dyn GroupTransport) -> Self {
+    pub(crate) fn new(group: &str, spec: JoinSpec, arrival: JoinKind, transport: &dyn GroupTransport) -> Self {
         let state = State {
-            standing: MemberStatus::Joining,
+            status: MemberStatus::Joining,
             generation: 0,
             assigned: Vec::new(),
             revoke: Vec::new(),
             granted: BTreeMap::new(),
-            heard: 0,
+            last_response: 0,
             operations: VecDeque::new(),
             first: 0,
             commits: BTreeMap::new(),
@@ -137,10 +137,17 @@ impl RemoteMember {
             has_left: false,
         };
         let (version, news, calls) = (AtomicU64::new(0), Notify::new(), Notify::new());
-        let post =
-            Mailbox { group: group.into(), spec, arrival, version, changed: news, calls, state: Mutex::new(state) };
-        let this = Self(Arc::new(post));
-        carrier.start_session(Arc::clone(&this.0));
+        let mailbox = Mailbox {
+            group: group.into(),
+            spec,
+            join_kind: arrival,
+            version,
+            changed: news,
+            request_due: calls,
+            state: Mutex::new(state),
+        };
+        let this = Self(Arc::new(mailbox));
+        transport.start_session(Arc::clone(&this.0));
         this
     }
 
@@ -149,7 +156,7 @@ impl RemoteMember {
     /// # Errors
     /// The reason why the join failed.
     pub(crate) fn wait_joined(&self) -> Result<()> {
-        let joined = || match &self.0.state.lock().standing {
+        let joined = || match &self.0.state.lock().status {
             MemberStatus::Joining => None,
             MemberStatus::Member(_) => Some(Ok(())),
             MemberStatus::Ended(error) => Some(Err(error.clone())),
@@ -164,7 +171,7 @@ impl RemoteMember {
 
     /// Returns the member ID, or 0 before the join completes and after the membership ends.
     pub(crate) fn id(&self) -> MemberId {
-        match self.0.state.lock().standing {
+        match self.0.state.lock().status {
             MemberStatus::Member(id) => id,
             MemberStatus::Joining | MemberStatus::Ended(_) => MemberId(0),
         }
@@ -187,7 +194,7 @@ impl RemoteMember {
     /// [`Error::Evicted`], or the reason why the join failed.
     pub(crate) fn sync(&self) -> Result<Heartbeat> {
         let mut state = self.0.state.lock();
-        if let MemberStatus::Ended(error) = &state.standing {
+        if let MemberStatus::Ended(error) = &state.status {
             return Err(error.clone());
         }
         state.has_polled = true;
@@ -196,7 +203,7 @@ impl RemoteMember {
         let heartbeat = Heartbeat { generation: state.generation, assigned, revoke };
         drop(state);
         if was_silent {
-            self.0.calls.notify_all();
+            self.0.request_due.notify_all();
         }
         Ok(heartbeat)
     }
@@ -234,13 +241,13 @@ impl RemoteMember {
     /// The error of `start`.
     pub(crate) fn begin(&self, place: TopicIdPartition, start: impl FnOnce() -> Result<Offset>) -> Result<Offset> {
         let known = self.0.state.lock().granted.get(&place).cloned();
-        if let Some(offset) = known.and_then(|granted| granted.committed.or(granted.begun)) {
+        if let Some(offset) = known.and_then(|granted| granted.committed.or(granted.start_offset)) {
             return Ok(offset);
         }
         let offset = start()?;
         // The error is ignored, because an evicted member has no start offset to record.
         let _ = self.send(|state| {
-            state.granted.entry(place).and_modify(|granted| granted.begun = Some(offset));
+            state.granted.entry(place).and_modify(|granted| granted.start_offset = Some(offset));
             MemberOp::Begin(place, offset)
         });
         Ok(offset)
@@ -264,26 +271,26 @@ impl RemoteMember {
     ///
     /// # Errors
     /// The errors of [`sync`](Self::sync).
-    pub(crate) fn send_commit(&self, errand: MemberOp) -> Result<Arc<Outcome>> {
-        let outcome = Arc::new(Outcome { known: OnceLock::new(), news: Notify::new() });
+    pub(crate) fn send_commit(&self, operation: MemberOp) -> Result<Arc<Outcome>> {
+        let outcome = Arc::new(Outcome { result: OnceLock::new(), completed: Notify::new() });
         let theirs = Arc::clone(&outcome);
         self.send(|state| {
             let number = state.first + state.operations.len() as u64;
             state.commits.insert(number, theirs);
-            errand
+            operation
         })?;
         Ok(outcome)
     }
 
     fn send(&self, errand: impl FnOnce(&mut State) -> MemberOp) -> Result<()> {
         let mut state = self.0.state.lock();
-        if let MemberStatus::Ended(error) = &state.standing {
+        if let MemberStatus::Ended(error) = &state.status {
             return Err(error.clone());
         }
         let errand = errand(&mut state);
         state.operations.push_back(errand);
         drop(state);
-        self.0.calls.notify_all();
+        self.0.request_due.notify_all();
         Ok(())
     }
 
@@ -318,7 +325,7 @@ impl Mailbox {
     /// Signals the transport to leave the group.
     pub(crate) fn leave(&self) {
         self.state.lock().has_left = true;
-        self.calls.notify_all();
+        self.request_due.notify_all();
     }
 }
 
@@ -330,7 +337,7 @@ impl Mailbox {
 
     /// Resets the response sequence number, because a new coordinator starts counting again.
     pub(crate) fn reset_for_new_coordinator(&self) {
-        self.state.lock().heard = 0;
+        self.state.lock().last_response = 0;
     }
 
     /// Builds the next heartbeat request, which includes all unacknowledged operations.
@@ -339,7 +346,7 @@ impl Mailbox {
         let is_alive = std::mem::take(&mut state.has_polled) || state.waits > 0;
         state.is_silent = !is_alive;
         let errands = state.operations.iter().cloned().collect();
-        HeartbeatRequest { last_response: state.heard, first: state.first, operations: errands, is_alive }
+        HeartbeatRequest { last_response: state.last_response, first: state.first, operations: errands, is_alive }
     }
 
     /// Waits until there is a reason to contact the coordinator before the next regular heartbeat: an operation is
@@ -350,7 +357,7 @@ impl Mailbox {
             let is_back = state.is_silent && (state.has_polled || state.waits > 0);
             (!state.operations.is_empty() || is_back || state.has_left).then_some(())
         };
-        self.calls.until(has_news).await;
+        self.request_due.until(has_news).await;
     }
 
     /// Applies a heartbeat response and completes the commits that it reports. Stale responses are ignored.
@@ -359,10 +366,10 @@ impl Mailbox {
         let mut outcomes = Vec::new();
         {
             let mut state = self.state.lock();
-            if number <= state.heard || matches!(state.standing, MemberStatus::Ended(_)) {
+            if number <= state.last_response || matches!(state.status, MemberStatus::Ended(_)) {
                 return;
             }
-            (state.heard, state.standing) = (number, MemberStatus::Member(member));
+            (state.last_response, state.status) = (number, MemberStatus::Member(member));
             state.generation = generation;
             // A new coordinator repeats the whole assignment, including partitions that the member released after
             // sending the request.
@@ -400,10 +407,10 @@ impl Mailbox {
     pub(crate) fn end(&self, error: Error) {
         let commits = {
             let mut state = self.state.lock();
-            if matches!(state.standing, MemberStatus::Ended(_)) {
+            if matches!(state.status, MemberStatus::Ended(_)) {
                 return;
             }
-            state.standing = MemberStatus::Ended(error.clone());
+            state.status = MemberStatus::Ended(error.clone());
             std::mem::take(&mut state.commits)
         };
         commits.into_values().for_each(|waits| waits.complete(Err(error.clone())));
@@ -421,7 +428,7 @@ impl State {
     /// Returns the partitions released by the queued operations numbered `number` and higher.
     fn released_from(&self, number: u64) -> BTreeSet<TopicIdPartition> {
         let pending = (self.first..).zip(&self.operations).filter(|(at, _)| *at >= number);
-        let released = pending.filter_map(|(_, errand)| match errand {
+        let released = pending.filter_map(|(_, operation)| match operation {
             MemberOp::Release(places) => Some(places),
             _ => None,
         });
@@ -442,16 +449,16 @@ mod tests {
             Err(Error::Closed { what: "the broker" })
         }
 
-        fn start_session(&self, post: Arc<Mailbox>) {
-            *self.0.lock() = Some(post);
+        fn start_session(&self, mailbox: Arc<Mailbox>) {
+            *self.0.lock() = Some(mailbox);
         }
     }
 
     fn member() -> (RemoteMember, Arc<Mailbox>) {
-        let carrier = Idle::default();
-        let away = RemoteMember::new("g", JoinSpec::exclusive(), JoinKind::First, &carrier);
-        let post = carrier.0.lock().take().expect("the transport received the mailbox");
-        (away, post)
+        let transport = Idle::default();
+        let away = RemoteMember::new("g", JoinSpec::exclusive(), JoinKind::First, &transport);
+        let mailbox = transport.0.lock().take().expect("the transport received the mailbox");
+        (away, mailbox)
     }
 
     fn answer(number: u64, done: u64) -> HeartbeatResponse {
@@ -460,42 +467,42 @@ mod tests {
 
     #[test]
     fn only_unacknowledged_operations_are_resent() {
-        let (away, post) = member();
+        let (away, mailbox) = member();
         let place = (TopicId(1), 0);
         away.release(&[place]);
-        assert_eq!(post.next_request().operations, [MemberOp::Release(vec![place])]);
+        assert_eq!(mailbox.next_request().operations, [MemberOp::Release(vec![place])]);
         away.release(&[(TopicId(1), 1)]);
-        let HeartbeatRequest { first, operations: errands, .. } = post.next_request();
+        let HeartbeatRequest { first, operations: errands, .. } = mailbox.next_request();
         assert_eq!((first, errands.len()), (0, 2), "nothing was answered");
-        post.apply_response(MemberId(1), answer(1, 1));
-        let HeartbeatRequest { first, operations: errands, last_response: heard, .. } = post.next_request();
+        mailbox.apply_response(MemberId(1), answer(1, 1));
+        let HeartbeatRequest { first, operations: errands, last_response: heard, .. } = mailbox.next_request();
         assert_eq!((first, errands.len(), heard), (1, 1, 1));
-        post.apply_response(MemberId(1), answer(1, 2));
-        assert_eq!(post.next_request().operations.len(), 1, "an old answer was taken for a new one");
+        mailbox.apply_response(MemberId(1), answer(1, 2));
+        assert_eq!(mailbox.next_request().operations.len(), 1, "an old answer was taken for a new one");
     }
 
     #[test]
     fn consumer_is_alive_only_while_polling_or_waiting() {
-        let (away, post) = member();
-        assert!(post.next_request().is_alive, "it has just joined");
-        assert!(!post.next_request().is_alive);
+        let (away, mailbox) = member();
+        assert!(mailbox.next_request().is_alive, "it has just joined");
+        assert!(!mailbox.next_request().is_alive);
         let waits = away.wait();
-        assert!(post.next_request().is_alive && post.next_request().is_alive);
+        assert!(mailbox.next_request().is_alive && mailbox.next_request().is_alive);
         drop(waits);
-        assert!(post.next_request().is_alive, "it was alive up to now");
-        assert!(!post.next_request().is_alive);
+        assert!(mailbox.next_request().is_alive, "it was alive up to now");
+        assert!(!mailbox.next_request().is_alive);
         away.sync().expect("the member is still joining");
-        assert!(post.next_request().is_alive);
+        assert!(mailbox.next_request().is_alive);
     }
 
     #[test]
     fn pending_commit_fails_when_membership_ends() {
-        let (away, post) = member();
+        let (away, mailbox) = member();
         let outcome = away.commit(&[Commit { topic: TopicId(1), partition: 0, offset: 7 }], "").expect("taken");
-        post.end(Error::Closed { what: "the broker" });
+        mailbox.end(Error::Closed { what: "the broker" });
         assert!(matches!(outcome.wait(), Err(Error::Closed { .. })));
         assert!(matches!(away.sync(), Err(Error::Closed { .. })));
         drop(away);
-        assert!(post.has_left());
+        assert!(mailbox.has_left());
     }
 }

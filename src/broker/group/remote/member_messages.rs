@@ -15,9 +15,9 @@ rpc_messages!(
     pub(crate) enum JoinKind {
         First,
         /// A rejoin after an eviction. It fails if an active member now has the same `group.instance.id`.
-        Again,
+        Rejoin,
         /// A reservation of the group for exclusive use, as by a work queue.
-        Alone,
+        Exclusive,
     }
 
     /// An operation that a member asks the coordinator to apply.
@@ -67,7 +67,7 @@ rpc_messages!(
         /// The group's committed offset.
         pub(crate) committed: Option<Offset>,
         /// The offset at which the group first started consuming the partition. Used if there is no committed offset.
-        pub(crate) begun: Option<Offset>,
+        pub(crate) start_offset: Option<Offset>,
         /// The metadata stored with the committed offset.
         pub(crate) metadata: String,
     }

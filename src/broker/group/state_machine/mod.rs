@@ -103,7 +103,7 @@ pub(crate) struct MemberDescription {
     pub(crate) generation: u32,
     /// Uptime of the last poll, or `None` for a static member that has left.
     pub(crate) last_poll: Option<Duration>,
-    pub(crate) is_guest: bool,
+    pub(crate) is_kafka_client: bool,
 }
 
 /// A member that was evicted.
@@ -226,7 +226,7 @@ impl GroupStateMachine {
     pub(crate) fn join(&mut self, now: Duration, spec: JoinSpec, topics: &Topics) -> Result<MemberId> {
         spec.check()?;
         let predecessor = spec.instance.as_deref().and_then(|name| self.names.get(name)).copied();
-        if !spec.is_guest {
+        if !spec.is_kafka_client {
             self.check_assignor(spec.assignor, predecessor)?;
         }
         let target = match predecessor {
@@ -256,7 +256,7 @@ impl GroupStateMachine {
     /// [`Error::Evicted`] if an active member has the static name, and the errors of [`join`](Self::join).
     pub(crate) fn rejoin(&mut self, now: Duration, spec: JoinSpec, topics: &Topics) -> Result<MemberId> {
         let holder = spec.instance.as_ref().and_then(|name| self.names.get(name));
-        if holder.is_some_and(|holder| self.is_here(*holder)) {
+        if holder.is_some_and(|holder| self.is_active(*holder)) {
             return Err(Error::Evicted { group: self.group.clone(), reason: REPLACED, may_rejoin: false });
         }
         self.join(now, spec, topics)
@@ -331,7 +331,7 @@ impl GroupStateMachine {
         assignor: Assignor,
     ) -> Result<()> {
         let member = self.active_member(id)?;
-        debug_assert!(member.spec.is_guest, "{id} is not a Kafka client and cannot change its assignor");
+        debug_assert!(member.spec.is_kafka_client, "{id} is not a Kafka client and cannot change its assignor");
         let is_other = member.spec.assignor != assignor;
         member.spec.assignor = assignor;
         self.subscribe(now, id, topics)?;
@@ -360,7 +360,7 @@ impl GroupStateMachine {
             return;
         }
         let until = now.saturating_add(member.spec.session_timeout);
-        let owned = member.go_away(until);
+        let owned = member.mark_left(until);
         self.free(owned);
         self.tick_at = self.tick_at.min(until);
     }
@@ -377,7 +377,7 @@ impl GroupStateMachine {
     /// Evicts a member because its atomic write of records and offsets was rejected, unless the member is already gone.
     /// Returns the error to report to that member.
     pub(crate) fn evict_after_rejected_batch(&mut self, now: Duration, id: MemberId) -> Error {
-        if self.is_here(id) {
+        if self.is_active(id) {
             self.remove(id, REFUSED);
             self.rebalance(now);
         }
@@ -425,8 +425,8 @@ impl GroupStateMachine {
     }
 
     /// Returns whether `id` is an active member. A static member that has left is not.
-    pub(crate) fn is_here(&self, id: MemberId) -> bool {
-        self.members.get(&id).is_some_and(Member::is_here)
+    pub(crate) fn is_active(&self, id: MemberId) -> bool {
+        self.members.get(&id).is_some_and(Member::is_active)
     }
 
     /// Returns whether the member may be waiting for a Headwater `Consumer` to release partitions. That is the case if
@@ -434,7 +434,7 @@ impl GroupStateMachine {
     pub(crate) fn waits_for_native_members(&self, id: MemberId) -> bool {
         let lacks_some = |member: &Member| member.target.iter().any(|partition| !member.owned.contains(partition));
         self.members.get(&id).is_some_and(lacks_some)
-            && self.members.values().any(|member| !member.spec.is_guest && member.is_revoking())
+            && self.members.values().any(|member| !member.spec.is_kafka_client && member.is_revoking())
     }
 
     /// Returns whether a Kafka client may commit an offset for `partition`. The client need not own the partition,
@@ -444,8 +444,8 @@ impl GroupStateMachine {
     /// # Errors
     /// [`Error::Evicted`] if the member is no longer in the group.
     pub(crate) fn kafka_client_may_commit(&self, id: MemberId, partition: TopicIdPartition) -> Result<bool> {
-        self.members.get(&id).filter(|member| member.is_here()).ok_or_else(|| self.evicted(id))?;
-        Ok(self.owners.get(&partition).is_none_or(|owner| self.members[owner].spec.is_guest))
+        self.members.get(&id).filter(|member| member.is_active()).ok_or_else(|| self.evicted(id))?;
+        Ok(self.owners.get(&partition).is_none_or(|owner| self.members[owner].spec.is_kafka_client))
     }
 
     /// Returns a partition's owner and that member's generation.
@@ -462,7 +462,7 @@ impl GroupStateMachine {
     /// [`Error::Evicted`] if the member is no longer in the group, or [`Error::Revoked`] if it does not own the
     /// partition.
     pub(crate) fn may_commit(&self, id: MemberId, partition: TopicIdPartition) -> Result<()> {
-        self.members.get(&id).filter(|member| member.is_here()).ok_or_else(|| self.evicted(id))?;
+        self.members.get(&id).filter(|member| member.is_active()).ok_or_else(|| self.evicted(id))?;
         if self.owners.get(&partition) == Some(&id) {
             return Ok(());
         }
@@ -482,7 +482,7 @@ impl GroupStateMachine {
 
     /// Returns the number of active members.
     pub(crate) fn members(&self) -> usize {
-        self.members.values().filter(|member| member.is_here()).count()
+        self.members.values().filter(|member| member.is_active()).count()
     }
 
     /// Returns the group's rebalance state. Takes O(members).
@@ -509,7 +509,7 @@ impl GroupStateMachine {
                 Presence::Here { last_poll } => Some(last_poll),
                 Presence::Away { .. } => None,
             },
-            is_guest: member.spec.is_guest,
+            is_kafka_client: member.spec.is_kafka_client,
         };
         GroupDescription {
             state: self.state(),
@@ -522,12 +522,13 @@ impl GroupStateMachine {
     /// Returns the group's assignor. If the group has Headwater consumers, this is the assignor that they all share. If
     /// it has only Kafka clients, this is the assignor of the oldest client.
     fn assignor(&self) -> Option<Assignor> {
-        let decides = self.members.values().find(|member| !member.spec.is_guest);
+        let decides = self.members.values().find(|member| !member.spec.is_kafka_client);
         decides.or_else(|| self.members.values().next()).map(|member| member.spec.assignor)
     }
 
     fn check_assignor(&self, asked: Assignor, predecessor: Option<MemberId>) -> Result<()> {
-        let mut others = self.members.iter().filter(|(id, member)| Some(**id) != predecessor && !member.spec.is_guest);
+        let mut others =
+            self.members.iter().filter(|(id, member)| Some(**id) != predecessor && !member.spec.is_kafka_client);
         let theirs = others.next().map(|(_, member)| member.spec.assignor);
         match theirs.filter(|theirs| *theirs != asked) {
             None => Ok(()),
@@ -544,7 +545,7 @@ impl GroupStateMachine {
     fn active_member(&mut self, id: MemberId) -> Result<&mut Member> {
         // The member is looked up twice, because the borrow checker would keep a returned mutable borrow alive on the
         // error path.
-        if !self.members.get(&id).is_some_and(Member::is_here) {
+        if !self.members.get(&id).is_some_and(Member::is_active) {
             return Err(self.evicted(id));
         }
         Ok(self.members.get_mut(&id).expect("the member was just looked up"))

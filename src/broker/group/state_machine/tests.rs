@@ -29,7 +29,7 @@ impl Scene {
             session_timeout: Duration::from_secs(5),
             rebalance_timeout: Duration::from_secs(3),
             assignor: self.assignor,
-            is_guest: false,
+            is_kafka_client: false,
         }
     }
 
@@ -108,8 +108,11 @@ fn cooperative_join_moves_only_released_partitions() {
 
     scene.release(first, &[3]);
     assert_eq!(scene.poll(second), (vec![3], vec![]));
-    let refusal = scene.group.may_commit(first, (ORDERS, 3)).expect_err("it has given that up");
-    assert!(matches!(&refusal, Error::Revoked { partition, .. } if partition.to_string() == "orders-3"), "{refusal}");
+    let rejection = scene.group.may_commit(first, (ORDERS, 3)).expect_err("it has given that up");
+    assert!(
+        matches!(&rejection, Error::Revoked { partition, .. } if partition.to_string() == "orders-3"),
+        "{rejection}"
+    );
     assert_eq!(scene.group.state(), GroupState::Rebalancing);
     scene.release(first, &[0, 1, 2]); // of which only 2 was revoked
     assert_eq!((scene.poll(second), scene.poll(first)), ((vec![2], vec![]), NOTHING));
@@ -151,13 +154,16 @@ fn member_that_stops_polling_is_evicted_and_rejected() {
     assert_eq!(scene.group.tick(scene.now - Duration::from_nanos(1)), []);
     assert_eq!(scene.group.tick(scene.now), [Evicted { member: second, reason: STALLED }]);
     assert_eq!(scene.poll(first).0.len(), 2, "it gets the other half at once");
-    for refusal in [
+    for rejection in [
         scene.group.poll(scene.now, second).expect_err("evicted"),
         scene.group.release(second, &[(ORDERS, 0)]).expect_err("evicted"),
         scene.group.may_commit(second, (ORDERS, 1)).expect_err("evicted"),
         scene.group.subscribe(scene.now, second, BTreeSet::new()).expect_err("evicted"),
     ] {
-        assert!(matches!(&refusal, Error::Evicted { group, reason: STALLED, .. } if group == "billing"), "{refusal}");
+        assert!(
+            matches!(&rejection, Error::Evicted { group, reason: STALLED, .. } if group == "billing"),
+            "{rejection}"
+        );
     }
     scene.group.leave(scene.now, second);
     assert_eq!(scene.owned(first), [0, 1, 2, 3], "an evicted member's leave has no effect");
@@ -216,8 +222,8 @@ fn leaving_dynamic_member_frees_partitions_at_once() {
     scene.settle(&[first, second]);
     scene.group.leave(scene.now, first);
     assert_eq!(scene.poll(second).0.len(), 2);
-    let refusal = scene.group.poll(scene.now, first).expect_err("it has left");
-    assert!(matches!(refusal, Error::Evicted { reason: LEFT, .. }), "{refusal}");
+    let rejection = scene.group.poll(scene.now, first).expect_err("it has left");
+    assert!(matches!(rejection, Error::Evicted { reason: LEFT, .. }), "{rejection}");
     scene.group.leave(scene.now, second);
     assert_eq!((scene.group.state(), scene.group.members()), (GroupState::Empty, 0));
 }
@@ -232,8 +238,8 @@ fn static_member_regains_assignment_within_session_timeout() {
         scene.group.leave(scene.now, first);
         assert_eq!((scene.owned(first), scene.poll(second)), (vec![], NOTHING), "{assignor}");
         assert_eq!((scene.group.members(), scene.group.state()), (1, GroupState::Stable));
-        let refusal = scene.group.may_commit(first, (ORDERS, had[0])).expect_err("it has left");
-        assert!(matches!(refusal, Error::Evicted { reason: LEFT, .. }), "{refusal}");
+        let rejection = scene.group.may_commit(first, (ORDERS, had[0])).expect_err("it has left");
+        assert!(matches!(rejection, Error::Evicted { reason: LEFT, .. }), "{rejection}");
 
         assert_eq!(scene.pass(4), []);
         let again = scene.join_as("a");
@@ -267,8 +273,8 @@ fn duplicate_static_name_replaces_member_in_new_generation() {
         scene.settle(&[old, other]);
         let (had, generation) = (scene.owned(old), scene.group.describe().generation);
         let new = scene.join_as("a");
-        let refusal = scene.group.may_commit(old, (ORDERS, had[0])).expect_err("replaced");
-        assert!(refusal.to_string().contains("another consumer took its static name"), "{refusal}");
+        let rejection = scene.group.may_commit(old, (ORDERS, had[0])).expect_err("replaced");
+        assert!(rejection.to_string().contains("another consumer took its static name"), "{rejection}");
         assert_eq!(scene.poll(other), NOTHING, "{assignor}: the other member is unaffected");
         assert_eq!(scene.poll(new), (had.clone(), vec![]), "{assignor}");
         assert_eq!(scene.group.owner_of((ORDERS, had[0])), Some((new, generation + 1)));
@@ -318,8 +324,8 @@ fn assignment_follows_topic_and_partition_changes() {
     assert_eq!(scene.poll(lone), (vec![], vec![0, 1]));
     scene.group.may_commit(lone, (ORDERS, 1)).expect("it is the member's until its release");
     scene.release(lone, &[0, 1]);
-    let refusal = scene.group.may_commit(lone, (ORDERS, 1)).expect_err("it is gone").to_string();
-    assert!(refusal.starts_with("cannot commit 00000000000000000000000000000001-1:"), "{refusal}");
+    let rejection = scene.group.may_commit(lone, (ORDERS, 1)).expect_err("it is gone").to_string();
+    assert!(rejection.starts_with("cannot commit 00000000000000000000000000000001-1:"), "{rejection}");
 }
 
 #[test]
@@ -366,23 +372,23 @@ fn invalid_join_is_rejected_and_changes_nothing() {
 #[test]
 fn kafka_client_adopts_assignor_of_native_members() {
     let mut scene = Scene::new(Assignor::CooperativeSticky);
-    let guest = JoinSpec { assignor: Assignor::Range, is_guest: true, ..scene.spec(None) };
-    let first = scene.group.join(scene.now, guest.clone(), &scene.topics).expect("there is no other member");
+    let adapted = JoinSpec { assignor: Assignor::Range, is_kafka_client: true, ..scene.spec(None) };
+    let first = scene.group.join(scene.now, adapted.clone(), &scene.topics).expect("there is no other member");
     scene.poll(first);
     assert_eq!(scene.group.describe().assignor, Some(Assignor::Range));
     let host = scene.join();
     assert_eq!(scene.group.describe().assignor, Some(Assignor::CooperativeSticky));
     assert!(!scene.group.waits_for_native_members(host), "it waits only for a Kafka client");
-    let guest = scene.group.join(scene.now, guest, &scene.topics).expect("a Kafka client accepts any assignor");
-    scene.settle(&[first, host, guest]);
-    assert_eq!([first, host, guest].map(|id| scene.owned(id).len()).iter().sum::<usize>(), 4);
+    let adapted = scene.group.join(scene.now, adapted, &scene.topics).expect("a Kafka client accepts any assignor");
+    scene.settle(&[first, host, adapted]);
+    assert_eq!([first, host, adapted].map(|id| scene.owned(id).len()).iter().sum::<usize>(), 4);
 
     let spec = JoinSpec { assignor: Assignor::Sticky, ..scene.spec(None) };
     assert!(scene.group.join(scene.now, spec, &scene.topics).is_err(), "the native member uses another assignor");
     scene.group.leave(scene.now, first);
-    scene.group.leave(scene.now, guest);
+    scene.group.leave(scene.now, adapted);
     scene.settle(&[host]);
-    let spec = JoinSpec { is_guest: true, ..scene.spec(None) };
+    let spec = JoinSpec { is_kafka_client: true, ..scene.spec(None) };
     let late = scene.group.join(scene.now, spec, &scene.topics).expect("a guest");
     let (_, revoked) = scene.poll(host);
     assert!(scene.group.waits_for_native_members(late) && !scene.group.waits_for_native_members(host));
@@ -428,8 +434,8 @@ fn forgotten_and_unknown_member_ids_are_rejected() {
     scene.group.leave(scene.now, first);
     assert_eq!(scene.group.gone.len(), GONE_MAX);
     for id in [MemberId(2), MemberId(9_999)] {
-        let refusal = scene.group.poll(scene.now, id).expect_err("the ID is unknown");
-        assert!(matches!(refusal, Error::Evicted { reason: UNKNOWN, .. }), "{refusal}");
+        let rejection = scene.group.poll(scene.now, id).expect_err("the ID is unknown");
+        assert!(matches!(rejection, Error::Evicted { reason: UNKNOWN, .. }), "{rejection}");
     }
 }
 

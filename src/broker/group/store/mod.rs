@@ -27,14 +27,14 @@ const PART_BYTES: usize = 32 << 10;
 const RECORD_OVERHEAD: u64 = 100;
 /// Slack before the changelog is rewritten: a rewrite is due when the log exceeds `4 * size of the stored groups` plus
 /// this many bytes.
-const SPARE_BYTES: u64 = 1 << 20;
+const REWRITE_SLACK_BYTES: u64 = 1 << 20;
 
 /// The persisted members of all groups. In a cluster, the coordinator opens a new store in each Raft term.
 #[derive(Debug)]
 pub(crate) struct MembershipStore {
     registry: Arc<Registry>,
     /// The changelog, unset until its topic exists. A standalone broker without Kafka clients never creates the topic.
-    journal: OnceLock<Changelog>,
+    changelog: OnceLock<Changelog>,
     is_closed: AtomicBool,
     /// The stored groups. Updates are appended to the changelog under this lock, so the table and the changelog see
     /// them in the same order. Lock order: a group's locks, then this lock.
@@ -66,9 +66,9 @@ impl MembershipStore {
     /// # Errors
     /// The errors of [`Changelog::open`].
     pub(crate) fn open(registry: &Arc<Registry>) -> Result<Self> {
-        let (journal, is_closed, table) = Default::default();
-        let store = Self { registry: Arc::clone(registry), journal, is_closed, table };
-        if registry.home().replication.get().is_some() || Changelog::exists(registry, MEMBERS_TOPIC) {
+        let (changelog, is_closed, table) = Default::default();
+        let store = Self { registry: Arc::clone(registry), changelog, is_closed, table };
+        if registry.context().replication.get().is_some() || Changelog::exists(registry, MEMBERS_TOPIC) {
             store.open_topic()?;
         }
         Ok(store)
@@ -79,14 +79,14 @@ impl MembershipStore {
     /// # Errors
     /// The errors of [`Changelog::open`].
     pub(crate) fn open_topic(&self) -> Result<()> {
-        if self.journal.get().is_some() {
+        if self.changelog.get().is_some() {
             return Ok(());
         }
         let mut replay = Replay::default();
-        let journal = Changelog::open(&self.registry, MEMBERS_TOPIC, |key, value| replay.read(key, value))?;
+        let changelog = Changelog::open(&self.registry, MEMBERS_TOPIC, |key, value| replay.read(key, value))?;
         let mut table = self.table.lock();
         // Two first joins can race to create the topic. Both have read an empty log.
-        if self.journal.set(journal).is_ok() {
+        if self.changelog.set(changelog).is_ok() {
             let updated_at = self.now();
             let state_bytes = replay.groups.iter().map(|(name, group)| size(&records(name, &group.full_update())));
             table.rewrite_at = rewrite_threshold(state_bytes.sum());
@@ -115,7 +115,7 @@ impl MembershipStore {
     /// Returns whether this store can no longer write, because another node has become the changelog's writer or an
     /// update failed to replicate.
     pub(crate) fn is_lost(&self) -> bool {
-        self.journal.get().is_some_and(Changelog::is_lost)
+        self.changelog.get().is_some_and(Changelog::is_lost)
     }
 
     /// Returns a copy of every group that has members.
@@ -193,8 +193,8 @@ impl MembershipStore {
     /// # Errors
     /// The errors of [`Changelog::until_synced`].
     pub(crate) async fn until_durable(&self, end: Offset) -> Result<()> {
-        match self.journal.get() {
-            Some(journal) => journal.until_synced(end).await,
+        match self.changelog.get() {
+            Some(changelog) => changelog.until_synced(end).await,
             None => Ok(()),
         }
     }
@@ -204,7 +204,7 @@ impl MembershipStore {
     /// # Errors
     /// The errors of [`Changelog::sync_to`].
     pub(crate) fn sync(&self) -> Result<()> {
-        self.journal.get().map_or(Ok(()), |journal| journal.sync_to(journal.end()))
+        self.changelog.get().map_or(Ok(()), |changelog| changelog.sync_to(changelog.end()))
     }
 
     /// Rewrites the log if most of it is obsolete. Blocks on the disk.
@@ -213,9 +213,9 @@ impl MembershipStore {
     /// The errors of [`Changelog::rewrite`].
     pub(crate) fn rewrite_if_due(&self) -> Result<()> {
         let obsolete = Some(self.table.lock()).filter(|table| table.is_rewrite_due()).map(|table| table.log_bytes);
-        let (Some(journal), Some(obsolete)) = (self.journal.get(), obsolete) else { return Ok(()) };
+        let (Some(changelog), Some(obsolete)) = (self.changelog.get(), obsolete) else { return Ok(()) };
         let (mut after, mut state_bytes) = (Bound::<String>::Unbounded, 0);
-        journal.rewrite(|| {
+        changelog.rewrite(|| {
             let mut table = self.table.lock();
             let Some((name, entry)) = table.groups.range((after.clone(), Bound::Unbounded)).next() else {
                 return Ok(ControlFlow::Break(()));
@@ -243,16 +243,16 @@ impl MembershipStore {
 
     fn append(&self, table: &mut Table, records: Vec<Change>) -> Result<Offset> {
         let (bytes, was_due) = (size(&records), table.is_rewrite_due());
-        let end = self.journal.get().ok_or_else(not_coordinator)?.append(records)?;
+        let end = self.changelog.get().ok_or_else(not_coordinator)?.append(records)?;
         table.log_bytes += bytes;
         if table.is_rewrite_due() && !was_due {
-            self.registry.home().housekeeper.request_pass();
+            self.registry.context().maintenance.request_pass();
         }
         Ok(end)
     }
 
     fn now(&self) -> Duration {
-        self.registry.home().clock.uptime()
+        self.registry.context().clock.uptime()
     }
 }
 
@@ -263,7 +263,7 @@ impl Table {
 }
 
 fn rewrite_threshold(state_bytes: u64) -> u64 {
-    4 * state_bytes + SPARE_BYTES
+    4 * state_bytes + REWRITE_SLACK_BYTES
 }
 
 /// Returns the error of a node that does not coordinate the groups.

@@ -3,7 +3,7 @@
 use super::*;
 use crate::broker::group::member::{JoinSpec, MemberId, MemberSnapshot};
 use crate::broker::group::membership_record::{
-    ClassicGroup, ClassicMember, Clients, ConsumerMember, Owner, StoredGuest,
+    ClassicGroup, ClassicMember, Clients, ConsumerMember, Owner, StoredAdaptedMember,
 };
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::config::Assignor;
@@ -26,7 +26,7 @@ fn golden_group() -> StoredGroup {
         session_timeout: Duration::from_secs(45),
         rebalance_timeout: Duration::from_secs(60),
         assignor: Assignor::CooperativeSticky,
-        is_guest: true,
+        is_kafka_client: true,
     };
     let (target, owned, revoking) = (partitions(&[0]), partitions(&[0, 1]), partitions(&[1]));
     let member = MemberSnapshot { spec, is_away: false, generation: 8, target, owned, revoking };
@@ -46,7 +46,7 @@ fn golden_group() -> StoredGroup {
         protocols: vec![("range".into(), b"md".to_vec())],
         topics: ["t".into()].into(),
         assignment: b"as".to_vec(),
-        guest: Some(StoredGuest { owner: MemberId(3), assigned: partitions(&[0]), in_use: partitions(&[1]) }),
+        adapted: Some(StoredAdaptedMember { owner: MemberId(3), assigned: partitions(&[0]), in_use: partitions(&[1]) }),
     };
     let consumer_member = ConsumerMember {
         owner: MemberId(4),
@@ -59,7 +59,10 @@ fn golden_group() -> StoredGroup {
         in_use: partitions(&[2]),
     };
     StoredGroup {
-        ownership: Ownership { generation: 9, members: [(MemberId(3), Owner { seat: Some(0x55), member })].into() },
+        ownership: Ownership {
+            generation: 9,
+            members: [(MemberId(3), Owner { session_id: Some(0x55), member })].into(),
+        },
         clients: Clients {
             classic,
             classic_members: [("a".into(), classic_member)].into(),

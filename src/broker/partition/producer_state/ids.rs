@@ -120,10 +120,10 @@ impl ProducerIds {
 
     /// Applies `change` to the table and persists the result.
     fn change<R>(&self, change: impl Fn(&mut Table) -> Result<R>) -> Result<R> {
-        if let Some(keeper) = self.store.get() {
-            let keeper = keeper.upgrade().ok_or(Error::Closed { what: "the broker" })?;
+        if let Some(store) = self.store.get() {
+            let store = store.upgrade().ok_or(Error::Closed { what: "the broker" })?;
             let mut changed = None;
-            keeper.change(&mut |table| {
+            store.change(&mut |table| {
                 changed = Some(change(table)?);
                 Ok(())
             })?;
@@ -381,8 +381,8 @@ mod tests {
         let known =
             (0..NAMES_MAX).map(|number| ((ORDERS, number.to_string()), ProducerIdAndEpoch { ids: vec![0], epoch: 0 }));
         table.names.extend(known);
-        let refusal = table.open(ORDERS, "more").expect_err("one too many");
-        assert!(refusal.to_string().contains("10000 names"), "{refusal}");
+        let rejection = table.open(ORDERS, "more").expect_err("one too many");
+        assert!(rejection.to_string().contains("10000 names"), "{rejection}");
         table.open(ORDERS, "7").expect("a known one");
         table.open(TopicId(2), "more").expect("another topic's");
     }

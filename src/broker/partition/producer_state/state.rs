@@ -351,8 +351,8 @@ mod tests {
         }
         for (first, count) in [(0, 10), (50, 9), (51, 9), (61, 1), (70, 1)] {
             let found = first as u64;
-            let refusal = SequenceError::OutOfOrder { expected: 60, found };
-            assert_eq!(states.check(&claim(7, 0, first, count), NOW), Err(refusal), "{first} and {count}");
+            let rejection = SequenceError::OutOfOrder { expected: 60, found };
+            assert_eq!(states.check(&claim(7, 0, first, count), NOW), Err(rejection), "{first} and {count}");
         }
     }
 
@@ -431,8 +431,8 @@ mod tests {
                 .last_number,
             Some(9)
         );
-        let refusal = SequenceError::OutOfOrder { expected: 10, found: 9 };
-        assert_eq!(states.check(&numbered(1, 0, (9, 11)), NOW), Err(refusal));
+        let rejection = SequenceError::OutOfOrder { expected: 10, found: 9 };
+        assert_eq!(states.check(&numbered(1, 0, (9, 11)), NOW), Err(rejection));
         assert_eq!(states.check(&numbered(1, 0, (10, 11)), NOW), Ok(SequenceCheck::Append));
     }
 

@@ -22,11 +22,11 @@ pub(crate) struct Dispatcher<'r, E> {
     pool: &'r Pool<E>,
     /// The commit progress of each partition, indexed by [`TrackId`]. A partition that is revoked and assigned again
     /// gets a new ID and a new entry.
-    fed: Vec<PartitionProgress>,
+    progress: Vec<PartitionProgress>,
     /// The ID under which the scheduler tracks each currently assigned partition.
     tracks: BTreeMap<TopicIdPartition, TrackId>,
     /// Revoked or lost partitions whose records are still being processed.
-    leaving: Vec<DrainingPartitions>,
+    draining: Vec<DrainingPartitions>,
     skipped: Vec<Corruption>,
 }
 
@@ -57,7 +57,7 @@ struct PoolStatus {
 impl<'r, E> Dispatcher<'r, E> {
     pub(crate) fn new(consumer: &'r mut Consumer, settings: &'r Settings, pool: &'r Pool<E>) -> Self {
         let (fed, tracks, leaving, skipped) = (Vec::new(), BTreeMap::new(), Vec::new(), Vec::new());
-        Self { consumer, settings, pool, fed, tracks, leaving, skipped }
+        Self { consumer, settings, pool, progress: fed, tracks, draining: leaving, skipped }
     }
 
     /// Polls, dispatches and commits until the run is stopped, times out or fails.
@@ -124,12 +124,12 @@ impl<'r, E> Dispatcher<'r, E> {
                 Change::Revoked(revoked) => {
                     let tracks = self.tracks_of(revoked.positions().map(|(partition, _)| partition));
                     tracks.iter().for_each(|track| self.pool.state().schedule.end_track(*track));
-                    self.leaving.push(DrainingPartitions { tracks, revoked: Some(revoked) });
+                    self.draining.push(DrainingPartitions { tracks, revoked: Some(revoked) });
                 }
                 Change::Lost(partitions) => {
                     let tracks = self.tracks_of(partitions.iter());
                     tracks.iter().for_each(|track| self.pool.state().schedule.abandon_track(*track));
-                    self.leaving.push(DrainingPartitions { tracks, revoked: None });
+                    self.draining.push(DrainingPartitions { tracks, revoked: None });
                 }
             }
         }
@@ -139,14 +139,14 @@ impl<'r, E> Dispatcher<'r, E> {
     /// Removes `partitions` from the map of assigned partitions, and returns the scheduler's track ID for each of them.
     fn tracks_of<'a>(&mut self, partitions: impl Iterator<Item = &'a TopicPartition>) -> Vec<TrackId> {
         let gone: Vec<_> = partitions.collect();
-        let fed = &self.fed;
+        let fed = &self.progress;
         self.tracks.extract_if(.., |_, track| gone.contains(&fed[*track].partition.name())).map(|gone| gone.1).collect()
     }
 
     /// Commits and releases the revoked partitions whose started records have all finished.
     fn release_drained(&mut self) -> Result<()> {
-        let (gone, leaving) = std::mem::take(&mut self.leaving).into_iter().partition(|it| self.has_ended(it));
-        self.leaving = leaving;
+        let (gone, leaving) = std::mem::take(&mut self.draining).into_iter().partition(|it| self.has_ended(it));
+        self.draining = leaving;
         let mut handed_over = Ok(());
         for DrainingPartitions { tracks, revoked } in Vec::into_iter(gone) {
             if revoked.is_some() {
@@ -164,15 +164,15 @@ impl<'r, E> Dispatcher<'r, E> {
     }
 
     /// Returns a guard that makes the group treat the consumer as polling until the guard is dropped.
-    pub(crate) fn waits(&self) -> Option<WaitGuard> {
+    pub(crate) fn wait_guard(&self) -> Option<WaitGuard> {
         self.consumer.joined.as_ref().map(|joined| joined.member().wait())
     }
 
     /// Blocks until the dispatcher has something to do or `deadline` passes. New records end the wait only if fewer
     /// than `max_in_flight` records are in flight.
     fn wait(&self, deadline: Deadline, is_known_idle: bool) {
-        let Self { consumer, settings, pool, leaving, .. } = self;
-        let waits = self.waits();
+        let Self { consumer, settings, pool, draining: leaving, .. } = self;
+        let waits = self.wait_guard();
         let group = consumer.joined.as_ref().map_or_else(Deadline::never, |joined| joined.member().deadline());
         let has_room = !pool.state().wants_room;
         let partitions = if has_room { consumer.fetcher.partitions() } else { Vec::new() };
@@ -211,11 +211,11 @@ impl<'r, E> Dispatcher<'r, E> {
                     .find(|done| done.partition_key() == place)
                     .expect("the last fetch read this partition");
                 let partition = Arc::clone(&touched.partition);
-                self.fed.push(PartitionProgress { topic: place.0, partition, committed: record.offset() });
+                self.progress.push(PartitionProgress { topic: place.0, partition, committed: record.offset() });
                 state.schedule.add_track(record.offset())
             });
-            let held = fetcher.hold(index).expect("the index is within the last fetch");
-            let work = Work { held, partition: Arc::clone(&self.fed[track].partition) };
+            let held = fetcher.pin_record(index).expect("the index is within the last fetch");
+            let work = Work { held, partition: Arc::clone(&self.progress[track].partition) };
             state.schedule.add(track, record.offset(), record.key(), work);
         }
         for PartitionOffset { topic, partition, offset } in touched {
@@ -232,7 +232,7 @@ impl<'r, E> Dispatcher<'r, E> {
     /// Returns whether there are offsets to commit, or records in flight that will need a commit.
     fn has_to_commit(&self) -> bool {
         let state = self.pool.state();
-        let is_behind = |track: &TrackId| self.fed[*track].committed < state.schedule.committable_offset(*track);
+        let is_behind = |track: &TrackId| self.progress[*track].committed < state.schedule.committable_offset(*track);
         self.consumer.joined.is_some() && (state.schedule.outstanding() > 0 || self.tracks.values().any(is_behind))
     }
 
@@ -246,18 +246,18 @@ impl<'r, E> Dispatcher<'r, E> {
         let Some(joined) = &self.consumer.joined else { return Ok(()) };
         let state = self.pool.state();
         let done_to = |track: &TrackId| (*track, state.schedule.committable_offset(*track));
-        let is_behind = |(track, offset): &(TrackId, Offset)| self.fed[*track].committed < *offset;
+        let is_behind = |(track, offset): &(TrackId, Offset)| self.progress[*track].committed < *offset;
         let further: Vec<_> = tracks.iter().map(done_to).filter(is_behind).collect();
         drop(state);
         if further.is_empty() {
             return Ok(());
         }
         let done = |(track, offset): &(TrackId, Offset)| {
-            let PartitionProgress { topic, partition, .. } = &self.fed[*track];
+            let PartitionProgress { topic, partition, .. } = &self.progress[*track];
             PartitionOffset { topic: *topic, partition: Arc::clone(partition), offset: *offset }
         };
         joined.committer.commit(&further.iter().map(done).collect::<Vec<_>>())?;
-        further.into_iter().for_each(|(track, offset)| self.fed[track].committed = offset);
+        further.into_iter().for_each(|(track, offset)| self.progress[track].committed = offset);
         Ok(())
     }
 }

@@ -179,7 +179,7 @@ impl ForEachKey<'_> {
             let _ending = ShutdownGuard::new(&pool);
             pool.start(scope, settings.threads, &work)?;
             let fed = feeder.run();
-            last_records = feeder.waits();
+            last_records = feeder.wait_guard();
             fed
         });
         let (committed, skipped) = feeder.end();

@@ -171,14 +171,14 @@ impl<E> Pool<E> {
             match failure {
                 None => {
                     state.records_done += 1;
-                    state.schedule.finish(job.ticket);
+                    state.schedule.finish(job.id);
                 }
                 Some((record, reason)) => {
-                    state.schedule.fail(job.ticket);
-                    state.failures.push(Failure { track: job.ticket.track, record, reason });
+                    state.schedule.fail(job.id);
+                    state.failures.push(Failure { track: job.id.track, record, reason });
                 }
             }
-            if state.should_wake_dispatcher(job.ticket, self.in_flight_max) {
+            if state.should_wake_dispatcher(job.id, self.in_flight_max) {
                 drop(state);
                 self.for_dispatcher.notify_all();
                 state = self.state.lock();

@@ -41,7 +41,7 @@ type LaneId = u64;
 /// A record to process.
 #[derive(Debug)]
 pub(crate) struct Job<J> {
-    pub(crate) ticket: JobId,
+    pub(crate) id: JobId,
     pub(crate) payload: J,
 }
 
@@ -104,7 +104,7 @@ impl<J> Schedule<J> {
         at.pending += 1;
         at.outstanding.push_back(Outstanding { offset, is_done: false });
         self.outstanding += 1;
-        let job = Job { ticket: JobId { track, offset, lane }, payload };
+        let job = Job { id: JobId { track, offset, lane }, payload };
         match lane.map(|lane| self.lanes.entry(lane)) {
             Some(Entry::Occupied(mut waiting)) => waiting.get_mut().push_back(job),
             Some(Entry::Vacant(lane)) => {
@@ -125,7 +125,7 @@ impl<J> Schedule<J> {
     /// Starts and returns the next ready job, if any.
     pub(crate) fn begin(&mut self) -> Option<Job<J>> {
         let job = self.ready.pop_front()?;
-        let JobId { track, offset, .. } = job.ticket;
+        let JobId { track, offset, .. } = job.id;
         let begun = &mut self.tracks[track].begun;
         *begun = (offset + 1).max(*begun);
         self.running += 1;
@@ -195,11 +195,11 @@ impl<J> Schedule<J> {
             track.pending -= usize::from(!is_kept);
             is_kept
         };
-        lanes.values_mut().for_each(|waiting| waiting.retain(|job| is_kept(job.ticket)));
+        lanes.values_mut().for_each(|waiting| waiting.retain(|job| is_kept(job.id)));
         let mut dropped = Vec::new();
         ready.retain(|job| {
-            let is_kept = is_kept(job.ticket);
-            dropped.extend(job.ticket.lane.filter(|_| !is_kept));
+            let is_kept = is_kept(job.id);
+            dropped.extend(job.id.lane.filter(|_| !is_kept));
             is_kept
         });
         dropped.into_iter().for_each(|lane| self.advance_lane(lane));
@@ -286,7 +286,7 @@ mod tests {
     }
 
     fn begin_all(schedule: &mut Schedule<()>) -> Vec<JobId> {
-        std::iter::from_fn(|| schedule.begin()).map(|job| job.ticket).collect()
+        std::iter::from_fn(|| schedule.begin()).map(|job| job.id).collect()
     }
 
     fn offsets(tickets: &[JobId]) -> Vec<Offset> {
@@ -325,7 +325,7 @@ mod tests {
     #[test]
     fn end_finishes_records_before_started_ones_and_drops_rest() {
         let mut schedule = schedule(9);
-        let begun: Vec<_> = (0..4).filter_map(|_| schedule.begin()).map(|job| job.ticket).collect();
+        let begun: Vec<_> = (0..4).filter_map(|_| schedule.begin()).map(|job| job.id).collect();
         assert_eq!(offsets(&begun), [0, 1, 2, 5]);
         schedule.end();
         assert_eq!(offsets(&begin_all(&mut schedule)), [0; 0], "8 was not begun");
@@ -435,8 +435,8 @@ mod tests {
                     model.next[track] = offset + 1;
                 }
                 Step::Begin => at_work.extend(schedule.begin().map(|job| {
-                    model.check_begun(job.ticket);
-                    job.ticket
+                    model.check_begun(job.id);
+                    job.id
                 })),
                 Step::Finish(choice) if !at_work.is_empty() => {
                     let ticket = at_work.remove(choice % at_work.len());
@@ -466,8 +466,8 @@ mod tests {
         schedule.end();
         while let Some(ticket) = at_work.pop().or_else(|| {
             let job = schedule.begin()?;
-            model.check_begun(job.ticket);
-            Some(job.ticket)
+            model.check_begun(job.id);
+            Some(job.id)
         }) {
             schedule.finish(ticket);
             model.done.insert((ticket.track, ticket.offset));

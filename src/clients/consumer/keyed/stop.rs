@@ -13,25 +13,25 @@ pub struct StopHandle(Arc<Stopping>);
 #[derive(Debug)]
 struct Stopping {
     is_stopped: AtomicBool,
-    news: Notify,
+    notify: Notify,
 }
 
 impl StopHandle {
     /// Creates a handle that has not been stopped.
     pub fn new() -> Self {
-        Self(Arc::new(Stopping { is_stopped: AtomicBool::new(false), news: Notify::new() }))
+        Self(Arc::new(Stopping { is_stopped: AtomicBool::new(false), notify: Notify::new() }))
     }
 
     /// Stops every run that uses this handle, including runs that start later. Does not wait for them to end.
     pub fn stop(&self) {
         // Release: pairs with the Acquire in `is_stopped`.
         self.0.is_stopped.store(true, Ordering::Release);
-        self.0.news.notify_all();
+        self.0.notify.notify_all();
     }
 
     /// Returns the notifier that `stop` signals.
     pub(crate) fn notifier(&self) -> &Notify {
-        &self.0.news
+        &self.0.notify
     }
 
     /// Returns `true` if [`stop`](Self::stop) has been called on this handle or a clone.

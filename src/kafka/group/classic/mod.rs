@@ -212,7 +212,7 @@ impl Classic {
     /// # Errors
     /// [`GroupError`]. The group is then unchanged, except that a pending member ID may have been issued.
     pub(crate) fn join(&mut self, now: Duration, joining: Joining) -> Result<Ticket, GroupError> {
-        if !self.understands(&joining) {
+        if !self.is_compatible(&joining) {
             return Err(GroupError::InconsistentProtocol);
         }
         if self.initial_delay.is_some() {
@@ -248,7 +248,7 @@ impl Classic {
     pub(crate) fn joined(&self, ticket: &Ticket) -> Option<Result<Joined, GroupError>> {
         let member = match self.check(&ticket.member, ticket.instance.as_deref()) {
             Ok(member) => member,
-            Err(refusal) => return Some(Err(refusal)),
+            Err(rejection) => return Some(Err(rejection)),
         };
         match member.joining {
             Some(number) if number == ticket.number => None,
@@ -298,7 +298,7 @@ impl Classic {
     pub(crate) fn synced(&self, ticket: &Ticket) -> Option<Result<Vec<u8>, GroupError>> {
         let member = match self.check(&ticket.member, ticket.instance.as_deref()) {
             Ok(member) => member,
-            Err(refusal) => return Some(Err(refusal)),
+            Err(rejection) => return Some(Err(rejection)),
         };
         let has_its_share = member.has_synced && self.generation == ticket.generation && member.syncing.is_none();
         match member.syncing {
@@ -449,12 +449,12 @@ impl Classic {
     }
 
     /// Returns whether the group has no members, and no client that has been given a member ID but has yet to join.
-    pub(crate) fn is_deserted(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty() && self.pending.is_empty()
     }
 
     /// Returns whether the joining member has the group's protocol type and a protocol that all other members support.
-    fn understands(&self, joining: &Joining) -> bool {
+    fn is_compatible(&self, joining: &Joining) -> bool {
         let is_itself = |id: &str, member: &Member| {
             id == joining.member || (member.instance.is_some() && member.instance == joining.instance)
         };
@@ -713,7 +713,7 @@ impl Member {
         self.session_timeout = joining.session_timeout;
         self.rebalance_timeout = joining.rebalance_timeout;
         // A new member cannot send heartbeats while it waits for its first generation.
-        let patience = if self.is_new { NEW_MEMBER_TIMEOUT } else { self.session_timeout };
-        self.alive_until = now.saturating_add(patience);
+        let timeout = if self.is_new { NEW_MEMBER_TIMEOUT } else { self.session_timeout };
+        self.alive_until = now.saturating_add(timeout);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::broker::group::membership_record::{ClassicGroup, ClassicMember, StoredGuest};
+use crate::broker::group::membership_record::{ClassicGroup, ClassicMember, StoredAdaptedMember};
 
 use super::{Classic, Client, Leader, Member, Phase};
 
@@ -49,7 +49,7 @@ impl Classic {
     /// JoinGroup response are omitted.
     pub(crate) fn snapshot(
         &self,
-        guest: impl Fn(&Member) -> Option<StoredGuest>,
+        guest: impl Fn(&Member) -> Option<StoredAdaptedMember>,
     ) -> (ClassicGroup, BTreeMap<String, ClassicMember>) {
         let member = |(id, member): (&String, &Member)| {
             let stored = ClassicMember {
@@ -61,7 +61,7 @@ impl Classic {
                 protocols: member.protocols.clone(),
                 topics: member.topics.clone(),
                 assignment: member.assignment.clone(),
-                guest: guest(member),
+                adapted: guest(member),
             };
             (id.clone(), stored)
         };

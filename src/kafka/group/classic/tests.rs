@@ -271,8 +271,8 @@ fn most_preferred_common_protocol_is_selected() {
         assert_eq!(scene.group.join(scene.now, joining), Err(GroupError::InconsistentProtocol), "{kind} {name}");
     }
     let caller = Caller { member: &tickets[0].member, instance: None, generation: joined.generation };
-    let refusal = scene.group.sync(scene.now, caller, Some(("consumer", "sticky")), BTreeMap::new());
-    assert_eq!(refusal, Err(GroupError::InconsistentProtocol));
+    let rejection = scene.group.sync(scene.now, caller, Some(("consumer", "sticky")), BTreeMap::new());
+    assert_eq!(rejection, Err(GroupError::InconsistentProtocol));
 }
 
 #[test]

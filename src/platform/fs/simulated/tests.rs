@@ -325,8 +325,8 @@ fn fault_respects_its_kind_filter_and_count() {
     file.allocate(0..9).expect("healed");
     fs.fail(Fault::once(FaultKind::Emfile).only(OpKind::Open).after(1));
     fs.open(Path::new(FILE)).expect("the first");
-    let refusal = fs.open(Path::new(FILE)).expect_err("the second");
-    assert_eq!(refusal.raw_os_error(), cfg!(unix).then_some(24));
+    let rejection = fs.open(Path::new(FILE)).expect_err("the second");
+    assert_eq!(rejection.raw_os_error(), cfg!(unix).then_some(24));
     fs.open(Path::new(FILE)).expect("the third");
     fs.fail(Fault::forever(FaultKind::Eio));
     file.read_at(&mut [0; 4], 0).expect("a fault affects reads only if `only` selects them");

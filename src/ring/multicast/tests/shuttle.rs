@@ -195,22 +195,22 @@ fn writers_and_two_groups(policy: RingConfig) {
 }
 
 /// A second member joins a queue, takes one value, and leaves.
-fn queue_and_a_guest(policy: RingConfig) {
+fn queue_with_short_lived_member(policy: RingConfig) {
     let ring = new_ring(policy);
     let mut alone = member(&ring, "g");
     let writers = writers(&ring, policy);
     let count = writers.len();
     let staying = spawn(move || read_to_the_end(&mut alone, policy.drop_policy, 1));
-    let guest = spawn(move || {
-        let mut guest = member(&ring, "g");
+    let short_lived = spawn(move || {
+        let mut short_lived = member(&ring, "g");
         let mut seen = Seen::default();
-        if guest.wait(2, Deadline::never()) == Some(Ok(())) {
-            seen.values.push(next(&mut guest, policy.drop_policy));
+        if short_lived.wait(2, Deadline::never()) == Some(Ok(())) {
+            seen.values.push(next(&mut short_lived, policy.drop_policy));
         }
         seen // Dropping the reader returns its unread values.
     });
     spawn_writers(writers).into_iter().for_each(join);
-    assert_all(count, vec![join(staying), join(guest)]);
+    assert_all(count, vec![join(staying), join(short_lived)]);
 }
 
 /// One member reads once and stays paused with a prefetched value, while another reads until the ring is closed. The
@@ -268,7 +268,7 @@ fn drop_oldest_counts_every_missed_value() {
 
 #[test]
 fn queue_loses_no_value_when_member_joins_and_leaves() {
-    explore_each("queue, guest", each_queue(), queue_and_a_guest);
+    explore_each("queue, guest", each_queue(), queue_with_short_lived_member);
 }
 
 #[test]
@@ -292,9 +292,9 @@ const TWINS: [Twin; 7] = [
     (Bug::RingGrantsWithoutRoom, writers_and_two_groups, BLOCKING, "deadlock"),
     (Bug::RingReadsSilently, writers_and_two_groups, BLOCKING, "deadlock"),
     (Bug::RingLosesClaimsSilently, writers_and_two_groups, QUEUE, "deadlock"),
-    (Bug::RingLeavesWithRun, queue_and_a_guest, QUEUE, "every value once"),
+    (Bug::RingLeavesWithRun, queue_with_short_lived_member, QUEUE, "every value once"),
     (Bug::RingRestsUnasked, members_in_turn_at_the_end, BLOCKING, "deadlock"),
-    (Bug::RingResumesUnasked, queue_and_a_guest, QUEUE, "every value once"),
+    (Bug::RingResumesUnasked, queue_with_short_lived_member, QUEUE, "every value once"),
     (Bug::RingReadsMarksFirst, writers_and_two_groups, BLOCKING, "every value once"),
 ];
 
