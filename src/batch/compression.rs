@@ -17,7 +17,6 @@ use crate::batch::header::Compression;
 /// # Errors
 /// [`BatchError::Malformed`] if the data is invalid for its codec, [`BatchError::Bomb`] if the output exceeds the size
 /// limit, and [`BatchError::Compressed`] without the `compression` feature.
-#[cfg(feature = "compression")]
 pub(crate) fn inflate(batch: &BatchView<'_>) -> Result<Vec<u8>, BatchError> {
     inflate_within(batch, usize::MAX)
 }
@@ -34,7 +33,7 @@ pub(crate) fn inflate_within(batch: &BatchView<'_>, limit: usize) -> Result<Vec<
 
 /// Returns [`BatchError::Compressed`], because this build has no codecs.
 #[cfg(not(feature = "compression"))]
-pub(crate) fn inflate(batch: &BatchView<'_>) -> Result<Vec<u8>, BatchError> {
+pub(crate) fn inflate_within(batch: &BatchView<'_>, _limit: usize) -> Result<Vec<u8>, BatchError> {
     Err(BatchError::Compressed(batch.header().compression()))
 }
 

@@ -1,7 +1,5 @@
 //! Metrics of partitions and listeners.
 
-use std::time::Duration;
-
 /// A partition's counters since it was opened, and its current size and offsets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
@@ -69,9 +67,9 @@ pub struct ListenerMetrics {
 /// Serializes an optional duration as fractional seconds, the unit of all durations in JSON output.
 #[cfg(feature = "json")]
 pub(crate) fn seconds<S: serde::Serializer>(
-    time: &(impl Into<Option<Duration>> + Copy),
+    time: &(impl Into<Option<std::time::Duration>> + Copy),
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let time: Option<Duration> = (*time).into();
+    let time: Option<std::time::Duration> = (*time).into();
     serde::Serialize::serialize(&time.map(|time| time.as_secs_f64()), serializer)
 }

@@ -204,7 +204,7 @@ pub(crate) fn node(words: &[String]) -> Result<()> {
         return Err("usage: node NAME ADDRESS SEEDS DIR SHARDS".into());
     };
     let seeds: Vec<&str> = seeds.split(',').collect();
-    let cluster = headwater::Cluster::new(name, address)
+    let cluster = headwater::ClusterConfig::new(name, address)
         .seeds(seeds.clone())
         .bootstrap_expect(seeds.len() as u32)
         .shards(shards.parse()?)

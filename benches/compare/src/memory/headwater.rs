@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use headwater::memory::{Consumer as Reader, Producer as Writer, QueueConsumer, RecvError, Topic};
-use headwater::{Broker, Layout, WaitStrategy};
+use headwater::{Broker, SlotLayout, WaitStrategy};
 
 use crate::cell::Figures;
 use crate::contender::HEADWATER;
@@ -90,7 +90,7 @@ impl Peer for Headwater {
             let builder = broker.memory_topic::<u64>(name).capacity(CAPACITY).wait_strategy(wait);
             // A single-producer topic always uses the dense slot layout.
             let builder = match self.0 {
-                Way::Stamped => builder.layout(Layout::Stamped),
+                Way::Stamped => builder.layout(SlotLayout::Stamped),
                 Way::Default | Way::Prefetch | Way::Queue => builder.single_producer(),
             };
             let topic = builder.create()?;

@@ -32,7 +32,7 @@ impl Peer for Headwater {
     fn open(&self, dir: &Path, level: Level) -> Result<HeadwaterQueue> {
         let broker = Broker::open(dir)?;
         let topic = broker.topic("jobs").open_or_create()?;
-        let queue = broker.queue("workers").topic("jobs").ack_acks(acks(level)).build()?;
+        let queue = broker.queue("workers").topic("jobs").ack_durability(acks(level)).build()?;
         Ok(HeadwaterQueue { queue, topic, _broker: broker })
     }
 }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use headwater::fault::{Api, Fault};
-use headwater::{Broker, Port};
+use headwater::{Broker, Listener};
 use rdkafka::config::ClientConfig;
 use rdkafka::producer::{FutureProducer, FutureRecord};
 
@@ -24,7 +24,7 @@ async fn send_invoices(brokers: &str, is_idempotent: bool) -> Outcome {
     Ok(())
 }
 
-fn kafka() -> headwater::Result<(Broker, Port)> {
+fn kafka() -> headwater::Result<(Broker, Listener)> {
     let broker = Broker::in_memory()?;
     broker.topic("invoices").create()?;
     let port = broker.listen("127.0.0.1:0")?;

@@ -3,7 +3,7 @@
 //! Each test has its own in-memory broker on a free port. The broker starts within milliseconds and stops with the
 //! test.
 
-use headwater::{Broker, Port, Record, Start};
+use headwater::{Broker, Listener, Record, Start};
 use rdkafka::Message;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{CommitMode, Consumer, StreamConsumer};
@@ -27,7 +27,7 @@ async fn bill_one(brokers: &str) -> Result<(), Box<dyn std::error::Error>> {
 }
 
 /// Starts a broker with the topics that the application needs.
-fn kafka() -> headwater::Result<(Broker, Port)> {
+fn kafka() -> headwater::Result<(Broker, Listener)> {
     let broker = Broker::in_memory()?;
     broker.topic("orders").create()?;
     broker.topic("invoices").create()?;
