@@ -119,7 +119,7 @@ impl<'a> Iterator for Records<'a> {
 }
 
 impl<'a> Records<'a> {
-    /// The bytes of the records that were not read yet.
+    /// Returns the encoded bytes of the records that this iterator has not read yet.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.reader.rest()
     }
@@ -505,8 +505,14 @@ mod tests {
             BatchView::parse(&bytes).expect_err("an invalid header was accepted").reason()
         };
         assert_eq!(malformed(MAGIC_AT, &[1]), "the magic byte is not 2");
-        assert_eq!(malformed(BATCH_LENGTH_AT, &48_i32.to_be_bytes()), "its length ends within the header");
-        assert_eq!(malformed(BATCH_LENGTH_AT, &(-1_i32).to_be_bytes()), "its length ends within the header");
+        assert_eq!(
+            malformed(BATCH_LENGTH_AT, &48_i32.to_be_bytes()),
+            "its length field is too small for the 61-byte batch header"
+        );
+        assert_eq!(
+            malformed(BATCH_LENGTH_AT, &(-1_i32).to_be_bytes()),
+            "its length field is too small for the 61-byte batch header"
+        );
         assert_eq!(malformed(BATCH_LENGTH_AT, &i32::MAX.to_be_bytes()), "the batch is truncated");
         assert_eq!(malformed(BASE_OFFSET_AT, &(-1_i64).to_be_bytes()), "its offsets are not within 0 to 2^63");
         assert_eq!(malformed(BASE_OFFSET_AT, &(i64::MAX - 2).to_be_bytes()), "its offsets are not within 0 to 2^63");

@@ -21,12 +21,12 @@ const BUFFER_LEN_MIN: usize = 512;
 pub(crate) struct ProducerStamp {
     pub(crate) id: i64,
     pub(crate) epoch: i16,
-    /// The sequence of the first record.
+    /// The producer's sequence number for the first record of the batch.
     pub(crate) base_sequence: i32,
 }
 
 impl ProducerStamp {
-    /// The stamp of a producer that is not idempotent.
+    /// The producer ID, epoch and sequence (all -1) for a batch from a producer that is not idempotent.
     pub(crate) const NONE: Self = Self { id: -1, epoch: -1, base_sequence: -1 };
 }
 
@@ -37,7 +37,8 @@ impl ProducerStamp {
 pub(crate) struct BatchBuilder {
     /// The output buffer. The bytes before `end` are the encoded batch. The rest is initialised but unused.
     buffer: Vec<u8>,
-    /// End of the last record; [`HEADER_LEN`] when there is none. The header is written by `seal`.
+    /// The position in `buffer` after the last record, or [`HEADER_LEN`] if there is no record. The space before the
+    /// records is left for the batch header, which `seal` writes.
     end: usize,
     count: i32,
     base_timestamp: i64,
@@ -192,7 +193,7 @@ fn body_len(record: &Record<'_>, deltas: Deltas) -> usize {
     payload.saturating_add(numbers).saturating_add(headers)
 }
 
-/// The length of a record's attributes field, which the format does not use yet.
+/// The length in bytes of a record's attributes field, which Kafka's record format reserves but does not use.
 const ATTRIBUTES_LEN: usize = 1;
 
 fn headers_len(headers: &[Header<'_>]) -> usize {
@@ -215,7 +216,8 @@ fn count_len(count: usize) -> usize {
     varint::len(i64::try_from(count).unwrap_or(i64::MAX))
 }
 
-/// Writes a record with a body of `body_len` bytes at position `at`, and returns its end position.
+/// Encodes `record` into `out` at byte position `at`, and returns the position after it. `body_len` is the record's
+/// encoded length without its length prefix.
 #[inline]
 fn put_record(out: &mut [u8], at: usize, record: &Record<'_>, deltas: Deltas, body_len: usize) -> usize {
     let body = varint::put(out, at, as_i64(body_len));

@@ -16,11 +16,11 @@ use crate::common::types::{LeaderEpoch, Offset, Timestamp};
 /// The length of a batch header in bytes. The records start at this position.
 pub(crate) const HEADER_LEN: usize = 61;
 
-/// The position of the base offset, which the log patches on append. The CRC does not cover it.
+/// The byte position in a batch of the base offset, which the log overwrites on append. The CRC does not cover it.
 pub(crate) const BASE_OFFSET_AT: usize = 0;
 /// The position of the batch length, which counts the bytes from [`LEADER_EPOCH_AT`] to the end of the batch.
 pub(crate) const BATCH_LENGTH_AT: usize = 8;
-/// The position of the leader epoch, which the log patches on append. The CRC does not cover it.
+/// The byte position in a batch of the leader epoch, which the log overwrites on append. The CRC does not cover it.
 pub(crate) const LEADER_EPOCH_AT: usize = 12;
 pub(crate) const MAGIC_AT: usize = 16;
 /// The position of the CRC-32C, which covers the bytes from [`ATTRIBUTES_AT`] to the end of the batch.
@@ -41,7 +41,7 @@ pub(crate) const LENGTH_EXCLUDES: usize = LEADER_EPOCH_AT;
 /// The maximum length of a batch in bytes, chosen so that the whole length fits in an `i32`.
 pub(crate) const BATCH_LEN_MAX: usize = i32::MAX as usize;
 
-/// The bits of the attributes that name the codec.
+/// The bits of a batch's attributes field that hold the compression codec.
 pub(crate) const CODEC_MASK: i16 = 0b111;
 const LOG_APPEND_TIME_BIT: i16 = 1 << 3;
 /// The attribute bit of a transactional batch. A later transaction marker commits or aborts its records.
@@ -147,7 +147,8 @@ impl BatchHeader {
         self.attributes & CONTROL_BIT != 0
     }
 
-    /// Returns whether the batch is part of a transaction: its records, or its marker.
+    /// Returns whether the batch belongs to a transaction, that is, holds transactional records or a commit or abort
+    /// marker.
     pub(crate) fn is_transactional(&self) -> bool {
         self.attributes & TRANSACTIONAL_BIT != 0
     }
@@ -233,7 +234,7 @@ fn batch_len(header: &[u8; HEADER_LEN]) -> Result<usize, BatchError> {
     let length = i32::from_be_bytes(field(header, BATCH_LENGTH_AT));
     match usize::try_from(length).map(|length| length.saturating_add(LENGTH_EXCLUDES)) {
         Ok(len) if len >= HEADER_LEN => Ok(len),
-        _ => Err(BatchError::Malformed("its length ends within the header")),
+        _ => Err(BatchError::Malformed("its length field is too small for the 61-byte batch header")),
     }
 }
 

@@ -5,30 +5,30 @@ use crate::batch::BatchError;
 use crate::batch::decode::BatchView;
 use crate::common::record::RecordView;
 
-/// The name of the record header that holds a named producer's sequence number, as eight big-endian bytes. It is always
-/// the record's last header.
+/// The name of the record header that holds the sequence number that the application gave the record, as eight
+/// big-endian bytes. A named producer (an idempotent producer whose name the application chooses) adds it as each
+/// record's last header.
 pub const SEQUENCE_HEADER: &str = "hw-seq";
 
 /// The lowest producer ID of a named producer, which is one whose name and sequence numbers the application chooses.
 /// All higher IDs also belong to named producers (format rule F-19).
 pub(crate) const NAMED_PRODUCER_ID_MIN: i64 = 1 << 62;
-/// The attribute bit that marks a named producer's batch from which compaction has removed all records. The base
-/// timestamp field of such a batch stores the highest sequence number of the removed records.
+/// The attribute bit that marks a batch from which compaction has removed all records, if the application had given
+/// those records sequence numbers. The batch's base timestamp field then stores the highest of these numbers.
 ///
 /// Using this bit is safe because Kafka assigns attribute bits from the low end, and its clients ignore unknown bits.
 pub(crate) const LAST_NUMBER_BIT: i16 = 1 << 14; // F-22
 
-/// Returns the sequence number in a record's [`SEQUENCE_HEADER`], or `None` if the record has no valid one.
+/// Returns the application-assigned sequence number in a record's [`SEQUENCE_HEADER`], or `None` if that header is
+/// missing, malformed or not the last one.
 pub(crate) fn number_of(record: &RecordView<'_>) -> Option<u64> {
     let last = record.headers().last()?;
     let value = last.value.filter(|_| last.name == SEQUENCE_HEADER)?;
     value.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// Returns the first and last sequence number of a batch, or `None` if no named producer wrote the batch.
-///
-/// # Errors
-/// [`BatchError`] if the records cannot be read.
+/// Returns the first and last application-assigned sequence number in a batch. Returns `None` if the batch is not from
+/// a named producer, the only kind whose records carry such numbers.
 pub(crate) fn numbers(batch: &BatchView<'_>) -> Result<Option<(u64, u64)>, BatchError> {
     let header = batch.header();
     if header.producer_id < NAMED_PRODUCER_ID_MIN {

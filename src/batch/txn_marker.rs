@@ -19,7 +19,7 @@ pub(crate) enum Outcome {
     Committed = 1,
 }
 
-/// The timestamp of a marker. It is -1, so that lookups by timestamp do not find markers.
+/// The timestamp of every transaction marker. It is -1, so that lookups by timestamp do not find markers.
 const NO_TIMESTAMP: Timestamp = Timestamp(-1);
 
 /// Encodes the marker that ends a producer's transaction. `coordinator` is the coordinator epoch, which is 0 on a

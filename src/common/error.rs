@@ -28,7 +28,7 @@ pub enum Error {
     InvalidConfig {
         /// The name of the setting. This is Kafka's name if Kafka has such a setting.
         setting: &'static str,
-        /// The rejected value.
+        /// The setting's rejected value, as text.
         value: String,
         /// A description of the allowed values.
         limit: String,
@@ -40,16 +40,16 @@ pub enum Error {
     RecordTooLarge {
         /// The topic.
         topic: String,
-        /// The encoded size in bytes.
+        /// The encoded size of the rejected record or batch, in bytes.
         size: usize,
-        /// The topic's limit in bytes.
+        /// The topic's `max.message.bytes`.
         limit: usize,
     },
     /// A record or batch is invalid: for example, the batch is empty, or the record exceeds a limit of the batch
     /// format.
     #[error("{what}")]
     InvalidRecord {
-        /// A description of the problem.
+        /// A description of why the record or batch is invalid.
         what: String,
     },
     /// A record's timestamp is too far from the broker's clock.
@@ -62,9 +62,9 @@ pub enum Error {
         topic: String,
         /// The record's timestamp.
         timestamp: Timestamp,
-        /// The earliest timestamp that the topic accepted at that moment.
+        /// The earliest timestamp that the topic allowed when the record was sent.
         earliest: Timestamp,
-        /// The latest timestamp that the topic accepted at that moment.
+        /// The latest timestamp that the topic allowed when the record was sent.
         latest: Timestamp,
     },
     /// The topic does not exist.
@@ -98,7 +98,7 @@ pub enum Error {
     /// Another broker has locked the data directory.
     #[error("{} is in use by another broker{}; close that broker first, or use another directory", path.display(), describe_lock_holder(*holder))]
     Locked {
-        /// The directory.
+        /// The locked data directory.
         path: PathBuf,
         /// The ID of the process that holds the lock, if known.
         holder: Option<u32>,
@@ -106,7 +106,7 @@ pub enum Error {
     /// The directory is not a Headwater data directory. Its contents were not changed.
     #[error("{} is not a Headwater data directory ({reason}) and was not changed; check the path (a new broker needs an empty directory)", path.display())]
     NotADataDirectory {
-        /// The directory.
+        /// The directory that the broker tried to open.
         path: PathBuf,
         /// The reason why the directory was not recognized.
         reason: String,
@@ -118,13 +118,13 @@ pub enum Error {
         path.display()
     )]
     MemberDirectory {
-        /// The directory.
+        /// The cluster node's data directory.
         path: PathBuf,
     },
     /// A file has a format version that this release does not support. The file was not read.
     #[error("{} has format version {found}, but this release reads up to {supported}; open it with a newer release", path.display())]
     UnsupportedVersion {
-        /// The file.
+        /// The file with the unsupported format version.
         path: PathBuf,
         /// The file's format version.
         found: u32,
@@ -161,9 +161,9 @@ pub enum Error {
     /// A file operation failed.
     #[error("cannot {what} {}: {source}", path.display())]
     Io {
-        /// The operation.
+        /// The name of the file operation that failed, such as "write".
         what: &'static str,
-        /// The file.
+        /// The file or directory on which the operation failed.
         path: PathBuf,
         /// The error from the operating system.
         source: Arc<io::Error>,
@@ -176,11 +176,11 @@ pub enum Error {
         "{partition} rejects appends because a disk write or fsync failed ({source}); records before offset {durable_end} are synced and readable; check the disk, then reopen the broker to recover the rest"
     )]
     Fenced {
-        /// The partition.
+        /// The partition that rejects appends.
         partition: TopicPartition,
         /// The flushed offset: all records before it are known to be on disk.
         durable_end: Offset,
-        /// The first I/O error.
+        /// The I/O error that made the partition fail.
         source: Arc<io::Error>,
     },
     /// The offset is before the start or after the end of the log.
@@ -202,7 +202,7 @@ pub enum Error {
         "group {group:?} is already in use, and a queue needs exclusive use of its group; close the other reader or choose another name"
     )]
     GroupInUse {
-        /// The group.
+        /// The name of the consumer group that is already in use.
         group: String,
     },
     /// The request must go to the cluster's coordinator, which is another node. The coordinator is the leader of shard
@@ -211,7 +211,8 @@ pub enum Error {
         "this node is not the coordinator for {what}; retry on the leader of shard 0, which `cluster().status()` shows, or retry here after this node becomes the leader"
     )]
     NotCoordinator {
-        /// The name of the coordinator's data that the request needed, such as the groups or the transactions.
+        /// A description of the cluster state that the request needed and that only the coordinator node serves, such
+        /// as consumer groups or transactions.
         what: String,
     },
     /// The consumer has no group, so it cannot commit offsets.
@@ -244,7 +245,7 @@ pub enum Error {
     WrongType {
         /// The topic.
         topic: String,
-        /// The existing resource's kind (topic or queue) and value type.
+        /// The kind (memory topic or queue) and value type that the name is already registered with.
         is: String,
         /// The kind (topic or queue) and value type that the caller asked for.
         asked: String,
@@ -253,7 +254,7 @@ pub enum Error {
     /// the gap.
     #[error("{missed} values were dropped before this group read them")]
     Lagged {
-        /// The exact number of missed values.
+        /// The exact number of values that were dropped before the consumer read them.
         missed: u64,
     },
     /// The topic was deleted.
@@ -378,7 +379,8 @@ pub enum Error {
         /// The producer ID.
         producer_id: i64,
     },
-    /// The visibility timeout of a queue delivery has expired, so the job has been or will be redelivered.
+    /// The visibility timeout of a job from a work queue expired before the worker acknowledged the job, so the job has
+    /// been or will be redelivered.
     #[error(
         "the visibility timeout for offset {offset} of {partition} in queue {queue:?} has expired; the call had no effect and the job will be redelivered: extend the delivery in time, or choose a longer visibility timeout"
     )]
@@ -410,9 +412,9 @@ pub enum Error {
     Throttled {
         /// The name of the user or client whose quota was exceeded.
         who: String,
-        /// The quantity that the quota limits.
+        /// The quantity that the exceeded quota limits, such as bytes.
         what: &'static str,
-        /// The allowed rate per second.
+        /// The rate per second that the quota allows.
         per_second: u64,
         /// The remaining throttle time.
         retry_after: Duration,
@@ -423,10 +425,10 @@ pub enum Error {
     NoQuota {
         /// The name of the user or client whose quota is zero.
         who: String,
-        /// The quantity that the quota limits.
+        /// The quantity for which the quota is zero, such as bytes.
         what: &'static str,
     },
-    /// A listener could not be opened.
+    /// A network listener could not be opened on its address.
     #[error("cannot listen on {address}: {source}; check the address, or use port 0 to pick a free port")]
     Listen {
         /// The address to listen on.
@@ -437,7 +439,7 @@ pub enum Error {
     /// A codec could not encode or decode a value.
     #[error("{what}: {reason}")]
     Codec {
-        /// A description of the failed operation, with the value's type and the record, if there is one.
+        /// A description of the failed encoding or decoding. It names the value's type, and the record if there is one.
         what: String,
         /// The codec's error message.
         reason: String,
@@ -445,7 +447,7 @@ pub enum Error {
     /// The broker, producer or consumer was closed.
     #[error("{what} is closed")]
     Closed {
-        /// The component that is closed.
+        /// The name of the closed component, such as "the broker".
         what: &'static str,
     },
     /// This node has had no contact with a quorum for longer than `max_auth_staleness`, so its ACLs may be stale. It
@@ -465,7 +467,7 @@ pub enum Error {
         "{what} needs a cluster, and this broker is standalone: open it with `Broker::builder().cluster(..)` or `Broker::connect`; {way_out}"
     )]
     NoCluster {
-        /// The requested operation.
+        /// The name of the requested operation, which needs a cluster.
         what: &'static str,
         /// Advice on what to use instead on a standalone broker.
         way_out: &'static str,
@@ -493,7 +495,7 @@ pub enum Error {
     /// Code that ran during a send, such as a custom partitioner, panicked. The record was not sent.
     #[error("{what} panicked; the record was not sent")]
     Panicked {
-        /// The component that panicked.
+        /// A description of the code that panicked during the send, such as the partitioner.
         what: &'static str,
     },
 }
@@ -503,9 +505,9 @@ pub enum Error {
 #[error("{} of {partition} is corrupt at byte {position} ({reason}): offsets {from} to {to} (exclusive) cannot be read; restore the file, or open the broker with OnCorruption::Skip to skip them", path.display())]
 #[doc(alias = "Damage")]
 pub struct Corruption {
-    /// The partition.
+    /// The partition whose log is corrupt.
     pub partition: TopicPartition,
-    /// The file.
+    /// The file that contains the corrupt bytes.
     pub path: PathBuf,
     /// The byte position in the file at which the corruption begins.
     pub position: u64,
@@ -513,7 +515,7 @@ pub struct Corruption {
     pub from: Offset,
     /// The first offset after the corrupt range.
     pub to: Offset,
-    /// A description of the check that failed.
+    /// A description of the checksum or format check that the stored bytes failed.
     pub reason: &'static str,
 }
 

@@ -9,9 +9,9 @@ use crate::common::types::{Offset, PartitionId, Timestamp};
 /// A record header: a name and an optional value. Headers keep their order, and names may repeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header<'a> {
-    /// The name; may repeat within a record.
+    /// The header's name. Several headers of one record may have the same name.
     pub name: &'a str,
-    /// The value; `None` is null, which is not the same as empty.
+    /// The header's value. `None` is null, which is not the same as empty.
     pub value: Option<&'a [u8]>,
 }
 
@@ -194,7 +194,7 @@ impl<'a> RecordView<'a> {
 /// that returns `Box<dyn std::error::Error>`, write `.map_err(Error::from)?`.
 #[derive(Clone, Debug)]
 pub struct SendError<'a> {
-    /// The record, unchanged.
+    /// The rejected record, exactly as the caller passed it.
     pub record: Record<'a>,
     /// The reason why the record was rejected.
     pub error: Box<Error>,

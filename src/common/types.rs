@@ -112,7 +112,8 @@ pub struct TopicId(pub u128);
 
 impl TopicId {
     /// The mask of the low 32 bits of a topic ID. These bits are all zero if and only if the topic accepts atomic
-    /// batches, in which case a cluster places the topic in the metadata shard (format rule F-3).
+    /// batches (all-or-nothing writes to several partitions). A cluster places such a topic in the Raft group that
+    /// stores the metadata (format rule F-3).
     pub(crate) const SHARD_BITS: u128 = (1 << 32) - 1;
 
     /// Returns whether a cluster places all of the topic's partitions in shard 0, the Raft group that also stores the

@@ -46,7 +46,7 @@ pub struct Builder<H> {
     handle: PhantomData<fn() -> H>,
 }
 
-/// The default number of slots in a memory topic or queue.
+/// The default capacity of a memory topic or queue, in values.
 const CAPACITY_DEFAULT: usize = 1024;
 const CAPACITY_MIN: usize = 2;
 const CAPACITY_MAX: usize = 1 << 30;
@@ -68,13 +68,14 @@ impl<H: Handle> Builder<H> {
         }
     }
 
-    /// Sets the number of values that the ring can hold: 2 to 2^30, rounded up to a power of two. Default: 1024.
+    /// Sets the number of values that the topic or queue can hold: 2 to 2^30, rounded up to a power of two. Default:
+    /// 1024.
     pub fn capacity(mut self, values: usize) -> Self {
         self.capacity = values;
         self
     }
 
-    /// Sets what a send does when the ring is full. Default: [`OnFull::Block`].
+    /// Sets what a send does when the topic or queue is full. Default: [`OnFull::Block`].
     pub fn on_full(mut self, on_full: OnFull) -> Self {
         self.on_full = on_full;
         self
@@ -87,8 +88,8 @@ impl<H: Handle> Builder<H> {
         self
     }
 
-    /// Sets the memory layout of the ring's slots. Default: [`SlotLayout::Dense`](crate::SlotLayout::Dense). A topic
-    /// with a single producer is always dense.
+    /// Sets the memory layout of the topic's ring buffer. Default: [`SlotLayout::Dense`](crate::SlotLayout::Dense). A
+    /// topic with a single producer is always dense.
     pub fn layout(mut self, layout: config::SlotLayout) -> Self {
         self.layout = layout;
         self

@@ -6,7 +6,7 @@ use crate::common::config::WaitStrategy;
 use crate::common::types::TopicName;
 use crate::ring::multicast::{Ring, RingConfig};
 
-/// A ring together with its topic's name and wait strategy. Cloning it is cheap.
+/// The shared state of a memory topic or queue: its ring buffer, name and wait strategy. Cloning it is cheap.
 #[derive(Debug)]
 pub(super) struct Channel<T> {
     pub(super) name: TopicName,
@@ -16,7 +16,7 @@ pub(super) struct Channel<T> {
 }
 
 impl<T> Channel<T> {
-    /// Creates a channel with an empty ring. Returns `None` if the ring cannot be allocated.
+    /// Creates the shared state of a new memory topic or queue. Returns `None` if its ring buffer cannot be allocated.
     pub(super) fn new(name: TopicName, policy: RingConfig, wait: WaitStrategy) -> Option<Self> {
         let ring = Arc::new(Ring::new(policy)?);
         let source = Arc::new(CloseGuard(Arc::clone(&ring)));
@@ -35,8 +35,9 @@ impl<T> Clone for Channel<T> {
     }
 }
 
-/// A guard that closes the ring when dropped. Topic handles, producers and the broker share one guard, so the ring
-/// closes once none of them is left. Consumers therefore never wait for a value that cannot be sent.
+/// A guard that closes a memory topic's ring buffer when dropped. Topic handles, producers and the broker share one
+/// guard, so the topic closes once none of them is left. Consumers therefore never wait for a value that cannot be
+/// sent.
 #[derive(Debug)]
 pub(super) struct CloseGuard<T>(Arc<Ring<T>>);
 

@@ -22,7 +22,7 @@ impl<T> Topic<T> {
         self.consumer_builder().join()
     }
 
-    /// Returns a builder for a standalone consumer.
+    /// Returns a builder for a standalone consumer, which shares no group with others and so receives every value.
     pub fn consumer_builder(&self) -> ConsumerBuilder<T> {
         ConsumerBuilder::new(&self.0, None)
     }
@@ -51,16 +51,16 @@ impl<T> ConsumerBuilder<T> {
         Self { channel: channel.clone(), joining, prefetch: 1 }
     }
 
-    /// Starts a new group at the oldest value that the ring still retains. Has no effect if the group already exists.
+    /// Starts a new group at the oldest value that the topic still retains. Has no effect if the group already exists.
     ///
-    /// This can exclude up to a quarter of a full ring, which producers may be about to overwrite. It never excludes a
+    /// This can exclude up to a quarter of a full topic, which producers may be about to overwrite. It never excludes a
     /// value that another group has yet to read.
     pub fn from_oldest(mut self) -> Self {
         self.joining.start = Start::Oldest;
         self
     }
 
-    /// Makes a new group lossy. When the ring is full, the group misses its oldest values instead of blocking
+    /// Makes a new group lossy. When the topic is full, the group misses its oldest values instead of blocking
     /// producers, and receives [`Lagged`] with their number.
     ///
     /// An existing group keeps the setting of its first member. Use [`Consumer::is_lossy`] to check it.
@@ -138,7 +138,7 @@ impl<T> Consumer<T> {
     }
 
     /// Returns the number of values that this consumer's group has yet to read, including prefetched ones. This briefly
-    /// takes the lock that joining and leaving use.
+    /// takes an internal lock, which consumers also take to join or leave a group.
     pub fn lag(&self) -> u64 {
         self.reader.lag()
     }
@@ -148,7 +148,7 @@ impl<T> Consumer<T> {
         self.reader.missed()
     }
 
-    /// Returns whether the group misses values instead of blocking producers when the ring is full. A group is lossy if
+    /// Returns whether the group misses values instead of blocking producers when the topic is full. A group is lossy if
     /// its first member requested it, or if the topic uses [`OnFull::DropOldest`](crate::OnFull::DropOldest).
     pub fn is_lossy(&self) -> bool {
         self.reader.is_lossy()
@@ -296,7 +296,8 @@ impl<T: Clone + Sync> Consumer<T> {
     }
 }
 
-/// Blocks for up to `timeout` until `reader` has a value, and returns whether it has one.
+/// Blocks for up to `timeout` until `reader` has a value to read, and returns whether it has one. `max` is the number
+/// of values that the reader may claim from its group at once.
 pub(super) fn wait_timeout<T>(reader: &mut Reader<T>, max: u64, timeout: Duration) -> Result<bool, RecvError> {
     // Only read the clock if it is necessary to wait.
     let answer = match reader.ready(max) {

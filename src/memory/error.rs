@@ -98,7 +98,8 @@ impl<T> From<SendError<T>> for Error {
     }
 }
 
-/// A failed send of a slice, with the number of sent values and the reason. `?` converts it into an [`Error`].
+/// A failed attempt to send a slice of values to a memory topic or queue, with the number of values that were sent and
+/// the reason. `?` converts it into an [`Error`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("sent only {sent} values of the slice: {refused}")]
 pub struct SendSliceError {
@@ -130,7 +131,8 @@ impl From<SendSliceError> for Error {
     }
 }
 
-/// A gap in a group's values: they were dropped before the group read them. The next read continues after the gap.
+/// A notice that a memory topic dropped values before the consumer's group read them. The next read continues after the
+/// gap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{missed} values were dropped before this group read them")]
 pub struct Lagged {

@@ -16,8 +16,8 @@ pub(super) mod sealed {
     }
 }
 
-/// Implements the common methods and traits for a newtype around `Channel`. `values` gives the bounds on the value
-/// type, and `takes` is `true` for a queue.
+/// Implements the methods and traits that `Topic` and `Queue` share, for the type `$handle`. `values` gives the trait
+/// bounds on the value type. `takes` is `true` for a queue, whose consumers take ownership of the values.
 macro_rules! impl_handle {
     ($handle:ident, $path:literal, values: [$($bounds:tt)+], takes: $takes:literal) => {
         impl<T> $handle<T> {
@@ -26,7 +26,7 @@ macro_rules! impl_handle {
                 &self.0.name
             }
 
-            /// Returns the number of slots in the ring, which is a power of two.
+            /// Returns the number of values that the topic or queue can hold, which is a power of two.
             pub fn capacity(&self) -> usize {
                 self.0.capacity()
             }
@@ -42,8 +42,8 @@ macro_rules! impl_handle {
                 self.0.ring.is_closed()
             }
 
-            /// Returns the current metrics. This briefly takes an internal lock, so it can delay consumers that join or
-            /// leave, and producers that find the ring full.
+            /// Returns the current metrics of the topic or queue. This briefly takes an internal lock, so it can delay
+            /// consumers that join or leave, and producers that find the topic full.
             pub fn metrics(&self) -> Metrics {
                 self.0.metrics()
             }

@@ -17,7 +17,7 @@ pub struct Metrics {
     /// Number of values that the slowest consumer group has not read. If there is no group, this is the number of
     /// retained values that a new group could read.
     pub depth: u64,
-    /// Total time that producers have waited for a free slot.
+    /// Total time that producers have waited because the topic or queue was full.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub blocked: Duration,
     /// Current number of producers.
@@ -33,13 +33,13 @@ pub struct Metrics {
 pub struct GroupMetrics {
     /// The group's name, or `None` for a standalone consumer and for a queue's group.
     pub name: Option<String>,
-    /// Current number of members.
+    /// Current number of consumers in the group.
     pub members: usize,
-    /// Number of values that no member has read, including prefetched ones.
+    /// Number of values that no consumer in the group has read, including prefetched ones.
     pub lag: u64,
     /// Total number of values that were dropped before the group read them.
     pub dropped: u64,
-    /// Whether the group misses values instead of blocking producers when the ring is full.
+    /// Whether the group misses values instead of blocking producers when the topic is full.
     pub is_lossy: bool,
 }
 

@@ -129,7 +129,7 @@ impl<T> Producer<T> {
         }
     }
 
-    /// Reserves a slot, blocking like [`send`](Self::send), and then sends the value that `make` returns. Consumers
+    /// Waits for room in the topic like [`send`](Self::send), and then sends the value that `make` returns. Consumers
     /// never wait for `make`. If it panics, nothing is sent.
     ///
     /// # Errors
@@ -141,11 +141,7 @@ impl<T> Producer<T> {
         Permit(self).send(make()).map_err(|error| error.refused)
     }
 
-    /// Sends the value that `make` returns if a slot is free. Does not block.
-    ///
-    /// # Errors
-    /// Fails if the topic is full or closed. Either `make` was not called, or the topic was closed before the value was
-    /// published and the value is dropped.
+    /// Sends the value that `make` returns if the topic has room for it. Does not block.
     pub fn try_send_with(&mut self, make: impl FnOnce() -> T) -> Result<(), SendErrorKind> {
         self.writer.try_reserve().map_err(|rejection| self.error_kind(rejection))?;
         Permit(self).send(make()).map_err(|error| error.refused)
@@ -205,8 +201,8 @@ impl<T> Producer<T> {
         self.put_reserved(value, reserved)
     }
 
-    /// Waits asynchronously for a free slot, and returns a [`Permit`] to send one value. This is cancel-safe: a dropped
-    /// future reserves nothing.
+    /// Waits asynchronously until the topic has room for one value, and returns a [`Permit`] to send it. This is
+    /// cancel-safe: a dropped future reserves nothing.
     ///
     /// # Errors
     /// Fails if the topic is full and uses [`OnFull::Reject`]. A closed topic is reported either here or by
@@ -250,7 +246,8 @@ impl<T> Producer<T> {
         self.writer.put(value).map_err(|value| self.send_error(value, PushError::Closed))
     }
 
-    /// Sends the value if the reservation succeeded. Otherwise returns the value with the reservation's error.
+    /// Sends `value` if `reserved`, the result of reserving room for it in the topic, is `Ok`. Otherwise returns the
+    /// value with that error.
     #[inline]
     fn put_reserved(&mut self, value: T, reserved: Result<(), PushError>) -> Result<(), SendError<T>> {
         match reserved {
@@ -348,17 +345,12 @@ impl<T> fmt::Debug for Producer<T> {
     }
 }
 
-/// A reserved slot for one value, returned by [`Producer::reserve_async`].
-///
-/// Dropping an unused permit cancels the reservation. If the producer reserves several slots at a time, it keeps the
-/// slot for its next value. Otherwise the slot becomes available to other producers.
+/// A reservation of room (one ring buffer slot) for one value in a memory topic or queue, returned by
+/// [`Producer::reserve_async`].
 pub struct Permit<'a, T>(&'a mut Producer<T>);
 
 impl<T> Permit<'_, T> {
-    /// Sends a value into the reserved slot. Does not block.
-    ///
-    /// # Errors
-    /// Returns the value in the error if the topic has been closed.
+    /// Sends a value into the room that this permit reserved in the topic. Does not block.
     pub fn send(self, value: T) -> Result<(), SendError<T>> {
         self.0.put(value)
     }

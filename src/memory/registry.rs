@@ -15,8 +15,8 @@ use crate::platform::sync::plain::Mutex;
 /// A broker's memory topics and queues by name, with their types.
 #[derive(Default)]
 pub(crate) struct MemoryRegistry {
-    /// The registered topics. Lock order: a thread that holds this mutex may lock a ring's `groups` mutex to read
-    /// metrics, and takes no other lock.
+    /// The registered topics and queues. Lock order: a thread that holds this mutex may lock the `groups` mutex of a
+    /// topic's ring buffer to read metrics, and takes no other lock.
     state: Mutex<State>,
 }
 
@@ -28,7 +28,7 @@ struct State {
 
 struct RegistryEntry {
     channel: Box<dyn AnyChannel>,
-    /// The kind of handle and its value type, for error messages.
+    /// A description of the entry for error messages, such as "memory queue of u32".
     description: String,
     handle: TypeId,
 }
@@ -42,7 +42,8 @@ impl RegistryEntry {
         self.channel.is_closed()
     }
 
-    /// Returns the channel if it was registered with the handle type `H`.
+    /// Returns the shared state of this topic or queue, or `None` if it was not created as an `H`, such as
+    /// `Topic<u32>`.
     fn downcast<H: Handle>(&self) -> Option<Channel<H::Value>> {
         let channel = self.channel.as_any().downcast_ref::<Channel<H::Value>>()?;
         (self.handle == TypeId::of::<H>()).then(|| channel.clone())
@@ -106,7 +107,8 @@ impl MemoryRegistry {
     }
 }
 
-/// A type-erased [`Channel`].
+/// The shared state of a memory topic or queue ([`Channel`]) with its value type erased, so that one map can hold all
+/// of them.
 trait AnyChannel: Any + Send + Sync {
     fn close(&self);
     fn is_closed(&self) -> bool;

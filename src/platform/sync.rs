@@ -106,10 +106,11 @@ pub(crate) struct Barrier {
 }
 
 impl Barrier {
-    /// A barrier whose light and heavy halves are both SeqCst fences.
+    /// A memory barrier that does not use `membarrier`: its `light` and `heavy` methods are both SeqCst fences.
     pub(crate) const SYMMETRIC: Self = Self { is_asymmetric: false };
 
-    /// Creates an asymmetric barrier if this process can use `membarrier`, and a symmetric one otherwise.
+    /// Creates a memory barrier. If this process can use Linux's `membarrier`, the barrier is asymmetric: `light` is
+    /// nearly free and `heavy` makes a system call. Otherwise both are SeqCst fences.
     pub(crate) fn new() -> Self {
         Self { is_asymmetric: asymmetric::is_ready() }
     }

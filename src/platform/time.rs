@@ -32,7 +32,8 @@ enum Source {
 #[derive(Debug)]
 struct Manual {
     now: AtomicI64,
-    /// The total time by which the clock was advanced. `Clock::jump` does not change it.
+    /// The total milliseconds added by `Clock::advance`, which serve as the monotonic time for timeouts. `Clock::jump`
+    /// does not change it.
     uptime: AtomicU64,
     /// Observers of `Clock::advance`. No callback runs and no other lock is taken while this lock is held.
     watchers: Mutex<Vec<Weak<dyn ClockObserver>>>,

@@ -13,8 +13,8 @@ macro_rules! event {
     };
 }
 
-/// Does nothing, because the `tracing` feature is disabled. The dead branch makes the compiler count the values as
-/// used.
+/// Stands in for emitting a `tracing` event when the `tracing` feature is disabled, and does nothing. The `if false`
+/// branch avoids unused-variable warnings for the event's field values.
 #[cfg(not(feature = "tracing"))]
 macro_rules! event {
     (target: $target:literal, $level:ident, $message:literal $(, $field:ident = $value:expr)+ $(,)?) => {
@@ -32,7 +32,8 @@ macro_rules! span {
     };
 }
 
-/// Returns a placeholder guard, because the `tracing` feature is disabled.
+/// Stands in for entering a `tracing` span when the `tracing` feature is disabled, and returns a guard that does
+/// nothing.
 #[cfg(not(feature = "tracing"))]
 macro_rules! span {
     (target: $target:literal, $name:literal $(, $field:ident = $value:expr)+ $(,)?) => {{

@@ -18,10 +18,11 @@ use crate::ring::seeded_bugs::{Bug, is_seeded};
 /// lock, after that thread has written the remaining items and unlocked. The writer is used again afterwards, so it
 /// must stay consistent across a panic.
 pub(crate) trait Writer {
-    /// The type of the submitted items.
+    /// The type of the items that threads submit to the combiner and that this writer processes.
     type Item;
 
-    /// Writes the next item. Must not submit to the combiner that owns this writer.
+    /// Writes the next item that a thread submitted to the combiner. Must not submit to the combiner that owns this
+    /// writer.
     fn write(&mut self, item: Self::Item);
 
     /// Finishes a series of `write` calls. The combiner calls this before it unlocks, and also after at most as many
@@ -44,8 +45,8 @@ pub(crate) trait Writer {
 ///   position tries to lock after publishing, so it is responsible for both items.
 pub(crate) struct Combiner<W: Writer> {
     queue: Arc<Queue<W::Item>>,
-    /// The combiner lock, which guards the writer and the queue's consumer. Lock order: the writer's own locks are
-    /// taken while this one is held, never the reverse.
+    /// The combiner lock, which guards the `Writer` and the consuming end of `queue`. Lock order: any locks inside the
+    /// `Writer` are taken while this one is held, never the reverse.
     state: CachePadded<Mutex<CombinerState<W>>>,
     /// Number of threads that are blocked on the combiner lock, or about to block. A thread increments this before it
     /// waits, and decrements it once it holds the lock.
@@ -56,7 +57,7 @@ pub(crate) struct Combiner<W: Writer> {
     wants_handoff: AtomicBool,
 }
 
-/// The state that the combiner lock guards.
+/// The state that a combiner's lock guards: the writer, and the consuming end of the queue of submitted items.
 struct CombinerState<W: Writer> {
     writer: W,
     drain: Drain<W::Item>,
@@ -117,8 +118,9 @@ impl<W: Writer> Combiner<W> {
         result.expect("`f` has a result, because a panic in `f` was resumed above")
     }
 
-    /// Tries to take the lock after a push. Returns `None` if another thread holds it and is sure to see the pushed
-    /// item. If the holder has requested a handoff, waits for the lock instead.
+    /// Tries to take the combiner lock after this thread has queued an item. Returns `None` if another thread holds the
+    /// lock and is sure to write the item. If that thread has asked to be relieved (`wants_handoff`), waits for the
+    /// lock instead.
     fn try_lock_after_push(&self) -> Option<MutexGuard<'_, CombinerState<W>>> {
         if is_seeded(Bug::CombinerNeverOffers) {
             return None;
@@ -146,7 +148,8 @@ impl<W: Writer> Combiner<W> {
     }
 
     /// Takes the combiner lock, blocking if necessary, and counts this thread in `announced` while it waits. After
-    /// unlocking, the caller must recheck the queue, unless another thread is waiting for the lock.
+    /// unlocking, the caller must check the queue for newly submitted items, unless another thread is waiting for the
+    /// lock.
     fn lock_announced(&self) -> MutexGuard<'_, CombinerState<W>> {
         if let Some(state) = self.state.try_lock() {
             return state;
@@ -169,7 +172,8 @@ impl<W: Writer> Combiner<W> {
         self.announced.load(Ordering::Relaxed) > 0
     }
 
-    /// Writes queued items until the queue is empty or another thread has announced that it will take the lock.
+    /// Writes the items that threads have submitted, until the queue is empty or another thread is waiting for the
+    /// combiner lock and can take over. `panics` stores the writer's first panic.
     fn combine<'a>(&'a self, mut state: MutexGuard<'a, CombinerState<W>>, panics: &mut FirstPanic) {
         let run_max = self.queue.capacity();
         let mut served = 0;
@@ -196,8 +200,8 @@ impl<W: Writer> Combiner<W> {
         }
     }
 
-    /// Checks the queue after unlocking. Returns the lock again if there is an item to write and no other thread has
-    /// taken the lock.
+    /// Checks for items that were submitted while this thread was releasing the combiner lock. Takes the lock again and
+    /// returns its guard if there is such an item and no other thread has the lock.
     fn recheck_queue(&self) -> Option<MutexGuard<'_, CombinerState<W>>> {
         if is_seeded(Bug::CombinerLeavesUnseen) {
             return None;
@@ -211,8 +215,8 @@ impl<W: Writer> Combiner<W> {
 }
 
 impl<W: Writer> CombinerState<W> {
-    /// Pops and writes up to `run_max` items, and then calls [`Writer::end_run`]. Stops early if a write panics.
-    /// Returns the number of items that were popped.
+    /// Pops up to `run_max` submitted items from the queue, writes them, and then calls [`Writer::end_run`]. Stops
+    /// early if a write panics, and stores the panic in `panics`. Returns the number of items that were popped.
     fn run(&mut self, run_max: usize, panics: &mut FirstPanic) -> usize {
         let mut taken = 0;
         panics.run(|| {

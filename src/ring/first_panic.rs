@@ -8,7 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 pub(crate) struct FirstPanic(Option<Box<dyn Any + Send>>);
 
 impl FirstPanic {
-    /// Runs `step` and returns its result, or `None` if it panicked.
+    /// Runs `step` and returns its result, or `None` if it panicked. The first such panic is stored for `resume`.
     pub(crate) fn run<R>(&mut self, step: impl FnOnce() -> R) -> Option<R> {
         // The caller is responsible for unwind safety: later steps see any state that this step leaves half updated.
         match catch_unwind(AssertUnwindSafe(step)) {

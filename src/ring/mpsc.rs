@@ -27,9 +27,10 @@ use crate::ring::slot::Slot;
 /// - MPSC-5: nothing that can panic runs between a claim and the store of its stamp. So once all producers are gone,
 ///   every position below `tail` has been published, and the live values are exactly those in `head..tail`.
 pub(crate) struct Queue<T> {
-    /// The next position to be claimed.
+    /// The position at which the next producer will push. Positions count all pushes from 0, and a producer claims one
+    /// by incrementing this field.
     tail: CachePadded<AtomicU64>,
-    /// The next position to be popped. Only the consumer stores it.
+    /// The position of the next value to pop, which equals the number of pops so far. Only the consumer stores it.
     head: CachePadded<AtomicU64>,
     slots: Box<[Slot<T>]>,
 }
@@ -92,11 +93,8 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Returns `true` if there is nothing to pop, that is, if the value at the head is not published.
-    ///
-    /// The head position may already be claimed, and later positions may be published. Those values only become
-    /// reachable when the head is published, so every producer must make sure that the queue is drained after its push.
-    /// Across threads, the result is only as current as the caller's fences make it.
+    /// Returns `true` if there is nothing to pop, that is, if no producer has finished writing (published) the value at
+    /// the head of the queue.
     pub(crate) fn is_empty(&self) -> bool {
         // Relaxed: a stale head points to a slot whose stamp belongs to a later lap, so the queue looks empty. That
         // only happens if another thread is draining the queue or has drained it.
@@ -141,7 +139,8 @@ pub(crate) struct Drain<T> {
 }
 
 impl<T> Drain<T> {
-    /// Pops the next value, or returns `None` if it has not been published.
+    /// Pops the next value. Returns `None` if the queue is empty, or if the producer of that value has not finished
+    /// writing it.
     pub(crate) fn pop(&mut self) -> Option<T> {
         let slot = self.queue.slot(self.head);
         if slot.stamp() != self.head + 1 {
@@ -162,12 +161,14 @@ impl<T> Drain<T> {
         self.queue.tail.load(Ordering::Relaxed)
     }
 
-    /// Pops the next value if its position is below `end`, which must come from `claimed_end`.
+    /// Pops the next value, or returns `None` if all values before the queue position `end` have been popped. `end`
+    /// must come from `claimed_end`.
     ///
-    /// If the position is claimed but not yet published, this spins and then yields until it is. The wait is normally
-    /// short, because the producer is only a few instructions from the end of `push`.
+    /// If a producer has begun to push the next value, this spins and then yields until the push finishes. The wait is
+    /// normally short, because the producer is only a few instructions from the end of `push`.
     pub(crate) fn pop_below(&mut self, end: u64) -> Option<T> {
-        /// Number of spins after which the producer is assumed to be preempted, so that yielding is better.
+        /// Number of spins while waiting for a producer to finish its push. After that, the producer is assumed to be
+        /// preempted, and the consumer yields instead.
         const SPINS: u32 = 64;
         if self.head >= end {
             return None;

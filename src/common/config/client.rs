@@ -23,7 +23,7 @@ pub enum Acks {
     /// The record is fsynced to disk and survives a power loss. Concurrent sends share one fsync (group commit).
     #[default]
     Synced,
-    /// The record is on disk on a majority of its partition's voters, so it survives the loss of any minority. A
+    /// The record is on disk on a majority of its partition's Raft voters, so it survives the loss of any minority. A
     /// cluster gives this guarantee for every send. Choose this level to require it: a standalone broker then returns
     /// [`Error::NoCluster`](crate::Error::NoCluster). In a one-node cluster, that node is the majority.
     ///

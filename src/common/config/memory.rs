@@ -20,8 +20,8 @@ pub enum OnFull {
 #[non_exhaustive]
 #[doc(alias = "Keep")]
 pub enum MemoryRetention {
-    /// A value is kept until its slot is reused, and is dropped by the thread that overwrites it. Late consumers can
-    /// start with the values that remain. This is the default, and much the faster option.
+    /// A value stays in the topic's ring buffer until a newer value overwrites it, and the overwriting thread drops it.
+    /// Late consumers can start with the values that remain. This is the default, and much the faster option.
     #[default]
     UntilOverwritten,
     /// A value is dropped once every group has read it. Use this if a prompt drop matters, as for a lock or a large
@@ -43,7 +43,7 @@ pub enum WaitStrategy {
     Park,
 }
 
-/// The memory layout of the slots of a multi-producer memory topic.
+/// The memory layout of the ring buffer of a multi-producer memory topic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 #[doc(alias = "Layout")]

@@ -26,7 +26,7 @@ pub(crate) enum OpenMode {
     /// Open the topic, creating it first if necessary.
     OpenOrCreate,
 }
-/// The default size in bytes of the key map that one compaction pass uses.
+/// The default memory limit in bytes for the map from each key to its latest offset, which log compaction builds.
 #[doc(alias = "log.cleaner.dedupe.buffer.size")]
 pub const COMPACTION_MEMORY_DEFAULT: usize = 128 << 20;
 

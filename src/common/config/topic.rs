@@ -240,8 +240,8 @@ impl TopicConfig {
         Self { segment_bytes: least.checked_next_multiple_of(PAGE).unwrap_or(least), ..self.clone() }
     }
 
-    /// Returns whether `seen` equals these settings, either exactly or after the adjustment that
-    /// [`for_older_nodes`](Self::for_older_nodes) makes.
+    /// Returns whether `seen`, a topic's configuration as the cluster reports it, equals these settings. It may also
+    /// differ by the rounding of `segment_bytes` that [`for_older_nodes`](Self::for_older_nodes) applies.
     pub(crate) fn is_seen_as(&self, seen: &Self) -> bool {
         self == seen || self.for_older_nodes() == *seen
     }
@@ -296,8 +296,9 @@ impl TopicConfig {
         Ok(())
     }
 
-    /// Derives the ID of a new topic from the random number `drawn`. The bits in `TopicId::SHARD_BITS` are cleared if
-    /// the topic accepts atomic batches. Otherwise at least one of them is set.
+    /// Derives the ID of a new topic from the random number `drawn`. The ID's low 32 bits (`TopicId::SHARD_BITS`)
+    /// record whether the topic accepts atomic batches: they are all zero if it does, and otherwise at least one is
+    /// set.
     pub(crate) fn id_from(&self, drawn: u128) -> TopicId {
         match TopicId(drawn) {
             _ if self.atomic_batches => TopicId(drawn & !TopicId::SHARD_BITS),

@@ -504,7 +504,8 @@ fn free_space(path: &Path) -> io::Result<u64> {
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Reports unlimited space. On Windows, a full disk is detected only when an allocation fails.
+/// Returns `u64::MAX` as the free disk space, because Headwater does not query it on this platform (Windows). A full
+/// disk is detected only when an allocation fails.
 #[cfg(not(unix))]
 fn free_space(_: &Path) -> io::Result<u64> {
     Ok(u64::MAX)

@@ -21,12 +21,13 @@ static FORKS: AtomicU64 = AtomicU64::new(0);
 static LOCKS: Mutex<Vec<Entry>> = Mutex::new(Vec::new());
 
 struct Entry {
-    /// The lock file.
+    /// The path of a data directory's lock file.
     path: PathBuf,
     /// A unique ID of this lock. Two locks can have the same path if the directory was replaced after the first was
     /// taken.
     id: u64,
-    /// The descriptor that holds the lock, or `None` if the entry was inherited from a parent process through a fork.
+    /// The open lock file whose descriptor holds the lock, or `None` if a parent process took the lock and then forked
+    /// this one.
     file: Option<std::fs::File>,
 }
 
@@ -90,7 +91,8 @@ pub(super) struct HeldLock {
 }
 
 impl HeldLock {
-    /// Locks `file`, which was opened at `path`.
+    /// Takes an exclusive lock on `file`, which was opened at `path`, without blocking. Registers the lock, so that a
+    /// forked child closes its copy of the descriptor.
     pub(super) fn acquire(file: std::fs::File, path: &Path) -> io::Result<Self> {
         file.try_lock()?;
         let mut locks = locks()?;

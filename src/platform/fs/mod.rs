@@ -148,7 +148,8 @@ pub trait File: Send + Sync + fmt::Debug {
     }
 }
 
-/// A shared memory region with the content of a file. Only `storage::mmap` accesses the memory.
+/// The content of a file in shared memory: a memory map, or an in-process substitute for one. Only `storage::mmap`
+/// accesses the memory.
 #[derive(Clone, Debug)]
 pub enum Region {
     /// A mapping of the page cache.

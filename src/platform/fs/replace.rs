@@ -6,10 +6,8 @@ use std::path::{Path, PathBuf};
 use crate::common::error::{Error, Result};
 use crate::platform::fs::Fs;
 
-/// Replaces `path` with `bytes`, through the file `temporary` in `dir`. `dir` must be the directory of `path`.
-///
-/// # Errors
-/// [`Error::Io`], [`Error::StorageFull`]. The file may then have the old or the new content.
+/// Atomically replaces the content of `path` with `bytes`: writes and fsyncs a file named `temporary` in `dir`, and
+/// renames it to `path`. `dir` must be the directory of `path`.
 pub(crate) fn replace_file(fs: &dyn Fs, dir: &Path, temporary: &str, path: &Path, bytes: &[u8]) -> Result<()> {
     let replaced = StagedFile::write(fs, dir, temporary, bytes).and_then(|staged| staged.commit(path));
     replaced.map_err(|e| Error::io("write", path, e))
@@ -24,7 +22,8 @@ pub(crate) struct StagedFile<'a> {
 }
 
 impl<'a> StagedFile<'a> {
-    /// Writes and fsyncs the temporary file, replacing one that a crash left. A failure leaves the target unchanged.
+    /// Writes `bytes` to a file named `temporary` in `dir` and fsyncs it. A file of that name left by an earlier crash
+    /// is removed first. No other file is changed.
     pub(crate) fn write(fs: &'a dyn Fs, dir: &'a Path, temporary: &str, bytes: &[u8]) -> io::Result<Self> {
         let temporary = dir.join(temporary);
         match fs.remove(&temporary) {
@@ -37,7 +36,8 @@ impl<'a> StagedFile<'a> {
         Ok(Self { fs, dir, temporary })
     }
 
-    /// Renames the temporary file to `path` and fsyncs the directory. After a failure, either content may be on disk.
+    /// Renames the temporary file to `path` and fsyncs the directory. If this fails, `path` may have either its old
+    /// content or the new one.
     pub(crate) fn commit(self, path: &Path) -> io::Result<()> {
         self.fs.rename(&self.temporary, path)?;
         self.fs.sync_dir(self.dir)

@@ -5,23 +5,21 @@ use std::ptr;
 
 use crate::ring::multicast::ring::Ring;
 
-/// A sequence of values that a writer puts into a ring, in order.
+/// The values of one batch send, which a writer moves or copies into a ring buffer in order.
 pub(crate) trait BatchInput<T> {
-    /// Returns the number of remaining values.
+    /// Returns the number of values that have not been written to the ring buffer yet.
     fn len(&self) -> usize;
 
-    /// Writes the next values into the slots of `positions`. Overwritten values that need dropping are pushed to `old`,
-    /// which must have enough spare capacity.
+    /// Writes the next values of the batch into `ring`, at the sequence numbers `positions`. Overwritten values that
+    /// need dropping are pushed to `old`, which must have enough spare capacity.
     ///
     /// # Safety
     /// The caller must have claimed `positions`, or be the single writer with `positions` as its next positions, and
     /// must not have published them. At least that many values must remain.
     unsafe fn fill(&mut self, ring: &Ring<T>, positions: Range<u64>, old: &mut Vec<T>);
 
-    /// Takes back the values at `positions`, which must be the most recently written ones.
-    ///
-    /// # Safety
-    /// No reader may have seen these positions or see them later, and no other writer may have claimed their slots.
+    /// Undoes `fill`: moves the values at the sequence numbers `positions` out of `ring` and back into this batch. They
+    /// must be the most recently written values.
     unsafe fn take_back(&mut self, ring: &Ring<T>, positions: Range<u64>);
 }
 
@@ -87,7 +85,8 @@ impl<T> BatchInput<T> for VecInput<'_, T> {
     }
 }
 
-/// Batch input that copies values from a slice. It advances the caller's `rest` past the values that were written.
+/// The input of a batch send that copies values from a slice into a ring buffer. It advances `rest`, the caller's
+/// slice, past the values that were written.
 pub(crate) struct SliceInput<'a, 's, T> {
     all: &'s [T],
     rest: &'a mut &'s [T],

@@ -32,7 +32,8 @@ pub enum Allocation {
 pub(super) struct Blocks {
     is_copy_on_write: bool,
     allocated: BTreeSet<u64>,
-    /// The new copies of blocks that were written since the last sync. Empty unless the file is copy-on-write.
+    /// The indexes of the blocks that were written since the last fsync, each of which occupies an extra block until
+    /// the next fsync. Empty unless the file is copy-on-write.
     copies: BTreeSet<u64>,
 }
 
@@ -47,8 +48,8 @@ impl Blocks {
         (self.allocated.len() + self.copies.len()) as u64 * BLOCK_BYTES
     }
 
-    /// Allocates all blocks of a range, or none if that would take more than `room` bytes. Returns whether it
-    /// succeeded.
+    /// Allocates all blocks that the byte range `range` touches, or none if that would take more than `room`, the
+    /// disk's free bytes. Returns whether it succeeded.
     pub(super) fn allocate(&mut self, range: Range<u64>, room: u64) -> bool {
         let wanted = touched(range);
         let missing = wanted.end - wanted.start - self.allocated.range(wanted.clone()).count() as u64;
@@ -59,7 +60,8 @@ impl Blocks {
         fits
     }
 
-    /// Reserves blocks for a write, using at most `room` bytes. Returns the position up to which the write may proceed.
+    /// Reserves blocks for a write to the byte range `range`, using at most `room`, the disk's free bytes. Returns the
+    /// file position up to which the write may proceed.
     pub(super) fn reserve_write(&mut self, range: Range<u64>, room: u64) -> u64 {
         let writable = if self.is_copy_on_write { &mut self.copies } else { &mut self.allocated };
         let mut free = room / BLOCK_BYTES;
@@ -82,7 +84,7 @@ impl Blocks {
         self.copies.retain(|block| !whole.contains(block));
     }
 
-    /// Returns whether the byte at `position` can change without a new block.
+    /// Returns whether the file's byte at `position` can be written without allocating another disk block.
     pub(super) fn is_writable(&self, position: u64) -> bool {
         let writable = if self.is_copy_on_write { &self.copies } else { &self.allocated };
         writable.contains(&(position / BLOCK_BYTES))
@@ -94,7 +96,8 @@ impl Blocks {
         self.allocated.extend(std::mem::take(&mut self.copies));
     }
 
-    /// Returns the file's blocks after a power loss: the allocated blocks within `len`, plus the blocks in `with_data`.
+    /// Returns the file's allocated blocks after a power loss that leaves it `len` bytes long: those that were
+    /// allocated within that length, plus `with_data`, the indexes of the blocks that hold surviving data.
     pub(super) fn after_crash(&self, len: u64, with_data: impl Iterator<Item = u64>) -> Self {
         let kept = self.allocated.range(..len.div_ceil(BLOCK_BYTES)).copied();
         Self { allocated: kept.chain(with_data).collect(), copies: [].into(), ..*self }

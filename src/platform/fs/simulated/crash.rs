@@ -5,35 +5,36 @@ use std::path::PathBuf;
 use crate::platform::fs::simulated::inode::{FileId, PAGE_SECTORS};
 use crate::platform::fs::simulated::random::Random;
 
-/// An unsynced change. A crash may keep or lose each such change independently of the others.
+/// A file system change that has not been fsynced. A simulated crash may keep or lose each such change independently of
+/// the others.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Unsynced {
     /// A file or directory was created.
     Added {
-        /// The path of the new entry.
+        /// The path of the created file or directory.
         path: PathBuf,
     },
     /// A file was renamed.
     Renamed {
-        /// The old name.
+        /// The file's path before the rename.
         from: PathBuf,
-        /// The new name.
+        /// The file's path after the rename.
         to: PathBuf,
     },
     /// A file or directory was removed.
     Removed {
-        /// The path of the removed entry.
+        /// The path of the removed file or directory.
         path: PathBuf,
     },
     /// The length of a file changed.
     Length {
-        /// The file.
+        /// The file whose length changed.
         path: PathBuf,
     },
     /// A 512-byte sector of a file changed.
     Sector {
-        /// The file.
+        /// The file that contains the changed sector.
         path: PathBuf,
         /// The byte position at which the sector starts.
         position: u64,
@@ -44,7 +45,8 @@ pub enum Unsynced {
 /// changes in file ID order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Item {
-    /// A directory change. The nth `Name` item in a list stands for the nth entry of `Tree::pending_names`.
+    /// An unsynced create, rename or remove. It carries no details: the nth `Name` in a list of changes stands for the
+    /// nth entry of `Tree::pending_names`.
     Name,
     Length(FileId),
     Sector(FileId, u32),
@@ -64,23 +66,27 @@ impl Item {
 enum Choice {
     None,
     All,
-    /// Each sector survives independently, with probability `n / 8`, where `n` is the field.
+    /// Each unsynced sector survives the crash independently, with probability `n / 8`, where `n` is this variant's
+    /// value.
     Coin(u64),
-    /// Each page survives or is lost as a whole. It survives with probability `n / 8`, where `n` is the field.
+    /// Each 4 KiB page of unsynced data survives the crash or is lost as a whole. It survives with probability `n / 8`,
+    /// where `n` is this variant's value.
     Pages(u64),
-    /// The sectors before a random point survive, as if they had been written in order.
+    /// A file's unsynced sectors before a random point survive the crash, as if the disk had written them in order.
     Early,
-    /// The sectors after a random point survive, as if they had been written in reverse order.
+    /// A file's unsynced sectors after a random point survive the crash, as if the disk had written them in reverse
+    /// order.
     Late,
-    /// Only the first sector of each contiguous dirty range survives. This can persist the marker that declares a batch
-    /// complete, without the batch's data.
+    /// Only the first sector of each contiguous unsynced range survives the crash. This can persist the word that marks
+    /// a record batch in a log segment as complete, without the batch's data.
     Heads,
-    /// Each contiguous dirty range survives except for its first sector. This can persist a batch's data without the
-    /// marker that declares the batch complete.
+    /// Each contiguous unsynced range survives the crash, except for its first sector. This can persist a record
+    /// batch's data without the word that marks the batch as complete.
     AllButHeads,
 }
 
-/// Returns, for each item, whether it survives a crash with this seed. Seed 0 keeps none, and seed 1 keeps all.
+/// Returns, for each unsynced change in `items`, whether it survives a simulated crash with this seed. Seed 0 keeps
+/// none, and seed 1 keeps all.
 pub(super) fn survivors(seed: u64, items: &[Item]) -> Vec<bool> {
     if seed < 2 {
         return vec![seed == 1; items.len()];

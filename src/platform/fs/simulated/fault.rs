@@ -83,7 +83,7 @@ impl OpKind {
     }
 }
 
-/// A mutating operation that is about to happen.
+/// A mutating operation that the simulated file system is about to perform, as passed to an `on_operation` hook.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Operation<'a> {
@@ -149,8 +149,8 @@ impl Fault {
         Self { only: Some(kind), ..self }
     }
 
-    /// Lets the first `passed` matching operations succeed. The count starts when the simulated file system was
-    /// created, not at this call.
+    /// Lets the first `passed` matching operations succeed before the fault fires. Operations are counted from the
+    /// creation of the simulated file system, not from this call.
     #[must_use]
     pub fn after(self, passed: u64) -> Self {
         Self { from: passed, ..self }

@@ -45,11 +45,11 @@ pub(super) struct Content {
     /// The current length of the file in bytes, including unsynced changes.
     len: u64,
     /// The current content of the file as 64-bit words, which memory maps share. It is `None` until the file is first
-    /// written or mapped; until then, reads use the `clean` image.
+    /// written or mapped; until then, reads use `clean`, the content as last written to disk.
     live: Option<Words>,
     clean: Image,
     durable: Image,
-    /// The file's allocated blocks, or `None` with dense allocation, where files have no holes.
+    /// The file's allocated disk blocks, or `None` if the simulated disk has no sparse files (`Allocation::Dense`).
     pub(super) blocks: Option<Blocks>,
 }
 
@@ -91,7 +91,8 @@ impl Content {
         })
     }
 
-    /// Sets the live length. Fails with `ResourceBusy` if the file is mapped and the length would change.
+    /// Sets the file's length as the application sees it; the change is not yet durable. Fails with `ResourceBusy` if
+    /// the file is mapped and the length would change.
     pub(super) fn set_len(&mut self, len: u64) -> io::Result<()> {
         if len == self.len {
             return Ok(());
@@ -155,7 +156,7 @@ impl Content {
         Ok(Region::Memory(Arc::clone(self.live()), len))
     }
 
-    /// Returns a copy of the file's live content.
+    /// Returns a copy of the file's content as the application sees it, including unsynced writes.
     pub(super) fn bytes(&self) -> Vec<u8> {
         let mut bytes = vec![0; self.len as usize];
         self.read_at(&mut bytes, 0);
@@ -207,8 +208,8 @@ impl Content {
         self.clean.cut(self.len);
     }
 
-    /// Marks as dirty the sectors of a range that differ from the disk, even if the kernel considers them clean.
-    /// Rewriting the other sectors would have no effect.
+    /// Marks as dirty the sectors of a byte range whose cached content differs from the disk, so that the next fsync
+    /// writes them. After a failed fsync, the simulated kernel wrongly considers such sectors clean.
     pub(super) fn write_again(&mut self, range: Range<u64>) {
         let Some(words) = &self.live else { return };
         let sectors = range.start / SECTOR_BYTES..range.end.min(self.len).div_ceil(SECTOR_BYTES);
@@ -225,7 +226,7 @@ impl Content {
         self.clean.put_from(&self.durable, &lost);
     }
 
-    /// Reloads all clean sectors from the durable version, as if the page cache had been dropped.
+    /// Simulates dropping the page cache: every sector without unsynced writes is reloaded from the simulated disk.
     pub(super) fn forget_cache(&mut self) {
         let dirty = self.dirty_sectors();
         if let Some(words) = &self.live {
@@ -245,7 +246,8 @@ impl Content {
         self.clean.len = clean_len;
     }
 
-    /// Simulates background writeback, which persists a random subset of the dirty sectors in one window of the file.
+    /// Simulates the kernel's background writeback, which persists a random subset of the dirty sectors in one random
+    /// 256 KiB range of the file.
     pub(super) fn write_back(&mut self, random: &mut Random) {
         let Some(words) = &self.live else { return };
         let sectors = words.len().div_ceil(SECTOR_WORDS) as u64;
@@ -275,8 +277,8 @@ impl Content {
         found
     }
 
-    /// Returns the file's content after a power loss in which `kept_sectors` survive, as does the new length if
-    /// `keeps_length` is true.
+    /// Returns the file's content after a power loss. Of the unsynced changes, only the sectors with the indexes
+    /// `kept_sectors` survive, and the unsynced length if `keeps_length` is true.
     pub(super) fn after_crash(&self, keeps_length: bool, kept_sectors: &[u32]) -> Self {
         let mut image = self.durable.clone();
         image.put(self.live.as_ref(), kept_sectors);
@@ -300,7 +302,8 @@ impl Content {
         }
     }
 
-    /// Returns the file's current content for writing or mapping. The first call copies it from the `clean` image.
+    /// Returns the file's current content for writing or mapping. The first call copies it from `clean`, the content as
+    /// last written to disk.
     fn live(&mut self) -> &Words {
         self.live.get_or_insert_with(|| Arc::new(self.clean.words(self.len)))
     }
@@ -330,13 +333,14 @@ impl Content {
     }
 }
 
-/// A copy-on-write version of a file's content, which is never mapped. Cloning it copies no data.
+/// A copy-on-write snapshot of a simulated file's content, such as the content on disk. It is never memory-mapped, and
+/// cloning it copies no data.
 #[derive(Clone, Default, Debug)]
 struct Image {
     len: u64,
-    /// The pages of the content. A `None` page, and everything after the last page, reads as zeros. Pages may extend
-    /// beyond the length, because a sector can be written back before the length is. Such data becomes visible once the
-    /// length covers it.
+    /// The file's content in 4 KiB pages. A `None` page, and everything after the last page, reads as zeros. Pages may
+    /// extend beyond `len`, because appended data can reach the disk before the new file length does. Such data becomes
+    /// visible once `len` covers it.
     pages: Arc<Vec<Option<Arc<Page>>>>,
 }
 
@@ -356,7 +360,8 @@ impl Image {
         self.pages.get(index)?.as_deref()
     }
 
-    /// Returns the numbers of the pages that hold anything but zeros. A page is as large as a block.
+    /// Returns the indexes of the 4 KiB pages that hold anything but zeros. These are also disk block indexes, because
+    /// a block has the same size.
     fn pages_with_data(&self) -> impl Iterator<Item = u64> {
         let has_data = |page: &Option<Arc<Page>>| page.as_deref().is_some_and(|page| *page != NO_PAGE);
         (0..).zip(self.pages.iter()).filter(move |(_, page)| has_data(page)).map(|(number, _)| number)
@@ -391,7 +396,8 @@ impl Image {
         words.into_boxed_slice()
     }
 
-    /// Copies the given sectors from `live`, the file's current content, into this image.
+    /// Copies the 512-byte sectors with the indexes `sectors` from `live`, the file's current content, into this
+    /// snapshot of the file.
     fn put(&mut self, live: Option<&Words>, sectors: &[u32]) {
         let (Some(live), Some(last)) = (live, sectors.last()) else { return };
         let pages = Arc::make_mut(&mut self.pages);
@@ -408,7 +414,7 @@ impl Image {
         }
     }
 
-    /// Copies the given sectors from `other` into this image.
+    /// Copies the 512-byte sectors with the indexes `sectors` from `other` into this snapshot of the file.
     fn put_from(&mut self, other: &Self, sectors: &[u32]) {
         let Some(last) = sectors.last() else { return };
         let pages = Arc::make_mut(&mut self.pages);
@@ -421,7 +427,7 @@ impl Image {
         }
     }
 
-    /// Sets the length and discards all data beyond it.
+    /// Sets the length of this snapshot of the file to `len` bytes, and discards all data beyond it.
     fn cut(&mut self, len: u64) {
         self.len = len;
         let page_bytes = PAGE_WORDS as u64 * WORD_BYTES;
@@ -505,8 +511,8 @@ fn fill_with_zeros(words: &[AtomicU64], range: Range<u64>) {
     }
 }
 
-/// Relaxed is enough: the content's mutex orders the calls, and code that writes through a map does its own
-/// synchronization, as it must with a real file.
+/// The ordering of all accesses to a simulated file's bytes. Relaxed is enough: the file's mutex orders reads and
+/// writes, and code that writes through a memory map does its own synchronization, as it must with a real file.
 const RELAXED: Ordering = Ordering::Relaxed;
 
 const WORD_BYTES: u64 = size_of::<u64>() as u64;

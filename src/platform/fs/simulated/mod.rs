@@ -88,16 +88,19 @@ struct Machine {
     descriptor_limit: AtomicU64,
     operations: AtomicU64,
     operations_by_kind: [AtomicU64; OpKind::ALL.len()],
-    /// Whether a hook or a fault was ever set. While it is false, operations do not lock `faults` or `hook`.
+    /// Whether a test has ever injected a fault or set an `on_operation` callback. While it is false, file operations
+    /// skip locking `faults` and `hook`.
     is_watched: AtomicBool,
     /// The injected faults. The mutex protects only this list.
     faults: Mutex<Vec<Fault>>,
-    /// The operation hook. The mutex protects only the pointer, and is released before the hook is called.
+    /// The callback that `on_operation` set, which runs before every mutating operation. The mutex protects only the
+    /// pointer, and is released before the callback runs.
     hook: Mutex<Option<Hook>>,
-    /// A snapshot of the machine at the moment of `cut_power`.
+    /// A snapshot of the simulated file system, taken when `cut_power` was called. Once it is set, every operation
+    /// fails.
     cut: OnceLock<Simulated>,
     /// A mutex that each fsync and `cut_power` take before any other lock. It ensures that no fsync reports success for
-    /// data that the power-loss snapshot lacks.
+    /// data that is missing from the snapshot that `cut_power` takes.
     syncing: Mutex<()>,
 }
 
@@ -373,7 +376,8 @@ impl Simulated {
         self.fork(tree.after_crash(&kept[..names], content), self.0.boot_id + 1, seed)
     }
 
-    /// Returns a new machine with this machine's settings, the given tree, and its own random sequence.
+    /// Returns the simulated file system that exists after a crash or kill. It has this one's settings, the files and
+    /// directories in `tree`, and a random sequence derived from `seed`.
     fn fork(&self, tree: Tree, boot_id: u128, seed: u64) -> Simulated {
         let fork = Self::with(tree, boot_id, mix(self.0.random.load(RELAXED) ^ mix(seed)));
         fork.0.writes_back.store(self.0.writes_back.load(RELAXED), RELAXED);
@@ -387,12 +391,13 @@ impl Simulated {
         *self.0.allocation.get_or_init(Allocation::default)
     }
 
-    /// Returns a new generator that is seeded from the machine's random state, and advances that state.
+    /// Returns a new random number generator that is seeded from the simulator's random state, and advances that state.
     fn draw(&self) -> Random {
         Random::new(mix(self.0.random.fetch_add(GAMMA, RELAXED)))
     }
 
-    /// Counts an operation, calls the hook and possibly runs background writeback. Returns the fault to inject, if any.
+    /// Starts a simulated file operation: counts it, calls the `on_operation` callback and possibly simulates
+    /// background writeback. Returns the injected fault with which the operation must fail, if any.
     fn begin_or_fault(&self, kind: OpKind, path: &Path) -> io::Result<Option<FaultKind>> {
         self.check_power()?;
         let number_of_kind = self.0.operations_by_kind[kind as usize].fetch_add(1, RELAXED);
@@ -447,7 +452,7 @@ impl Simulated {
         }
     }
 
-    /// Returns the number of free bytes.
+    /// Returns the free space of the simulated disk in bytes, or `u64::MAX` if it has no capacity limit.
     fn free_bytes(&self) -> u64 {
         match self.0.capacity.load(RELAXED) {
             u64::MAX => u64::MAX,
@@ -455,7 +460,8 @@ impl Simulated {
         }
     }
 
-    /// Fails with `ENOSPC` if allocation is dense and growing the file to `len` would exceed the free space.
+    /// Fails with `ENOSPC` if growing the file to `len` bytes would exceed the free space. This applies only to
+    /// `Allocation::Dense`, where a file uses as much space as its length.
     fn check_free_space(&self, inode: &Inode, len: u64) -> io::Result<()> {
         let growth = len.saturating_sub(inode.content.lock().len());
         let is_full = growth > 0 && self.allocation() == Allocation::Dense && growth > self.free_bytes();
@@ -607,7 +613,8 @@ impl SimulatedFile {
         self.fs.begin(kind, &self.path)
     }
 
-    /// Reserves the blocks that a write needs. Returns the position up to which space was available.
+    /// Reserves the disk blocks for a write to the byte range `range`. Returns the file position up to which space was
+    /// available.
     fn reserve_write(&self, range: Range<u64>) -> u64 {
         if self.fs.allocation() == Allocation::Dense {
             return range.end;
@@ -738,7 +745,8 @@ impl Drop for SimulatedFile {
     }
 }
 
-/// Relaxed is enough, because these counters and settings do not synchronize any other memory.
+/// The ordering for the simulator's counters and settings. Relaxed is enough, because they do not synchronize any other
+/// memory.
 const RELAXED: Ordering = Ordering::Relaxed;
 /// The average number of mutating operations between two background writebacks.
 const WRITE_BACK_EVERY: u64 = 16;

@@ -27,9 +27,9 @@ pub(super) struct Tree {
 /// The condition under which a directory change becomes durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Durability {
-    /// A change is pending until its directory is fsynced.
+    /// A create, rename or remove becomes durable only when its directory is fsynced.
     Sync,
-    /// Changes apply immediately and no history is kept, because the machine does not simulate crashes.
+    /// Directory changes apply immediately and no history is kept, because this file system does not simulate crashes.
     Nothing,
 }
 
@@ -56,7 +56,7 @@ enum Change {
     Remove { name: Arc<str>, node: Node },
 }
 
-/// A pending directory change with full paths, for reporting.
+/// A create, rename or remove that has not been fsynced, with full paths, as `Simulated::unsynced` reports it.
 #[derive(Debug)]
 pub(super) enum PendingName {
     Added(PathBuf),
@@ -163,7 +163,8 @@ impl Tree {
         Ok(self.dirs[&self.dir(path)?].live.keys().map(|name| name.to_string()).collect())
     }
 
-    /// Makes the first `count` pending changes of a directory durable; all of them, if there are fewer.
+    /// Simulates an fsync of the directory at `path`: makes its oldest `count` unsynced changes durable, or all of them
+    /// if there are fewer.
     pub(super) fn sync_dir(&mut self, path: &Path, count: usize) -> io::Result<()> {
         let id = self.dir(path)?;
         let dir = self.dirs.get_mut(&id).expect("a directory that was just found");
@@ -178,12 +179,12 @@ impl Tree {
         Ok(())
     }
 
-    /// Returns the number of pending changes in the directory at `path`.
+    /// Returns the number of unsynced creates, renames and removes in the directory at `path`.
     pub(super) fn pending_count(&self, path: &Path) -> io::Result<usize> {
         Ok(self.dirs[&self.dir(path)?].pending.len())
     }
 
-    /// Returns all files that have a live directory entry, sorted by path.
+    /// Returns all files that the application can currently see, with their paths, sorted by path.
     pub(super) fn live_files(&self) -> Vec<(PathBuf, Arc<Inode>)> {
         let mut found = Vec::new();
         self.find_live_files(ROOT, Path::new("/"), &mut found);
@@ -200,7 +201,7 @@ impl Tree {
         }
     }
 
-    /// Returns the total space used by the files that have a live directory entry.
+    /// Returns the total disk space in bytes used by the files that the application can currently see.
     pub(super) fn used_bytes(&self) -> u64 {
         self.live_files().iter().map(|(_, inode)| inode.content.lock().used_bytes()).sum()
     }
@@ -210,12 +211,13 @@ impl Tree {
         self.files.values()
     }
 
-    /// Returns the number of pending changes in all directories.
+    /// Returns the number of unsynced creates, renames and removes in all directories.
     pub(super) fn pending_total(&self) -> usize {
         self.dirs.values().map(|dir| dir.pending.len()).sum()
     }
 
-    /// Returns all pending directory changes, grouped by directory and in the order in which they were made.
+    /// Returns all unsynced creates, renames and removes, grouped by directory and in the order in which they were
+    /// made.
     pub(super) fn pending_names(&self) -> Vec<PendingName> {
         let paths = self.all_paths();
         let describe = |(id, dir): (&DirId, &Dir)| {
@@ -230,7 +232,7 @@ impl Tree {
         self.dirs.iter().flat_map(describe).collect()
     }
 
-    /// Returns a path for the ID of every directory and file: its live path if it has one, or else a former path.
+    /// Maps the ID of every directory and file to its current path, or to a former path if it has been removed.
     pub(super) fn all_paths(&self) -> BTreeMap<u64, PathBuf> {
         let mut paths = BTreeMap::from([(ROOT, PathBuf::from("/"))]);
         let mut open = vec![ROOT];
@@ -279,7 +281,8 @@ impl Tree {
         after
     }
 
-    /// Returns an independent copy of the tree, including its pending changes, for a forked machine.
+    /// Returns an independent copy of all directories and files, including their unsynced changes, for use in a copy of
+    /// the simulated file system.
     pub(super) fn duplicate(&self) -> Self {
         let twin =
             |(id, inode): (&FileId, &Arc<Inode>)| (*id, Arc::new(Inode::new(*id, inode.content.lock().duplicate())));
