@@ -22,7 +22,7 @@ const NAMED_MAX: usize = 5;
 
 #[derive(Serialize)]
 pub(super) struct Groups {
-    /// The number of groups that match the filter, before paging.
+    /// The number of consumer groups whose name matches the request's `filter` parameter, across all pages.
     matching: usize,
     groups: Vec<Row>,
 }
@@ -36,7 +36,7 @@ struct Row {
     topics: Vec<TopicName>,
     topic_count: usize,
     lag: u64,
-    /// The age of the oldest unread record, in seconds.
+    /// The age in seconds of the oldest record that the consumer group has not committed.
     oldest_unread_age: Option<f64>,
 }
 
@@ -99,7 +99,8 @@ struct Partition {
 }
 
 impl Dashboard {
-    /// Returns one page of the filtered and sorted list of groups.
+    /// Returns one page of the list of consumer groups, filtered, sorted and paged as the URL query `question`
+    /// specifies.
     pub(super) fn groups(&self, broker: &Broker, question: &Query<'_>) -> Result<Groups> {
         let (snapshot, fits) = (self.sampler.snapshot(broker)?, question.name_filter());
         let mut groups: Vec<&GroupSnapshot> = snapshot.groups.iter().filter(|group| fits(&group.group)).collect();
@@ -116,7 +117,8 @@ impl Dashboard {
         Ok(Groups { matching, groups: page(groups, question.rows()?).into_iter().map(Row::new).collect() })
     }
 
-    /// Returns one group with a page of its partitions, highest lag first.
+    /// Returns the consumer group named in the URL query `question`, with one page of its partitions, highest lag
+    /// first.
     pub(super) fn group(&self, broker: &Broker, question: &Query<'_>) -> Result<Group> {
         let (snapshot, name) = (self.sampler.snapshot(broker)?, question.required("name")?);
         let unknown = || Error::UnknownGroup { group: name.into() };

@@ -8,9 +8,9 @@ use serde::Serialize;
 use crate::common::metrics::PartitionMetrics;
 use crate::common::types::TopicName;
 
-/// The sampling interval.
+/// The interval at which the web UI samples each topic's append and read rates.
 pub(super) const STEP: Duration = Duration::from_secs(2);
-/// The number of samples kept, which covers three minutes.
+/// The number of rate samples kept per topic, which covers three minutes.
 const MAX_SAMPLES: usize = 90;
 /// The number of latest samples that are averaged to get the current rate.
 const CURRENT_RATE_SAMPLES: usize = 3;
@@ -31,7 +31,8 @@ impl TopicCounters {
     }
 }
 
-/// One sample of per-second rates, rounded to one decimal place to keep the JSON short.
+/// A topic's append and read rates per second during one sampling interval, rounded to one decimal place to keep the
+/// JSON short.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 struct Rates {
     records_in: f32,
@@ -39,7 +40,7 @@ struct Rates {
     bytes_out: f32,
 }
 
-/// The rate history of each open topic, and of their total.
+/// The recent append and read rates of each open topic, and of all topics together.
 #[derive(Default, Debug)]
 pub(super) struct History {
     last: Option<Duration>,
@@ -49,15 +50,17 @@ pub(super) struct History {
     topics: HashMap<TopicName, Series>,
 }
 
-/// The rate history of one topic, or of the total.
+/// The recent append and read rates of one topic, or of all topics together.
 #[derive(Default, Debug)]
 struct Series {
     flow: TopicCounters,
-    /// The samples, oldest first. Leading zero samples are dropped, so an idle topic stores none.
+    /// The rate samples, oldest first. Leading samples whose rates are all zero are dropped, so an idle topic stores
+    /// none.
     rates: VecDeque<Rates>,
 }
 
-/// A rate history as the API returns it, oldest sample first. Leading zero samples are omitted.
+/// Recent append and read rates, as the web UI's JSON API returns them: oldest sample first, without leading zero
+/// samples.
 #[derive(Serialize, Default, Debug)]
 pub(super) struct RateHistory {
     /// The current number of records appended per second.
@@ -97,7 +100,7 @@ impl History {
         self.all.push(sum);
     }
 
-    /// Returns the number of intervals that the history covers.
+    /// Returns the number of sampling intervals that the rate history covers.
     pub(super) fn sample_count(&self) -> usize {
         self.sample_count
     }

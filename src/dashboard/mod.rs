@@ -110,7 +110,7 @@ impl ListenerBuilder {
 #[derive(Debug)]
 struct Dashboard {
     origin_check: OriginCheck,
-    /// The cluster node, or `None` for a standalone broker.
+    /// The cluster node that this broker runs as, or `None` for a standalone broker.
     node: Option<Weak<Node>>,
     sampler: Sampler,
 }
@@ -136,7 +136,8 @@ impl HttpHandler for Dashboard {
 }
 
 impl Dashboard {
-    /// Routes an API request. `broker` must be a handle for the authenticated caller, so that ACLs apply.
+    /// Routes a request to the web UI's JSON endpoints under `/api/`. `broker` must act as the authenticated user, so
+    /// that the user's ACLs apply.
     fn handle_api(&self, broker: &Broker, request: &Request) -> Result<Response> {
         let query = Query::new(&request.query);
         match &*request.path {

@@ -29,15 +29,16 @@ pub(super) struct Overview {
     /// The number of topics, excluding internal ones.
     topics: usize,
     partitions: u32,
-    /// The number of topics that have not been opened since the broker started. `size` excludes them.
+    /// The number of topics that have not been opened since the broker started. Their size is unknown, so the `size`
+    /// field excludes them.
     closed: usize,
     size: Size,
     groups: usize,
-    /// The number of groups with a lag above zero; `lag` is their total.
+    /// The number of consumer groups whose lag is above zero.
     groups_behind: usize,
     lag: u64,
     rates: history::RateHistory,
-    /// The number of intervals that `rates` covers; `step` is the length of one, in seconds.
+    /// The number of sampling intervals that the throughput history in `rates` covers. Each is `step` seconds long.
     looks: usize,
     step: u64,
     alerts: Vec<sampler::AlertEntry>,

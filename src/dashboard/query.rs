@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use crate::common::error::{Error, Result};
 
-/// The maximum number of table rows per request.
+/// The largest `limit` query parameter allowed: the number of topics, groups, partitions or records in one page of the
+/// web UI.
 const ROWS_MAX: usize = 200;
 const ROWS_DEFAULT: usize = 50;
 
@@ -39,7 +40,8 @@ impl<'a> Query<'a> {
         self.text(name).map(parse).transpose()
     }
 
-    /// Returns the paging parameters `(skip, limit)`.
+    /// Returns the query parameters `(skip, limit)`: the number of table rows to skip, and the maximum number to
+    /// return.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] if either is not an integer, or if `limit` is out of range.

@@ -26,11 +26,12 @@ use crate::platform::time::Deadline;
 /// The maximum total size of the record batches that one request reads. The first batch is always read, even if it is
 /// larger.
 const READ_MAX: usize = 16 << 20;
-/// The maximum number of reads in one backward search for records.
+/// The maximum number of log reads that one request makes while it searches backwards for the records before an offset.
 const TRIES_MAX: usize = 32;
-/// The truncation limits for records in a list.
+/// The limits on how much of each record the web UI shows in a list of records.
 const PREVIEW: Truncation = Truncation { bytes: 1 << 10, headers: 10 };
-/// The truncation limits for a single record. The full value is available as a download.
+/// The limits on how much of a record the web UI shows when it displays that record alone. The full value is available
+/// as a download.
 const WHOLE: Truncation = Truncation { bytes: 1 << 20, headers: 1000 };
 
 /// Limits on how much of a record is included in a response.
@@ -43,15 +44,15 @@ struct Truncation {
 
 #[derive(Serialize)]
 pub(super) struct Records {
-    /// The log start offset; `end` is the end of the readable log.
+    /// The partition's log start offset.
     start: Offset,
     end: Offset,
-    /// The first offset that this page covers; `to` is the offset after the last.
+    /// The first offset that this page of records covers. The field `to` is the exclusive end of the page.
     from: Offset,
     to: Offset,
     /// The records, in offset order.
     records: Vec<Record>,
-    /// A message for each corrupt range in this page.
+    /// An error message for each corrupt offset range within this page of records.
     damage: Vec<String>,
 }
 
@@ -101,7 +102,7 @@ impl Record {
     }
 }
 
-/// A partition that the caller has been authorized to read.
+/// A reader of one partition for the web UI. Creating it checks that the logged-in user may read the topic.
 struct Reader {
     topic: Topic,
     partition: PartitionId,
@@ -120,13 +121,14 @@ enum Wanted {
 struct RangeRead {
     records: Vec<Record>,
     damage: Vec<String>,
-    /// The offset at which reading stopped, which is at most the end of the range.
+    /// The offset at which reading stopped, which is at most the end of the requested offset range.
     to: Offset,
     /// The total size of the batches that were read, in bytes.
     bytes: usize,
 }
 
-/// Returns a page of records, selected by the `from`, `time` or `before` parameter. The default is the newest records.
+/// Returns a page of a partition's records. The URL query selects the page: `from` an offset, from a `time`, or
+/// `before` an offset. The default is the newest records.
 pub(super) fn list(broker: &Broker, question: &Query<'_>) -> Result<Records> {
     let reader = Reader::new(broker, question)?;
     let (_, limit) = question.rows()?;
@@ -144,7 +146,8 @@ pub(super) fn list(broker: &Broker, question: &Query<'_>) -> Result<Records> {
     Ok(Records { start, end, from, to, records, damage })
 }
 
-/// Returns one record, truncated to the limits in [`WHOLE`].
+/// Returns the record at the `topic`, `partition` and `offset` in the URL query, truncated to the size limits in
+/// [`WHOLE`].
 pub(super) fn one(broker: &Broker, question: &Query<'_>) -> Result<Record> {
     Reader::new(broker, question)?.one(question, |record| Record::new(record, WHOLE))
 }
@@ -170,7 +173,8 @@ impl Reader {
         log.offset_of(Start::Timestamp(time), Visibility::APPENDED)
     }
 
-    /// Fetches once. If the partition is stored only on other nodes, waits up to two seconds for the records to arrive.
+    /// Makes `fetcher` read its next records. If the partition is stored only on other cluster nodes, waits up to two
+    /// seconds for the records to arrive.
     fn fetch(&self, fetcher: &mut Fetcher) -> Result<()> {
         const REMOTE_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
         let partition = self.topic.partition(self.partition)?;
@@ -183,7 +187,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads the record at the `offset` parameter and returns the result of `convert` on it.
+    /// Reads the record at the `offset` given in the URL query, and returns the result of calling `see` on it.
     fn one<T>(&self, question: &Query<'_>, see: impl Fn(&RecordView<'_>) -> T) -> Result<T> {
         let offset: Offset = question
             .number("offset")?

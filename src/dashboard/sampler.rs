@@ -26,8 +26,8 @@ const CACHE_TIME_FACTOR: u32 = 10;
 pub(super) struct Sampler {
     pub(super) history: Mutex<History>,
     alerts: Mutex<Alerts>,
-    /// The cached snapshot. The lock is held while a new one is collected, so that concurrent requests share the
-    /// result.
+    /// The cached metrics snapshot. The lock is held while a new one is collected, so that concurrent requests share
+    /// the result.
     latest: Mutex<Option<CachedSnapshot>>,
 }
 
@@ -38,7 +38,7 @@ struct Alerts {
     recent: VecDeque<AlertEntry>,
 }
 
-/// An alert as the API returns it.
+/// A broker alert, as the web UI's JSON API returns it.
 #[derive(Clone, Serialize, Debug)]
 pub(super) struct AlertEntry {
     at: Timestamp,
@@ -50,7 +50,7 @@ pub(super) struct AlertEntry {
 #[derive(Debug)]
 struct CachedSnapshot {
     snapshot: Arc<MetricsSnapshot>,
-    /// The broker uptime at which the snapshot expires.
+    /// The broker uptime at which this cached metrics snapshot expires.
     fresh_until: Duration,
 }
 
@@ -60,7 +60,8 @@ impl Sampler {
         Ok(Self { history: Mutex::default(), alerts: Mutex::new(alerts), latest: Mutex::default() })
     }
 
-    /// Samples the counters of all open partitions and collects new alerts.
+    /// Adds the current append and read rates of each open topic to the rate history, and collects the broker's new
+    /// alerts.
     pub(super) fn sample(&self, broker: &Broker) {
         let context = broker.registry().context();
         let mut flows: HashMap<TopicName, TopicCounters> = HashMap::new();

@@ -17,7 +17,8 @@ use crate::dashboard::query::{Query, invalid_parameter, page};
 use crate::monitoring::{PartitionSnapshot, TopicSnapshot};
 use crate::platform::time::Deadline;
 
-/// The time that one request may spend opening topics to get their sizes. Later requests open the remaining ones.
+/// The time that one request for the topic list may spend opening topics, whose size is unknown until they are opened.
+/// Later requests open the remaining ones.
 const OPENING_MAX: Duration = Duration::from_millis(500);
 /// The maximum number of consumer groups listed for one topic.
 const GROUPS_MAX: usize = 50;
@@ -48,7 +49,7 @@ impl Sum for Size {
 
 #[derive(Serialize)]
 pub(super) struct Topics {
-    /// The number of topics that match the filter, before paging.
+    /// The number of topics whose name matches the request's `filter` parameter, across all pages.
     matching: usize,
     looks: usize,
     topics: Vec<Row>,
@@ -94,16 +95,16 @@ impl Row {
 #[derive(Serialize)]
 pub(super) struct Topic {
     name: TopicName,
-    /// Whether the records can be browsed. False for internal topics.
+    /// Whether the web UI can show this topic's records. False for internal topics.
     is_readable: bool,
     settings: BTreeMap<&'static str, String>,
     size: Size,
     rates: history::RateHistory,
     looks: usize,
-    /// The total number of partitions, before paging.
+    /// The topic's total number of partitions, of which `partitions` holds one page.
     partition_count: usize,
     partitions: Vec<Partition>,
-    /// The groups with the highest lag; `group_count` is the total.
+    /// The consumer groups of this topic, highest lag first. The list may be truncated; `group_count` is the total.
     groups: Vec<TopicGroup>,
     group_count: usize,
 }
@@ -129,12 +130,12 @@ struct TopicGroup {
     members: usize,
     /// The group's lag in this topic only.
     lag: u64,
-    /// The age of the oldest unread record, in seconds.
+    /// The age in seconds of the oldest record in this topic that the consumer group has not committed.
     oldest_unread_age: Option<f64>,
 }
 
 impl Dashboard {
-    /// Returns one page of the filtered and sorted list of topics.
+    /// Returns one page of the list of topics, filtered, sorted and paged as the URL query `question` specifies.
     pub(super) fn topics(&self, broker: &Broker, question: &Query<'_>) -> Result<Topics> {
         let (snapshot, fits) = (self.sampler.snapshot(broker)?, question.name_filter());
         let show_internal = question.text("own").is_some();
@@ -174,7 +175,7 @@ impl Dashboard {
         Ok(Topics { matching, looks, topics })
     }
 
-    /// Returns one topic with a page of its partitions.
+    /// Returns the details of the topic named in the URL query `question`, with one page of its partitions.
     pub(super) fn topic(&self, broker: &Broker, question: &Query<'_>) -> Result<Topic> {
         let name = question.required("name")?;
         let opened = if is_internal(name) { None } else { Some(broker.topic(name).open()?) };

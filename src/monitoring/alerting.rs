@@ -140,18 +140,20 @@ impl GroupHandle {
 /// the broker open.
 struct AlertMonitor {
     broker: Broker,
-    /// The thresholds and the alerts raised so far. No other lock is taken while this lock is held.
+    /// The lag thresholds, and the conditions for which an alert has already been raised. No other lock is taken while
+    /// this lock is held.
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Default threshold, for groups without an entry in `limits`.
+    /// The lag threshold for consumer groups that have no threshold of their own in `limits`.
     limit: LagThreshold,
     limits: BTreeMap<String, LagThreshold>,
     /// Groups for which a lag alert was raised and that have not caught up yet.
     behind: BTreeSet<String>,
-    /// Whether disk budget usage was above the alert threshold at the last check.
+    /// Whether, at the last check, the topics used enough of the broker's disk budget to raise
+    /// `Alert::DiskBudgetShort`.
     is_short: bool,
     #[cfg(feature = "metrics")]
     is_recording: bool,
@@ -179,7 +181,8 @@ impl MaintenanceTask for AlertMonitor {
 }
 
 impl State {
-    /// Returns the alerts for conditions that have changed since the previous call.
+    /// Compares consumer lag and disk usage in `snapshot` with their thresholds. Returns an alert for each group that
+    /// has fallen behind or caught up since the previous call, and one if the disk budget has become nearly full.
     fn compare(&mut self, snapshot: &MetricsSnapshot) -> Vec<Alert> {
         let there: BTreeSet<&String> = snapshot.groups.iter().map(|group| &group.group).collect();
         self.behind.retain(|group| there.contains(group));

@@ -20,7 +20,8 @@ pub(super) struct MetricFamily {
 /// The Prometheus metric type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
-    /// A value that only increases, and restarts at 0 when the measured object is reopened.
+    /// A value that only increases. It restarts at 0 when the broker, topic, queue or listener that it describes is
+    /// reopened.
     Counter,
     Gauge,
 }
@@ -183,7 +184,7 @@ const fn counter(name: &'static str, help: &'static str, figure: Sample) -> Metr
     MetricFamily { name, kind: Kind::Counter, help, sample: figure }
 }
 
-/// Converts an integer to a sample value. The conversion is exact up to 2^53.
+/// Converts an integer to the `f64` that Prometheus samples use. The conversion is exact up to 2^53.
 const fn float(number: u64) -> f64 {
     number as f64
 }
@@ -192,7 +193,8 @@ const fn float(number: u64) -> f64 {
 pub(super) type Labels<'a> = &'a [(&'static str, &'a str)];
 
 impl MetricFamily {
-    /// Calls the callback with the labels and value of each sample in this family. Each sample has a unique label set.
+    /// Calls `tell` with the labels and value of each sample that this metric has in `snapshot`, such as one per topic.
+    /// Each sample has a unique label set.
     pub(super) fn each(&self, snapshot: &MetricsSnapshot, mut tell: impl FnMut(Labels<'_>, f64)) {
         match self.sample {
             Broker(figure) => figure(snapshot).into_iter().for_each(|value| tell(&[], value)),

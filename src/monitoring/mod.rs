@@ -49,18 +49,20 @@ pub struct MetricsSnapshot {
     pub disk: DiskSnapshot,
     /// All topics, sorted by name. Includes the internal topics, whose names start with two underscores.
     pub topics: Vec<TopicSnapshot>,
-    /// All groups that have members, or committed offsets for an existing topic, sorted by name. Each queue also
-    /// appears as a group.
+    /// All consumer groups that have members, or committed offsets for an existing topic, sorted by name. Each work
+    /// queue also appears as a group.
     pub groups: Vec<GroupSnapshot>,
-    /// The open queues, sorted by name.
+    /// The open work queues, sorted by name.
     pub queues: Vec<QueueSnapshot>,
-    /// The open memory topics and memory queues, sorted by name.
+    /// The open memory topics and memory queues, which pass values between threads without a log on disk. Sorted by
+    /// name.
     pub memory_topics: Vec<MemoryTopicSnapshot>,
     /// The open Kafka listeners.
     pub ports: Vec<ListenerSnapshot>,
-    /// Number of group members evicted since the broker was opened.
+    /// Number of consumer group members that were removed after a timeout since the broker was opened.
     pub members_evicted: u64,
-    /// Records that groups and queues have [skipped](crate::Alert::RecordsSkipped) since the broker was opened.
+    /// Number of records that consumer groups and work queues have [skipped](crate::Alert::RecordsSkipped) without
+    /// reading them since the broker was opened.
     pub records_skipped: u64,
 }
 
@@ -75,9 +77,10 @@ pub enum NotReadyReason {
     /// The partition has failed: it rejects writes because a write or fsync returned an error.
     #[doc(alias = "PartitionFailed")]
     Fenced(TopicPartition),
-    /// A request for disk space was rejected, and there is still not enough free space or disk budget for it.
+    /// A write needed more disk space than was available, and there is still not enough free space or disk budget for
+    /// it.
     DiskFull {
-        /// Size of the rejected request, in bytes.
+        /// The disk space that the rejected write needed, in bytes.
         wanted_bytes: u64,
     },
     /// The broker is a cluster node that cannot reach a quorum, or the cluster has not formed yet. Writes to this node
@@ -111,7 +114,8 @@ pub struct DiskSnapshot {
     pub min_free_bytes: u64,
     /// The [disk budget](crate::BrokerBuilder::disk_budget) for all topics together. `None` if no budget is set.
     pub budget_bytes: Option<u64>,
-    /// Bytes of the disk budget in use. `None` if no budget is set, because usage is not tracked then.
+    /// Bytes that all topics together use of the configured disk budget. `None` if no budget is set, because usage is
+    /// not tracked then.
     pub used_bytes: Option<u64>,
 }
 
@@ -153,14 +157,15 @@ pub struct GroupSnapshot {
     pub state: GroupState,
     /// The group's generation, which increases with each rebalance. 0 if the group has no members.
     pub generation: u32,
-    /// The group's members. Queue workers are not listed.
+    /// The consumer group's members. If the group belongs to a work queue, the queue's workers are not listed.
     pub members: Vec<GroupMember>,
     /// The group's offset and lag in each partition, sorted by topic and partition.
     pub partitions: Vec<GroupPartition>,
 }
 
 impl GroupSnapshot {
-    /// Returns the group's total lag in records. Topics that are not open are not counted.
+    /// Returns the group's total lag in records. Topics that have not been opened since the broker started are not
+    /// counted.
     pub fn lag(&self) -> u64 {
         self.partitions.iter().filter_map(|partition| partition.lag).sum()
     }
@@ -176,7 +181,7 @@ impl GroupSnapshot {
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct GroupPartition {
-    /// The partition.
+    /// The topic and partition that the offset and lag refer to.
     pub partition: TopicPartition,
     /// The group's committed offset. If the group has not committed yet, the offset at which it started consuming.
     pub offset: Offset,
@@ -200,14 +205,14 @@ pub struct QueueSnapshot {
     pub metrics: QueueMetrics,
 }
 
-/// Metrics of one memory topic or memory queue in a metrics snapshot.
+/// Metrics of one memory topic or memory queue, which passes values between threads without a log on disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct MemoryTopicSnapshot {
     /// The name of the memory topic or memory queue.
     pub topic: TopicName,
-    /// Throughput counters, and the lag of each group.
+    /// The memory topic's throughput counters, and the lag of each of its consumer groups.
     pub metrics: memory::Metrics,
 }
 
@@ -372,7 +377,8 @@ impl Broker {
         offsets.into_iter().map(snapshot).collect()
     }
 
-    /// Returns a group's offset and lag in one partition, or `None` if the topic was deleted.
+    /// Returns the lag and oldest unread record age of a group that is at `offset` in one partition, or `None` if the
+    /// topic was deleted and so is not in `names`. `open` is the partition, if it has been opened.
     fn group_partition(
         &self,
         (topic, partition): TopicIdPartition,

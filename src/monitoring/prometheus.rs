@@ -52,7 +52,8 @@ fn put(page: &mut String, text: std::fmt::Arguments<'_>) {
     page.write_fmt(text).expect("writing to a String cannot fail");
 }
 
-/// Escapes a label value. Kafka clients can use any character in a group name.
+/// Appends the Prometheus label value `value` to `page`, escaping backslashes, quotes and newlines. Kafka clients can
+/// use any character in a group name.
 fn escape(value: &str, page: &mut String) {
     for letter in value.chars() {
         match letter {

@@ -7,7 +7,8 @@ use crate::monitoring::metric_families::{FAMILIES, Kind};
 
 static METADATA: Metadata<'static> = Metadata::new("headwater", Level::INFO, None);
 
-/// Reports every metric in `snapshot` to the installed recorder. Does nothing if no recorder is installed.
+/// Reports every metric in `snapshot` to the `metrics` crate's recorder. Does nothing if the application has installed
+/// no recorder.
 pub(super) fn record(snapshot: &MetricsSnapshot) {
     with_recorder(|recorder| {
         for family in FAMILIES {

@@ -68,7 +68,7 @@ impl Encryption {
 /// An accepted connection, in plaintext or over TLS.
 pub(crate) enum Stream<'a> {
     Plain(&'a mut TcpStream),
-    /// Boxed because the TLS state is large and plaintext connections should not pay for it.
+    /// A TLS connection. It is boxed so that the large TLS state does not increase the size of plaintext connections.
     #[cfg(feature = "tls")]
     Tls(Box<TlsStream<&'a mut TcpStream>>),
 }

@@ -73,7 +73,7 @@ impl Tasks {
         self.running.lock().is_empty()
     }
 
-    /// Aborts every task at its next `await`.
+    /// Aborts every task spawned so far. Each stops at its next `await`.
     pub(crate) fn abort(&self) {
         *self.running.lock() = JoinSet::new();
     }

@@ -21,8 +21,8 @@ use crate::server::listener_state::{ConnectionPermit, ListenerState, count};
 /// too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
-/// A listening socket and its registration with the listener. The socket is dropped first, so the address is free by
-/// the time `Listener::close` sees the registration end.
+/// A listening socket, and the permit that counts its accept loop as a running task. The socket is dropped before the
+/// permit, so the address is free once `Listener::close` has waited for all tasks.
 pub(super) struct Listening {
     pub(super) listener: TcpListener,
     pub(super) permit: ConnectionPermit,

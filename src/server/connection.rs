@@ -22,7 +22,8 @@ pub(super) enum CloseReason {
     Refused(FrameError),
     Broken(io::Error),
     Late,
-    /// The client failed to authenticate, or did not authenticate in time.
+    /// The TLS handshake or SASL login failed, or the client sent a request that needs authentication without a valid
+    /// login.
     Denied,
     Panicked,
 }

@@ -94,7 +94,8 @@ async fn log_in(
     Some(session().caller().clone())
 }
 
-/// Lets the HTTP handler sample the broker every `interval`, until the listener shuts down.
+/// Calls `sample` on the HTTP handler `pages` every `interval`, so that it can record a history of the broker's
+/// metrics. Runs until the listener that issued the permit `place` shuts down.
 pub(super) async fn sample_periodically(place: ConnectionPermit, pages: Arc<dyn HttpHandler>, interval: Duration) {
     let mut shut = place.listener.is_shut.subscribe();
     while let Some(served) = place.listener.server.upgrade() {

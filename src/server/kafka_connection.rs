@@ -30,7 +30,8 @@ use crate::server::memory_pool::BUFFER_FREE;
 const BUFFER_KEPT: Duration = Duration::from_secs(1);
 /// Largest factor by which a reused read buffer may exceed the size that the request needs.
 const KEPT_TIMES: usize = 16;
-/// Minimum transfer rate for a large request, in bytes per second.
+/// Minimum rate at which a client must send a large request, in bytes per second. The request's read deadline is
+/// extended by one second each time this many bytes arrive.
 const RATE_MIN: usize = 64 << 10;
 /// Maximum request size before the client has authenticated.
 const UNAUTHENTICATED_FRAME_MAX: usize = 64 << 10;
@@ -129,7 +130,8 @@ struct ReadBuffer<'a> {
     peer: &'a Arc<ConnectionState>,
     pub(super) listener: &'a ListenerState,
     shut: watch::Receiver<bool>,
-    /// Pool memory reserved for a buffer larger than [`BUFFER_FREE`].
+    /// The reservation from the broker's request memory budget, held while the read buffer is larger than
+    /// [`BUFFER_FREE`].
     pub(super) memory: Option<OwnedSemaphorePermit>,
     /// Whether the client has sent no bytes yet.
     is_new: bool,
@@ -197,22 +199,24 @@ impl ReadBuffer<'_> {
         }
     }
 
-    /// Returns the pool memory that the partially read request needs, in KiB.
+    /// Returns how many KiB of the broker's request memory budget the partially read request needs. Small requests need
+    /// none.
     fn wanted(&self) -> usize {
         let frame = self.connection.announced().unwrap_or(0);
         if frame > BUFFER_FREE { frame >> 10 } else { 0 }
     }
 
-    /// Returns whether the reserved pool memory fits the partially read request: large enough, but not so oversized
-    /// that it should be given back.
+    /// Returns whether this connection's reservation from the request memory budget suits the partially read request:
+    /// large enough, but not so oversized that it should be released.
     fn has_room(&self) -> bool {
         let (wanted, has) = (self.wanted(), self.memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits));
         // Do not keep one large request's buffer for the small requests that follow.
         wanted <= has && has <= KEPT_TIMES * wanted.max(BUFFER_FREE >> 10)
     }
 
-    /// Waits for pool memory for the partially read request. Returns `false` if the listener shuts down. The socket is
-    /// not read during the wait, so TCP applies backpressure to the client.
+    /// Reserves memory for the partially read request from the broker's request memory budget, waiting until enough is
+    /// free. Returns `false` if the listener shuts down. The socket is not read during the wait, so TCP applies
+    /// backpressure to the client.
     async fn reserve(&mut self) -> Result<bool, CloseReason> {
         // Release memory before waiting: two connections that each hold a part of the pool could deadlock.
         self.connection.shrink();
@@ -227,7 +231,8 @@ impl ReadBuffer<'_> {
         Ok(true)
     }
 
-    /// Reserves pool memory for a response of `bytes` bytes. The caller holds the permit until the response is written.
+    /// Reserves memory for a response of `bytes` bytes from the broker's request memory budget. The caller holds the
+    /// permit until the response is written. Returns `None` for a small response, which needs no reservation.
     async fn reserve_response(&mut self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, CloseReason> {
         if bytes <= BUFFER_FREE {
             return Ok(None);

@@ -32,8 +32,8 @@ pub(crate) struct ConnectionLimits {
     pub(crate) connections: usize,
     /// Maximum number of open connections from one IP address.
     pub(crate) connections_per_address: usize,
-    /// Time allowed for a request to arrive, plus one second per 64 KiB. Also the time that a new connection has to
-    /// start its first request.
+    /// Base time allowed for a request to arrive after its first byte; each 64 KiB received adds one second. A new
+    /// connection must also start its first request within this time.
     pub(crate) frame_timeout: Duration,
     /// Time allowed for a client to send its next request, or to read more of a response.
     pub(crate) idle_timeout: Duration,
@@ -59,14 +59,14 @@ pub(crate) struct ListenerState {
     pub(super) settings: Arc<ListenerSettings>,
     pub(super) encryption: Encryption,
     pub(super) limits: ConnectionLimits,
-    /// The memory pool shared by all listeners of the broker.
+    /// The memory budget for requests and responses, shared by all listeners of the broker.
     pub(super) memory: MemoryPool,
     /// Permits that limit how many HTTP responses are generated concurrently.
     pub(super) http_permits: Semaphore,
     pub(super) is_shut: watch::Sender<bool>,
     /// The listener's tasks and connection counts. Leaf lock: no other lock is taken while it is held.
     pub(super) connections: Mutex<Connections>,
-    /// Notified when a connection or listener task ends.
+    /// Notified when one of the listener's tasks ends: a connection, the accept loop or the metrics sampler.
     pub(super) task_ended: Notify,
     pub(crate) counts: Counts,
     /// Faults injected into this listener for testing.
@@ -81,7 +81,7 @@ pub(super) struct Connections {
     connections: usize,
     /// Number of open connections per IP address. An entry is removed when its count reaches 0.
     by_address: HashMap<IpAddr, usize>,
-    /// State of each Kafka connection. May contain dead entries for closed connections.
+    /// The state of each Kafka connection. References to closed connections remain until the vector is full.
     peers: Vec<Weak<ConnectionState>>,
 }
 
@@ -108,7 +108,6 @@ pub(crate) struct Counts {
     pub(crate) panics: AtomicU64,
 }
 
-/// Increments `counter`.
 pub(super) fn count(counter: &AtomicU64) {
     // Relaxed: the counter publishes no other data.
     counter.fetch_add(1, Ordering::Relaxed);
@@ -157,8 +156,9 @@ impl ListenerState {
         }
     }
 
-    /// Acquires a permit for a connection from `address`, or for one of the listener's own tasks if `address` is
-    /// `None`. Returns `None` if a connection limit is reached.
+    /// Registers a task with this listener: a connection from `address`, or a background task such as the accept loop
+    /// if `address` is `None`. The task counts as running until the permit is dropped. Returns `None` if a connection
+    /// limit is reached.
     pub(super) fn enter(self: &Arc<Self>, address: Option<IpAddr>) -> Option<ConnectionPermit> {
         let mut inside = self.connections.lock();
         if let Some(address) = address {
@@ -186,8 +186,8 @@ impl ListenerStats for ListenerState {
     }
 }
 
-/// Registration of one task with its listener. Dropping it frees the connection slot, also after a panic or a runtime
-/// shutdown.
+/// A guard that counts one connection or background task as running on its listener. Dropping it removes the task from
+/// the listener's counts and connection limits, also after a panic or a runtime shutdown.
 pub(super) struct ConnectionPermit {
     pub(super) listener: Arc<ListenerState>,
     pub(super) id: u64,

@@ -8,11 +8,12 @@ use tokio::time::timeout;
 
 use crate::server::connection::CloseReason;
 
-/// Largest buffer that a connection may use without reserving memory from the shared pool.
+/// Size in bytes of the largest request or response that a connection may buffer without reserving memory from the pool
+/// that all connections share.
 pub(super) const BUFFER_FREE: usize = 64 << 10;
-/// The part of the pool that is set aside for small requests, as a divisor: 8 means one eighth.
+/// The fraction of the request memory budget that is set aside for small requests, as a divisor: 8 means one eighth.
 const SMALL_SHARE_DIVISOR: usize = 8;
-/// Maximum time that a connection waits for pool memory.
+/// Maximum time that a connection waits to reserve memory for a request or response before it is closed.
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Memory budget for all HTTP responses that are being written.
 pub(super) const HTTP_RESPONSE_BYTES: usize = 16 << 20;
@@ -26,8 +27,8 @@ pub(super) struct MemoryPool {
     /// Maximum size of one request or response, in bytes.
     pub(super) longest: usize,
     general: Arc<Semaphore>,
-    /// The part of the pool that is set aside for small requests. A request counts as small if it needs at most a
-    /// quarter of this part.
+    /// The part of the memory budget that is set aside for small requests, with one permit per KiB. A request counts as
+    /// small if it needs at most a quarter of this part.
     short: Arc<Semaphore>,
     short_max: u32,
     /// Separate budget for HTTP responses, so that Kafka traffic cannot delay them or make them fail.

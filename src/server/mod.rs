@@ -35,7 +35,8 @@ use crate::platform::time::Deadline;
 use crate::server::listener_state::{ConnectionLimits, ListenerState};
 use crate::server::runtime::Transport;
 
-/// Maximum time that a closing broker waits for its listeners. They stop immediately unless the system is overloaded.
+/// Maximum time that a closing broker waits for its listeners' tasks to end. They normally end immediately, unless the
+/// system is overloaded.
 const END_WAIT: Duration = Duration::from_secs(1);
 
 impl Broker {
@@ -74,7 +75,7 @@ impl Broker {
     /// The metrics reveal topic and group names, so non-loopback addresses require
     /// [`allow_insecure`](ListenerBuilder::allow_insecure). To prevent DNS rebinding, a loopback listener accepts only
     /// a `Host` header that is an IP address, `localhost` or the [`advertised`](ListenerBuilder::advertised) host. Use
-    /// [`ListenerBuilder::observe`] for other settings.
+    /// [`ListenerBuilder::serve_metrics`] for other settings.
     ///
     /// ```
     /// use headwater::Broker;
@@ -157,8 +158,9 @@ impl Listener {
     /// ```
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] for a fault that could never trigger. For a leader change, [`Error::UnknownPartition`]
-    /// and the errors of [`TopicBuilder::open`](crate::TopicBuilder::open). [`Error::Closed`].
+    /// [`Error::InvalidConfig`] for a fault that could never trigger. If the fault simulates a leader change,
+    /// [`Error::UnknownPartition`] and the errors of [`TopicBuilder::open`](crate::TopicBuilder::open).
+    /// [`Error::Closed`].
     #[doc(alias = "script")]
     pub fn inject_fault(&self, fault: Fault) -> Result<()> {
         self.state.faults.add(&*self.state.server()?, fault)
@@ -441,7 +443,7 @@ impl ListenerBuilder {
         self.serve_metrics(address)
     }
 
-    /// Opens an HTTP listener that passes each request to the given handler, instead of a Kafka listener.
+    /// Opens an HTTP listener on `address` that passes each request to the handler `pages`.
     ///
     /// # Errors
     /// As [`Broker::listen`].
@@ -502,8 +504,8 @@ enum State {
     Unused,
     Running {
         transport: Transport,
-        /// The state shared by the broker's listeners. Only this field and the requests in flight hold strong
-        /// references to it.
+        /// The state that Kafka request handlers share across all listeners. Only this field and the requests in flight
+        /// hold strong references to it.
         server: Arc<ServerState>,
         listeners: Vec<Weak<ListenerState>>,
     },

@@ -28,12 +28,14 @@ use crate::server::memory_pool::MemoryPool;
 
 /// The `listen` backlog: connections that the kernel queues until they are accepted.
 const BACKLOG: u32 = 1024;
-/// Maximum number of requests that block on disk I/O, each on its own thread. Further requests wait asynchronously.
+/// Maximum number of requests that may block on disk I/O at once, each on its own thread. Further requests wait
+/// asynchronously.
 const BLOCKED_MAX: usize = 128;
-/// Threads allowed in addition to [`BLOCKED_MAX`], so that the async workers always have a thread to run on.
+/// Threads that tokio's blocking pool may use beyond the [`BLOCKED_MAX`] for disk I/O, so that the async workers always
+/// have a thread to run on.
 const EXTRA_THREADS: usize = 32;
 
-/// The runtime and memory pool shared by a broker's listeners.
+/// The tokio runtime and the request memory budget that all listeners of a broker share.
 #[derive(Debug)]
 pub(crate) struct Transport {
     runtime: Runtime,
@@ -41,7 +43,8 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// Starts the runtime. `memory` is the budget for requests and responses, in bytes.
+    /// Starts the tokio runtime for a broker's listeners. `memory` is the budget for buffered requests and responses,
+    /// in bytes.
     ///
     /// # Errors
     /// The operating system's error if the runtime cannot be created.
@@ -84,8 +87,8 @@ impl Transport {
         Box::new(Threads { blocked, computing })
     }
 
-    /// Binds `address`, spawns the accept loop and returns the bound address. The loop runs until the listener shuts
-    /// down.
+    /// Binds `address`, spawns the accept loop for the listener `door`, and returns the bound address. The loop runs
+    /// until the listener shuts down.
     ///
     /// # Errors
     /// The operating system's error if the address cannot be bound.
@@ -119,12 +122,13 @@ impl Transport {
 struct Threads {
     /// Permits for work that blocks on disk I/O.
     blocked: Semaphore,
-    /// The single permit for CPU-heavy work.
+    /// A semaphore with one permit, so that only one request at a time runs CPU-heavy work.
     computing: Semaphore,
 }
 
 impl Threads {
-    /// Acquires a permit and runs `work` on this thread. Tokio moves the thread's other tasks to another worker.
+    /// Waits for a permit from the semaphore `places`, then runs the blocking `work` on this thread. Tokio moves the
+    /// thread's other tasks to another worker.
     async fn run(&self, places: &Semaphore, work: &mut (dyn FnMut() + Send)) {
         let _place = places.acquire().await;
         tokio::task::block_in_place(work);

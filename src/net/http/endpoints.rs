@@ -23,7 +23,7 @@ pub(crate) trait HttpHandler: fmt::Debug + Send + Sync {
     fn sample(&self, _broker: &Broker) {}
 }
 
-/// The handler for the monitoring endpoints. It does no authentication.
+/// The HTTP handler for `/metrics`, `/health` and `/ready`. It does no authentication.
 #[derive(Debug)]
 pub(crate) struct Monitoring {
     /// Allowed `Host` header values. Set for loopback listeners, to prevent DNS rebinding.

@@ -18,7 +18,8 @@ impl AllowedHosts {
         Self { advertised: advertised.map(|(host, _)| host.clone()) }
     }
 
-    /// Checks the request's `Host` header. A request without one is accepted, because browsers always send it.
+    /// Checks that the request's `Host` header is an IP address, `localhost` or the listener's advertised host. A
+    /// request without that header is accepted: DNS rebinding needs a browser, and browsers always send it.
     ///
     /// # Errors
     /// The 421 response to send if the host is not allowed.

@@ -21,7 +21,7 @@ pub(crate) struct Request {
     pub(crate) path: String,
     /// The query string, without the leading `?`.
     pub(crate) query: String,
-    /// Header names as received, with values decoded lossily as UTF-8.
+    /// The request headers as (name, value) pairs. Names keep their case, and values are decoded lossily as UTF-8.
     headers: Vec<(String, String)>,
     /// Whether the response needs a body: true for GET, false for HEAD.
     has_body: bool,

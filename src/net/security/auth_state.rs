@@ -20,7 +20,7 @@ struct Login {
     principal: Principal,
     /// The SASL mechanism used, or `None` if the listener needs no login.
     mechanism: Option<SaslMechanism>,
-    /// The clock uptime at which the session expires, if it does.
+    /// The time at which this login expires, measured as the broker's uptime. `None` if it never expires.
     until: Option<Duration>,
 }
 
@@ -28,14 +28,15 @@ struct Login {
 #[derive(Debug)]
 pub(crate) struct SaslExchange {
     pub(crate) mechanism: SaslMechanism,
-    /// Whether tokens arrive without Kafka request headers, as in clients that predate the SaslAuthenticate API.
+    /// Whether the client sends its SASL tokens without Kafka request headers, as clients that predate the
+    /// SaslAuthenticate API do.
     pub(crate) is_bare: bool,
     /// The user name and SCRAM state, once the client's first SCRAM message has arrived.
     pub(crate) exchange: Option<(String, Exchange)>,
 }
 
 impl AuthState {
-    /// Creates the state for a client that needs no SASL login.
+    /// Creates the state of a connection that is already authenticated as `principal`, for a listener without SASL.
     pub(crate) fn known(principal: Principal) -> Self {
         Self { login: Some(Login { principal, mechanism: None, until: None }), exchange: None }
     }
@@ -51,7 +52,7 @@ impl AuthState {
     }
 
     /// Returns whether the client may send requests of every kind, not only those needed to log in. Returns `false`
-    /// during re-authentication and after the session expires.
+    /// before login, during re-authentication, and if the login has expired by `uptime`, the broker's current uptime.
     pub(crate) fn is_served(&self, uptime: Duration) -> bool {
         let is_valid = |login: &Login| login.until.is_none_or(|until| uptime < until);
         self.exchange.is_none() && self.login.as_ref().is_some_and(is_valid)
@@ -72,8 +73,9 @@ impl AuthState {
         self.exchange.take()
     }
 
-    /// Records a successful login. Returns `None` if a re-authentication changes the user or mechanism, because work
-    /// begun as one principal must not continue as another.
+    /// Records a successful SASL login that expires at the broker uptime `until`. Returns `None` and records nothing if
+    /// a re-authentication changes the user or mechanism, because work begun as one principal must not continue as
+    /// another.
     pub(crate) fn complete_login(
         &mut self,
         user: &str,

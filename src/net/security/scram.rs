@@ -15,7 +15,7 @@ use pbkdf2::pbkdf2_hmac_array;
 use sha2::{Digest, Sha256, Sha512};
 use subtle::ConstantTimeEq;
 
-/// The minimum iteration count, as in RFC 7677 and Kafka.
+/// The minimum PBKDF2 iteration count of a SCRAM credential, as in RFC 7677 and Kafka.
 pub(crate) const ITERATIONS_MIN: u32 = 4096;
 
 /// The hash function of a SCRAM mechanism.
@@ -28,7 +28,8 @@ pub(crate) enum ScramHash {
 impl ScramHash {
     pub(crate) const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
 
-    /// Returns Kafka's code for the mechanism, which is used on the wire and on disk (F-26).
+    /// Returns Kafka's numeric code for the SCRAM mechanism with this hash function. The code is used in the Kafka
+    /// protocol and in stored credentials (format rule F-26).
     pub(crate) fn number(self) -> u8 {
         match self {
             Self::Sha256 => 1,
@@ -41,7 +42,7 @@ impl ScramHash {
         Self::ALL.into_iter().find(|hash| hash.number() == number)
     }
 
-    /// Returns the digest length in bytes, which is also the length of each key.
+    /// Returns the digest length in bytes, which is also the length of SCRAM's `StoredKey` and `ServerKey`.
     pub(crate) fn len(self) -> usize {
         match self {
             Self::Sha256 => 32,
@@ -78,7 +79,8 @@ impl ScramHash {
     }
 }
 
-/// The stored SCRAM verifier of one password for one mechanism.
+/// The data that the server stores instead of a user's password for one SCRAM mechanism: the salt, the iteration count
+/// and two derived keys.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Credential {
     pub(crate) hash: ScramHash,
@@ -124,14 +126,15 @@ impl fmt::Debug for Credential {
 pub(crate) struct ClientFirst<'a> {
     pub(crate) user: String,
     nonce: &'a str,
-    /// The GS2 header, which the client must repeat in its final message.
+    /// The prefix of the message that holds the channel binding flag and authorization ID (RFC 5802's `gs2-header`).
+    /// The client must repeat it in its final message.
     header: &'a str,
     rest: &'a str,
 }
 
 impl<'a> ClientFirst<'a> {
-    /// Parses the message. Returns `None` if it is malformed, requires channel binding, or names another user to act
-    /// as.
+    /// Parses a SCRAM `client-first-message`. Returns `None` if it is malformed, requires channel binding, or has an
+    /// authorization ID that differs from the user name.
     pub(crate) fn read(message: &'a [u8]) -> Option<Self> {
         let message = str::from_utf8(message).ok()?;
         let (binding, behind) = message.split_once(',')?;
@@ -171,14 +174,17 @@ pub(crate) struct Exchange {
     credential: Credential,
     /// The client's nonce followed by the server's.
     nonce: String,
-    /// The client's GS2 header in base64, which its final message must repeat.
+    /// The base64 of the `gs2-header` (RFC 5802) that began the client's first message. The client's final message must
+    /// repeat it.
     header: String,
-    /// The first messages of client and server, which both signatures cover.
+    /// The client's and the server's first SCRAM messages, joined by a comma. They are input to the client's proof and
+    /// the server's signature.
     transcript: String,
 }
 
 impl Exchange {
-    /// Starts an exchange and returns it with the server's first message. `nonce` must be fresh and alphanumeric.
+    /// Starts the server side of a SCRAM exchange, and returns its state and the server's first message. `nonce` is the
+    /// server's nonce, which must be newly generated and alphanumeric.
     pub(crate) fn begin(first: &ClientFirst<'_>, credential: Credential, nonce: &str) -> (Self, String) {
         let nonce = format!("{}{nonce}", first.nonce);
         let answer = format!("r={nonce},s={},i={}", STANDARD.encode(&credential.salt), credential.iterations);
@@ -226,9 +232,9 @@ pub(crate) mod client {
         format!("n,,n={},r={nonce}", user.replace('=', "=3D").replace(',', "=2C"))
     }
 
-    /// Builds the client's proof from the server's first message `answer`. Returns `None` if that message is malformed,
-    /// does not match `first`, or has an iteration count out of range. A low count would let an eavesdropper guess the
-    /// password.
+    /// Builds the client's final SCRAM message from its own first message `first` and the server's reply `answer`.
+    /// Returns `None` if the reply is malformed, does not extend the client's nonce, or has an iteration count out of
+    /// range. A low count would let an eavesdropper guess the password.
     pub(crate) fn last(hash: ScramHash, password: &[u8], first: &str, answer: &str) -> Option<Proof> {
         let said = first.strip_prefix("n,,")?;
         let (_, own_nonce) = said.split_once(",r=")?;

@@ -10,7 +10,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::net::security::tls::{self, Tls};
 
-/// Signs certificates.
+/// A self-signed certificate authority that issues certificates for tests.
 pub(crate) struct Authority {
     issuer: Issuer<'static, KeyPair>,
     /// The CA's own certificate, in PEM.

@@ -22,7 +22,7 @@ use crate::platform::fs::Fs;
 use crate::platform::fs::disk::Disk;
 use crate::platform::sync::plain::RwLock;
 
-/// Kafka's setting names for the three PEM inputs, used in error messages.
+/// Kafka's setting name for the certificate chain, used in error messages.
 const CERTIFICATE: &str = "ssl.keystore.certificate.chain";
 const KEY: &str = "ssl.keystore.key";
 const AUTHORITIES: &str = "ssl.truststore.certificates";
@@ -55,7 +55,8 @@ struct Shared {
     certificate: Pem,
     key: Pem,
     authorities: Pem,
-    /// The loaded certificates. The lock is held only to clone or replace them.
+    /// The most recently loaded certificate, private key and trusted CAs. The lock is held only to clone or replace
+    /// them.
     current: RwLock<Identity>,
 }
 
@@ -208,7 +209,8 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Parses the certificates in `pem`. Fails if there is none.
+/// Parses the certificates in `pem`, and fails if there is none. `setting` is the Kafka setting name to report in
+/// errors.
 fn certificates(setting: &'static str, pem: &Pem) -> Result<Vec<CertificateDer<'static>>> {
     let found: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem.read()?).collect();
     let found = found.map_err(|error| pem.refused(setting, format!("invalid PEM: {error}")))?;
@@ -237,7 +239,7 @@ impl Pem {
     }
 }
 
-/// Shows the path or the length but never the content, which may be a private key.
+/// Shows the file path, or the length of in-memory PEM data. It never shows the content, which may be a private key.
 impl fmt::Display for Pem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,4 +1,4 @@
-//! SASL users and their SCRAM credentials, persisted in the state store `__users` (F-26).
+//! SASL users and their SCRAM credentials, persisted in the internal topic `__users` (format rule F-26).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("the record is
 
 /// Maximum length of a user name in bytes. Kafka has no limit, but real names are far shorter.
 const NAME_LEN_MAX: usize = 249;
-/// Length in bytes of the salts that this crate generates.
+/// Length in bytes of the salts that this crate generates for SCRAM credentials.
 pub(crate) const SALT_LEN: usize = 16;
 
 impl Broker {
@@ -125,11 +125,12 @@ pub(crate) fn is_name(name: &str) -> bool {
     (1..=NAME_LEN_MAX).contains(&name.len()) && !name.contains(char::is_control)
 }
 
-/// The broker's credential store, opened on first use.
+/// The broker's store of SCRAM credentials, or `None` until its first use.
 #[derive(Default)]
 struct Opened(Mutex<Option<Arc<StateStore<Credentials>>>>);
 
-/// Returns the broker's credential store. Its topic is not created until the first write.
+/// Returns the broker's store of SCRAM credentials, opening it on first use. The internal topic `__users`, which
+/// persists the store, is not created until the first write.
 ///
 /// # Errors
 /// As [`StateStore::open`]; [`Error::Closed`].
@@ -144,8 +145,9 @@ pub(crate) fn credential_store(broker: &Broker) -> Result<Arc<StateStore<Credent
     Ok(Arc::clone(opened.insert(Arc::new(ledger))))
 }
 
-/// Deletes a user's credentials for the hashes in `gone`, stores those in `new`, and waits until that is on disk.
-/// Returns `false` and changes nothing if `gone` is not empty and the user has none of those credentials.
+/// Changes the SCRAM credentials of user `name`: deletes those for the hash functions in `gone`, stores those in `new`,
+/// and waits until the change is on disk. Returns `false` and changes nothing if `gone` is not empty and the user has
+/// no credential for any hash function in it.
 ///
 /// # Errors
 /// As [`StateStore::change`].
@@ -168,19 +170,21 @@ pub(crate) fn alter(broker: &Broker, name: &str, gone: &[ScramHash], new: Vec<Cr
 #[derive(Debug)]
 pub(crate) struct Credentials(Mutex<CredentialsInner>);
 
-/// The users' credentials and the secret, guarded by one lock. No other lock is taken while that lock is held.
+/// The SCRAM credentials of all users, and the secret key from which fake credentials for unknown users are derived. No
+/// other lock is taken while the lock around this struct is held.
 #[derive(Debug)]
 struct CredentialsInner {
     by_name: BTreeMap<(String, ScramHash), Credential>,
-    /// The key from which fake credentials for unknown users are derived.
+    /// The key from which fake credentials for unknown users are derived, so that a login attempt does not reveal
+    /// whether a user exists.
     secret: Secret,
     is_secret_persisted: bool,
 }
 
 type Secret = [u8; 32];
 
-/// One changelog entry: a stored credential, a deleted credential, or the secret from which fake credentials for
-/// unknown users are derived.
+/// One record of the internal topic `__users`: a stored SCRAM credential, a deleted one, or the secret key from which
+/// fake credentials for unknown users are derived.
 pub(crate) enum Entry {
     Put(String, Credential),
     Delete(String, ScramHash),
@@ -188,7 +192,8 @@ pub(crate) enum Entry {
 }
 
 impl Credentials {
-    /// Creates an empty table. Replaying the changelog replaces `secret` with the persisted one, if there is one.
+    /// Creates an empty credential table. `secret` is the key for deriving fake credentials for unknown users. If the
+    /// topic `__users` already holds such a key, loading the topic replaces `secret` with it.
     fn new(secret: Secret) -> Self {
         Self(Mutex::new(CredentialsInner { by_name: BTreeMap::new(), secret, is_secret_persisted: false }))
     }
@@ -205,8 +210,8 @@ impl Credentials {
         kept.by_name.get(&(name.into(), hash)).cloned().unwrap_or(nobody)
     }
 
-    /// Returns a credential for checking a PLAIN login, with any hash that the user has. For an unknown user it returns
-    /// a fake.
+    /// Returns the user's SCRAM credential for either hash function, to check the password of a PLAIN login. For an
+    /// unknown user, returns a fake credential that matches no password.
     pub(crate) fn any_credential(&self, name: &str) -> Credential {
         let hash = ScramHash::ALL.into_iter().find(|hash| self.has(name, *hash));
         self.credential(name, hash.unwrap_or(ScramHash::Sha256))
@@ -228,8 +233,9 @@ impl Credentials {
         self.0.lock().by_name.contains_key(&(name.into(), hash))
     }
 
-    /// Returns the changelog entry for the secret from which fake credentials are derived, unless the secret is already
-    /// persisted. The entry is written with the first user, so that fake credentials stay the same after a restart.
+    /// Returns the entry that persists the secret key for unknown users' fake credentials, or `None` if the key is
+    /// already persisted. The entry is written when the first user is added, so that fake credentials stay the same
+    /// after a restart.
     fn unpersisted_secret(&self) -> Option<Entry> {
         let kept = self.0.lock();
         (!kept.is_secret_persisted).then_some(Entry::Secret(kept.secret))

@@ -5,10 +5,12 @@ use x509_parser::asn1_rs::{Class, Tag, ToDer};
 use x509_parser::nom::Parser;
 use x509_parser::prelude::{AttributeTypeAndValue, X509CertificateParser};
 
-/// The string types whose content is UTF-8. Values of other types are written in hex.
+/// The ASN.1 string types whose content is UTF-8. In a formatted certificate subject, attribute values of other types
+/// are written in hex.
 const TEXTS: [Tag; 3] = [Tag::Utf8String, Tag::PrintableString, Tag::Ia5String];
 
-/// The attributes that RFC 2253 names, by object ID. All others are written as dotted numbers.
+/// The short names that RFC 2253 defines for certificate subject attributes, as (object ID, name). Other attributes are
+/// written with their dotted object ID.
 const NAMES: [(&str, &str); 9] = [
     ("2.5.4.3", "CN"),
     ("2.5.4.6", "C"),
@@ -21,7 +23,8 @@ const NAMES: [(&str, &str); 9] = [
     ("0.9.2342.19200300.100.1.25", "DC"),
 ];
 
-/// Returns the subject of a certificate, or `None` if the certificate is malformed.
+/// Returns a certificate's subject as an RFC 2253 name, such as `CN=billing,O=Example`, or `None` if the certificate is
+/// malformed.
 pub(crate) fn subject(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, certificate) = X509CertificateParser::new().with_deep_parse_extensions(false).parse(certificate).ok()?;
     let parts = certificate.subject().iter().map(|part| {
@@ -49,7 +52,8 @@ fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     Some(formatted)
 }
 
-/// Appends `text` with the same escaping as Java, so that principals match ACLs written for Kafka.
+/// Appends the attribute value `text` to `words`, escaping special characters as Java does in an RFC 2253 name, so that
+/// principals match ACLs written for Kafka.
 fn push_escaped(words: &mut String, text: &str) {
     let (begin, end) = (text.len() - text.trim_start_matches(' ').len(), text.trim_end_matches(' ').len());
     for (at, letter) in text.char_indices() {
@@ -64,7 +68,8 @@ fn push_escaped(words: &mut String, text: &str) {
 
 /// Formats the content of a DER object ID as dotted numbers (X.690, section 8.19).
 ///
-/// The library's own formatting splits the first byte instead of the first number, and is wrong from `2.40` on.
+/// The `x509_parser` crate's formatting is not used: it derives the first two numbers from the first byte alone, which
+/// is wrong for IDs from `2.40` on.
 fn dotted(id: &[u8]) -> String {
     let number = |bytes: &[u8]| bytes.iter().fold(0_u128, |number, byte| number << 7 | u128::from(byte & 0x7f));
     let mut numbers = id.split_inclusive(|byte| byte & 0x80 == 0).map(number);
