@@ -29,6 +29,9 @@ pub(crate) fn number_of(record: &RecordView<'_>) -> Option<u64> {
 
 /// Returns the first and last application-assigned sequence number in a batch. Returns `None` if the batch is not from
 /// a named producer, the only kind whose records carry such numbers.
+///
+/// # Errors
+/// [`BatchError`] if the records cannot be read.
 pub(crate) fn numbers(batch: &BatchView<'_>) -> Result<Option<(u64, u64)>, BatchError> {
     let header = batch.header();
     if header.producer_id < NAMED_PRODUCER_ID_MIN {

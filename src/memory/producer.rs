@@ -142,6 +142,10 @@ impl<T> Producer<T> {
     }
 
     /// Sends the value that `make` returns if the topic has room for it. Does not block.
+    ///
+    /// # Errors
+    /// Fails if the topic is full or closed. Either `make` was not called, or the topic was closed before the value was
+    /// published and the value is dropped.
     pub fn try_send_with(&mut self, make: impl FnOnce() -> T) -> Result<(), SendErrorKind> {
         self.writer.try_reserve().map_err(|rejection| self.error_kind(rejection))?;
         Permit(self).send(make()).map_err(|error| error.refused)
@@ -347,10 +351,16 @@ impl<T> fmt::Debug for Producer<T> {
 
 /// A reservation of room (one ring buffer slot) for one value in a memory topic or queue, returned by
 /// [`Producer::reserve_async`].
+///
+/// Dropping an unused permit cancels the reservation. If the producer reserves several slots at a time, it keeps the
+/// slot for its next value. Otherwise the slot becomes available to other producers.
 pub struct Permit<'a, T>(&'a mut Producer<T>);
 
 impl<T> Permit<'_, T> {
     /// Sends a value into the room that this permit reserved in the topic. Does not block.
+    ///
+    /// # Errors
+    /// Returns the value in the error if the topic has been closed.
     pub fn send(self, value: T) -> Result<(), SendError<T>> {
         self.0.put(value)
     }

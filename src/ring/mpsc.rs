@@ -95,6 +95,10 @@ impl<T> Queue<T> {
 
     /// Returns `true` if there is nothing to pop, that is, if no producer has finished writing (published) the value at
     /// the head of the queue.
+    ///
+    /// The head position may already be claimed, and later positions may be published. Those values only become
+    /// reachable when the head is published, so every producer must make sure that the queue is drained after its push.
+    /// Across threads, the result is only as current as the caller's fences make it.
     pub(crate) fn is_empty(&self) -> bool {
         // Relaxed: a stale head points to a slot whose stamp belongs to a later lap, so the queue looks empty. That
         // only happens if another thread is draining the queue or has drained it.

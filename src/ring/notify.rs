@@ -37,7 +37,8 @@ struct WakerSlab {
     free: Vec<usize>,
 }
 
-/// The key of a registered waker. It is valid only during the epoch in which it was issued.
+/// The handle of a waker in a `WakerSlab`. It is valid until the next notification, which removes all wakers and
+/// increments the slab's `epoch`.
 #[derive(Clone, Copy)]
 struct WakerKey {
     epoch: u64,
@@ -60,8 +61,8 @@ impl Notify {
         Self { barrier: Barrier::SYMMETRIC, ..Self::new() }
     }
 
-    /// Wakes all waiters. Call this after changing the condition. Without waiters, it costs a light barrier and one
-    /// load.
+    /// Wakes all waiting threads and tasks. Call this after changing the condition that they wait for. Without waiters,
+    /// it costs one load and `Barrier::light`, which on Linux is only a compiler fence.
     ///
     /// If a waker panics, the other waiters are still woken. The panic is not propagated, because the notifying thread
     /// did not cause it and the panic hook has already reported it.
@@ -133,7 +134,8 @@ impl Notify {
         wait_with(backoff, &[self], deadline, ready)
     }
 
-    /// Registers `waker`, or updates an existing registration. Returns the registration's key.
+    /// Registers `waker` to be woken by the next notification. If `key` identifies an earlier registration that is
+    /// still valid, replaces its waker instead. Returns the registration's key.
     fn register(&self, key: Option<WakerKey>, waker: &Waker) -> WakerKey {
         // Cloning and dropping a waker run user code, so both happen outside the lock.
         let mut spare = Some(waker.clone());
@@ -148,7 +150,7 @@ impl Notify {
         key
     }
 
-    /// Removes a registration, unless a notification has already removed it.
+    /// Removes the waker that was registered under `key`, unless a notification has already removed it.
     fn deregister(&self, key: WakerKey) {
         let waker = {
             let mut registered = self.registered.lock();
@@ -224,7 +226,7 @@ pub(crate) struct Waiting<N: Deref<Target = Notify>> {
 }
 
 impl<N: Deref<Target = Notify>> Waiting<N> {
-    /// Creates a waiter that is not yet registered.
+    /// Creates a waiter for `notify`. It registers no waker until it is polled or `arm` is called.
     pub(crate) fn new(notify: N) -> Self {
         Self { notify, key: None }
     }
@@ -245,7 +247,8 @@ impl<N: Deref<Target = Notify>> Waiting<N> {
         }
     }
 
-    /// Registers `waker`. The caller must check its condition again afterwards, before it sleeps.
+    /// Registers `waker` to be woken by the next notification. Before sleeping, the caller must check again the
+    /// condition that it waits for, or it may miss a notification.
     pub(crate) fn arm(&mut self, waker: &Waker) {
         self.key = Some(self.notify.register(self.key, waker));
         // This pairs with the light barrier in `Notify::notify_all`.
@@ -336,9 +339,11 @@ impl SpinBackoff {
     /// Maximum number of spins before yielding, which takes about 4 µs.
     const SPINS_MAX: u32 = 100;
     const SPINS_MIN: u32 = 4;
-    /// Maximum number of yields before parking. A timeout can end them earlier.
+    /// Maximum number of times that a waiting thread yields to the scheduler before it parks. It parks earlier if
+    /// `AWAKE_MAX` or its deadline passes.
     const YIELDS: u32 = 100;
-    /// Maximum time spent yielding. For comparison, a parked thread takes 33 to 40 µs to wake up.
+    /// Maximum time that a waiting thread spends yielding to the scheduler before it parks. For comparison, a parked
+    /// thread takes 33 to 40 µs to wake up.
     const AWAKE_MAX: Duration = Duration::from_micros(50);
 
     pub(crate) fn new(strategy: WaitStrategy) -> Self {
@@ -359,7 +364,8 @@ impl SpinBackoff {
         }
     }
 
-    /// Polls `ready` in a spin loop without yielding, and adapts the spin budget to the outcome.
+    /// Polls `ready` in a spin loop without yielding, at most `spins` times. Doubles `spins` for the next wait if
+    /// `ready` returned a value, and halves it otherwise.
     fn poll_spinning<R>(&mut self, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
         for _ in 0..self.spins {
             spin_loop();

@@ -3,70 +3,87 @@
 /// A deliberate bug that omits or weakens one step of a concurrent algorithm.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Bug {
-    /// A producer claims the slot at the tail without checking that the consumer has emptied it.
+    /// Deliberate bug: a producer of the MPSC queue claims the next slot without checking that the consumer has emptied
+    /// it.
     QueueClaimsWithoutRoom,
-    /// A producer marks its queue slot as full with a Relaxed store instead of a Release store.
+    /// Deliberate bug: a producer of the MPSC queue marks its slot as full with a Relaxed store instead of a Release
+    /// store.
     QueuePublishesRelaxed,
-    /// The holder of the combiner lock does not recheck the queue after unlocking.
+    /// Deliberate bug: the thread that holds a `Combiner`'s lock does not check for newly queued items after unlocking.
     CombinerLeavesUnseen,
-    /// A submitter does not try to take the combiner lock after pushing its item.
+    /// Deliberate bug: a thread that queues an item in a `Combiner` does not try to take the lock, so the item may
+    /// never be written.
     CombinerNeverOffers,
-    /// A submitter that fails to take the combiner lock relies on the holder without fencing and retrying.
+    /// Deliberate bug: a thread that queues an item in a `Combiner` and fails to take the lock does not fence and
+    /// retry, so the lock holder may miss the item.
     CombinerOffersUnfenced,
-    /// The holder of the combiner lock does not fence between unlocking and rechecking the queue.
+    /// Deliberate bug: the thread that holds a `Combiner`'s lock does not fence between unlocking and checking for
+    /// newly queued items.
     CombinerLooksUnfenced,
-    /// The holder of the combiner lock writes ahead of earlier items that are claimed but not yet published.
+    /// Deliberate bug: the thread that holds a `Combiner`'s lock writes its own item ahead of earlier items that other
+    /// threads are still pushing.
     CombinerOvertakes,
-    /// A thread stays counted as waiting for the combiner lock after it has acquired the lock.
+    /// Deliberate bug: a thread stays counted as waiting for a `Combiner`'s lock after it has acquired the lock.
     CombinerStaysAnnounced,
-    /// A waiter sleeps without rechecking its condition after registering.
+    /// Deliberate bug: a thread or task that waits on a `Notify` sleeps without rechecking its condition after
+    /// registering its waker.
     NotifySleepsUnasked,
-    /// The notifier does not fence between changing the condition and checking for waiters.
+    /// Deliberate bug: `Notify::notify_all` omits the fence between the caller's change of the condition and the check
+    /// for waiters.
     NotifyWithoutFence,
-    /// A stale deregistration ignores the epoch and removes another waiter's waker.
+    /// Deliberate bug: a waiter deregisters from a `Notify` with a key that a notification has invalidated, and so
+    /// removes another waiter's waker.
     NotifyForgetsEpoch,
-    /// A value in a multicast ring is published without Release.
+    /// Deliberate bug: a ring buffer's writer marks a value as readable with a Relaxed store instead of a Release
+    /// store.
     RingPublishesRelaxed,
-    /// Writers are allowed to reserve slots that readers are still reading.
+    /// Deliberate bug: a ring buffer's writers may reserve slots that readers are still reading.
     RingGrantsWithoutRoom,
-    /// A reader stores its progress without Release.
+    /// Deliberate bug: a ring buffer's reader stores its read position with Relaxed instead of Release ordering.
     RingReadsOn,
-    /// A group member claims values without first recording, in its `Prefetch`, that writers must not overwrite them.
+    /// Deliberate bug: a ring buffer's reader claims values without first recording, in its `Prefetch`, that writers
+    /// must not overwrite them.
     RingClaimsUnmarked,
-    /// The search for the lowest position still in use loads each member's position before the group's head, instead of
-    /// after it.
+    /// Deliberate bug: the search for the oldest value that a reader group still needs loads each reader's position
+    /// before the group's position, instead of after it. It can then miss a concurrent claim.
     RingReadsMarksFirst,
-    /// A new group starts at the tail, past positions that writers have claimed but not yet published.
+    /// Deliberate bug: a new reader group starts at the ring buffer's tail, past values that writers have not finished
+    /// writing.
     RingJoinsAtTail,
-    /// Closing a ring omits the barrier that orders it against concurrent writers and readers.
+    /// Deliberate bug: closing a ring buffer omits the memory barrier that orders it against concurrent writers and
+    /// readers.
     RingClosesUnfenced,
-    /// A writer does not check whether the ring was closed before its value was published.
+    /// Deliberate bug: a writer does not check whether the ring buffer was closed before its value became readable, so
+    /// the value is lost.
     RingKeepsLateValues,
-    /// A member records its new position with a Relaxed store, so its earlier reads are not ordered before later
-    /// overwrites.
+    /// Deliberate bug: a ring buffer's reader records the start of its next prefetch with a Relaxed store, so its
+    /// earlier reads are not ordered before later overwrites.
     RingMarksRelaxed,
-    /// A member that loses the race to claim values does not wake the writers that its attempt may have blocked.
+    /// Deliberate bug: a ring buffer's reader that loses the race to claim values does not wake the writers that its
+    /// attempt may have blocked.
     RingLosesClaimsSilently,
-    /// A writer publishes a value without waking the other writers, which may be waiting to drop that value from a full
-    /// ring.
+    /// Deliberate bug: a writer publishes a value without waking the other writers, which may be waiting to discard
+    /// that value from a full ring buffer.
     RingPublishesSilently,
-    /// A reader advances without notifying the writers.
+    /// Deliberate bug: a ring buffer's reader frees slots without waking the writers that wait for them.
     RingReadsSilently,
-    /// A member that leaves its group does not return the values that it claimed but did not read.
+    /// Deliberate bug: a ring buffer's reader that leaves its group does not give back the values that it prefetched
+    /// but did not read.
     RingLeavesWithRun,
-    /// A member that finishes reading its last values does not wake the members that are waiting for it at the end of a
-    /// closed ring.
+    /// Deliberate bug: a reader that finishes its last values in a closed ring buffer does not wake the other readers
+    /// of its group, which wait for that before they report `Closed`.
     RingEndsSilently,
-    /// A member that finds a gap of dropped values further ahead does not check for that gap again.
+    /// Deliberate bug: a ring buffer's reader notices that later values were discarded unread, but forgets to report
+    /// them when it gets there.
     RingForgetsGaps,
-    /// A member resumes reading its prefetched values without checking whether another thread has taken them back for
-    /// the group.
+    /// Deliberate bug: a ring buffer's reader resumes reading its prefetched values without checking whether another
+    /// thread has taken them back for the group.
     RingResumesUnasked,
-    /// A member stops reading and keeps its prefetched values, without checking whether another thread has asked for
-    /// them back.
+    /// Deliberate bug: a ring buffer's reader stops reading and keeps its prefetched values, without checking whether
+    /// another thread has asked for them back.
     RingRestsUnasked,
-    /// A thread that takes back prefetched values omits the fence between announcing its request and loading the
-    /// members' positions.
+    /// Deliberate bug: a thread that takes back a reader group's prefetched values omits the fence between announcing
+    /// its request and loading the readers' positions.
     RingRecallsUnfenced,
 }
 

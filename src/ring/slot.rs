@@ -5,7 +5,8 @@ use std::mem::MaybeUninit;
 use crate::platform::sync::{AtomicU64, Ordering, UnsafeCell};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// A queue slot that is reused for the positions `p`, `p + capacity`, `p + 2 * capacity` and so on.
+/// Storage for one value of the MPSC queue. It is reused for the queue positions `p`, `p + capacity`,
+/// `p + 2 * capacity` and so on. Its `stamp` says whether it is empty or full, and for which position:
 ///
 /// | Stamp | State | Owner |
 /// |---|---|---|
@@ -18,7 +19,7 @@ pub(crate) struct Slot<T> {
 }
 
 impl<T> Slot<T> {
-    /// Creates an empty slot that will first be used for `position`.
+    /// Creates an empty slot that will first hold the value at queue position `position`.
     pub(crate) fn new(position: u64) -> Self {
         Self { stamp: AtomicU64::new(position), value: UnsafeCell::new(MaybeUninit::uninit()) }
     }
@@ -30,7 +31,8 @@ impl<T> Slot<T> {
         self.stamp.load(Ordering::Acquire)
     }
 
-    /// Loads the stamp without synchronizing. The result is only a hint and does not permit access to the value.
+    /// Loads the stamp, the counter that says whether the slot is empty or full, without synchronizing. The result is
+    /// only a hint and does not permit access to the value.
     pub(crate) fn peek_stamp(&self) -> u64 {
         // Relaxed: the value is not accessed. A caller that must not miss a stamp fences first, as
         // `Combiner::recheck_queue` does.

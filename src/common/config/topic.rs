@@ -240,8 +240,8 @@ impl TopicConfig {
         Self { segment_bytes: least.checked_next_multiple_of(PAGE).unwrap_or(least), ..self.clone() }
     }
 
-    /// Returns whether `seen`, a topic's configuration as the cluster reports it, equals these settings. It may also
-    /// differ by the rounding of `segment_bytes` that [`for_older_nodes`](Self::for_older_nodes) applies.
+    /// Returns whether `seen`, the configuration on which a request to alter the topic is based, equals these settings.
+    /// It may also differ by the rounding of `segment_bytes` that [`for_older_nodes`](Self::for_older_nodes) applies.
     pub(crate) fn is_seen_as(&self, seen: &Self) -> bool {
         self == seen || self.for_older_nodes() == *seen
     }

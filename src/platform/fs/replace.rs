@@ -8,6 +8,9 @@ use crate::platform::fs::Fs;
 
 /// Atomically replaces the content of `path` with `bytes`: writes and fsyncs a file named `temporary` in `dir`, and
 /// renames it to `path`. `dir` must be the directory of `path`.
+///
+/// # Errors
+/// [`Error::Io`], [`Error::StorageFull`]. The file may then have the old or the new content.
 pub(crate) fn replace_file(fs: &dyn Fs, dir: &Path, temporary: &str, path: &Path, bytes: &[u8]) -> Result<()> {
     let replaced = StagedFile::write(fs, dir, temporary, bytes).and_then(|staged| staged.commit(path));
     replaced.map_err(|e| Error::io("write", path, e))

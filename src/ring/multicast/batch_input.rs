@@ -20,6 +20,9 @@ pub(crate) trait BatchInput<T> {
 
     /// Undoes `fill`: moves the values at the sequence numbers `positions` out of `ring` and back into this batch. They
     /// must be the most recently written values.
+    ///
+    /// # Safety
+    /// No reader may have seen these positions or see them later, and no other writer may have claimed their slots.
     unsafe fn take_back(&mut self, ring: &Ring<T>, positions: Range<u64>);
 }
 

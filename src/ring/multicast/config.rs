@@ -15,14 +15,15 @@ pub(crate) struct RingConfig {
     pub(crate) closes_after_writers: bool,
 }
 
-/// The point at which a value is removed from its slot.
+/// The rule for when a value is removed from a ring buffer, and which thread drops it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(clippy::enum_variant_names, reason = "each variant says how long a value is kept")]
 pub(crate) enum DropPolicy {
-    /// The writer that overwrites the value drops it.
+    /// A value stays in the ring buffer until a writer overwrites it with a newer one. That writer drops it.
     UntilOverwritten,
-    /// The value is dropped once every group has read it, by the thread that frees its slot for reuse.
+    /// A value is dropped once every reader group has read it, by the reader or writer that first notices.
     UntilConsumed,
-    /// The reader moves the value out. The ring is a queue with one permanent group.
+    /// A value stays in the ring buffer until a reader moves it out. The ring then acts as a queue, with one permanent
+    /// reader group.
     UntilTaken,
 }

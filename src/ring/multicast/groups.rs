@@ -10,12 +10,12 @@ use crate::ring::multicast::config::DropPolicy;
 use crate::ring::multicast::prefetch::{IDLE, Prefetch};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// The position at which a new group starts.
+/// The place in a ring buffer at which a new reader group starts to read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Start {
-    /// The next value to be published.
+    /// Start at the next value that a writer publishes.
     Latest,
-    /// The oldest value that the ring still retains.
+    /// Start at the oldest value that the ring buffer still retains.
     Oldest,
 }
 
@@ -29,10 +29,11 @@ pub(crate) struct JoinOptions {
     pub(crate) is_lossy: bool,
 }
 
-/// The state that a group's members share without a lock.
+/// The lock-free state of one reader group of a ring buffer. As in a consumer group, each value goes to one of the
+/// group's readers (its members).
 #[derive(Debug)]
 pub(super) struct Group {
-    /// The next position that no member has claimed.
+    /// The position (sequence number) of the next value that no reader in the group has claimed for reading.
     pub(super) head: CachePadded<AtomicU64>,
     /// Whether a member must reserve values, by advancing `head`, before it reads them. This is false only for a
     /// standalone reader that never skips values. Such a reader advances `head` after reading.
@@ -40,10 +41,11 @@ pub(super) struct Group {
     /// Whether the group skips its oldest values instead of blocking writers when the ring is full.
     pub(super) is_lossy: bool,
     pub(super) members: AtomicUsize,
-    /// Whether a member has given prefetched values back to the group that no other member has taken yet.
+    /// Whether the group has values that one of its readers prefetched and gave back unread, and that no other reader
+    /// has taken yet.
     pub(super) has_returned: AtomicBool,
-    /// Number of recalls so far. A recall asks all members to give their prefetched values back to the group. The
-    /// counter is stored under the groups lock, and a heavy barrier follows.
+    /// Number of recalls so far. A recall asks all readers in the group to give their prefetched values back to it. The
+    /// counter is stored under the `Ring::groups` mutex, followed by `Barrier::heavy`.
     pub(super) recalls: AtomicU64,
     /// A counter that is incremented before the group skips unread values. A reader that sees it change checks for
     /// missed values to report.
@@ -52,14 +54,14 @@ pub(super) struct Group {
     dropped: AtomicU64,
 }
 
-/// All groups of a ring and its writer count, guarded by the groups lock.
+/// All reader groups of a ring buffer, and its number of writers. The `Ring::groups` mutex guards them.
 #[derive(Debug)]
 pub(super) struct Groups {
     entries: Vec<Entry>,
     pub(super) writers: usize,
 }
 
-/// A group, together with the part of its state that the groups lock guards.
+/// A reader group of a ring buffer, together with the part of its state that the `Ring::groups` mutex guards.
 #[derive(Debug)]
 struct Entry {
     group: Arc<Group>,
@@ -67,17 +69,18 @@ struct Entry {
     /// Whether the group continues to exist without members, as a queue's group does.
     is_permanent: bool,
     prefetches: Vec<Arc<CachePadded<Prefetch>>>,
-    /// Ranges of unread positions that members gave back to the group, because they left or were asked to give up their
-    /// prefetched values.
+    /// The position ranges of prefetched values that readers gave back to the group unread, because they left or were
+    /// asked to. Other readers of the group take these values next.
     returned: Vec<Range<u64>>,
-    /// Ranges that were dropped unread and have not yet been reported to a member.
+    /// The position ranges of values that the group skipped because the ring buffer was full, and that have not yet
+    /// been reported to one of its readers as `Lagged`.
     gaps: Vec<Range<u64>>,
 }
 
 /// The result of `Groups::take_gaps`: how many values a group has missed that were not reported before.
 pub(super) struct Gaps {
     pub(super) missed: u64,
-    /// Whether more unreported gaps remain at higher positions.
+    /// Whether the group also skipped later values, which are not counted in `missed` and have yet to be reported.
     pub(super) has_more: bool,
 }
 
@@ -86,7 +89,7 @@ pub(super) struct Gaps {
 pub(crate) struct GroupState {
     pub(crate) name: Option<Arc<str>>,
     pub(crate) members: usize,
-    /// Number of values that no member has read.
+    /// Number of sent values that no reader in the group has read.
     pub(crate) lag: u64,
     pub(crate) dropped: u64,
     pub(crate) is_lossy: bool,
@@ -127,29 +130,31 @@ impl Groups {
         groups
     }
 
-    /// Returns the lowest position that any reader may still read, or `None` if there is no group.
+    /// Returns the position of the oldest value that any reader of the ring buffer may still read, or `None` if there
+    /// is no reader group.
     pub(super) fn lowest(&self) -> Option<u64> {
         self.entries.iter().map(Entry::lowest).min()
     }
 
-    /// Returns the lowest position whose value must not be dropped to make room: either a non-lossy group has yet to
-    /// read it, or a member has claimed it. Returns `IDLE` if there is none.
+    /// Returns the position of the oldest value that writers must not discard to make room: either a group that never
+    /// skips values has yet to read it, or a reader has claimed it. Returns `IDLE` (`u64::MAX`) if there is none.
     pub(super) fn lowest_held(&self) -> u64 {
         let held = |entry: &Entry| if entry.group.is_lossy { entry.marked() } else { entry.lowest() };
         self.entries.iter().map(held).min().unwrap_or(IDLE)
     }
 
-    /// Returns the next unclaimed position of the group that is furthest ahead, or `None` if there is no group. All
-    /// lower positions are published.
+    /// Returns the next position to read of the reader group that is furthest ahead, or `None` if there is no group.
+    /// Writers have finished writing all lower positions.
     pub(super) fn highest(&self) -> Option<u64> {
         self.entries.iter().map(|entry| entry.group.position()).max()
     }
 
-    /// Makes the lossy groups skip their unread values below `want`, to free slots for writers.
+    /// Frees slots in a full ring buffer, by making the lossy reader groups (those that may miss values) skip their
+    /// unread values at positions below `want`.
     ///
-    /// A group whose head is below `want` moves to `visible_end(head)`. Values below `want` that members gave back are
-    /// skipped too. Skipped ranges are recorded, so that a member can report them, and `on_drop` is called for each
-    /// skipped position.
+    /// A group whose next position, `head`, is below `want` moves to `visible_end(head)`. Prefetched values below
+    /// `want` that readers gave back are skipped too. Skipped ranges are recorded, so that a reader can report them,
+    /// and `on_drop` is called for each skipped position.
     pub(super) fn drop_oldest(&mut self, want: u64, visible_end: impl Fn(u64) -> u64, mut on_drop: impl FnMut(u64)) {
         for entry in self.entries.iter_mut().filter(|entry| entry.group.is_lossy) {
             entry.drop_returned(want, &mut on_drop);
@@ -175,7 +180,9 @@ impl Groups {
         }
     }
 
-    /// Adds a member to a group. If the group does not exist, it is created at the position that `begin` returns.
+    /// Adds a reader to the group that `joining` names, and returns the group and the reader's prefetch state. A new
+    /// group starts at the position that `begin` returns. If `misses_oldest` is true, a new group skips values when the
+    /// ring is full, whatever `joining` says.
     pub(super) fn join(
         &mut self,
         joining: &JoinOptions,
@@ -199,8 +206,9 @@ impl Groups {
         (Arc::clone(&entry.group), hold)
     }
 
-    /// Removes a member from its group. `run` is the range that the member claimed but did not read, which becomes
-    /// available to the other members. Removing the last member also removes the group, unless the group is permanent.
+    /// Removes from `group` the reader whose prefetch state is `hold`. `run` is the range of positions that the reader
+    /// claimed but did not read, which becomes available to the group's other readers. Removing the last reader also
+    /// removes the group, unless it is a queue's permanent group.
     pub(super) fn leave(&mut self, group: &Arc<Group>, hold: &Arc<CachePadded<Prefetch>>, run: Range<u64>) {
         let index = self.index_of(group);
         let entry = &mut self.entries[index];
@@ -235,7 +243,8 @@ impl Groups {
         self.entries[index].return_run(run);
     }
 
-    /// Assigns to a member up to `max` of the values that other members gave back unread, lowest positions first.
+    /// Assigns up to `max` of the values that the group's readers gave back unread, oldest first, to the reader whose
+    /// prefetch state is `hold`. Returns their positions, or `None` if there are no such values.
     pub(super) fn take_returned(&mut self, group: &Arc<Group>, hold: &Prefetch, max: u64) -> Option<Range<u64>> {
         let index = self.index_of(group);
         let entry = &mut self.entries[index];
@@ -266,8 +275,8 @@ impl Groups {
         Gaps { missed, has_more: !gaps.is_empty() }
     }
 
-    /// Returns whether writers can free slots by dropping published values. They can if there is no group, or if any
-    /// group is lossy.
+    /// Returns whether writers can make room in a full ring buffer by discarding unread values. They can if there is no
+    /// reader group, or if any group is allowed to miss values (is lossy).
     pub(super) fn may_drop(&self) -> bool {
         self.entries.is_empty() || self.entries.iter().any(|entry| entry.group.is_lossy)
     }
@@ -290,12 +299,13 @@ impl Groups {
         self.entries.iter().flat_map(|entry| entry.returned.iter().cloned().chain(unclaimed(entry))).collect()
     }
 
-    /// Returns the number of values that no member of the group has read.
+    /// Returns the number of values that no reader in `group` has read. `sent` is the total number of values written to
+    /// the ring buffer.
     pub(super) fn lag(&self, group: &Arc<Group>, sent: u64) -> u64 {
         self.entries[self.index_of(group)].lag(sent)
     }
 
-    /// Returns whether any member of the group holds claimed values.
+    /// Returns whether any reader in `group` has claimed values that it has not finished reading.
     pub(super) fn is_being_read(&self, group: &Arc<Group>) -> bool {
         self.entries[self.index_of(group)].prefetches.iter().any(|hold| hold.is_held())
     }
@@ -320,7 +330,8 @@ impl Entry {
         held + returned + sent.saturating_sub(self.group.position())
     }
 
-    /// Returns the lowest position that any member holds, or `IDLE`.
+    /// Returns the position of the oldest value that a reader in this group has claimed and not finished reading, or
+    /// `IDLE` (`u64::MAX`) if there is none.
     fn marked(&self) -> u64 {
         self.prefetches.iter().map(|hold| hold.lowest()).min().unwrap_or(IDLE)
     }
@@ -336,7 +347,8 @@ impl Entry {
         self.returned.iter().map(|range| range.start).fold(head.min(mark), u64::min)
     }
 
-    /// Discards the values below `want` that members gave back unread, and records them as missed.
+    /// Discards the prefetched values that the group's readers gave back unread, if their position is below `want`.
+    /// Records them as missed, and calls `on_drop` with each position.
     fn drop_returned(&mut self, want: u64, mut on_drop: impl FnMut(u64)) {
         for index in 0..self.returned.len() {
             let range = self.returned[index].clone();

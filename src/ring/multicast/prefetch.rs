@@ -19,19 +19,20 @@ use std::ops::Range;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// The range of positions that one group member has claimed but not finished reading. The member updates it as it
-/// reads. Another thread may empty it, to give the unread values back to the group.
+/// The range of ring buffer positions that one reader in a group has claimed but not finished reading. The reader
+/// updates it as it reads. Another thread may empty it, to give the unread values back to the group.
 #[derive(Debug)]
 pub(super) struct Prefetch {
-    /// The lowest position that the member still needs, which writers must not overwrite, or `IDLE` if it needs none.
-    /// The `PAUSED` bit is set while the member is not reading.
+    /// The position of the oldest value that this reader still needs, which writers must not overwrite, or `IDLE` if it
+    /// needs none. The `PAUSED` bit is set while the reader is between two reads.
     mark: AtomicU64,
-    /// The exclusive end of the claimed range. The member stores it before `mark`. A thread that takes the unread
-    /// values back lowers it under the groups lock.
+    /// The exclusive end of the range of positions that this reader has prefetched. The reader stores it before `mark`.
+    /// A thread that takes the unread values back lowers it while holding the `Ring::groups` mutex.
     end: AtomicU64,
 }
 
-/// The value of `Prefetch::mark` for a member that has no claimed values.
+/// A sentinel position, stored in `Prefetch::mark`, which means that a reader has no prefetched values and so does not
+/// hold back writers.
 pub(super) const IDLE: u64 = u64::MAX;
 /// The bit of `Prefetch::mark` that is set while a member has prefetched values but is not reading them. Positions
 /// never grow large enough to use this bit.
@@ -44,8 +45,9 @@ impl Prefetch {
 
     // ── Called by the owning member ──
 
-    /// Protects the positions in `run` from being overwritten. Call this before advancing the group's head past them,
-    /// so that any thread that sees the new head also sees the protection (invariant RING-5).
+    /// Records that this reader is claiming the positions in `run`, so that writers do not overwrite them. Call this
+    /// before advancing `Group::head` past them, so that any thread that sees the new head also sees the claim
+    /// (invariant RING-5).
     #[inline]
     pub(super) fn begin(&self, run: &Range<u64>) {
         // Relaxed: a recall only loads `end` after seeing a paused mark, which is stored later with Release.
@@ -59,35 +61,38 @@ impl Prefetch {
         }
     }
 
-    /// Records that the member is reading again, from position `next`. The caller must then run a light barrier and
-    /// check `Group::recalls`, in case another thread has taken the values back.
+    /// Records that this reader is reading its prefetched values again, from position `next`. The caller must then run
+    /// `Barrier::light` and check `Group::recalls`, in case another thread has taken the values back.
     #[inline]
     pub(super) fn resume(&self, next: u64) {
         self.mark.store(next, Ordering::Release); // Release: pairs with the Acquire in `load`.
     }
 
-    /// Records that the member has stopped reading, and has read everything before `next`. The caller must then run a
-    /// light barrier and check `Group::recalls`, in case another thread has asked for the remaining values.
+    /// Records that this reader has read its prefetched values up to position `next` and is not reading now. `done` is
+    /// the ordering of the store. The caller must then run `Barrier::light` and check `Group::recalls`, in case another
+    /// thread has asked for the remaining values.
     #[inline]
     pub(super) fn pause(&self, next: u64, done: Ordering) {
         self.mark.store(next | PAUSED, done);
     }
 
-    /// Records that the member needs no position any more, because it has read or given back all its claimed values.
+    /// Records that this reader has read or given back all its prefetched values, so that it no longer holds back
+    /// writers. `done` is the ordering of the store.
     #[inline]
     pub(super) fn release(&self, done: Ordering) {
         self.mark.store(IDLE, done);
     }
 
-    /// Returns the exclusive end of the claimed range. Another thread may lower it by taking values back, so the result
-    /// is exact only under the groups lock.
+    /// Returns the exclusive end of the range of positions that this reader has prefetched. Another thread may lower it
+    /// by taking values back, so the result is exact only under the `Ring::groups` mutex.
     pub(super) fn end(&self) -> u64 {
         self.end.load(Ordering::Relaxed) // Relaxed: a recall stores it under the lock.
     }
 
     // ── Called by other threads, under the groups lock ──
 
-    /// Returns the lowest position that the member holds, or `IDLE`.
+    /// Returns the position of the oldest prefetched value that this reader still needs, or `IDLE` (`u64::MAX`) if it
+    /// has none.
     pub(super) fn lowest(&self) -> u64 {
         match self.load() {
             IDLE => IDLE,
@@ -95,7 +100,7 @@ impl Prefetch {
         }
     }
 
-    /// Returns the number of values that the member holds but has not read. Only used for metrics.
+    /// Returns the number of values that this reader has prefetched but not read. Only used for metrics.
     pub(super) fn unread(&self) -> u64 {
         match self.load() {
             IDLE => 0,
@@ -107,8 +112,8 @@ impl Prefetch {
         self.load() != IDLE
     }
 
-    /// Takes the unread positions away from a member that is not currently reading. Returns `None` if the member is
-    /// reading or has no unread values.
+    /// Takes the unread prefetched values away from this reader, so that others in its group can read them, and returns
+    /// their positions. Returns `None` if the reader is in the middle of a read or has no unread values.
     pub(super) fn recall(&self) -> Option<Range<u64>> {
         let mark = self.load();
         if mark == IDLE || mark & PAUSED == 0 {

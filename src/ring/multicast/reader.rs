@@ -22,53 +22,60 @@ pub(crate) struct Reader<T> {
     ring: Arc<Ring<T>>,
     run: Run,
     backoff: SpinBackoff,
-    /// The waker registration that `poll_ready` keeps between polls.
+    /// The waiting task's registration for a wake-up when a value arrives. `poll_ready` keeps it between polls.
     polled: Option<Waiting<ReaderNotify<T>>>,
 }
 
 /// The reason why a reader cannot return the next value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReadError {
-    /// The group missed this many values at this point. The next read continues after the gap.
+    /// The ring buffer discarded this many values before the reader's group read them. The next read continues after
+    /// the gap.
     Lagged(u64),
     /// The ring is closed, and the group has read all of its values.
     Closed,
 }
 
-/// The range of positions, `next..end`, that a reader will read next. All of them are published. If the group's members
-/// claim values (`is_claimed`), the range is reserved for this reader.
+/// The range of ring buffer positions, `next..end`, that a reader will read next. Writers have finished writing all of
+/// them. If `is_claimed` is true, the range is reserved for this reader, so others in its group skip it.
 struct Run {
     group: Arc<Group>,
     prefetch: Arc<CachePadded<Prefetch>>,
-    /// A cached copy of the group's `is_claimed`.
+    /// Whether this reader must reserve values before it reads them, because its group is shared or may skip values. It
+    /// is a cached copy of `Group::is_claimed`.
     is_claimed: bool,
     next: u64,
     end: u64,
     /// The last value of `Group::recalls` that this member has acted on. A different value means that another thread
     /// has asked for the member's prefetched values.
     recalls_seen: u64,
-    /// The value of `Group::drops` when this reader last found no missed values to report. A different value means that
-    /// it must check again.
+    /// The value of the counter `Group::drops`, which increases whenever the group skips values, when this reader last
+    /// had no skipped values to report. A different value means that it must check again.
     drops_seen: u64,
-    /// Whether the last refill found only a few values, which means that this reader is close behind the writers.
+    /// Whether this reader found only a few new values when it last looked, which means that it is close behind the
+    /// writers.
     is_near_tail: bool,
 }
 
-/// Maximum number of values that a reader takes in one refill. The flags of that many slots occupy only a few cache
-/// lines.
+/// Maximum number of values that a reader prefetches from the ring buffer at once. The one-byte "published" flags of
+/// that many slots occupy only a few cache lines.
 const RUN_MAX: u64 = 256;
-/// The threshold below which a refill counts as short, meaning that the reader has nearly caught up with the writers.
+/// A reader that finds fewer than this many new values in the ring buffer is considered to have nearly caught up with
+/// the writers, and pauses briefly before it looks again.
 const SHORT_RUN: u64 = 16;
-/// Number of spin-loop hints after a refill that found only a few values. The pause keeps a cache line from bouncing
-/// between reader and writer for every value.
+/// Number of spin-loop hints for which a reader pauses if it found only a few new values when it last looked. The pause
+/// keeps a cache line from bouncing between reader and writer for every value.
 const SHORT_RUN_SPINS: u32 = 4;
-/// Number of spin-loop hints after another member has claimed the values that this member tried to claim.
+/// Number of spin-loop hints for which a reader backs off after another reader in its group won the race to claim the
+/// next values.
 const LOST_CLAIM_SPINS: u32 = 8;
-/// `Reader::visit` publishes its progress at least once per `capacity / VISIT_DIVISOR` values.
+/// While `Reader::visit` reads many values in one call, it frees their slots for writers at least once per
+/// `capacity / VISIT_DIVISOR` values.
 const VISIT_DIVISOR: u64 = 8;
 
 impl<T> Ring<T> {
-    /// Adds a reader.
+    /// Creates a reader of this ring buffer, in the group that `joining` describes. `strategy` determines how the
+    /// reader waits for values.
     pub(crate) fn reader(self: &Arc<Self>, joining: &JoinOptions, strategy: WaitStrategy) -> Reader<T> {
         let misses_oldest = self.config.on_full == OnFull::DropOldest;
         let run = {
@@ -109,7 +116,8 @@ impl<T> Reader<T> {
         if self.run.has_next(&self.ring) { Some(Ok(())) } else { self.run.refill(&self.ring, max) }
     }
 
-    /// Blocks until a next value is ready. Returns `None` if the deadline passes first.
+    /// Blocks until this reader has a value to read, claiming up to `max` values from its group if necessary. Returns
+    /// `None` if the deadline passes first.
     #[inline(always)]
     pub(crate) fn wait(&mut self, max: u64, deadline: Deadline) -> Option<Result<(), ReadError>> {
         if self.run.has_next(&self.ring) { Some(Ok(())) } else { self.wait_for(max, deadline) }
@@ -127,7 +135,8 @@ impl<T> Reader<T> {
         ring.readers.wait_with(patience, deadline, || run.refill(ring, max))
     }
 
-    /// Waits asynchronously until a next value is ready.
+    /// Waits asynchronously until this reader has a value to read, claiming up to `max` values from its group if
+    /// necessary.
     pub(crate) async fn wait_async(&mut self, max: u64) -> Result<(), ReadError> {
         let Self { ring, run, .. } = self;
         if run.has_next(ring) {
@@ -136,7 +145,8 @@ impl<T> Reader<T> {
         ring.readers.until(|| run.refill(ring, max)).await
     }
 
-    /// Polls for a next value. The task's waker stays registered until a poll is ready or the reader is dropped.
+    /// Polls until this reader has a value to read, claiming up to `max` values from its group if necessary. The task's
+    /// waker stays registered until a poll is ready or the reader is dropped.
     pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>, max: u64) -> Poll<Result<(), ReadError>> {
         let Self { ring, run, polled, .. } = self;
         if run.has_next(ring) {
@@ -175,7 +185,7 @@ impl<T> Reader<T> {
         self.run.end - self.run.next
     }
 
-    /// Moves the next value out of its slot.
+    /// Moves this reader's next value out of the ring buffer.
     ///
     /// # Panics
     /// If the reader is not ready, or if the ring is not a queue (`DropPolicy::UntilTaken`).
@@ -191,7 +201,7 @@ impl<T> Reader<T> {
         value
     }
 
-    /// Moves up to `max` values of the current run into `values`, and returns their number.
+    /// Moves up to `max` of the values that this reader has prefetched into `values`, and returns their number.
     ///
     /// # Panics
     /// If the reader is not ready, or if the ring is not a queue (`DropPolicy::UntilTaken`).
@@ -233,8 +243,8 @@ impl<T: Sync> Reader<T> {
         answer
     }
 
-    /// Calls `f` on up to `max` values of the current run, and returns their number. If `f` panics, the value that it
-    /// was given counts as read, and the later values remain unread.
+    /// Calls `f` on up to `max` of the values that this reader has prefetched, and returns their number. If `f` panics,
+    /// the value that it was given counts as read, and the later values remain unread.
     ///
     /// # Panics
     /// In debug builds, if the ring is a queue.
@@ -274,7 +284,8 @@ impl<T> Drop for AdvanceGuard<'_, T> {
 }
 
 impl Run {
-    /// Creates the state of a new member, which has no values to read yet. The caller must hold the groups lock.
+    /// Creates the state of a reader that has just joined `group` and has no values to read yet. `hold` is where other
+    /// threads see which values it has prefetched. The caller must hold the `Ring::groups` mutex.
     fn new(group: Arc<Group>, hold: Arc<CachePadded<Prefetch>>) -> Self {
         let (position, is_claimed) = (group.position(), group.is_claimed);
         // Relaxed: only stored under the lock.
@@ -315,16 +326,16 @@ impl Run {
         self.next < self.end
     }
 
-    /// Returns whether another thread has asked for the group's prefetched values since this member last handled such a
-    /// request. The caller must run a light barrier first.
+    /// Returns whether another thread has asked the group's readers to give back their prefetched values since this
+    /// reader last handled such a request. The caller must run `Barrier::light` first.
     #[inline]
     fn is_recalled(&self) -> bool {
         // Relaxed: ordered by the caller's light barrier.
         self.group.recalls.load(Ordering::Relaxed) != self.recalls_seen
     }
 
-    /// Checks, under the groups lock, whether another thread took this member's prefetched values while the member was
-    /// not reading. If so, empties the local range and wakes waiting threads.
+    /// Checks, under the `Ring::groups` mutex, whether another thread took this reader's prefetched values while it was
+    /// not reading. If so, empties the reader's range `next..end` and wakes waiting threads.
     #[cold]
     fn handle_recall<T>(&mut self, ring: &Ring<T>) {
         {
@@ -357,14 +368,16 @@ impl Run {
         ring.readers.notify_all();
     }
 
-    /// Finds the next run of values to read. Returns `None` if there is none yet.
+    /// Finds more values for a reader that has read all its prefetched ones. A reader that shares a group claims up to
+    /// `max`. Returns `None` if no value is available yet.
     fn refill<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), ReadError>> {
         debug_assert!(self.next == self.end, "run refilled at position {}, before its end {}", self.next, self.end);
         if self.is_claimed { self.claim(ring, max) } else { self.extend_unclaimed(ring) }
     }
 
-    /// Extends a standalone, non-lossy reader's range to newly published values. The reader does not need to claim
-    /// them, because writers never overwrite a position at or after its head.
+    /// Extends the range of readable positions to newly written values, for a reader that is alone in its group and
+    /// never skips values. Such a reader does not need to claim them, because writers never overwrite a value that it
+    /// has not read.
     #[inline]
     fn extend_unclaimed<T>(&mut self, ring: &Ring<T>) -> Option<Result<(), ReadError>> {
         match self.visible_end(ring, self.next, RUN_MAX) {
@@ -378,8 +391,9 @@ impl Run {
         }
     }
 
-    /// Claims some of the published values for this member by advancing the group's head. Values that other members
-    /// gave back unread are claimed first.
+    /// Reserves up to `max` unread values for this reader by advancing `Group::head`, so that no other reader in the
+    /// group gets them. Values that other readers gave back unread are taken first. Returns `None` if no value is
+    /// available yet.
     fn claim<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), ReadError>> {
         // Load this before the member count. Acquire: pairs with the Release in `Groups::recall`, so a member whose
         // join caused a recall is included in that count.
@@ -470,11 +484,11 @@ impl Run {
         }
     }
 
-    /// Wakes the members that have reached the end of a closed ring and are waiting for this member to finish its
-    /// claimed values.
+    /// If the ring buffer is closed, wakes the readers that have reached its end and are waiting for this reader to
+    /// finish its prefetched values.
     ///
-    /// Call this after updating the member's `Prefetch` and notifying the writers. That notification runs the light
-    /// barrier that pairs with the heavy barrier in `Ring::close_locked`.
+    /// Call this after updating the reader's `Prefetch` and notifying the writers. That notification runs the
+    /// `Barrier::light` that pairs with the `Barrier::heavy` in `Ring::close_locked`.
     #[inline]
     fn notify_if_closed<T>(&self, ring: &Ring<T>) {
         if ring.is_closed() && !is_seeded(Bug::RingEndsSilently) {
@@ -482,8 +496,8 @@ impl Run {
         }
     }
 
-    /// Returns the end of the published values from `from` on, at most `max` positions further. Returns `Closed` if
-    /// `from` is at or past the end of a closed ring.
+    /// Returns the end of the contiguous range of readable values that starts at position `from` and is at most `max`
+    /// long. Returns `Closed` if the ring buffer is closed and has no value at or after `from`.
     #[inline]
     fn visible_end<T>(&self, ring: &Ring<T>, from: u64, max: u64) -> Result<u64, ReadError> {
         let end = ring.slots.visible_end(&ring.tail, from, from.saturating_add(max));
@@ -499,8 +513,8 @@ impl Run {
         }
     }
 
-    /// Returns the number of dropped values below `position`, the group's head, that have not been reported yet.
-    /// Returns `None` if there are none.
+    /// Returns how many values before `position`, the group's next position to read, were discarded unread and have not
+    /// been reported yet. They then count as reported. Returns `None` if there are none.
     #[inline]
     fn take_missed<T>(&mut self, ring: &Ring<T>, position: u64) -> Option<u64> {
         // Relaxed: `drops` is stored before the head passes a gap, and this thread has seen the head past the gap.
@@ -533,15 +547,16 @@ impl Run {
         }
     }
 
-    /// Records that all values before `next` have been taken out of a queue. A queue's readers always claim their runs.
+    /// Records that this reader has moved its prefetched values before position `next` out of a queue, and wakes
+    /// blocked writers.
     #[inline(always)]
     fn advance_taken<T>(&mut self, ring: &Ring<T>, next: u64) {
         self.next = next;
         self.advance_member(ring);
     }
 
-    /// Calls `advance_member`. This wrapper is cold and not inlined, to keep the fast path of a standalone reader
-    /// short.
+    /// Calls `advance_member`, which records the progress of a reader that shares a group. This wrapper is cold and not
+    /// inlined, to keep the fast path of a standalone reader short.
     #[cold]
     #[inline(never)]
     fn advance_member_cold<T>(&mut self, ring: &Ring<T>) {

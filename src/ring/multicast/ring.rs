@@ -15,20 +15,22 @@ use crate::ring::multicast::slots::Slots;
 use crate::ring::notify::Notify;
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
-/// A bounded multicast ring. The parent module describes the algorithm and the invariants RING-1 to RING-6.
+/// A bounded ring buffer in which every group of readers sees every value. It stores the values of a memory topic or
+/// queue. The parent module describes the algorithm and its invariants, RING-1 to RING-6.
 pub(crate) struct Ring<T> {
     pub(super) slots: Slots<T>,
     pub(super) config: RingConfig,
     pub(super) barrier: Barrier,
-    /// The position at which the ring was closed, or `OPEN`. It is `CLOSING` while a thread that holds the groups lock
-    /// determines that position.
+    /// The position after the last value of a closed ring, or the sentinel `OPEN`. It is the sentinel `CLOSING` while a
+    /// thread that holds the `groups` mutex determines that position.
     pub(super) closed_at: AtomicU64,
     /// Wakes readers when a value is published and when the ring is closed.
     pub(super) readers: Notify,
     /// Wakes blocked writers when a reader advances, when another writer gives up reserved slots, and when the ring is
     /// closed. If `may_drop` is set, publishing a value also wakes them.
     pub(super) writers: Notify,
-    /// Whether a writer can free slots by dropping published values. Stored under the groups lock.
+    /// Whether a writer can make room in a full ring by discarding unread values, because there is no reader group or
+    /// some group may miss values. Stored under the `groups` mutex.
     may_drop: AtomicBool,
     /// Total time that writers have waited for a free slot, in nanoseconds.
     pub(super) blocked_ns: Counter,
@@ -42,7 +44,8 @@ pub(crate) struct Ring<T> {
 /// The counters that a writer reads to reserve more free slots. A writer's reserved slots are called its credit.
 struct CreditState {
     granted: AtomicU64,
-    /// A lower bound on the positions that readers may still read. Only stored under the groups lock.
+    /// A lower bound on the positions that readers may still read. Writers may overwrite the values below it. Only
+    /// stored under the `Ring::groups` mutex.
     gate: AtomicU64,
 }
 
@@ -79,16 +82,16 @@ impl<T> Ring<T> {
         })
     }
 
-    /// Updates `may_drop` after a group was added or removed. Call this under the groups lock, and notify the writers
-    /// afterwards.
+    /// Recomputes `may_drop`, which says whether writers may discard unread values, after a reader group was added or
+    /// removed. Call this while holding the `groups` mutex, and notify the writers afterwards.
     pub(super) fn update_may_drop(&self, groups: &Groups) {
         // Relaxed: a writer that misses this store has published before the notification that follows the store, so the
         // woken writers see its value.
         self.may_drop.store(groups.may_drop(), Ordering::Relaxed);
     }
 
-    /// Wakes the threads that are waiting for a value to be published. Runs a light barrier first, to order the
-    /// publication before the check for waiters.
+    /// Wakes the threads that are waiting for a new value, after a writer has published one. Runs `Barrier::light`
+    /// first, to order the publication before the check for waiters.
     #[inline]
     pub(super) fn notify_published(&self) {
         self.readers.notify_all();
@@ -111,8 +114,8 @@ impl<T> Ring<T> {
         self.groups.lock()
     }
 
-    /// Returns a lower bound on the positions that readers may still read. The value can be stale unless the caller
-    /// holds the groups lock.
+    /// Returns a lower bound on the positions that readers may still read. Writers may overwrite the values below it.
+    /// The result can be stale unless the caller holds the `groups` mutex.
     pub(super) fn gate(&self) -> u64 {
         // Acquire: pairs with the Release in `refresh_gate`, so all reads below the gate have finished.
         self.credit.gate.load(Ordering::Acquire)
@@ -256,7 +259,8 @@ impl<T> Ring<T> {
             && self.config.drop_policy == DropPolicy::UntilOverwritten
     }
 
-    /// Writes the value of `position`. Returns the overwritten value if it needs to be dropped.
+    /// Writes `value` into the slot for `position`. Returns the older value that it overwrites, if that needs to be
+    /// dropped.
     ///
     /// # Safety
     /// The caller must have claimed `position`, or be the single writer with `position` as its next position, and must
@@ -285,8 +289,9 @@ impl<T> Ring<T> {
         }
     }
 
-    /// Fixes the position at which the ring ends, and returns whether the ring was open. If it was, the caller must
-    /// call [`notify_closed`](Self::notify_closed) after releasing the groups lock.
+    /// Closes the ring and records the position after its last value. `_locked` proves that the caller holds the
+    /// `groups` mutex. Returns whether the ring was open. If it was, the caller must call
+    /// [`notify_closed`](Self::notify_closed) after releasing the mutex.
     pub(super) fn close_locked(&self, _locked: &Groups) -> bool {
         if self.is_closed() {
             return false;
@@ -316,8 +321,8 @@ impl<T> Ring<T> {
         self.closed_at.load(Ordering::Acquire) != OPEN
     }
 
-    /// Returns the position at which the ring was closed, or `None` if it is open. After publishing or seeing a value,
-    /// the caller must run a light barrier before calling this.
+    /// Returns the position after the last value of a closed ring, or `None` if the ring is open. A caller that has
+    /// just written or seen a value must run `Barrier::light` first, so that it cannot miss a concurrent close.
     #[inline]
     pub(super) fn end(&self) -> Option<u64> {
         // Relaxed: ordered by the caller's light barrier. The slow path takes the groups lock if it needs to.

@@ -8,11 +8,14 @@ use crate::ring::seeded_bugs::{Bug, is_seeded};
 /// The memory layout of a ring, which determines how readers detect published values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Layout {
-    /// A single writer and a dense array of values. Every position below the tail is published.
+    /// The layout for a single writer: a plain array of values. The writer makes values readable just by advancing
+    /// `Ring::tail`.
     Cursor,
-    /// Multiple writers, a dense array of values, and a separate array with one flag byte per slot.
+    /// A layout for multiple writers: an array of values, and a separate array with one "ready to read" flag byte per
+    /// value.
     Flags,
-    /// Multiple writers, with each flag byte next to its value, so that both can be in the same cache line.
+    /// A layout for multiple writers in which each value is stored next to its "ready to read" flag byte, so that both
+    /// can be in the same cache line.
     Stamped,
 }
 
@@ -66,7 +69,8 @@ impl<T> Slots<T> {
         self.mask + 1
     }
 
-    /// Returns whether the ring has a single writer, which publishes values just by advancing the tail.
+    /// Returns whether the ring has the single-writer layout, in which values become readable when `Ring::tail`
+    /// advances and slots have no "ready to read" flags.
     #[inline]
     pub(super) fn is_cursor(&self) -> bool {
         matches!(self.cells, Cells::Cursor(_))
@@ -97,8 +101,8 @@ impl<T> Slots<T> {
         ((position >> self.shift) as u8).wrapping_add(1)
     }
 
-    /// Publishes the positions `start..end` by setting their flags. Does nothing in a single-writer ring, which has no
-    /// flags.
+    /// Makes the values at positions `start..end` visible to readers by setting their slots' "ready to read" flags.
+    /// Does nothing in a single-writer ring, which has no such flags.
     #[inline]
     pub(super) fn publish(&self, start: u64, end: u64) {
         // Release: pairs with the Acquire in `visible_end`, so readers see the value. Relaxed is a seeded bug.

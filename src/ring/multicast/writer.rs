@@ -18,7 +18,8 @@ pub(crate) struct Writer<T> {
     ring: Arc<Ring<T>>,
     /// Number of free slots that this writer has reserved. Writing a value uses up one.
     credit: u64,
-    /// The next position to write. Only used in a single-writer ring.
+    /// The position (sequence number) of the next value that this writer writes. Only used in a ring with a single
+    /// writer.
     next: u64,
     /// Number of free slots that this writer tries to reserve at a time.
     credit_batch: u64,
@@ -35,7 +36,7 @@ pub(crate) enum PushError {
 }
 
 impl<T> Ring<T> {
-    /// Adds a writer.
+    /// Creates a writer for this ring buffer. `strategy` determines how the writer waits while the ring is full.
     ///
     /// # Errors
     /// [`PushError::Full`] if a single-writer ring already has a writer, or [`PushError::Closed`] if the ring is
@@ -137,7 +138,8 @@ impl<T> Writer<T> {
         }
     }
 
-    /// Tries once to reserve slots, as the condition of a wait loop. Returns `None` if the ring is full.
+    /// Tries once to reserve at least `need` free slots of the ring buffer, and preferably `ask`. Returns `None` if the
+    /// ring is full, so that a wait loop can retry.
     fn poll_credit(&mut self, need: u64, ask: u64) -> Option<Result<(), PushError>> {
         match self.take_credit(need, ask) {
             Err(PushError::Full) => None,
@@ -170,7 +172,8 @@ impl<T> Writer<T> {
         settled.unwrap_or(Err(PushError::Full))
     }
 
-    /// Writes and publishes a value, spending one credit.
+    /// Writes a value into a slot that this writer has reserved (one unit of `credit`), and makes it visible to
+    /// readers.
     ///
     /// # Errors
     /// Returns the value if the ring was closed before the value was published.
@@ -224,7 +227,8 @@ impl<T> Writer<T> {
         (position, old)
     }
 
-    /// Writes as many values as this writer has credit for, and returns their number. The rest stay in `values`.
+    /// Writes as many values as this writer has reserved slots for, and returns their number. The rest stay in
+    /// `values`.
     ///
     /// # Errors
     /// [`PushError::Closed`] if the ring is closed. All unsent values are still in `values`.
@@ -330,7 +334,7 @@ const PREFERRED_DIVISOR: u64 = 8;
 const PREFERRED_ATTEMPTS: u32 = if IS_MODEL { 1 } else { 24 };
 
 impl<T> Ring<T> {
-    /// Publishes all positions below `end` in a single-writer ring.
+    /// Makes all values at positions below `end` visible to readers, in a ring with a single writer.
     #[inline(always)]
     fn move_tail(&self, end: u64) {
         // Release: pairs with the Acquire in `Slots::visible_end`. Relaxed is a seeded bug.
