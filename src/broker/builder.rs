@@ -31,7 +31,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
 use crate::platform::worker::Worker;
 
-/// Default free space that the broker leaves on the file system, in bytes. It equals one segment.
+/// Default free space that the broker leaves on the file system, in bytes. It equals the default segment size.
 const MIN_FREE_DEFAULT: u64 = 64 << 20;
 /// Default limit on the number of topics.
 const TOPICS_MAX_DEFAULT: usize = 10_000;
@@ -41,7 +41,7 @@ const REQUEST_MEMORY_DEFAULT: usize = 512 << 20;
 const REQUEST_MEMORY_MIN: usize = 64 << 10;
 /// Default housekeeping interval. It is shorter than Kafka's 5 minutes, so that size limits take effect promptly.
 const HOUSEKEEPING_INTERVAL_DEFAULT: Duration = Duration::from_secs(30);
-/// Kafka's `offsets.retention.minutes`.
+/// Default time for which an inactive group's committed offsets are kept (Kafka's `offsets.retention.minutes`).
 const OFFSETS_RETENTION_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
 
 impl Broker {
@@ -72,7 +72,8 @@ impl Broker {
 pub struct BrokerBuilder {
     data_dir: Option<PathBuf>,
     fs: Arc<dyn Fs>,
-    /// File system for backups: `fs`, or the real disk for an in-memory broker.
+    /// File system to which backups are written: the broker's own file system, or the real disk for an in-memory
+    /// broker.
     backup_fs: Arc<dyn Fs>,
     clock: Clock,
     on_damage: OnCorruption,
@@ -446,7 +447,7 @@ fn lock(fs: &dyn Fs, dir: &Path) -> Result<Arc<dyn crate::platform::fs::File>> {
     Ok(file)
 }
 
-/// Reads the ID of the process that holds the lock from the lock file.
+/// Returns the ID of the process that has locked the data directory, as recorded in the lock file at `path`.
 fn holder(fs: &dyn Fs, path: &Path) -> Option<u32> {
     let mut bytes = [0; 11];
     let read = fs.open_read(path).ok()?.read_at(&mut bytes, 0).ok()?;

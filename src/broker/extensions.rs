@@ -74,8 +74,8 @@ fn find<T: Any + Send + Sync>(all: &[Extension]) -> Option<Arc<T>> {
 }
 
 impl Drop for Extensions {
-    /// Waits briefly for the services, so that an application can drop a broker and reopen its directory without finding
-    /// it locked.
+    /// Stops the background services and waits briefly for them, so that an application can drop a broker and reopen
+    /// its directory without finding it locked.
     fn drop(&mut self) {
         self.stop_services();
         self.services().iter().for_each(|service| service.wait_ended());

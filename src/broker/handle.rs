@@ -64,7 +64,8 @@ type OpenListener = (SocketAddr, Weak<dyn ListenerStats>);
 /// ```
 #[derive(Clone)]
 pub struct Broker {
-    /// Identity used to authorize this handle and every handle created from it.
+    /// Identity whose permissions are checked for operations on this `Broker` and on every topic, producer and consumer
+    /// created from it.
     pub(super) caller: Caller,
     pub(super) registry: Arc<Registry>,
     pub(super) acls: Arc<StateStore<AclTable>>,
@@ -74,9 +75,11 @@ pub struct Broker {
     /// State of features built on the broker, such as queues, users and transactions. The handles that background
     /// services hold (see [`detached`](Self::detached)) share it too.
     pub(super) extensions: Arc<Extensions>,
-    /// Shutdown state, shared by all clones. Empty until one of them is closed.
+    /// Progress and result of closing the broker, shared by all clones of this `Broker`. Unset until one of them is
+    /// closed.
     pub(super) closing: Arc<OnceLock<Arc<Closing>>>,
-    /// The registered listeners, including some that have closed. A thread that holds this lock must not take another.
+    /// The broker's Kafka listeners, including some that have closed. A thread that holds this lock must not take
+    /// another.
     pub(super) ports: Arc<Mutex<Vec<OpenListener>>>,
     /// Background services. They stop when the application drops its last `Broker` handle. The services' own handles
     /// (see [`detached`](Self::detached)) do not keep them running.
@@ -370,12 +373,12 @@ impl Broker {
         &self.registry.context().dir
     }
 
-    /// Returns the identity used to authorize this handle.
+    /// Returns the identity whose permissions are checked for operations on this `Broker`.
     pub(crate) fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// Returns the state stores of the ACLs and the quotas.
+    /// Returns the two persistent tables that hold the broker's ACLs and its quotas, in that order.
     pub(crate) fn access_stores(&self) -> [Arc<dyn ReplicatedStore>; 2] {
         [Arc::clone(&self.acls) as _, Arc::clone(&self.quotas) as _]
     }
@@ -405,7 +408,8 @@ impl Broker {
         ports.push((address, port));
     }
 
-    /// Returns this broker's value of type `T`, creating it on the first call. `create` must not call this method.
+    /// Returns the state of type `T` that a higher layer, such as queues or transactions, keeps in this broker. The
+    /// first call builds it with `create`, which must not call this method.
     pub(crate) fn extension<T: Any + Send + Sync>(&self, create: impl FnOnce() -> T) -> Arc<T> {
         self.extensions.get_or_insert(create)
     }
@@ -433,8 +437,8 @@ impl Broker {
         self.services.get()
     }
 
-    /// Returns an unrestricted handle for use by a service. Unlike a clone, it does not keep the broker's services
-    /// running.
+    /// Returns a `Broker` handle with full access, for use by a background service. Unlike a clone, it does not keep
+    /// the broker's background services running.
     pub(crate) fn detached(&self) -> Self {
         Self { services: Arc::default(), caller: Caller::default(), ..self.clone() }
     }

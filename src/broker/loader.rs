@@ -30,7 +30,8 @@ struct BrokerLoader {
 }
 
 impl Broker {
-    /// Schedules housekeeping for the stored topics and offsets, if any need it.
+    /// Schedules a background pass that opens the topics and committed offsets on disk, if any need housekeeping
+    /// (retention, compaction or offset expiry). On a cluster node (`is_node`), the pass is always scheduled.
     pub(super) fn resume_housekeeping(&self, is_node: bool) {
         let context = self.registry.context();
         let has_topics = context.meta.topics().iter().any(|(_, entry)| has_cleanup(&entry.config));

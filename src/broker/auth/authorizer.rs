@@ -78,16 +78,17 @@ pub(crate) struct AccessControl {
     authorizer: Option<Arc<dyn Authorizer>>,
     /// The ACLs. A thread that holds this lock must not take another lock or do I/O.
     rules: RwLock<AclIndex>,
-    /// A change counter, with the flags [`ON`] and [`STALE`] in its two lowest bits. Written only under the `rules`
-    /// write lock.
+    /// A counter of changes that affect authorization, with the flags [`ON`] (ACLs are enforced) and [`STALE`] (they
+    /// may be outdated) in its two lowest bits. Written only under the `rules` write lock.
     version: AtomicU64,
-    /// Notified when the [`STALE`] flag is updated.
+    /// Notified when this node's ACLs are marked as possibly outdated ([`STALE`]) or as current again.
     staleness_changed: Notify,
 }
 
-/// Flag: ACLs are enforced. Without it, every operation is allowed.
+/// Bit of `AccessControl::version` that is set while ACLs are enforced. Without it, every operation is allowed.
 const ON: u64 = 1;
-/// Flag: this node may have missed ACL changes in the cluster, so only super users are allowed.
+/// Bit of `AccessControl::version` that is set while this node may have missed ACL changes in the cluster. Only super
+/// users are then allowed.
 const STALE: u64 = 2;
 const CHANGE: u64 = 4;
 
@@ -136,7 +137,7 @@ impl AccessControl {
         self.super_users.contains(principal)
     }
 
-    /// Returns whether a principal that has `Alter` on the cluster may also change access settings.
+    /// Returns whether a principal that has `Alter` on the cluster may also change access settings, such as ACLs.
     ///
     /// While authorization is off, every principal has `Alter`, so this method allows only super users. Otherwise the
     /// first client to connect could lock out or impersonate the others.
@@ -164,7 +165,7 @@ impl AccessControl {
         self.authorizer.is_some() || self.state().0
     }
 
-    /// Returns the `ON` and `STALE` flags, in that order.
+    /// Returns whether ACLs are enforced, and whether this node's copy of them may be outdated, in that order.
     fn state(&self) -> (bool, bool) {
         // Relaxed: if a change happens before this call, coherence guarantees that the load sees it.
         let version = self.version.load(Ordering::Relaxed);
@@ -181,7 +182,8 @@ impl AccessControl {
         self.state().1
     }
 
-    /// Sets or clears the `STALE` flag, makes open handles reauthorize, and wakes the waiters.
+    /// Records whether this node may have missed changes to the cluster's ACLs or users. Open producers and consumers
+    /// are authorized again on their next call, and threads that wait for current ACLs are woken.
     pub(crate) fn set_stale(&self, is_in_doubt: bool) {
         {
             let _order = self.rules.write();
@@ -193,7 +195,7 @@ impl AccessControl {
         self.staleness_changed.notify_all();
     }
 
-    /// Blocks until the ACLs are known to be current. Returns `false` if the deadline passes first.
+    /// Blocks until this node is known to have the cluster's latest ACLs. Returns `false` if the deadline passes first.
     pub(crate) fn wait_until_current(&self, deadline: Deadline) -> bool {
         self.staleness_changed.wait(deadline, || (!self.has_stale_acls()).then_some(())).is_some()
     }
@@ -207,7 +209,8 @@ impl AccessControl {
         }
     }
 
-    /// Changes the ACLs atomically and turns enforcement on. Open handles reauthorize on their next call.
+    /// Changes the ACLs atomically and turns enforcement on. Open producers and consumers are authorized again on their
+    /// next call.
     pub(crate) fn change(&self, change: impl FnOnce(&mut AclIndex)) {
         let mut rules = self.rules.write();
         change(&mut rules);

@@ -79,7 +79,8 @@ impl Caller {
         self.0.as_ref().map_or(0, |somebody| somebody.guard.version())
     }
 
-    /// Authorizes all operations in `wants`, and returns a cached result for a handle to keep and recheck.
+    /// Checks that the caller may perform every operation in `wants`. Returns the result in a form that a producer or
+    /// consumer can keep and recheck cheaply.
     ///
     /// # Errors
     /// [`Error::Denied`].
@@ -122,8 +123,9 @@ impl AuthenticatedCaller {
     }
 }
 
-/// The cached result of authorizing a handle when it was created. The check is repeated only after the ACLs or the
-/// authorizer's version change. A handle without a principal has full access and is never checked.
+/// The cached result of the permission check that was made when a handle, such as a producer or consumer, was created.
+/// The check is repeated only after the ACLs or the custom authorizer's version change. A handle without a principal
+/// has full access and is never checked.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CachedAuthorization(Option<Arc<Grant>>);
 
@@ -131,12 +133,13 @@ pub(crate) struct CachedAuthorization(Option<Arc<Grant>>);
 struct Grant {
     to: Arc<AuthenticatedCaller>,
     wants: Vec<(Operation, Resource<'static>)>,
-    /// The access control version at the last successful check.
+    /// The value of `AccessControl::version` when the operations in `wants` were last found to be allowed.
     seen: AtomicU64,
 }
 
 impl CachedAuthorization {
-    /// Checks that the handle's operations are still allowed.
+    /// Checks that the principal still has the permissions that were cached in this value. They are evaluated again
+    /// only if the ACLs or the custom authorizer's version have changed since the last check.
     ///
     /// # Errors
     /// [`Error::Denied`].

@@ -21,7 +21,7 @@ use crate::common::error::{Error, Result};
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[doc(alias = "KafkaPrincipal")]
 pub struct Principal {
-    /// The text `kind:name`. Only the name may contain more colons.
+    /// The principal in the form `type:name`, such as `User:alice`. Only the name may contain more colons.
     text: Arc<str>,
 }
 
@@ -69,6 +69,7 @@ impl Principal {
 impl FromStr for Principal {
     type Err = Error;
 
+    /// Parses a principal in the form `type:name`, such as `User:alice`.
     /// # Errors
     /// [`Error::InvalidConfig`] if the text has no colon, or the type or name is empty.
     fn from_str(text: &str) -> Result<Self> {

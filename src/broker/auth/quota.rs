@@ -118,12 +118,12 @@ pub(crate) struct QuotaManager {
 struct State {
     quotas: BTreeMap<QuotaEntity, Quota>,
     buckets: HashMap<(QuotaType, QuotaEntity), Arc<RateLimiter>>,
-    /// Cleanup threshold: when this many rate limiters exist, the unused ones are removed.
+    /// Size of `buckets` at which the rate limiters that are neither in use nor throttling are removed.
     buckets_max: usize,
 }
 
-/// Headroom in the cleanup threshold for rate limiters. After a cleanup, the threshold is twice the number of remaining
-/// limiters plus this constant.
+/// Number of rate limiters that can always be added between two removals of unused ones. The next removal runs when
+/// their number reaches twice the number that survived the last one, plus this constant.
 const CLEANUP_HEADROOM: usize = 1024;
 
 impl QuotaManager {
@@ -164,8 +164,8 @@ impl QuotaManager {
         look(&self.state.lock().quotas)
     }
 
-    /// Returns the current time for rate limiting: the clock's uptime plus `BURST`. The offset lets a caller use its
-    /// full burst allowance right after startup.
+    /// Returns the current time for rate limiting: the clock's uptime plus one second (`BURST`). The extra second lets
+    /// a client use a full second's quota at once right after startup.
     fn now(&self) -> Duration {
         self.clock.uptime().saturating_add(BURST)
     }
@@ -178,7 +178,8 @@ impl ClockObserver for QuotaManager {
 }
 
 impl State {
-    /// Returns the rate limiters that apply: one for the client's most specific quota, and one for the topic's quota.
+    /// Returns up to two rate limiters for the quota type `measure`: one for the most specific quota of the client
+    /// `payer`, and one for the quota of `topic`.
     fn buckets(
         &mut self,
         measure: QuotaType,
@@ -194,7 +195,8 @@ impl State {
         who.into_iter().chain(topic).map(|(pays, per_second)| self.bucket(measure, pays, per_second, now)).collect()
     }
 
-    /// Finds the first candidate that has a limit for this quota type, and returns the entity to charge and the limit.
+    /// Finds the first of `candidates` that has a quota of type `measure`. Returns the entity to charge and the
+    /// per-second limit.
     ///
     /// In each candidate pair, the first entity selects the quota and the second is charged for the usage. They differ
     /// for a default quota, which is charged to each client or topic separately.
@@ -246,13 +248,13 @@ impl QuotaKey {
     }
 }
 
-/// One entity's usage of one quota type.
+/// Tracks how much of one quota, such as produced bytes per second, a principal, client ID or topic has used.
 #[derive(Debug)]
 struct RateLimiter {
     pays: QuotaEntity,
     measure: QuotaType,
     per_second: u64,
-    /// Time at which throttling ends, in nanoseconds on the quota manager's clock.
+    /// Time at which throttling ends, in nanoseconds on the time scale of `QuotaManager::now`.
     throttled_until: AtomicU64,
 }
 
@@ -260,7 +262,7 @@ struct RateLimiter {
 const BURST: Duration = Duration::from_secs(1);
 
 impl RateLimiter {
-    /// Returns the remaining throttle time.
+    /// Returns how long after `now` this rate limiter keeps throttling, or zero if it admits traffic.
     fn left(&self, now: Duration) -> Duration {
         // Relaxed: the value publishes no other data.
         Duration::from_nanos(self.throttled_until.load(Ordering::Relaxed)).saturating_sub(now)
@@ -282,10 +284,11 @@ impl RateLimiter {
 pub(crate) struct Meter {
     limiter: Arc<QuotaManager>,
     measure: QuotaType,
-    /// The client to charge, or `None` for the application itself.
+    /// The principal and client ID whose quota is charged, or `None` for the application that embeds the broker.
     payer: Option<QuotaKey>,
     topic: Option<TopicName>,
-    /// The quota manager's version when `buckets` was looked up.
+    /// The number of quota changes that had been made when `buckets` was looked up. Used to detect that `buckets` is
+    /// outdated.
     seen: u64,
     buckets: Vec<Arc<RateLimiter>>,
 }
@@ -300,8 +303,8 @@ impl Meter {
         Self { limiter: Arc::clone(limiter), measure, payer, topic, seen: 0, buckets: Vec::new() }
     }
 
-    /// Returns the remaining throttle time, which is usually zero. Looks up the rate limiters again if the quotas have
-    /// changed.
+    /// Returns how long the client must wait before its quotas admit more traffic, which is usually zero. Looks up the
+    /// applicable quotas again if any quota has changed.
     ///
     /// # Errors
     /// [`Error::NoQuota`] if a quota that applies is zero.
@@ -319,7 +322,8 @@ impl Meter {
         Ok(self.slowest().map_or(Duration::ZERO, |(left, _)| left))
     }
 
-    /// Returns the longest remaining throttle time and its rate limiter.
+    /// Returns the rate limiter that throttles this meter's client for the longest, with the remaining time. Returns
+    /// `None` if no quota applies.
     fn slowest(&self) -> Option<(Duration, &RateLimiter)> {
         if self.buckets.is_empty() {
             return None;
@@ -328,14 +332,14 @@ impl Meter {
         self.buckets.iter().map(|bucket| (bucket.left(now), &**bucket)).max_by_key(|(left, _)| *left)
     }
 
-    /// Returns the remaining throttle time of the cached rate limiters, or zero if the quotas have changed since the
-    /// lookup.
+    /// Returns how long the client must still wait under the quotas that `throttle_time` last looked up, or zero if any
+    /// quota has changed since then.
     pub(crate) fn cached_throttle_time(&self) -> Duration {
         let is_current = self.seen == self.limiter.version();
         self.slowest().filter(|_| is_current).map_or(Duration::ZERO, |(left, _)| left)
     }
 
-    /// Charges `amount` to the cached rate limiters.
+    /// Counts `amount` bytes or requests against the quotas that `throttle_time` last looked up.
     pub(crate) fn charge(&self, amount: usize) {
         if !self.buckets.is_empty() {
             let now = self.limiter.now();
@@ -343,7 +347,7 @@ impl Meter {
         }
     }
 
-    /// Waits until the caller is not throttled, then charges `amount`.
+    /// Blocks until the client is not throttled, then counts `amount` bytes or requests against its quotas.
     ///
     /// # Errors
     /// [`Error::Throttled`] instead of waiting if `on_throttle` is `Refuse`, [`Error::NoQuota`] if the quota is zero,

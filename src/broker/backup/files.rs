@@ -18,13 +18,13 @@ pub(super) struct Files<'a> {
 }
 
 impl Files<'_> {
-    /// Opens a file of the source, or returns `None` if it does not exist (any more).
+    /// Opens a file of the data directory that is being backed up, or returns `None` if it does not exist (any more).
     pub(super) fn open_source(&self, path: &Path) -> Result<Option<Arc<dyn File>>> {
         optional(self.from.open_read(path)).map_err(|e| Error::io("open", path, e))
     }
 
-    /// Rejects a write that would leave less than `min_free` bytes on the target file system, which the broker may
-    /// share.
+    /// Fails if writing `needed` bytes at `path` would leave less than `min_free` bytes free on the backup's file
+    /// system, which the running broker may also be using.
     pub(super) fn check_space(&self, path: &Path, needed: u64) -> Result<()> {
         let min_free = self.min_free;
         if min_free == 0 {
@@ -37,7 +37,7 @@ impl Files<'_> {
         Err(Error::StorageFull { path: path.into(), free, needed, min_free, budget: None })
     }
 
-    /// Creates a file in the target and fsyncs it.
+    /// Creates the file `path` on the backup's file system, writes `bytes` to it and fsyncs it.
     pub(super) fn write(&self, path: &Path, bytes: &[u8]) -> Result<()> {
         let write = || {
             let file = self.to.create(path)?;

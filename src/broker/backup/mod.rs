@@ -60,11 +60,11 @@ pub(crate) struct Backup<'a> {
     pub(crate) from: &'a Arc<dyn Fs>,
     pub(crate) to: &'a Arc<dyn Fs>,
     pub(crate) on_damage: OnCorruption,
-    /// Bytes that must stay free on the target's file system.
+    /// Bytes that must stay free on the file system to which the backup is written.
     pub(crate) min_free: u64,
 }
 
-/// Returns the error for a backup of a cluster node.
+/// Returns the error that rejects an attempt to back up a cluster node.
 pub(crate) fn unsupported_in_cluster() -> Error {
     let what = "cannot back up a cluster through one broker: a node may lack some partitions or lag on others; \
                 stop a node and copy its directory, or export the topics";
@@ -121,7 +121,8 @@ impl Backup<'_> {
         Err(Error::io("back up into", target, io::Error::new(io::ErrorKind::DirectoryNotEmpty, reason)))
     }
 
-    /// Removes a failed copy. The `backup-unfinished` marker is removed last, so it remains if the cleanup fails.
+    /// Removes the files of a failed backup from `target`. The `backup-unfinished` marker file is removed last, so it
+    /// remains if the cleanup fails.
     fn discard(&self, target: &Path) -> io::Result<()> {
         for name in self.to.list(target)? {
             match &*name {
@@ -142,9 +143,9 @@ struct DirectoryCopy<'a> {
     files: Files<'a>,
     source: &'a Path,
     target: &'a Path,
-    /// The source's topic list when it was last read.
+    /// The topic list of the data directory that is being backed up, as it was last read.
     meta: MetadataStore,
-    /// The partition copies, sorted by topic name and partition number.
+    /// The backup state of each partition, sorted by topic name and partition number.
     partitions: Vec<PartitionCopy<'a>>,
 }
 
@@ -225,15 +226,15 @@ impl<'a> DirectoryCopy<'a> {
         }
     }
 
-    /// Runs `step` on the backup of the transaction log, and returns that backup's end offset. Returns `None` if there
-    /// is no transaction log.
+    /// Runs `step` on the backup of the `__transaction_state` topic, and returns that backup's end offset. Returns
+    /// `None` if the topic does not exist.
     fn follow_transaction_log(&mut self, step: fn(&mut PartitionCopy<'a>) -> Result<()>) -> Result<Option<u64>> {
         self.for_each(is_transaction_log, step)?;
         Ok(self.partitions.iter().find(|copy| is_transaction_log(copy)).map(PartitionCopy::end))
     }
 
-    /// Runs `step` on the selected partition copies. If `step` fails for a topic that has since been deleted, the error
-    /// is ignored and the topic is removed from the backup.
+    /// Runs `step` on the backup of each partition for which `is_selected` is true. If `step` fails for a topic that
+    /// has since been deleted, the error is ignored and the topic is removed from the backup.
     fn for_each(
         &mut self,
         is_selected: impl Fn(&PartitionCopy<'a>) -> bool,
@@ -262,14 +263,15 @@ impl<'a> DirectoryCopy<'a> {
         deleted.into_iter().try_for_each(PartitionCopy::discard)
     }
 
-    /// Reads the topic list again, and discards the copies of deleted topics.
+    /// Reads the topic list of the source directory again, and removes the topics that were deleted from the backup.
     fn reload_meta(&mut self) -> Result<()> {
         self.meta = MetadataStore::open(Arc::clone(self.from), self.source.into())?;
         let listed = self.meta.partition_counts();
         self.discard(|owner| !listed.contains_key(&owner.topic))
     }
 
-    /// Copies the listed partitions that have no copy yet, and returns whether there were any.
+    /// Copies the partitions that are in the source's topic list but not yet in the backup, and returns whether there
+    /// were any.
     fn add_new_partitions(&mut self) -> Result<bool> {
         let key = |owner: Owner| (owner.topic, owner.partition);
         let known: BTreeSet<_> = self.partitions.iter().map(|copy| key(copy.owner())).collect();
@@ -288,7 +290,8 @@ impl<'a> DirectoryCopy<'a> {
         Ok(true)
     }
 
-    /// Writes the control files and the top-level files, and makes everything durable.
+    /// Completes the backup: writes each partition's recovery metadata and the top-level files, such as `meta` and
+    /// `producers`, and fsyncs everything.
     fn finish(mut self) -> Result<BackupReport> {
         let Self { files, source, target, .. } = self;
         // The marker is read before `producers`, because it must not be ahead of it.

@@ -36,7 +36,7 @@ const PINNED_MAX: usize = 128;
 /// segments faster than they can be listed or copied.
 const RESYNC_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The copy of one partition.
+/// The backup of one partition, which is extended incrementally while a broker may be writing to the original.
 pub(super) struct PartitionCopy<'a> {
     files: Files<'a>,
     name: TopicPartition,
@@ -46,12 +46,12 @@ pub(super) struct PartitionCopy<'a> {
     start: Offset,
     end: Offset,
     segments: BTreeMap<Offset, SegmentCopy>,
-    /// Producer snapshots by offset (F-20).
+    /// The contents of the partition's producer state snapshot files (format rule F-20), by offset.
     snapshots: BTreeMap<Offset, Vec<u8>>,
-    /// Offsets whose segments are missing or unreadable.
+    /// Offset ranges that the backup lacks because their segments in the source partition are missing or unreadable.
     gaps: Vec<Corruption>,
     seen: BatchKinds,
-    /// Whether the initial copy contained transactional batches.
+    /// Whether the first full copy of the partition, made by `begin`, contained transactional batches.
     had_transactions: bool,
     resync_count: u64,
 }
@@ -65,7 +65,8 @@ struct Listed {
 }
 
 impl<'a> PartitionCopy<'a> {
-    /// Creates the partition's directory in the data directory `target`.
+    /// Starts an empty backup of one partition of the data directory `source`, and creates the partition's directory in
+    /// the backup directory `target`.
     pub(super) fn new(
         files: Files<'a>,
         name: TopicPartition,
@@ -102,17 +103,18 @@ impl<'a> PartitionCopy<'a> {
         self.owner
     }
 
-    /// Returns the offset after the last record of the copy.
+    /// Returns the offset after the last record that has been copied to the backup.
     pub(super) fn end(&self) -> Offset {
         self.end
     }
 
-    /// Returns whether any batch of a transaction was copied.
+    /// Returns whether any transactional batch of this partition has been copied to the backup.
     pub(super) fn has_transactions(&self) -> bool {
         self.had_transactions || self.seen.transactions
     }
 
-    /// Returns whether a batch of a transaction was copied after [`begin`](Self::begin).
+    /// Returns whether a transactional batch was copied to the backup after the first full copy by
+    /// [`begin`](Self::begin).
     pub(super) fn has_recent_transactions(&self) -> bool {
         self.seen.transactions
     }
@@ -130,8 +132,8 @@ impl<'a> PartitionCopy<'a> {
         Ok(())
     }
 
-    /// Copies newly appended records. If the source's log start offset has advanced, resynchronizes the whole
-    /// partition.
+    /// Copies newly appended records to the backup. If the source partition's log start offset has advanced, compares
+    /// all segments again and drops the deleted ones from the backup.
     pub(super) fn catch_up(&mut self) -> Result<()> {
         if self.has_start_moved()? { self.resync() } else { self.follow() }
     }
@@ -157,7 +159,7 @@ impl<'a> PartitionCopy<'a> {
         Ok(self.control()?.is_some_and(|control| control.log_start > self.start))
     }
 
-    /// Copies newly appended records, at least up to the current end of the source partition.
+    /// Copies newly appended records to the backup, at least up to the current end of the source partition.
     pub(super) fn follow(&mut self) -> Result<()> {
         let durable = self.control()?.map_or(0, |control| control.recovery_point.offset);
         if self.copy_appended()? && self.end >= durable {
@@ -167,8 +169,8 @@ impl<'a> PartitionCopy<'a> {
         self.resync()
     }
 
-    /// Copies the records appended since the last call. Returns `false` if the next segment to copy has been compacted
-    /// or deleted.
+    /// Copies the records that the source partition has gained since the backup was last extended. Returns `false` if
+    /// the next segment to copy has been compacted or deleted.
     fn copy_appended(&mut self) -> Result<bool> {
         if !self.extend_last()? {
             return Ok(false);
@@ -192,7 +194,8 @@ impl<'a> PartitionCopy<'a> {
         Ok(true)
     }
 
-    /// Extends the copy of the last segment. Returns false if its source has been replaced or deleted.
+    /// Copies newly appended batches into the backup's last segment. Returns `false` if the broker has replaced or
+    /// deleted the original of that segment.
     fn extend_last(&mut self) -> Result<bool> {
         let Some(header) = self.segments.values().next_back().filter(|last| !last.is_sealed).map(|last| last.header)
         else {

@@ -18,7 +18,7 @@ pub(crate) struct AppendRequest {
     pub(crate) completion: Arc<Completion>,
 }
 
-/// The eventual result of a submitted batch, shared by the send futures of its records.
+/// The eventual result of appending one batch to a partition, shared by the `SendFuture`s of the batch's records.
 #[derive(Debug)]
 pub(crate) struct Completion {
     outcome: OnceLock<Outcome>,
@@ -33,7 +33,7 @@ impl Completion {
         Self { outcome: OnceLock::new(), done: Notify::symmetric() }
     }
 
-    /// Returns the [`Notify`] that fires when the outcome is known.
+    /// Returns the [`Notify`] that fires when the batch's append has succeeded or failed.
     pub(crate) fn done(&self) -> &Notify {
         &self.done
     }
@@ -60,7 +60,8 @@ impl Completion {
         Some(outcome.map(|offsets| offsets.end).map_err(|(error, _)| error.clone()))
     }
 
-    /// Stores the outcome without waking waiters. The caller must notify [`done`](Self::done) once it holds no lock.
+    /// Stores the result of the batch's append without waking the tasks that wait for it. The caller must notify
+    /// [`done`](Self::done) once it holds no lock.
     pub(crate) fn complete(&self, outcome: Outcome) {
         let is_first = self.outcome.set(outcome).is_ok();
         debug_assert!(is_first, "a batch was completed twice");

@@ -15,12 +15,14 @@ use crate::platform::counter::Counter;
 use crate::platform::time::Clock;
 use crate::ring::{self, Notify};
 
-/// The partition state that is accessible both with and without the append lock.
+/// The counters, buffer pool and notifiers of a partition, which threads can use without holding the lock that
+/// serializes appends.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) appended: Arc<Notify>,
     pub(crate) buffers: crossbeam::queue::ArrayQueue<Vec<u8>>,
-    /// Completed batches whose send futures have not been woken yet.
+    /// Results of finished appends whose waiting senders have not been woken yet. They are woken after the append lock
+    /// is released.
     pub(crate) unnotified: crossbeam::queue::SegQueue<Arc<Completion>>,
     pub(crate) batches: Counter,
     pub(crate) records: Counter,
@@ -31,7 +33,7 @@ pub(crate) struct Shared {
     pub(crate) transactions: TransactionIndex,
 }
 
-/// The state that a partition's append lock protects.
+/// The single writer of a partition: its log and producer state, protected by the lock that serializes appends.
 pub(crate) struct Appender {
     pub(crate) log: Arc<Log>,
     pub(crate) writer: LogWriter,
@@ -43,7 +45,7 @@ pub(crate) struct Appender {
     pub(crate) replay_offset: Option<Offset>,
 }
 
-/// The appender's state for idempotent producers.
+/// The state that a partition's writer keeps to deduplicate the batches of idempotent producers.
 pub(crate) struct Producers {
     /// The sequence state of each producer, as of the last append.
     pub(crate) states: ProducerStates,
@@ -156,8 +158,9 @@ impl Producers {
         Ok(())
     }
 
-    /// Takes a snapshot if the batch that was just appended started a new segment. The batch is not in `states` yet, so
-    /// the snapshot describes the start of that segment.
+    /// Takes a snapshot of the producer state if the batch that was just appended started a new segment. `segment` is
+    /// the base offset of the segment that received the batch. The batch is not in `states` yet, so the snapshot
+    /// describes the start of that segment.
     fn snapshot_on_roll(&mut self, segment: Option<Offset>) {
         if self.segment != segment {
             let is_known = self.segment.is_some();
@@ -197,7 +200,7 @@ fn replay(log: &Arc<Log>, from: Offset, states: &mut ProducerStates, now: Timest
     }
 }
 
-/// A guard that completes an append request and queues its notification, even if the append panics.
+/// A guard that makes sure that the sender of a batch gets a result and is woken later, even if the append panics.
 struct CompletionGuard<'a> {
     pub(crate) completion: &'a Arc<Completion>,
     pub(crate) shared: &'a Shared,

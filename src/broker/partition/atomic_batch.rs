@@ -14,15 +14,18 @@ use crate::batch::{BatchBuilder, has_producer, validate};
 use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicId};
 
-/// The maximum total size of an atomic batch's records. Together with the offset commit, this fits into one RPC frame.
+/// The maximum total size, in bytes, of the records in an atomic batch (a write to several partitions in one Raft
+/// entry). Together with the consumer offsets that it commits, this fits into one RPC frame.
 pub(crate) const ATOMIC_BYTES_MAX: usize = 4 << 20;
-/// The maximum size of the offset commit in an atomic batch, in bytes.
+/// The maximum size, in bytes, of the consumer offset commit in an atomic batch (a write to several partitions in one
+/// Raft entry).
 ///
 /// A new writer of the offsets topic fences the previous one by skipping a range of offsets (invariant CHANGELOG-4 in
 /// `state_store/writer_fence.rs`). This limit keeps a commit's record count below the size of that range.
 pub(crate) const ATOMIC_COMMIT_BYTES_MAX: usize = 2 << 20;
-/// The maximum number of partitions whose offsets one atomic batch can commit. A commit of this many partitions fits
-/// into `ATOMIC_COMMIT_BYTES_MAX`, even with the longest group name.
+/// The maximum number of partitions whose consumer offsets one atomic batch (a write to several partitions in one Raft
+/// entry) can commit. A commit of this many partitions fits into `ATOMIC_COMMIT_BYTES_MAX`, even with the longest group
+/// name.
 pub(crate) const ATOMIC_COMMITS_MAX: usize = 4000;
 
 #[cfg(feature = "network")]
@@ -30,7 +33,8 @@ type Bytes = bytes::Bytes;
 #[cfg(not(feature = "network"))]
 type Bytes = std::sync::Arc<[u8]>;
 
-/// One part of an atomic batch: an encoded and checksummed record batch, and its target partition.
+/// An encoded and checksummed record batch with its target partition. Several of them form an atomic batch, which is
+/// committed in one Raft entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct PartitionBatch {
@@ -41,7 +45,8 @@ pub(crate) struct PartitionBatch {
 }
 
 impl PartitionBatch {
-    /// Takes the batch out of `builder`, which must hold at least one record.
+    /// Takes the record batch out of `builder`, which must hold at least one record, and addresses it to the partition
+    /// `place`.
     pub(crate) fn new(place: (TopicId, PartitionId), builder: &mut BatchBuilder) -> Self {
         let (count, max_timestamp) = (builder.count(), builder.max_timestamp().0);
         Self { place, count, max_timestamp, batch: builder.take().into() }

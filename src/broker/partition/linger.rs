@@ -15,7 +15,8 @@ pub(crate) trait PendingBatch: Send + Sync {
 /// The timer thread that submits pending batches when their linger time expires.
 pub(crate) type LingerTimer = Worker<Weak<dyn PendingBatch>>;
 
-/// Creates a linger timer. Its thread starts with the first job.
+/// Creates the timer that sends producers' batches when their linger time expires. Its thread starts when the first
+/// batch is scheduled.
 pub(crate) fn linger_timer() -> LingerTimer {
     Worker::new("headwater-linger", |holder: Weak<dyn PendingBatch>| {
         holder.upgrade().into_iter().for_each(|holder| holder.submit_due())

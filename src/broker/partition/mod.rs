@@ -39,7 +39,7 @@ use crate::platform::time::{Clock, Deadline};
 use crate::ring::{Combiner, Notify};
 use crate::storage::file_name::{CONTROL, FileName};
 
-/// The maximum number of batches that can be queued for the holder of the append lock.
+/// The maximum number of batches that can wait in a partition's queue while another thread is appending.
 const QUEUE_CAPACITY: usize = 256;
 /// The maximum number of batch buffers that are pooled for reuse.
 const BUFFERS_KEPT: usize = 16;
@@ -61,9 +61,9 @@ pub(crate) struct Partition {
     pending_batches: Mutex<Vec<Weak<dyn PendingBatch>>>,
 }
 
-/// Opens a replica whose log is too corrupt to open normally, by quarantining its last segment or, if that is not
-/// enough, all its files. The missing records are later copied from other replicas. `start` is the log start offset
-/// that every replica must cover.
+/// Opens a replica whose log is too corrupt to open normally, by moving its last segment or, if that is not enough, all
+/// its files to the quarantine directory. The missing records are later copied from other replicas. `start` is the
+/// partition's log start offset in the last Raft snapshot; a log that begins after it is quarantined entirely.
 fn open_shortened(spec: LogSpec, start: Offset) -> Result<(Arc<Log>, LogWriter)> {
     let LogSpec { fs, dir, quarantine, .. } = &spec;
     let names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
@@ -147,8 +147,8 @@ impl Partition {
         self.log().partition()
     }
 
-    /// Returns the log to read from and to wait on for fsyncs. If this node has no up-to-date replica, that is a proxy
-    /// log, which fetches records from other nodes.
+    /// Returns the log to read from and to wait on for fsyncs. If this node has no up-to-date replica of the partition,
+    /// the result is a proxy log, which fetches records from other nodes.
     pub(crate) fn log(&self) -> &Arc<Log> {
         self.log.current()
     }
@@ -317,7 +317,8 @@ impl Partition {
         Ok(self.log().offsets()?.start)
     }
 
-    /// Returns a named producer's sequence state in this partition.
+    /// Returns the sequence state with which `producer`, an idempotent producer that the application has named, resumes
+    /// writing to this partition.
     ///
     /// # Errors
     /// [`Error::ProducerFenced`] if a newer epoch exists, or [`Error::Timeout`] if the cluster does not respond in
@@ -331,14 +332,16 @@ impl Partition {
         standing.map_err(|current| Error::ProducerFenced { producer_id: producer.id(), epoch: producer.epoch, current })
     }
 
-    /// Returns a named producer's sequence state according to the local log. If the producer is fenced, returns the
-    /// newer epoch as the error.
+    /// Returns the sequence state of a named idempotent producer according to this node's log. `ids` lists all producer
+    /// IDs that the name has had. If a newer epoch than `epoch` has fenced the producer, returns that epoch as the
+    /// error.
     pub(crate) fn local_producer_entry(&self, ids: &[i64], epoch: i16) -> Result<ProducerEntry, i16> {
         self.with_appender(|appender| appender.producers.states.producer_entry(ids, epoch))
     }
 
-    /// Submits a batch without waiting for the result, which is delivered through the request's completion. On a
-    /// standalone broker, this thread or the current holder of the append lock appends the batch.
+    /// Submits a batch for appending without waiting for the result, which is delivered through
+    /// `submission.completion`. On a standalone broker, the batch is appended by this thread, or by the thread that is
+    /// already appending to the partition.
     ///
     /// The caller must call [`notify_waiters`](Self::notify_waiters) after releasing its own locks.
     pub(crate) fn submit(&self, mut submission: AppendRequest) {
@@ -373,9 +376,9 @@ impl Partition {
         }
     }
 
-    /// Runs `work` under the append lock and then notifies waiters. While holding the lock, this thread may also append
-    /// other threads' batches, and those threads rely on the notification. The caller must hold no lock that a user's
-    /// waker could need.
+    /// Runs `work` under the lock that serializes the partition's appends, and then wakes readers and senders. While
+    /// holding the lock, this thread may also append other threads' batches, and those threads rely on being woken. The
+    /// caller must hold no lock that a user's waker could need.
     fn with_appender<R>(&self, work: impl FnOnce(&mut Appender) -> R) -> R {
         let result = self.appender.with(work);
         self.notify_waiters();
@@ -396,7 +399,7 @@ impl Partition {
         }
     }
 
-    /// Takes a batch buffer from the pool, if one is available.
+    /// Takes a reusable buffer for encoding a batch from the partition's pool, if one is available.
     pub(crate) fn buffer(&self) -> Option<Vec<u8>> {
         self.shared.buffers.pop()
     }
@@ -426,24 +429,25 @@ impl Partition {
         &self.shared.transactions
     }
 
-    /// Adds `offsets` to the metric of skipped offsets.
+    /// Adds `offsets` to the partition's `offsets_skipped` metric.
     pub(crate) fn count_skipped(&self, offsets: u64) {
         self.shared.skipped.add(offsets);
     }
 
-    /// Adds `bytes` to the metric of batch bytes read.
+    /// Adds `bytes` to the partition's `bytes_read` metric, which counts the bytes of the batches that readers fetched.
     pub(crate) fn count_read(&self, bytes: usize) {
         self.shared.bytes_read.add(bytes as u64);
     }
 
-    /// Registers a producer's pending batch, so that it is submitted before the partition closes.
+    /// Registers the batch in which a producer collects unsent records, so that they are submitted before the partition
+    /// closes.
     pub(crate) fn register_pending_batch(&self, holder: Weak<dyn PendingBatch>) {
         let mut holders = self.pending_batches.lock();
         holders.retain(|holder| holder.strong_count() > 0);
         holders.push(holder);
     }
 
-    /// Submits the pending batches of all producers.
+    /// Submits the records that producers are still holding back for this partition until their linger time expires.
     pub(crate) fn submit_pending_batches(&self) {
         let holders: Vec<_> = self.pending_batches.lock().iter().filter_map(Weak::upgrade).collect();
         for holder in holders {
@@ -474,8 +478,8 @@ impl Partition {
         closed
     }
 
-    /// Shuts the partition down without an fsync, just before the directory lock is released. Pending batches are
-    /// appended first. Afterwards neither producers nor background threads touch the files.
+    /// Shuts the partition down without an fsync, just before the broker unlocks its data directory. Producers' unsent
+    /// batches are appended first. Afterwards neither producers nor background threads touch the partition's files.
     pub(crate) fn abandon(&self) {
         self.stop();
         self.snapshots.abandon();
@@ -519,7 +523,7 @@ impl Partition {
         self.visibility_notify(Visibility::APPENDED).notify_all();
     }
 
-    /// Appends all pending batches and rejects any later appends.
+    /// Submits the producers' unsent batches and makes the partition reject any later appends.
     fn stop(&self) {
         self.submit_pending_batches();
         self.with_appender(|appender| appender.is_closed = true);
@@ -548,7 +552,8 @@ impl Partition {
 }
 
 impl TruncationListener for Partition {
-    /// Persists a producer snapshot, because the producer state can no longer be rebuilt from the deleted records.
+    /// Persists a snapshot of the idempotent producers' state before the records below `end` are deleted, because that
+    /// state could no longer be rebuilt from them.
     fn before_truncation(&self, end: Offset) -> Result<()> {
         if self.snapshots.covers(end) || seeded_bug!("idempotence_lost_with_records") {
             return Ok(());

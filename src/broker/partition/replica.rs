@@ -107,8 +107,8 @@ impl Partition {
         })
     }
 
-    /// Applies a committed entry that allows a producer to write transactional batches until its next transaction
-    /// marker.
+    /// Applies a committed Raft entry that allows a producer to write transactional batches to this partition until its
+    /// next transaction marker. `coordinator` is the epoch of the transaction coordinator.
     ///
     /// # Errors
     /// The errors of

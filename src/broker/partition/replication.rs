@@ -25,26 +25,28 @@ pub(crate) type PartitionKey = (TopicId, PartitionId);
 
 /// The cluster as the broker sees it: replicates writes to partitions and changes to the topic list.
 pub(crate) trait Replication: Send + Sync + fmt::Debug {
-    /// Proposes a batch to `shard`. If `expected` is given, the batch is appended only at that offset. Does not block:
-    /// the result is delivered through the request's completion.
+    /// Proposes a batch for the partition `place` to the Raft group `shard`. If `expected` is given, the batch is
+    /// appended only at that offset. Does not block: the result is delivered through `submission.completion`.
     fn submit(&self, shard: u32, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest);
 
-    /// Proposes an atomic batch to the metadata shard (Raft group 0) without blocking.
+    /// Proposes `parcels`, record batches for several partitions, as one entry to the metadata shard (Raft group 0).
+    /// Does not block.
     ///
-    /// Either every part of the atomic batch is appended or none is. If `expected` is given, the first part must start
-    /// at that offset. `completion` receives the result of the first part.
+    /// Either all of the batches are appended or none is. If `expected` is given, the first batch must start at that
+    /// offset. `completion` receives the result of the first batch.
     fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<PartitionBatch>, completion: Arc<Completion>);
 
-    /// Proposes a control command and blocks until this node has applied it. Returns `false` if the command had no
-    /// effect because a conflicting one was committed first.
+    /// Proposes a command other than an append, such as a topic creation, to the Raft group `shard`, and blocks until
+    /// this node has applied it. Returns `false` if the command had no effect because a conflicting one was committed
+    /// first.
     ///
     /// # Errors
     /// The errors of [`Registry::apply`](crate::broker::topic::registry::Registry::apply), or a timeout if a quorum
     /// does not commit the command.
     fn change(&self, shard: u32, change: ControlCommand) -> Result<bool>;
 
-    /// Proposes several control commands, each to its shard, and blocks until all are done. This is not atomic: after
-    /// an error, some of them may have been applied.
+    /// Proposes several commands, each to the Raft group whose number it is paired with, and blocks until all are done.
+    /// This is not atomic: after an error, some of them may have been applied.
     ///
     /// # Errors
     /// The errors of [`change`](Self::change).
@@ -54,12 +56,12 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// Returns `None` if this node is not the coordinator.
     fn term(&self) -> Option<u64>;
 
-    /// Returns whether this node believes that it leads `shard`.
+    /// Returns whether this node believes that it leads the Raft group `shard`.
     fn leads(&self, _shard: u32) -> bool {
         false
     }
 
-    /// Returns whether every replica of `shard` was in sync at the last check.
+    /// Returns whether every replica in the Raft group `shard` was in sync with the leader when the node last checked.
     fn are_all_in_sync(&self, _shard: u32) -> bool {
         false
     }
@@ -69,7 +71,8 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
         true
     }
 
-    /// Returns the replication state with which a partition is opened on this node.
+    /// Returns what this node needs to open `partition` as a replica, such as its Raft group and its state in the last
+    /// Raft snapshot. `place` identifies the same partition by topic ID.
     fn replica(&self, partition: &TopicPartition, place: PartitionKey) -> Replica;
 
     /// Returns whether this broker is a cluster client, which stores no data and is not a cluster member.
@@ -78,7 +81,7 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     }
 }
 
-/// A replicated partition's handle for proposing writes to its shard.
+/// A replicated partition's handle for proposing writes to the Raft group that replicates it.
 #[derive(Clone, Debug)]
 pub(crate) struct Replicated {
     pub(crate) by: Arc<dyn Replication>,
@@ -126,7 +129,7 @@ impl Replicated {
 }
 
 /// Adds `partitions` to a producer's transaction, so that all their replicas accept its batches until the transaction
-/// ends.
+/// ends. `coordinator` is the epoch of the transaction coordinator.
 ///
 /// # Errors
 /// The errors of [`Replication::change_all`].
@@ -186,14 +189,14 @@ pub(crate) struct Replica {
     /// The replica's state in the last Raft snapshot. The entries committed after it are replayed.
     pub(crate) point: ReplicaPoint,
     pub(crate) others: Arc<dyn ReplicaFetcher>,
-    /// Whether the partition is read from other nodes through a proxy.
+    /// Whether this node reads the partition from other nodes instead of from a local replica.
     pub(crate) is_remote: bool,
 }
 
 /// The interface for reading a partition and its producer state from the nodes that store it.
 pub(crate) trait ReplicaFetcher: RemoteFetcher {
-    /// Fetches the sequence state of the named producer that has used `ids`. If the producer is fenced, the inner error
-    /// is the newer epoch.
+    /// Fetches from another node the sequence state of a named idempotent producer. `ids` lists all producer IDs that
+    /// the name has had. If a newer epoch than `epoch` has fenced the producer, the inner error is that epoch.
     ///
     /// # Errors
     /// [`Error::Timeout`](crate::common::error::Error::Timeout) if no replica responds.

@@ -23,7 +23,8 @@ use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Clock;
 use crate::platform::worker::Worker;
 
-/// The subdirectory that holds a node's cluster state. Its `IDENTITY` file marks the node as a cluster member (F-27).
+/// The subdirectory of the data directory that holds a node's cluster state. An `identity` file in it marks the node as
+/// a cluster member (format rule F-27).
 pub(crate) const CLUSTER: &str = "cluster";
 pub(crate) const IDENTITY: &str = "identity";
 
@@ -51,7 +52,7 @@ pub(crate) struct BrokerContext {
     pub(crate) min_free: u64,
     /// Memory limit for requests from network clients, in bytes.
     pub(crate) request_memory: usize,
-    /// Authorizes operations.
+    /// The ACLs, super users and custom authorizer that decide which operations a principal may perform.
     pub(crate) guard: Arc<AccessControl>,
     /// Enforces quotas.
     pub(crate) limiter: Arc<QuotaManager>,
@@ -137,7 +138,8 @@ impl BrokerContext {
         removed.into_iter().collect()
     }
 
-    /// Removes the directories, producer names and pending-deletion entry of one deleted topic.
+    /// Cleans up after the deleted topic `id`: removes its partition directories and its producers' names, and takes it
+    /// off the list of deleted topics that still have files.
     pub(crate) fn remove_deleted_topic(&self, id: TopicId) -> Result<()> {
         self.remove_dirs(id)?;
         self.producer_ids.forget(id);

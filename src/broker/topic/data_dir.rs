@@ -18,9 +18,9 @@ use crate::storage::control_file::{Control, Owner};
 use crate::storage::file_name::{FileName, partition_dir};
 use crate::storage::segment::header::Header;
 
-/// The name of the file that a broker keeps locked while it has the data directory open (F-2).
+/// The name of the file that a broker keeps locked while it has the data directory open (format rule F-2).
 pub(crate) const LOCK: &str = "LOCK";
-/// The directory of all partitions (F-4).
+/// The subdirectory of the data directory that contains one directory per partition (format rule F-4).
 pub(crate) const TOPICS: &str = "topics";
 /// The name of the marker file of an incomplete backup. It is removed once all other files of the backup are durable.
 pub(crate) const BACKUP_UNFINISHED: &str = "backup-unfinished";
@@ -47,8 +47,8 @@ const SYSTEM_NAMES: [&str; 18] = [
     ".gitkeep",
 ];
 
-/// The largest accepted difference between the next producer ID in the `producers` file and the one in the marker
-/// file's name. The marker can lag, because its rename is not fsynced.
+/// The largest accepted difference between the next free producer ID in the `producers` file and the copy of it in the
+/// name of the empty file `next-producer-id-<ID>`. The copy can lag, because that file's rename is not fsynced.
 ///
 /// Each data directory starts at a random ID below 2^61, so a larger difference means that the `producers` file comes
 /// from another directory.
@@ -60,7 +60,7 @@ pub(crate) fn is_system_name(name: &str) -> bool {
     SYSTEM_NAMES.contains(&name) || name.starts_with(".Trash-")
 }
 
-/// Returns whether this entry shows that a broker has used the directory.
+/// Returns whether a file or directory called `name` shows that a broker has used its parent as a data directory.
 pub(crate) fn is_broker_name(name: &str) -> bool {
     [LOCK, META, TOPICS, BACKUP_UNFINISHED].contains(&name) || proves_meta_existed(name)
 }
@@ -75,7 +75,8 @@ pub(crate) fn list(fs: &dyn Fs, dir: &Path) -> Result<Option<Vec<String>>> {
     }
 }
 
-/// Rejects a directory that belongs to another program. Accepts a directory that does not exist.
+/// Fails if `dir` contains unrelated files and none that a broker creates, so that another program's directory is not
+/// used as a data directory. Accepts a directory that does not exist.
 pub(crate) fn check_not_foreign(fs: &dyn Fs, dir: &Path) -> Result<()> {
     let names = list(fs, dir)?.unwrap_or_default();
     match names.iter().find(|name| !is_system_name(name)) {
@@ -86,7 +87,7 @@ pub(crate) fn check_not_foreign(fs: &dyn Fs, dir: &Path) -> Result<()> {
     }
 }
 
-/// Rejects a directory that no broker has used.
+/// Fails unless `dir` exists and contains a file that shows that a broker has used it as a data directory.
 pub(crate) fn check_used(fs: &dyn Fs, dir: &Path) -> Result<()> {
     match list(fs, dir)? {
         None => Err(invalid_directory(dir, "there is no such directory")),
@@ -95,7 +96,8 @@ pub(crate) fn check_used(fs: &dyn Fs, dir: &Path) -> Result<()> {
     }
 }
 
-/// Checks the top-level files against each other and returns the topic list.
+/// Checks that the top-level files of the data directory `dir`, such as `meta`, `producers` and `topics/`, are
+/// consistent with each other. Returns the list of topics.
 ///
 /// # Errors
 /// [`Error::NotADataDirectory`] names the file and the remedy; [`Error::UnsupportedVersion`], [`Error::Io`].
@@ -188,8 +190,8 @@ pub(crate) fn unlisted(
     Ok(unlisted)
 }
 
-/// Returns the segments in a partition's directory by base offset, as recovery would leave them: a finished `.swap`
-/// replaces the segments that it covers (F-22).
+/// Returns the segment files in a partition's directory by base offset, as recovery would leave them: a `.swap` file,
+/// the finished output of a compaction, replaces the segments that it covers (format rule F-22).
 pub(crate) fn segments(fs: &dyn Fs, dir: &Path, owner: Owner) -> Result<BTreeMap<Offset, PathBuf>> {
     let (mut segments, mut swaps) = (BTreeMap::new(), BTreeMap::new());
     for name in list(fs, dir)?.unwrap_or_default().iter().filter_map(|name| FileName::parse(name)) {
@@ -216,7 +218,8 @@ pub(crate) fn segments(fs: &dyn Fs, dir: &Path, owner: Owner) -> Result<BTreeMap
     Ok(segments)
 }
 
-/// Returns whether the directory belongs to a cluster node. Rejects Raft state without an identity file (F-27).
+/// Returns whether the data directory belongs to a cluster node. Fails if it has Raft state but no `cluster/identity`
+/// file (format rule F-27).
 fn check_identity(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     let names = list(fs, &dir.join(CLUSTER))?.unwrap_or_default();
     let is_node = names.iter().any(|name| name == IDENTITY);
@@ -230,7 +233,8 @@ fn check_identity(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     Ok(is_node)
 }
 
-/// Rejects a `producers` file that is corrupt, missing, outdated or from another directory (F-19).
+/// Fails if the `producers` file, which stores the allocated producer IDs (format rule F-19), is corrupt, missing,
+/// outdated or from another directory. `names` lists the files in `dir`.
 ///
 /// With an outdated file the broker would give out producer ids again, and drop new records as duplicates. Without the
 /// file, named producers would get new ids and store their records a second time.

@@ -43,11 +43,11 @@ struct Inner {
     id: TopicId,
     settings: Arc<Settings>,
     /// Held while the topic is altered, deleted or closed, including during I/O. Readers never take this lock. Lock
-    /// order: this lock first, then the topic list.
+    /// order: this lock first, then the lock of the broker's `MetadataStore`.
     altering: Mutex<()>,
     is_deleted: AtomicBool,
-    /// The open partitions. This field is declared before the broker context, so that the partitions are dropped before
-    /// the data directory lock is released.
+    /// The open partitions. This field is declared before `context`, which holds the data directory lock, so that the
+    /// partitions are dropped before that lock is released.
     partitions: PartitionList,
     context: Arc<BrokerContext>,
 }
@@ -86,7 +86,7 @@ impl PartitionList {
         count as PartitionId // at most `PARTITIONS_MAX`
     }
 
-    /// Appends `more` to the list. Callers must not run this concurrently.
+    /// Adds the partitions in `more` after the topic's existing ones. Callers must not run this concurrently.
     fn add(&self, more: PartitionList) {
         let mut last = self;
         while let Some(added) = last.added.get() {
@@ -118,17 +118,18 @@ impl Topic {
         Ok(Self { inner, caller: Caller::default() })
     }
 
-    /// Returns a handle to this topic that acts on behalf of `caller`.
+    /// Returns a handle to this topic whose operations are checked against the permissions of `caller`.
     pub(crate) fn for_caller(&self, caller: &Caller) -> Self {
         Self { inner: Arc::clone(&self.inner), caller: caller.clone() }
     }
 
-    /// Returns the caller on whose behalf this handle acts.
+    /// Returns the identity whose permissions are checked for operations on this `Topic`.
     pub(crate) fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    /// Returns a quota meter for the traffic between this handle's principal and the topic.
+    /// Returns a meter that counts traffic of type `measure` against the quotas of this topic and of the principal that
+    /// opened it.
     pub(crate) fn meter(&self, measure: QuotaType) -> Meter {
         let payer = |principal: &Principal| QuotaKey { principal: principal.clone(), client: "".into() };
         let payer = self.caller.principal().map(payer);
@@ -328,7 +329,8 @@ impl Topic {
         })
     }
 
-    /// Checks a record of an in-process producer: the disk budget, its timestamp, and its key if the topic is compacted.
+    /// Checks that a record from an in-process producer fits the disk budget, has a timestamp within the topic's
+    /// limits, and has a key if the topic is compacted.
     pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_budget(|| encoded_len(record))?;
         if let Some(timestamp) = record.timestamp

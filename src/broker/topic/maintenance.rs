@@ -67,20 +67,21 @@ pub(crate) struct Maintenance {
     compactor: Option<Worker<CompactionWaiter>>,
     /// Whether a background compaction job (one without a waiting caller) is queued and has not started.
     is_compaction_queued: AtomicBool,
-    /// Deadline of the next periodic pass, if any. Holding this lock also prevents the threads from being stopped while
-    /// a job is submitted.
+    /// Deadline of the next periodic maintenance pass, if any. Holding this lock also prevents the maintenance and
+    /// compaction threads from being stopped while a job is submitted to them.
     next_tick: Mutex<Option<Deadline>>,
     /// When the broker was opened.
     started: Timestamp,
     /// The loader that opens stored topics for maintenance, or `None` if there is nothing left to open. The lock is
     /// held while the loader runs, so [`stop_loading`](Self::stop_loading) waits for a running loader.
     loader: Mutex<Option<Weak<dyn Loader>>>,
-    /// The open partitions, plus dead references to closed ones. The mutex protects only this field.
+    /// The broker's open partitions, plus expired weak references to closed ones. The mutex protects only this field.
     partitions: Mutex<Vec<Weak<Partition>>>,
-    /// Additional tasks to run in each pass. Locked while they run, so a pass holds no reference to a task after
-    /// [`remove_task`](Self::remove_task) returns.
+    /// Additional tasks, such as the expiry of committed offsets, to run in each maintenance pass. Locked while they
+    /// run, so a pass holds no reference to a task after [`remove_task`](Self::remove_task) returns.
     tasks: Mutex<Vec<Weak<dyn MaintenanceTask>>>,
-    /// Serializes passes. No other code takes this lock.
+    /// Makes sure that only one maintenance pass at a time applies retention and the disk budget. No other code takes
+    /// this lock.
     pass_lock: Mutex<()>,
     is_ended: AtomicBool,
 }
@@ -95,7 +96,7 @@ pub(crate) trait MaintenanceTask: Send + Sync {
     fn consumed_offsets(&self) -> BTreeMap<(TopicId, PartitionId), Offset> {
         BTreeMap::new()
     }
-    /// Runs the task and adds its work to the report.
+    /// Runs this task once as part of a maintenance pass, and adds the work done to the counts in `kept`.
     fn run_maintenance(&self, kept: &mut HousekeepingReport) -> Result<()>;
 }
 
@@ -114,7 +115,8 @@ const FIRST_PASS_DIVISOR: u32 = 6;
 const SPEEDUP_MAX: u32 = 30;
 
 impl Maintenance {
-    /// Creates the scheduler. No thread starts until there is work to do.
+    /// Creates the scheduler for retention, compaction and the disk budget of the data directory `dir`. No thread
+    /// starts until there is work to do.
     pub(crate) fn new(
         fs: Arc<dyn Fs>,
         dir: &Path,
@@ -158,7 +160,7 @@ impl Maintenance {
         &self.budget
     }
 
-    /// Registers a task to run in every pass, after retention and disk budget enforcement.
+    /// Registers a task to run in every maintenance pass, after retention and disk budget enforcement.
     pub(crate) fn add_task(&self, task: Weak<dyn MaintenanceTask>) {
         let mut chores = self.tasks.lock();
         if !chores.iter().any(|known| known.ptr_eq(&task)) {
@@ -175,7 +177,8 @@ impl Maintenance {
         self.tick_within(self.interval / FIRST_PASS_DIVISOR);
     }
 
-    /// Removes the loader, and waits for it if it is running.
+    /// Stops maintenance passes from opening stored topics in the background. Blocks if a pass is opening topics right
+    /// now.
     pub(crate) fn stop_loading(&self) {
         *self.loader.lock() = None;
     }
@@ -199,19 +202,21 @@ impl Maintenance {
         wards.push(Arc::downgrade(partition));
     }
 
-    /// Schedules a pass if a newly opened or altered topic with this configuration needs maintenance.
+    /// Schedules a maintenance pass if a newly opened or altered topic with this configuration needs retention,
+    /// compaction or disk budget enforcement.
     pub(crate) fn expect_work(&self, config: &TopicConfig) {
         if let Some(interval) = self.interval_for(config) {
             self.tick_within(interval);
         }
     }
 
-    /// Unregisters a task. Blocks until any running tasks have finished.
+    /// Stops running `task` in maintenance passes. If a pass is running its tasks right now, blocks until they have
+    /// finished.
     pub(crate) fn remove_task(&self, task: &dyn MaintenanceTask) {
         self.tasks.lock().retain(|known| !std::ptr::addr_eq(known.as_ptr(), task));
     }
 
-    /// Requests a pass soon. Requests made before the pass starts are coalesced.
+    /// Asks the background thread to run a maintenance pass soon. Requests made before the pass starts are coalesced.
     pub(crate) fn request_pass(&self) {
         if !self.is_ended() {
             self.budget.request_cleanup();
@@ -229,7 +234,7 @@ impl Maintenance {
         self.needs_maintenance(config).then(|| wanted.clamp(self.interval / SPEEDUP_MAX, self.interval))
     }
 
-    /// Makes sure that a periodic pass begins within `delay`.
+    /// Makes sure that the next periodic maintenance pass begins within `delay`.
     fn tick_within(&self, delay: Duration) {
         self.schedule(&mut self.next_tick.lock(), delay);
     }
@@ -243,8 +248,8 @@ impl Maintenance {
         }
     }
 
-    /// Runs one pass on the maintenance thread and schedules the next. Errors are ignored here, because the next pass
-    /// retries the work and appends report the failure.
+    /// Runs one maintenance pass on the background thread and, if the timer triggered it, schedules the next. Errors
+    /// are ignored here, because the next pass retries the work and appends report the failure.
     fn run_background_pass(&self, call: WakeReason) {
         // Skip a tick that was superseded by an earlier one.
         if call == WakeReason::Tick && self.next_tick.lock().is_none_or(|next| next.left().is_some()) {
@@ -290,7 +295,7 @@ impl Maintenance {
         self.end_threads();
     }
 
-    /// Tells both threads to exit after their current job.
+    /// Tells the maintenance thread and the compaction thread to exit after their current job.
     fn end_threads(&self) {
         self.worker.iter().for_each(|worker| worker.stop());
         self.compactor.iter().for_each(Worker::stop);
@@ -301,7 +306,8 @@ impl Maintenance {
         self.is_ended.load(Ordering::Acquire)
     }
 
-    /// Runs one full pass, including compaction. A failure in one partition does not stop work on the others.
+    /// Runs one full maintenance pass: retention, the disk budget, the registered tasks and compaction. A failure in
+    /// one partition does not stop work on the others.
     ///
     /// # Errors
     /// Returns the first error that occurred.
@@ -318,7 +324,8 @@ impl Maintenance {
         }
     }
 
-    /// Runs all maintenance except compaction.
+    /// Runs all maintenance except compaction: retention, the disk budget and the registered tasks. Adds the work done
+    /// to the counts in `kept`.
     fn run_cleanup(&self, kept: &mut HousekeepingReport) -> Result<()> {
         let _passing = self.pass_lock.lock();
         let mut failed = self.load().err();
@@ -343,7 +350,8 @@ impl Maintenance {
         failed.map_or(Ok(()), Err).and(done).and(seen_to)
     }
 
-    /// Rolls the active segment of one partition if it is due, and applies retention.
+    /// Rolls the active segment of one partition if it is due, and applies retention. `passed` holds the lowest offset
+    /// that consumer groups still need in each partition. Adds the work done to the counts in `kept`.
     fn maintain_partition(
         &self,
         partition: &Partition,
@@ -383,7 +391,7 @@ impl Maintenance {
         rolled.map(drop)
     }
 
-    /// Queues a background compaction if any open partition is compacted and no such job is queued yet.
+    /// Queues a background compaction if any open partition belongs to a compacted topic and no such job is queued yet.
     fn compact_later(&self) {
         // Relaxed (both accesses): the flag only coalesces requests, and the next tick repeats a missed one.
         if self.compacts_any() && !self.is_compaction_queued.swap(true, Ordering::Relaxed) && !self.submit(None) {
@@ -401,7 +409,8 @@ impl Maintenance {
         self.compact_all()
     }
 
-    /// Submits a job to the compaction thread and returns whether the job was accepted.
+    /// Asks the compaction thread to compact all partitions that are due, and to send the result to `client`, if given.
+    /// Returns whether the thread accepted the job.
     fn submit(&self, client: CompactionWaiter) -> bool {
         // Holding `next_tick` keeps `end` from stopping the thread between the check and the submission, which would
         // start a new thread after shutdown.
@@ -409,7 +418,7 @@ impl Maintenance {
         !self.is_ended() && self.compactor.as_ref().is_some_and(|compactor| compactor.submit(client).is_ok())
     }
 
-    /// Runs one job on the compaction thread and sends the result to the waiting caller, if any.
+    /// Compacts all partitions that are due and sends the result to `client`, if given. Runs on the compaction thread.
     fn compact_for(&self, client: &CompactionWaiter) {
         lower_thread_priority();
         if client.is_none() {
@@ -457,8 +466,8 @@ impl Maintenance {
         seen_to.into_iter().collect()
     }
 
-    /// Returns the lowest offset that groups still need in each partition, or an empty map if no open partition uses
-    /// `until_consumed` retention.
+    /// Returns the lowest offset that consumer groups still need in each partition, or an empty map if none of the
+    /// partitions in `wards` uses `until_consumed` retention.
     fn consumed_offsets_if_needed(&self, wards: &[Weak<Partition>]) -> BTreeMap<(TopicId, PartitionId), Offset> {
         let is_asked = |config: Arc<TopicConfig>| config.retention.until_consumed && has_retention(&config);
         let mut open = wards.iter().filter_map(Weak::upgrade);
@@ -469,7 +478,8 @@ impl Maintenance {
         chores.iter().filter_map(Weak::upgrade).flat_map(|task| task.consumed_offsets()).collect()
     }
 
-    /// Frees disk space until usage drops to the budget's threshold.
+    /// Frees disk space until the topics use at most seven eighths of the broker's disk budget. `wards` lists the open
+    /// partitions.
     ///
     /// Preallocated segments are deleted first, because they hold no records. Then old segments of the topics that
     /// [yield to the budget](yields_to_budget) are deleted, ordered by lowest priority and then by age.
@@ -518,14 +528,15 @@ impl Maintenance {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Records whether disk usage is still above the budget's cleanup threshold after a cleanup. If so, further
+    /// Records whether the topics still use more than seven eighths of the disk budget after a cleanup. If so, further
     /// requests for a maintenance pass are delayed.
     fn update_budget_backoff(&self) {
         let is_spent = |limit| self.measure() > Budget::mark(limit);
         self.budget.record_cleanup(self.budget.limit().is_some_and(is_spent));
     }
 
-    /// Measures the disk usage of all topics, open or not, and updates the budget. Returns 0 if there is no budget.
+    /// Measures the disk space of all topics, open or not, records it as the disk budget's current usage, and returns
+    /// it in bytes. Returns 0 if the broker has no disk budget.
     pub(crate) fn measure(&self) -> u64 {
         if self.budget.limit().is_none() {
             return 0;

@@ -20,17 +20,19 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::ring::Notify;
 
-/// Name of the metadata file (F-3).
+/// Name of the file in the data directory that lists the topics with their IDs and configurations (format rule F-3).
 pub(crate) const META: &str = "meta";
 const META_NEW: &str = "meta.new";
-/// The empty file that is created once `meta` is durable.
+/// Name of an empty file that is created once the `meta` file (the topic list) is durable, so that a later loss of
+/// `meta` is detected.
 pub(crate) const INITIALIZED: &str = "initialized";
 /// Name prefix of a tombstone: an empty file that marks a topic as deleted even if `meta` lists it. The topic ID
 /// follows the prefix.
 const TOMBSTONE: &str = "deleted-";
 const FIRST_LINE: &str = "headwater meta "; // F-3: followed by the version
 const VERSION: u32 = 2; // F-18
-/// The previous format version, which is still read. It has fewer settings and no lines for deleted topics.
+/// The previous format version of the `meta` file, which is still read. It has fewer topic settings and no lines for
+/// deleted topics.
 const VERSION_1: u32 = 1;
 
 /// The in-memory list of a broker's topics, persisted in the `meta` file.
@@ -55,7 +57,7 @@ struct List {
     deleted: BTreeSet<TopicId>,
     /// Deleted topics that have a tombstone file (`deleted-<ID>`), because the `meta` file may still list them.
     tombstones: BTreeSet<TopicId>,
-    /// Whether the file `initialized` exists.
+    /// Whether the data directory has the empty file `initialized`, which shows that a `meta` file has been written.
     is_initialized: bool,
 }
 
@@ -80,10 +82,10 @@ pub(crate) struct Entry {
 /// The outcome of a topic deletion.
 #[derive(Debug)]
 pub(crate) enum Deletion {
-    /// The topic was durably removed from the list.
+    /// The topic was durably removed from the broker's topic list.
     Done,
-    /// An I/O error left it unknown whether the old or the new list is on disk. The next open of the directory settles
-    /// that. Until then the topic must reject writes, because they could be lost.
+    /// An I/O error left it unknown whether the topic list on disk still contains the topic. That is decided when the
+    /// data directory is next opened. Until then the topic must reject writes, because they could be lost.
     Unknown(Error),
 }
 
@@ -91,7 +93,8 @@ pub(crate) enum Deletion {
 #[derive(Debug)]
 pub(crate) struct MetadataWriteError {
     pub(crate) error: Error,
-    /// Whether the file is known to be unchanged. If false, the next open may find either version.
+    /// Whether the `meta` file is known to be unchanged. If false, the broker may find either the old or the new topic
+    /// list after a restart.
     pub(crate) is_unchanged: bool,
 }
 
@@ -116,7 +119,7 @@ impl MetadataStore {
         Ok(Self { fs, dir, list: Mutex::new(list), has_file, version: AtomicU64::new(0), changed: Notify::new() })
     }
 
-    /// Returns whether the file existed when the list was opened.
+    /// Returns whether the data directory had a `meta` file when this store was opened.
     pub(crate) fn has_file(&self) -> bool {
         self.has_file
     }
@@ -145,8 +148,8 @@ impl MetadataStore {
         &self.changed
     }
 
-    /// Increments the version and wakes the waiters. Call this after the change is visible and with no lock held,
-    /// because wakers run user code.
+    /// Increments the counter of topic changes and wakes the tasks that wait for a topic to be created, deleted or
+    /// altered. Call this after the change is visible and with no lock held, because wakers run user code.
     pub(crate) fn notify_changed(&self) {
         // Release: pairs with the Acquire in `version`.
         self.version.fetch_add(1, Ordering::Release);
@@ -182,12 +185,13 @@ impl MetadataStore {
         own.any(|(_, entry)| entry.id == id)
     }
 
-    /// Replaces the in-memory list with the topics of a remote cluster. Does not write the file.
+    /// Replaces the in-memory topic list with the topics of the cluster that this broker is a client of. Does not write
+    /// the `meta` file.
     pub(crate) fn mirror(&self, topics: BTreeMap<TopicName, Entry>) {
         self.list.lock().topics = topics;
     }
 
-    /// Durably adds a new topic to the list. The topic's directories must already exist.
+    /// Durably adds a new topic to the `meta` file. The topic's directories must already exist.
     pub(crate) fn add(&self, name: &TopicName, entry: Entry) -> Result<(), MetadataWriteError> {
         let mut list = self.list.lock();
         list.topics.insert(name.clone(), entry);
@@ -197,7 +201,7 @@ impl MetadataStore {
         Err(MetadataWriteError { is_unchanged, ..unwritten })
     }
 
-    /// Marks the files of an unlisted topic for removal, like those of a deleted topic.
+    /// Marks the files of a topic whose creation failed for removal, like those of a deleted topic.
     pub(crate) fn mark_for_removal(&self, id: TopicId) {
         self.list.lock().deleted.insert(id);
     }
@@ -238,7 +242,8 @@ impl MetadataStore {
         })
     }
 
-    /// Durably removes a topic from the list and marks its directories for removal. Works on a full disk.
+    /// Durably removes a topic from the broker's topic list and marks its directories for removal. Works on a full
+    /// disk.
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::Io`] or [`Error::StorageFull`]. The list is unchanged.
@@ -283,7 +288,8 @@ impl MetadataStore {
         self.list.lock().deleted.clone()
     }
 
-    /// Records that all files of a deleted topic have been removed. The change is persisted with the next write.
+    /// Records that all files of a deleted topic have been removed. This is persisted with the next write of the `meta`
+    /// file.
     pub(crate) fn forget(&self, id: TopicId) {
         let mut list = self.list.lock();
         list.deleted.remove(&id);
@@ -319,8 +325,8 @@ impl MetadataStore {
     }
 }
 
-/// Serializes the list (F-3): a version line, the cluster ID if there is one, one line per topic, one line per deleted
-/// topic, and a final line with the CRC-32 of all preceding bytes.
+/// Encodes the contents of the `meta` file (format rule F-3): a version line, the cluster ID if there is one, one line
+/// per topic, one line per deleted topic, and a final line with the CRC-32 of all preceding bytes.
 fn print(list: &List) -> String {
     let mut text = format!("{FIRST_LINE}{VERSION}\n");
     if let Some(id) = list.cluster {

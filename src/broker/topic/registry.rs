@@ -148,7 +148,8 @@ impl Registry {
         Ok(topic)
     }
 
-    /// Authorizes `caller`, opens or creates a topic, and returns a handle that acts on behalf of `caller`.
+    /// Checks the permissions of `caller`, opens or creates a topic, and returns a handle whose operations are also
+    /// authorized as `caller`.
     ///
     /// # Errors
     /// [`Error::Denied`], whether or not the topic exists, and the errors of [`topic`](Self::topic).
@@ -190,7 +191,8 @@ impl Registry {
         Ok(topic)
     }
 
-    /// Applies a control command that the cluster has committed. Applying a command twice has no further effect.
+    /// Applies a command that the cluster has committed, such as creating a topic or deleting records. Applying a
+    /// command twice has no further effect.
     ///
     /// Returns `false` if a configuration change lost a race with another change.
     ///
@@ -346,7 +348,7 @@ impl Registry {
         }
     }
 
-    /// Makes the producers of all open topics submit their pending batches.
+    /// Makes the producers of all open topics submit the batches that are waiting for their linger time to expire.
     pub(crate) fn submit_pending_batches(&self) {
         let open: Vec<Topic> = self.topics.lock().open.values().cloned().collect();
         open.iter().for_each(Topic::submit_pending_batches);
@@ -365,7 +367,8 @@ impl Registry {
 }
 
 impl PendingBatch for Registry {
-    /// Does nothing: the registry has no pending batch and uses the linger timer only for wake-ups.
+    /// Does nothing, because the registry has no records to send. It implements `PendingBatch` only so that
+    /// `wake_after` can use the producers' linger timer.
     fn submit_now(&self) {}
 
     fn submit_due(self: Arc<Self>) {

@@ -23,7 +23,7 @@ use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
 use crate::platform::sync::plain::Mutex;
 
-/// The name of the producer ID file (F-19) in the broker's data directory.
+/// The name of the file in the data directory that stores the allocated producer IDs and epochs (format rule F-19).
 pub(crate) const PRODUCERS: &str = "producers";
 /// The name prefix of an empty marker file whose name ends in the next free producer ID. When the broker opens, it
 /// compares that number with the `producers` file to detect that the file is missing or outdated.
@@ -34,10 +34,11 @@ const VERSION: u32 = 1; // F-18
 /// The number of IDs that one write reserves for unnamed producers, such as Kafka clients. Reserved IDs that are unused
 /// when the process exits are never issued.
 const UNNAMED_AT_ONCE: i64 = 1000;
-/// The maximum number of producer names per topic. Names never expire.
+/// The maximum number of distinct names under which applications can open idempotent producers for one topic. Names
+/// never expire.
 const NAMES_MAX: usize = 10_000;
 
-/// A named producer's IDs and current epoch.
+/// The producer IDs and current epoch of an idempotent producer that the application identifies by a name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ProducerIdAndEpoch {
     /// All producer IDs that this producer name has had, ending with the current one. The name gets a new ID after
@@ -58,19 +59,20 @@ impl ProducerIdAndEpoch {
 pub(crate) struct ProducerIds {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    /// The table, loaded on first use. The lock also protects the file.
+    /// The next free producer ID and the ID and epoch of every producer name, loaded from the `producers` file on first
+    /// use. The lock also protects that file.
     table: Mutex<Option<Table>>,
     /// The IDs that are reserved for unnamed producers, such as Kafka clients, and not yet issued. The lock is held
     /// while a new block of IDs is reserved. Lock order: this lock, then `table`.
     unnamed: Mutex<Range<i64>>,
-    /// The cluster-wide store that holds the table instead of the file, if there is one.
+    /// In a cluster, the replicated store that holds the producer IDs and epochs instead of the local `producers` file.
     pub(in crate::broker) store: OnceLock<Weak<dyn ProducerIdStore>>,
 }
 
-/// The storage for a producer ID table that all nodes of a cluster share.
+/// Replicated storage for the producer IDs and epochs that all nodes of a cluster share.
 pub(crate) trait ProducerIdStore: Send + Sync + fmt::Debug {
-    /// Applies `change` to the current table and blocks until the result is committed. If another node changes the
-    /// table first, `change` is called again.
+    /// Applies `change` to the cluster's table of producer IDs and epochs, and blocks until the result is committed. If
+    /// another node changes the table first, `change` is called again.
     ///
     /// # Errors
     /// The error of `change`, in which case the table is unchanged, or [`Error::Timeout`] without a quorum.
@@ -102,7 +104,8 @@ impl ProducerIds {
         self.change(|table| table.open(topic, name))
     }
 
-    /// Allocates a fresh producer ID for an unnamed producer. Blocks on an fsync once per block of IDs.
+    /// Allocates a fresh producer ID for a producer without a name, such as a Kafka client. IDs are reserved 1,000 at a
+    /// time, and a call that has to reserve more blocks on an fsync.
     ///
     /// # Errors
     /// Fails if the producer ID table cannot be read or persisted.
@@ -118,7 +121,8 @@ impl ProducerIds {
         Ok(unnamed.next().expect("a block of IDs is reserved"))
     }
 
-    /// Applies `change` to the table and persists the result.
+    /// Applies `change` to the table of producer IDs and epochs, and persists the result in the `producers` file or, in
+    /// a cluster, in the replicated store.
     fn change<R>(&self, change: impl Fn(&mut Table) -> Result<R>) -> Result<R> {
         if let Some(store) = self.store.get() {
             let store = store.upgrade().ok_or(Error::Closed { what: "the broker" })?;
@@ -208,7 +212,7 @@ pub(crate) fn read_file(fs: &dyn Fs, dir: &Path) -> Result<Option<Table>> {
 }
 
 impl Table {
-    /// Creates an empty table whose first ID is derived from `random`.
+    /// Creates a producer ID table without names, whose first ID is derived from `random`.
     pub(crate) fn new(random: u64) -> Self {
         Self { next: NAMED_PRODUCER_ID_MIN + (random >> 3).cast_signed(), names: BTreeMap::new() }
     }
@@ -236,8 +240,8 @@ impl Table {
     }
 }
 
-/// Encodes the table (F-19): a header line, the next ID, one line per name, and a last line with the CRC-32 of all
-/// preceding bytes.
+/// Encodes the contents of the `producers` file (format rule F-19): a header line, the next free producer ID, one line
+/// per producer name, and a last line with the CRC-32 of all preceding bytes.
 fn print(table: &Table) -> String {
     let mut text = format!("{FIRST_LINE}{VERSION}\nnext {}\n", table.next);
     for ((topic, name), identity) in &table.names {
@@ -273,7 +277,7 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Table> {
     Ok(Table { next, names })
 }
 
-/// Formats one producer name's line of the table, without the line break.
+/// Formats the line of the `producers` file that holds one producer name's IDs and epoch, without the line break.
 pub(crate) fn print_producer(
     topic: TopicId,
     name: &str,
@@ -283,7 +287,8 @@ pub(crate) fn print_producer(
     format!("producer {topic} {name} epoch={epoch} ids={}", ids.join(","))
 }
 
-/// Parses a line written by `print_producer`. Returns `None` if it is malformed.
+/// Parses a line of the `producers` file into a topic ID, a producer name, and that name's IDs and epoch. Returns
+/// `None` if the line is malformed.
 pub(crate) fn parse_producer(line: &str) -> Option<((TopicId, String), ProducerIdAndEpoch)> {
     let mut words = line.strip_prefix("producer ")?.split(' ');
     let topic = TopicId(u128::from_str_radix(words.next()?, 16).ok()?);

@@ -36,12 +36,12 @@ const ENTRY_LEN: usize = 40; // F-20: without its batches
 const BATCH_LEN: usize = 16;
 const HAS_NUMBER: u8 = 1;
 
-/// The name of the temporary file, which is written, fsynced and then renamed.
+/// The name of the temporary file to which a producer state snapshot is written before it is fsynced and renamed.
 const NEW: &str = "producers.new";
-/// The number of snapshot files to keep.
+/// The number of producer state snapshot files to keep per partition.
 const KEPT: usize = 2;
-/// The maximum number of snapshots that wait for their records to be fsynced. At the limit, a new snapshot replaces the
-/// newest waiting one.
+/// The maximum number of producer state snapshots that wait in memory until the records they cover are fsynced. At the
+/// limit, a new snapshot replaces the newest waiting one.
 const WAITING_MAX: usize = 4;
 
 /// The producer state snapshots of one partition.
@@ -50,9 +50,11 @@ pub(crate) struct Snapshots {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     owner: Owner,
-    /// Whether any snapshot waits to be written. Appenders use this as a lock-free hint.
+    /// Whether `waiting` holds a snapshot that has yet to be written to disk. Appending threads read this hint to avoid
+    /// taking a lock.
     is_due: AtomicBool,
-    /// The snapshots that wait to be written, in offset order. A thread that holds this lock must not take another.
+    /// Encoded snapshots with their offsets, in offset order. Each is written to disk once the records before its
+    /// offset are fsynced. A thread that holds this lock must not take another.
     waiting: Mutex<VecDeque<(Offset, Vec<u8>)>>,
     /// The snapshot files in the directory. This lock is held during I/O. Only three operations wait for the lock:
     /// appending the first idempotent batch, deleting records, and closing the partition.
@@ -147,8 +149,8 @@ impl Snapshots {
         }
     }
 
-    /// Writes an empty initial snapshot at offset `durable`, unless a snapshot exists. Must be called before the first
-    /// idempotent batch is appended.
+    /// Writes an empty producer state snapshot at `durable`, the offset up to which the log is fsynced, unless a
+    /// snapshot exists. Must be called before the first idempotent batch is appended.
     ///
     /// # Errors
     /// Fails if the file cannot be written. The batch must not be appended in that case.
@@ -169,14 +171,15 @@ impl Snapshots {
         self.is_due.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether any snapshot waits to be written.
+    /// Returns whether a producer state snapshot has been taken but not yet written to disk.
     pub(crate) fn is_due(&self) -> bool {
         // Relaxed: a hint, see `take`.
         self.is_due.load(Ordering::Relaxed)
     }
 
-    /// Writes the queued snapshots up to offset `durable`, unless another thread is already writing. Errors are
-    /// ignored, because they only cause a longer scan at the next open.
+    /// Writes the queued producer state snapshots up to `durable`, the offset up to which the log is fsynced, unless
+    /// another thread is already writing. Errors are ignored, because they only cause a longer log scan when the
+    /// partition is next opened.
     pub(crate) fn write_due(&self, durable: Offset) {
         let Some(mut kept) = self.kept.try_lock() else { return };
         loop {
@@ -227,7 +230,8 @@ impl Snapshots {
         self.write(&mut kept, offset, bytes)
     }
 
-    /// Stops all further snapshot writes, because the directory is about to be released.
+    /// Stops all further snapshot writes, because the broker is about to unlock its data directory or delete the
+    /// partition.
     pub(crate) fn abandon(&self) {
         // Release: pairs with the Acquire in `write`.
         self.is_abandoned.store(true, Ordering::Release);
@@ -320,7 +324,8 @@ fn decode(bytes: &[u8], offset: Offset, owner: Owner) -> Found {
     decode_body(head, version, offset, owner).map_or(Found::Broken, Found::Whole)
 }
 
-/// Decodes the bytes after the checksum. Returns `None` if they are malformed or belong to another partition or offset.
+/// Decodes the part of a producer state snapshot that follows its checksum. Returns `None` if the bytes are malformed,
+/// or if the snapshot is not for the partition `owner` at `offset`.
 fn decode_body(mut bytes: ByteReader<'_>, version: u32, offset: Offset, owner: Owner) -> Option<ProducerStates> {
     let is_ours = TopicId(bytes.u128()?) == owner.topic && bytes.u32()? == owner.partition;
     let count = bytes.u32()?;

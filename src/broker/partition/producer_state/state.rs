@@ -29,9 +29,11 @@ pub(crate) const BATCHES_KEPT: usize = 5;
 /// How long the state of a producer without a name, such as a Kafka client, is kept after its last batch (Kafka's
 /// `producer.id.expiration.ms`).
 const EXPIRATION: Duration = Duration::from_secs(86_400);
-/// The maximum number of unnamed producers per partition. Beyond it, those that have been idle longest are evicted.
+/// The maximum number of producers without an application-assigned name, such as Kafka clients, whose state a partition
+/// keeps. Beyond it, those that have been idle longest are evicted.
 const ANONYMOUS_MAX: usize = 10_000;
-/// The number of idle producers that are evicted together, so that the scan for the longest-idle ones runs rarely.
+/// The number of idle producers whose state is evicted together when a partition tracks too many, so that the scan for
+/// the longest-idle ones runs rarely.
 const FORGOTTEN_AT_ONCE: usize = ANONYMOUS_MAX / 10;
 
 /// The producer ID, epoch and sequence range of a batch.
@@ -42,11 +44,12 @@ pub(crate) struct BatchSequence {
     /// The sequence of the batch's first record; `last` is that of its last record.
     pub(crate) first: i32,
     pub(crate) last: i32,
-    /// The application's sequence numbers of the first and last record, for a named producer.
+    /// The sequence numbers that the application gave to the first and last record. Only producers with an
+    /// application-assigned name have them.
     pub(crate) numbers: Option<(u64, u64)>,
 }
 
-/// The result of a successful sequence check.
+/// The verdict on an idempotent producer's batch whose epoch and sequence are valid: it is new or a duplicate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SequenceCheck {
     /// The batch is new and in sequence, so it should be appended.
@@ -55,7 +58,7 @@ pub(crate) enum SequenceCheck {
     Duplicate { base_offset: Offset },
 }
 
-/// The reason why a batch fails the sequence check.
+/// The reason why an idempotent producer's batch is rejected when its epoch and sequence are checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SequenceError {
     /// The batch's sequence does not follow that of the producer's last batch.
@@ -66,17 +69,17 @@ pub(crate) enum SequenceError {
     Invalid(&'static str),
 }
 
-/// The sequence state with which a named producer resumes writing to a partition.
+/// The sequence state with which an idempotent producer that the application has named resumes writing to a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct ProducerEntry {
     /// The base sequence that the producer's next batch must have.
     pub(crate) next: i32,
-    /// The highest application sequence number that the producer has written.
+    /// The highest of the sequence numbers that the application assigned to this producer's stored records.
     pub(crate) last_number: Option<u64>,
     /// The offset after the producer's last batch.
     pub(crate) end: Offset,
-    /// The base offsets of the last batches in the current epoch, oldest first.
+    /// The base offsets of the producer's last batches (at most five) in its current epoch, oldest first.
     pub(crate) recent: Vec<Offset>,
 }
 
@@ -98,7 +101,8 @@ pub(crate) struct Entry {
     pub(crate) seen: Timestamp,
     /// The offset after the producer's last batch, in any epoch.
     pub(crate) end: Offset,
-    /// The highest application sequence number of a named producer, in any epoch.
+    /// The highest sequence number that the application assigned to a record of this producer, in any epoch. `None` if
+    /// the producer has no name or has written nothing.
     pub(crate) last_number: Option<u64>,
 }
 
@@ -204,8 +208,8 @@ impl ProducerStates {
         }
     }
 
-    /// Records a batch that is in the log at `offsets`. No check is done here: a new batch was checked before its
-    /// append, and a batch found during recovery is trusted.
+    /// Updates a producer's state for the batch `claim`, which is in the log at `offsets`. No check is done here: a new
+    /// batch was checked before its append, and a batch found during recovery is trusted.
     pub(crate) fn apply(&mut self, claim: &BatchSequence, offsets: Range<Offset>, now: Timestamp) {
         let is_new = !self.entries.contains_key(&claim.producer_id);
         if is_new && claim.producer_id < NAMED_PRODUCER_ID_MIN && self.entries.len() >= ANONYMOUS_MAX {
@@ -237,8 +241,8 @@ impl ProducerStates {
         }
     }
 
-    /// Returns the sequence state of a named producer. `ids` lists all IDs that it has had, ending with the current
-    /// one.
+    /// Returns the sequence state with which a named idempotent producer resumes writing. `ids` lists all producer IDs
+    /// that the name has had, ending with the current one.
     ///
     /// # Errors
     /// Returns the current epoch if it is newer than `epoch`.
@@ -262,7 +266,8 @@ impl ProducerStates {
         Ok(standing)
     }
 
-    /// Removes the unnamed producers that have expired.
+    /// Removes the state of producers that have been idle for a day. Producers with an application-assigned name never
+    /// expire.
     pub(crate) fn expire(&mut self, now: Timestamp) {
         self.entries.retain(|id, entry| !is_expired(*id, entry, now));
     }
@@ -286,8 +291,8 @@ impl ProducerStates {
     }
 }
 
-/// Returns whether a producer has been idle for too long. A named producer never expires, because its application may
-/// resume after any time.
+/// Returns whether a producer has been idle for so long that its state can be dropped. A producer with an
+/// application-assigned name never expires, because its application may resume after any time.
 fn is_expired(producer_id: i64, entry: &Entry, now: Timestamp) -> bool {
     // A clock that jumps back expires no producer.
     producer_id < NAMED_PRODUCER_ID_MIN && now.0.saturating_sub(entry.seen.0) >= EXPIRATION.as_millis() as i64

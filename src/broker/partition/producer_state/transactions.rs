@@ -24,7 +24,8 @@ pub(crate) struct OpenTransactions {
 }
 
 impl OpenTransactions {
-    /// Allows a producer to write transactional batches until its next transaction marker.
+    /// Allows a producer to write transactional batches to this partition until its next transaction marker.
+    /// `coordinator` is the epoch of the transaction coordinator that asks for this.
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] if the coordinator epoch is stale, or [`Error::ProducerFenced`] if the producer epoch
