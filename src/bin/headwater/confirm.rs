@@ -14,7 +14,8 @@ pub(crate) struct Confirmation {
 }
 
 impl Confirmation {
-    /// Prompts for confirmation, unless `--yes` was given or stdin or stderr is not a terminal.
+    /// Asks the user the yes/no question `what` on the terminal. Succeeds without asking if `--yes` was given, or if
+    /// stdin or stderr is not a terminal.
     ///
     /// # Errors
     /// Fails with exit code 1 if the answer is not yes, or if the terminal cannot be read.

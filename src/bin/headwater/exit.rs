@@ -48,7 +48,8 @@ pub(crate) enum Failure {
     BrokenPipe,
     Error {
         exit: Exit,
-        /// A stable identifier for scripts, in the style of [`Error::kind`].
+        /// A stable name for the type of error, such as `unknown_topic`, that `--json` prints for scripts. The names
+        /// follow [`Error::kind`].
         kind: &'static str,
         message: String,
     },

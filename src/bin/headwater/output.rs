@@ -17,7 +17,8 @@ pub(crate) struct Output {
     is_json: bool,
 }
 
-/// A table row. Its field names are the JSON keys, so they must stay stable across releases.
+/// A row of a command's table output. With `--json` its field names are the JSON keys, so they must stay stable across
+/// releases.
 pub(crate) trait Row: Serialize {
     /// The column headings.
     const HEAD: &'static [&'static str];
@@ -51,7 +52,8 @@ impl Output {
         Ok(())
     }
 
-    /// Writes rows that were removed: as a table under `removed:`, or as JSON objects with `"done":"removed"`.
+    /// Prints the ACLs or quotas that a command has removed: as a table under `removed:`, or with `--json` as objects
+    /// with `"done":"removed"`.
     pub(crate) fn removed<R: Row>(&mut self, rows: &[R]) -> Result<(), Failure> {
         #[derive(Serialize)]
         struct Removed<'a, R> {
@@ -66,7 +68,7 @@ impl Output {
         self.table(rows)
     }
 
-    /// Writes one line: `object` in JSON mode, and the given text otherwise.
+    /// Writes one line to stdout: `object` as JSON with `--json`, and the text `words` otherwise.
     pub(crate) fn print(&mut self, object: &impl Serialize, words: impl Display) -> Result<(), Failure> {
         if self.is_json { self.json(object) } else { Ok(writeln!(self.out, "{words}")?) }
     }

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use crate::exit::{Exit, Failure, print_stderr};
 
-/// The time that [`StopSignal::install_with_deadline`] allows for a graceful stop.
+/// The time that a command has to stop after a termination signal before the process exits. It applies with
+/// [`StopSignal::install_with_deadline`].
 const GRACE: Duration = Duration::from_secs(5);
 
 /// A flag that the first termination signal sets. Retry loops that have no access to the [`StopSignal`] check this
@@ -64,7 +65,7 @@ impl StopSignal {
         self.0.is_none()
     }
 
-    /// Blocks for up to `wait` and returns whether a stop has been requested.
+    /// Blocks until a termination signal arrives or `wait` has passed, and returns whether a signal has arrived.
     pub(crate) fn wait(&mut self, wait: Duration) -> bool {
         // A disconnected channel means that the handler is gone and no signal can arrive, so treat it as a stop
         // request.

@@ -42,8 +42,8 @@ pub(crate) fn time(text: &str) -> Result<Timestamp, String> {
     of_zone(text).or_else(|| in_utc(text)).map(|time| Timestamp(time.as_millisecond())).ok_or_else(refuse)
 }
 
-/// Formats a timestamp in UTC, such as `2013-06-01T04:00:00Z`, or as Unix milliseconds if it is outside the calendar's
-/// range.
+/// Formats a timestamp in UTC, such as `2013-06-01T04:00:00Z`, or as Unix milliseconds if it is too far in the past or
+/// future to be written as a date.
 pub(crate) fn format_time(time: Timestamp) -> String {
     jiff::Timestamp::from_millisecond(time.0).map_or_else(|_| time.0.to_string(), |time| time.to_string())
 }

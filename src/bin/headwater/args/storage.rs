@@ -31,7 +31,7 @@ enum Policy {
 }
 
 impl Storage {
-    /// Returns a builder for the broker of `dir` with these options.
+    /// Returns a broker builder for the data directory `dir`, with `--on-damage` and `--min-free-bytes` applied.
     pub(crate) fn builder(&self, dir: &Path) -> BrokerBuilder {
         let builder = Broker::builder().data_dir(dir).on_corruption(match self.on_damage {
             None | Some(Policy::Refuse) => OnCorruption::Refuse,

@@ -185,7 +185,7 @@ pub(crate) fn is_interactive() -> bool {
     stdin().is_terminal()
 }
 
-/// Prompts for a password on the terminal without echoing it.
+/// Prints the prompt `what` on the terminal, and reads a password without echoing it.
 pub(crate) fn prompt_password(what: &str) -> Result<String, Failure> {
     let ask = |terminal: Term| {
         terminal.write_str(what)?;

@@ -17,7 +17,7 @@ use crate::exit::{Failure, escape_control_chars, print_stderr};
 /// The timeout for closing the broker. Acknowledged records are safe even if it expires.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The backend that runs a broker in this process.
+/// The `--dir` implementation of the commands' operations: it opens the data directory with a broker in this process.
 pub(crate) struct Embedded {
     broker: Broker,
     _warnings: Warnings,
@@ -45,7 +45,7 @@ impl Drop for Warnings {
 }
 
 impl Embedded {
-    /// Opens the data directory, creating it if needed.
+    /// Opens an in-process broker on the data directory that `builder` specifies, creating the directory if needed.
     pub(crate) fn open(builder: BrokerBuilder) -> Result<Self, Failure> {
         let broker = builder.open()?;
         let warnings = Warnings(broker.alerts()?);

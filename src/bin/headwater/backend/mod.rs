@@ -23,7 +23,8 @@ pub(crate) type Settings = [(String, String)];
 /// The callback that receives each record from [`Reader::poll`].
 pub(crate) type RecordCallback<'a> = dyn FnMut(&TopicName, PartitionId, RecordView<'_>) -> Result<(), Failure> + 'a;
 
-/// The operations that commands need, implemented by an in-process broker and by a Kafka client.
+/// The broker operations that the command-line tool needs, implemented by an in-process broker (`--dir`) and by a Kafka
+/// client (`--broker`).
 pub(crate) trait Backend {
     /// Lists the topics, excluding internal ones.
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure>;
@@ -44,7 +45,8 @@ pub(crate) trait Backend {
     fn send(&mut self, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, Failure>;
     /// Sets Kafka's `isolation.level` for the readers and offset lookups that follow this call.
     fn set_isolation_level(&mut self, level: IsolationLevel);
-    /// Returns a reader of the partitions in `from`, starting at the given offsets. It joins no group.
+    /// Returns a reader of the partitions in `from`, each starting at its offset in that map. The reader joins no
+    /// consumer group.
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure>;
     /// Joins `group` and returns a reader that starts at the group's committed offsets, or at `start` where there are
     /// none.
@@ -71,10 +73,12 @@ pub(crate) trait Backend {
     /// Removes a user. Returns false if the user does not exist.
     fn remove_user(&mut self, user: &str) -> Result<bool, Failure>;
     fn quotas(&mut self) -> Result<Vec<(QuotaEntity, Quota)>, Failure>;
-    /// Replaces the quota of `entity`. A quota with no limits removes the entry.
+    /// Replaces the quota of `entity`, which is a principal, client ID or topic. Passing a quota with no limits removes
+    /// the entity's quota.
     fn set_quota(&mut self, entity: &QuotaEntity, quota: Quota) -> Result<(), Failure>;
 
-    /// Shuts down cleanly. Dropping the backend instead also loses no acknowledged data.
+    /// Closes the in-process broker or the connection to the remote one. Dropping `self` without this call also loses
+    /// no acknowledged records.
     fn close(self: Box<Self>) -> Result<(), Failure>;
 
     /// Returns the range from log start offset to log end offset for each partition.
@@ -83,8 +87,8 @@ pub(crate) trait Backend {
         Ok(starts.into_iter().zip(ends).map(|(start, end)| start..end.max(start)).collect())
     }
 
-    /// Resolves a position as [`offsets`](Self::offsets) does, keyed by partition. An explicit offset is clamped to
-    /// each partition's range.
+    /// Resolves `place` (earliest, latest, a time or an offset) to an offset for each partition of `topic`. An explicit
+    /// offset is clamped between each partition's log start offset and log end offset.
     fn positions(&mut self, topic: &TopicName, place: Start) -> Result<Positions, Failure> {
         let mut offsets = self.offsets(topic, place)?;
         if matches!(place, Start::Offset(_)) {
@@ -99,11 +103,12 @@ pub(crate) trait Backend {
 
 /// A source of records, which are in offset order within each partition.
 pub(crate) trait Reader {
-    /// Passes the next records to the callback. Blocks for up to `wait` if none are available.
+    /// Calls `see` on each newly fetched record. Blocks for up to `wait` if none are available.
     fn poll(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), Failure>;
-    /// Returns the next offset of each assigned partition.
+    /// Returns the next offset to read in each partition that is assigned to this reader.
     fn positions(&self) -> Positions;
-    /// Commits the offsets in `done` for the group. Each is the offset of the next record to process.
+    /// Commits the offsets in `done` for this reader's consumer group. Each is the offset of the next record to
+    /// process.
     fn commit(&mut self, done: &Positions) -> Result<(), Failure>;
     /// Leaves the consumer group, if the reader is a member of one.
     fn leave(self: Box<Self>) -> Result<(), Failure>;

@@ -14,7 +14,8 @@ use crate::backend::{Backend, Reader, RecordCallback, Settings};
 use crate::exit::Failure;
 use crate::signal;
 
-/// The delay between retries, and between polls of a group member that has no partitions.
+/// The delay before a failed broker request is retried, and between polls of a consumer group member that has no
+/// partitions.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The time for which retriable errors are retried before the command fails.
@@ -44,7 +45,7 @@ impl Retry {
     }
 }
 
-/// The backend that connects to a running broker.
+/// The `--broker` implementation of the commands' operations: it sends Kafka requests to a running broker.
 pub(crate) struct Remote(pub(crate) Client);
 
 impl Backend for Remote {
@@ -206,14 +207,16 @@ struct Membership {
     member: Member,
     /// The start position for partitions without a committed offset.
     start: Start,
-    /// The time at which the next heartbeat is due.
+    /// The time at which the next heartbeat to the group coordinator is due.
     next_heartbeat: Instant,
-    /// A new assignment whose start offsets have not been looked up yet.
+    /// Partitions that the group coordinator has just assigned to this member, whose start offsets have not been looked
+    /// up yet.
     pending_assignment: Option<Vec<TopicPartition>>,
 }
 
 impl RemoteReader<'_> {
-    /// Sends a heartbeat if one is due, and resolves the start offsets of a new assignment.
+    /// Sends a consumer group heartbeat if one is due. If the member has a new partition assignment, looks up the
+    /// offsets at which to start reading. Does nothing for a reader without a group.
     fn heartbeat(&mut self) -> Result<(), ClientError> {
         let Some(Membership { group, member, start, next_heartbeat: due, pending_assignment: share }) =
             &mut self.membership
@@ -251,7 +254,8 @@ impl RemoteReader<'_> {
     }
 }
 
-/// The error of one fetch, by origin. Only client errors are retried.
+/// A failure while fetching and processing records. It separates failed broker requests, which may be retried, from
+/// errors of the caller's record callback, which are not.
 enum ReadError {
     /// The request to the broker failed.
     Client(ClientError),

@@ -15,7 +15,8 @@ use crate::output::COMMON_HEADING;
 
 /// The data directory used when neither `--dir` nor `--broker` is given.
 pub(crate) const DEFAULT_DIR: &str = "data";
-/// A maintenance interval that is longer than any command runs, which in effect disables periodic maintenance.
+/// A housekeeping interval that is longer than any command runs. It keeps commands that only inspect or edit a data
+/// directory from applying retention or expiring offsets.
 const NEVER: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Args)]

@@ -128,7 +128,8 @@ impl Rule {
         self.resources.named().into_iter().map(pattern).collect()
     }
 
-    /// Expands the rule into one ACL per principal, operation and resource. Fails if any of the three is missing.
+    /// Builds one ACL for each combination of the principals, operations and resources given on the command line. Fails
+    /// if no principal, no operation or no resource was given.
     fn acls(&self) -> Result<Vec<Acl>, Failure> {
         let patterns = self.patterns();
         for (is_missing, what) in [
@@ -154,7 +155,7 @@ impl Rule {
         Ok(acls)
     }
 
-    /// Returns whether `acl` matches this rule used as a filter, in which an omitted option matches any value.
+    /// Returns whether `acl` matches the options given to `acls remove`. An omitted option matches any value.
     fn matches(&self, acl: &Acl) -> bool {
         let is_named = |named: &[Principal], permission| acl.permission == permission && named.contains(&acl.principal);
         let patterns = self.patterns();
@@ -176,7 +177,8 @@ impl Rule {
     }
 }
 
-/// An ACL as an output row, with Kafka's names for its values.
+/// An ACL as a row of the command's table or JSON output. Permissions, operations and resource types have Kafka's
+/// names.
 #[derive(Serialize)]
 struct AclRow {
     permission: &'static str,

@@ -141,7 +141,8 @@ pub(crate) fn cluster(options: &ClusterCommand, output: &mut Output) -> Result<(
     }
 }
 
-/// Returns the last node called `name`. A replaced node with the same name may still be listed while it leaves.
+/// Returns the last of `nodes` that is called `name`, and fails if there is none. Two nodes can share a name while one
+/// is leaving the cluster and its replacement has already joined.
 fn find(nodes: Vec<ClusterNode>, name: &str) -> Result<ClusterNode, Failure> {
     let found = nodes.into_iter().rfind(|node| node.name.as_deref() == Some(name));
     found.ok_or_else(|| {
@@ -150,7 +151,8 @@ fn find(nodes: Vec<ClusterNode>, name: &str) -> Result<ClusterNode, Failure> {
     })
 }
 
-/// Requests the removal of `node` and blocks until it is no longer a member, or until the removal timeout expires.
+/// Requests the removal of `node` from the cluster, and blocks until it is no longer a member. Fails if that takes
+/// longer than `REMOVAL_TIMEOUT`.
 fn remove_node(client: &mut Client, node: i32) -> Result<(), Failure> {
     client.dismiss(node)?;
     let since = Instant::now();

@@ -15,7 +15,7 @@ use crate::format::{Format, Printer};
 use crate::output::Output;
 use crate::signal::StopSignal;
 
-/// The poll timeout, which is also the longest delay before Ctrl-C is noticed.
+/// The longest time that one poll waits for records, which is also the longest delay before Ctrl-C is noticed.
 const POLL_TIMEOUT: Duration = Duration::from_millis(250);
 /// The time that a group member without `--follow` waits for a partition assignment before the command fails.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,12 +83,14 @@ impl RangeOptions {
         self.from.unwrap_or(Start::Earliest)
     }
 
-    /// Returns the start offset of each selected partition.
+    /// Returns the offset that `--from` refers to in each partition of `topic`, or only in the one that `--partition`
+    /// selects.
     pub(crate) fn starts(&self, store: &mut dyn Backend, topic: &TopicName) -> Result<Positions, Failure> {
         self.resolve(store, topic, self.start())
     }
 
-    /// Returns the exclusive end offset of each selected partition.
+    /// Returns the exclusive end offset that `--until` refers to in each partition of `topic`, or only in the one that
+    /// `--partition` selects.
     pub(crate) fn ends(&self, store: &mut dyn Backend, topic: &TopicName) -> Result<Positions, Failure> {
         self.resolve(store, topic, self.until.unwrap_or(Start::Latest))
     }
@@ -189,7 +191,7 @@ pub(crate) struct BoundedReader<'a> {
     /// The exclusive end offset of each partition, or `None` with `--follow`.
     ends: Option<Positions>,
     remaining: u64,
-    /// The offsets to commit: every earlier record has been passed to the callback.
+    /// The offset to commit for each partition: the one after the last record that `poll` has delivered to its caller.
     done: Positions,
     /// The last time at which the reader had an assigned partition, or else its creation time.
     last_assigned: Instant,
@@ -206,8 +208,8 @@ impl<'a> BoundedReader<'a> {
         }
     }
 
-    /// Polls once and passes the records within the bounds to the callback. Returns false if reading was already
-    /// complete.
+    /// Polls once and calls `see` on each fetched record that is before its partition's end offset and within
+    /// `--limit`. Returns false without polling if `--limit` or all end offsets had already been reached.
     pub(crate) fn poll(&mut self, see: &mut RecordCallback<'_>) -> Result<bool, Failure> {
         if self.is_done()? {
             return Ok(false);
@@ -236,7 +238,8 @@ impl<'a> BoundedReader<'a> {
         Ok(true)
     }
 
-    /// Returns whether the record limit or all end offsets have been reached.
+    /// Returns whether `--limit` records have been read, or every assigned partition has been read up to its end
+    /// offset.
     pub(crate) fn is_done(&self) -> Result<bool, Failure> {
         Ok(self.remaining == 0 || self.is_at_end()?)
     }
@@ -252,7 +255,7 @@ impl<'a> BoundedReader<'a> {
         Ok(!positions.is_empty() && positions.iter().all(is_read))
     }
 
-    /// Commits the offsets of the records that have been passed to the callback.
+    /// Commits the consumer group's offsets for the records that `poll` has delivered so far.
     pub(crate) fn commit(&mut self) -> Result<(), Failure> {
         self.reader.commit(&self.done)
     }

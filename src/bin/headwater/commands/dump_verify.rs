@@ -124,7 +124,8 @@ pub(crate) fn dump(options: &Dump, output: &mut Output) -> Result<(), Failure> {
     conclude(damaged)
 }
 
-/// Returns `None` instead of an error if a running broker deleted the topic during the scan.
+/// Wraps the result of scanning a partition's files in `Some`. Returns `None` instead of an error if a running broker
+/// deleted the topic during the scan.
 fn unless_deleted(report: Result<PartitionReport, Error>) -> Result<Option<PartitionReport>, Error> {
     if matches!(report, Err(Error::TopicDeleted { .. })) { Ok(None) } else { report.map(Some) }
 }

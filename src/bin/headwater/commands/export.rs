@@ -85,7 +85,7 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
     store.close()
 }
 
-/// A file that adds its name to write errors.
+/// A file writer that adds the file's name to the message of each write error.
 struct NamedFile {
     file: File,
     name: String,

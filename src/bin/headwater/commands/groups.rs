@@ -138,7 +138,8 @@ impl From<GroupListing> for GroupRow {
     }
 }
 
-/// Returns one row for each partition that has a committed offset of `group` or is assigned to one of its members.
+/// Returns the committed offset, log end offset and lag of `group` in each partition for which it has a committed
+/// offset or an assigned member.
 fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failure> {
     let committed: Positions = store.committed(group)?.into_iter().collect();
     let members = store.members(group)?;

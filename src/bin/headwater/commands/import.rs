@@ -143,7 +143,7 @@ pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failur
     store.close()
 }
 
-/// Opens the input. For a file, also returns a progress bar that is shown on a terminal.
+/// Opens the file to import, or stdin if `path` is `-`. Also returns a progress bar, which is hidden for stdin.
 fn open(path: &PathBuf) -> Result<(Box<dyn Read>, ProgressBar), Failure> {
     if path.as_os_str() == "-" {
         return Ok((Box::new(stdin()), ProgressBar::hidden()));
@@ -164,15 +164,16 @@ struct Batch<'a> {
     stop: StopSignal,
     records: Vec<OwnedRecord>,
     bytes: usize,
-    /// Whether the topic is known to exist. The topic is created only at the first send, so an error on the first input
-    /// line leaves no empty topic behind.
+    /// Whether the destination topic is known to exist. It is created only at the first send, so an error on the first
+    /// input line leaves no empty topic behind.
     topic_exists: bool,
     sent: u64,
     skipped: u64,
 }
 
 impl Batch<'_> {
-    /// Adds a record and sends the batch if it is full. `None` counts as a skipped record.
+    /// Adds a record and sends the batch if it is full. `None` stands for an input row that was skipped for lack of a
+    /// timestamp, and is only counted.
     fn add(&mut self, record: Option<OwnedRecord>) -> Result<(), Failure> {
         let Some(record) = record else {
             self.skipped += 1;
@@ -223,7 +224,7 @@ impl Import {
         Failure::new(Exit::Failed, UNREADABLE, format!("{} line {line}: {why}", self.file.display()))
     }
 
-    /// Rejects `--time-missing` if the import has no timestamp column.
+    /// Fails if `--time-missing` was given although the input has no timestamp column, which `has_times` indicates.
     fn check_time_missing(&self, has_times: bool) -> Result<(), Failure> {
         match self.time_missing {
             Some(_) if !has_times => Err(Failure::usage("--time-missing needs a timestamp column; pass --time COLUMN")),
@@ -231,7 +232,8 @@ impl Import {
         }
     }
 
-    /// Parses the timestamp `text` from `column`. Returns `None` if it is empty and the record is to be skipped.
+    /// Parses `text`, a value of the timestamp column named `column`. If it is empty, applies `--time-missing`: returns
+    /// `None` for `skip` and the current time for `now`, and fails without that option.
     fn parse_timestamp(&self, column: &str, text: &str) -> Result<Option<Timestamp>, String> {
         match self.time_missing {
             _ if !text.is_empty() => time(text).map(Some).map_err(|error| format!("{column}: {error}")),
@@ -291,7 +293,8 @@ impl Import {
         Ok(time_at.map(|at| names[at].to_owned()))
     }
 
-    /// Adds the lines of a JSON Lines file to `batch`. Returns the name of the timestamp field, if there is one.
+    /// Adds a record to `batch` for each line of a JSON Lines file. `time_of` is the field that `--time` names. Returns
+    /// the name of the field that supplied the timestamps, if any.
     fn read_lines(
         &self,
         mut input: impl BufRead,
@@ -333,7 +336,8 @@ impl Import {
         Ok(times.map(str::to_owned))
     }
 
-    /// Builds a record whose value is the JSON `text`. Returns `None` if it is to be skipped for lack of a timestamp.
+    /// Builds a record whose value is the JSON `text`, taking its timestamp from the field named `time_of` or else the
+    /// current time. Returns `None` if that field is empty and `--time-missing skip` was given.
     fn record(&self, text: &str, time_of: Option<&str>) -> Result<Option<OwnedRecord>, String> {
         serde_json::from_str::<&RawValue>(text).map_err(|error| invalid_json_message(&error))?;
         let field = |name: &str| {

@@ -76,7 +76,7 @@ impl Entity {
     }
 }
 
-/// A limit per second; `None` means unlimited.
+/// A quota limit from the command line, in bytes or requests per second. `None` means unlimited.
 #[derive(Clone, Copy)]
 pub(crate) struct Limit(Option<u64>);
 

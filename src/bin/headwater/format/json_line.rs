@@ -69,12 +69,13 @@ pub(crate) fn json(bytes: &[u8]) -> Option<&RawValue> {
     (json.get().len() == bytes.len()).then_some(json)
 }
 
-/// A record parsed from a serialized [`Line`]. The original topic, partition and offset must be present but are
-/// ignored.
+/// A record parsed from one JSON line that `headwater export` wrote (see [`Line`]). The original topic, partition and
+/// offset must be present but are ignored.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ExportedRecord<'a> {
-    /// `None` if the field is absent, and `Some(None)` if it is null, which marks a record without a key.
+    /// The record key as text. `None` if the JSON line has no `key` field, and `Some(None)` if that field is null,
+    /// which marks a record without a key.
     #[serde(borrow, default, deserialize_with = "deserialize_present")]
     key: Option<Option<Cow<'a, str>>>,
     #[serde(borrow, default)]
@@ -108,8 +109,8 @@ fn deserialize_present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D)
 }
 
 impl<'a> ExportedRecord<'a> {
-    /// Parses an exported record. Returns `None` if `line` does not have exactly the fields of a [`Line`]; the caller
-    /// then treats it as plain JSON data.
+    /// Parses one JSON line that `headwater export` wrote. Returns `None` if `line` does not have exactly the fields of
+    /// that format; `import` then uses the whole line as a record value.
     pub(crate) fn read(line: &'a str) -> Option<Self> {
         let written: Self = serde_json::from_str(line).ok()?;
         let has_key = written.key.is_some() != written.key_base64.is_some();

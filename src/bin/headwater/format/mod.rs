@@ -24,7 +24,7 @@ pub(crate) enum Format {
     Csv,
 }
 
-/// A writer of records in one [`Format`].
+/// A writer that prints records in one output [`Format`]: values only, JSON Lines or CSV.
 pub(crate) struct Printer {
     format: Format,
     /// The CSV columns, which the first record determines.
@@ -32,7 +32,7 @@ pub(crate) struct Printer {
 }
 
 enum Columns {
-    /// The field names of the first record, whose value was a JSON object.
+    /// One CSV column for each of these field names, taken from the JSON object that was the first record's value.
     Fields(Vec<String>),
     Record,
 }

@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// The length of the intervals in which records are counted.
+/// The length of the time intervals in which a benchmark counts records, to report throughput over time.
 const TICK: Duration = Duration::from_millis(10);
 /// The maximum number of points in the throughput graph.
 const STEPS: usize = 60;
 
 pub(crate) struct Meter {
     started: Instant,
-    /// The latencies, in nanoseconds.
+    /// The latency of each measured operation, such as a send or a poll, in nanoseconds.
     latencies: Histogram<u64>,
-    /// The number of records in each interval of length [`TICK`].
+    /// The number of records sent or read in each successive interval of length [`TICK`] since the benchmark started.
     ticks: Vec<u64>,
     records: u64,
 }
@@ -47,7 +47,7 @@ impl Meter {
         self.records += records;
     }
 
-    /// Merges `other`, which must have the same start time, into this meter.
+    /// Adds the latencies and record counts of `other` to this meter. Both must have the same start time.
     pub(crate) fn add(&mut self, other: &Self) {
         self.latencies.add(&other.latencies).expect("auto-resizing histograms can always be merged");
         self.ticks.resize(self.ticks.len().max(other.ticks.len()), 0);
@@ -134,7 +134,7 @@ pub(crate) fn format_micros(micros: f64) -> String {
     }
 }
 
-/// Renders `steps` as a sparkline of block characters.
+/// Renders the throughput values in `steps` as a sparkline, with one block character per value.
 fn bars(steps: &[f64]) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let highest = steps.iter().copied().fold(f64::MIN_POSITIVE, f64::max);

@@ -20,9 +20,9 @@ use crate::exit::Failure;
 use crate::output::Output;
 use crate::signal::StopSignal;
 
-/// The name of the temporary topic that a run creates and deletes.
+/// The name of the temporary topic that `perf produce` and `perf consume` create and delete.
 const TOPIC: &str = "headwater-perf";
-/// The poll timeout.
+/// The longest time that one poll of `perf consume` waits for records.
 const POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Args)]

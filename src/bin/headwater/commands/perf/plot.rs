@@ -21,7 +21,7 @@ const FONT_NAME: &str = "sans-serif";
 const SIZE: (u32, u32) = (1000, 760);
 const LINE: RGBColor = RGBColor(0, 94, 162);
 const GRID: RGBColor = RGBColor(225, 228, 232);
-/// The number of points on the latency curve.
+/// The number of points plotted in the chart of latency by percentile.
 const POINTS: u32 = 200;
 
 /// Parses the `--plot` path, which must end in `.svg` or `.png`.

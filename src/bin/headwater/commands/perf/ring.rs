@@ -11,7 +11,8 @@ use crate::commands::perf::meter::Meter;
 use crate::exit::Failure;
 use crate::output::Output;
 
-/// The latency sampling interval. One in this many sent values carries its send time, and the other values are 0.
+/// The sampling interval for latency, in values. The benchmark sends integers: one in this many holds its send time,
+/// from which the consumer computes the latency, and the others are 0.
 const SAMPLE_EVERY: u64 = 64;
 
 #[derive(Args)]

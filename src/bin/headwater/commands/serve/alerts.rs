@@ -91,7 +91,8 @@ impl From<Lagged> for AlertJson {
 }
 
 impl Alerts {
-    /// Sets the lag thresholds and starts a thread that prints each alert as a line until the broker closes.
+    /// Applies `--alert-lag` and `--alert-age` to the broker, and starts a thread that prints each alert on a line of
+    /// stdout until the broker closes.
     pub(crate) fn follow(&self, broker: &Broker, is_json: bool) -> Result<(), Failure> {
         let alerts = broker.alerts()?;
         let mut limit = LagThreshold::none();

@@ -54,7 +54,8 @@ enum SaslMode {
 
 #[derive(Clone)]
 struct ListenerSpec {
-    /// The protocol from the address prefix. With `None`, the listener uses TLS and SASL if they are configured.
+    /// The security protocol from the prefix of the `--listen` address, such as `SASL_SSL://`. Without a prefix it is
+    /// `None`, and the listener uses TLS and SASL if they are configured.
     protocol: Option<Protocol>,
     address: String,
 }
@@ -145,7 +146,8 @@ impl Listeners {
         Ok(open)
     }
 
-    /// Returns the protocol of a listener without a prefix: TLS and SASL, each if it is configured.
+    /// Returns the security protocol for a `--listen` address without a prefix such as `SSL://`: TLS if `--tls-cert`
+    /// was given, and SASL if `--sasl` was given.
     fn default_protocol(&self) -> Protocol {
         Protocol { has_tls: self.tls_cert.is_some(), has_sasl: self.sasl.is_some() }
     }
@@ -188,8 +190,8 @@ impl Listeners {
         Ok((format!("{protocol}://{}/", self.display_address(port.addr())), port))
     }
 
-    /// Returns a builder for an HTTP listener. Requests may name the listener in their `Host` header by the host name
-    /// in `address`, or, if that has none, by the first `--advertised` host.
+    /// Returns a builder for an HTTP listener on `address`. Besides IP addresses and `localhost`, its DNS rebinding
+    /// check accepts one name in the `Host` header: the host name in `address`, or else the first `--advertised` host.
     fn http_listener_builder(&self, broker: &Broker, address: &str) -> ListenerBuilder {
         let port = if self.allow_insecure { broker.port().allow_insecure() } else { broker.port() };
         // IP addresses and `localhost` are always accepted as the `Host` header.

@@ -24,7 +24,8 @@ use crate::signal::StopSignal;
 
 /// The interval between reloads of the listeners' TLS certificate.
 const CERT_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval at which a cluster node's status is checked for a failure to report.
+/// The interval at which `serve` checks whether its node has stopped participating in the cluster, in order to print
+/// the reason.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
@@ -100,7 +101,8 @@ struct WebUiStarted<'a> {
     page: &'a str,
 }
 
-/// Parses `--request-memory`. Below 16 MiB, batches of typical clients would not fit and would be retried forever.
+/// Parses `--request-memory`, and rejects values below 16 MiB. With less memory, the produce requests of typical
+/// clients would not fit and would be retried forever.
 fn request_memory(text: &str) -> Result<u64, String> {
     const MIN_BYTES: u64 = 16 << 20;
     parse_size(text).and_then(|bytes| if bytes < MIN_BYTES { Err("the minimum is 16M".into()) } else { Ok(bytes) })
