@@ -241,14 +241,15 @@ impl Broker {
     }
 }
 
-/// Builds the error for a response of the wrong type, which a coordinator running another release may send.
+/// Builds the error for a group coordinator's response whose type does not match the admin request. A coordinator that
+/// runs another Headwater version may send one.
 fn unexpected_response() -> Error {
     Error::Unsupported {
         what: "the group coordinator sent an unexpected response; check that all nodes run the same release".into(),
     }
 }
 
-/// The new committed offset for one partition.
+/// A partition and the offset that an admin call, such as an offset reset, will commit for it.
 struct Target {
     commit: Commit,
     partition: TopicPartition,
@@ -538,7 +539,7 @@ impl fmt::Debug for GroupHandle {
 }
 
 impl Target {
-    /// Validates `offset` against the partition's log.
+    /// Checks that `offset` is within the partition's log, and returns it as an offset to commit for that partition.
     ///
     /// # Errors
     /// Returns [`Error::UnknownPartition`] or [`Error::OffsetOutOfRange`].

@@ -213,7 +213,8 @@ impl Directory {
         report
     }
 
-    /// Reads the log in `dir`, which need not belong to a topic.
+    /// Reads the partition log in the directory `dir`, which need not belong to a listed topic, and calls `see` for
+    /// each record and each corrupt range. `owner` is the topic ID and partition number that the files must carry.
     pub(crate) fn read_log(
         &self,
         dir: PathBuf,
@@ -236,13 +237,13 @@ struct PartitionScan<'a> {
     owner: Owner,
     control: Option<Control>,
     callback: &'a mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
-    /// The report so far. Its `offsets.end` is the next expected offset.
+    /// The partition's summary so far. Its `offsets.end` is the offset that the scan expects to read next.
     report: PartitionReport,
 }
 
 /// The reason why a scan ends early.
 enum ScanAbort {
-    /// The callback returned `Break`.
+    /// The caller's per-record callback stopped the scan by returning `ControlFlow::Break`.
     Requested,
     Failed(Error),
 }
@@ -338,8 +339,8 @@ impl<'a> PartitionScan<'a> {
         Ok(())
     }
 
-    /// Returns the base offset and path of each segment, in offset order. The list is the one that recovery will use at
-    /// the next start (format rule F-22).
+    /// Returns the base offset and path of each segment of the partition, in offset order. These are the segments that
+    /// the broker's log recovery will use at its next start (format rule F-22).
     fn segments(&self) -> Result<Vec<(Offset, PathBuf)>> {
         Ok(data_dir::segments(self.fs, &self.dir, self.owner)?.into_iter().collect())
     }
@@ -372,8 +373,9 @@ impl<'a> PartitionScan<'a> {
         Ok(ended)
     }
 
-    /// Scans the frames of a segment. A frame is the on-disk wrapper of a record batch or of padding. The size in
-    /// `header` must not exceed the file's length.
+    /// Scans a segment file frame by frame, and reports its records and corrupt ranges. A frame is the on-disk wrapper
+    /// of a record batch or of padding. The size in `header` must not exceed the file's length. `next` is the following
+    /// segment's base offset, and `is_cut` means that the file is shorter than its stored header says.
     fn frames(
         &mut self,
         file: &dyn File,
@@ -465,8 +467,9 @@ impl<'a> PartitionScan<'a> {
         Ok(SegmentOutcome::Sealed)
     }
 
-    /// Returns whether the byte at `position` in the segment with base offset `segment` had been fsynced, according to
-    /// the partition's control file (format rule F-17). Returns `otherwise` if the partition has no control file.
+    /// Returns whether the byte at `position` in the segment with base offset `segment` had been fsynced. The answer
+    /// comes from the partition's control file, which stores the recovery point and whether the shutdown was clean
+    /// (format rule F-17). Returns `otherwise` if the partition has no control file.
     fn was_synced(&self, segment: Offset, position: u64, otherwise: bool) -> bool {
         self.control.map_or(otherwise, |Control { recovery_point: point, left, .. }| {
             left == ShutdownState::Clean || (segment, position) < (point.segment, point.position)
@@ -509,8 +512,8 @@ impl<'a> PartitionScan<'a> {
         Ok(())
     }
 
-    /// Reports the offsets from the next expected one up to `to` as corrupt. Offsets before the log start are not
-    /// reported.
+    /// Reports the offsets from the end of those scanned so far up to `to` as corrupt, at byte `position` of the file
+    /// `path`. Offsets before the log start are not reported.
     fn report_corruption(
         &mut self,
         path: &Path,
@@ -532,8 +535,8 @@ impl<'a> PartitionScan<'a> {
     }
 }
 
-/// Returns whether a frame is valid as the next one in its segment. It must hold padding, or a batch whose base offset
-/// is at least `expected`.
+/// Returns whether a frame (an on-disk entry of a segment) can come next in offset order. `span` is `None` for padding,
+/// which always can. A record batch can if its base offset is at least `expected`.
 fn follows(span: Option<(Span, u64)>, expected: Offset) -> bool {
     span.is_none_or(|(span, _)| span.base_offset >= expected)
 }

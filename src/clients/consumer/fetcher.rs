@@ -42,7 +42,7 @@ pub(crate) struct Fetcher {
     batches: Vec<FetchedBatch>,
     entries: Vec<Entry>,
     skipped: Vec<Corruption>,
-    /// Indexes in `assigned` of the partitions whose positions the last fetch advanced.
+    /// Indexes in `assigned` of the partitions in which the last fetch returned or skipped records.
     touched: BTreeSet<usize>,
 }
 
@@ -70,8 +70,8 @@ struct FetchedBatch {
     from: usize,
 }
 
-/// The location of one record within its record batch. It stores byte ranges, not references, because the fetcher owns
-/// both the batch and this entry, and a struct cannot borrow from itself.
+/// The location of one fetched record within its record batch. It stores byte ranges, not references, because the
+/// `Fetcher` owns both the batch and this value, and a struct cannot borrow from itself.
 #[derive(Clone, Copy)]
 struct Entry {
     offset: Offset,
@@ -139,7 +139,7 @@ impl Assigned {
         Ok(!self.is_paused && self.meter.throttle_time()?.is_zero())
     }
 
-    /// Returns the next batch that the isolation level allows.
+    /// Returns the partition's next record batch before offset `visible` that the consumer's isolation level allows.
     #[inline]
     fn next_batch(&mut self, visible: Offset) -> Result<Option<Fetched>> {
         match &mut self.filter {
@@ -167,8 +167,8 @@ impl Assigned {
         has_moved
     }
 
-    /// Adds the bytes read to the partition's metrics. Called once per poll, because other consumers contend for the
-    /// counter.
+    /// Adds the bytes that this consumer has read to the partition's metrics. Called once per poll instead of once per
+    /// batch, because all consumers of the partition contend for that metric's counter.
     fn record_bytes_read(&mut self) {
         if self.read > 0 {
             self.partition.count_read(std::mem::take(&mut self.read));
@@ -223,8 +223,9 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Adds a partition to read from `position`, which the group has stored. Unlike [`assign`](Self::assign), this
-    /// allows for a position that was stored by another node whose replica is ahead of the local one.
+    /// Starts reading a partition at `position`, an offset that the consumer group has stored. Unlike
+    /// [`assign`](Self::assign), this tolerates an offset that the local replica has not reached yet, because another
+    /// node may have stored it.
     pub(crate) fn resume(&mut self, topic: &Topic, partition: PartitionId, position: Offset) -> Result<()> {
         self.assign(topic, partition, position)?;
         self.assigned.last_mut().expect("the partition was just assigned").cursor.resume();
@@ -254,7 +255,7 @@ impl Fetcher {
         Vec::into_iter(gone).map(left).collect()
     }
 
-    /// Releases the batches of the last fetch.
+    /// Drops the record batches and corruption reports that the previous `fetch` call kept for the consumer to read.
     pub(crate) fn release_fetched(&mut self) {
         self.batches.clear();
         self.entries.clear();
@@ -285,8 +286,8 @@ impl Fetcher {
         })
     }
 
-    /// Schedules a timer that wakes the waiters of `limiter` when the remaining throttle time, `left`, has passed.
-    /// Without the timer, nothing would wake a throttled async consumer.
+    /// Schedules a timer that wakes the tasks waiting on the quota manager `limiter` when the remaining throttle time,
+    /// `left`, has passed. Without the timer, nothing would wake a throttled async consumer.
     pub(crate) fn wake_after(&self, left: Duration, limiter: &Arc<QuotaManager>) {
         let Some(context) = self.assigned.first().map(|assigned| assigned.topic.context()) else { return };
         let limiter: Weak<QuotaManager> = Arc::downgrade(limiter);
@@ -304,8 +305,8 @@ impl Fetcher {
         throttled.map(|assigned| (assigned.meter.limiter(), left(assigned))).min_by_key(|(_, left)| *left)
     }
 
-    /// Fetches the next records into `batches` and `entries`, and advances the positions. Returns whether it found
-    /// records or skipped corruption.
+    /// Reads the next records of the assigned partitions into this fetcher, up to the poll limits, and advances the
+    /// consumer's positions. Returns whether it found records or skipped corruption.
     pub(crate) fn fetch(&mut self) -> Result<bool> {
         self.release_fetched();
         let mut bytes = 0;
@@ -579,8 +580,8 @@ fn not_assigned(partition: &TopicPartition) -> Error {
     Error::NotAssigned { partition: partition.clone() }
 }
 
-/// Adds an entry to `entries` for each record of the batch from the partition's position on, up to `room` records.
-/// Advances the position past the added records.
+/// Appends to `entries` the location of each record in `fetched` from the consumer's position on, up to `room` records,
+/// and advances the position past them. `batch` is the index of `fetched` among the current poll's batches.
 fn index_records(
     assigned: &mut Assigned,
     fetched: &mut Fetched,

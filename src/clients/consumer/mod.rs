@@ -94,7 +94,7 @@ pub struct Consumer {
     /// The broker's topic registry. `None` for a consumer created with `Topic::consumer`.
     registry: Option<Arc<Registry>>,
     joined: Option<JoinedGroup>,
-    /// Partitions that are assigned to this consumer but have no position yet.
+    /// Partitions that are assigned to this consumer, but whose start offsets have not been determined yet.
     granted: Vec<TopicIdPartition>,
     /// Assignment changes that have not been returned as events yet.
     changes: VecDeque<Change>,
@@ -411,7 +411,8 @@ impl Consumer {
         self.init_positions()
     }
 
-    /// Checks the result of a subscription update. Ignores an eviction, which the next group sync detects and handles.
+    /// Checks `told`, the result of sending the consumer's new subscription to its group. Ignores an eviction error,
+    /// because the consumer detects and handles the eviction when it next fetches its assignment.
     fn check_subscribe_result(&self, told: Result<()>) -> Result<()> {
         match told {
             Err(Error::Evicted { .. }) | Ok(()) => Ok(()),
@@ -493,8 +494,8 @@ impl Consumer {
         self.sync_with_group()
     }
 
-    /// Gives each newly assigned partition its initial position, in order. After an error, the remaining partitions are
-    /// retried at the next poll.
+    /// Determines the start offset of each newly assigned partition, and starts reading there. After an error, the
+    /// remaining partitions are retried at the next poll.
     fn init_positions(&mut self) -> Result<()> {
         let mut assigned = Vec::new();
         let mut placed = Ok(());
@@ -565,7 +566,8 @@ impl Consumer {
         Ok(named)
     }
 
-    /// Blocks until there may be records or changes. Returns `false` if the deadline passed without any.
+    /// Blocks until there may be new records, or a change to the consumer's assignment or topics. Returns `false` if
+    /// `deadline` passed without either.
     fn wait(&self, deadline: Deadline) -> bool {
         let waits = self.joined.as_ref().map(|joined| joined.member().wait());
         let partitions = self.fetcher.partitions();
@@ -617,7 +619,8 @@ impl Consumer {
         self.fetcher.is_ready() || self.has_changes()
     }
 
-    /// Returns whether the group or the topic registry has changed since the last update, or the broker has closed.
+    /// Returns whether the consumer's group or the broker's set of topics has changed since the consumer last updated
+    /// its assignment, or the broker has closed.
     fn has_changes(&self) -> bool {
         self.joined.as_ref().is_some_and(|joined| joined.member().version() != joined.seen)
             || self.registry.as_ref().is_some_and(|registry| {

@@ -27,18 +27,20 @@ pub(crate) struct Subscription {
     pub(crate) rules: Vec<Rule>,
     /// The consumer's identity. Predicates select only topics that this caller may read.
     pub(crate) caller: Caller,
-    /// The change counters of the topic registry and of the caller's permissions at the last refresh. If either has
-    /// changed, the subscription needs a refresh.
+    /// The change counters of the broker's topic list and of the consumer's permissions when the subscribed topics were
+    /// last computed. If either counter has changed, the topics must be computed again.
     seen: Option<(u64, u64)>,
     /// The currently subscribed topics, in the order in which they were added.
     topics: Vec<Topic>,
-    /// The ID and partition count of each subscribed topic at the last refresh.
+    /// The ID and partition count of each subscribed topic as of the last call to `refresh`, which compares them to
+    /// detect added or removed partitions.
     shape: Vec<(TopicId, PartitionId)>,
-    /// The ID and partition count of each subscribed topic at the first refresh.
+    /// The ID and partition count of each subscribed topic when the consumer was created. Used to recognize partitions
+    /// that were added later.
     first_shape: Option<Vec<(TopicId, PartitionId)>>,
     /// Topics that match a predicate but cannot be opened, with their errors.
     unopened: BTreeMap<TopicName, Error>,
-    /// Unavailable topics that have not been reported to the consumer yet.
+    /// Topics that match a predicate but cannot be opened, and for which the consumer has not had an event yet.
     unreported: Vec<(TopicName, Error)>,
     /// The time, as broker uptime, of the next attempt to open the unavailable topics.
     retry_at: Option<Duration>,
@@ -96,7 +98,8 @@ impl Subscription {
         }
     }
 
-    /// Returns whether [`refresh`](Self::refresh) may find a change.
+    /// Returns whether [`refresh`](Self::refresh) has work: the broker's topics or the consumer's permissions have
+    /// changed, or it is time to retry a topic that could not be opened.
     pub(crate) fn needs_refresh(&self, registry: &Registry) -> bool {
         let is_due = |at| registry.context().clock.uptime() >= at;
         self.seen != Some((registry.version(), self.caller.version())) || self.retry_at.is_some_and(is_due)

@@ -38,11 +38,12 @@ pub(crate) struct Accumulator {
     open: Mutex<Open>,
 }
 
-/// The result of adding a record to the open batch.
+/// The result of adding a record to the batch that a producer is filling for a partition.
 pub(crate) struct Collected {
     pub(crate) completion: Arc<Completion>,
     pub(crate) index: u32,
-    /// Whether this call submitted a full batch, either before or after adding the record.
+    /// Whether adding the record caused a full batch to be submitted to the partition, either before or after the
+    /// record was added.
     pub(crate) has_sent: bool,
 }
 
@@ -59,21 +60,22 @@ pub(crate) struct Receipt {
 /// The batch that is being filled.
 struct Open {
     builder: BatchBuilder,
-    /// The slot that receives this batch's append result, shared by the `SendFuture`s of its records. `None` while the
-    /// batch is empty.
+    /// The shared cell that receives this batch's append result. The `SendFuture`s of its records wait on it. `None`
+    /// while the batch is empty.
     completion: Option<Arc<Completion>>,
     /// The time at which the linger expires and the batch is submitted.
     due: Option<Deadline>,
-    /// Whether a callback from the linger timer is pending.
+    /// Whether the timer that submits batches after `linger.ms` is already set to call this accumulator.
     is_scheduled: bool,
-    /// Whether records were submitted, so that the partition's waiters must be notified after unlocking.
+    /// Whether records were submitted while this batch was locked. If so, the threads and tasks waiting on the
+    /// partition must be woken after unlocking.
     needs_notify: bool,
-    /// The result slots of submitted batches whose result has not been read yet. The capacity of the partition's append
-    /// queue limits their number.
+    /// The pending append results of batches that were submitted to the partition and have not been checked yet. The
+    /// capacity of the partition's append queue limits their number.
     in_flight: Vec<Arc<Completion>>,
     /// The highest end offset of the submitted batches that are known to be appended.
     end: Offset,
-    /// The first batch error that no flush has reported yet.
+    /// The first error from appending a submitted batch that `flush` has not returned yet.
     first_error: Option<Error>,
 }
 
@@ -94,8 +96,8 @@ impl Accumulator {
         this
     }
 
-    /// Runs `work` on the locked open batch. If it submitted records, notifies the partition's waiters after releasing
-    /// the lock.
+    /// Locks the batch that is being filled and runs `work` on it. If `work` submitted records, wakes the threads and
+    /// tasks waiting on the partition after releasing the lock.
     fn with_open<R>(&self, work: impl FnOnce(&mut Open) -> R) -> R {
         let (result, has_news) = {
             let mut open = self.open.lock();
@@ -122,7 +124,7 @@ impl Accumulator {
         self.partition.log().settings().max_message_bytes()
     }
 
-    /// Submits the open batch, then appends `record` immediately.
+    /// Submits any buffered records to the partition, then appends `record` immediately and returns its offset.
     ///
     /// # Errors
     /// Returns a validation error or an error of [`Partition::append`]. In both cases the record is not in the log.
@@ -138,10 +140,10 @@ impl Accumulator {
         })
     }
 
-    /// Submits the open batch, then appends `records` immediately in as few batches as possible.
+    /// Submits any buffered records to the partition, then appends `records` immediately in as few batches as possible.
     ///
-    /// Calls `on_append` with the input index and offset of each appended record. Returns the offset after the last
-    /// appended record, and the error that stopped the send, if any.
+    /// Calls `tell` with the input index and offset of each appended record. Returns the offset after the last appended
+    /// record, and the error that stopped the send, if any.
     pub(crate) fn send_batches<'r, 'b: 'r>(
         &self,
         records: impl Iterator<Item = (usize, &'r Record<'b>)>,
@@ -182,7 +184,7 @@ impl Accumulator {
         })
     }
 
-    /// Submits the open batch, then appends `records` as one batch if the log end offset equals `expected`.
+    /// Submits any buffered records, then appends `records` as one batch if the log end offset equals `expected`.
     ///
     /// # Errors
     /// Returns a validation error or an error of [`Partition::append_at`].
@@ -212,7 +214,7 @@ impl Accumulator {
         self.partition.append(EncodedBatch { bytes: builder.seal(), count, max_timestamp })
     }
 
-    /// Adds a record to the open batch, and submits the batch if it is full.
+    /// Adds a record to the batch that is being filled, and submits that batch to the partition if it is full.
     ///
     /// # Errors
     /// Returns a validation error, in which case the record is not added.
@@ -243,8 +245,8 @@ impl Accumulator {
         Ok(())
     }
 
-    /// Starts the linger timer for a new batch. Returns `false` if the timer could not be scheduled; the caller must
-    /// then submit the batch immediately.
+    /// Starts the timer that submits a new batch after `linger.ms`. Returns `false` if the timer could not be
+    /// scheduled; the caller must then submit the batch immediately.
     fn linger(self: &Arc<Self>, open: &mut Open) -> bool {
         let due = Deadline::after(self.collecting.linger);
         open.due = Some(due);
@@ -254,8 +256,8 @@ impl Accumulator {
         open.is_scheduled || !self.collecting.allows_threads
     }
 
-    /// Submits the batch that is being filled if `completion` is that batch's result slot. Otherwise the batch of
-    /// `completion` was already submitted, and nothing happens.
+    /// Submits the batch whose append result `completion` will receive, if that batch is still being filled. Does
+    /// nothing if it was already submitted to the partition.
     pub(crate) fn submit_if_holding(&self, completion: &Arc<Completion>) {
         if completion.is_known() {
             return;
@@ -267,7 +269,7 @@ impl Accumulator {
         });
     }
 
-    /// Submits the open batch, if it has any records.
+    /// Submits the buffered records, if any, to the partition without waiting for `linger.ms`.
     pub(crate) fn submit_now(&self) {
         self.with_open(|open| self.submit(open));
     }
@@ -289,7 +291,8 @@ impl Accumulator {
         }
     }
 
-    /// Submits the open batch and blocks until all submitted records are as durable as the acks require.
+    /// Submits any buffered records, and blocks until all submitted records are as durable as the producer's acks
+    /// require. The wait for the appends ends at `deadline`; `timeout` is used only in the error message.
     ///
     /// # Errors
     /// Returns the first batch error since the last flush, or [`Error::Timeout`].
@@ -366,7 +369,7 @@ impl PendingBatch for Accumulator {
 }
 
 impl Drop for Accumulator {
-    /// Submits the open batch, so that accepted records are appended even without a flush. Does not wait for an fsync.
+    /// Submits any buffered records, so that they are appended even without a flush. Does not wait for an fsync.
     fn drop(&mut self) {
         self.submit_now();
     }

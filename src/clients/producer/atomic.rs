@@ -156,8 +156,8 @@ impl AtomicBatch {
         Ok(Some(completion))
     }
 
-    /// Completes the per-partition record batches and returns them for sending through the given broker. The bytes are
-    /// shared, not copied.
+    /// Finishes encoding the record batch of each partition, and returns the batches for sending through the broker
+    /// that `context` belongs to. The bytes are shared, not copied.
     ///
     /// # Errors
     /// Returns [`Error::InvalidRecord`] if this atomic batch belongs to another broker, [`Error::TopicDeleted`] or

@@ -118,10 +118,11 @@ pub struct IdempotentProducer {
     acks: Acks,
     partitioner: Arc<dyn Partitioner>,
     builder: BatchBuilder,
-    /// The topic's partition count when this producer last checked that it was not fenced. The check is repeated before
-    /// the producer uses a partition that was added since.
+    /// The topic's partition count when this producer last checked that no newer producer with the same name had fenced
+    /// it. The check is repeated before the producer uses a partition that was added since.
     partitions: PartitionId,
-    /// For each partition, the lowest sequence number that failed and has not been stored since.
+    /// For each partition, the lowest sequence number whose send failed and whose record has not been stored since.
+    /// Higher numbers are rejected until that record is resent.
     must_resend: BTreeMap<PartitionId, u64>,
 }
 
@@ -304,7 +305,8 @@ impl IdempotentProducer {
         self.topic.config().max_message_bytes as usize
     }
 
-    /// Appends one partition's records in order, in as few batches as possible, and writes each outcome to `stored`.
+    /// Appends the records in `some` to `partition` in order, skipping duplicates, in as few batches as possible.
+    /// Writes each record's outcome (appended or duplicate) to `stored`, at the record's input index.
     fn send_to(
         &mut self,
         partition: PartitionId,
@@ -365,7 +367,8 @@ impl IdempotentProducer {
         Ok(())
     }
 
-    /// Encodes as many records as fit into the next batch, and returns their number.
+    /// Encodes records from the start of `some` into the producer's batch buffer until `max_message_bytes` is reached,
+    /// and returns how many fit.
     fn fill(&mut self, opened: &Partition, some: &[Numbered<'_, '_>]) -> Result<usize> {
         let (limit, now) = (self.limit(), self.topic.context().clock.now());
         self.builder.clear();
@@ -418,7 +421,8 @@ impl IdempotentProducer {
         }
     }
 
-    /// Records that `number` failed and must be resent, unless the record itself is invalid.
+    /// Records that the send with sequence number `number` failed and must be repeated, unless `error` says that the
+    /// record itself is invalid.
     fn record_failure(&mut self, partition: PartitionId, number: u64, error: &Error) {
         if !error.is_invalid_input() {
             self.require_resend(partition, number);

@@ -28,7 +28,8 @@ use crate::ring::{Notify, Waiting};
 #[doc(alias = "Ticket")]
 pub struct SendFuture {
     receipt: Receipt,
-    /// The async wait for the append. `None` until the future is first polled.
+    /// The registration that wakes this future when the record's batch has been appended to the log. `None` until the
+    /// future is first polled.
     appended: Option<Waiting<CompletionNotify>>,
     durable: Option<UntilDurable>,
 }

@@ -40,7 +40,8 @@ impl Backoff {
         Self { jitter_percent: if percent > 100 { 100 } else { percent }, ..self }
     }
 
-    /// Returns the delay after delivery number `delivery`, counted from 1. `random` selects the jitter.
+    /// Returns how long a job waits for redelivery after its delivery number `delivery`, counted from 1, has failed.
+    /// `random` is a random number that determines the jitter.
     pub(crate) fn delay(&self, delivery: u32, random: u64) -> Duration {
         let doublings = delivery.saturating_sub(1).min(63);
         let factor = 1_u32.checked_shl(doublings).unwrap_or(u32::MAX);

@@ -65,11 +65,11 @@ pub struct QueueBuilder {
     max_in_flight: usize,
 }
 
-/// Registry of a broker's open queues and their shared state store.
+/// Registry of a broker's open work queues, and the shared store for their acks and delivery counts.
 #[derive(Default)]
 pub(crate) struct QueueRegistry {
-    /// The open queues and their state store. This lock is held while a queue opens its topics and the store's
-    /// changelog, so two threads cannot open the same queue twice.
+    /// The open queues and the store for their acks and delivery counts. This lock is held while a queue opens its
+    /// topics and that store, so two threads cannot open the same queue twice.
     opened: Mutex<Opened>,
     /// Handles for reading each queue's metrics; entries of closed queues may remain. They have their own lock, so that
     /// reading metrics never waits for a queue to open. No other lock is taken while this one is held.
@@ -83,8 +83,8 @@ struct Opened {
 }
 
 impl QueueRegistry {
-    /// Returns the state store for `queue`, opening it on first use. A standalone broker has one store for all queues;
-    /// a cluster has one per queue.
+    /// Returns the store for the acks and delivery counts of `queue`, opening it on first use. A standalone broker has
+    /// one store for all queues; a cluster has one per queue.
     ///
     /// # Errors
     /// As [`Table::open`].
@@ -104,11 +104,11 @@ pub(crate) fn metrics(broker: &Broker) -> Vec<(String, QueueMetrics)> {
     gauges.into_iter().filter_map(|(name, gauge)| Some((name, gauge.read()?))).collect()
 }
 
-/// Returns the state store that would hold `queue`, or `None` if its changelog does not exist. Never creates the
-/// changelog.
+/// Returns the store for the acks and delivery counts of `queue`, or `None` if the internal topic behind the store does
+/// not exist. Never creates that topic.
 ///
 /// # Errors
-/// Any error from reading the changelog.
+/// Any error from reading the internal topic.
 pub(crate) fn table_if_any(broker: &Broker, queue: &str) -> Result<Option<Arc<Table>>> {
     if !Table::exists(broker.registry(), queue) {
         return Ok(None);
@@ -221,7 +221,7 @@ impl QueueBuilder {
         Ok(queue)
     }
 
-    /// Returns the caller whose permissions apply to the queue.
+    /// Returns the identity against which access to the queue's topics and group is authorized.
     pub(crate) fn caller(&self) -> &Caller {
         self.broker.caller()
     }

@@ -26,7 +26,8 @@ const REASON: &str = "headwater.dead.reason";
 /// Common prefix of all dead-letter headers.
 const PREFIX: &str = "headwater.dead.";
 
-/// Maximum number of dead letters that a redrive sends back to their source topics in one append.
+/// Maximum number of records that `Queue::redrive` copies from the dead-letter topic back to their source topics in one
+/// append.
 const REDRIVE_BATCH_MAX: usize = 256;
 
 /// Size allowance for the headers that a dead letter adds to a record, in bytes.
@@ -38,13 +39,13 @@ pub(crate) struct DeadLetters {
     registry: Arc<Registry>,
     name: TopicName,
     queue: String,
-    /// The queue's source topics, to which a redrive sends the dead letters.
+    /// The topics from which the queue reads its jobs. `Queue::redrive` sends dead letters back to them.
     sources: Vec<Topic>,
     table: Arc<Table>,
     /// The open dead-letter topic. The lock is also held while the topic is reopened.
     opened: Mutex<Arc<Opened>>,
-    /// Allows only one redrive at a time. Lock order: take this lock before the state store's lock and any partition's
-    /// append lock.
+    /// Lock that lets only one thread at a time send dead letters back to their source topics. Lock order: take this
+    /// lock before the queue state store's lock and any partition's append lock.
     redriving: Mutex<()>,
 }
 
@@ -116,8 +117,8 @@ impl DeadLetters {
 
     /// Sends up to `max` of this queue's dead letters back to their source topics, oldest first, and returns the count.
     ///
-    /// The records are synced in the source topic before the progress is persisted. A crash in between sends them
-    /// again.
+    /// The copies are fsynced in the source topic before the queue stores how far it has read the dead-letter topic.
+    /// After a crash in between, the next call sends them again.
     pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
         let _one_at_a_time = self.redriving.lock();
         let (opened, table) = (self.opened()?, &self.table);

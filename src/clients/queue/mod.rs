@@ -194,7 +194,8 @@ impl Queue {
         }
     }
 
-    /// Waits asynchronously until the next records are on disk, so that `take_now` does not block on an fsync.
+    /// Waits asynchronously until the records that the queue will deliver next are on disk, so that taking a job
+    /// afterwards does not block on an fsync.
     async fn until_durable(&self) -> Result<()> {
         for line in self.shared.partitions.iter() {
             if let Some((log, end)) = line.to_be_synced() {
@@ -227,8 +228,9 @@ impl Queue {
         problem.map_or(Ok(()), Err)
     }
 
-    /// Writes the acks of `jobs` to the queue's changelog without an fsync. Returns the changelog offset up to which
-    /// the caller must fsync, and the first error that affected only one job.
+    /// Writes the acks of `jobs` to the queue's internal state topic without an fsync. Returns the offset up to which
+    /// the caller must fsync that topic, and the first error that affected only some of the jobs, such as an expired
+    /// delivery.
     fn append_acks(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<(Offset, Option<Error>)> {
         let mut jobs: Vec<Delivery> = jobs.into_iter().collect();
         if jobs.iter().any(|job| !job.is_of(&self.shared)) {

@@ -24,13 +24,14 @@ use crate::platform::counter::Counter;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
 use crate::platform::time::Clock;
 
-/// Maximum number of records that one read prefetches.
+/// Maximum number of records that a queue prefetches from a partition's log in one read.
 const READ_MAX: usize = 256;
-/// How far the oldest unfinished job may get ahead of the group's committed offset before a new commit is due, in
-/// offsets.
+/// The number of offsets by which a partition's oldest unfinished job must advance before the queue commits its
+/// consumer group offset again.
 const COMMIT_EVERY: u64 = 64;
 
-/// Commit metadata that distinguishes the queue's own commits from a consumer's commit or an offset reset.
+/// The metadata string that a queue stores with its offset commits. It distinguishes them from a consumer's commit or
+/// an offset reset in the group of the same name.
 pub(crate) const BY_QUEUE: &str = "headwater.queue";
 
 /// The jobs of one partition of a queue.
@@ -53,7 +54,7 @@ pub(crate) struct QueuePartition {
 
 struct Jobs {
     state: State<JobRecord>,
-    /// The group's committed offset, if it has one.
+    /// The committed offset in this partition of the consumer group that has the queue's name, if there is one.
     committed: Option<Offset>,
 }
 
@@ -64,9 +65,9 @@ pub(crate) struct QueuePartitionSpec {
     pub(crate) partition: PartitionId,
     pub(crate) table: Arc<Table>,
     pub(crate) row: RowId,
-    /// The group's committed offset, if it has one.
+    /// The committed offset in this partition of the consumer group that has the queue's name, if there is one.
     pub(crate) committed: Option<Offset>,
-    /// The group's last position, if its committed offset has expired.
+    /// The last known position of the queue's consumer group in this partition, if its committed offset has expired.
     pub(crate) expired: Option<Offset>,
     pub(crate) deliveries_max: u32,
     pub(crate) max_in_flight: usize,
@@ -89,13 +90,14 @@ pub(crate) struct DeliveryId {
 
 /// The result of acking jobs in one partition.
 pub(crate) struct Acked {
-    /// The offset up to which the queue's changelog must be fsynced to make the acks durable.
+    /// The offset up to which the queue's internal state topic must be fsynced to make the acks durable.
     pub(crate) end: Offset,
     /// The deliveries that had already timed out and were not acked.
     pub(crate) expired: Vec<DeliveryId>,
-    /// Whether the acks brought the partition back below `max_in_flight`.
+    /// Whether the acks brought the partition's number of unfinished jobs back below `max_in_flight`.
     pub(crate) has_made_room: bool,
-    /// Whether the caller should [commit](QueuePartition::commit) the group's offset.
+    /// Whether the acks advanced the partition enough that the caller should [commit](QueuePartition::commit) the
+    /// offset of the queue's consumer group.
     pub(crate) wants_commit: bool,
 }
 
@@ -107,7 +109,8 @@ pub(crate) struct PendingDeadLetter {
 }
 
 impl QueuePartition {
-    /// Opens the partition, resuming from the state store and the group's committed offset.
+    /// Opens one partition of a queue, resuming from its stored acks and delivery counts and from the committed offset
+    /// of the queue's consumer group.
     pub(crate) fn open(spec: QueuePartitionSpec) -> Result<Self> {
         let QueuePartitionSpec {
             queue,
@@ -151,7 +154,8 @@ impl QueuePartition {
         Ok(line)
     }
 
-    /// Counts `count` jobs among `offsets` that the queue will never deliver, and raises an alert.
+    /// Adds `count` to the metric of jobs that will never be delivered, and raises an alert for them. `offsets` is the
+    /// deleted or corrupt range that held those jobs.
     fn report_skip(&self, offsets: Range<Offset>, count: u64, reason: &'static str) {
         if count > 0 {
             self.skipped.add(count);
@@ -160,7 +164,7 @@ impl QueuePartition {
         }
     }
 
-    /// Returns how many jobs were skipped.
+    /// Returns how many jobs were never delivered because retention deleted them or they were corrupt.
     pub(crate) fn skipped(&self) -> u64 {
         self.skipped.value()
     }
@@ -173,11 +177,12 @@ impl QueuePartition {
         &self.partition
     }
 
-    /// Delivers up to `max` ready jobs, oldest first, and reads more from the log if too few are ready. Syncs the log
-    /// first if needed, so that a power failure cannot remove a delivered record.
+    /// Delivers up to `max` ready jobs, oldest first, each with the visibility timeout `visibility`. Reads more from
+    /// the partition's log if too few are ready. Fsyncs that log first if needed, so that a power failure cannot remove
+    /// a delivered record.
     ///
     /// # Errors
-    /// Any error from reading or syncing the log, or from appending to the changelog. No job is delivered then.
+    /// Any error from reading or fsyncing the log, or from storing the delivery counts. No job is delivered then.
     pub(crate) fn take(&self, max: usize, visibility: Duration) -> Result<Vec<Taken>> {
         self.topic.check_open()?;
         let mut problem = None;
@@ -201,8 +206,9 @@ impl QueuePartition {
         }
     }
 
-    /// Writes the new delivery counts to the queue's changelog, and then returns the jobs. Writing first ensures that a
-    /// delivery is counted even if processing the job crashes the process.
+    /// Stores the new delivery counts of up to `max` ready jobs, and then returns the jobs, which time out at `until`.
+    /// Storing first ensures that a delivery is counted even if processing the job crashes the process. `problem` is an
+    /// earlier read error, returned only if no job is ready.
     fn deliver(
         &self,
         state: &mut State<JobRecord>,
@@ -258,7 +264,8 @@ impl QueuePartition {
         Ok(position > before)
     }
 
-    /// Returns whether [`take`](Self::take) would find a job, or a dead letter is due.
+    /// Returns whether [`take`](Self::take) may find a job or an error, or a failed job is due to be written to the
+    /// dead-letter topic.
     pub(crate) fn has_work(&self) -> bool {
         let is_waiting = match self.partition.log().remote() {
             Some(_) => self.reader.lock().is_waiting(),
@@ -273,7 +280,7 @@ impl QueuePartition {
         is_gone || is_due || jobs.state.has_work() || (jobs.state.len() < self.max_in_flight && can_read())
     }
 
-    /// Returns the clock uptime at which the next timeout or retry delay ends.
+    /// Returns the broker uptime at which the next visibility timeout or retry delay of a job in this partition ends.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
         self.jobs.lock().state.next_tick()
     }
@@ -297,10 +304,11 @@ impl QueuePartition {
         self.partition.log().visible_end(Default::default()).saturating_sub(jobs.state.next())
     }
 
-    /// Marks jobs as finished and appends that to the changelog, without syncing.
+    /// Marks the jobs delivered as `answers` as finished, and appends the acks to the queue's internal state topic
+    /// without an fsync.
     ///
     /// # Errors
-    /// Any error from the changelog append. No job is acked then.
+    /// Any error from the append. No job is acked then.
     pub(crate) fn ack(&self, answers: &[DeliveryId]) -> Result<Acked> {
         let (mut jobs, now) = self.lock_and_tick();
         let was_full = jobs.state.len() >= self.max_in_flight;
@@ -325,11 +333,11 @@ impl QueuePartition {
         })
     }
 
-    /// Returns a job to the queue for redelivery after `delay`. The delay is persisted only for an explicit retry.
-    /// Returns `None` if the delivery has timed out.
+    /// Schedules a job for redelivery after `delay`. The delay is stored on disk only if the worker asked for the
+    /// retry, not if it dropped the job. Returns `None` if the delivery `answered` has timed out.
     ///
     /// # Errors
-    /// Any error from the changelog append.
+    /// Any error from storing the delay.
     pub(crate) fn schedule_retry(
         &self,
         answered: DeliveryId,
@@ -371,8 +379,8 @@ impl QueuePartition {
         is_held
     }
 
-    /// Claims a job that is due for the dead-letter topic: the one at `wanted`, or else the oldest. The caller must
-    /// report the result with [`end_dead_letter`](Self::end_dead_letter).
+    /// Claims a failed job for writing to the dead-letter topic: the job at offset `wanted`, or the oldest if `wanted`
+    /// is `None`. The caller must report the result of the write with [`end_dead_letter`](Self::end_dead_letter).
     pub(crate) fn begin_dead_letter(&self, wanted: Option<Offset>) -> Option<PendingDeadLetter> {
         let (mut jobs, _) = self.lock_and_tick();
         let (offset, reason) = jobs.state.begin_dead_letter(wanted)?;
@@ -380,11 +388,12 @@ impl QueuePartition {
         Some(PendingDeadLetter { record: record.clone(), deliveries, reason })
     }
 
-    /// Records the result of writing a dead letter. On success, finishes the job and returns the changelog offset to
-    /// sync. On failure, schedules another attempt after `postponed`.
+    /// Records `copied`, the result of writing the job at `offset` to the dead-letter topic. On success, marks the job
+    /// as finished and returns the offset up to which to fsync the queue's state topic. On failure, schedules another
+    /// attempt after the delay `postponed`.
     ///
     /// # Errors
-    /// The error in `copied`, or any error from the changelog append.
+    /// The error in `copied`, or any error from appending to the state topic.
     pub(crate) fn end_dead_letter(&self, offset: Offset, copied: Result<()>, postponed: Duration) -> Result<Offset> {
         let mut jobs = self.jobs.lock();
         let ended = copied.and_then(|()| self.table.append(self.row, &[StateUpdate::Done(offset..offset + 1)]));
@@ -395,11 +404,11 @@ impl QueuePartition {
         ended
     }
 
-    /// Commits the offset of the oldest unfinished job as the group's offset, if the given [`CommitPolicy`] calls for a
-    /// commit.
+    /// Commits the offset of the oldest unfinished job as the offset of the queue's consumer group, if the given
+    /// [`CommitPolicy`] calls for a commit.
     ///
-    /// Only lag metrics and retention use this offset; the queue's changelog is the authoritative record of finished
-    /// jobs. The commit is therefore not fsynced, and a later call retries it if it fails.
+    /// Only lag metrics and retention use this offset; the queue's internal state topic is the authoritative record of
+    /// finished jobs. The commit is therefore not fsynced, and a later call retries it if it fails.
     pub(crate) fn commit(&self, membership: &ExclusiveGroup, eagerness: CommitPolicy) {
         let to_be_committed = || self.jobs.lock().to_be_committed(eagerness);
         if to_be_committed().is_none() {
@@ -414,12 +423,13 @@ impl QueuePartition {
         }
     }
 
-    /// Returns whether the partition has reached `max_in_flight`.
+    /// Returns whether the partition's number of unfinished jobs has reached `max_in_flight`.
     pub(crate) fn is_full(&self) -> bool {
         self.jobs.lock().state.len() >= self.max_in_flight
     }
 
-    /// Returns the number of jobs in each phase, and the number of unread records.
+    /// Returns the counts of ready, taken, delayed and failed jobs, and the number of records not yet read from the
+    /// log.
     pub(crate) fn count(&self) -> (Count, u64) {
         let (jobs, _) = self.lock_and_tick();
         let (count, next) = (jobs.state.count(), jobs.state.next());
@@ -471,7 +481,8 @@ impl QueuePartition {
 }
 
 impl Jobs {
-    /// Returns the offset to commit, or `None` if no commit is due.
+    /// Returns the offset of the oldest unfinished job if the queue should now commit it for its consumer group, or
+    /// `None` if the policy `eagerness` calls for no commit yet.
     fn to_be_committed(&self, eagerness: CommitPolicy) -> Option<Offset> {
         let prefix = self.state.first_unfinished();
         // Always make the first commit: it creates the group, which retention may have to wait for.
@@ -482,7 +493,8 @@ impl Jobs {
     }
 }
 
-/// Whether to commit the group's offset immediately or only after enough progress.
+/// Whether a queue commits its consumer group's offset after any progress, or only after `COMMIT_EVERY` offsets or when
+/// no job is left.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CommitPolicy {
     Now,

@@ -11,10 +11,10 @@ use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::filter::ReadCommittedFilter;
 use crate::log::{Cursor, Fetched, Log};
 
-/// A zero-copy handle to a record. It keeps the record's segment mapped.
+/// A zero-copy handle to a job's record. It keeps the log segment that contains the record memory-mapped.
 #[derive(Clone, Debug)]
 pub(crate) struct JobRecord {
-    /// The batch, shared by all its records.
+    /// The record batch that contains this record, shared with the batch's other records.
     fetched: Arc<Fetched>,
     offset: Offset,
     timestamp: Timestamp,
@@ -94,7 +94,7 @@ pub(crate) struct Reader {
 /// The alert reason for jobs that are skipped because they are before the log start.
 pub(crate) const DELETED: &str = "they were deleted before the queue delivered them";
 
-/// The result of one read.
+/// The records that one `Reader::read` call returned, and the offset at which reading continues.
 pub(crate) struct Read {
     pub(crate) records: Vec<JobRecord>,
     /// The next offset to read. All records before it have been returned or skipped.
@@ -208,13 +208,15 @@ impl Reader {
         Ok(())
     }
 
-    /// Returns whether the reader has read all durable records and the log has more that are not synced yet.
+    /// Returns whether the log must be fsynced before this reader can continue: it has read all durable records, and
+    /// more have been appended.
     pub(crate) fn wants_sync(&self) -> bool {
         wants_sync(self.partition.log(), self.position)
     }
 }
 
-/// Returns whether the record at `position` is appended but not yet synced, and the log can still sync.
+/// Returns whether the record at offset `position` is appended but not yet fsynced. Returns `false` if the log has
+/// failed, because an fsync is then impossible.
 pub(crate) fn wants_sync(log: &Log, position: Offset) -> bool {
     position >= log.durable_end() && position < log.end() && log.failure().is_none()
 }

@@ -25,8 +25,8 @@ use crate::ring::Notify;
 
 /// Delay before a failed write to the dead-letter topic is retried.
 const DEAD_LETTER_RETRY: Duration = Duration::from_secs(1);
-/// Delay before the background timer writes a due dead letter. It gives a worker that calls `take` the chance to write
-/// it first.
+/// Extra time that the queue's background timer waits before it moves a failed job to the dead-letter topic. It gives a
+/// worker that calls `take` the chance to move the job first.
 const TIMER_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of dead letters that one call of `write_due_dead_letters` writes per partition.
 const DEAD_LETTERS_PER_PASS: usize = 16;
@@ -54,7 +54,8 @@ pub(crate) struct Shared {
     pub(crate) dead: Option<DeadLetters>,
     /// Round-robin counter that selects the partition to read first.
     next_partition: AtomicUsize,
-    /// Notified when a job is returned to the queue, or a full partition has room again.
+    /// Notifier that wakes waiting workers when a job is put back for redelivery, or a partition drops below
+    /// `max_in_flight`.
     changed: Notify,
     /// The earliest time at which a timer is scheduled to wake tasks waiting in `take_async`. No other lock is taken
     /// while this one is held.
@@ -129,8 +130,8 @@ impl Shared {
         &self.context.clock
     }
 
-    /// Delivers up to `max` jobs that are ready now. An error in one partition or in the dead-letter topic is returned
-    /// only if no job can be delivered.
+    /// Delivers up to `max` jobs that are ready now, after writing any failed jobs to the dead-letter topic. An error
+    /// from reading one partition, or from that write, is returned only if no job can be delivered.
     pub(crate) fn take_now(self: &Arc<Self>, max: usize) -> Result<Vec<Job>> {
         self.context.check_open()?;
         let mut problem = self.write_due_dead_letters().err();
@@ -198,17 +199,19 @@ impl Shared {
         self.context.check_open().is_err() || self.partitions.iter().any(QueuePartition::has_work)
     }
 
-    /// Returns the clock uptime at which the next timeout or retry delay ends in any partition.
+    /// Returns the broker uptime at which the next visibility timeout or retry delay ends in any partition of the
+    /// queue.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
         self.partitions.iter().filter_map(QueuePartition::next_tick).min()
     }
 
-    /// Returns the time until the next timeout or retry delay ends.
+    /// Returns the time until the next visibility timeout or retry delay of any job in the queue ends.
     pub(crate) fn until_next_tick(&self) -> Option<Duration> {
         Some(self.next_tick()?.saturating_sub(self.clock().uptime()))
     }
 
-    /// Returns all notifications that can make a job available: appends to each partition, and changes in the queue.
+    /// Returns the notifiers on which a worker waits for a job: one per partition for new records, and one for retried
+    /// jobs and freed `max_in_flight` capacity.
     pub(crate) fn notifications(&self) -> Vec<&Notify> {
         let appended = self.partitions.iter().map(|line| line.partition().visibility_notify(Default::default()));
         appended.chain([&self.changed]).collect()
@@ -243,7 +246,8 @@ impl Shared {
         }
     }
 
-    /// Acks one job without syncing, and returns the changelog offset to sync.
+    /// Writes one job's ack to the queue's changelog (its internal state topic) without an fsync. Returns the offset up
+    /// to which the changelog must be fsynced to make the ack durable.
     ///
     /// # Errors
     /// [`Error::DeliveryExpired`], or any error from the changelog append.
@@ -258,8 +262,8 @@ impl Shared {
         Ok(end)
     }
 
-    /// Acks several jobs of one partition without syncing. Returns the changelog offset to sync, and the deliveries
-    /// that had timed out.
+    /// Acks the deliveries in `answers`, which belong to the queue partition at index `line`, without an fsync. Returns
+    /// the offset up to which the queue's state topic must be fsynced, and the deliveries that had timed out.
     pub(crate) fn ack_partition(&self, line: usize, answers: &[DeliveryId]) -> Result<(Offset, Vec<DeliveryId>)> {
         let line = &self.partitions[line];
         let Acked { end, expired, has_made_room, wants_commit } = line.ack(answers)?;
@@ -273,19 +277,21 @@ impl Shared {
         Ok((end, expired))
     }
 
-    /// Blocks until the changelog up to `end` is as durable as the queue's ack setting requires.
+    /// Blocks until the acks written to the queue's internal state topic before offset `end` are as durable as
+    /// `ack_durability` requires.
     pub(crate) fn wait_for(&self, end: Offset) -> Result<()> {
         self.required_sync_offset(end).map_or(Ok(()), |end| self.table.changelog().sync_to(end))
     }
 
-    /// Async version of [`wait_for`](Self::wait_for).
+    /// Waits asynchronously until the acks before offset `end` of the queue's state topic are durable enough; see
+    /// [`wait_for`](Self::wait_for).
     pub(crate) async fn wait_for_async(&self, end: Offset) -> Result<()> {
         let Some(end) = self.required_sync_offset(end) else { return Ok(()) };
         self.table.changelog().until_synced(end).await
     }
 
-    /// Returns the offset up to which the changelog must be fsynced before an ack call may return, or `None` if the
-    /// call need not wait. `end` is the changelog offset just after the ack.
+    /// Returns the offset up to which the queue's internal state topic must be fsynced before an ack call may return,
+    /// or `None` if the call need not wait. `end` is the offset just after the ack in that topic.
     fn required_sync_offset(&self, end: Offset) -> Option<Offset> {
         match self.settings.ack_acks {
             Acks::Synced | Acks::Replicated if !seeded_bug!("queue_acks_before_sync") => Some(end),
@@ -315,8 +321,8 @@ impl Shared {
         }
     }
 
-    /// Handles a delivery that was dropped without an ack, retry or reject. Writes nothing: the delivery was recorded
-    /// when the job was taken.
+    /// Schedules the retry of a job whose `Delivery` was dropped without an ack, retry or reject. Writes nothing to
+    /// disk, because the delivery count was stored when the job was taken.
     pub(crate) fn drop_job(
         self: &Arc<Self>,
         DeliveryRef { partition_index: line, delivery_id: answered }: DeliveryRef,
@@ -374,7 +380,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Writes a bounded number of due dead letters. Continues after a failure, and returns the first error.
+    /// Writes failed jobs to the dead-letter topic, at most `DEAD_LETTERS_PER_PASS` per partition. Continues after a
+    /// failed write, and returns the first error.
     fn write_due_dead_letters(&self) -> Result<()> {
         let mut problem = None;
         for line in self.partitions.iter() {
@@ -389,7 +396,9 @@ impl Shared {
         problem.map_or(Ok(()), Err)
     }
 
-    /// Writes one job to the dead-letter topic, and marks the job as finished once the copy is on disk.
+    /// Writes a failed job of the partition `line` to the dead-letter topic, and marks the job as finished once the
+    /// copy is on disk. Picks the job at offset `wanted`, or the oldest if that is `None`. Returns the offset up to
+    /// which to fsync the queue's state topic, or `None` if no such job is due.
     fn write_dead_letter(&self, line: &QueuePartition, wanted: Option<Offset>) -> Result<Option<Offset>> {
         let Some(burial) = line.begin_dead_letter(wanted) else { return Ok(None) };
         let PendingDeadLetter { record, deliveries, reason } = burial;
@@ -433,8 +442,8 @@ impl Shared {
     }
 }
 
-/// Weak handle for reading a queue's metrics. It does not keep the queue open, so the name is free once the last queue
-/// handle is dropped.
+/// Weak handle for reading a queue's metrics. It does not keep the queue open, so the queue's name can be reused once
+/// the last `Queue` is dropped.
 #[derive(Clone)]
 pub(crate) struct Gauge {
     partitions: Weak<[QueuePartition]>,
@@ -471,8 +480,8 @@ impl Gauge {
     }
 }
 
-/// Lets the queue use the producers' linger timer to wake tasks waiting in `take_async`. The timer calls back through
-/// this trait; the queue has no batch to send.
+/// Lets the queue wake tasks waiting in `take_async` with the timer that producers use for `linger.ms`. That timer
+/// calls back only through `PendingBatch`, so the queue implements the trait although it has no batch to send.
 impl PendingBatch for Shared {
     fn submit_now(&self) {}
 
@@ -483,7 +492,8 @@ impl PendingBatch for Shared {
 }
 
 impl Drop for Shared {
-    /// Commits the final offsets for lag metrics. The queue itself recovers from the changelog.
+    /// Commits each partition's progress as a consumer group offset, so that lag metrics are current. The queue's acks
+    /// are stored separately, so recovery does not depend on this commit.
     fn drop(&mut self) {
         for line in self.partitions.iter() {
             line.commit(&self.membership, CommitPolicy::Now);

@@ -37,8 +37,8 @@ pub(crate) struct State<R> {
     expired: u64,
 }
 
-/// The jobs' offsets, indexed by phase so that the next due job is found quickly. Each job is in at most one of the
-/// indexes (invariant QUEUE-2).
+/// The offsets of unfinished jobs, in three sets: ready for delivery, waiting for a timeout or delay, and due for the
+/// dead-letter topic. The sets make the next due job quick to find. Each job is in at most one set (invariant QUEUE-2).
 #[derive(Debug, Default)]
 struct PhaseIndex {
     ready: BTreeSet<Offset>,
@@ -46,7 +46,7 @@ struct PhaseIndex {
     failed: BTreeSet<Offset>,
 }
 
-/// An unfinished job.
+/// A work queue job that has been read from the log, and is not yet acked or dead-lettered.
 #[derive(Debug)]
 struct Job<R> {
     record: R,
@@ -57,7 +57,7 @@ struct Job<R> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     Ready,
-    /// Held by a worker until the visibility timeout ends at `until`.
+    /// A worker holds the job until its visibility timeout ends at `until` (broker uptime).
     Taken {
         until: Duration,
     },
@@ -70,7 +70,7 @@ enum Phase {
         reason: Reason,
         due: Option<Duration>,
     },
-    /// Being written to the dead-letter topic.
+    /// A thread is writing the job to the dead-letter topic, so no other thread may do so.
     DeadLettering {
         reason: Reason,
     },
@@ -87,7 +87,7 @@ pub(crate) enum Reason {
     TimedOut,
     /// The worker dropped the last allowed delivery, or panicked.
     Dropped,
-    /// The process ended during the last delivery.
+    /// The process crashed or exited while a worker held the job's last allowed delivery.
     Interrupted,
 }
 
@@ -104,7 +104,7 @@ impl Reason {
     }
 }
 
-/// The outcome of returning a job to the queue.
+/// The outcome of retrying a job: it is either redelivered or dead-lettered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RetryOutcome {
     /// The job will be redelivered.
@@ -113,7 +113,7 @@ pub(crate) enum RetryOutcome {
     Exhausted,
 }
 
-/// The number of jobs in each phase.
+/// Job counts of one queue partition, for metrics: ready, held by a worker, delayed, failed and so on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Count {
     pub(crate) ready: u64,
@@ -125,7 +125,8 @@ pub(crate) struct Count {
 }
 
 impl<R> State<R> {
-    /// Creates the state machine from the persisted state.
+    /// Creates the job state of one queue partition from its stored acks and delivery counts. A job is dead-lettered
+    /// after `deliveries_max` deliveries.
     pub(crate) fn new(saved: PersistedState, deliveries_max: u32) -> Self {
         Self {
             deliveries_max,
@@ -153,7 +154,8 @@ impl<R> State<R> {
         self.saved.undone_in(offsets)
     }
 
-    /// Returns the offset of the oldest unfinished job, or `next` if there is none. All earlier offsets are finished.
+    /// Returns the offset of the oldest unfinished job, or the next offset to read from the log if there is no such
+    /// job. All earlier offsets are finished.
     pub(crate) fn first_unfinished(&self) -> Offset {
         self.jobs.first_key_value().map_or(self.next, |(offset, _)| *offset)
     }
@@ -163,7 +165,8 @@ impl<R> State<R> {
         self.jobs.len()
     }
 
-    /// Adds a record from the log as a job, unless the persisted state says that it is finished.
+    /// Adds a record from the log as a job, unless the job was finished before the queue was opened. `now` (broker
+    /// uptime) and `wall` (wall-clock time) are used to resume a stored retry delay.
     pub(crate) fn admit(&mut self, offset: Offset, record: R, now: Duration, wall: Timestamp) {
         assert!(offset >= self.next, "offset {offset} was admitted out of order; the next offset is {}", self.next);
         self.next = offset + 1;
@@ -184,13 +187,14 @@ impl<R> State<R> {
         self.phase_index.enter(offset, phase);
     }
 
-    /// Advances `next` to `offset`. The log must have no unread records before `offset`.
+    /// Advances the next offset to read from the log to `offset`. The log must have no unread records before `offset`.
     pub(crate) fn advance_to(&mut self, offset: Offset) {
         self.next = self.next.max(offset);
         self.saved.add(&StateUpdate::Base(self.next));
     }
 
-    /// Processes all visibility timeouts and delays that have ended by `now`.
+    /// Processes the visibility timeouts and retry delays that have ended by `now`. Each affected job becomes ready for
+    /// delivery, or due for the dead-letter topic if it may not be delivered again.
     pub(crate) fn tick(&mut self, now: Duration) {
         while let Some((_, offset)) = self.phase_index.timers.first().copied().filter(|(time, _)| *time <= now) {
             let used_up = self.is_used_up(offset);
@@ -206,7 +210,8 @@ impl<R> State<R> {
         }
     }
 
-    /// Returns the time of the earliest timer, when [`tick`](Self::tick) next has work.
+    /// Returns the broker uptime at which the next visibility timeout or retry delay ends. [`tick`](Self::tick) has
+    /// work from then on.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
         self.phase_index.timers.first().map(|(time, _)| *time)
     }
@@ -219,7 +224,8 @@ impl<R> State<R> {
         self.phase_index.failed.first().map(|_| Duration::ZERO).or_else(timer)
     }
 
-    /// Returns up to `max` ready jobs, oldest first, each with the number of its next delivery.
+    /// Returns the offsets of up to `max` jobs that are ready for delivery, oldest first, each with the delivery count
+    /// that its next delivery will have.
     pub(crate) fn ready(&self, max: usize) -> impl Iterator<Item = (Offset, u32)> {
         self.phase_index.ready.iter().take(max).map(|offset| (*offset, self.jobs[offset].deliveries.saturating_add(1)))
     }
@@ -229,7 +235,7 @@ impl<R> State<R> {
         self.phase_index.ready.len()
     }
 
-    /// Returns whether a job is ready or a dead letter is due.
+    /// Returns whether a job is ready for delivery, or a failed job is due to be written to the dead-letter topic.
     pub(crate) fn has_work(&self) -> bool {
         !self.phase_index.ready.is_empty() || !self.phase_index.failed.is_empty()
     }
@@ -242,14 +248,15 @@ impl<R> State<R> {
         &job.record
     }
 
-    /// Returns whether this delivery is the job's current one and has not timed out.
+    /// Returns whether a worker still holds the job at `offset`: `delivery` equals the job's current delivery count,
+    /// and its visibility timeout has not ended by `now`.
     pub(crate) fn is_held(&self, offset: Offset, delivery: u32, now: Duration) -> bool {
         self.jobs
             .get(&offset)
             .is_some_and(|job| job.deliveries == delivery && matches!(job.phase, Phase::Taken { until } if until > now))
     }
 
-    /// Moves the visibility deadline of a taken job to `until`.
+    /// Makes the visibility timeout of the job at `offset`, which a worker must hold, end at `until`.
     pub(crate) fn extend(&mut self, offset: Offset, until: Duration) {
         debug_assert!(
             matches!(self.phase(offset), Phase::Taken { .. }),
@@ -279,8 +286,8 @@ impl<R> State<R> {
         self.enter(offset, Phase::Failed { reason, due: None });
     }
 
-    /// Claims a job that is due for the dead-letter topic: the one at `wanted`, or else the oldest. No other caller can
-    /// claim it meanwhile.
+    /// Claims a failed job so that the caller alone writes it to the dead-letter topic: the job at offset `wanted`, or
+    /// the oldest if `wanted` is `None`. Returns its offset and why it failed, or `None` if no such job is due.
     pub(crate) fn begin_dead_letter(&mut self, wanted: Option<Offset>) -> Option<(Offset, Reason)> {
         let offset = match wanted {
             Some(offset) => Some(offset).filter(|offset| self.phase_index.failed.contains(offset)),
@@ -308,7 +315,7 @@ impl<R> State<R> {
         self.jobs.values().next().map(|job| &job.record)
     }
 
-    /// Counts the jobs in each phase. O(jobs).
+    /// Counts the jobs that are ready, held by a worker, delayed or failed. Takes time linear in the number of jobs.
     pub(crate) fn count(&self) -> Count {
         let jobs = self.jobs.len() as u64;
         let done = self.next - self.first_unfinished() - jobs;
@@ -333,7 +340,8 @@ impl<R> State<R> {
         self.jobs.get(&offset).unwrap_or_else(|| no_job(offset)).phase
     }
 
-    /// Sets a job's phase, and moves the job to the index for that phase (invariant QUEUE-2).
+    /// Sets the phase (ready, taken, delayed and so on) of the job at `offset`, and updates `phase_index` to match
+    /// (invariant QUEUE-2).
     fn enter(&mut self, offset: Offset, phase: Phase) -> &mut Job<R> {
         let job = self.jobs.get_mut(&offset).unwrap_or_else(|| no_job(offset));
         self.phase_index.leave(offset, std::mem::replace(&mut job.phase, phase));
@@ -380,8 +388,8 @@ impl PhaseIndex {
 
 #[cfg(test)]
 impl<R> State<R> {
-    /// Asserts that every job's offset is below `next` (invariant QUEUE-1), and that every job is in exactly the index
-    /// that its phase requires (invariant QUEUE-2).
+    /// Asserts that every job's offset is below the next offset to read (invariant QUEUE-1), and that `phase_index`
+    /// lists every job under its current phase and nowhere else (invariant QUEUE-2).
     pub(crate) fn check(&self) {
         let PhaseIndex { ready, timers, failed: doomed } = &self.phase_index;
         for (offset, job) in &self.jobs {

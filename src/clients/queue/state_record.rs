@@ -31,15 +31,15 @@ const KIND_DONE: u8 = 2; // F-21
 const KIND_TAKEN: u8 = 3; // F-21
 const KIND_DELAYED: u8 = 4; // F-21
 
-/// Size of the largest encoded update, which is one with a retry delay.
+/// Size in bytes of the largest encoded `StateUpdate`: a delivery count with a retry delay.
 const UPDATE_LEN_MAX: usize = 29;
 
 const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("it is not a valid queue state record");
 
-/// Maximum number of updates per changelog record, which keeps records far below the size limit.
+/// Maximum number of `StateUpdate`s in one stored record, which keeps the record far below the message size limit.
 const UPDATES_PER_RECORD: usize = 1024;
 
-/// Identifies one partition of one queue in the changelog.
+/// The record key in the internal topic that stores queue state. It identifies one partition of one queue.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Key {
     pub(crate) queue: String,
@@ -50,7 +50,7 @@ pub(crate) struct Key {
 /// One update to the persisted state of a queue partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum StateUpdate {
-    /// Discards all earlier state and restarts the queue at this offset.
+    /// Discards the partition's earlier acks and delivery counts, and restarts delivery at this offset.
     Begin(Offset),
     /// All jobs before this offset are finished.
     Base(Offset),
@@ -82,19 +82,20 @@ impl RetryDelay {
         Self { not_before: Timestamp(not_before), delay_ms }
     }
 
-    /// Returns the remaining delay: zero after the deadline, and never more than the original delay.
+    /// Returns how much of the retry delay remains at `now`: zero after the deadline, and never more than the original
+    /// delay.
     pub(crate) fn left(self, now: Timestamp) -> Duration {
         let left = self.not_before.0.saturating_sub(now.0).max(0).unsigned_abs();
         Duration::from_millis(left.min(self.delay_ms))
     }
 }
 
-/// The persisted state of one queue partition: the result of merging all its updates.
+/// The stored acks and delivery counts of one queue partition: the result of merging all its `StateUpdate`s.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct PersistedState {
     /// All jobs before this offset are finished.
     base: Offset,
-    /// The finished offsets after `base`.
+    /// The offsets of jobs that finished out of order, while an earlier job is still unfinished.
     done: Ranges,
     /// The jobs that were delivered but are not finished.
     attempts: BTreeMap<Offset, Attempts>,
@@ -115,19 +116,19 @@ impl PersistedState {
         self.attempts.get(&offset).copied()
     }
 
-    /// Returns the number of finished offsets after the base offset.
+    /// Returns the number of jobs that finished out of order, that is, whose offset is after the first unfinished one.
     pub(crate) fn done_beyond(&self) -> u64 {
         self.done.len()
     }
 
-    /// Counts the offsets in a range that are not done.
+    /// Counts the offsets in `offsets` whose jobs are not recorded as finished.
     pub(crate) fn undone_in(&self, offsets: &Range<Offset>) -> u64 {
         let (start, end) = (offsets.start.max(self.base), offsets.end);
         let done: u64 = self.done.iter().map(|done| done.end.min(end).saturating_sub(done.start.max(start))).sum();
         end.saturating_sub(start) - done
     }
 
-    /// Merges one update into the state.
+    /// Applies one update, such as an ack or a new delivery count, to this queue partition's state.
     pub(crate) fn add(&mut self, note: &StateUpdate) {
         match note {
             StateUpdate::Begin(offset) => *self = Self { base: *offset, ..Self::default() },
@@ -148,7 +149,8 @@ impl PersistedState {
         };
     }
 
-    /// Drops the entries that an update has made obsolete, and advances the base offset.
+    /// Drops the delivery counts of the jobs that are finished after the update `note`, and advances `base` to the
+    /// first unfinished offset.
     fn forget_done(&mut self, note: &StateUpdate) {
         match note {
             StateUpdate::Tried(offset, _) => {
@@ -173,7 +175,7 @@ impl PersistedState {
         }
     }
 
-    /// Returns updates that rebuild this state when they are replayed.
+    /// Returns updates that rebuild this queue partition's acks and delivery counts when they are replayed.
     pub(crate) fn to_updates(&self) -> Vec<StateUpdate> {
         let base = std::iter::once(StateUpdate::Base(self.base));
         let done = self.done.iter().map(StateUpdate::Done);
@@ -214,7 +216,7 @@ impl Ranges {
         self.end_of(offset).is_some()
     }
 
-    /// Returns the end of the range that contains `offset`.
+    /// Returns the exclusive end of the stored range that contains `offset`, or `None` if `offset` is not in this set.
     fn end_of(&self, offset: Offset) -> Option<Offset> {
         self.by_start.range(..=offset).next_back().map(|(_, end)| *end).filter(|end| *end > offset)
     }
@@ -246,7 +248,8 @@ pub(crate) fn encode_key(key: &Key) -> Vec<u8> {
     bytes
 }
 
-/// Encodes updates as changelog record values, using as many records as needed.
+/// Encodes the updates in `notes` as record values for the internal topic that stores queue state. Each value holds a
+/// version and up to `UPDATES_PER_RECORD` updates.
 pub(crate) fn encode_values(notes: &[StateUpdate]) -> impl Iterator<Item = Vec<u8>> {
     notes.chunks(UPDATES_PER_RECORD).map(|notes| {
         let mut bytes = Vec::with_capacity(2 + UPDATE_LEN_MAX * notes.len());

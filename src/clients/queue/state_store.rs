@@ -16,13 +16,15 @@ use crate::common::error::Result;
 use crate::common::types::{Offset, TopicId};
 use crate::platform::sync::plain::Mutex;
 
-/// Name of the internal topic. In a cluster each queue has its own topic, `__queue_state.<queue>`, because queues can
-/// be open on different nodes.
+/// Name of the internal topic (the changelog) that stores the work queues' acks and delivery counts. In a cluster each
+/// queue has its own topic, `__queue_state.<queue>`, because queues can be open on different nodes.
 const QUEUE_TOPIC: &str = "__queue_state";
-/// Number of rows copied in one step when the changelog is compacted by rewriting the current state.
+/// Number of queue partitions whose state is copied in one step of compaction, which rewrites the current state to the
+/// internal topic that stores it.
 const ROWS_AT_ONCE: usize = 16;
 
-/// The queue state store: one row per queue partition, backed by a changelog.
+/// The store for work queues' acks and delivery counts. It keeps one row in memory per queue partition, and appends
+/// every update to an internal topic, the changelog.
 #[derive(Debug)]
 pub(crate) struct Table {
     changelog: Changelog,
@@ -41,7 +43,8 @@ struct Row {
     saved: PersistedState,
 }
 
-/// Index of a row. It is valid while the state store is open.
+/// Index of one queue partition's row (its acks and delivery counts) in the state store. It is valid while the store is
+/// open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RowId(usize);
 
@@ -56,8 +59,8 @@ impl Rows {
         id
     }
 
-    /// Keeps only the rows of `topics`, and so discards those of deleted topics. This is safe because topic IDs are
-    /// never reused. The discarded rows leave the changelog at its next compaction.
+    /// Keeps only the queue state of partitions in `topics`, and so discards the state for deleted topics. This is safe
+    /// because topic IDs are never reused. The discarded state stays on disk until the next compaction.
     fn of_topics(self, topics: &BTreeSet<TopicId>) -> Self {
         let Self { by_key, rows } = self;
         let mut rows: Vec<Option<Row>> = rows.into_iter().map(Some).collect();
@@ -71,7 +74,7 @@ impl Rows {
 }
 
 impl Table {
-    /// Opens the changelog and replays it.
+    /// Opens the internal topic (changelog) that stores the state of `queue`, and replays it into memory.
     ///
     /// # Errors
     /// As [`Changelog::open`].
@@ -87,12 +90,14 @@ impl Table {
         Ok(Self { changelog, rows: Mutex::new(rows.of_topics(&registry.ids())) })
     }
 
-    /// Returns whether the changelog exists. [`open`](Self::open) creates it otherwise.
+    /// Returns whether the internal topic that stores the state of `queue` exists. [`open`](Self::open) creates it
+    /// otherwise.
     pub(crate) fn exists(registry: &Registry, queue: &str) -> bool {
         Changelog::exists(registry, &topic_of(registry, queue))
     }
 
-    /// Discards the state that `queue` has for these partitions. Returns the [changelog](Self::changelog) offset to sync.
+    /// Discards the acks and delivery counts that `queue` has for the partitions in `places`. Returns the offset up to
+    /// which the caller must fsync the [changelog](Self::changelog) to make that durable.
     ///
     /// # Errors
     /// As [`append`](Self::append). Some partitions may have been reset.
@@ -107,21 +112,21 @@ impl Table {
         Ok(end)
     }
 
-    /// Returns the row for `key`, creating it if needed.
+    /// Returns the ID of the row that holds the state of the queue partition `key`. Creates an empty row if needed.
     pub(crate) fn row(&self, key: &Key) -> RowId {
         self.rows.lock().id(key)
     }
 
-    /// Returns a copy of a row's state.
+    /// Returns a copy of the acks and delivery counts of the queue partition that `row` identifies.
     pub(crate) fn saved(&self, row: RowId) -> PersistedState {
         self.rows.lock().rows[row.0].saved.clone()
     }
 
-    /// Appends updates without syncing and applies them to the row. Returns the [changelog](Self::changelog) offset to
-    /// sync.
+    /// Appends the updates in `notes` to the [changelog](Self::changelog) without an fsync, and applies them to the
+    /// queue partition's state in memory. Returns the offset up to which the caller must fsync the changelog.
     ///
     /// # Errors
-    /// Any error from the append. The row in memory is unchanged then.
+    /// Any error from the append. The state in memory is unchanged then.
     pub(crate) fn append(&self, row: RowId, notes: &[StateUpdate]) -> Result<Offset> {
         let mut rows = self.rows.lock();
         let Row { key, saved } = &mut rows.rows[row.0];
@@ -131,14 +136,14 @@ impl Table {
         Ok(end)
     }
 
-    /// Drops a row's entries before `offset` from memory. The group's committed offset already records them as
-    /// finished.
+    /// Drops a queue partition's acks and delivery counts before `offset` from memory. The committed offset of the
+    /// queue's consumer group already records those jobs as finished.
     pub(crate) fn advance_to(&self, row: RowId, offset: Offset) {
         self.rows.lock().rows[row.0].saved.add(&StateUpdate::Base(offset));
     }
 
-    /// Rewrites the changelog if most of its records are obsolete. A rewrite waits for the disk, so call this without
-    /// holding a lock.
+    /// Compacts the internal topic that stores the queue state, if most of its records are obsolete. Compaction waits
+    /// for the disk, so call this without holding a lock.
     pub(crate) fn compact_if_needed(&self) {
         let live = self.rows.lock().rows.len();
         if self.changelog.needs_rewrite(live) {
@@ -164,7 +169,7 @@ impl Table {
         })
     }
 
-    /// Returns the changelog, so that callers can sync it.
+    /// Returns the internal topic to which this store appends its updates, so that callers can fsync it.
     pub(crate) fn changelog(&self) -> &Changelog {
         &self.changelog
     }

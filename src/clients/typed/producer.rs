@@ -124,7 +124,7 @@ pub struct TypedProducer<T, C> {
     bytes: Vec<u8>,
 }
 
-/// The maximum capacity that the encoding buffer keeps between sends.
+/// The maximum capacity, in bytes, that a typed producer's buffer for encoded values keeps between sends.
 const BYTES_KEPT: usize = 256 << 10;
 
 impl<T, C: Codec<T>> TypedProducer<T, C> {
@@ -232,8 +232,8 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
         &mut self.producer
     }
 
-    /// Clears the buffer and encodes the record's value into it. Returns the value's byte range, or `None` for a
-    /// tombstone.
+    /// Encodes the record's value into the producer's reusable buffer, replacing its contents. Returns the value's byte
+    /// range in that buffer, or `None` for a tombstone.
     fn encode(&mut self, record: &TypedRecord<'_, T>) -> Result<Option<Range<usize>>> {
         self.clear();
         self.append(record)

@@ -46,9 +46,10 @@ struct DrainingPartitions {
     revoked: Option<Revoked>,
 }
 
-/// A snapshot of the worker pool's state.
+/// A snapshot of the `for_each_key` worker pool: its free capacity, whether it is idle, and whether a record has
+/// failed.
 struct PoolStatus {
-    /// The number of records that may still be fetched.
+    /// The number of records that may still be fetched without exceeding `max_in_flight`.
     room: usize,
     is_idle: bool,
     has_failed: bool,
@@ -60,7 +61,8 @@ impl<'r, E> Dispatcher<'r, E> {
         Self { consumer, settings, pool, progress: fed, tracks, draining: leaving, skipped }
     }
 
-    /// Polls, dispatches and commits until the run is stopped, times out or fails.
+    /// Runs the main loop of `for_each_key`: polls records, passes them to the worker threads and commits the finished
+    /// ones. Returns on a stop request, the idle timeout or a failure.
     pub(crate) fn run(&mut self) -> Result<()> {
         let Settings { commit_every, idle_timeout, stop, .. } = self.settings;
         let mut next_commit = Deadline::after(*commit_every);
@@ -136,7 +138,8 @@ impl<'r, E> Dispatcher<'r, E> {
         taken_up
     }
 
-    /// Removes `partitions` from the map of assigned partitions, and returns the scheduler's track ID for each of them.
+    /// Removes `partitions` from the map of assigned partitions, and returns the IDs under which the scheduler tracks
+    /// their progress.
     fn tracks_of<'a>(&mut self, partitions: impl Iterator<Item = &'a TopicPartition>) -> Vec<TrackId> {
         let gone: Vec<_> = partitions.collect();
         let fed = &self.progress;
@@ -168,8 +171,9 @@ impl<'r, E> Dispatcher<'r, E> {
         self.consumer.joined.as_ref().map(|joined| joined.member().wait())
     }
 
-    /// Blocks until the dispatcher has something to do or `deadline` passes. New records end the wait only if fewer
-    /// than `max_in_flight` records are in flight.
+    /// Blocks until there is something to fetch, release or report, or `deadline` passes. New records end the wait only
+    /// if fewer than `max_in_flight` records are in flight. The workers becoming idle ends it only if `is_known_idle`
+    /// is `false`.
     fn wait(&self, deadline: Deadline, is_known_idle: bool) {
         let Self { consumer, settings, pool, draining: leaving, .. } = self;
         let waits = self.wait_guard();

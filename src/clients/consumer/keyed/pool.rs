@@ -16,11 +16,12 @@ use crate::common::types::{Offset, TopicPartition};
 use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::ring::Notify;
 
-/// The state shared by the dispatcher and the workers.
+/// The state that the worker threads of `for_each_key` share with the dispatcher, the thread that polls and commits.
 pub(crate) struct Pool<E> {
-    /// The schedule and the results. User code never runs under this lock.
+    /// The records in flight, the count of processed records, and the failures. User code never runs under this lock.
     state: Mutex<State<E>>,
-    /// Signalled when a record becomes ready or the run ends.
+    /// Condition variable that wakes the worker threads when a record is ready to process or `ForEachKey::run` is
+    /// ending.
     for_workers: Condvar,
     /// Wakes the dispatcher. It is signalled when more records may be fetched, all workers become idle, the last
     /// started record of a revoked partition finishes, or a record fails.
@@ -104,7 +105,8 @@ impl Work {
         }
     }
 
-    /// Runs the callback on the record. Returns the reason if it fails.
+    /// Calls the user's callback `work` on this record. Returns the callback's error or panic message, or `None` on
+    /// success.
     fn run<E>(&self, work: &impl Fn(ConsumerRecord<'_>) -> Result<(), E>) -> Option<Reason<E>> {
         // Unwind safety: the callback can only leave its own state inconsistent, and the caller is told about the
         // panic.
@@ -140,7 +142,7 @@ impl<E> Pool<E> {
         self.for_workers.notify_all();
     }
 
-    /// Returns the notifier that wakes the dispatcher.
+    /// Returns the notifier with which workers wake the dispatcher, the thread that polls and commits.
     pub(crate) fn notifier(&self) -> &Notify {
         &self.for_dispatcher
     }
@@ -150,7 +152,7 @@ impl<E> Pool<E> {
         state.room(self.in_flight_max)
     }
 
-    /// Runs a worker: processes ready records until the run ends.
+    /// Runs one worker thread: calls the user's callback `work` on each ready record until `ForEachKey::run` ends.
     fn work(&self, work: &impl Fn(ConsumerRecord<'_>) -> Result<(), E>) {
         let mut state = self.state.lock();
         loop {
@@ -221,7 +223,8 @@ impl<E> State<E> {
         !self.failures.is_empty()
     }
 
-    /// Returns whether the dispatcher must be woken now that the job `done` has ended.
+    /// Returns whether a worker that has just ended the job `done` must wake the polling thread: a record failed, all
+    /// workers are idle, a revoked partition has no work left, or more records may be fetched.
     fn should_wake_dispatcher(&self, done: JobId, in_flight_max: usize) -> bool {
         self.has_failed()
             || self.schedule.is_idle()

@@ -38,7 +38,7 @@ pub(crate) struct Schedule<J> {
 /// sequentially, which is harmless.
 type LaneId = u64;
 
-/// A record to process.
+/// A record for a worker thread to process (`payload`), with the ID by which the worker reports the result.
 #[derive(Debug)]
 pub(crate) struct Job<J> {
     pub(crate) id: JobId,
@@ -53,17 +53,18 @@ pub(crate) struct JobId {
     lane: Option<LaneId>,
 }
 
-/// The progress of one partition.
+/// The processing progress of one partition in `for_each_key`: which records have started, and which can be committed.
 #[derive(Debug)]
 struct Track {
     /// The records that cannot be committed yet, in offset order. The first one is unfinished.
     outstanding: VecDeque<Outstanding>,
-    /// The offset after the last added or skipped record.
+    /// The offset after the last record of this partition that was scheduled, or skipped because it needs no
+    /// processing.
     through: Offset,
-    /// The offset after the highest started record.
+    /// The offset after the highest-offset record of this partition that a worker has started.
     begun: Offset,
-    /// The cutoff for starting records: none at or after this offset is started. It is `Offset::MAX` until the run ends
-    /// or the partition is revoked or lost.
+    /// The cutoff for starting records: no worker starts one at or after this offset. It is `Offset::MAX` until
+    /// `ForEachKey::run` begins to stop or the partition is revoked or lost.
     bound: Offset,
     /// The number of records that are queued, ready or running.
     pending: usize,
@@ -95,7 +96,8 @@ impl<J> Schedule<J> {
         self.tracks.len() - 1
     }
 
-    /// Adds a record. The records of one partition must be added in offset order.
+    /// Schedules a record of the partition `track`, to run after earlier records with the same `key`. The records of
+    /// one partition must be added in offset order.
     pub(crate) fn add(&mut self, track: TrackId, offset: Offset, key: Option<&[u8]>, payload: J) {
         let lane = key.map(|key| self.hasher.hash_one((track, key)));
         let at = &mut self.tracks[track];
@@ -141,7 +143,8 @@ impl<J> Schedule<J> {
         ticket.lane.into_iter().for_each(|lane| self.advance_lane(lane));
     }
 
-    /// Marks a started record as failed and ends the run. No later record of its partition is started.
+    /// Marks a started record as failed, and begins to stop processing in all partitions. No later record of the failed
+    /// record's partition is started.
     pub(crate) fn fail(&mut self, ticket: JobId) {
         let track = &mut self.tracks[ticket.track];
         track.bound = ticket.offset.min(track.bound);
@@ -151,8 +154,8 @@ impl<J> Schedule<J> {
         ticket.lane.into_iter().for_each(|lane| self.advance_lane(lane));
     }
 
-    /// Ends the run. In each partition, the records up to the highest started one are still processed, so that no
-    /// unprocessed record lies before a finished one. All later records are dropped.
+    /// Stops scheduling in all partitions. In each, the records up to the highest started offset are still processed,
+    /// so that no unprocessed record lies before a finished one. All later records are dropped.
     pub(crate) fn end(&mut self) {
         if !self.is_ending {
             self.is_ending = true;
@@ -218,7 +221,8 @@ impl<J> Schedule<J> {
         self.is_ending
     }
 
-    /// Returns the number of added records that cannot be committed yet.
+    /// Returns the number of scheduled records whose offsets cannot be committed yet, because they or earlier records
+    /// of their partition are unfinished.
     pub(crate) fn outstanding(&self) -> usize {
         self.outstanding
     }
@@ -246,12 +250,13 @@ impl<J> Schedule<J> {
 }
 
 impl Track {
-    /// Sets the cutoff, `bound`, so that no record after the highest started one can start.
+    /// Stops this partition from starting any record beyond the highest offset that a worker has already started.
     fn end(&mut self) {
         self.bound = self.bound.min(self.begun);
     }
 
-    /// Marks a record as finished. Returns how many records became committable.
+    /// Marks the record at `offset` as finished. Returns how many records can now be committed as a result, which is 0
+    /// if an earlier record is unfinished.
     fn finish(&mut self, offset: Offset) -> usize {
         let at = self.outstanding.partition_point(|record| record.offset < offset);
         let record = &mut self.outstanding[at];

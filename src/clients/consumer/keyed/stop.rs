@@ -29,7 +29,7 @@ impl StopHandle {
         self.0.notify.notify_all();
     }
 
-    /// Returns the notifier that `stop` signals.
+    /// Returns the notifier that `stop` signals to wake a waiting `ForEachKey::run`.
     pub(crate) fn notifier(&self) -> &Notify {
         &self.0.notify
     }
