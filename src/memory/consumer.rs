@@ -148,8 +148,8 @@ impl<T> Consumer<T> {
         self.reader.missed()
     }
 
-    /// Returns whether the group misses values instead of blocking producers when the topic is full. A group is lossy if
-    /// its first member requested it, or if the topic uses [`OnFull::DropOldest`](crate::OnFull::DropOldest).
+    /// Returns whether the group misses values instead of blocking producers when the topic is full. A group is lossy
+    /// if its first member requested it, or if the topic uses [`OnFull::DropOldest`](crate::OnFull::DropOldest).
     pub fn is_lossy(&self) -> bool {
         self.reader.is_lossy()
     }
