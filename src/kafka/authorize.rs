@@ -44,8 +44,9 @@ pub(crate) fn check(session: &RequestContext, operation: Operation, resource: &R
     })
 }
 
-/// Returns the `authorized_operations` bit field for `resource`, or [`NOT_REQUESTED`] if `is_asked` is false. For the
-/// cluster resource, returns 0 unless the client has the Describe permission.
+/// Returns Kafka's `authorized_operations` bit field: the operations that the client may perform on `resource`. Returns
+/// [`NOT_REQUESTED`] if the request did not ask for the field (`is_asked`). For the cluster resource, returns 0 unless
+/// the client has the Describe permission.
 pub(crate) fn operations(session: &RequestContext, is_asked: bool, resource: &Resource<'_>) -> i32 {
     let of_kind = match resource.kind() {
         _ if !is_asked => return NOT_REQUESTED,

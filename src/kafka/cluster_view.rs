@@ -78,7 +78,7 @@ pub(crate) struct Leadership {
 pub(crate) struct Membership(pub(crate) Arc<dyn ClusterView>);
 
 impl BrokerService for Membership {
-    /// Does nothing: this service has no background work to stop.
+    /// Does nothing when the broker shuts down, because `Membership` has no background work to stop.
     fn end(&self) {}
 
     fn wait_ended(&self) {}

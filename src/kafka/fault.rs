@@ -90,7 +90,7 @@ enum Kind {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Effect {
-    /// The request is handled normally, and only the response is delayed.
+    /// The broker handles the request normally. The injected fault only delays the response.
     Served,
     Refused(ErrorCode),
     Disconnected,
@@ -199,7 +199,8 @@ pub struct InjectedFault {
 /// The faults injected into one listener.
 #[derive(Debug)]
 pub(crate) struct FaultInjector {
-    /// Whether any request fault can still fire. If not, requests skip the lock.
+    /// Whether any injected fault that targets a Kafka API can still fire. If not, requests do not lock the list of
+    /// faults.
     is_active: AtomicBool,
     /// The injected faults, in order. Lock order: this lock first, then the topic registry's locks.
     lines: Mutex<Vec<FaultEntry>>,
@@ -296,7 +297,8 @@ impl FaultInjector {
         self.is_active.store(lines.iter().any(is_open), Ordering::Relaxed);
     }
 
-    /// Returns the first fault that matches the request, if any, and counts the hit.
+    /// Returns the first injected fault that matches `request` and can still fire, if any, and increments the number of
+    /// times that it has fired.
     fn strike<'a>(&self, api: Api, session: &RequestContext, request: &impl Refuse<'a>) -> Option<Fault> {
         let lines = self.lines.lock();
         // A former leader rejects the request without executing it, so `drop_response` must not fire.
@@ -324,7 +326,7 @@ impl FaultInjector {
 #[derive(Debug)]
 pub(crate) enum Disconnect {
     Malformed(WireError),
-    /// An injected fault fired.
+    /// A fault that a test injected into the listener requires the disconnect.
     Scripted,
 }
 
@@ -354,7 +356,8 @@ pub(crate) async fn answer<'a>(
     Box::pin(answer_or_fail(script, session, header, body)).await
 }
 
-/// Defines [`Api`] and the fault-aware dispatch to its handlers. Each line is `Name key: Request => handler;`.
+/// Defines [`Api`], and the dispatcher that applies injected faults before it calls an API's handler. Each input line
+/// is `Name api_key: RequestType => handler;`.
 macro_rules! apis {
     ($($(#[$about:meta])* $api:ident $key:literal: $request:ty => $family:ident::$handler:ident;)*) => {
         /// A Kafka API into which a [`Fault`] can be injected.

@@ -10,22 +10,24 @@ use std::sync::Arc;
 use crate::kafka::protocol::messages::header::RequestHeader;
 use crate::kafka::protocol::wire::{Reader, WireError};
 
-/// Size of the length prefix of each frame.
+/// Size in bytes of the length prefix that precedes each Kafka request on a connection.
 const LENGTH_BYTES: usize = 4;
-/// Minimum buffer size, enough for most requests.
+/// Minimum size of a connection's receive buffer in bytes, enough for most requests.
 const BUFFER_MIN: usize = 4 << 10;
-/// Bytes to reserve for a large frame before they have arrived. Beyond this size, the buffer at most doubles at a time.
+/// Number of bytes that the receive buffer reserves for a large request before they have arrived. Beyond this size, the
+/// buffer at most doubles at a time.
 const AHEAD: usize = 64 << 10;
 
 /// A connection's receive buffer, and the position of the next request in it.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    /// The buffer. It grows with the bytes received, never with the length that a frame declares.
+    /// The bytes received from the socket. This buffer grows as bytes arrive, never to the length that a request's
+    /// prefix declares.
     received: Vec<u8>,
-    /// Start of the next frame. The bytes before it have been consumed.
+    /// Index in `received` at which the next request's length prefix starts. The bytes before it have been consumed.
     start: usize,
     frame_bytes_max: usize,
-    /// The most recent client ID, cached because it rarely changes.
+    /// The `client.id` of the most recent request, cached because it rarely changes.
     client_id: Arc<str>,
 }
 
@@ -34,11 +36,11 @@ pub(crate) struct Connection {
 pub(crate) struct Request<'a> {
     pub(crate) header: RequestHeader<'a>,
     pub(crate) client_id: Arc<str>,
-    /// The bytes after the header.
+    /// The request's bytes that follow the common header fields (API key, version, correlation ID and client ID).
     pub(crate) body: Reader<'a>,
 }
 
-/// A framing error, after which the connection must be closed.
+/// An invalid length prefix or request header, after which the connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("invalid request size: the frame declares {length} bytes, but the limit is 1 to {max}")]
@@ -72,7 +74,7 @@ impl Connection {
         &mut self.received
     }
 
-    /// Sets the maximum frame size from now on.
+    /// Sets the maximum size in bytes of the requests that this connection accepts from now on.
     pub(crate) fn allow(&mut self, frame_bytes_max: usize) {
         self.frame_bytes_max = frame_bytes_max;
     }
@@ -89,7 +91,7 @@ impl Connection {
         Some(usize::try_from(i32::from_be_bytes(*length)).unwrap_or(0) + LENGTH_BYTES)
     }
 
-    /// Shrinks the buffer to the bytes that have not been consumed.
+    /// Frees memory by shrinking the receive buffer to the bytes that have not been consumed as requests yet.
     pub(crate) fn shrink(&mut self) {
         let pending = self.received.get(self.start..).unwrap_or_default().to_vec();
         (self.received, self.start) = (pending, 0);

@@ -23,26 +23,27 @@ use crate::ring::Notify;
 /// clients could read from the old one.
 pub(crate) const LEADER_EPOCH: i32 = 0;
 
-/// The leaders of a broker's partitions, including simulated leader changes.
+/// The partition leaders that a broker reports to Kafka clients, including the leader changes that fault injection
+/// simulates.
 #[derive(Debug, Default)]
 pub(crate) struct Leaders {
     /// The cluster that elects the leaders, or `None` on a standalone broker.
     nodes: Option<Arc<dyn ClusterView>>,
     has_changed: AtomicBool,
-    /// Simulated leader changes by partition. This lock guards no other data.
+    /// The leader changes that fault injection has simulated, by partition. This lock guards no other data.
     changes: Mutex<BTreeMap<(TopicId, PartitionId), Change>>,
 }
 
-/// The simulated leader changes of one partition.
+/// The state of the leader changes that fault injection has simulated for one partition.
 #[derive(Debug)]
 struct Change {
-    /// The current leader epoch.
+    /// The partition's leader epoch after its latest simulated leader change.
     epoch: i32,
-    /// If set, the latest change affects only this client ID.
+    /// If set, the partition's latest simulated leader change affects only the clients with this `client.id`.
     client: Option<String>,
-    /// Counter of the requests rejected because of the change.
+    /// Counter of the requests that were rejected because of the partition's latest simulated leader change.
     struck: Arc<FaultHits>,
-    /// Each client's view of the leader, by client ID.
+    /// The leader epoch of this partition that each client knows, by `client.id`.
     views: BTreeMap<String, View>,
 }
 
@@ -52,11 +53,12 @@ impl Change {
     }
 }
 
-/// The leader epoch that one client knows.
+/// The leader epoch that one client knows for a partition with a simulated leader change.
 #[derive(Clone, Copy, Debug)]
 struct View {
     epoch: i32,
-    /// Whether the client has received `NOT_LEADER_OR_FOLLOWER` for this epoch.
+    /// Whether the client has received `NOT_LEADER_OR_FOLLOWER` for the leader epoch that it knows. If so, its next
+    /// Metadata response has the new epoch.
     is_refuted: bool,
 }
 
@@ -64,7 +66,7 @@ impl View {
     const FIRST: Self = Self { epoch: LEADER_EPOCH, is_refuted: false };
 }
 
-/// Counter of how often a fault has fired. Each increment wakes the waiting threads.
+/// Counter of how often an injected fault has fired. Each increment wakes the threads that wait for faults to fire.
 #[derive(Debug)]
 pub(crate) struct FaultHits {
     count: AtomicU64,
@@ -93,7 +95,8 @@ impl Leaders {
         Self { nodes, ..Self::default() }
     }
 
-    /// Simulates a leader change for all clients, or only for `client` if given.
+    /// Simulates a leader change in the partition `place`, for all clients or only for the `client.id` in `client`.
+    /// `struck` counts the requests that are rejected as a result.
     pub(crate) fn change(&self, place: (TopicId, PartitionId), client: Option<String>, struck: Arc<FaultHits>) {
         let mut changes = self.changes.lock();
         let last = changes.remove(&place);

@@ -31,11 +31,11 @@ pub struct ClusterNode {
     pub name: Option<String>,
     /// The address at which clients reach the node.
     pub address: String,
-    /// Whether the node responded to a probe from this client.
+    /// Whether the node responded when this client tried to connect to it.
     pub is_up: bool,
     /// Number of partitions that the node leads.
     pub leads: usize,
-    /// Number of partitions for which the node has a voting replica.
+    /// Number of partitions for which the node has a replica that votes in the partition's Raft group.
     pub replicas: usize,
     /// Number of the node's replicas that are in sync.
     pub in_sync: usize,
@@ -119,7 +119,7 @@ impl Client {
         Ok(self.nodes.contains_key(&node))
     }
 
-    /// Returns whether `node` responds to a probe.
+    /// Returns whether the broker with ID `node` responds to a test connection.
     pub(super) fn is_reachable(&self, node: i32) -> bool {
         // A standalone broker's advertised address may be unreachable from here, so use the bootstrap address.
         let address = self.nodes.get(&node).filter(|_| self.nodes.len() > 1);

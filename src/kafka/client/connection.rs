@@ -47,7 +47,7 @@ pub enum ClientError {
     Mismatch {
         /// The broker's address.
         address: String,
-        /// The setting that does not match.
+        /// The way in which the client's and the broker's security settings differ.
         mismatch: Mismatch,
     },
     /// The broker rejected the request.
@@ -195,7 +195,7 @@ pub(super) struct BrokerConnection {
 /// The authentication state of a connection, as the client sees it.
 #[derive(Clone, Copy)]
 pub(super) enum Access {
-    /// No request after ApiVersions has been sent, so it is unknown whether a login is required.
+    /// The client has sent only ApiVersions so far, so it does not know yet whether the broker requires a login.
     Untried,
     Answered,
     /// The client is logged in, and must re-authenticate at this deadline.
@@ -267,7 +267,7 @@ impl BrokerConnection {
 /// A response that has been received but not decoded.
 pub(super) struct RawResponse {
     address: String,
-    /// The correlation ID of the request.
+    /// The correlation ID of the request that this response must answer.
     to: i32,
     version: i16,
     bytes: Vec<u8>,

@@ -110,7 +110,8 @@ impl Client {
         self.commit_as(group, ("", -1), places)
     }
 
-    /// Commits offsets with a member ID and epoch. An empty ID with epoch -1 commits from outside the group.
+    /// Commits offsets for a consumer group on behalf of the member with the given ID and epoch. An empty ID with epoch
+    /// -1 commits as a non-member, as admin tools do.
     pub(super) fn commit_as(
         &mut self,
         group: &str,

@@ -60,7 +60,8 @@ pub(super) fn wire_value(level: IsolationLevel) -> i8 {
 
 /// The aborted transactions in one partition of a Fetch response.
 pub(super) struct AbortedBatches {
-    /// The first offset and producer ID of each aborted transaction that the scan has not reached yet.
+    /// The first offset and producer ID of each aborted transaction that starts after the fetched batches examined so
+    /// far.
     ahead: BTreeSet<(i64, i64)>,
     /// The producers whose aborted transaction has started and whose abort marker has not been seen yet.
     producers: BTreeSet<i64>,
@@ -72,7 +73,8 @@ impl AbortedBatches {
         Self { ahead: aborted.map(|it| (it.first_offset, it.producer_id)).collect(), producers: BTreeSet::new() }
     }
 
-    /// Returns whether a batch is aborted. Call it for every batch of the response, in order.
+    /// Returns whether `batch` belongs to an aborted transaction. Call it for every batch that the Fetch response has
+    /// for this partition, in offset order.
     pub(super) fn contains(&mut self, batch: &BatchView<'_>) -> bool {
         let header = batch.header();
         while self.ahead.first().is_some_and(|(first, _)| *first <= header.last_offset().cast_signed()) {

@@ -28,7 +28,7 @@ pub struct Member {
     epoch: i32,
     /// The partitions assigned to this member.
     owned: Vec<TopicPartition>,
-    /// Whether the current assignment has been acknowledged to the coordinator.
+    /// Whether this member has confirmed its current partition assignment to the group coordinator in a heartbeat.
     is_acknowledged: bool,
     /// The heartbeat interval that the coordinator has set.
     interval: Duration,

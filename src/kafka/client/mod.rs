@@ -38,8 +38,8 @@ use crate::log::isolation::IsolationLevel;
 /// A function that connects to an address such as `localhost:9092`, and applies the given timeout to each response.
 pub type Dial = Box<dyn Fn(&str, Duration) -> io::Result<Box<dyn Stream>> + Send>;
 
-/// The response timeout. It exceeds the time for which a broker waits for other nodes, so the broker's own timeout
-/// error arrives first.
+/// How long the client waits for a response. This is longer than a broker waits for other cluster nodes, so the
+/// broker's own timeout error arrives first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The timeout for probing whether a broker is reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,13 +51,14 @@ pub struct Client {
     login: Option<Login>,
     /// The bootstrap addresses. A standalone broker is always reached at its bootstrap address, whatever it advertises.
     seeds: Vec<String>,
-    /// The address for requests that any node can serve.
+    /// The address of the broker that gets the requests that any node can serve, such as Metadata.
     seed: String,
     /// The advertised address of each node, by node ID.
     nodes: BTreeMap<i32, String>,
     links: BTreeMap<String, BrokerConnection>,
     topics: BTreeMap<TopicName, CachedTopic>,
-    /// The number of send calls so far. Records without a key use this counter to rotate through the partitions.
+    /// The number of record lists that this client has assigned to partitions. Records without a key go to this count
+    /// modulo the partition count, so successive sends rotate through the partitions.
     sent: u32,
     numbering: Option<ProducerSequences>,
     /// Whether the broker is known to be a node of a cluster.
@@ -95,8 +96,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Recovers after a failure: clears the cached leaders and switches to a reachable node, if there is one. That node
-    /// can come from the cluster's metadata instead of the bootstrap list.
+    /// Prepares for a retry after a failed request: clears the cached partition leaders and switches to a reachable
+    /// node, if there is one. That node can come from the cluster's metadata instead of the bootstrap list.
     pub fn look_elsewhere(&mut self) {
         self.topics.clear();
         // A standalone broker's advertised address may be unreachable from here.
@@ -125,7 +126,7 @@ impl Client {
         Err(failure.expect("at least one address was given"))
     }
 
-    /// Checks that a broker responds at `address` within the probe timeout.
+    /// Checks that a broker responds at `address` within `PROBE_TIMEOUT`.
     fn probe(&self, address: &str) -> Result<(), ClientError> {
         let stream = (self.dial)(address, PROBE_TIMEOUT).map_err(|error| ClientError::io(address, error))?;
         BrokerConnection::new(address, stream).map(drop)

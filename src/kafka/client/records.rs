@@ -30,20 +30,22 @@ const PARTITION_BYTES: i32 = 1 << 20;
 /// The next offset to fetch in each partition.
 pub type Positions = BTreeMap<TopicPartition, Offset>;
 
-/// An encoded batch, with the indexes of the input records that it contains.
+/// An encoded record batch that is ready to produce, with the index of each of its records in the caller's record list.
 #[derive(Debug)]
 struct Packed {
     records: Vec<usize>,
     bytes: Vec<u8>,
 }
 
-/// The progress of one send of several records to a topic. Passing the same value to a retry prevents duplicates.
+/// The progress of one send of several records to a topic. If `Client::send` fails, pass it the same `Sending` again to
+/// retry without storing duplicates.
 #[derive(Debug)]
 pub struct Sending<'a> {
     topic: &'a TopicName,
     acks: Acks,
     records: &'a [Record<'a>],
-    /// The indexes of the records not yet in a batch, by partition. `None` until the partition count is known.
+    /// The records that are not in a batch yet, by partition, as indexes into the caller's record list. `None` until
+    /// the topic's partition count is known.
     waiting: Option<BTreeMap<PartitionId, VecDeque<usize>>>,
     /// Each partition's next batch. It is resent unchanged until it is acknowledged, so the broker can deduplicate it.
     packed: BTreeMap<PartitionId, Packed>,
@@ -125,7 +127,7 @@ impl Client {
         }
     }
 
-    /// Assigns each record to a partition, and returns the record indexes by partition.
+    /// Chooses a partition of `topic` for each record, and returns the indexes into `records`, grouped by partition.
     fn spread(
         &mut self,
         topic: &TopicName,
@@ -156,7 +158,8 @@ impl Client {
         Ok(self.numbering.as_mut().expect("it was just set"))
     }
 
-    /// Sends each partition's batch to its leader, and records the offsets of the acknowledged batches.
+    /// Sends each partition's next batch in `sending` to the partition's leader, and stores the offsets of the
+    /// acknowledged records in `sending`.
     fn produce(&mut self, sending: &mut Sending<'_>) -> Result<(), ClientError> {
         let Sending { topic, acks, packed, sent, .. } = sending;
         let leaders = &self.topic_metadata(topic)?.leaders;
@@ -266,7 +269,8 @@ impl Client {
     }
 }
 
-/// Builds a batch of up to `limit` bytes from the front of `queue`. The batch has at least one record.
+/// Builds a record batch of up to `limit` bytes, with at least one record. `queue` holds indexes into `records`, and is
+/// consumed from the front. Returns the batch and the indexes of its records.
 fn pack(
     queue: &mut VecDeque<usize>,
     records: &[Record<'_>],
@@ -298,7 +302,8 @@ fn topic_of(places: &[(TopicPartition, Offset)]) -> FetchTopic<'static> {
     FetchTopic { topic: name.into(), partitions: places.iter().map(partition).collect(), ..Default::default() }
 }
 
-/// Calls `see` for each fetched record of one partition from `position` on, and advances `position`.
+/// Calls `see` for each record in `data`, one partition's part of a Fetch response, starting at offset `position`.
+/// Advances `position` past the visited records.
 fn visit_records<E: From<ClientError>>(
     answer: &RawResponse,
     place: &TopicPartition,

@@ -17,7 +17,7 @@ use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::scram::client;
 use crate::platform::time::Deadline;
 
-/// Random bytes in a nonce.
+/// Number of random bytes in the client's SCRAM nonce.
 const NONCE_LEN: usize = 24;
 
 /// The SASL credentials of a client.
@@ -31,7 +31,7 @@ pub struct Login {
     pub mechanism: SaslMechanism,
 }
 
-/// Omits the password.
+/// Formats the credentials without the password, so that it cannot end up in logs.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Login").field("user", &self.user).field("mechanism", &self.mechanism).finish_non_exhaustive()
@@ -99,7 +99,8 @@ impl BrokerConnection {
         Ok(lifetime.map_or(Deadline::never(), |lifetime| Deadline::after(lifetime - lifetime / 10)))
     }
 
-    /// Sends one SASL token. Returns the broker's token, and the session lifetime if it is limited.
+    /// Sends one message of the SASL exchange in a SaslAuthenticate request. Returns the broker's reply, and the time
+    /// for which the login stays valid, if the broker limits it.
     fn send_token(&mut self, login: &Login, token: &str) -> Result<(String, Option<Duration>), ClientError> {
         let request = SaslAuthenticateRequest { auth_bytes: token.as_bytes().into(), ..Default::default() };
         let answer = self.request(&request, 2)?;

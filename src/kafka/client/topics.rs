@@ -35,7 +35,7 @@ pub(super) struct CachedTopic {
     pub(super) leaders: Vec<i32>,
     /// The node ID and in-sync flag of every replica of every partition.
     pub(super) replicas: Vec<(i32, bool)>,
-    /// The maximum batch size in bytes, cached by the first send.
+    /// The largest record batch to produce to this topic, in bytes. `None` until the first send looks it up.
     pub(super) batch_bytes: Option<usize>,
 }
 
@@ -223,7 +223,8 @@ impl Client {
         })
     }
 
-    /// Refreshes the cached nodes and the metadata of `topics`, or of all topics if it is `None`.
+    /// Sends a Metadata request, and updates the client's cache of broker addresses and of the partition leaders of
+    /// `topics` (all topics if `None`).
     pub(super) fn refresh_metadata(&mut self, topics: Option<&[&TopicName]>) -> Result<(), ClientError> {
         let topic =
             |name: &&TopicName| MetadataRequestTopic { name: Some(name.to_string().into()), ..Default::default() };
@@ -256,7 +257,8 @@ pub(super) fn format_address(host: &str, port: i32) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Converts a partition count for a request. An oversized count saturates, and the broker rejects it.
+/// Converts a partition count to the `i32` of a Kafka request. A count that does not fit saturates, and the broker
+/// rejects it.
 fn wire_count(partitions: PartitionId) -> i32 {
     i32::try_from(partitions).unwrap_or(i32::MAX)
 }

@@ -14,11 +14,12 @@ pub(crate) struct ConnectionState {
     pub(super) address: SocketAddr,
     /// The local host and port that the client connected to.
     pub(super) reached: (String, u16),
-    /// The most recent `client.id`. This lock guards no other data.
+    /// The `client.id` of the connection's most recent request. This lock guards no other data.
     pub(super) client_id: Mutex<Arc<str>>,
-    /// The authentication state. This lock guards no other data.
+    /// The progress of the client's authentication on this connection. This lock guards no other data.
     pub(super) auth_state: Mutex<AuthState>,
-    /// A value that a handler has cached for the connection's next request, such as the open segments of a fetch.
+    /// A value that a request handler has cached for the connection's next request, such as the log segments that a
+    /// fetch has open.
     pub(super) kept: Mutex<Option<Box<dyn Any + Send>>>,
 }
 
@@ -56,7 +57,8 @@ impl ConnectionState {
         self.auth_state.lock().expects_token()
     }
 
-    /// Drops the value cached for the next request. Called when the connection is idle.
+    /// Drops the value that a request handler cached for the connection's next request, such as open log segments.
+    /// Called when the connection is idle.
     pub(crate) fn drop_cached(&self) {
         let kept = self.kept.lock().take();
         // Drop the value outside the lock, because it may be large.

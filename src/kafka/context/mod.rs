@@ -74,7 +74,8 @@ impl RequestContext {
         &self.caller
     }
 
-    /// Returns the broker. Calls on it are in-process calls, without authorization checks.
+    /// Returns the broker that serves this request. Its methods do not check the client's ACLs, so the handler must
+    /// authorize first.
     pub(crate) fn broker(&self) -> &Broker {
         &self.served.broker
     }
@@ -170,7 +171,7 @@ impl RequestContext {
         self.served.nodes.as_ref().map_or(NODE_ID, |nodes| nodes.identity().map_or(-1, |session| session.node))
     }
 
-    /// Returns the cluster view, or `None` on a standalone broker.
+    /// Returns access to the cluster's nodes and partition leaders, or `None` on a standalone broker.
     pub(crate) fn cluster(&self) -> Option<&dyn ClusterView> {
         self.served.nodes.as_deref()
     }
@@ -204,7 +205,8 @@ impl RequestContext {
         self.served.nodes.as_ref().is_none_or(|nodes| nodes.leads(FIRST_SHARD).is_some())
     }
 
-    /// Returns the lookup for the partition leaders that are reported to clients, including simulated leader changes.
+    /// Returns the object that determines which partition leaders are reported to clients. It includes the leader
+    /// changes that fault injection simulates.
     pub(crate) fn leaders(&self) -> &Leaders {
         &self.served.leaders
     }
@@ -233,14 +235,14 @@ impl RequestContext {
         self.served.of_broker(make)
     }
 
-    /// Caches a value, such as open segments, for the connection's next request. Replaces any earlier value. The value
-    /// is dropped when the connection becomes idle.
+    /// Caches a value, such as the log segments that a fetch has open, for the connection's next request. Replaces any
+    /// earlier value. The value is dropped when the connection becomes idle.
     pub(crate) fn keep(&self, what: impl Any + Send) {
         let before = self.peer.kept.lock().replace(Box::new(what));
         drop(before);
     }
 
-    /// Returns a meter that charges this client's usage to the given quota type.
+    /// Returns a meter that counts this client's usage, of `topic` if given, against its quotas of type `measure`.
     pub(crate) fn meter(&self, measure: QuotaType, topic: Option<&TopicName>) -> Meter {
         let payer = |who: &Principal| QuotaKey { principal: who.clone(), client: Arc::clone(&self.client_id) };
         let payer = self.caller.principal().map(payer);
@@ -265,13 +267,14 @@ impl RequestContext {
         }
     }
 
-    /// Returns the throttle time for this request.
+    /// Returns how long the client is throttled after this request because it has exceeded a quota.
     pub(crate) fn pause(&self) -> Duration {
         // Relaxed: only the task that handles this request reads and writes the value.
         Duration::from_millis(self.pause.load(Ordering::Relaxed))
     }
 
-    /// Closes the connection after this request. Used for clients that would not see an error response.
+    /// Closes the connection after this request. This reports a failure to a client that expects no response, such as a
+    /// producer with `acks=0`.
     pub(crate) fn hang_up(&self) {
         // Relaxed: only the task that handles this request reads and writes the flag.
         self.is_last.store(true, Ordering::Relaxed);
@@ -283,7 +286,8 @@ impl RequestContext {
         self.is_last.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a call of [`blocking`](Self::blocking) would have to queue.
+    /// Returns whether all threads for blocking work are in use, so that a call of [`blocking`](Self::blocking) would
+    /// have to wait for one.
     pub(crate) fn is_busy(&self) -> bool {
         self.served.host.is_busy()
     }

@@ -21,7 +21,7 @@ use crate::ring::Notify;
 /// State shared by all listeners of a broker.
 pub(crate) struct ServerState {
     pub(super) broker: Broker,
-    /// The cluster view, or `None` on a standalone broker.
+    /// Access to the cluster's nodes and partition leaders, or `None` on a standalone broker.
     pub(super) nodes: Option<Arc<dyn ClusterView>>,
     /// The cluster ID that a standalone broker reports.
     pub(super) cluster_id: String,
@@ -32,7 +32,7 @@ pub(crate) struct ServerState {
     pub(crate) leaders: Leaders,
 }
 
-/// Notification that fires whenever the broker's manual clock is advanced.
+/// Notification that wakes waiting requests whenever a test advances the broker's manual clock.
 #[derive(Debug)]
 pub(super) struct Moves(pub(super) Notify);
 
@@ -42,7 +42,7 @@ impl ClockObserver for Moves {
     }
 }
 
-/// Cache of topic names by ID, valid for one version of the topic registry.
+/// Cache of topic names by topic ID. It is valid until the broker's topic registry changes.
 #[derive(Default)]
 pub(super) struct Names {
     pub(super) version: Option<u64>,
@@ -67,12 +67,13 @@ impl ServerState {
         Self { broker, nodes, cluster_id, host, names, extensions, moves, leaders }
     }
 
-    /// Returns the broker. Calls on it are in-process calls, without authorization checks.
+    /// Returns the broker that the listeners serve. Its methods do not check ACLs, so the caller must authorize a
+    /// client's request first.
     pub(crate) fn broker(&self) -> &Broker {
         &self.broker
     }
 
-    /// Returns the cluster view, or `None` on a standalone broker.
+    /// Returns access to the cluster's nodes and partition leaders, or `None` on a standalone broker.
     pub(crate) fn nodes(&self) -> Option<&Arc<dyn ClusterView>> {
         self.nodes.as_ref()
     }

@@ -41,15 +41,16 @@ pub(crate) struct ClassicAdapter {
     groups: Arc<GroupCoordinator>,
     registry: Arc<Registry>,
     group: String,
-    /// The generation ID for which an assignment is being computed, or was last computed. It is -1 before the first
-    /// one.
+    /// The group's generation ID for which partition assignments are being computed, or were last computed. It is -1
+    /// before the first computation.
     generation: i32,
-    /// Deadline until which this generation's assignment waits for in-process consumers to release partitions.
+    /// Deadline until which a rebalance waits for the group's in-process consumers to release partitions that move to
+    /// Kafka clients.
     release_deadline: Duration,
-    /// The versions of the group and of the topic registry when `needs_rebalance` last ran. While both are unchanged,
-    /// no assignment has changed.
+    /// The change counters of the group and of the topic registry when `needs_rebalance` last ran. While both are
+    /// unchanged, no member's partition assignment has changed.
     seen: Option<(u64, u64)>,
-    /// The members, by their [`Member::number`].
+    /// The partition ownership of each classic-protocol member, by its [`Member::number`].
     members: BTreeMap<u64, AdaptedMember>,
 }
 
@@ -60,15 +61,17 @@ struct AdaptedMember {
     topics: BTreeSet<String>,
     /// The partitions that the member owns and is not asked to revoke.
     share: BTreeSet<TopicIdPartition>,
-    /// The assignment last sent to the client.
+    /// The partitions in the last assignment that this member's client was sent.
     sent: BTreeSet<TopicIdPartition>,
     /// The partitions that the client may still be processing.
     in_use: BTreeSet<TopicIdPartition>,
-    /// Revoked partitions, which are released once the client rejoins without them.
+    /// Partitions revoked from this member. Other members can get them once its client rejoins without listing them as
+    /// owned.
     leaving: BTreeSet<TopicIdPartition>,
 }
 
-/// Maximum time that an assignment waits for in-process consumers. Clients wait at least ten seconds for a response.
+/// Maximum time that a rebalance waits for in-process consumers to release partitions. It is below the ten seconds that
+/// Kafka clients wait at least for a response.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the broker-side assignor for a classic protocol name, or `None` if the broker does not implement it.
@@ -216,14 +219,14 @@ impl ClassicAdapter {
         }
     }
 
-    /// Removes the members that are no longer in the classic group.
+    /// Drops the partition ownership of the members that have left `classic` or were evicted from it.
     fn remove_departed(&mut self, classic: &Classic) {
         let there: BTreeSet<u64> = classic.members().map(|(_, member)| member.number).collect();
         self.members.retain(|number, _| there.contains(number));
     }
 
-    /// Registers new clients with the [`GroupCoordinator`] and updates the subscriptions of the others. A revoked
-    /// partition is released once its client has rejoined without claiming it.
+    /// Registers the new members of `classic` with the [`GroupCoordinator`] and updates the subscriptions of the
+    /// others. A revoked partition is released once its member has rejoined without listing it as owned.
     fn sync_members(&mut self, classic: &Classic) -> Result<()> {
         self.remove_departed(classic);
         let ids = self.ids();
@@ -275,8 +278,8 @@ impl ClassicAdapter {
         })
     }
 
-    /// Fetches each member's newly assigned and revoked partitions from the [`GroupCoordinator`], and applies them.
-    /// Returns whether anything changed.
+    /// Fetches each member's newly assigned and revoked partitions from the [`GroupCoordinator`], and updates the
+    /// adapter's record of what the member owns. Returns whether anything changed.
     fn poll_assignments(&mut self) -> Result<bool> {
         let mut is_news = false;
         for adapted in self.members.values_mut() {
@@ -317,7 +320,8 @@ impl AdaptedMember {
     }
 }
 
-/// Resolves topic names to IDs. Missing topics are skipped, and looked up again when the topic registry changes.
+/// Returns the IDs of the subscribed `topics`, using the name-to-ID map `ids`. Topics that do not exist are skipped,
+/// and looked up again when the topic registry changes.
 fn wanted(topics: &BTreeSet<String>, ids: &BTreeMap<String, TopicId>) -> BTreeSet<TopicId> {
     topics.iter().filter_map(|name| ids.get(name).copied()).collect()
 }
@@ -363,14 +367,16 @@ impl Subscription {
         Ok(Self { topics, owned: subscription.owned_partitions.into_iter().flat_map(of_topic).collect() })
     }
 
-    /// Returns the client's consumer protocol version, capped at the highest supported one.
+    /// Returns the consumer protocol version at the start of a member's JoinGroup `metadata`, capped at the highest
+    /// version that this broker supports.
     fn version(metadata: &[u8]) -> i16 {
         let version = metadata.first_chunk().map_or(0, |version| i16::from_be_bytes(*version));
         version.clamp(0, PROTOCOL_VERSION_MAX)
     }
 }
 
-/// Highest supported consumer protocol version. Later versions only append fields, so they can be read as this one.
+/// Highest supported version of the subscription and assignment formats in JoinGroup and SyncGroup. Later versions only
+/// append fields, so they can be read as this one.
 const PROTOCOL_VERSION_MAX: i16 = 3;
 
 /// Encodes a subscription to these topics as JoinGroup metadata.

@@ -36,10 +36,11 @@ pub(crate) struct Member {
     pub(crate) instance: Option<String>,
     pub(crate) client: Client,
     pub(crate) topics: BTreeSet<String>,
-    /// The topic registry version at which `topics` were last resolved to IDs.
+    /// The topic registry's change counter when the member's subscribed topic names were last resolved to IDs.
     topics_version: Option<u64>,
     pub(crate) epoch: i32,
-    /// The previous epoch, which stays valid because the client may have missed the response with the new one.
+    /// The member's previous epoch. It stays valid because the client may have missed the heartbeat response with the
+    /// new one.
     last_epoch: i32,
     /// The partitions that the member owns and is not asked to revoke.
     share: BTreeSet<TopicIdPartition>,
@@ -47,7 +48,8 @@ pub(crate) struct Member {
     sent: BTreeSet<TopicIdPartition>,
     /// Revoked partitions that the client has not released yet.
     leaving: BTreeSet<TopicIdPartition>,
-    /// Whether the client may have missed its last assignment, which the next response then repeats.
+    /// Whether the client may have missed its last partition assignment, which the next heartbeat response then
+    /// repeats.
     needs_assignment: bool,
 }
 
@@ -82,13 +84,13 @@ pub(crate) enum MemberError {
     Epoch,
     /// Another member has this `group.instance.id` and has not left.
     InstanceInUse,
-    /// A request to join lacks the subscription or the rebalance timeout.
+    /// The heartbeat that joins the group lacks the topic subscription or the rebalance timeout.
     Incomplete,
     /// The group already has [`MEMBERS_MAX`] members.
     Full,
 }
 
-/// Kafka's `group.consumer.session.timeout.ms`.
+/// Time without a heartbeat after which a KIP-848 member is evicted. Kafka's `group.consumer.session.timeout.ms`.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 
 impl ConsumerProtocolGroup {
@@ -272,7 +274,7 @@ impl MemberHeartbeat {
 }
 
 impl HeartbeatResult {
-    /// Returns whether this response has no assignment and leaves the member's epoch at `epoch`.
+    /// Returns whether this heartbeat response has no partition assignment and leaves the member's epoch at `epoch`.
     pub(crate) fn is_unchanged(&self, epoch: i32) -> bool {
         self.epoch == epoch && self.share.is_none()
     }

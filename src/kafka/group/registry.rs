@@ -49,7 +49,8 @@ pub(crate) struct ClientGroups {
     timer: Worker<Weak<ClientGroups>>,
     /// The groups by name. Lock order: this lock first, then a group's own lock.
     table: Mutex<Table>,
-    /// Whether member metadata exceeded [`BYTES_MAX`] at the last tick.
+    /// Whether the member metadata of all groups exceeded the memory limit [`BYTES_MAX`] when periodic maintenance last
+    /// measured it.
     is_full: AtomicBool,
 }
 
@@ -63,19 +64,22 @@ struct Table {
     is_watching: bool,
 }
 
-/// Interval of group maintenance. The timer is periodic because in-process consumers do not signal their changes.
+/// Interval at which groups are checked for timed-out members and due rebalances. The check is periodic because a
+/// group's in-process consumers do not signal when they join, leave or release partitions.
 const TICK: Duration = Duration::from_millis(100);
-/// Approximate memory limit for the member metadata of all groups together. Usage is recomputed on each tick.
+/// Approximate memory limit for the member metadata of all groups together. Periodic group maintenance recomputes the
+/// usage.
 const BYTES_MAX: usize = if cfg!(test) { 8 << 20 } else { 256 << 20 };
 
 impl ClientGroups {
-    /// Returns the broker's `ClientGroups`, creating it on first use. Does not load the stored members.
+    /// Returns the broker's `ClientGroups`, creating it on first use. Does not load the persisted group members from
+    /// disk.
     pub(crate) fn of(session: &RequestContext) -> Arc<Self> {
         session.of_broker(|| Self::new(session.broker()))
     }
 
-    /// Restores the stored members when a listener opens, so that their sessions can time out even if no request
-    /// arrives. A cluster node restores them whenever it becomes the coordinator.
+    /// Restores the persisted consumer group members when a listener opens, so that their sessions can time out even if
+    /// no request arrives. A cluster node restores them whenever it becomes the group coordinator.
     pub(crate) fn start(served: &ServerState) {
         let this = served.of_broker(|| Self::new(served.broker()));
         if this.is_node() {
@@ -156,7 +160,7 @@ impl ClientGroups {
         if self.is_full.load(Ordering::Relaxed) { Err(GroupError::NoRoom) } else { Ok(()) }
     }
 
-    /// Creates the groups without a timer, so that the test controls the ticks.
+    /// Creates a `ClientGroups` without its maintenance timer, so that a test decides when `tick` runs.
     #[cfg(test)]
     pub(crate) fn for_test(broker: &Broker) -> Arc<Self> {
         let groups = Self::new(broker);
@@ -192,7 +196,7 @@ impl ClientGroups {
         }
     }
 
-    /// Returns all groups by name.
+    /// Returns all groups that Kafka clients use, by name.
     pub(crate) fn all(self: &Arc<Self>) -> BTreeMap<String, Arc<ClientGroup>> {
         self.current_table().groups.clone()
     }
@@ -243,7 +247,7 @@ impl ClockObserver for ClientGroups {
 pub(crate) struct ClientGroup {
     clock: Clock,
     store: Arc<MembershipStore>,
-    /// Notified whenever the response to a waiting request may be ready.
+    /// Notified whenever the response to a waiting JoinGroup or SyncGroup request may be ready.
     response_ready: Notify,
     /// The group's state. Lock order: this lock first, then the locks inside the [`GroupCoordinator`]. A thread may
     /// wake in-process consumers while it holds this lock, because those consumers never take it.
@@ -260,7 +264,8 @@ pub(crate) struct State {
     registry: Arc<Registry>,
     name: String,
     store: Arc<MembershipStore>,
-    /// Whether the members' protocol state has changes that are not in the membership store yet.
+    /// Whether the group's classic or KIP-848 members have changed since they were last written to the persistent
+    /// membership store.
     is_unsaved: bool,
 }
 
@@ -269,9 +274,10 @@ pub(crate) struct State {
 enum Backing {
     /// The group has no classic-protocol members.
     Unused,
-    /// The broker computes the assignments.
+    /// The broker computes the partition assignments, so Kafka clients can share the group with in-process consumers.
     BrokerAssigned(ClassicAdapter),
-    /// The clients compute the assignments, and have exclusive use of the group.
+    /// The group's leader member computes the partition assignments. The reservation keeps in-process consumers out of
+    /// the group.
     ClientAssigned(#[allow(dead_code, reason = "dropping it releases the reservation")] GroupReservation),
 }
 
@@ -298,8 +304,8 @@ impl ClientGroup {
         }
     }
 
-    /// Calls `act` with the locked state and the current time, and then wakes the waiting requests. Pending assignment
-    /// changes are applied before and after the call.
+    /// Locks the group's state, calls `act` with it and the current time, and then wakes the waiting JoinGroup and
+    /// SyncGroup requests. Pending changes to the partition assignments are applied before and after the call.
     pub(crate) fn with<R>(&self, act: impl FnOnce(&mut State, Duration) -> R) -> R {
         let now = self.clock.uptime();
         let result = {
@@ -420,8 +426,8 @@ impl ClientGroup {
         Ok(heard)
     }
 
-    /// Waits until `ask` yields the response to a JoinGroup or SyncGroup request. Before a successful response is
-    /// returned, the group's state is persisted.
+    /// Calls `ask` whenever the group changes, until it returns the response to a waiting JoinGroup or SyncGroup
+    /// request. Before a successful response is returned, the group's state is persisted.
     async fn await_response<R>(
         &self,
         ticket: Result<Ticket, GroupError>,
@@ -521,7 +527,7 @@ impl State {
         Ok(())
     }
 
-    /// Evicts timed-out members of every type.
+    /// Evicts the group's timed-out members: classic-protocol, KIP-848 and in-process consumers.
     fn tick(&mut self, now: Duration) {
         for member in self.classic.tick(now) {
             let reason = "it sent no heartbeat within session.timeout.ms, or no SyncGroup request in time";

@@ -15,7 +15,7 @@ use crate::kafka::protocol::messages::acls::{
     DescribeAclsResource, DescribeAclsResponse,
 };
 
-/// Kafka's filter code that matches any value.
+/// Kafka's wire code that matches any value in a field of an ACL filter.
 const ANY: i8 = 1;
 /// Kafka's filter pattern type `MATCH`: selects every pattern that applies to a resource with the given name.
 const MATCH: i8 = 2;
@@ -178,7 +178,8 @@ fn gone(acl: &Acl) -> DeleteAclsMatchingAcl<'static> {
     }
 }
 
-/// Authorizes an ACL request. While authorization is not enabled, only super users are allowed.
+/// Checks that the client may perform `operation` on the cluster, as listing or changing ACLs requires. While
+/// authorization is not enabled, only super users may.
 fn check_allowed(session: &RequestContext, operation: Operation) -> Result<(), ApiError> {
     check(session, operation, &Resource::CLUSTER).map_err(denied)?;
     let guard = &session.registry().context().guard;

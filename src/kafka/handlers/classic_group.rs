@@ -233,7 +233,8 @@ pub(crate) fn client(session: &RequestContext) -> Client {
     Client { id: short(session.client_id()).into(), host: format!("/{}", session.peer().ip()) }
 }
 
-/// Generates a unique member ID, prefixed with the instance ID or the client ID.
+/// Generates a unique ID for a new group member, prefixed with its `group.instance.id` (`instance`) or else its
+/// `client.id`.
 pub(crate) fn fresh_id(session: &RequestContext, instance: Option<&str>) -> String {
     let fs = &session.registry().context().fs;
     let (high, low) = (fs.random(), fs.random());

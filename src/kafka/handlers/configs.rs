@@ -22,7 +22,7 @@ use crate::kafka::protocol::messages::configs::{
 };
 use crate::kafka::protocol::messages::topics::CreatableTopicConfigs;
 
-/// Kafka's codes for resource types.
+/// Kafka's codes for the resource types in config requests, such as DescribeConfigs.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 
@@ -84,14 +84,14 @@ impl Kind {
     }
 }
 
-/// A Kafka topic setting that has no effect here. It is accepted because clients and test suites routinely send it.
-/// DescribeConfigs always reports the fixed value.
+/// A Kafka topic setting that has no effect on this broker. It is accepted because clients and test suites routinely
+/// send it. DescribeConfigs always reports one fixed value for it.
 struct IgnoredConfig {
     name: &'static str,
     kind: Kind,
     value: &'static str,
-    /// Whether setting anything but `value` is an error. Accepting another value would imply a feature that is not
-    /// implemented.
+    /// Whether this ignored topic setting accepts only its fixed `value`. Accepting another value would imply a feature
+    /// that is not implemented.
     is_only_value: bool,
     why: &'static str,
 }
@@ -131,7 +131,7 @@ const IGNORED_CONFIGS: [IgnoredConfig; 21] = [
     ignored("local.retention.ms", Kind::Long, "-2", "Tiered storage is not supported."),
 ];
 
-/// Returns the Kafka type of the topic setting `name`.
+/// Returns the value type, such as boolean, long or list, that DescribeConfigs reports for the topic setting `name`.
 fn kind(name: &str) -> Kind {
     match name {
         "segment.bytes" | "max.message.bytes" | "disk.priority" => Kind::Int,
@@ -153,7 +153,8 @@ fn entries(config: &TopicConfig) -> impl Iterator<Item = (&'static str, String)>
     })
 }
 
-/// Limits that [`TopicConfig::entries`] lists only when they are set. Kafka describes "no limit" as [`LONG_MAX`].
+/// Names of the topic settings that are limits and that [`TopicConfig::entries`] lists only when they are set. Kafka
+/// describes "no limit" as [`LONG_MAX`].
 const OPTIONAL_LIMITS: [&str; 4] = [
     "max.compaction.lag.ms",
     "message.timestamp.before.max.ms",
@@ -450,7 +451,8 @@ pub(crate) async fn incremental_alter_configs(
     Some(IncrementalAlterConfigsResponse { responses, ..Default::default() })
 }
 
-/// Changes the settings of one resource, or only validates the change.
+/// Applies `changes` to the settings of one resource in an AlterConfigs or IncrementalAlterConfigs request. `is_anew`
+/// resets the settings that are not listed to their defaults. `is_trial` only validates the changes.
 async fn alter(
     session: &RequestContext,
     (resource_type, resource_name): (i8, &str),

@@ -80,10 +80,10 @@ impl<'a> TopicFilter<'a> {
     }
 }
 
-/// A request for which an error response can be built.
+/// A Kafka request for which an error response can be built without running its handler, for example to inject a fault.
 pub(crate) trait Refuse<'a>: Message<'a> {
     type Response: Message<'static>;
-    /// Whether the request can be rejected for individual topics.
+    /// Whether an error can be returned for some topics of the request while its other topics are handled normally.
     const NAMES_TOPICS: bool = false;
 
     /// Replaces an implicit "all topics" in the request with the list of topics, so that each topic can get its own
@@ -95,12 +95,13 @@ pub(crate) trait Refuse<'a>: Message<'a> {
         Vec::new()
     }
 
-    /// Returns whether the topic filter matches this request.
+    /// Returns whether this request matches `concerned`, the topics that an injected fault applies to.
     fn is_concerned(&self, concerned: &TopicFilter<'_>) -> bool {
         matches!(concerned, TopicFilter::All) || self.topics().into_iter().any(|(name, id)| concerned.has(name, id))
     }
 
-    /// Removes the matching topics from the request, and returns the error response for them.
+    /// Removes the topics that match `concerned` from the request, and returns a response that reports `error_code` for
+    /// them.
     fn refuse(&mut self, concerned: &TopicFilter<'_>, error_code: i16) -> Self::Response;
 
     /// Returns whether part of the request remains to be handled after [`refuse`](Self::refuse).
@@ -108,7 +109,8 @@ pub(crate) trait Refuse<'a>: Message<'a> {
         !self.topics().is_empty()
     }
 
-    /// Appends the error response to the response for the topics that were handled.
+    /// Merges `_refused`, the error response for a request's rejected topics, into `_served`, the response for its
+    /// other topics.
     fn join(_served: &mut Self::Response, _refused: Self::Response) {}
 
     /// Returns whether the client expects a response.
@@ -241,7 +243,8 @@ impl<'a> Refuse<'a> for MetadataRequest<'a> {
     type Response = MetadataResponse<'static>;
     const NAMES_TOPICS: bool = true;
 
-    /// Replaces "all topics" with a list, because the response reports errors per topic.
+    /// Replaces a Metadata request's "all topics" with the list of topics, because the response reports errors per
+    /// topic.
     fn spell_out(&mut self, session: &RequestContext) {
         if self.topics.is_none() {
             let named = |name: TopicName| MetadataRequestTopic {
@@ -273,7 +276,7 @@ impl<'a> Refuse<'a> for MetadataRequest<'a> {
         MetadataResponse { topics: topics.collect(), ..Default::default() }
     }
 
-    /// Always returns true, because the response must still list the brokers.
+    /// Always returns true: even if every topic was rejected, the Metadata handler must run to list the brokers.
     fn has_rest(&self) -> bool {
         true
     }
@@ -336,8 +339,8 @@ impl<'a> Refuse<'a> for OffsetCommitRequest<'a> {
     }
 }
 
-/// Rejects the whole request. The error code is set in both the old and the new response layout, so every version has
-/// it.
+/// Rejects a whole OffsetFetch request. The error code is set in both the single-group and the multi-group fields of
+/// the response, so every protocol version has it.
 impl<'a> Refuse<'a> for OffsetFetchRequest<'a> {
     type Response = OffsetFetchResponse<'static>;
 
@@ -362,8 +365,8 @@ impl<'a> Refuse<'a> for OffsetFetchRequest<'a> {
     }
 }
 
-/// Rejects the whole request. The error code is set in both the old and the new response layout, so every version has
-/// it.
+/// Rejects a whole FindCoordinator request. The error code is set in both the single-key and the multi-key fields of
+/// the response, so every protocol version has it.
 impl<'a> Refuse<'a> for FindCoordinatorRequest<'a> {
     type Response = FindCoordinatorResponse<'static>;
 
@@ -380,7 +383,8 @@ impl<'a> Refuse<'a> for FindCoordinatorRequest<'a> {
     }
 }
 
-/// Rejects the whole request, because partitions are added atomically.
+/// Rejects an AddPartitionsToTxn request for all of its topics, because partitions are added to a transaction
+/// atomically.
 impl<'a> Refuse<'a> for AddPartitionsToTxnRequest<'a> {
     type Response = AddPartitionsToTxnResponse<'static>;
 
@@ -408,7 +412,7 @@ impl<'a> Refuse<'a> for AddPartitionsToTxnRequest<'a> {
     }
 }
 
-/// Rejects the whole request.
+/// Rejects a TxnOffsetCommit request for all of its topics.
 impl<'a> Refuse<'a> for TxnOffsetCommitRequest<'a> {
     type Response = TxnOffsetCommitResponse<'static>;
 

@@ -33,7 +33,8 @@ use crate::log::cursor::Committed;
 use crate::log::{Cursor, Fetched};
 use crate::ring::{Notify, Waiting, arm_all};
 
-/// Maximum number of batches in a response. It bounds the per-batch memory held for a client that is slow to read.
+/// Maximum number of record batches in a Fetch response. It bounds the per-batch memory held for a client that is slow
+/// to read.
 const BATCHES_MAX: usize = 1 << 14;
 /// First Fetch version that supports zstd.
 const ZSTD_FROM: i16 = 10;
@@ -102,11 +103,12 @@ pub(crate) async fn fetch(
     Some(FetchResponse { error_code: rejection.unwrap_or(0), responses, ..Default::default() })
 }
 
-/// Minimum wait of a fetch that ends early because a transaction is about to time out. Without this minimum, clients
-/// would poll in a tight loop while the abort keeps failing.
+/// Minimum wait of a long-polling fetch. Such a fetch ends early when an open transaction is due to time out and be
+/// aborted. Without this minimum, clients would poll in a tight loop while that abort keeps failing.
 const TXN_WAIT_MIN: Duration = Duration::from_secs(1);
 
-/// Reads until the response has enough data or `wait` has passed.
+/// Reads batches from the requested partitions until the Fetch response has its minimum size or `wait` has passed.
+/// `room` tracks the response's size and limits.
 async fn read(session: &RequestContext, topics: &mut [RequestedTopic], room: &mut ResponseBudget, wait: Duration) {
     if read_on(topics, room) || wait.is_zero() {
         return;
@@ -123,7 +125,8 @@ async fn read(session: &RequestContext, topics: &mut [RequestedTopic], room: &mu
     let _ = session.timeout(wait, enough).await;
 }
 
-/// Reads newly available batches, and returns whether the response should be sent now.
+/// Adds the newly available batches of the requested partitions to the Fetch response, within the size limits in
+/// `room`. Returns whether the response should be sent now.
 fn read_on(topics: &mut [RequestedTopic], room: &mut ResponseBudget) -> bool {
     let (mut is_wrong, mut is_open) = (false, false);
     for place in topics.iter_mut().flat_map(|topic| &mut topic.places) {
@@ -139,9 +142,10 @@ fn read_on(topics: &mut [RequestedTopic], room: &mut ResponseBudget) -> bool {
     is_wrong || !is_open || room.bytes >= room.bytes_min.min(room.bytes_max) || room.batches >= BATCHES_MAX
 }
 
-/// Per-request state of the fetching client.
+/// State shared by all partitions of one Fetch request.
 struct Reader {
-    /// The transaction state. Set only for `read_committed` fetches.
+    /// The broker's transaction state, which provides last stable offsets and aborted transactions. Set only for
+    /// `read_committed` fetches.
     transactions: Option<Arc<Transactions>>,
     knows_zstd: bool,
     /// The partitions seen so far in the request. A repeated partition is not read again, so that a small request
@@ -149,7 +153,7 @@ struct Reader {
     named: HashSet<TopicIdPartition>,
 }
 
-/// The size limits of a response, and its current size.
+/// The minimum and maximum size of a Fetch response, and the bytes and batches that it has so far.
 struct ResponseBudget {
     bytes: usize,
     batches: usize,
@@ -183,7 +187,8 @@ struct Open {
     bytes_max: usize,
     /// Whether no more batches of this partition will be added to the response.
     is_full: bool,
-    /// The transaction state, for `read_committed` fetches. The first transaction may begin while the fetch is waiting.
+    /// The broker's transaction state, set only for `read_committed` fetches. It is kept even if there are no
+    /// transactions yet, because the first one may begin while the fetch is waiting.
     transactions: Option<Arc<Transactions>>,
     knows_zstd: bool,
     high_watermark: Offset,
@@ -192,7 +197,7 @@ struct Open {
     stable_end: Offset,
     /// First offset and producer ID of each aborted transaction among the fetched batches.
     aborted: BTreeSet<(Offset, i64)>,
-    /// Producer ID and base offset of each transactional batch in the latest read.
+    /// Producer ID and base offset of each transactional batch that this fetch most recently read from the partition.
     transactional: BTreeSet<(i64, Offset)>,
     /// The partition's Kafka error code, if any.
     error: Option<i16>,

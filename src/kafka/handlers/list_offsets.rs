@@ -79,7 +79,8 @@ pub(crate) async fn list_offsets(
     Some(ListOffsetsResponse { topics, ..Default::default() })
 }
 
-/// The offset found, if any, with its record's timestamp if the lookup was by timestamp.
+/// The result of a ListOffsets lookup in one partition: the offset, if there is one, with its record's timestamp if the
+/// lookup was by timestamp.
 type Found = Option<(Offset, Option<Timestamp>)>;
 
 fn find(
@@ -154,7 +155,7 @@ fn epoch_end(
 
 // ── DeleteRecords ──
 
-/// Special offset that deletes all records.
+/// Special offset in a DeleteRecords request that deletes all records of a partition.
 const ALL: i64 = -1;
 
 /// Handles DeleteRecords, which durably advances log start offsets.

@@ -96,7 +96,8 @@ pub(crate) async fn metadata(
     })
 }
 
-/// Returns the `authorized_operations` field for a topic in a response.
+/// Returns Kafka's `authorized_operations` bit field for the topic `name` in a metadata response. Returns the "not
+/// requested" value if the client did not ask for the field (`is_asked`), or the topic has an error.
 fn of_topic(session: &RequestContext, is_asked: bool, error_code: i16, name: Option<&str>) -> i32 {
     let name = name.filter(|_| error_code == 0);
     operations(session, is_asked && name.is_some(), &Resource::topic(name.unwrap_or_default()))

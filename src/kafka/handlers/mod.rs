@@ -42,7 +42,8 @@ use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Api {
     key: i16,
-    /// Lowest advertised version. It may be below the lowest implemented one; such a request closes the connection.
+    /// Lowest version of this API that ApiVersions advertises. It may be below the lowest implemented one; a request in
+    /// an unimplemented version closes the connection.
     min_version: i16,
     max_version: i16,
 }

@@ -30,7 +30,8 @@ use crate::kafka::protocol::messages::group_offsets::{
 };
 use crate::kafka::txn::coordinator::Transactions;
 
-/// A validated offset commit, and its position in the response.
+/// One partition's validated offset from an OffsetCommit request, with the topic and partition index of its entry in
+/// the response.
 struct ValidatedCommit<'a> {
     at: (usize, usize),
     note: OffsetAndMetadata<'a>,
@@ -38,11 +39,11 @@ struct ValidatedCommit<'a> {
 }
 
 impl<'a> ValidatedCommit<'a> {
-    /// Returns the commit to store, raised to the log start offset in one special case.
+    /// Returns the offset commit to store for `group`, raised to the partition's log start offset in one special case.
     ///
-    /// With `until_consumed` retention, the broker may move a group's offset past transaction markers and then delete
-    /// those markers. If the client repeats its last commit afterwards, the group would fall below the log start
-    /// offset.
+    /// With `until_consumed` retention, which deletes records once they are consumed, the broker may move a group's
+    /// offset past transaction markers and then delete those markers. If the client repeats its last commit afterwards,
+    /// the group would fall below the log start offset.
     fn keep_in_range(&self, offsets: &Offsets, group: &str) -> OffsetAndMetadata<'a> {
         let (Commit { topic, partition, offset }, start) = (self.note.commit, self.log.start());
         let was_moved = offset < start
@@ -124,7 +125,8 @@ fn check<'a>(
     Ok((OffsetAndMetadata { commit, leader_epoch, metadata }, Arc::clone(open.log())))
 }
 
-/// Stores the commits and waits until they are durable. Returns an error code per commit, or one error for all.
+/// Stores `wanted`, the validated offsets of an OffsetCommit request, and waits until they are durable. Returns a Kafka
+/// error code per offset, or one error code for the whole request.
 async fn note(
     session: &RequestContext,
     request: &OffsetCommitRequest<'_>,

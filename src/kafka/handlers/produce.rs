@@ -32,17 +32,18 @@ use crate::log::config::Settings;
 use crate::log::until_durable::until_durable;
 use crate::log::writer::EncodedBatch;
 
-/// An appended batch that must be synced before the response is sent.
+/// A batch that has been appended to a partition's log and must be fsynced before the Produce response is sent.
 struct Unsynced {
     partition: Arc<Partition>,
     end: Offset,
     place: PlaceInResponse,
 }
 
-/// The topic index and partition index of an entry in the response.
+/// The position of one partition's result in a Produce response: the index in the topic list, then the index in that
+/// topic's partition list.
 type PlaceInResponse = (usize, usize);
 
-/// A batch that has been proposed to the cluster but is not committed yet.
+/// A produced batch that has been proposed to its partition's Raft group, but is not committed yet.
 struct ProposedBatch {
     partition: Arc<Partition>,
     count: u32,
@@ -67,13 +68,13 @@ struct ProduceError {
 }
 
 impl ProduceError {
-    /// Creates an error that names no individual records.
+    /// Creates an error that rejects a produced batch as a whole, without naming individual records.
     fn of_all(code: i16, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), records: Vec::new() }
     }
 }
 
-/// Maximum number of invalid records listed in one error.
+/// Maximum number of invalid records that a Produce response lists for one rejected batch.
 const RECORDS_NAMED_MAX: usize = 1000;
 
 impl From<Error> for ProduceError {
@@ -99,7 +100,8 @@ impl From<BatchError> for ProduceError {
     }
 }
 
-/// Number of buffers pooled between requests, and the maximum size of a pooled buffer.
+/// Number of buffers for copying produced batches that are pooled between requests, and the maximum size of a pooled
+/// buffer.
 const BUFFERS_KEPT: usize = 8;
 const BUFFER_KEPT_BYTES: usize = 4 << 20;
 /// First Produce version that supports zstd.
@@ -232,7 +234,8 @@ fn refused(index: i32, ProduceError { code, message, records }: ProduceError) ->
     }
 }
 
-/// The state of an accepted batch: appended locally, or proposed to the cluster.
+/// The state of a produced batch that passed validation: appended to the local log, or proposed to its partition's Raft
+/// group.
 enum Stored {
     Here { partition: Arc<Partition>, base_offset: Offset, end: Offset },
     Undecided(ProposedBatch),
@@ -243,12 +246,13 @@ struct Storing<'a> {
     writer: Writer<'a>,
     buffer: Vec<u8>,
     knows_zstd: bool,
-    /// The request's remaining decompression budget, in bytes.
+    /// Number of bytes to which the remaining batches of this Produce request may decompress in total.
     unpacked_left: usize,
 }
 
 impl Storing<'_> {
-    /// Validates the request's batch for one partition, and appends or proposes it.
+    /// Validates `records`, the batch produced to partition `index` of `topic`. Then appends it to the local log or, in
+    /// a cluster, proposes it to the partition's Raft group.
     fn store(&mut self, topic: &Topic, index: i32, records: &[u8]) -> Result<Stored, ProduceError> {
         let Self { writer, buffer, knows_zstd, unpacked_left } = self;
         topic.check_open()?;
@@ -342,7 +346,8 @@ impl<'a> Writer<'a> {
         Self { name, book, is_allowed }
     }
 
-    /// Returns the transactional ID, after checking that it is authorized and matches producer `id`.
+    /// Returns the Produce request's transactional ID, after checking that the client may use it and that it matches
+    /// the producer ID `id`.
     fn check(&self, id: i64) -> Result<&'a str, ProduceError> {
         if !self.is_allowed {
             let message = "the client is not authorized to use this transactional ID";
@@ -368,7 +373,7 @@ fn no_transaction(code: i16) -> ProduceError {
     ProduceError::of_all(code, "the producer has no open transaction that includes this partition")
 }
 
-/// Fsyncs all batches, and returns the failures.
+/// Fsyncs the batches that a Produce request has appended, and returns each failure with its position in the response.
 ///
 /// Two threads share the work: the calling thread goes through the list from the front, and the broker's flush thread
 /// from the back. If both reach the same batch, one waits for the other's fsync instead of issuing its own.
@@ -380,8 +385,8 @@ fn sync(unsynced: &[Unsynced]) -> Vec<(PlaceInResponse, Error)> {
     synced.filter_map(|(place, synced)| synced.err().map(|error| (place, error))).collect()
 }
 
-/// Waits asynchronously for the flush thread to sync all batches, and returns the failures. Used when no blocking
-/// thread is free.
+/// Waits asynchronously for the broker's flush thread to fsync the batches that a Produce request has appended. Returns
+/// each failure with its position in the response. Used when no thread for blocking work is free.
 async fn sync_as_task(unsynced: &[Unsynced]) -> Vec<(PlaceInResponse, Error)> {
     let mut failed = Vec::new();
     for one in unsynced {

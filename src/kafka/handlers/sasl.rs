@@ -21,7 +21,8 @@ use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::scram::{ClientFirst, Exchange};
 use crate::net::security::users;
 
-/// Minimum duration of a failed login. Kafka's `connection.failed.authentication.delay.ms`.
+/// Minimum time before the broker reports a failed login, which slows down password guessing. Kafka's
+/// `connection.failed.authentication.delay.ms`.
 const FAILURE_TIME: Duration = Duration::from_millis(100);
 /// Number of random bytes in a SCRAM nonce.
 const NONCE_LEN: usize = 24;
@@ -87,15 +88,15 @@ pub(crate) async fn answer_token(session: &RequestContext, token: &[u8]) -> Opti
     Some(writer.finish_frame())
 }
 
-/// Authenticates a client of a non-Kafka protocol with the SASL PLAIN message `token`. Returns false, after the failure
-/// delay, if the credentials are invalid.
+/// Authenticates a client of a non-Kafka protocol with the SASL PLAIN message `token`. If the credentials are invalid,
+/// returns false after a delay of `FAILURE_TIME`.
 pub(crate) async fn log_in_plainly(session: &RequestContext, token: &[u8]) -> bool {
     let proof = SaslExchange { mechanism: SaslMechanism::Plain, is_bare: false, exchange: None };
     step(session, proof, token).await.is_some()
 }
 
-/// Runs one step of the SASL exchange and returns the reply. Returns `None`, after the failure delay, if the login
-/// fails.
+/// Processes the client's next SASL message `token` and returns the reply. `proof` is the state of the exchange so far.
+/// If the login fails, returns `None` after a delay of `FAILURE_TIME`.
 async fn step(session: &RequestContext, proof: SaslExchange, token: &[u8]) -> Option<Vec<u8>> {
     let began = session.clock().uptime();
     let answer = judge(session, proof, token).await;

@@ -96,7 +96,7 @@ fn create(
 }
 
 /// Waits up to half a second until this node knows of at least `nodes` cluster nodes. A client may learn of a newly
-/// joined node before this node does.
+/// joined node first, and request a replication factor that counts on it.
 async fn until_known(session: &RequestContext, nodes: i16) {
     const PAUSE: Duration = Duration::from_millis(20);
     const PAUSES: u32 = 25;
@@ -109,7 +109,8 @@ async fn until_known(session: &RequestContext, nodes: i16) {
     }
 }
 
-/// Returns the partition count of a new topic, after checking the requested replication.
+/// Returns the partition count for a topic in a CreateTopics request, or `default` if the request says -1. Also
+/// validates the topic's replication factor or manual replica assignment.
 fn partitions(session: &RequestContext, wanted: &CreatableTopic<'_>, default: u32) -> Result<u32, ApiError> {
     if !wanted.assignments.is_empty() {
         return assigned(session, wanted);

@@ -23,7 +23,8 @@ use crate::kafka::resolve::topic_of;
 use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions, failed};
 use crate::kafka::txn::metadata::{PendingCommit, ProducerIdAndEpoch};
 
-/// Kafka's error code for a partition that was not added because another partition in the request failed.
+/// Kafka's error code for a partition that was not added to a transaction because another partition in the same
+/// AddPartitionsToTxn request failed.
 const OPERATION_NOT_ATTEMPTED: i16 = 55;
 
 /// Checks that the client may use the transactional ID `name`, and then calls `act` with the transaction coordinator.
@@ -190,8 +191,8 @@ fn note(
     TxnOffsetCommitResponseTopic { name: Cow::Owned(asked.name.to_string()), partitions, ..Default::default() }
 }
 
-/// Checks that the client may commit for the group. Membership is checked only if the request names a member or
-/// generation.
+/// Checks that the client may commit offsets for the consumer group in a TxnOffsetCommit request. Group membership is
+/// checked only if the request names a member or generation.
 async fn may_commit(session: &RequestContext, request: &TxnOffsetCommitRequest<'_>) -> Result<(), i16> {
     check(session, Operation::Read, &Resource::group(&*request.group_id))?;
     if request.group_id.is_empty() {

@@ -79,7 +79,7 @@ const ELEMENTS_AHEAD: usize = 64;
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
     flexible: bool,
-    /// The remaining part of the [`ARRAYS_MAX`] memory budget.
+    /// Number of bytes that the remaining arrays of this message may still allocate, out of [`ARRAYS_MAX`].
     arrays_left: usize,
 }
 
@@ -179,7 +179,7 @@ impl<'a> Reader<'a> {
 
 // ── Writing ──
 
-/// A tag and the closure that writes its value.
+/// One tagged field of a flexible Kafka message: its tag number, and the closure that writes its value.
 pub(crate) type TaggedField<'a> = (u32, &'a dyn Fn(&mut Writer));
 
 /// An encoder for Kafka messages. Fields are written to a buffer. Record batches are not copied: the encoder keeps a
@@ -187,8 +187,8 @@ pub(crate) type TaggedField<'a> = (u32, &'a dyn Fn(&mut Writer));
 #[derive(Debug, Default)]
 pub(crate) struct Writer {
     bytes: Vec<u8>,
-    /// The record data that is referenced instead of copied, in order. Each entry has the position in `bytes` at which
-    /// it belongs.
+    /// The record batches that the encoded message references instead of copying, in order. Each entry has the position
+    /// in `bytes` at which the batches belong.
     lent: Vec<(usize, Piece)>,
     flexible: bool,
 }
@@ -261,7 +261,7 @@ impl Writer {
         }
     }
 
-    /// Returns the encoded message, with the referenced record data inserted at its positions.
+    /// Returns the encoded message: the written fields, with the record batches inserted between them by reference.
     pub(crate) fn finish(self) -> Pieces {
         let len = self.bytes.len();
         let own: Lender = Arc::new(self.bytes);
@@ -300,14 +300,14 @@ pub(crate) type Records = Pieces;
 pub(crate) struct Pieces {
     pieces: VecDeque<Piece>,
     len: usize,
-    /// Number of bytes allocated for this sequence alone, as opposed to shared with a log.
+    /// Number of bytes that were allocated for this byte sequence alone, as opposed to borrowed from a log segment.
     own: usize,
 }
 
 #[derive(Clone)]
 struct Piece {
     lender: Lender,
-    /// The range in the owner's bytes. It is never empty or out of bounds.
+    /// The range that this piece covers in its shared buffer. It is never empty or out of bounds.
     range: Range<usize>,
 }
 
@@ -318,7 +318,7 @@ impl Piece {
 }
 
 impl Pieces {
-    /// Appends all bytes of `lender`, without copying.
+    /// Appends all bytes of the shared buffer `lender` to this sequence, without copying.
     pub(crate) fn push(&mut self, lender: Lender) {
         let len = (*lender).as_ref().len();
         self.push_range(lender, 0..len);
@@ -356,7 +356,8 @@ impl Pieces {
         self.pieces.iter().map(Piece::bytes)
     }
 
-    /// Fills `slices` with the first pieces for a vectored write, and returns the filled part.
+    /// Fills `slices` with the first buffers of this byte sequence for a vectored write, and returns the filled part of
+    /// `slices`.
     pub(crate) fn slices<'s, 'p>(&'p self, slices: &'s mut [IoSlice<'p>]) -> &'s [IoSlice<'p>] {
         let mut count = 0;
         for (slice, piece) in slices.iter_mut().zip(self.iter()) {
@@ -383,7 +384,7 @@ impl Pieces {
         }
     }
 
-    /// Copies all pieces into one vector.
+    /// Copies the whole byte sequence into one contiguous vector.
     pub(crate) fn to_vec(&self) -> Vec<u8> {
         self.iter().collect::<Vec<_>>().concat()
     }
@@ -397,7 +398,7 @@ impl From<Vec<u8>> for Pieces {
     }
 }
 
-/// Compares the bytes, regardless of how they are split into pieces.
+/// Compares two byte sequences by content, regardless of how each is split into buffers.
 impl PartialEq for Pieces {
     fn eq(&self, other: &Self) -> bool {
         self.len == other.len && self.iter().flatten().eq(other.iter().flatten())
@@ -420,7 +421,7 @@ pub(crate) trait Field<'a>: Default {
     fn read_field(reader: &mut Reader<'a>, version: i16) -> Result<Self, WireError>;
     fn write_field(&self, writer: &mut Writer, version: i16);
 
-    /// Sets the throttle time in milliseconds. Does nothing if the type has no such field.
+    /// Sets the `throttle_time_ms` field of a response. Does nothing if the type has no such field.
     fn throttle(&mut self, _ms: i32) {}
 
     /// Reads a nullable value. A nullable struct starts with a byte that says whether it is null. Strings, bytes and
@@ -437,7 +438,8 @@ pub(crate) trait Field<'a>: Default {
         }
     }
 
-    /// Returns the schema default. As in Kafka, a nullable field defaults to empty unless its definition says `= None`.
+    /// Returns the value that a field of this type has if the message version lacks it. As in Kafka, a nullable field
+    /// defaults to empty unless its `messages!` definition says `= None`.
     fn initial() -> Self {
         Self::default()
     }
@@ -476,7 +478,7 @@ impl Field<'_> for bool {
     }
 }
 
-/// A UUID.
+/// Encodes and decodes Kafka's UUID field type as 16 raw bytes.
 impl Field<'_> for [u8; 16] {
     const LEN_MIN: usize = 16;
 
@@ -527,7 +529,8 @@ impl<'a> Field<'a> for Cow<'a, [u8]> {
     }
 }
 
-/// Record batches as a client sent them.
+/// Encodes and decodes Kafka's byte string fields, such as the record batches that a client sent, borrowing from the
+/// input.
 impl<'a> Field<'a> for &'a [u8] {
     fn read_field(reader: &mut Reader<'a>, version: i16) -> Result<Self, WireError> {
         Self::read_nullable(reader, version)?.ok_or(WireError::Null)

@@ -50,13 +50,15 @@ use crate::kafka::protocol::error_code;
 #[derive(Debug)]
 pub(crate) struct Transactions {
     registry: Weak<Registry>,
-    /// Whether the broker is known to have no transaction changelog. Always false in a cluster, where another node may
-    /// create one. This mutex also ensures that only one thread loads the changelog.
+    /// Whether the broker is known to have no transaction changelog, the internal log that persists transaction state.
+    /// Always false in a cluster, where another node may create one. This mutex also ensures that only one thread loads
+    /// the changelog.
     are_none: Mutex<bool>,
-    /// The coordinator state, once loaded. It is replaced when this node gains or loses the coordinator role.
+    /// The transaction coordinator's state, once loaded. It is replaced when this node gains or loses the coordinator
+    /// role.
     ///
-    /// This field is set before the first transaction can begin. If a reader gets a log end offset and then finds
-    /// `None` here, no record below that offset belongs to a transaction.
+    /// This field is set before the first transaction can begin. If a reader gets a partition's log end offset and then
+    /// finds `None` here, no record below that offset belongs to a transaction.
     coordinator: RwLock<Option<Arc<TransactionCoordinator>>>,
 }
 
@@ -67,8 +69,8 @@ pub(crate) struct TransactionCoordinator {
     /// The Raft term in which this node became coordinator: 0 on a standalone broker, `None` if another node
     /// coordinates.
     term: Option<u64>,
-    /// Partitions whose local replica has caught up with the previous coordinator's writes. This lock guards no other
-    /// data.
+    /// Partitions whose local replica is known to have every transaction marker that the previous transaction
+    /// coordinator wrote. This lock guards no other data.
     caught_up: Mutex<BTreeSet<TopicIdPartition>>,
     /// The state of every transaction.
     ///
@@ -79,9 +81,9 @@ pub(crate) struct TransactionCoordinator {
 
 /// The result of an attempt to complete a transaction.
 enum CompletionResult {
-    /// This call completed the transaction.
+    /// This attempt carried out the transaction's commit or abort.
     Completed,
-    /// The transaction was already complete, as far as this node knows.
+    /// The transaction's commit or abort had already been carried out, as far as this node knows.
     AlreadyComplete,
 }
 
@@ -116,7 +118,7 @@ impl Transactions {
         this.read(broker)
     }
 
-    /// Returns the broker's `Transactions` without loading anything.
+    /// Returns the broker's `Transactions`, without reading the persisted transaction state from disk.
     pub(crate) fn of(broker: &Broker) -> Arc<Self> {
         broker.extension(|| Self {
             registry: Arc::downgrade(broker.registry()),
@@ -155,8 +157,8 @@ impl Transactions {
         Ok(book.clone())
     }
 
-    /// Returns the loaded coordinator state. Returns `None` if nothing is loaded, or if this node has gained or lost
-    /// the coordinator role since the load.
+    /// Returns the transaction coordinator's state if it is in memory. Returns `None` if it has not been loaded, or if
+    /// this node has gained or lost the coordinator role since the load.
     fn current(&self) -> Result<Option<Arc<TransactionCoordinator>>> {
         let Some(registry) = self.registry.upgrade() else { return Ok(None) };
         Ok(self.coordinator()?.filter(|book| book.is_current_term(&registry)))
@@ -170,8 +172,8 @@ impl Transactions {
         !tells && Changelog::exists(&registry, TOPIC)
     }
 
-    /// Returns whether the state is loaded and no transaction has timed out, so that a reader can proceed without disk
-    /// I/O.
+    /// Returns whether the transaction state is in memory and no transaction has timed out, so that a `read_committed`
+    /// reader can proceed without disk I/O.
     pub(crate) fn are_settled(&self, now: Timestamp) -> bool {
         if self.needs_reload() {
             return false;
@@ -199,8 +201,8 @@ impl Transactions {
         Ok(())
     }
 
-    /// Returns the coordinator state, and first loads it from the changelog if it is missing or outdated. The caller
-    /// must hold the `are_none` lock.
+    /// Returns the transaction coordinator's state, and first loads it from the transaction changelog if it is missing
+    /// or outdated. The caller must hold the `are_none` mutex, which ensures that only one thread loads it.
     fn read(&self, broker: &Broker) -> Result<Arc<TransactionCoordinator>> {
         if let Some(book) = self.current()? {
             return Ok(book);
@@ -246,7 +248,8 @@ impl Transactions {
         }
     }
 
-    /// Returns whether the changelog has records that [`coordinator`](Self::coordinator) has not applied yet.
+    /// Returns whether the transaction changelog has records that [`coordinator`](Self::coordinator) has not applied to
+    /// this node's in-memory state yet.
     pub(crate) fn is_behind(&self) -> bool {
         self.needs_reload() || self.coordinator.read().as_ref().is_some_and(|book| book.changelog.is_behind())
     }
@@ -315,19 +318,21 @@ impl TransactionCoordinator {
         self.term == Some(0)
     }
 
-    /// Returns whether this node's coordinator role and term are unchanged since the state was loaded.
+    /// Returns whether this node's role as transaction coordinator, and its Raft term in that role, are unchanged since
+    /// this transaction state was loaded.
     fn is_current_term(&self, registry: &Registry) -> bool {
         self.term == term(registry) && !self.changelog.is_lost()
     }
 
-    /// Returns whether readers may use this state. A read-only copy is always usable. A coordinator's own state is
-    /// usable only until the node loses that role.
+    /// Returns whether consumers may rely on this transaction state. A read-only copy on a node that is not the
+    /// coordinator is always usable. The coordinator's own state is usable only until the node loses that role.
     fn is_readable(&self, registry: &Registry) -> bool {
         self.changelog.follows() || self.is_current_term(registry)
     }
 
-    /// Returns the error code to send for a rejected request. Before returning a fatal code, confirms that this node is
-    /// still the coordinator, because a deposed coordinator may have stale state.
+    /// Returns the Kafka error code to send for a transactional request that was rejected with `code`. Before returning
+    /// a code that is fatal to the producer, confirms that this node is still the coordinator, because a deposed
+    /// coordinator may have stale state.
     pub(crate) fn refuse(&self, code: i16) -> i16 {
         match code {
             error_code::PRODUCER_FENCED | error_code::INVALID_PRODUCER_ID_MAPPING | error_code::INVALID_TXN_STATE => {
@@ -337,7 +342,8 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Applies the changelog records that the coordinator on another node has written since the last call.
+    /// Updates this node's read-only copy of the transaction state with the changelog records that the coordinator on
+    /// another node has written since the last call.
     fn catch_up(&self, registry: &Registry) -> Result<()> {
         if !self.changelog.is_behind() {
             return Ok(());
@@ -449,8 +455,8 @@ impl TransactionCoordinator {
     /// Aborts the open transaction of the transactional ID `name`, and bumps the epoch to fence its producer. If a
     /// commit or abort has already been decided, that decision is completed instead.
     ///
-    /// Does nothing unless `wants` returns true for the current metadata. `before` is the producer's ID and epoch if
-    /// the producer itself requested the bump.
+    /// Does nothing unless `wants` returns true for the transactional ID's current metadata. `before` is the producer's
+    /// ID and epoch if the producer itself requested the bump.
     fn fence(
         &self,
         broker: &Broker,
@@ -474,15 +480,17 @@ impl TransactionCoordinator {
         self.complete(broker, name).map(drop).map_err(failed)
     }
 
-    /// Writes a transactional ID's metadata to the changelog and the table, without fsync. Returns the changelog offset
-    /// up to which the caller must fsync.
+    /// Stores `producer` as the metadata of the transactional ID `name`, both in the in-memory `table` and in the
+    /// transaction changelog, without fsync. Returns the changelog offset up to which the caller must fsync.
     fn write_metadata(&self, table: &mut Table, name: &str, producer: TransactionMetadata) -> Result<Offset> {
         let end = self.changelog.append([metadata_record(name, &producer)])?;
         table.put(name, Some(producer));
         Ok(end)
     }
 
-    /// Applies `change` to the open transaction, starting one if needed, and waits until the result is durable (TXN-1).
+    /// Applies `change` to the metadata of the producer's open transaction, starting one if needed. Waits until the
+    /// result is durable, because a partition must be persisted as part of the transaction before the producer writes
+    /// to it (invariant TXN-1).
     ///
     /// # Errors
     /// A Kafka error code if the producer is unknown or fenced, its last transaction is still completing, or the write
@@ -555,8 +563,9 @@ impl TransactionCoordinator {
         Ok(())
     }
 
-    /// Tells the replicas of `partitions` to accept the transaction's writes (invariant TXN-3). A concurrent commit or
-    /// abort waits for this call, so a replica never gets this permission after the marker that should end it.
+    /// Tells the replicas of `partitions` to accept transactional writes from the producer in `claim`. A concurrent
+    /// commit or abort waits for this call, so a replica never gets this permission after the transaction marker that
+    /// should end it (invariant TXN-3).
     fn admit(&self, claim: ProducerIdAndEpoch<'_>, partitions: &[&Arc<Partition>]) -> Result<(), i16> {
         let ending = Arc::clone(&self.table.read().find(claim)?.ending);
         let _ending = ending.lock();
@@ -592,7 +601,8 @@ impl TransactionCoordinator {
         self.change(broker, claim, |producer| producer.commits.extend(commits))
     }
 
-    /// Returns a guard that keeps the transaction open while the caller appends to the partition (TXN-3).
+    /// Returns a guard that keeps the producer's transaction open while the caller appends to the partition `place`, so
+    /// that no batch lands after the transaction's commit or abort marker (invariant TXN-3).
     ///
     /// # Errors
     /// A Kafka error code if the producer is unknown or fenced, or the partition is not in its open transaction.
@@ -661,13 +671,15 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Returns the lock that must be held to complete the transaction of `name`.
+    /// Returns the lock that a thread must hold while it commits or aborts the transaction of the transactional ID
+    /// `name`.
     #[cfg(test)]
     pub(crate) fn ending(&self, name: &str) -> Arc<Mutex<()>> {
         Arc::clone(&self.table.read().producers.get(name).expect("the transactional ID exists").ending)
     }
 
-    /// Persists a commit or abort decision without executing it, to simulate a crash at that point.
+    /// Persists the decision `stage` (committing or aborting) for the transactional ID `name` without executing it, so
+    /// that a test can simulate a crash at that point.
     #[cfg(test)]
     pub(crate) fn decide(&self, name: &str, stage: TransactionState) {
         let mut table = self.table.write();
@@ -678,8 +690,8 @@ impl TransactionCoordinator {
         self.changelog.sync_to(end).expect("synced");
     }
 
-    /// Carries out a commit or abort that has been decided: commits the transaction's group offsets (on commit only),
-    /// writes its markers, and persists the final state.
+    /// Carries out the commit or abort that has been decided for the transactional ID `name`: commits the transaction's
+    /// consumer group offsets (on commit only), writes its markers to its partitions, and persists its final state.
     fn complete(&self, broker: &Broker, name: &str) -> Result<CompletionResult> {
         let Some(ending) = self.table.read().producers.get(name).map(|producer| Arc::clone(&producer.ending)) else {
             return Ok(CompletionResult::AlreadyComplete);
@@ -722,7 +734,8 @@ impl TransactionCoordinator {
         Ok(CompletionResult::Completed)
     }
 
-    /// Commits a transaction's pending group offsets, if the transaction is committing.
+    /// Commits the consumer group offsets that were sent in the transaction of the transactional ID `name`, if that
+    /// transaction is committing.
     fn commit(&self, broker: &Broker, name: &str) -> Result<()> {
         let Some(producer) = self.table.read().producers.get(name).cloned() else { return Ok(()) };
         if producer.stage != TransactionState::Committing || producer.commits.is_empty() {
@@ -734,8 +747,9 @@ impl TransactionCoordinator {
         self.write_metadata(&mut self.table.write(), name, committed).map(drop)
     }
 
-    /// Writes a transaction's markers and waits until they are on disk (TXN-4). Returns each partition that still
-    /// exists, with the offset of its marker.
+    /// Writes a commit or abort marker to each partition of a transaction. Waits until the markers are on disk, because
+    /// only then does the transaction count as complete (invariant TXN-4). Returns each partition that still exists,
+    /// with the offset of its marker.
     fn mark(
         &self,
         registry: &Registry,

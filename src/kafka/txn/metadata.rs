@@ -59,7 +59,8 @@ pub(crate) struct TransactionMetadata {
 }
 
 const VERSION: u16 = 2; // F-23
-/// Encoding version for metadata without a previous producer ID and epoch.
+/// Format version of a persisted `TransactionMetadata` that does not have the producer ID and epoch from before the
+/// last epoch bump.
 const PLAIN_VERSION: u16 = 1; // F-23
 const NO_EPOCH: LeaderEpoch = -1;
 

@@ -70,7 +70,8 @@ impl TxnRecord {
 }
 
 impl Table {
-    /// Applies a changelog record. If the record ends a transaction, returns that transaction's partitions.
+    /// Applies a record of the transaction changelog to the in-memory transaction state. If the record ends a
+    /// transaction, returns that transaction's partitions.
     pub(crate) fn apply(&mut self, line: TxnRecord) -> Vec<TopicIdPartition> {
         match line {
             TxnRecord::Producer(name, producer) => {
@@ -90,7 +91,8 @@ impl Table {
         }
     }
 
-    /// Replaces or removes the metadata of a transactional ID, and updates the indexes.
+    /// Replaces the metadata of the transactional ID `name`, or removes it if `producer` is `None`. Also updates the
+    /// first offsets and deadlines that are tracked for unfinished transactions.
     pub(crate) fn put(&mut self, name: &str, producer: Option<TransactionMetadata>) {
         if let Some(old) = self.producers.remove(name) {
             for place in old.partitions.keys() {
@@ -146,8 +148,9 @@ impl Table {
         self.aborted.get(&place)?.range(from..).next().map(|(marker, _)| *marker)
     }
 
-    /// Adds an aborted transaction to the index. Also drops the entries before the log start offset `start`, because
-    /// retention has deleted their records. Returns the records to append to the changelog.
+    /// Records an aborted transaction of the partition `place`. `last` is the offset of its abort marker, and `whose`
+    /// its producer ID and first offset. Also forgets the aborted transactions before the log start offset `start`,
+    /// because retention has deleted their records. Returns the records to append to the transaction changelog.
     pub(crate) fn abort(
         &mut self,
         place: TopicIdPartition,
@@ -161,7 +164,8 @@ impl Table {
         changes
     }
 
-    /// Removes the aborted transactions whose markers are before `offset`, and returns the changes for the changelog.
+    /// Forgets the aborted transactions of the partition `place` whose abort markers are before `offset`. Returns the
+    /// tombstones to append to the transaction changelog.
     pub(crate) fn prune_aborted(&mut self, place: TopicIdPartition, offset: Offset) -> Vec<Change> {
         let Some(aborted) = self.aborted.get_mut(&place) else { return Vec::new() };
         let kept = aborted.split_off(&offset);
@@ -175,15 +179,15 @@ impl Table {
         expired.map(|(name, _)| name)
     }
 
-    /// Removes the expired transactional IDs, and returns the changes for the changelog.
+    /// Removes the expired transactional IDs, and returns the tombstones to append to the transaction changelog.
     pub(crate) fn remove_expired_ids(&mut self, now: Timestamp) -> Vec<Change> {
         let expired: Vec<String> = self.expired_ids(now).cloned().collect();
         expired.iter().for_each(|name| self.put(name, None));
         expired.iter().map(|name| Change { key: producer_key(name), value: None }).collect()
     }
 
-    /// Removes expired transactional IDs and the aborted transactions of deleted topics. The changelog keeps these
-    /// entries until it is rewritten.
+    /// Removes expired transactional IDs and the aborted transactions of deleted topics from memory only. The
+    /// transaction changelog keeps these entries until it is rewritten.
     pub(crate) fn forget(&mut self, registry: &Registry) {
         self.remove_expired_ids(registry.context().clock.now());
         let topics = registry.ids();
@@ -205,7 +209,8 @@ impl Table {
         self.open.keys().copied().collect()
     }
 
-    /// Returns the whole table as changelog records.
+    /// Encodes the metadata of every transactional ID and every aborted transaction as records for the transaction
+    /// changelog.
     pub(crate) fn changes(&self) -> Vec<Change> {
         let producers = self.producers.iter().map(|(name, producer)| metadata_record(name, producer));
         let aborted = self.aborted.iter().flat_map(|(place, aborted)| {
@@ -214,7 +219,7 @@ impl Table {
         producers.chain(aborted).collect()
     }
 
-    /// Returns the number of entries in the table.
+    /// Returns the number of transactional IDs plus the number of aborted transactions that are recorded.
     pub(crate) fn len(&self) -> usize {
         self.producers.len() + self.aborted.values().map(BTreeMap::len).sum::<usize>()
     }

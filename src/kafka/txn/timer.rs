@@ -20,8 +20,8 @@ use crate::platform::worker::Worker;
 
 use super::coordinator::Transactions;
 
-/// Maximum time between two timer ticks. It limits how late the timer notices a new transaction, a failed abort or a
-/// change of the system clock.
+/// Maximum time between two checks for timed-out transactions. It limits how late the timer notices a new transaction,
+/// a failed abort or a change of the system clock.
 const TICK_MAX: Duration = Duration::from_secs(1);
 /// Interval at which expired transactional IDs and obsolete aborted transactions are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
@@ -58,7 +58,8 @@ struct TransactionTimer {
     started: Once,
 }
 
-/// The timer state that the timer thread and a manual clock share with [`TransactionTimer`].
+/// The state of the transaction timeout timer. [`TransactionTimer`] shares it with the timer thread and, in tests, with
+/// the manual clock, which both run the timer's checks.
 #[derive(Debug)]
 struct Ticker {
     /// The timer's broker handle and cleanup schedule, locked during each tick. Dropping the [`TransactionTimer`] sets
@@ -70,7 +71,8 @@ struct Ticker {
 #[derive(Debug)]
 struct TickState {
     broker: Broker,
-    /// Clock uptime at which the next cleanup is due.
+    /// The uptime of the broker's clock at which expired transactional IDs and obsolete aborted transactions are next
+    /// removed.
     cleanup_at: Duration,
 }
 
@@ -83,7 +85,8 @@ impl Ticker {
         }
     }
 
-    /// Runs the due aborts and cleanup. Returns the time until the next tick, or `None` once the broker is closed.
+    /// Aborts the timed-out transactions and, when due, removes expired transactional IDs and obsolete aborted
+    /// transactions. Returns the time until the next call, or `None` once the broker is closed.
     fn tick(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         let TickState { broker, cleanup_at } = state.as_mut()?;

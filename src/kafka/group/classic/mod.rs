@@ -45,7 +45,7 @@ pub(crate) enum GroupError {
     UnknownMember,
     /// Another client has taken over the `group.instance.id`. This client must stop.
     FencedInstance,
-    /// The generation is not the current one. The client must rejoin.
+    /// The request's generation ID is not the group's current one. The client must rejoin.
     IllegalGeneration,
     /// A rebalance has started. The client must revoke partitions as its assignor requires, and rejoin.
     RebalanceInProgress,
@@ -65,7 +65,7 @@ pub(crate) enum GroupError {
 pub(crate) struct Joining {
     /// The client's member ID, or empty for a new member.
     pub(crate) member: String,
-    /// The member ID to assign if the member is new.
+    /// A newly generated member ID, which the client is given if it joins as a new member.
     pub(crate) fresh: String,
     /// The `group.instance.id` of a static member.
     pub(crate) instance: Option<String>,
@@ -137,10 +137,10 @@ pub(crate) struct Classic {
     names: BTreeMap<String, String>,
     /// Pending members: IDs that were issued but have not joined yet, each with its expiry. A rebalance waits for them.
     pending: BTreeMap<String, Duration>,
-    /// Deadline for members to complete the current join or sync phase.
+    /// Deadline for the members to send their JoinGroup or SyncGroup requests in the current phase of a rebalance.
     step_ends: Duration,
     last_number: u64,
-    /// Present while the first rebalance of an empty group waits for more members.
+    /// The timer that makes the first rebalance of an empty group wait for more members. `None` at all other times.
     initial_delay: Option<InitialDelay>,
     /// Whether the group may have changed, and needs to be persisted, since the last
     /// [`take_changed`](Self::take_changed).
@@ -167,9 +167,10 @@ pub(crate) struct Member {
     joining: Option<u64>,
     /// The [`Ticket`] number of the member's SyncGroup request, while that request waits for its response.
     syncing: Option<u64>,
-    /// Whether the member has sent SyncGroup in this generation.
+    /// Whether the member has sent SyncGroup in the group's current generation.
     has_synced: bool,
-    /// Whether the member has not been part of any generation yet.
+    /// Whether the member is still waiting for its first rebalance, and so has not been part of any generation of the
+    /// group.
     is_new: bool,
 }
 
@@ -178,7 +179,8 @@ pub(crate) struct Member {
 pub(crate) const MEMBERS_MAX: usize = if cfg!(test) { 64 } else { 4096 };
 /// Time after which a new member that is still waiting for its first generation is removed. Kafka uses the same value.
 const NEW_MEMBER_TIMEOUT: Duration = Duration::from_secs(300);
-/// Estimated memory overhead of a collection entry, in addition to its strings.
+/// Estimated memory overhead in bytes of one map or list entry in a group's state, in addition to its strings. Used to
+/// enforce the memory limit for member metadata.
 pub(crate) const ENTRY_BYTES: usize = 100;
 
 impl Classic {
@@ -388,12 +390,13 @@ impl Classic {
         self.step_ends = now.saturating_add(self.rebalance_timeout());
     }
 
-    /// Returns whether the current generation is waiting for the broker to compute its assignment.
+    /// Returns whether all members have joined and the group now waits for the broker, instead of a leader member, to
+    /// assign the partitions.
     pub(crate) fn awaits_server(&self) -> bool {
         self.leads == Leader::Server && self.phase == Phase::CompletingRebalance
     }
 
-    /// Sets the party that computes the assignments. The group must be empty.
+    /// Sets whether the broker or a leader member computes the group's partition assignments. The group must be empty.
     pub(crate) fn set_leader_kind(&mut self, leads: Leader) {
         debug_assert!(self.members.is_empty(), "cannot change the leader kind of a group with members");
         self.leads = leads;
@@ -405,8 +408,8 @@ impl Classic {
         *self = Self { generation, last_number, is_changed: true, ..Self::new(leads) };
     }
 
-    /// Sets every member's assignment and makes the group stable. Members missing from `shares` get an empty
-    /// assignment.
+    /// Sets every member's partition assignment from `shares`, the encoded assignments by member ID, and makes the
+    /// group stable. Members missing from `shares` get an empty assignment.
     pub(crate) fn set_assignments(&mut self, now: Duration, mut shares: BTreeMap<String, Vec<u8>>) {
         for (id, member) in &mut self.members {
             member.assignment = shares.remove(id).unwrap_or_default();
@@ -465,8 +468,8 @@ impl Classic {
         !joining.protocol_type.is_empty() && is_of_their_kind && joining.protocols.iter().any(is_known_to_all)
     }
 
-    /// Returns the member with this ID. If the request has a `group.instance.id`, checks that it maps to the same
-    /// member.
+    /// Returns the group member with the ID `member`. If the request has a `group.instance.id` (`instance`), checks
+    /// that it belongs to that member.
     fn check(&self, member: &str, instance: Option<&str>) -> Result<&Member, GroupError> {
         if let Some(holder) = instance.and_then(|name| self.names.get(name))
             && holder != member
@@ -545,8 +548,8 @@ impl Classic {
         ticket
     }
 
-    /// Handles a JoinGroup request of an existing member. A member that only missed the response gets it again, without
-    /// a rebalance.
+    /// Handles a JoinGroup request of an existing member. If the member is only retrying because it missed its
+    /// JoinGroup response, it gets that response again, without a rebalance.
     fn rejoin(&mut self, now: Duration, joining: Joining) -> Ticket {
         let (id, number) = (joining.member.clone(), self.next_number());
         let is_leader = self.leader.as_deref() == Some(&*id);
@@ -582,7 +585,8 @@ impl Classic {
         }
     }
 
-    /// Starts the next generation if all members have joined or the rebalance timeout has expired.
+    /// Ends the join phase of a rebalance and starts the group's next generation, if all members have joined or the
+    /// rebalance timeout has expired.
     fn advance(&mut self, now: Duration) {
         if let Some(delay) = &mut self.initial_delay {
             if !delay.is_over(now) && !self.members.is_empty() {

@@ -8,7 +8,8 @@ use crate::broker::group::membership_record::{ClassicGroup, ClassicMember, Store
 use super::{Classic, Client, Leader, Member, Phase};
 
 impl Classic {
-    /// Restores a group. Every member gets a fresh session timeout. A rebalance that was in progress starts again.
+    /// Rebuilds a classic-protocol group from its persisted state, after a restart or a coordinator change. Every
+    /// member gets a fresh session timeout. A rebalance that was in progress starts again.
     pub(crate) fn restore(now: Duration, group: &ClassicGroup, members: &BTreeMap<String, ClassicMember>) -> Self {
         let leads = if group.leader.is_some() { Leader::Member } else { Leader::Server };
         let mut this = Self { generation: group.generation, ..Self::new(leads) };

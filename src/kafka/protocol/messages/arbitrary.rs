@@ -65,7 +65,7 @@ macro_rules! every_message {
     };
 }
 
-/// The input bytes from which sample values are generated. Reads past the end yield zeros.
+/// The random input bytes from which tests and fuzzers generate sample Kafka messages. Reads past the end yield zeros.
 pub(crate) struct Entropy<'a> {
     rest: &'a [u8],
     known: Option<&'a Known>,
@@ -76,7 +76,7 @@ pub(crate) struct Entropy<'a> {
 #[derive(Default)]
 pub(crate) struct Known {
     pub(crate) words: Vec<String>,
-    /// Byte strings: record batches and consumer protocol payloads.
+    /// Valid values for the byte string fields of generated requests: record batches and consumer protocol payloads.
     pub(crate) bytes: Vec<Vec<u8>>,
     pub(crate) numbers: Vec<i64>,
     pub(crate) ids: Vec<[u8; 16]>,
@@ -88,8 +88,9 @@ impl<'a> Entropy<'a> {
         Self { rest: bytes, known: None }
     }
 
-    /// Creates a generator that prefers the values in `known`. Each generated value consumes one input byte, which
-    /// either selects a known value or is used as a small number.
+    /// Creates a generator of sample message fields from the random input `bytes`. It prefers the names, IDs and
+    /// payloads in `known`. Each generated value consumes one input byte, which either selects a known value or is used
+    /// as a small number.
     #[cfg(fuzzing)]
     pub(crate) fn knowing(bytes: &'a [u8], known: &'a Known) -> Self {
         Self { rest: bytes, known: Some(known) }
@@ -120,7 +121,7 @@ fn pick<T>(things: &[T], byte: u8) -> Option<&T> {
     things.get(usize::from(byte) % things.len().max(1))
 }
 
-/// A type for which sample values can be generated.
+/// A Kafka message or field type for which tests and fuzzers can generate sample values.
 pub(crate) trait Sample<'a>: Sized {
     fn sample(entropy: &mut Entropy<'a>, version: i16) -> Self;
 }

@@ -13,7 +13,7 @@ const API_VERSIONS: i16 = 18;
 pub(crate) struct RequestHeader<'a> {
     pub(crate) api_key: i16,
     pub(crate) api_version: i16,
-    /// An ID that the response header echoes.
+    /// A number that the client chooses and the response repeats, so that the client can match the two.
     pub(crate) correlation_id: i32,
     pub(crate) client_id: Option<Cow<'a, str>>,
 }
