@@ -32,11 +32,11 @@ pub struct ClusterConfig {
     /// The longest time a request waits for a quorum.
     pub(crate) request_timeout: Duration,
     pub(crate) log_segment_bytes: u64,
-    /// The rate limit for fetching missing records, in bytes per second.
+    /// The rate limit, in bytes per second, at which this node copies the records that it lacks from other nodes.
     pub(crate) catch_up_rate: Option<NonZeroU64>,
     /// How long the node trusts its cached ACLs and users without confirmation from a quorum.
     pub(crate) rules_max_age: Duration,
-    /// The pause between two scrubs, each of which reads all local records. `None` disables scrubbing.
+    /// The pause between two scrubs. A scrub reads all local records to detect corruption. `None` disables scrubbing.
     pub(crate) scrub_interval: Option<Duration>,
     /// The ID of the cluster that has lost its quorum, if this node is to force a new cluster.
     pub(crate) lost: Option<String>,

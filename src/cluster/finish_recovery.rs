@@ -11,12 +11,12 @@ use crate::cluster::node::Node;
 use crate::common::error::{Error, Result};
 use crate::kafka::cluster_view::ClusterView;
 
-/// The interval at which the replicas' progress is polled.
+/// The interval at which an unsafe recovery (`force_new_cluster`) polls the progress of this node's Raft replicas.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Finishes an unsafe recovery (`force_new_cluster`). Rewinds committed group offsets that are past the log end
-/// (RECOVERY-5) and purges the old metadata log (RECOVERY-6). Only then does it persist that the recovery is complete
-/// (RECOVERY-1).
+/// Finishes an unsafe recovery (`force_new_cluster`). Rewinds committed group offsets that are past the end of their
+/// partition, and purges the old cluster's metadata Raft log. Only then does it persist that the recovery is complete
+/// (invariants RECOVERY-5, RECOVERY-6 and RECOVERY-1).
 ///
 /// # Errors
 /// [`Error::Timeout`], or the error with which the node has failed.
@@ -52,7 +52,8 @@ async fn until_leading(node: Arc<Node>) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the metadata shard's log with a Raft snapshot, then clears the recovery flag in the identity file.
+/// Replaces the Raft log of the metadata shard (shard 0) with a snapshot, so that no node replays the old cluster's
+/// entries. Then records in the node's identity file that the unsafe recovery is complete.
 async fn purge_old_log(node: Arc<Node>) -> Result<()> {
     let (raft, last) = (&node.rafts()[0], node.shard(0).state.applied().index());
     while raft.metrics().borrow().purged.is_none_or(|purged| purged.index < last) {

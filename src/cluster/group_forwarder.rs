@@ -22,7 +22,7 @@ use crate::net::task::unless;
 
 /// The longest time the coordinator may hold a heartbeat (long poll) when it has nothing to report.
 const HOLD_MAX: Duration = Duration::from_secs(1);
-/// The retry delay while no coordinator is known.
+/// The delay before a request to the group coordinator is retried, when no coordinator is known or reachable.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long a group member retries when the node that should be its coordinator answers `NotCoordinator`. After this
 /// time the member assumes that the node runs an older release, which cannot resume sessions, and gives up its session.
@@ -43,7 +43,7 @@ pub(crate) trait CoordinatorClient: Send + Sync + 'static {
         patience: Duration,
     ) -> impl Future<Output = Option<Vec<u8>>> + Send;
 
-    /// Returns a new, unique member session ID.
+    /// Returns a new, unique ID for a consumer's session with the group coordinator.
     fn new_session_id(&self) -> u64;
 
     fn proposals(&self) -> &Arc<Proposals>;
@@ -99,7 +99,8 @@ pub(crate) async fn forward_mailbox(courier: Arc<impl CoordinatorClient>, carrie
     }
 }
 
-/// Sends an admin request to the current coordinator, retrying until the request timeout.
+/// Sends a consumer group admin request to the current group coordinator, retrying until the configured
+/// `request_timeout` has passed.
 pub(crate) async fn send_admin_request(
     courier: &Arc<impl CoordinatorClient>,
     inquiry: GroupAdminRequest,
@@ -123,8 +124,9 @@ pub(crate) async fn send_admin_request(
     }
 }
 
-/// Opens a member session on the current coordinator, retrying if the coordinator changes. Returns `None` if the
-/// consumer has left or the join has failed.
+/// Joins the consumer that owns `mailbox` to its group, under the session ID `session`, and retries if the group
+/// coordinator changes. Returns the coordinator's node ID and the new member ID, or `None` if the consumer has left or
+/// the join has failed.
 async fn open_session(
     courier: &Arc<impl CoordinatorClient>,
     mailbox: &Mailbox,

@@ -235,7 +235,8 @@ pub(crate) struct RunningNode {
     node: Arc<Node>,
     /// The RPC server and all background tasks of the node.
     tasks: TaskSet,
-    /// Keeps the producer ID table alive; the broker holds only a weak reference to it.
+    /// A strong reference that keeps alive the cluster-wide table of named producers' IDs. The broker holds only a weak
+    /// reference.
     _producers: Arc<ClusterProducerIds>,
 }
 
@@ -302,7 +303,8 @@ impl BrokerService for RunningNode {
 }
 
 impl RunningNode {
-    /// Waits up to the given timeout for pending proposals, then stops every task that writes to this node.
+    /// Waits up to `timeout` for this node's pending writes to be committed, then stops the node's background tasks and
+    /// closes its Raft log.
     fn stop(&self, timeout: Duration) {
         let has_ended = self.tasks.end(self.node.router(), END_WAIT, |runtime| {
             // Block only if the node owns its runtime. Otherwise this thread may be needed to complete the proposals.

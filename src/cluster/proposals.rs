@@ -27,24 +27,27 @@ use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
-/// The size limit of one request. A single larger item is sent alone.
+/// The size limit, in bytes, of the proposals that are sent to a Raft leader in one request. A single larger proposal
+/// is sent alone.
 const REQUEST_BYTES: usize = 1 << 20;
-/// The largest batch accepted. An RPC frame holds 8 MiB, and may carry 1 MiB of other data besides the batch.
+/// The size of the largest record batch that a cluster accepts. An RPC frame holds 8 MiB, and may carry 1 MiB of other
+/// data besides the batch.
 const BATCH_BYTES_MAX: usize = 6 << 20;
 
-/// The proposal queues of a node or cluster client, one per shard.
+/// The queues of writes that a node or cluster client has yet to propose to the Raft leaders, one queue per shard (Raft
+/// group).
 #[derive(Debug)]
 pub(crate) struct Proposals {
     /// The queues, indexed by shard. Set once the number of shards is known.
     queues: OnceLock<Box<[ProposalQueue]>>,
-    /// Notified when the queues are created, or are closed before that.
+    /// Notified when the per-shard proposal queues are created, or when shutdown comes before their creation.
     opened: Notify,
     /// The error returned for new proposals after the queues are closed. The lock guards only this field.
     ended: Mutex<Option<Error>>,
     routes: Arc<Router>,
     open: Arc<PendingCount>,
-    /// True if any member runs Headwater's first release (feature level 0), according to that member's latest response
-    /// to an ISR check.
+    /// True if any cluster member runs Headwater's first release, which lacks some topic settings. Members report their
+    /// feature level in the periodic in-sync replica check.
     has_older_member: AtomicBool,
 }
 
@@ -76,7 +79,8 @@ impl Drop for PendingGuard {
     }
 }
 
-/// The proposals that wait for one shard, and this node's cached view of that shard.
+/// The queue of writes waiting to be proposed to one shard (Raft group), with this node's cached view of the shard's
+/// leadership and health.
 #[derive(Debug)]
 pub(crate) struct ProposalQueue {
     places: Arc<ResumePoints>,
@@ -87,7 +91,8 @@ pub(crate) struct ProposalQueue {
     are_all_in_sync: AtomicBool,
     /// The term in which this node leads the shard, or 0 if it is not the leader.
     term: AtomicU64,
-    /// The index of the last entry acknowledged to a local caller. This node may not have applied that entry yet.
+    /// The index of the last Raft entry whose commit was reported to a caller on this node. This node may not have
+    /// applied that entry yet.
     acked_index: AtomicU64,
     /// Whether the shard's records are read from this node or from other nodes. The lock guards only this field.
     locality: Mutex<Locality>,
@@ -96,18 +101,20 @@ pub(crate) struct ProposalQueue {
 /// Where a shard's records are read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Locality {
-    /// From this node's replica.
+    /// The shard's records are read from this node's own replica.
     Local,
-    /// From other nodes: there is no replica here, or it is still catching up.
+    /// The shard's records are read from other nodes, because this node has no replica or its replica is still catching
+    /// up.
     Remote,
 }
 
-/// An item to be committed through Raft, with the responder that receives its result.
+/// One operation, such as an append, that waits to be committed through Raft, with the handle through which its caller
+/// gets the result.
 #[derive(Debug)]
 pub(crate) struct Proposal {
     pub(crate) item: Item,
     pub(crate) since: Instant,
-    /// The receiver of the result. `None` once the result has been delivered.
+    /// The handle through which the proposal's caller gets the result. `None` once the result has been delivered.
     responder: Option<Responder>,
     /// The guard that makes shutdown wait for this proposal. `None` if shutdown need not wait.
     _open: Option<PendingGuard>,
@@ -115,7 +122,7 @@ pub(crate) struct Proposal {
 
 #[derive(Debug)]
 enum Responder {
-    /// The sender of a batch of `count` records.
+    /// A producer that waits for the offsets of its batch of `count` records.
     Batch {
         completion: Arc<Completion>,
         count: u32,
@@ -217,7 +224,8 @@ impl Proposals {
         self.has_older_member.store(has_one, Ordering::Relaxed);
     }
 
-    /// Creates one queue per shard and starts accepting proposals.
+    /// Creates one proposal queue per shard and starts accepting proposals. For each shard, `places` gives the saved
+    /// state from which its partitions are opened, and whether its records are read locally.
     pub(crate) fn open(&self, places: impl IntoIterator<Item = (Arc<ResumePoints>, Locality)>) {
         let line = |(places, locality)| {
             let (waiting, news, has_majority, are_all_in_sync, term, told) = Default::default();
@@ -250,13 +258,14 @@ impl Proposals {
         self.routes.request_timeout()
     }
 
-    /// Returns the shard of a partition. All internal topics are on the metadata shard, so that they have the same
-    /// leader.
+    /// Returns the shard (Raft group) that replicates a partition. All internal topics are on shard 0, so that they
+    /// have the same leader.
     fn shard_of(&self, partition: &TopicPartition, place: PartitionKey) -> ShardId {
         shard_of(partition.topic.as_str(), place, self.queues.get().map_or(1, |lines| lines.len()))
     }
 
-    /// Blocks until the queues are opened or closed, for at most the request timeout.
+    /// Blocks until the per-shard proposal queues have been created or shut down. Fails after the configured
+    /// `request_timeout`.
     fn wait_open(&self) -> Result<()> {
         let is_open = || (self.queues.get().is_some() || self.ended.lock().is_some()).then_some(());
         self.opened.wait(Deadline::after(self.request_timeout()), is_open).ok_or_else(|| self.timeout_error())
@@ -322,13 +331,13 @@ impl ProposalQueue {
         self.term.swap(term, Ordering::Relaxed) != term
     }
 
-    /// Records that the entry at `index` is about to be acknowledged to a local caller.
+    /// Records that the commit of the Raft entry at `index` is about to be reported to a caller on this node.
     pub(crate) fn record_acked(&self, index: u64) {
         // Release: pairs with the Acquire in `acked_index`, so the index is recorded before a caller sees its result.
         self.acked_index.fetch_max(index, Ordering::Release);
     }
 
-    /// Returns the index of the last entry acknowledged to a local caller.
+    /// Returns the index of the last Raft entry whose commit was reported to a caller on this node.
     pub(crate) fn acked_index(&self) -> u64 {
         // Acquire: pairs with the Release in `record_acked`.
         self.acked_index.load(Ordering::Acquire)
@@ -366,7 +375,8 @@ impl ProposalQueue {
         self.are_all_in_sync.store(are_they, Ordering::Relaxed);
     }
 
-    /// Waits until the queue is not empty, then removes as many proposals as fit in one request.
+    /// Waits until this queue is not empty, then removes and returns as many proposals as fit in one request to the
+    /// Raft leader (about 1 MiB, and at least one proposal).
     pub(crate) async fn take(&self) -> Vec<Proposal> {
         loop {
             let taken = self.take_some();
@@ -389,7 +399,8 @@ impl ProposalQueue {
     }
 }
 
-/// Completes each proposal with its result from the applied entry, in order, or fails all of them with the error.
+/// Delivers to each proposal in `asked` its result from `decided`, the outcome of the Raft entry that carried them all.
+/// If `decided` is an error, every proposal fails with it.
 pub(crate) fn complete_all(asked: Vec<Proposal>, decided: Result<ApplyResult>) {
     match decided {
         Ok(ApplyResult(results)) => {

@@ -31,9 +31,11 @@ pub(crate) const READ_AHEAD_DEFAULT: u32 = 1 << 20;
 const PAUSE: Duration = Duration::from_millis(50);
 /// The longest time a node may hold a long poll before it responds.
 pub(crate) const HOLD: Duration = Duration::from_secs(1);
-/// The response size of a long-poll fetch. It is small because many readers may be waiting at once.
+/// The response size limit of a long-poll fetch by a reader that has caught up. It is small because many readers may be
+/// waiting at once.
 const WAITED_BYTES: u32 = 64 << 10;
-/// The limit on concurrent catch-up fetches, each of which may return a full read-ahead buffer.
+/// The limit on concurrent fetches by readers that lag behind the log end. Each such fetch may return a full prefetch
+/// buffer.
 const CATCH_UP_FETCHES_MAX: usize = 8;
 
 /// The known addresses and leaders of the cluster, and the RPC client that connects to them.

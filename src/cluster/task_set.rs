@@ -26,10 +26,12 @@ pub(crate) struct TaskSet {
     mailboxes: Mutex<Vec<Weak<Mailbox>>>,
 }
 
-/// The result slot of a group admin request, and the notification that it has been filled.
+/// A write-once cell for the response to a consumer group admin request, and the notification that wakes the waiting
+/// caller.
 type AdminResultSlot = (OnceLock<Result<GroupAdminResponse>>, Notify);
 
-/// The sending side of an admin result slot. If dropped without a result, it reports [`Error::Closed`] to the waiter.
+/// The handle through which a task delivers the response to a consumer group admin request. If dropped without a
+/// response, it reports [`Error::Closed`] to the waiting caller.
 struct AdminResponder(Arc<AdminResultSlot>);
 
 impl AdminResponder {
@@ -101,7 +103,8 @@ impl TaskSet {
         self.tasks.spawn(task);
     }
 
-    /// Spawns a task that forwards a consumer's mailbox to the group coordinator.
+    /// Spawns a task that relays messages between a local consumer, which queues them in `mailbox`, and the group
+    /// coordinator.
     pub(crate) fn spawn_forwarder(&self, coordinator: &Arc<impl CoordinatorClient>, mailbox: Arc<Mailbox>) {
         {
             let mut posts = self.mailboxes.lock();

@@ -43,7 +43,7 @@ impl ClusterConnection {
         self.client_id
     }
 
-    /// Returns the client's proposal queues.
+    /// Returns this cluster client's per-shard queues of writes that wait to be committed through Raft.
     pub(crate) fn proposals(&self) -> &Arc<Proposals> {
         &self.proposals
     }

@@ -37,7 +37,7 @@ use crate::common::types::{TopicId, TopicName};
 use crate::net::security::tls::Tls;
 use crate::platform::time::Deadline;
 
-/// The delay before metadata is requested from the next node.
+/// The delay before a cluster client retries a failed metadata request on the next node.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a closing broker waits for its threads.
 const END_WAIT: Duration = Duration::from_secs(1);
@@ -167,7 +167,8 @@ impl ClusterClientBuilder {
 pub(crate) struct ClusterClient {
     pub(crate) connection: Arc<ClusterConnection>,
     tasks: TaskSet,
-    /// A strong reference that keeps the placeholder producer ID store alive. The broker holds only a weak reference.
+    /// A strong reference that keeps alive the stub producer ID store, which rejects named producers. The broker holds
+    /// only a weak reference.
     _producer_ids: Arc<NoProducerIds>,
 }
 
@@ -243,12 +244,15 @@ fn command_len(asked: &[Proposal]) -> usize {
 struct MetadataCache {
     connection: Arc<ClusterConnection>,
     registry: Arc<Registry>,
-    /// The metadata shard's applied index that the cached topic list reflects.
+    /// The Raft log index of the metadata shard (the Raft group that stores the topic list) as of which the cached
+    /// topic list is current.
     applied: watch::Sender<u64>,
-    /// A metadata log index by which every topic in the cached list had been created. It is raised before a new list
-    /// becomes visible, so that a write to a new topic makes the replicas wait for the topic's creation (PLACE-2).
+    /// An index in the cluster's metadata Raft log by which every cached topic had been created. The client sends it
+    /// with each write, and replicas apply the metadata log that far first, so that the topic exists (invariant
+    /// PLACE-2). It is raised before a new topic list becomes visible.
     horizon: AppliedIndex,
-    /// The highest metadata index that a caller is waiting for the cache to reach.
+    /// The highest index in the cluster's metadata Raft log that a caller is waiting for this cache to reflect, so that
+    /// the caller sees its own topic change.
     wanted: watch::Sender<u64>,
 }
 
@@ -264,7 +268,8 @@ impl MetadataCache {
         })
     }
 
-    /// Loads the initial metadata from any seed and returns the number of shards.
+    /// Loads the initial cluster metadata from any seed node and returns the number of shards (Raft groups). Stores the
+    /// version of the loaded topic list in `seen`.
     async fn begin(&self, seen: &mut Option<TopicListVersion>) -> Result<u32> {
         let late = Instant::now() + self.connection.proposals().request_timeout();
         loop {
@@ -282,8 +287,10 @@ impl MetadataCache {
         }
     }
 
-    /// Fetches metadata from one node, once that node has applied the metadata log up to `after`. Returns the number of
-    /// shards, or `None` if the node has no metadata or its metadata is older than the cache.
+    /// Fetches the cluster metadata from the node at `address` into this cache, once that node has applied the metadata
+    /// Raft log up to index `after`. `seen` is the cached version of the topic list; the node may wait up to `hold` for
+    /// a newer one. Returns the number of shards, or `None` if the node gives no metadata or metadata older than the
+    /// cache.
     ///
     /// # Errors
     /// [`Error::Unsupported`] if the node rejects this client's handshake.
@@ -336,7 +343,8 @@ impl MetadataCache {
         true
     }
 
-    /// Keeps the metadata current while the broker is open. Long-polls one node until it fails, then moves to the next.
+    /// Keeps the cached cluster metadata current while the broker is open. Long-polls one node until it fails, then
+    /// moves to the next. `seen` is the version of the topic list that is already cached.
     async fn follow(self: Arc<Self>, mut seen: Option<TopicListVersion>) {
         let mut wanted = self.wanted.subscribe();
         for turn in 0.. {

@@ -31,7 +31,7 @@ use crate::log::{Cursor, Log};
 /// The longest time that a long poll is held, whatever the client requests.
 const HOLD_MAX: Duration = Duration::from_secs(5);
 
-/// The limit on the total decompressed size of the batches in one command.
+/// The limit on the total decompressed size of the record batches in one write request from a cluster client.
 const UNPACKED_BYTES: usize = 64 << 20;
 
 fn hold(ms: u32) -> Duration {
@@ -146,8 +146,8 @@ impl Node {
         self.commit_command(shard, command, late).await.map_err(|_| Fault::NotReady)
     }
 
-    /// Returns a partition and its log if this node serves it from local files. Internal topics are never served,
-    /// because they contain data such as user credentials.
+    /// Returns the partition `at` and its log if this node stores a complete replica of it. Internal topics are
+    /// refused, because they contain data such as user credentials.
     fn served(&self, at: RawPartitionKey) -> Result<(Arc<Partition>, Arc<Log>), Fault> {
         let partition = self.registry().partition(place(at)).map_err(refused)?;
         if partition.name().topic.is_internal() {

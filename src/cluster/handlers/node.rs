@@ -30,8 +30,8 @@ use crate::common::types::{Offset, Timestamp};
 use crate::log::Cursor;
 use crate::log::writer::EncodedBatch;
 
-/// How long an AppendEntries request waits for a replica's apply backlog to shrink. It is short because the request
-/// holds capacity on a connection that other shards share.
+/// How long an incoming AppendEntries request waits for the local replica to apply its backlog of committed entries.
+/// The wait is short because the request holds capacity on a connection that other shards (Raft groups) share.
 const BACKLOG_WAIT: Duration = Duration::from_secs(1);
 
 impl Node {
@@ -114,7 +114,9 @@ impl Node {
         }
     }
 
-    /// Handles an AppendEntries request, and responds once the entries are fsynced (STORE-1).
+    /// Handles a Raft AppendEntries request, and returns the encoded response once the entries are fsynced (invariant
+    /// STORE-1). `has_majority` says whether the sending leader is in contact with a quorum. Returns `None` if the
+    /// local replica is not ready.
     async fn append_entries(
         &self,
         replica: Replica,
@@ -245,13 +247,15 @@ impl Node {
     ) -> Installed {
         let raft = self.replica(replica).ok_or("this node does not run the addressed replica")?;
         let Some(whole) = self.shard(replica.shard).snapshot_chunks.lock().take(piece)? else { return Ok(None) };
-        let checkpoint = decode(&whole).ok_or("cannot decode the snapshot; check the leader's release")?;
+        let checkpoint = decode(&whole)
+            .ok_or("cannot decode the leader's Raft snapshot; run the same Headwater version on all nodes")?;
         let _writing = self.catch_up_to(replica.shard, &checkpoint, from).await.map_err(|error| error.to_string())?;
         raft.install_full_snapshot(vote, snapshot(checkpoint)).await.map(Some).map_err(|error| error.to_string())
     }
 
-    /// Fetches the records that this node lacks before it can install the leader's snapshot. The returned guard keeps
-    /// the fetched records from being discarded.
+    /// Copies the records that the Raft snapshot `checkpoint` refers to and this node lacks, from the leader at address
+    /// `from`. The snapshot itself contains no records. The returned guard keeps the copied records from being deleted
+    /// until the snapshot is installed.
     async fn catch_up_to(
         &self,
         shard: ShardId,

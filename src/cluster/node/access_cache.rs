@@ -32,7 +32,8 @@ impl AccessCache {
         Ok(Self { guard, auth_stores: [acls, users::credential_store(broker)?], quotas })
     }
 
-    /// Marks the cache as stale or current. While it is stale, only super users are authorized.
+    /// Marks the cached ACLs and users as stale (possibly outdated) or current. While they are stale, only super users
+    /// are authorized.
     pub(crate) fn set_stale(&self, is_in_doubt: bool) {
         self.guard.set_stale(is_in_doubt);
     }

@@ -16,8 +16,8 @@ use crate::common::types::{TopicId, TopicName, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::storage::control_file::Owner;
 
-/// Returns an error if a shard's Raft snapshot is corrupt, or does not cover all the entries that were purged from the
-/// shard's Raft log (F-28).
+/// Returns an error if a shard's Raft snapshot in the data directory `dir` is corrupt, or ends before `purged`, the
+/// last entry that was purged from the shard's Raft log (format rule F-28).
 ///
 /// Entries are purged only after a snapshot covers them. Without that snapshot their effects would be lost.
 pub(crate) fn check_snapshot(fs: &dyn Fs, dir: &Path, shard: ShardId, purged: Option<LogId>) -> Result<()> {

@@ -27,7 +27,8 @@ pub(crate) struct Identity {
     pub(crate) shards: u32,
     /// A counter that increases at each start of the node.
     pub(crate) incarnation: u64,
-    /// True while an unsafe recovery, which makes this node the only member, is in progress.
+    /// True while an unsafe recovery (`force_new_cluster`), which makes this node the only member of a new cluster, is
+    /// in progress.
     pub(crate) is_recovering: bool,
     /// The shards that the node reads from other nodes, because its own copy of their records is partial or absent.
     pub(crate) remote: BTreeSet<ShardId>,

@@ -35,7 +35,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Node {
-    /// Transfers the leadership of `shard` from this node to the node `heir`. Returns whether `heir` became the leader.
+    /// Transfers the Raft leadership of `shard` from this node to the node `successor`. Returns whether `successor`
+    /// became the leader.
     pub(crate) async fn transfer_leadership(&self, shard: ShardId, successor: NodeId) -> bool {
         let handing = async {
             // Check the target before blocking proposals: it may lag, be down, or have a full disk.
@@ -74,7 +75,8 @@ impl Node {
         shard_info.is_some_and(|shard_info| shard_info.is_complete && shard_info.applied_index() + LAG_MAX >= applied)
     }
 
-    /// Campaigns as the target of a leadership transfer, once the local log reaches index `last`.
+    /// Starts a Raft election in `shard` because its leader is handing over to this node. First waits until the local
+    /// Raft log reaches `last`, the index of the leader's last entry.
     ///
     /// # Errors
     /// [`Fault::NotReady`] if the log does not reach `last` in time, or the replica is not running.
@@ -103,7 +105,7 @@ impl Node {
     }
 
     /// Handles a Raft vote request. If the candidate's log is shorter than this node's and no leader is active, this
-    /// node starts its own election at once instead of waiting for a timeout (TRANSFER-3).
+    /// node starts its own election at once instead of waiting for a timeout (invariant TRANSFER-3).
     pub(crate) async fn vote(
         &self,
         raft: &Raft,

@@ -28,7 +28,7 @@ use crate::platform::sync::plain::Mutex;
 /// The sessions of the consumer group members that this node serves as the group coordinator.
 #[derive(Debug, Default)]
 pub(crate) struct MemberSessions {
-    /// The sessions, keyed by the IDs that the members generated.
+    /// The open sessions of consumer group members, keyed by the session ID that each member generated.
     sessions: Mutex<BTreeMap<u64, SessionEntry>>,
     /// The last session ID generated for a consumer of this process.
     last_id: OnceLock<Mutex<u64>>,
@@ -36,13 +36,14 @@ pub(crate) struct MemberSessions {
 
 #[derive(Debug)]
 struct SessionEntry {
-    /// The member's session. `None` while the join is in progress.
+    /// The consumer group member's session with this coordinator. `None` while the member is still joining its group.
     session: Option<Arc<MemberSession>>,
     called: Instant,
 }
 
 impl MemberSessions {
-    /// Returns a new session ID for a consumer of this process.
+    /// Returns a new ID for a local consumer's session with the group coordinator. The ID combines a hash of the node
+    /// name `node`, a random part that is chosen once, and a counter.
     pub(crate) fn new_id(&self, node: &str, random: impl FnOnce() -> u64) -> u64 {
         let first = || u64::from(crc32fast::hash(node.as_bytes())) << NODE_SHIFT | random() >> (64 - NODE_SHIFT);
         let mut last = self.last_id.get_or_init(|| Mutex::new(first())).lock();
@@ -51,8 +52,8 @@ impl MemberSessions {
         *last
     }
 
-    /// Opens session `number`, joins it to `group` and returns the member ID. A retry after a lost response returns the
-    /// existing member.
+    /// Joins a consumer to `group` under the session ID `number`, and returns its member ID. A retry after a lost
+    /// response returns the existing member.
     ///
     /// # Errors
     /// As [`GroupCoordinator::admit`] and [`GroupCoordinator::reserve`].

@@ -62,7 +62,7 @@ use crate::ring::Notify;
 
 /// The leader lease: for this long after a leader's last message, a follower neither campaigns nor grants a vote.
 pub(crate) const LEASE: Duration = Duration::from_secs(1);
-/// The timeout of status RPCs to other nodes, and of stopping a replica.
+/// The timeout of an RPC that asks another node for its status, and of shutting down a local Raft replica.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of threads that block on a Raft commit on behalf of remote callers.
 const WAITERS: usize = 64;
@@ -78,7 +78,8 @@ pub(crate) struct Node {
     throttle: tokio::sync::Mutex<()>,
     waiters: tokio::sync::Semaphore,
     proposals: Arc<Proposals>,
-    /// The node's identity, or `None` before it has bootstrapped or joined. The lock guards only this field.
+    /// The node's persistent cluster ID and node ID, or `None` before it has bootstrapped or joined a cluster. The lock
+    /// guards only this field.
     identity: Mutex<Option<Identity>>,
     /// Serializes writes of the identity file. It is a separate lock so that heartbeats, which read `identity`, never
     /// wait for the disk.
@@ -89,7 +90,7 @@ pub(crate) struct Node {
     clients: Mutex<Option<(String, u16)>>,
     groups: Arc<GroupCoordinator>,
     rules: AccessCache,
-    /// A broker handle for serving group admin requests from other nodes.
+    /// A handle to this node's broker, used to serve consumer group admin requests from other nodes.
     broker: Broker,
     /// The sessions of group members, used while this node is the coordinator.
     sessions: MemberSessions,
@@ -106,7 +107,8 @@ pub(crate) struct Node {
     rejoin_address: Mutex<Option<String>>,
 }
 
-/// A node's Raft log and per-shard state, opened once the node has an identity.
+/// A node's Raft log and the state of each shard (Raft group). They are opened once the node has a cluster ID and node
+/// ID.
 #[derive(Debug)]
 pub(crate) struct OpenShards {
     pub(crate) wal: Arc<Wal>,
@@ -188,8 +190,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Opens the Raft log and the shard state machines, and persists the incremented start counter (`incarnation`).
-    /// Does nothing if they are already open.
+    /// Opens the node's Raft log and the state machine of each shard, and persists `identity` with its restart counter
+    /// (`incarnation`) incremented. Does nothing if the shards are already open.
     pub(crate) fn load_shards(&self, mut identity: Identity) -> Result<()> {
         if self.open_shards.get().is_some() {
             return Ok(());
@@ -276,7 +278,8 @@ impl Node {
         &self.open_shards().shards[shard as usize]
     }
 
-    /// Returns the metadata shard's state, which includes the member list. `None` until the shards are open.
+    /// Returns the applied state of the metadata shard (shard 0), which includes the cluster's member list. Returns
+    /// `None` until the node has opened its Raft log.
     pub(crate) fn metadata_state(&self) -> Option<&Arc<ShardState>> {
         self.open_shards.get().map(|taken_up| &taken_up.shards[0].state)
     }
@@ -285,7 +288,7 @@ impl Node {
         self.rafts.get().map_or(&[], |rafts| rafts)
     }
 
-    /// Returns the IDs of all shards. The range is empty until the replicas have started.
+    /// Returns the IDs of all shards (Raft groups). The range is empty until this node has started its Raft replicas.
     pub(crate) fn shard_ids(&self) -> Range<ShardId> {
         0..self.rafts().len() as ShardId
     }
@@ -458,12 +461,13 @@ impl Node {
         self.identity.lock().clone()
     }
 
-    /// Returns whether an unsafe recovery has started and not yet finished.
+    /// Returns whether an unsafe recovery (`force_new_cluster`) has started on this node and not yet finished.
     pub(crate) fn is_recovering(&self) -> bool {
         self.identity.lock().as_ref().is_some_and(|identity| identity.is_recovering)
     }
 
-    /// Persists and adopts `identity`, unless the node already has one (NODE-1). Returns the identity in effect.
+    /// Persists and adopts `identity` (a cluster ID and node ID), unless the node already has one: a node never accepts
+    /// a second identity (invariant NODE-1). Returns the identity in effect.
     pub(crate) fn accept(&self, identity: Identity) -> Result<Identity> {
         let mut accepted = self.identity.lock();
         if let Some(accepted) = &*accepted {
@@ -523,7 +527,8 @@ impl Node {
         blocking(work)
     }
 
-    /// Sleeps for the time that fetching `bytes` takes at the configured catch-up rate.
+    /// Sleeps for the time that copying `bytes` bytes of records from another node takes at the configured
+    /// `catch_up_rate`. Returns at once if no rate is set.
     pub(crate) async fn throttle(&self, bytes: usize) {
         if let Some(rate) = self.settings.catch_up_rate {
             let _turn = self.throttle.lock().await;
@@ -580,7 +585,8 @@ impl Node {
     }
 }
 
-/// Returns the first Raft log entry of a new cluster, which makes the initial members the voters (NODE-4).
+/// Returns the first Raft log entry of a new cluster, which makes the initial members the voters (invariant NODE-4).
+/// `initial_members` holds their names and addresses; they get the node IDs 1, 2 and so on.
 fn first_entry(initial_members: &[(String, String)]) -> Entry {
     let nodes: BTreeMap<NodeId, BasicNode> =
         (1..).zip(initial_members).map(|(id, (_, address))| (id, BasicNode::new(address))).collect();

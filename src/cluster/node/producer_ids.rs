@@ -15,10 +15,11 @@ use crate::platform::sync::plain::Mutex;
 
 /// The internal topic that stores the table of named producers. Each record value is a line of text (format rule F-19).
 const TOPIC: &str = "__producers";
-/// The key of the record that holds the next producer ID. A named producer's record is keyed by topic ID and name.
+/// The key of the record in the `__producers` topic that holds the next unused producer ID. The other records are keyed
+/// by topic ID and producer name.
 const NEXT: &str = "next";
 
-/// This node's access to the cluster-wide table of named producers.
+/// This node's access to the cluster-wide table that maps producer names to producer IDs and epochs.
 #[derive(Debug)]
 pub(crate) struct ClusterProducerIds {
     registry: Arc<Registry>,

@@ -14,11 +14,12 @@ use crate::cluster::rpc::Lane;
 use crate::common::error::Result;
 use crate::net::task::unless;
 
-/// The retry delay while a shard has no leader.
+/// The delay before a Raft proposal is retried, for example while its shard has no leader.
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl Node {
-    /// Proposes `item` to a shard and waits asynchronously for its result.
+    /// Proposes the operation `item` to the Raft group `shard`, waits until it is committed and applied, and returns
+    /// its result, such as the base offset of an append.
     ///
     /// # Errors
     /// The reason why the item was rejected, or a timeout if no quorum committed it in time.
@@ -64,8 +65,8 @@ impl Node {
         self.ask(&self.address_of(shard, leader)?, Lane::Bulk, &Request::Propose(shard, command), timeout).await
     }
 
-    /// Notifies the local follower that `entry` is committed, ahead of the leader's own notification, so that the
-    /// proposer sees its write sooner.
+    /// Tells this node's follower replica of `shard` that the Raft entry `entry` is committed, without waiting for the
+    /// leader to announce it. A caller on this node thus sees its own write sooner.
     async fn learn_committed(&self, shard: ShardId, entry: LogId) {
         let (wal, vote) = (&self.open_shards().wal, Vote::new_committed(entry.leader_id.term, entry.leader_id.node_id));
         let follows = !self.is(vote.leader_id.node_id) && wal.vote(shard) == Some(vote);

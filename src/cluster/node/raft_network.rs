@@ -26,7 +26,8 @@ use crate::platform::sync::plain::Mutex;
 
 /// The backoff after a failed RPC to a replica.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a commit notification is delayed, so that it can be sent with the next entries.
+/// How long a Raft leader delays telling a follower the new commit index, so that the index can be sent with the next
+/// entries.
 const COMMIT_LINGER: Duration = Duration::from_millis(1);
 /// The maximum age of a follower's last acknowledgement for the leader to skip waiting on it. Within this time, an
 /// AppendEntries request that only advances the commit index is reported to openraft as successful at once.
@@ -53,11 +54,13 @@ pub(crate) struct NetworkFactory {
 pub(crate) struct ReplicaConnection {
     links: Arc<NetworkFactory>,
     target: NodeId,
-    /// The target's address when it joined. Used if the member list has no address for it.
+    /// The address that the remote node had when it joined the shard. Used if the cluster's member list has no address
+    /// for that node.
     address: String,
-    /// The last entry that the target acknowledged, and the time of the acknowledgement.
+    /// The last Raft entry that the remote follower acknowledged, and the time of the acknowledgement.
     confirmed: Option<(LogId, Instant)>,
-    /// The task that sends a delayed commit notification.
+    /// The task that tells the follower the new commit index after a short delay, unless newer entries carry the index
+    /// first.
     delayed_commit: JoinSet<()>,
     flight: Option<InFlightAppend>,
 }
@@ -69,7 +72,8 @@ pub(crate) struct ReplicaConnection {
 struct InFlightAppend {
     prev_log_id: Option<LogId>,
     last: LogId,
-    /// The single task that sends the request. It keeps running after openraft stops waiting.
+    /// The single task that sends this AppendEntries request and yields the response. It keeps running after openraft
+    /// stops waiting.
     answer: JoinSet<Result<AppendEntriesResponse<NodeId>, RaftRpcError>>,
 }
 
@@ -91,7 +95,8 @@ impl RaftNetworkFactory<Types> for Arc<NetworkFactory> {
 }
 
 impl NetworkFactory {
-    /// Sends an AppendEntries request, after the entries that it reports as committed are fsynced locally (STORE-2).
+    /// Sends an AppendEntries request to a follower. First waits until the entries that the request reports as
+    /// committed are fsynced on this leader (invariant STORE-2).
     async fn append(
         self: Arc<Self>,
         address: String,
@@ -168,7 +173,8 @@ impl ReplicaConnection {
         });
     }
 
-    /// Sends the entries up to `last`. If a prefix of them is already in flight, waits for that request instead.
+    /// Sends an AppendEntries request whose final entry is `last`. If an earlier request with a prefix of the same
+    /// entries is still in flight, waits for that request instead.
     async fn send_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,

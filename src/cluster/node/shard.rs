@@ -21,7 +21,7 @@ pub(crate) struct Shard {
     /// The shard's leader and membership as last reported by another node. Set only while this node is not assigned the
     /// shard or is still catching up, because the local Raft state may then be stale.
     pub(crate) remote_info: Mutex<Option<ShardInfo>>,
-    /// The time of the last message from a leader that had a quorum.
+    /// The time when this replica last received a message from a Raft leader that was in contact with a quorum.
     pub(crate) led_at: Mutex<Option<Instant>>,
     /// The time at which each follower last acknowledged this node as its leader.
     pub(crate) answered_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,

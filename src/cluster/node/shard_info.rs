@@ -26,12 +26,14 @@ impl Node {
         heard.unwrap_or_else(|| self.local_shard_info(shard))
     }
 
-    /// Returns the info of every shard. The iterator is empty until the replicas have started.
+    /// Returns the leader, membership and progress of every shard. The iterator is empty until this node has started
+    /// its Raft replicas.
     pub(crate) fn shard_infos(&self) -> impl Iterator<Item = ShardInfo> {
         self.shard_ids().map(|shard| self.shard_info(shard))
     }
 
-    /// Returns the shard info of the local replica, which is stale once this node has been removed from the shard.
+    /// Returns the leader, membership and progress of `shard` according to the local Raft replica. They are stale once
+    /// this node has been removed from the shard.
     pub(crate) fn local_shard_info(&self, shard: ShardId) -> ShardInfo {
         let (is_complete, metrics) = (self.is_complete(shard), self.rafts()[shard as usize].metrics());
         let metrics = metrics.borrow();
@@ -61,7 +63,8 @@ impl Node {
         self.is_complete(shard) && !self.is_short_of_space() && !self.has_unrepaired_segment(shard)
     }
 
-    /// Returns whether a partition of the shard has a corrupt segment here that could not be repaired in time.
+    /// Returns whether a partition of `shard` has a corrupt segment on this node whose repair from other replicas is
+    /// overdue.
     pub(crate) fn has_unrepaired_segment(&self, shard: ShardId) -> bool {
         let context = self.registry().context();
         context.workers.repair_queue.overdue().into_iter().any(|place| {
@@ -72,13 +75,15 @@ impl Node {
         })
     }
 
-    /// Overrides the local replica's shard info with another node's report. `None` removes the override.
+    /// Caches another node's report of the leader and membership of `shard`, to be used instead of the local Raft
+    /// replica's possibly stale view. `None` clears the cached report.
     pub(crate) fn set_remote_info(&self, shard: ShardId, shard_info: Option<ShardInfo>) {
         *self.shard(shard).remote_info.lock() = shard_info;
         self.shard_changes().notify_all();
     }
 
-    /// Copies the current members and leaders to the router, which readers of remote partitions use.
+    /// Copies the current member addresses and shard leaders to this node's router, which uses them to read partitions
+    /// stored on other nodes.
     pub(crate) fn update_router(&self) {
         let members = self.members().into_iter().map(|(id, member)| (id, member.address)).collect();
         let leaders = self.shard_ids().map(|shard| self.leader_of(shard)).collect();
@@ -89,7 +94,8 @@ impl Node {
         });
     }
 
-    /// Fetches the shard info of another member's replica. Returns `None` if that member does not respond.
+    /// Asks the member `node` for its view of the leader, membership and progress of `shard`. Returns `None` if that
+    /// member does not respond.
     pub(crate) async fn fetch_shard_info(&self, shard: ShardId, node: NodeId) -> Option<ShardInfo> {
         let request = Request::DescribeShard(Replica { shard, node });
         self.ask(&self.address_of(shard, node)?, Lane::Control, &request, STATUS_TIMEOUT).await?

@@ -36,7 +36,8 @@ use crate::storage::quarantine::Quarantine;
 /// An upper bound on the number of elections that a node can miss while it is disconnected.
 const MISSED_TERMS_MAX: u64 = 1_000_000;
 
-/// Starts an unsafe recovery by persisting an identity with the new cluster ID `cluster`.
+/// Starts an unsafe recovery (`force_new_cluster`): persists and returns the node's identity `known` with its cluster
+/// ID replaced by the new ID `cluster`.
 ///
 /// # Errors
 /// [`Error::InvalidConfig`] if the node does not belong to cluster `lost`, and any error from writing the identity
@@ -49,7 +50,7 @@ pub(crate) fn recover(context: &BrokerContext, known: Option<Identity>, lost: &s
     let current = format!("{:032x}", known.cluster);
     if current != lost {
         return refuse(format!(
-            "this node belongs to cluster {current}; if it has already recovered, open it without this setting"
+            "this node belongs to cluster {current}; if it has already recovered, open it without `force_new_cluster`"
         ));
     }
     let alone = Identity { cluster, is_recovering: true, initial_members: Vec::new(), ..known };
@@ -94,9 +95,9 @@ pub(crate) fn force_single_member(
     Ok(())
 }
 
-/// Empties the partitions of a shard that this node had not fully copied (RECOVERY-4). Their files are moved to the
-/// `quarantine` directory. No local Raft entry describes the partial copy, so leaving it in place would confuse its
-/// records with new ones.
+/// Empties the partitions of a shard that this node had not fully copied when an unsafe recovery began (invariant
+/// RECOVERY-4). Their files are moved to the `quarantine` directory. No local Raft entry describes the partial copy, so
+/// leaving it in place would confuse its records with new ones.
 fn discard_shard(context: &BrokerContext, shard: ShardId, shards: ShardId) -> Result<()> {
     for (name, (topic, partition)) in partitions_in(&context.meta, shard, shards as usize) {
         let quarantine = Quarantine::new(context.dir.join("quarantine"), TopicPartition { topic: name, partition });
@@ -107,7 +108,8 @@ fn discard_shard(context: &BrokerContext, shard: ShardId, shards: ShardId) -> Re
     checkpoint.write(context, shard)
 }
 
-/// Returns the highest metadata log index on which any other shard depends.
+/// Returns the highest index in the Raft log of the metadata shard (shard 0) that an entry or snapshot of another shard
+/// requires to be applied first.
 fn required_metadata_index(context: &BrokerContext, wal: &Wal, shards: ShardId) -> Result<u64> {
     let mut last = 0;
     for shard in 1..shards {

@@ -19,15 +19,16 @@ use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::config::Start;
 use crate::common::types::{Offset, TopicId, is_internal};
 
-/// The maximum number of items in a client's command. It is bounded because the results are kept for deduplication.
+/// The maximum number of operations in one write request from a cluster client. It is bounded because replicas keep the
+/// results of each client's last request, to deduplicate retries.
 pub(crate) const ITEMS_MAX: usize = 1000;
 
 /// A request from a cluster client. Each variant's comment names its response type.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum ClientRequest {
-    /// Fetches the cluster metadata, once the node has applied the metadata shard up to `after`. If the topic list is
-    /// still at version `seen`, the node may wait `hold_ms` for a change. Response: `Option<ClusterMetadata>`, which is
-    /// `None` if the node has no cluster yet or is lagging.
+    /// Fetches the cluster metadata, once the node has applied the metadata Raft log up to index `after`. If the topic
+    /// list is still at version `seen`, the node may wait `hold_ms` for a change. Response: `Option<ClusterMetadata>`,
+    /// which is `None` if the node has no cluster yet or is lagging.
     Metadata { seen: Option<TopicListVersion>, after: u64, hold_ms: u32 },
     /// Proposes `items` to a shard. A replica applies them only after it has applied the metadata log up to `after`, so
     /// that their topics exist. Response: [`Proposed`](crate::cluster::protocol::node::Proposed).
@@ -58,13 +59,13 @@ pub(crate) struct TopicListVersion {
 pub(crate) struct ClusterMetadata {
     pub(crate) cluster: u128,
     pub(crate) seen: TopicListVersion,
-    /// The node's applied index in the metadata shard.
+    /// The index of the last entry of the metadata Raft log that the responding node has applied.
     pub(crate) applied: u64,
     /// The ID and address of each member.
     pub(crate) members: Vec<(NodeId, String)>,
     /// The leader of each shard, indexed by shard ID.
     pub(crate) leaders: Vec<Option<NodeId>>,
-    /// The topic list, or `None` if the client already has this version.
+    /// The cluster's topics, or `None` if the client's request showed that it already has the current list.
     pub(crate) topics: Option<Vec<TopicEntry>>,
 }
 
@@ -81,8 +82,9 @@ pub(crate) enum FetchResponse {
 }
 
 impl Item {
-    /// Returns the shard to which a cluster client may propose this item, or `None` if the item is not allowed
-    /// (CLIENT-2). `is_own` identifies internal topics.
+    /// Returns the shard to which a cluster client may propose this operation, or `None` if clients may not: they are
+    /// limited to appends and topic changes on user topics (invariant CLIENT-2). `shards` is the number of shards, and
+    /// `is_own` returns true for an internal topic.
     pub(crate) fn shard_for_client(&self, shards: usize, is_own: impl Fn(TopicId) -> bool) -> Option<ShardId> {
         match self {
             Self::Append { place: at, .. } | Self::Trim { place: at, .. } => {

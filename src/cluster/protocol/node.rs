@@ -22,7 +22,8 @@ use crate::common::types::Offset;
 /// The timeout of one RPC attempt, after which the caller looks up the leader again.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the timeout of one RPC attempt that transfers `bytes`. The keepalive detects a dead node sooner.
+/// Returns the timeout of one RPC attempt that transfers `bytes` bytes. It can be generous, because the connection's
+/// keepalive frames detect a dead node sooner.
 pub(crate) const fn attempt_timeout(bytes: usize) -> Duration {
     /// The slowest supported transfer rate, 2 Mbit/s.
     const BYTES_A_MILLISECOND: u64 = 256;
@@ -57,13 +58,15 @@ pub(crate) enum Request {
         place: RawPartitionKey,
         from: Offset,
         until: Offset,
-        /// A metadata log index by which the topic had been created.
+        /// An index in the metadata Raft log by which the topic had been created. If the responder has applied that
+        /// index and does not know the topic, the topic has been deleted.
         after: u64,
     },
-    /// Asks for the node's identity and state. Response: `NodeInfo`.
+    /// Asks a node for its name, cluster ID and state, and carries the same information about the sender. Response:
+    /// `NodeInfo`.
     Probe(NodeInfo),
-    /// Gives an initial member its identity, and the names and addresses of all initial members. Response:
-    /// `Result<(), Fault>`.
+    /// Assigns a cluster ID and node ID to one of a new cluster's initial members, and lists the names and addresses of
+    /// all of them. Response: `Result<(), Fault>`.
     Bootstrap {
         charter: BootstrapConfig,
         initial_members: Vec<(String, String)>,
@@ -75,17 +78,19 @@ pub(crate) enum Request {
         /// A random ID that stays the same across retries. It distinguishes a retry from a new node with the same name.
         attempt: u64,
     },
-    /// Asks any member to commit a membership item on the metadata shard. Response: `Result<u64, Fault>`.
+    /// Asks any member to commit a change to the cluster's member list through the metadata shard (shard 0). Response:
+    /// `Result<u64, Fault>`.
     CommitMetadata(Item),
-    /// Joins a consumer to a group, under a session ID that the consumer generated. Response: `Result<u64, Refused>`.
+    /// Joins a consumer to a group, under a session ID that the consumer generated. Response:
+    /// `Result<u64, CoordinatorError>`, with the member ID.
     OpenSession {
         session_id: u64,
         group: String,
         spec: JoinSpec,
         arrival: JoinKind,
     },
-    /// A group member's heartbeat. If there is nothing new, the coordinator may wait `hold_ms` before it responds.
-    /// Response: `Result<HeartbeatResponse, Refused>`.
+    /// A consumer group member's heartbeat. If there is nothing new, the coordinator may wait `hold_ms` before it
+    /// responds. Response: `Result<HeartbeatResponse, CoordinatorError>`.
     Heartbeat {
         session_id: u64,
         call: HeartbeatRequest,
@@ -105,7 +110,7 @@ pub(crate) enum Request {
     HasLeft(NodeId),
     /// A request from a cluster client, or from a member that has no replica of a partition.
     Client(ClientRequest),
-    /// An admin request for the group coordinator. Response: `Result<GroupAdminResponse, Refused>`.
+    /// An admin request for the group coordinator. Response: `Result<GroupAdminResponse, CoordinatorError>`.
     GroupAdmin(GroupAdminRequest),
     /// Asks a shard's leader for its read index, confirmed by a quorum. Response: `Result<u64, Fault>`.
     ReadIndex(ShardId),
@@ -135,7 +140,8 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    /// Returns whether a cluster client may send this request (CLIENT-1).
+    /// Returns whether a cluster client, which is not a member of the cluster, may send this request (invariant
+    /// CLIENT-1).
     pub(crate) fn is_allowed_for_clients(&self) -> bool {
         matches!(self, Self::Client(_) | Self::OpenSession { .. } | Self::Heartbeat { .. } | Self::CloseSession(_))
     }
@@ -152,7 +158,7 @@ pub(crate) struct Replica {
 /// The leader, members and progress of a shard, as seen by one replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ShardInfo {
-    /// The reporting node.
+    /// The ID of the node whose view of the shard this is.
     pub(crate) node: NodeId,
     pub(crate) leader: Option<NodeId>,
     pub(crate) term: u64,
@@ -222,7 +228,8 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// Returns an empty batch, which signals that no records remain before `offset`.
+    /// Returns an empty batch at `offset`. In a fetch response it tells the requester that the requested range has no
+    /// more records before `offset`.
     pub(crate) fn none_before(offset: Offset) -> Self {
         Self { base: offset, end: offset, max_timestamp: 0, bytes: Bytes::new() }
     }
@@ -239,7 +246,8 @@ pub(crate) enum Fault {
     Refused(String),
 }
 
-/// The response to a snapshot chunk. It is `Ok(None)` for every chunk but the last.
+/// A follower's response to one chunk of a Raft snapshot. It is `Ok(None)` for every chunk but the last, whose response
+/// is the result of installing the snapshot.
 pub(crate) type Installed = Result<Option<SnapshotResponse<NodeId>>, String>;
 
 /// The applied index of each shard that a node serves.
@@ -249,7 +257,8 @@ pub(crate) type Applied = BTreeMap<ShardId, u64>;
 /// Headwater's first release has level 0. Level 1 adds `max.compaction.lag.ms` and the timestamp limits.
 pub(crate) const FEATURE_LEVEL: u32 = 1;
 
-/// The response to a proposal: the log ID of the committed entry and the results of its items.
+/// A Raft leader's response to a proposed command: the log ID of the committed entry, and the result of each operation
+/// in the command.
 pub(crate) type Proposed = Result<(LogId, ApplyResult), Fault>;
 
 pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {

@@ -32,13 +32,13 @@ pub(crate) struct Catalog {
     registry: Arc<Registry>,
     /// The topics by name. The lock guards only this field.
     topics: Mutex<Topics>,
-    /// A metadata log index by which every partition in the broker's topic list had been created, or 0 while no such
-    /// index is known.
+    /// An index in the metadata Raft log by which every topic change in the broker's persisted topic list had been
+    /// committed, or 0 while no such index is known.
     horizon: AppliedIndex,
 }
 
 impl Catalog {
-    /// Restores the catalog from a snapshot of the metadata shard.
+    /// Restores the replicated topic list from a Raft snapshot of the metadata shard (shard 0).
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] if a topic has settings of a newer release.
@@ -49,9 +49,10 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// Returns the horizon: a metadata log index by which every topic creation and deletion in the broker's topic list
-    /// had been committed (PLACE-2, PLACE-3). Returns `None` while no such index is known, as during log replay after a
-    /// restart.
+    /// Returns the horizon: an index in the metadata Raft log by which every topic creation and deletion in the
+    /// broker's topic list had been committed. Other shards wait for this index so that all replicas agree on which
+    /// topics exist (invariants PLACE-2 and PLACE-3). Returns `None` while no such index is known, as during log replay
+    /// after a restart.
     pub(crate) fn horizon(&self) -> Option<u64> {
         Some(self.horizon.index()).filter(|index| *index > 0)
     }
@@ -63,17 +64,18 @@ impl Catalog {
         self.horizon.index()
     }
 
-    /// Raises the [`horizon`](Self::horizon) to `index`, if a horizon is known. Call this before applying the metadata
-    /// entry at `index`, so that the horizon already covers any topic that the entry creates or deletes.
+    /// Raises the [`horizon`](Self::horizon), the metadata log index that covers every change in the broker's topic
+    /// list, to `index`. Does nothing while no horizon is known. Call this before applying the metadata entry at
+    /// `index`, so that the horizon already covers any topic that the entry creates or deletes.
     pub(crate) fn before_apply(&self, index: u64) {
         if self.horizon().is_some() {
             self.horizon.advance(index);
         }
     }
 
-    /// Initializes the [`horizon`](Self::horizon) to `index` once log replay has caught up, that is, once the catalog
-    /// has the same topics as the broker's persisted topic list. Call this after applying the metadata entry at
-    /// `index`.
+    /// Initializes the [`horizon`](Self::horizon), the metadata log index that covers every change in the broker's
+    /// topic list, to `index`. Does so only once log replay has caught up, that is, once this catalog has the same
+    /// topics as the broker's persisted list. Call this after applying the metadata entry at `index`.
     pub(crate) fn after_apply(&self, index: u64) {
         let is_decided = |(name, listed): &(TopicName, Entry)| {
             self.find(name, listed.id).is_some_and(|config| config.partitions >= listed.config.partitions)
@@ -95,7 +97,9 @@ impl Catalog {
         self.topics.lock().get(name).filter(|entry| entry.id == id).map(|entry| Arc::clone(&entry.config))
     }
 
-    /// Applies a committed change (PLACE-1). Returns `false` if a concurrent change was committed first.
+    /// Applies a committed control command, such as a topic creation, to this catalog and the broker's topics. The
+    /// result of a topic change depends only on the catalog (invariant PLACE-1). Returns `false` if a conflicting
+    /// change was committed first.
     ///
     /// # Errors
     /// As [`Registry::apply`]; [`Error::InvalidConfig`].

@@ -16,13 +16,15 @@ use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::types::{InvalidName, Offset, TopicId, TopicName, TopicPartition};
 
-/// The payload of one Raft entry: items that are applied in order, and that succeed or fail independently.
+/// The payload of one Raft entry: a list of operations, such as appends, that are applied in order and succeed or fail
+/// independently.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Command {
     pub(crate) origin: RequestId,
     /// The time of the proposal by the proposing node's clock, in milliseconds since the Unix epoch.
     pub(crate) at: i64,
-    /// The metadata shard index that must be applied before this command, so that its topics exist.
+    /// The index in the metadata Raft log that a replica must have applied before it applies this command, so that the
+    /// command's topics exist.
     pub(crate) after: u64,
     pub(crate) items: Vec<Item>,
 }
@@ -46,7 +48,8 @@ impl RequestId {
     }
 }
 
-/// One operation in a command. Applying it yields a `u64`, whose meaning depends on the variant.
+/// One operation in a Raft entry, such as an append or a topic creation. Applying it yields a `u64`, whose meaning
+/// depends on the variant.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Item {
     /// Appends a record batch. Yields the batch's base offset.
@@ -83,8 +86,8 @@ pub(crate) enum Item {
         producer_id: i64,
         epoch: i16,
     },
-    /// Registers the initial members by name and address, with IDs 1, 2 and so on. Only the first such item has an
-    /// effect.
+    /// Registers a new cluster's initial members by name and address, with node IDs 1, 2 and so on. Only the first
+    /// `Bootstrap` in the Raft log has an effect.
     Bootstrap {
         members: Vec<(String, String)>,
     },
@@ -94,7 +97,8 @@ pub(crate) enum Item {
         address: String,
         attempt: u64,
     },
-    /// Makes a registered node a member. An existing member with the same name is marked as leaving.
+    /// Makes a node that has reserved an ID with `RegisterNode` a member of the cluster. An existing member with the
+    /// same name is marked for removal.
     ConfirmJoin {
         node: NodeId,
     },
@@ -113,7 +117,7 @@ pub(crate) enum Item {
         address: String,
         clients: Option<(String, u16)>,
     },
-    /// Makes this node the only member, during an unsafe recovery.
+    /// Makes `node` the only member of the cluster, during an unsafe recovery (`force_new_cluster`).
     ForceSingleMember {
         node: NodeId,
         name: String,
@@ -143,15 +147,15 @@ pub(crate) type RawPartitionKey = (u128, u32);
 /// A topic's settings as name and value pairs, as returned by [`TopicConfig::entries`].
 pub(crate) type Settings = Vec<(String, String)>;
 
-/// The results of a command's items, in item order.
+/// The result of each operation in one applied Raft entry, in the order of the operations.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ApplyResult(pub(crate) Vec<Result<u64, ApplyError>>);
 
-/// A deterministic rejection of an item, which is identical on every node. It is converted to an [`Error`] for the
-/// caller.
+/// The reason why a committed operation was rejected when it was applied. It is identical on every node, and is
+/// converted to an [`Error`] for the caller.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum ApplyError {
-    /// A later command from the same sender has already been applied.
+    /// The command was not applied, because a later command from the same node or client had already been applied.
     Overtaken,
     UnknownTopic {
         topic: String,
@@ -241,12 +245,14 @@ impl Item {
         }
     }
 
-    /// Returns whether applying the item is only a small copy into the page cache, which may run on an async thread.
+    /// Returns whether applying this operation only copies at most 64 KiB into the page cache, so that it may run
+    /// directly on an async worker thread.
     pub(crate) fn is_quick(&self) -> bool {
         matches!(self, Self::Append { batch, .. } if batch.len() <= 64 << 10)
     }
 
-    /// Returns the partitions that must have all their earlier records locally before the item is applied.
+    /// Returns the partitions that this operation modifies. A replica must have all their earlier records before it
+    /// applies the operation.
     pub(crate) fn needs(&self) -> Vec<PartitionKey> {
         match self {
             Self::Append { place: at, .. }

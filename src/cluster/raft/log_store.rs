@@ -35,7 +35,8 @@ pub(crate) struct ShardLog {
     pub(crate) wal: Arc<Wal>,
     pub(crate) shard: ShardId,
     pub(crate) node: NodeId,
-    /// The index of the shard's last persisted snapshot. `None` in tests that have no snapshots.
+    /// The index of the shard's last persisted Raft snapshot, beyond which the log must not be purged. `None` in tests
+    /// that have no snapshots.
     pub(crate) snapshot_index: Option<Arc<AppliedIndex>>,
 }
 
@@ -114,8 +115,8 @@ impl RaftLogStorage<Types> for ShardLog {
     }
 
     /// Makes a leader wait until its own copy of the committed entries is fsynced, before openraft applies them
-    /// (STORE-2). The commit index itself is not persisted, because a node learns it from the leader again after a
-    /// restart.
+    /// (invariant STORE-2). The commit index itself is not persisted, because a node learns it from the leader again
+    /// after a restart.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let own = committed.filter(|id| id.leader_id.node_id == self.node && !seeded_bug!("cluster_leader_not_synced"));
         let Some(own) = own else { return Ok(()) };

@@ -13,9 +13,11 @@ use crate::common::types::{TopicName, is_internal};
 /// The target assignment of shard replicas to nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Placement {
-    /// The number of voters per shard, if there are enough members. 0 until the first placement.
+    /// The number of voters per shard, if the cluster has enough members. 0 until the cluster has committed its first
+    /// replica assignment.
     pub(crate) replication_factor: u32,
-    /// The voters of each shard, indexed by shard ID, preferred leader first. Empty until the first placement.
+    /// The voters of each shard, indexed by shard ID, preferred leader first. Empty until the cluster has committed its
+    /// first replica assignment.
     pub(crate) voters: Vec<Vec<NodeId>>,
 }
 

@@ -31,36 +31,43 @@ pub(crate) struct ShardSnapshot {
     /// The last entry included in the snapshot.
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: Membership,
-    /// The highest command timestamp applied so far, in milliseconds since the Unix epoch.
+    /// The shard's logical clock: the highest timestamp of any applied Raft entry, in milliseconds since the Unix
+    /// epoch.
     pub(crate) now: i64,
-    /// The metadata shard index that must be applied for this shard's topics to exist.
+    /// The index in the metadata Raft log that a node must have applied before it uses this snapshot, so that the
+    /// snapshot's topics exist.
     pub(crate) after: u64,
     pub(crate) partitions: Vec<PartitionSnapshot>,
-    /// The last command of each node and its result, for deduplication.
+    /// The request number and result of the last command that each node proposed, kept so that a retry is not applied
+    /// twice.
     pub(crate) last_commands: BTreeMap<NodeId, LastCommand>,
     /// The topics of the cluster. Empty except in the metadata shard.
     pub(crate) topics: Vec<TopicEntry>,
     /// The members of the cluster. Empty except in the metadata shard.
     pub(crate) members: Members,
-    /// The last command of each recent cluster client and its result, for deduplication.
+    /// The request number and result of the last command of each recently active cluster client, kept so that a retry
+    /// is not applied twice.
     pub(crate) client_commands: ClientCommands,
     /// The target replica assignment. Empty except in the metadata shard.
     pub(crate) placement: Placement,
 }
 
-/// The last command of each of the 1000 most recently active cluster clients, least recent first.
+/// A deduplication table with the last applied command of each of the 1000 most recently active cluster clients, least
+/// recent first.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ClientCommands(Vec<(NodeId, LastCommand)>);
 
 impl ClientCommands {
     const COUNT_MAX: usize = 1000;
 
-    /// Returns the last command of client `id`, unless it has been evicted.
+    /// Returns the last applied command of the cluster client `id`, or `None` if this deduplication table has no entry
+    /// for the client.
     pub(crate) fn find(&self, id: NodeId) -> Option<&LastCommand> {
         self.0.iter().rfind(|(client, _)| *client == id).map(|(_, answered)| answered)
     }
 
-    /// Records the last command of client `id`. If the table is full, evicts the least recently active client.
+    /// Records the last applied command of the cluster client `id`, to deduplicate retries. If 1000 clients are already
+    /// tracked, evicts the least recently active one.
     pub(crate) fn record(&mut self, id: NodeId, answered: LastCommand) {
         let known = self.0.iter().rposition(|(client, _)| *client == id);
         if let Some(at) = known.or_else(|| (self.0.len() >= Self::COUNT_MAX).then_some(0)) {
@@ -92,7 +99,7 @@ impl PartitionSnapshot {
         Self { place, start, end, producers }
     }
 
-    /// Returns the state from which the partition resumes.
+    /// Returns the offset range and producer state with which the partition is reopened after this snapshot is loaded.
     pub(crate) fn replica(&self) -> ReplicaPoint {
         ReplicaPoint { start: self.start, end: self.end, producers: self.producers.clone() }
     }

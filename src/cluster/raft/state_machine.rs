@@ -52,7 +52,7 @@ pub(crate) struct ShardState {
     shard: ShardId,
     registry: Arc<Registry>,
     places: Arc<ResumePoints>,
-    /// The applied index of this node's metadata shard.
+    /// The last applied Raft index of this node's replica of the metadata shard (shard 0), which stores the topic list.
     metadata_applied: Arc<AppliedIndex>,
     /// The applied index of this shard.
     applied: Arc<AppliedIndex>,
@@ -63,7 +63,8 @@ pub(crate) struct ShardState {
     snapshot_index: Arc<AppliedIndex>,
     /// Held while a snapshot is written, so that an older snapshot never replaces a newer one.
     snapshot_lock: Mutex<()>,
-    /// The state that entries modify. Locked while items are applied.
+    /// The part of the shard's state that applying a Raft entry modifies. Locked while an entry's operations are
+    /// applied.
     state: Mutex<State>,
     fetcher: OnceLock<Weak<dyn RecordFetcher>>,
     /// The member list, in the metadata shard. It has its own lock, so that heartbeats do not wait for an entry to
@@ -73,9 +74,11 @@ pub(crate) struct ShardState {
     catalog: Arc<Catalog>,
     /// The target replica assignment, in the metadata shard. The lock guards only this field.
     placement: Mutex<Placement>,
-    /// Read-locked while records are written to the partitions, and write-locked to discard them.
+    /// A lock that keeps the shard's local records from being deleted during a write. Writers to the partitions take it
+    /// for reading, and `discard` takes it for writing.
     writing: RwLock<()>,
-    /// The partitions that may lack records up to the applied index (SM-4). The lock guards only this field.
+    /// The partitions whose local log may lack records of already applied Raft entries. Those records are fetched from
+    /// other replicas before the next write (invariant SM-4). The lock guards only this field.
     unchecked: Mutex<BTreeSet<PartitionKey>>,
     space: DiskFullRetry,
 }
@@ -115,7 +118,8 @@ impl ResumePoints {
         &self.clock
     }
 
-    /// Returns the state from which a partition resumes, or the empty state for a new partition.
+    /// Returns the saved offset range and producer state with which the partition `place` is opened, or an empty state
+    /// for a new partition.
     pub(crate) fn point(&self, place: PartitionKey) -> ReplicaPoint {
         self.points.lock().get(&place).cloned().unwrap_or_default()
     }
@@ -179,12 +183,12 @@ impl ShardState {
         }))
     }
 
-    /// Returns the disk-full retry loop for this shard's writes.
+    /// Returns the helper that retries this shard's writes while the disk is full.
     pub(crate) fn space(&self) -> &DiskFullRetry {
         &self.space
     }
 
-    /// Returns the resume points of the shard's partitions.
+    /// Returns the saved offset ranges and producer states with which the shard's partitions are opened.
     pub(crate) fn places(&self) -> &Arc<ResumePoints> {
         &self.places
     }
@@ -244,7 +248,8 @@ impl ShardState {
         self.members.lock().all.get(&node).map(|member| member.address.clone())
     }
 
-    /// Runs `work` under the state lock, so that no item is applied meanwhile.
+    /// Runs `work` while holding the lock of the shard's state machine, so that no operation of a Raft entry is applied
+    /// meanwhile.
     pub(crate) fn between_entries(&self, work: impl FnOnce()) {
         let _state = self.state.lock();
         work();
@@ -321,7 +326,8 @@ impl ShardState {
         Ok(decided)
     }
 
-    /// Opens a partition and fetches the records that it lacks (SM-4). Returns `false` if no replica could supply them.
+    /// Opens the partition `at` and fetches from other replicas any records of already applied Raft entries that it
+    /// lacks (invariant SM-4). Returns `false` if no replica could supply them.
     async fn complete(&self, at: PartitionKey) -> Result<bool> {
         if self.state.lock().open.contains_key(&at) {
             return Ok(true);
@@ -391,7 +397,8 @@ impl ShardState {
         self.unchecked.lock().is_empty()
     }
 
-    /// Returns a guard that must be held while writing records to the shard's partitions. It blocks `discard`.
+    /// Returns a guard that must be held while writing records to the shard's partitions. While it is held, `discard`
+    /// cannot delete the shard's local records.
     pub(crate) async fn writing(&self) -> RwLockReadGuard<'_, ()> {
         self.writing.read().await
     }
@@ -446,8 +453,9 @@ impl ShardState {
         assert!(is_first, "the shard's record fetcher was set twice");
     }
 
-    /// Checks whether a command was already applied (SM-2). Returns `None` for a new command, and the saved result for
-    /// a retry of the sender's last command. For an even older command, returns an `Overtaken` error for each item.
+    /// Checks whether the command with request ID `origin`, which has `items` operations, was already applied
+    /// (invariant SM-2). Returns `None` for a new command, and the saved result for a retry of the sender's last
+    /// command. For an even older command, returns an `Overtaken` error for each operation.
     fn deduplicate(&self, origin: RequestId, items: usize) -> Option<ApplyResult> {
         let state = self.state.lock();
         let last = match origin.is_client() {
@@ -552,7 +560,8 @@ impl ShardState {
         Ok(partition)
     }
 
-    /// Captures a snapshot between two entries, with the log offsets that must be fsynced before it is persisted.
+    /// Captures a Raft snapshot of the shard's current state. Also returns each open partition log with the offset up
+    /// to which it must be fsynced before the snapshot is persisted.
     fn capture(&self) -> (ShardSnapshot, Vec<(Arc<Log>, Offset)>) {
         self.forget_deleted();
         let state = self.state.lock();
@@ -607,8 +616,8 @@ impl ShardState {
         Ok(())
     }
 
-    /// Creates the topics of a metadata snapshot before it is installed, so that their records can be fetched. An
-    /// outdated snapshot from a former leader changes nothing.
+    /// Creates the topics listed in a Raft snapshot of the metadata shard before the snapshot is installed, so that
+    /// their records can be fetched. Does nothing in other shards, or for an outdated snapshot from a former leader.
     pub(crate) fn list_ahead(&self, checkpoint: &ShardSnapshot) -> Result<()> {
         let state = self.state.lock();
         if self.shard == 0 && state.applied < checkpoint.applied { self.catalog.list_ahead(checkpoint) } else { Ok(()) }
@@ -646,14 +655,15 @@ impl Members {
         member.map(|member| member.is_leaving = true).is_some()
     }
 
-    /// Makes `node` the only member, during an unsafe recovery.
+    /// Makes `node` the only member of the cluster, during an unsafe recovery (`force_new_cluster`).
     fn force_single_member(&mut self, node: NodeId, name: String, address: String) {
         self.last_id = self.last_id.max(node);
         self.all = BTreeMap::from([(node, Member { name, address, clients: None, is_leaving: false, attempt: 0 })]);
         self.expected.clear();
     }
 
-    /// Makes a registered node a member. Returns whether the node is now a member.
+    /// Makes a joining node that has already been assigned its ID a full member. Returns whether the node is now a
+    /// member.
     fn confirm_join(&mut self, node: NodeId) -> bool {
         if let Some(member) = self.expected.remove(&node) {
             // A new node replaces any member with the same name: it may be the same machine with an empty disk.
@@ -664,7 +674,8 @@ impl Members {
         self.all.contains_key(&node)
     }
 
-    /// Registers a joining node and returns its new ID. A retry with the same `attempt` returns the same ID.
+    /// Assigns a node ID to a joining node and returns it. `attempt` is the random ID of the join request, so a retry
+    /// gets the same node ID.
     fn register(&mut self, name: String, address: String, attempt: u64) -> u64 {
         let is_it = |member: &Member| attempt != 0 && member.attempt == attempt && member.name == name;
         if let Some((id, _)) = self.all.iter().chain(&self.expected).find(|(_, member)| is_it(member)) {

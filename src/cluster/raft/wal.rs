@@ -47,9 +47,10 @@ pub(crate) enum WalRecord {
     Vote(Vote),
     /// Truncates the entries from this index on.
     Cut(u64),
-    /// Purges the entries up to and including this one, which are applied.
+    /// Purges the shard's Raft entries up to and including the given log ID. They have all been applied.
     Purged(LogId),
-    /// A new copy of an earlier entry. Unlike `Entry`, it does not truncate the entries after it.
+    /// A Raft entry that was copied to the end of the WAL so that its old segment can be deleted. Unlike `Entry`, it
+    /// does not truncate the entries with higher indexes.
     Moved(Entry),
 }
 
@@ -65,13 +66,14 @@ impl WalRecord {
 #[derive(Debug)]
 pub(crate) struct Wal {
     log: Arc<Log>,
-    /// The writer and the in-memory index. Locked during an append, but not during an fsync.
+    /// The WAL's writer and the in-memory index of each shard's Raft entries. Locked during an append, but not during
+    /// an fsync.
     state: Mutex<State>,
     space: DiskFullRetry,
     syncer: Syncer,
 }
 
-/// The background fsync of submitted entries, shared by all shards.
+/// The mechanism that fsyncs newly appended Raft entries in the background, shared by all shards.
 #[derive(Debug)]
 enum Syncer {
     Thread(Worker<Offset>),
@@ -106,7 +108,7 @@ struct IndexedEntry {
     id: LogId,
     /// The entry's offset in the WAL.
     at: Offset,
-    /// The cached entry, if it is recent.
+    /// An in-memory copy of the Raft entry. `None` for an older entry, which must be read from the WAL.
     entry: Option<Entry>,
 }
 
@@ -157,7 +159,7 @@ impl Wal {
         Ok(Self { log, state, space: DiskFullRetry::default(), syncer })
     }
 
-    /// Returns the disk-full retry loop for writes to the WAL.
+    /// Returns the helper that retries writes to the WAL while the disk is full.
     pub(crate) fn space(&self) -> &DiskFullRetry {
         &self.space
     }
@@ -332,7 +334,8 @@ impl Wal {
         Err(Error::OffsetOutOfRange { partition, offset: at, first, end })
     }
 
-    /// Returns the shards whose entries keep the oldest segment from being deleted. Empty while the WAL is short.
+    /// Returns the shards whose unpurged Raft entries keep the WAL's oldest segment from being deleted. Returns none
+    /// while the WAL has at most four segments.
     pub(crate) fn laggards(&self) -> Vec<ShardId> {
         const SEGMENTS: u64 = 4;
         let (segments, _) = self.log.size();
@@ -413,7 +416,8 @@ impl State {
 }
 
 impl Shard {
-    /// Updates the index with the record at WAL offset `at`.
+    /// Updates this shard's in-memory Raft log index and vote with the WAL record `note`, which is stored at WAL offset
+    /// `at`.
     fn apply(&mut self, at: Offset, note: WalRecord) {
         match note {
             WalRecord::Vote(vote) => self.vote = Some(vote),
@@ -464,7 +468,8 @@ impl Shard {
         }
     }
 
-    /// Evicts the oldest cached payloads until the cache is within `RECENT_BYTES`.
+    /// Drops the oldest in-memory copies of this shard's Raft entries until the rest fit in `RECENT_BYTES`. The entries
+    /// remain in the WAL.
     fn trim_cache(&mut self) {
         while self.recent_bytes > RECENT_BYTES && self.recent > 1 {
             let oldest = self.entries.len() - self.recent;
@@ -481,7 +486,8 @@ impl Shard {
         }
     }
 
-    /// Returns the records that restate this shard's vote and purge mark.
+    /// Returns WAL records that repeat this shard's vote and last purged log ID, so that the segments with the
+    /// originals can be deleted. `id` is this shard's ID.
     fn head(&self, id: ShardId) -> impl Iterator<Item = (ShardId, WalRecord)> + use<> {
         let notes = [self.vote.map(WalRecord::Vote), self.purged.map(WalRecord::Purged)];
         notes.into_iter().flatten().map(move |note| (id, note))

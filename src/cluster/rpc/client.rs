@@ -39,7 +39,8 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     hello: Hello,
-    /// The connections of each lane, by address. A closed connection stays until it is replaced.
+    /// The open connections, in one map by address for each traffic class (`Lane`). A closed connection stays until it
+    /// is replaced.
     links: [BTreeMap<String, PooledConnection>; 3],
 }
 
@@ -70,8 +71,8 @@ impl RpcClient {
         Self(Arc::new(Shared { net, security, state }))
     }
 
-    /// Sets the identity sent in future handshakes, and closes all connections, which used the old identity. Calls in
-    /// flight on them time out.
+    /// Sets the cluster ID and node ID that this client sends in future handshakes, and closes all connections, which
+    /// used the old IDs. Calls in flight on them time out.
     pub(crate) fn set_hello(&self, hello: Hello) {
         *self.0.state.lock() = State { hello, links: Default::default() };
     }

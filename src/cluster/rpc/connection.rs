@@ -169,7 +169,8 @@ impl RpcConnection {
         }
     }
 
-    /// Returns whether a queued frame should still be written. If so, marks its request as sent.
+    /// Returns whether a queued frame should still be written, which is false only for a request whose caller has
+    /// cancelled it. Marks a request that will be written as sent.
     fn is_wanted(&self, frame: &Frame) -> bool {
         if frame.kind != Kind::Request {
             return true;

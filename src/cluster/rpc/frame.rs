@@ -65,7 +65,8 @@ pub(super) struct Frame {
     pub(super) body: Vec<u8>,
 }
 
-/// A frame queued for writing, with the permit that accounts for its size.
+/// An RPC frame queued for writing, with the semaphore permit that counts its size against the connection's memory
+/// limit.
 pub(super) type QueuedFrame = (Frame, Option<OwnedSemaphorePermit>);
 
 impl Frame {

@@ -61,7 +61,8 @@ pub(crate) enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Returns the `verdict` and `detail` fields of the handshake reply.
+    /// Encodes this rejection for the server's handshake reply: a reason code, and the server's protocol version or
+    /// cluster ID (0 if neither applies).
     fn encode(self) -> (u8, u128) {
         match self {
             Self::OtherVersion { version } => (OTHER_VERSION, version.into()),
@@ -71,7 +72,8 @@ impl HandshakeError {
     }
 }
 
-/// Performs the client side of the handshake. The inner result is the server's verdict.
+/// Performs the client side of the RPC handshake. The outer error is an I/O or decoding failure; the inner error means
+/// that the server rejected the connection.
 pub(super) async fn client_handshake(stream: &mut dyn Stream, hello: Hello) -> io::Result<Result<(), HandshakeError>> {
     // Ignore a write error. If the server has closed the connection, the read fails too and may carry a TLS alert.
     let _ = send(stream, &[&hello.cluster.to_le_bytes()[..], &hello.node.to_le_bytes()].concat()).await;

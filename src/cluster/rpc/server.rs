@@ -69,7 +69,8 @@ impl Default for Limits {
     }
 }
 
-/// The connection permits for cluster clients: the total, and those for the client's IP address.
+/// The two semaphores that limit connections from cluster clients: one for all clients, and one for the connecting
+/// client's IP address.
 type ClientPermits = [Arc<Semaphore>; 2];
 
 /// Accepts and serves connections until the future is dropped, which closes all of them.

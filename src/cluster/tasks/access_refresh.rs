@@ -8,10 +8,11 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::node::Node;
 use crate::cluster::raft::runtime::blocking;
 
-/// The longest interval between two checks that the access cache is current.
+/// The longest interval between two checks that this node's cached ACLs, users and quotas are current.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// Loads committed changes to ACLs, quotas and users as the metadata shard applies them (ACCESS-1).
+/// Runs forever, and loads each committed change to ACLs, quotas and users into this node's cache as soon as the node
+/// has applied it (invariant ACCESS-1).
 pub(crate) async fn apply_updates(node: Arc<Node>) {
     let applied = node.shard(0).state.applied();
     loop {
@@ -24,7 +25,8 @@ pub(crate) async fn apply_updates(node: Arc<Node>) {
     }
 }
 
-/// Periodically confirms the access cache with a quorum, and marks it stale if that fails for too long (ACCESS-2).
+/// Periodically confirms with a quorum that this node's cached ACLs and users are current. Marks them stale, so that
+/// only super users are authorized, if that fails for longer than `max_auth_staleness` (invariant ACCESS-2).
 pub(crate) async fn confirm(node: Arc<Node>) {
     let (rules, age_max) = (node.access_cache(), node.config().rules_max_age);
     let mut sure_at = (!rules.is_stale()).then(Instant::now);

@@ -24,13 +24,14 @@ use crate::cluster::rpc::Lane;
 use crate::cluster::tasks::isr_monitor;
 use crate::common::error::Result;
 
-/// The pause between two rounds of contacting the other nodes.
+/// The pause between two attempts of a new node to contact the other nodes, while it bootstraps or joins a cluster.
 const ROUND: Duration = Duration::from_millis(200);
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a majority of the initial members waits for the rest before it starts elections.
 const BEGIN_MAX: Duration = Duration::from_secs(5);
 
-/// Obtains an identity for a new node, by joining a cluster or starting a bootstrap. Retries until one succeeds.
+/// Obtains a cluster ID and node ID for a new node, by joining an existing cluster or starting to bootstrap a new one.
+/// Retries until one succeeds.
 ///
 /// # Errors
 /// [`Error::Io`](crate::Error::Io) or [`Error::StorageFull`](crate::Error::StorageFull) if the identity cannot be
@@ -127,7 +128,9 @@ pub(crate) async fn complete_bootstrap(node: &Node, identity: &Identity) -> Resu
     node.update_identity(|identity| identity.initial_members.clear()).await
 }
 
-/// Sends identities to the initial members that have none (NODE-3). Returns how many have one, including this node.
+/// Sends the cluster ID and a node ID to each initial member of a new cluster that has none yet. Sends nothing once any
+/// of them has voted, because a member that lost its disk could vote twice (invariant NODE-3). Returns how many initial
+/// members have their IDs, including this node.
 async fn assign_identities(node: &Node, identity: &Identity) -> usize {
     let (mut there, mut new) = (Vec::new(), Vec::new());
     for (id, (_, address)) in (1..).zip(&identity.initial_members).filter(|(id, _)| *id != identity.node) {

@@ -42,8 +42,8 @@ pub(crate) async fn run(node: Arc<Node>) {
     }
 }
 
-/// Asks every member for its applied index in each shard and for its feature level. Members that do not respond are
-/// omitted from the result.
+/// Asks every cluster member for its applied Raft index in each shard, and for the feature level that identifies what
+/// its release supports. Members that do not respond are omitted from the result.
 async fn ask_all(node: &Arc<Node>) -> Vec<(NodeId, Applied, u32)> {
     let mut asking = JoinSet::new();
     for (id, member) in node.members() {
@@ -83,7 +83,8 @@ impl Node {
 struct IsrThreshold(Option<u64>);
 
 impl IsrThreshold {
-    /// Returns the replicas that have reached the threshold, then advances the threshold for the next check.
+    /// Returns the in-sync replicas: those whose applied Raft index in `applied` has reached this threshold. If the
+    /// leader responded, also raises the threshold to the highest index in `applied`, for the next check.
     fn check_in_sync(&mut self, applied: &BTreeMap<NodeId, u64>, leader: Option<NodeId>) -> Vec<NodeId> {
         let is_led = leader.is_some_and(|leader| applied.contains_key(&leader));
         let furthest = applied.values().copied().max().filter(|_| is_led);

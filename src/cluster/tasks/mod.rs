@@ -36,7 +36,8 @@ use crate::net::task::first;
 
 /// The interval of the node's maintenance loop.
 const ROUND: Duration = Duration::from_millis(250);
-/// The number of maintenance rounds without an election after which leadership moves to the preferred leaders.
+/// The number of maintenance loop iterations (250 ms each) without a Raft election after which each shard's leadership
+/// moves to its preferred leader. A node without a quorum for as long asks whether it has been removed.
 const STABLE_ROUNDS: u32 = 8;
 
 /// Runs a node until the returned future is dropped.
@@ -86,11 +87,11 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
     first(settling, maintenance_loop(node)).await
 }
 
-/// Runs the periodic maintenance of the node's shards and group sessions.
+/// Runs a node's periodic maintenance: expires consumer group sessions, purges the Raft log and moves shard leaders.
 ///
 /// # Errors
-/// [`Error::NotAMember`] once this node has been removed. The error of a replica that could not apply an entry (SM-3):
-/// the node must stop, because the other nodes rely on it.
+/// [`Error::NotAMember`] once this node has been removed. The error of a replica that could not apply a Raft entry: the
+/// node must stop, because it may not skip an entry that the other nodes have applied (invariant SM-3).
 async fn maintenance_loop(node: &Node) -> Result<Infallible> {
     let (mut terms, mut calm, mut lonely) = (Vec::new(), 0, 0);
     loop {

@@ -36,8 +36,8 @@ pub(crate) async fn move_replicas(node: &Node) {
     }
 }
 
-/// Returns the next metadata change: a placement that matches the current members, or the final removal of a leaving
-/// member that has no replicas left.
+/// Returns the next change that the metadata leader should commit: a replica assignment that matches the current
+/// members, or the final removal of a leaving member that has no replicas left. Returns `None` if neither is needed.
 fn next_metadata_change(node: &Node) -> Option<Item> {
     let (before, staying) = (node.metadata_state()?.placement(), Vec::from_iter(staying(node).into_keys()));
     staying.first()?;

@@ -44,7 +44,7 @@ struct RepairState {
     due: Instant,
     pause: Duration,
     tries_unmixed: u32,
-    /// The corruption found by the latest attempt.
+    /// The corruption that the latest repair attempt found in the segment.
     damage: Option<Arc<Corruption>>,
 }
 
@@ -143,12 +143,14 @@ fn own_log(node: &Node, place: PartitionKey) -> Result<Option<Arc<Log>>> {
 struct RepairSources<'a> {
     node: &'a Node,
     place: PartitionKey,
-    /// The addresses in the order to try. A member that fails moves to the end, because a dead one costs a timeout.
+    /// The addresses of the other cluster members, in the order to try. A member that fails moves to the end, because a
+    /// dead one costs a timeout.
     addresses: Vec<String>,
 }
 
 impl RepairSources<'_> {
-    /// Moves a member that can read `offset` to the front of the list. Returns whether there is one.
+    /// Finds a cluster member that can supply the partition's record at `offset`, and makes it the first source to try.
+    /// Returns whether there is one.
     async fn find(&mut self, offset: Offset) -> bool {
         for _ in 0..self.addresses.len() {
             if !self.ask(&self.addresses[0], offset..offset + 1).await.is_empty() {
@@ -159,8 +161,8 @@ impl RepairSources<'_> {
         false
     }
 
-    /// Writes the remaining batches of the replacement segment. Uses intact local batches, and fetches the others from
-    /// any member. Returns whether the segment is complete.
+    /// Completes the segment that `repair` is writing to replace a corrupt one. Uses intact local batches, and fetches
+    /// the others from any cluster member. Returns whether the new segment is complete.
     async fn fill_holes(&mut self, repair: &mut Repair) -> Result<bool> {
         while let Some(lacking) = blocking(|| repair.copy_local_batches())? {
             let mut refusals = 0;
@@ -181,8 +183,8 @@ impl RepairSources<'_> {
         Ok(true)
     }
 
-    /// Writes the remaining batches of the replacement segment, fetching all of them from the member at address
-    /// `donor`. Returns `false` if some are missing or they do not fit in one segment.
+    /// Completes the segment that `repair` is writing to replace corrupt data, fetching all remaining batches from the
+    /// member at address `donor`. Returns `false` if some are missing or they do not fit in one segment.
     async fn copy_all(&self, donor: &str, repair: &mut Repair) -> Result<bool> {
         let end = repair.rest().end;
         while !repair.rest().is_empty() {
@@ -194,7 +196,7 @@ impl RepairSources<'_> {
     }
 
     /// Fetches the next batches before offset `until` from the member at address `donor`, and appends them to the
-    /// replacement segment. Returns whether the repair made progress.
+    /// segment that `repair` is writing to replace a corrupt one. Returns whether the repair made progress.
     async fn copy_next(&self, donor: &str, repair: &mut Repair, until: Offset) -> Result<bool> {
         let from = repair.rest().start;
         let batches = self.ask(donor, from..until).await;

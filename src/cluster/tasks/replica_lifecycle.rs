@@ -37,10 +37,11 @@ pub(crate) struct ReplicaLifecycle {
 }
 
 impl ReplicaLifecycle {
-    /// Manages the replica for as long as the node runs.
+    /// Fetches or deletes this node's copy of the shard's records whenever the shard's replica assignment changes, for
+    /// as long as the node runs.
     ///
     /// # Errors
-    /// A local storage error, after which the node must stop (SM-3).
+    /// A local storage error, after which the node must stop (invariant SM-3).
     pub(crate) async fn run(self) -> Result<Infallible> {
         if self.is_remote() {
             self.node.rafts()[self.shard as usize].runtime_config().elect(false);
@@ -60,8 +61,8 @@ impl ReplicaLifecycle {
         blocking(|| first.between_entries(|| line.set_locality(locality)));
     }
 
-    /// Returns whether the placement assigns the shard to this node. Always true for the metadata shard, which every
-    /// member stores, and before the first placement.
+    /// Returns whether the cluster's replica assignment gives this node a replica of the shard. Always true for the
+    /// metadata shard, which every member stores, and before the first assignment is committed.
     fn is_wanted(&self) -> bool {
         let voters = self.node.shard(0).state.voters_for(self.shard);
         self.shard == 0 || voters.is_empty() || voters.contains(&self.id)
@@ -91,7 +92,8 @@ impl ReplicaLifecycle {
         }
     }
 
-    /// Starts serving the shard from the local replica, if that has caught up (REPLICA-1).
+    /// Starts serving the shard's records from the local replica instead of from other nodes. Does nothing until that
+    /// replica has caught up with the leader's recent applied index (invariant REPLICA-1).
     async fn activate(&self) -> Result<()> {
         let Self { node, shard, .. } = self;
         let (heard, line) = (node.shard_info(*shard), node.proposals().queue(*shard));
@@ -114,7 +116,9 @@ impl ReplicaLifecycle {
         heard.is_from_leader() && heard.has(self.id)
     }
 
-    /// Returns whether the local records may be discarded (REPLICA-2). A node that leaves the cluster keeps its files.
+    /// Returns whether this node may delete its copy of the shard's records: the shard's leader has removed this node
+    /// from the Raft group, and has applied at least as far as this node's log reaches (invariant REPLICA-2). Returns
+    /// `false` on a node that is leaving the cluster, which keeps its files.
     fn is_removed(&self) -> bool {
         let (heard, last) = (self.node.shard_info(self.shard), self.node.open_shards().wal.extent(self.shard).last);
         let stays = self.node.members().get(&self.id).is_some_and(|member| !member.is_leaving);
@@ -163,8 +167,8 @@ impl ReplicaLifecycle {
         }
     }
 
-    /// Fetches the shard info from the leader. Tries the last known leader, then the other voters, then all other
-    /// members.
+    /// Asks the shard's leader for the shard's membership, progress and partition offsets. Tries the last known leader,
+    /// then the other voters, then all other members. Returns `None` if no leader responds.
     async fn ask_leader(&self) -> Option<ShardInfo> {
         let Self { node, shard, .. } = self;
         let known = node.shard_info(*shard);
