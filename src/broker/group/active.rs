@@ -1,4 +1,4 @@
-//! An active group: its state machine behind a lock, and the members' handles to it.
+//! An active consumer group, meaning one that has members: its state machine behind a lock, and each member's handle.
 //!
 //! No call waits for another member, and no background thread is required. Each poll, commit, join or leave advances
 //! the group, and a member that blocks for records wakes up at the next timeout. Only members that wait asynchronously
@@ -27,7 +27,7 @@ use crate::platform::time::Deadline;
 use crate::platform::worker::Worker;
 use crate::ring::Notify;
 
-/// A read-only snapshot of an active group.
+/// A read-only snapshot of a consumer group that has members.
 pub(crate) struct GroupView {
     pub(crate) group: GroupDescription,
     /// The offset at which the group started consuming each partition that had no committed offset.
@@ -37,7 +37,7 @@ pub(crate) struct GroupView {
 /// The thread that checks the timeouts of groups whose members wait asynchronously.
 pub(crate) type Timer = Worker<Weak<ActiveGroup>>;
 
-/// Creates the timer. Its thread starts on first use.
+/// Creates the timer that checks the timeouts of consumer groups. Its thread starts on first use.
 pub(crate) fn timer() -> Timer {
     Worker::new("headwater-group", |group: Weak<ActiveGroup>| group.upgrade().iter().for_each(|group| group.on_timer()))
 }
@@ -50,7 +50,8 @@ pub(crate) struct ActiveGroup {
     store: Arc<MembershipStore>,
     registry: Arc<Registry>,
     timer: Arc<Timer>,
-    /// Increases with every change that may affect a member. Written only under the `state` lock.
+    /// A counter that increases with every change to the group that may affect a member's assignment. Written only
+    /// under the group's lock.
     version: AtomicU64,
     changed: Notify,
     /// The group's mutable state. Offset commits are appended under this lock, so a commit cannot reach the log after
@@ -71,13 +72,15 @@ struct State {
     start_offsets: BTreeMap<TopicIdPartition, Offset>,
     topics: Topics,
     topics_version: Option<u64>,
-    /// Uptime at which the timer is scheduled to fire.
+    /// The broker uptime at which the timer thread will next check this group's timeouts, if a check is scheduled.
     timer_due: Option<Duration>,
     /// Evictions for which no alert has been raised yet.
     evicted: Vec<Evicted>,
-    /// The session ID of each member that is a Headwater `Consumer` in a cluster. Kafka clients have no entry.
+    /// The ID of the session with the coordinator, for each member that is a Headwater `Consumer` in a cluster. Kafka
+    /// clients have no entry.
     session_ids: BTreeMap<MemberId, u64>,
-    /// The state machine's revision when the group was last persisted.
+    /// The state machine's change counter at the time when the group's members were last persisted. `None` forces the
+    /// next save to write.
     saved: Option<u64>,
 }
 
@@ -146,8 +149,8 @@ impl ActiveGroup {
         Ok(Arc::new(LocalMember { group: Arc::clone(self), id }))
     }
 
-    /// Puts the stored members back into the group. For each member, `lease` returns how long the member has to
-    /// reconnect, or `None` to drop the member.
+    /// Puts the members that were persisted before a restart or a change of coordinator back into the group. For each
+    /// member, `lease` returns how long the member has to reconnect, or `None` to drop the member.
     ///
     /// Returns the handle of each restored member, with its session ID if it has one. A static member that has left
     /// gets no handle.
@@ -176,13 +179,13 @@ impl ActiveGroup {
         handles
     }
 
-    /// Returns the membership store in which this group is persisted. Each Raft term of the coordinator has its own
-    /// store.
+    /// Returns the store in which this group's members are persisted. In a cluster, the coordinator opens a new store
+    /// in each Raft term.
     pub(crate) fn store(&self) -> &MembershipStore {
         &self.store
     }
 
-    /// Saves the group and waits until its state is durable.
+    /// Writes the group's members and their assignments to the membership changelog, and waits until they are durable.
     ///
     /// # Errors
     /// The errors of [`save`](Self::save) and [`MembershipStore::until_durable`].
@@ -311,7 +314,8 @@ impl ActiveGroup {
         (result, has_evicted)
     }
 
-    /// Refreshes the group's topic metadata if any topic has changed.
+    /// Reloads the group's copy of the topic names and partition counts if any topic has changed, and rebalances if
+    /// needed.
     fn refresh_topics(&self, state: &mut State, now: Duration) {
         let version = self.registry.version();
         if state.topics_version == Some(version) {
@@ -334,13 +338,14 @@ impl ActiveGroup {
         self.with(|_, _| ());
     }
 
-    /// Handles the timer: evicts timed-out members and schedules the next check.
+    /// Runs when the group's timer fires: evicts timed-out members and schedules the next timeout check.
     fn on_timer(self: &Arc<Self>) {
         self.with(|state, _| state.timer_due = None);
         self.set_timer();
     }
 
-    /// Schedules the timer for the group's next deadline, if any member is waiting for records.
+    /// Schedules the timer thread to check the group when the next member could time out. Does nothing unless a member
+    /// is waiting for records.
     fn set_timer(self: &Arc<Self>) {
         if !self.registry.context().fs.allows_threads() {
             return;
@@ -378,7 +383,7 @@ impl State {
     }
 }
 
-/// Shortest interval between two timeout checks.
+/// The shortest interval between two checks for timed-out group members.
 const TICK: Duration = Duration::from_millis(1);
 
 /// A member's handle to a group that this broker coordinates. Dropping it leaves the group.
@@ -421,7 +426,7 @@ impl LocalMember {
         })
     }
 
-    /// Reactivates a member that was restored from the membership store and has now reconnected. Returns its full
+    /// Reactivates a member that has reconnected after a restart or a change of coordinator. Returns its full
     /// assignment; see [`GroupStateMachine::resume`].
     ///
     /// # Errors
@@ -433,8 +438,8 @@ impl LocalMember {
         })
     }
 
-    /// Records the session ID of a Headwater consumer in a cluster. The member is persisted with this ID, so that it
-    /// can continue its session at the next coordinator.
+    /// Records the ID of this member's session with the cluster's group coordinator. The member is persisted with this
+    /// ID, so that it can continue its session at the next coordinator.
     pub(crate) fn set_session_id(&self, session: u64) {
         let mut state = self.group.state.lock();
         state.session_ids.insert(self.id, session);
@@ -481,8 +486,8 @@ impl LocalMember {
         self.group.offsets.committed(&self.group.name, topic, partition)
     }
 
-    /// Returns the offset at which to start consuming a partition. This is the committed offset, or else the start
-    /// offset that the active group recorded earlier. If neither exists, calls `start` and records its result.
+    /// Returns the offset at which to start consuming a partition. This is the committed offset, or else the offset at
+    /// which an earlier owner in this group started. If neither exists, calls `start` and records its result.
     ///
     /// # Errors
     /// The error of `start`.
@@ -506,8 +511,9 @@ impl LocalMember {
         self.group.state.lock().start_offsets.get(&place).copied()
     }
 
-    /// Appends commits for the partitions that this member owns, without an fsync. Returns the changelog offset to wait
-    /// for, and the error for the first partition that the member does not own.
+    /// Appends offset commits for the partitions that this member owns to the offsets topic, without an fsync. Returns
+    /// the offset in that topic that must be durable before the commit is acknowledged, and the error for the first
+    /// partition that the member does not own.
     ///
     /// # Errors
     /// [`Error::Evicted`] or an append error. No offset is committed in that case.
@@ -519,7 +525,8 @@ impl LocalMember {
     }
 
     /// Commits offsets and appends the given record batches atomically, in one Raft entry. The member must own every
-    /// partition in `commits`. Returns the changelog offset that must be durable before the commit is acknowledged.
+    /// partition in `commits`. Returns the offset in the offsets topic that must be durable before the commit is
+    /// acknowledged.
     ///
     /// # Errors
     /// Any failure evicts the member and returns [`Error::Evicted`] (invariant ATOMIC-4). Nothing is committed or
@@ -535,7 +542,8 @@ impl LocalMember {
     }
 
     /// Appends a Kafka client's offset commits, skipping the partitions that a Headwater `Consumer` owns. Returns the
-    /// changelog offset that must be durable before the client gets its response, and whether each commit was accepted.
+    /// offset in the offsets topic that must be durable before the client gets its response, and whether each commit
+    /// was accepted.
     ///
     /// # Errors
     /// The errors of [`commit`](Self::commit).
@@ -562,7 +570,7 @@ impl LocalMember {
         self.group.with(|state, now| state.coordinator.dismiss(now, self.id));
     }
 
-    /// Returns whether the member is still active in the group.
+    /// Returns whether the member is still in the group, that is, it has neither left nor been evicted.
     pub(crate) fn is_active(&self) -> bool {
         self.group.state.lock().coordinator.is_active(self.id)
     }
@@ -572,8 +580,9 @@ impl LocalMember {
         self.group.evict_expired();
     }
 
-    /// Returns whether this member may be waiting for a Headwater `Consumer` to release partitions. That is the case if
-    /// this member lacks part of its target assignment and such a consumer has unreleased revoked partitions.
+    /// Returns whether this member may be waiting for a Headwater `Consumer` (as opposed to a Kafka client) to release
+    /// partitions. That is the case if this member lacks some of its assigned partitions and such a consumer has
+    /// unreleased revoked partitions.
     pub(crate) fn waits_for_native_members(&self) -> bool {
         self.group.with(|state, _| state.coordinator.waits_for_native_members(self.id))
     }
@@ -590,7 +599,8 @@ impl LocalMember {
         WaitGuard { member: Arc::clone(self) }
     }
 
-    /// Returns the time at which the group's timeouts must next be checked.
+    /// Returns the earliest time at which a member of the group can time out, so that a blocked caller can wake up and
+    /// evict it.
     pub(crate) fn deadline(&self) -> Deadline {
         let due = self.group.state.lock().coordinator.next_deadline();
         due.map_or_else(Deadline::never, |due| Deadline::after(due.saturating_sub(self.group.now()).max(TICK)))
@@ -625,7 +635,7 @@ impl Drop for LocalMember {
     }
 }
 
-/// Guard that keeps a local member alive while it waits for records.
+/// Guard that prevents a member from being evicted for not polling while the member waits for records.
 #[derive(Debug)]
 pub(crate) struct WaitGuard {
     member: Arc<LocalMember>,

@@ -48,7 +48,8 @@ pub(crate) fn assign(
 /// The subscriptions in indexed form: for each topic, the members that subscribe to it.
 struct Table<'a> {
     claims: &'a [MemberSubscription<'a>],
-    /// Indexes into `claims`, in Kafka's order: static members by name, then the others by ID.
+    /// The members, as indexes into the assignor's input. Static members come first, sorted by name, then the others by
+    /// ID, as in Kafka.
     order: Vec<usize>,
     /// The subscribed topics, sorted by name.
     rows: Vec<Row>,
@@ -58,7 +59,8 @@ struct Table<'a> {
 struct Row {
     id: TopicId,
     partitions: u32,
-    /// The topic's subscribers, as indexes into `claims` in Kafka's order. Never empty.
+    /// The topic's subscribers, as indexes into the assignor's input: static members by name, then the others by ID.
+    /// Never empty.
     readers: Vec<usize>,
 }
 
@@ -159,7 +161,8 @@ struct Pool {
 #[derive(Clone, Default)]
 struct Stack {
     partitions: Vec<TopicIdPartition>,
-    /// Number of partitions at the start of the list that the member already owns.
+    /// The number of leading entries of `partitions` that the member already owns. The rest are assigned but not owned
+    /// yet.
     held: usize,
 }
 
@@ -203,7 +206,8 @@ fn pools(table: &Table<'_>, loads: &mut [usize]) -> Vec<Pool> {
 }
 
 impl Stack {
-    /// Returns whether the next partition to move is one that the member does not own yet.
+    /// Returns whether the member's last partition, which balancing would move first, is one that the member does not
+    /// own yet.
     fn has_unowned(&self) -> bool {
         self.partitions.len() > self.held
     }
@@ -216,14 +220,16 @@ impl Stack {
 }
 
 impl Pool {
-    /// Maps each member's index to its position in `readers`, or to `None` if it is not a subscriber.
+    /// Maps each member's index to its position among this pool's subscribers, or to `None` if it is not a subscriber.
+    /// `claims` is the number of members.
     fn places(&self, claims: usize) -> Vec<Option<usize>> {
         let mut places = vec![None; claims];
         self.readers.iter().enumerate().for_each(|(place, &reader)| places[reader] = Some(place));
         places
     }
 
-    /// Assigns each unassigned partition to the least loaded member.
+    /// Assigns each unassigned partition to the subscriber with the fewest partitions. `loads` holds each member's
+    /// partition count.
     fn assign_free(&mut self, loads: &mut [usize]) {
         let mut least: BinaryHeap<_> =
             self.readers.iter().enumerate().map(|(place, &reader)| Reverse((loads[reader], place))).collect();
@@ -236,8 +242,8 @@ impl Pool {
         }
     }
 
-    /// Moves partitions from the most to the least loaded member while their counts differ by two or more. Returns
-    /// whether any moved.
+    /// Moves partitions from the subscriber with the most partitions to the one with the fewest, while their counts in
+    /// `loads` differ by two or more. Returns whether any moved.
     fn even_out(&mut self, loads: &mut [usize]) -> bool {
         if !self.is_uneven(loads) {
             return false;
@@ -434,7 +440,8 @@ mod tests {
         })
     }
 
-    /// Gives the members random partitions, ignoring their subscriptions.
+    /// Gives the members random partitions, ignoring their subscriptions. `partitions` has each topic's partition
+    /// count, and `chance` supplies the random bytes.
     fn scatter(members: &mut [Sketch], partitions: &[u32], chance: &[u8]) {
         let all = partitions.iter().enumerate().flat_map(|(at, &count)| (0..count).map(move |p| (topic(at), p)));
         for (partition, chance) in all.zip(chance.iter().cycle()) {
@@ -518,7 +525,7 @@ mod tests {
     }
 
     /// Returns the largest number of partitions that can keep their owner in a balanced assignment. Every member keeps
-    /// up to the even share, and `longer` members can keep one more.
+    /// up to the even share, and as many members as the division's remainder can keep one more.
     fn most_that_can_stay(members: &[Sketch], partitions: usize) -> usize {
         let (even, longer) = (partitions / members.len(), partitions % members.len());
         let above = members.iter().filter(|member| member.held.len() > even).count();

@@ -14,7 +14,7 @@ use crate::common::types::Offset;
 pub(crate) enum ExclusiveGroup {
     /// The broker is standalone and coordinates the group itself.
     Local(GroupReservation),
-    /// A cluster node coordinates the group.
+    /// A cluster node coordinates the group, and the reservation is held through a session with that node.
     Remote(RemoteMember),
 }
 
@@ -79,8 +79,8 @@ impl GroupReservation {
         Self { groups, offsets, group, term }
     }
 
-    /// Returns whether the group is still reserved. A reservation ends when the Raft term of the coordinator that
-    /// granted it ends.
+    /// Returns whether the group is still reserved for exclusive use. A reservation ends when the Raft term of the
+    /// coordinator that granted it ends.
     pub(crate) fn is_valid(&self) -> bool {
         self.groups.is_reserved(&self.group, self.term)
     }
@@ -99,7 +99,8 @@ impl GroupReservation {
         committed.map(|(topic, at, committed)| ((topic, at), committed.offset, committed.metadata)).collect()
     }
 
-    /// Appends commits without an fsync, and returns the changelog offset to wait for.
+    /// Appends offset commits to the offsets topic without an fsync. Returns the offset in that topic that must be
+    /// durable before the commits are acknowledged.
     ///
     /// # Errors
     /// An append error. No offset is committed in that case.

@@ -25,8 +25,8 @@ impl MemberId {
 }
 
 impl fmt::Display for MemberId {
-    /// Pads the number with zeros, so that the strings sort like the numbers. Kafka's assignors sort members by ID
-    /// string.
+    /// Formats the member ID as zero-padded hex, so that the strings sort like the numbers. Kafka's assignors sort
+    /// members by ID string.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "member-{:016x}", self.0)
     }
@@ -85,7 +85,7 @@ impl JoinSpec {
     }
 }
 
-/// The shortest allowed timeout. With less, a member would time out before it could act.
+/// The shortest allowed poll, session or rebalance timeout. With less, a member would time out before it could act.
 const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
 /// The coordinator's state for one group member.
@@ -104,11 +104,13 @@ pub(crate) struct Member {
     /// The group's change counter at the member's last poll. If the counter is unchanged, the next poll has nothing to
     /// report.
     pub(crate) seen_version: Option<u64>,
-    /// For a member restored from the membership store, the uptime at which it is evicted unless it has reconnected.
+    /// For a member that was restored after a restart or a change of coordinator, the broker uptime at which it is
+    /// evicted unless it has reconnected.
     pub(crate) lease_ends: Option<Duration>,
 }
 
-/// The part of a member that is stored. It has no deadlines: a restored member gets fresh ones.
+/// The part of a group member's state that is persisted. It has no deadlines: a member gets fresh ones when it is
+/// restored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MemberSnapshot {
     pub(crate) spec: JoinSpec,
@@ -127,7 +129,7 @@ pub(crate) enum Presence {
     Here {
         last_poll: Duration,
     },
-    /// A static member that has left. Its assignment is kept until the uptime `until`.
+    /// A static member that has left. Its assignment is kept until the broker's uptime reaches `until`.
     Away {
         until: Duration,
     },
@@ -169,7 +171,7 @@ impl Member {
         member
     }
 
-    /// Returns the state to be stored.
+    /// Returns the part of the member's state that is persisted: its settings, generation and partitions.
     pub(crate) fn snapshot(&self) -> MemberSnapshot {
         MemberSnapshot {
             spec: self.spec.clone(),
@@ -250,7 +252,7 @@ impl Member {
         std::mem::take(&mut self.owned)
     }
 
-    /// Returns the uptime at which the member next times out, and which timeout that is.
+    /// Returns the broker uptime at which the member next times out, and which kind of timeout that is.
     pub(crate) fn deadline(&self) -> (Duration, TimeoutKind) {
         let last_poll = match self.presence {
             Presence::Away { until } => return (until, TimeoutKind::Away),
@@ -273,7 +275,7 @@ impl Member {
 pub(crate) enum TimeoutKind {
     Poll,
     Release,
-    /// A member restored from the membership store did not reconnect in time.
+    /// A member that was restored after a restart or a change of coordinator did not reconnect in time.
     Lease,
     /// A static member did not return within its session timeout.
     Away,

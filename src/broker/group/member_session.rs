@@ -22,11 +22,12 @@ use crate::platform::sync::plain::Mutex;
 #[derive(Debug)]
 pub(crate) struct MemberSession {
     reader: Reader,
-    /// Request and response bookkeeping. Lock order: this lock, then the group's locks.
+    /// The state for deduplicating the client's requests and repeating unacknowledged responses. Lock order: this lock,
+    /// then the group's locks.
     state: Mutex<State>,
 }
 
-/// The role that a session has in its group: a member or the exclusive reader.
+/// The role that a session has in its group: an ordinary member, or a reader that has reserved the whole group.
 #[derive(Debug)]
 pub(crate) enum Reader {
     Member(Arc<LocalMember>),
@@ -35,24 +36,25 @@ pub(crate) enum Reader {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Number of member operations applied so far.
+    /// The number of the client's operations (commits, releases and so on) applied so far. Resent operations with a
+    /// lower sequence number are skipped.
     done: u64,
-    /// Commits whose results the client has not acknowledged, by operation number.
+    /// Offset commits whose results the client has not acknowledged, by the sequence number of the commit operation.
     commits: BTreeMap<u64, CommitStatus>,
-    /// Sequence number of the last response.
+    /// The sequence number of the last heartbeat response sent to the client.
     number: u64,
     /// Assignment changes in responses that the client has not acknowledged, by response number.
     unacknowledged: BTreeMap<u64, Heartbeat>,
-    /// The group's change counter at the time when the last response was built.
+    /// The group's change counter at the time when the last heartbeat response was built.
     seen: u64,
-    /// The last generation sent to the client.
+    /// The last group generation sent to the client.
     generation: u32,
 }
 
 #[derive(Clone, Debug)]
 enum CommitStatus {
-    /// The commit is appended but not yet durable. The fields are the changelog offset that must become durable, and
-    /// the error for any partitions that were rejected.
+    /// The offset commit is appended but not yet durable. The fields are the offset up to which the offsets topic must
+    /// become durable, and the error for any partitions that were rejected.
     Pending(Offset, Option<CoordinatorError>),
     Known(Result<(), CoordinatorError>),
 }
@@ -62,8 +64,8 @@ impl MemberSession {
         Self { reader, state: Mutex::default() }
     }
 
-    /// Creates a session for a member that was restored from the membership store and has reconnected. The first
-    /// response lists all partitions that the member owns or must release.
+    /// Creates a session for a member that has reconnected after a restart or a change of coordinator. The first
+    /// heartbeat response lists all partitions that the member owns or must release.
     ///
     /// # Errors
     /// [`Error::Evicted`] if the member reconnected too late.
@@ -74,7 +76,8 @@ impl MemberSession {
         Ok(Self { reader: Reader::Member(member), state: Mutex::new(state) })
     }
 
-    /// Returns the member's group, or `None` for an exclusive reader, which is not persisted.
+    /// Returns the member's group, or `None` if the session has reserved the whole group instead of joining it. Such a
+    /// reservation is not persisted.
     pub(crate) fn group(&self) -> Option<&Arc<ActiveGroup>> {
         match &self.reader {
             Reader::Member(member) => Some(member.active_group()),
@@ -82,12 +85,13 @@ impl MemberSession {
         }
     }
 
-    /// Returns whether the session belongs to a group from an earlier coordinator term.
+    /// Returns whether the session's group was loaded in an earlier Raft term, so that this node no longer coordinates
+    /// it.
     pub(crate) fn is_stale(&self) -> bool {
         self.group().is_some_and(|group| group.store().check_open().is_err())
     }
 
-    /// Returns the member ID, or 0 for an exclusive reader.
+    /// Returns the member ID, or 0 if the session has reserved the whole group instead of joining it.
     pub(crate) fn id(&self) -> MemberId {
         match &self.reader {
             Reader::Member(member) => member.id(),
@@ -95,7 +99,7 @@ impl MemberSession {
         }
     }
 
-    /// Removes the member from its group and persists the change, without waiting for it to be durable.
+    /// Removes the member from its group and persists the new membership, without waiting for it to be durable.
     pub(crate) fn leave(&self) {
         if let Reader::Member(member) = &self.reader {
             member.leave();
@@ -111,8 +115,8 @@ impl MemberSession {
         }
     }
 
-    /// Applies the operations of a heartbeat request without blocking. Operations that were already applied are
-    /// skipped.
+    /// Applies the operations in a heartbeat request (commits, releases and so on) without blocking. Resent operations
+    /// that were already applied are skipped.
     ///
     /// # Errors
     /// [`Error::Evicted`], or [`Error::NotCoordinator`] if this node is no longer the coordinator.
@@ -178,7 +182,8 @@ impl MemberSession {
         })
     }
 
-    /// Waits until the group has changed since the last response. Never completes for an exclusive reader.
+    /// Waits until the group has changed since the last heartbeat response. Never completes if the session has reserved
+    /// the whole group instead of joining it.
     pub(crate) async fn until_changed(&self) {
         let Reader::Member(member) = &self.reader else { return pending().await };
         let seen = self.state.lock().seen;

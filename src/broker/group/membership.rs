@@ -95,8 +95,8 @@ impl Membership {
         }
     }
 
-    /// Returns the offset at which to start consuming a partition. This is the committed offset, or else the start
-    /// offset that the active group recorded earlier. If neither exists, calls `start` and records its result.
+    /// Returns the offset at which to start consuming a partition. This is the committed offset, or else the offset at
+    /// which an earlier owner in this group started. If neither exists, calls `start` and records its result.
     ///
     /// # Errors
     /// The error of `start`.
@@ -130,7 +130,7 @@ impl Membership {
         rejection.map_or(Ok(()), Err)
     }
 
-    /// Async variant of [`commit`](Self::commit).
+    /// Commits offsets for the partitions that this member owns. Async variant of [`commit`](Self::commit).
     pub(crate) async fn commit_async(&self, commits: &[Commit], acks: Acks) -> Result<()> {
         let member = match self {
             Self::Local(member) => member,
@@ -153,7 +153,8 @@ impl Membership {
         }
     }
 
-    /// Returns the time at which this member must wake up to check the group's timeouts. A remote member never has to.
+    /// Returns the time at which this member must wake up to evict timed-out members of its group. In a cluster the
+    /// coordinator does that, so the deadline is never.
     pub(crate) fn deadline(&self) -> Deadline {
         match self {
             Self::Local(member) => member.deadline(),
@@ -169,7 +170,7 @@ impl Membership {
     }
 }
 
-/// Guard that keeps a member alive while it waits for records.
+/// Guard that prevents a member from being evicted for not polling while the member waits for records.
 #[derive(Debug)]
 pub(crate) enum WaitGuard {
     Here { _guard: active::WaitGuard },

@@ -1,4 +1,4 @@
-//! The stored state of one group, and its encoding as updates (F-35).
+//! The persisted state of one consumer group, and its encoding as incremental updates (format rule F-35).
 //!
 //! The state has two halves that are written separately, because two locks guard them. [`Ownership`] is the authority
 //! on which member owns each partition. [`Clients`] holds the extra state of Kafka's two group protocols. After a crash
@@ -13,7 +13,7 @@ use crate::common::byte_reader::ByteReader;
 use crate::common::config::Assignor;
 use crate::common::types::TopicId;
 
-/// Everything that is stored about one group.
+/// Everything that is persisted about one group's members: partition ownership and Kafka protocol state.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct StoredGroup {
     pub(crate) ownership: Ownership,
@@ -44,7 +44,7 @@ pub(crate) struct Clients {
     pub(crate) consumer_members: BTreeMap<String, ConsumerMember>,
 }
 
-/// The group-wide state of the classic protocol.
+/// The group-wide state of Kafka's classic (JoinGroup and SyncGroup) protocol.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ClassicGroup {
     pub(crate) generation: i32,
@@ -52,11 +52,11 @@ pub(crate) struct ClassicGroup {
     pub(crate) is_stable: bool,
     pub(crate) protocol_type: String,
     pub(crate) protocol: String,
-    /// The member that computes assignments; `None` if the broker does.
+    /// The ID of the member that computes the partition assignments, or `None` if the broker does.
     pub(crate) leader: Option<String>,
 }
 
-/// A member of the classic protocol.
+/// The persisted state of a Kafka client that uses the classic (JoinGroup and SyncGroup) group protocol.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ClassicMember {
     pub(crate) instance: Option<String>,
@@ -83,7 +83,7 @@ pub(crate) struct StoredAdaptedMember {
     pub(crate) in_use: BTreeSet<TopicIdPartition>,
 }
 
-/// A member of the consumer protocol (KIP-848).
+/// The persisted state of a Kafka client that uses the consumer group protocol (KIP-848).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ConsumerMember {
     pub(crate) owner: MemberId,
@@ -111,13 +111,15 @@ impl StoredGroup {
         !self.ownership.members.is_empty() || self.clients.has_members()
     }
 
-    /// Encodes the complete state as one update. Applying the update replaces whatever was stored before.
+    /// Encodes the group's complete state as one changelog update. Applying the update replaces whatever was stored for
+    /// the group before.
     pub(crate) fn full_update(&self) -> Vec<u8> {
         let empty = Self::default();
         [vec![RESET], empty.ownership.update_to(&self.ownership), empty.clients.update_to(&self.clients)].concat()
     }
 
-    /// Applies an update. Returns `None` if it is malformed.
+    /// Applies an encoded update from the membership changelog to this group's state. Returns `None` if the update is
+    /// malformed.
     pub(crate) fn apply(&mut self, update: &[u8]) -> Option<()> {
         let input = &mut ByteReader::new(update);
         while !input.is_empty() {
@@ -136,7 +138,8 @@ impl StoredGroup {
 }
 
 impl Ownership {
-    /// Encodes the differences to `new`. The update is empty if there are none.
+    /// Encodes a changelog update that turns this partition ownership into `new`. The update is empty if they are
+    /// equal.
     pub(crate) fn update_to(&self, new: &Self) -> Vec<u8> {
         let mut update = Vec::new();
         diff_value(GENERATION, &self.generation, &new.generation, &mut update);
@@ -151,7 +154,7 @@ impl Clients {
         !self.classic_members.is_empty() || !self.consumer_members.is_empty()
     }
 
-    /// Encodes the differences to `new`. The update is empty if there are none.
+    /// Encodes a changelog update that turns this Kafka client state into `new`. The update is empty if they are equal.
     pub(crate) fn update_to(&self, new: &Self) -> Vec<u8> {
         let mut update = Vec::new();
         diff_value(CLASSIC_GROUP, &self.classic, &new.classic, &mut update);
@@ -213,7 +216,7 @@ macro_rules! integer_fields {
 
 integer_fields!(u8, i32, u32, u64, u128);
 
-/// Encodes each struct as the listed fields, in order.
+/// Implements the binary `Field` encoding for each given struct, as its listed fields in order.
 macro_rules! struct_fields {
     ($($name:ident { $($field:tt),* })*) => {$(
         impl Field for $name {

@@ -56,14 +56,14 @@ pub(crate) struct GroupCoordinator {
     timer: Arc<Timer>,
     /// How long committed offsets are kept after their group was last active.
     retention: Duration,
-    /// The committed offsets and stored members. They are loaded on first use, and again each time this node becomes
-    /// the coordinator. Lock order: this lock, then `state`.
+    /// The committed offsets and persisted members of all groups. They are loaded on first use, and again each time
+    /// this node becomes the coordinator. Lock order: this lock, then the `state` lock.
     loaded_state: Mutex<Option<Arc<OffsetExpiry>>>,
-    /// Serializes loading the offsets, which may block on other nodes.
+    /// A lock that lets only one thread at a time load the committed offsets. Loading may block on other nodes.
     opening: Mutex<()>,
     /// Forwards group operations to the coordinator node. Set only in a cluster.
     pub(in crate::broker) transport: OnceLock<Weak<dyn GroupTransport>>,
-    /// The tables of active and reserved groups.
+    /// The groups that have members, and the groups that are reserved for exclusive use by one reader.
     state: Arc<Mutex<State>>,
 }
 
@@ -76,12 +76,12 @@ struct OffsetExpiry {
     registry: Arc<Registry>,
     offsets: Arc<Offsets>,
     store: Arc<MembershipStore>,
-    /// Members that were loaded from the membership store and have not reconnected yet. The lock guards only these
-    /// members.
+    /// Members that were persisted before a restart or a change of coordinator and have not reconnected yet. The lock
+    /// guards only these members.
     restored: Mutex<Restored>,
     /// How long committed offsets are kept after their group was last active.
     retention: Duration,
-    /// The tables of active and reserved groups, shared with the coordinator.
+    /// The groups that have members or are reserved for exclusive use. Shared with the `GroupCoordinator`.
     state: Arc<Mutex<State>>,
     /// The Raft term in which this node became the coordinator, or 0 on a standalone broker.
     term: u64,
@@ -93,15 +93,17 @@ const GENERATIONS_PER_TERM: u32 = 1 << 12;
 
 #[derive(Debug, Default)]
 struct State {
-    /// Active groups by name. The references are weak, so a group is dropped with its last member.
+    /// The groups that have members, by name. The references are weak, so a group is dropped with its last member.
     live: BTreeMap<String, Weak<ActiveGroup>>,
-    /// Groups that are reserved for exclusive use, each with the term of its reservation.
+    /// Groups that are reserved for exclusive use by one reader, such as a work queue. Each has the Raft term in which
+    /// it was reserved.
     reserved: BTreeMap<String, u64>,
-    /// Whether a Kafka listener has been opened. Without one, Kafka clients restored from the membership store cannot
-    /// reconnect.
+    /// Whether a Kafka listener has been opened. Without one, Kafka clients that were group members before a restart
+    /// cannot reconnect.
     has_kafka_listener: bool,
-    /// On a cluster node, any one member session ID that this process issued. Its high bits identify the node and the
-    /// process, which reveals the stored sessions of this node's earlier processes.
+    /// On a cluster node, the session ID of any one consumer in this process. The ID's high bits identify the node and
+    /// the process, so the coordinator can recognize persisted members that belonged to an earlier process of this
+    /// node.
     own_session_id: Option<u64>,
 }
 
@@ -120,7 +122,8 @@ impl GroupCoordinator {
         self.load().map(|caretaker| Arc::clone(&caretaker.offsets))
     }
 
-    /// Returns the current term's offsets and stored members, loading them if needed.
+    /// Returns the committed offsets and persisted members of all groups, loading them if this coordinator has not done
+    /// so in its current Raft term.
     fn load(&self) -> Result<Arc<OffsetExpiry>> {
         self.unload_if_term_changed();
         let opening = self.opening.lock();
@@ -142,8 +145,8 @@ impl GroupCoordinator {
         Ok(caretaker)
     }
 
-    /// Returns the loaded offsets and stored members without blocking on other nodes. In a cluster, the caller must
-    /// first load them by calling [`offsets`](Self::offsets).
+    /// Returns the committed offsets and persisted members of all groups without blocking on other nodes. In a cluster,
+    /// the caller must first load them by calling [`offsets`](Self::offsets).
     fn cached_state(&self) -> Result<Arc<OffsetExpiry>> {
         if self.registry.context().replication.get().is_none() {
             return self.load();
@@ -248,7 +251,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Joins the group again after an eviction. Does not block on other nodes.
+    /// Joins a group again after an eviction. `part` is the evicted membership, which names the group. Does not block
+    /// on other nodes.
     ///
     /// # Errors
     /// The errors of [`GroupStateMachine::rejoin`](state_machine::GroupStateMachine::rejoin).
@@ -294,7 +298,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Creates an active group without members. Its generation starts no lower than the one in the membership store.
+    /// Creates the in-memory state of a group, without members. Its generation starts no lower than the last one that
+    /// was persisted.
     fn activate_group(&self, caretaker: &OffsetExpiry, state: &mut State, group: &str) -> Arc<ActiveGroup> {
         let (registry, timer) = (Arc::clone(&self.registry), Arc::clone(&self.timer));
         let (offsets, store) = (Arc::clone(&caretaker.offsets), Arc::clone(&caretaker.store));
@@ -319,8 +324,9 @@ impl GroupCoordinator {
         Ok(ExclusiveGroup::Remote(away))
     }
 
-    /// Reserves a group that this node coordinates, for example for Kafka clients that compute their own assignments.
-    /// Like [`admit`](Self::admit), it does not validate the name or block on other nodes.
+    /// Reserves a group that this node coordinates for exclusive use, for example by Kafka clients that compute their
+    /// own assignments. No consumer can join a reserved group. The call does not validate the name or block on other
+    /// nodes.
     ///
     /// # Errors
     /// [`Error::GroupInUse`] if the group has members or is reserved, or [`Error::NotCoordinator`].
@@ -337,12 +343,13 @@ impl GroupCoordinator {
         Ok(GroupReservation::new(Arc::clone(self), Arc::clone(&caretaker.offsets), group.into(), caretaker.term))
     }
 
-    /// Returns whether a reservation of `group` that was made in `term` is still valid.
+    /// Returns whether `group` is still reserved for exclusive use by a reservation that was made in the Raft term
+    /// `term`.
     fn is_reserved(&self, group: &str, term: u64) -> bool {
         self.state.lock().reserved.get(group) == Some(&term)
     }
 
-    /// Removes the reservation of `group`, if it was made in `term`.
+    /// Ends the exclusive use of `group`, if the group was reserved in the Raft term `term`.
     fn release_reservation(&self, group: &str, term: u64) {
         let mut state = self.state.lock();
         if state.reserved.get(group) == Some(&term) {
@@ -350,12 +357,13 @@ impl GroupCoordinator {
         }
     }
 
-    /// Returns the active group with this name. Its last member may have just left.
+    /// Returns the named group if it is in memory, as it is while it has members. Its last member may have just left.
     pub(crate) fn live(&self, group: &str) -> Option<Arc<ActiveGroup>> {
         self.state.lock().live.get(group).and_then(Weak::upgrade)
     }
 
-    /// Returns all active groups by name. Some may have just lost their last member.
+    /// Returns all groups that are in memory because they have members, by name. Some may have just lost their last
+    /// member.
     pub(crate) fn all_live(&self) -> BTreeMap<String, Arc<ActiveGroup>> {
         self.state.lock().all_live()
     }

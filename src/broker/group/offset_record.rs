@@ -1,4 +1,4 @@
-//! Encoding and decoding of the records in the committed-offsets changelog (F-16).
+//! Encoding and decoding of the records in the committed-offsets changelog (format rule F-16).
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ pub(crate) struct Committed {
 /// A resume point: the offset at which a group continues in a partition for which it has no committed offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Resume {
-    /// At most `i64::MAX`, like every offset.
+    /// The offset at which the group continues. It is at most `i64::MAX`, like every offset.
     pub(crate) offset: Offset,
     /// Whether the offset comes from an expired commit. Otherwise it is the offset at which the group first started
     /// consuming the partition.
@@ -57,7 +57,7 @@ pub(crate) enum Entry {
     Alive { group: Arc<str>, until: Option<Timestamp> },
     /// The offset at which a group continues in a partition without a commit. `None` deletes the record.
     ///
-    /// It is encoded like an `Alive` record, so that older releases preserve it without interpreting it.
+    /// It is encoded like the `Alive` variant, so that older releases preserve it without interpreting it.
     Resume { key: Key, resume: Option<Resume> },
 }
 
@@ -79,7 +79,8 @@ impl Entry {
         }
     }
 
-    /// Decodes a changelog record. A version 1 commit has no timestamp, and gets `now`.
+    /// Decodes a record of the committed-offsets changelog. A commit in format version 1 has no timestamp, and gets
+    /// `now`.
     ///
     /// # Errors
     /// [`RecordDecodeError`] if the record is malformed or has an unknown version.
@@ -109,7 +110,8 @@ impl Entry {
     }
 }
 
-/// Encodes a commit key (F-16): version, topic ID, partition, then the group name up to the end.
+/// Encodes the record key of a committed offset (format rule F-16): version, topic ID and partition, with the group
+/// name in the remaining bytes.
 fn commit_key(key: &Key) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(22 + key.group.len());
     bytes.extend_from_slice(&COMMIT_KEY.to_le_bytes());
@@ -119,7 +121,8 @@ fn commit_key(key: &Key) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a commit value (F-16): version, offset, leader epoch, timestamp, then the metadata up to the end.
+/// Encodes the record value of a committed offset (format rule F-16): version, offset, leader epoch and timestamp, with
+/// the metadata in the remaining bytes.
 fn commit_value(committed: &Committed) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(22 + committed.metadata.len());
     bytes.extend_from_slice(&COMMIT_VALUE.to_le_bytes());
@@ -130,12 +133,14 @@ fn commit_value(committed: &Committed) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a group activity key (F-16): version, then the group name up to the end.
+/// Encodes the key of the record that marks a group as active and so delays the expiry of its offsets (format rule
+/// F-16). The key is a version followed by the group name.
 fn alive_key(group: &str) -> Vec<u8> {
     [&ALIVE_KEY.to_le_bytes()[..], group.as_bytes()].concat()
 }
 
-/// Encodes a group activity value (F-16): version and timestamp.
+/// Encodes the value of the record that marks a group as active (format rule F-16): a version, then the time until
+/// which the group counts as active for offset expiry.
 fn alive_value(until: Timestamp) -> Vec<u8> {
     [&ALIVE_VALUE.to_le_bytes()[..], &until.0.to_le_bytes()].concat()
 }
@@ -144,7 +149,8 @@ fn decode_commit_key(mut reader: ByteReader<'_>) -> Option<Key> {
     Some(Key::new(TopicId(reader.u128()?), reader.u32()?, reader.rest_text()?))
 }
 
-/// Decodes a resume point's key (F-16): NUL, topic ID and partition in hex, then the group name up to the end.
+/// Decodes the key of a resume point, a group's saved position in a partition without a commit (format rule F-16). The
+/// key is a NUL, the topic ID and partition in hex, then the group name. Returns `None` for any other text.
 fn decode_resume_key(name: &str) -> Option<Key> {
     let (topic, rest) = name.strip_prefix('\0')?.split_at_checked(32)?;
     let (partition, group) = rest.split_at_checked(8)?;

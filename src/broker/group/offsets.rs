@@ -27,7 +27,8 @@ pub(crate) use crate::broker::group::offset_record::Committed;
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// Maximum size of a commit's metadata, in bytes.
 pub(crate) const METADATA_BYTES_MAX: usize = 4096;
-/// Entries copied per lock acquisition during a changelog rewrite. This bounds how long a commit can be blocked.
+/// The number of entries copied per lock acquisition when the offsets changelog is compacted by rewriting it. This
+/// bounds how long an offset commit can be blocked.
 const ENTRIES_PER_CHUNK: usize = 256;
 
 /// The committed offsets of all groups.
@@ -82,12 +83,12 @@ impl From<Commit> for OffsetAndMetadata<'_> {
 pub(crate) struct Removed {
     /// Number of committed offsets that were deleted.
     pub(crate) offsets: usize,
-    /// The changelog offset that must be durable for the deletion to survive a crash.
+    /// The offset up to which the offsets topic must be durable for the deletion to survive a crash.
     pub(crate) end: Offset,
 }
 
 impl Offsets {
-    /// Opens the changelog for writing and replays it into the table.
+    /// Opens the `__consumer_offsets` changelog for writing and replays it to load all committed offsets into memory.
     ///
     /// # Errors
     /// The errors of [`Changelog::open`].
@@ -152,8 +153,8 @@ impl Offsets {
     /// Records the offset at which a group starts consuming a partition. Does nothing if the group has a current or
     /// expired commit there.
     ///
-    /// The record becomes durable with the group's next fsynced commit. A write failure is ignored, because a full disk
-    /// must not stop a consumer.
+    /// The start offset becomes durable with the group's next fsynced commit. A write failure is ignored, because a
+    /// full disk must not stop a consumer.
     pub(crate) fn record_start(&self, group: &str, (topic, partition): TopicIdPartition, offset: Offset) {
         let (key, resume) = (Key::new(topic, partition, group), Resume { offset, is_expired: false });
         let mut table = self.table.lock();
@@ -177,7 +178,8 @@ impl Offsets {
         all.map(|(key, committed)| (Arc::clone(&key.group), (key.topic, key.partition), committed.offset)).collect()
     }
 
-    /// Returns the topics that have a committed offset or resume point. Some may have been deleted.
+    /// Returns the topics in which any group has a committed offset or a resume point (a saved position without a
+    /// commit). Some of the topics may have been deleted.
     pub(crate) fn topics(&self) -> BTreeSet<TopicId> {
         let table = self.table.lock();
         table.commits.keys().chain(table.resumes.keys()).map(|key| key.topic).collect()
@@ -245,17 +247,18 @@ impl Offsets {
         Ok(())
     }
 
-    /// Appends commits and returns the changelog offset that must be durable before they are acknowledged. The caller
-    /// should call [`rewrite_if_due`](Self::rewrite_if_due) after releasing its own locks.
+    /// Appends a group's offset commits to the offsets topic. Returns the offset in that topic that must be durable
+    /// before the commits are acknowledged. The caller should call [`rewrite_if_due`](Self::rewrite_if_due) after
+    /// releasing its own locks.
     ///
     /// # Errors
-    /// An append error. The table is unchanged in that case.
+    /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn commit(&self, group: &str, commits: &[Commit]) -> Result<Offset> {
         let notes: Vec<OffsetAndMetadata<'_>> = commits.iter().copied().map(OffsetAndMetadata::from).collect();
         self.commit_with_metadata(group, &notes)
     }
 
-    /// Works like [`commit`](Self::commit), but also stores leader epochs and metadata.
+    /// Commits offsets like [`commit`](Self::commit), and also stores each offset's leader epoch and metadata.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] if the metadata is too long, or an append error.
@@ -274,8 +277,8 @@ impl Offsets {
         self.apply(&mut table, entries)
     }
 
-    /// Commits offsets and appends the given record batches atomically, in one Raft entry. Returns the changelog offset
-    /// that must be durable before the commit is acknowledged.
+    /// Commits offsets and appends the given record batches atomically, in one Raft entry. Returns the offset in the
+    /// offsets topic that must be durable before the commit is acknowledged.
     ///
     /// # Errors
     /// The errors of [`Changelog::append_with`].
@@ -290,7 +293,8 @@ impl Offsets {
         Ok(end)
     }
 
-    /// Deletes all committed offsets and resume points of a group.
+    /// Deletes all committed offsets of a group, and its resume points (saved positions in partitions without a
+    /// commit).
     ///
     /// # Errors
     /// An append error. The committed offsets are unchanged in that case.
@@ -301,8 +305,8 @@ impl Offsets {
         self.remove_keys(&mut table, all)
     }
 
-    /// Deletes a group's committed offsets in `partitions`, and its resume points in their topics. Partitions without a
-    /// commit are ignored.
+    /// Deletes a group's committed offsets in `partitions`, ignoring partitions without a commit. Also deletes the
+    /// group's resume points (saved positions in partitions without a commit) in the same topics.
     ///
     /// # Errors
     /// An append error. The committed offsets are unchanged in that case.
@@ -315,7 +319,8 @@ impl Offsets {
         self.remove_keys(&mut table, there.into_iter().collect())
     }
 
-    /// Deletes every group's committed offsets and resume points for a deleted topic.
+    /// Deletes every group's committed offsets and resume points (saved positions without a commit) for a deleted
+    /// topic.
     ///
     /// # Errors
     /// An append error. The committed offsets are unchanged in that case.
@@ -328,14 +333,15 @@ impl Offsets {
     }
 
     /// Deletes the offsets of groups that have had no member and no commit for `retention`, and returns how many it
-    /// deleted. Each offset is kept as a resume point, and each expired group raises an alert. Nothing is fsynced:
-    /// offsets that reappear after a power failure expire again.
+    /// deleted. Each offset is kept as a resume point, a hidden position at which the group continues if it returns.
+    /// Each expired group raises an alert. Nothing is fsynced: offsets that reappear after a power failure expire
+    /// again.
     ///
     /// If this is called at least sixteen times per `retention`, no offset expires early, even if the clock is set back
     /// or the broker was closed in between. Setting the clock forward makes offsets expire sooner.
     ///
     /// The caller must block joins during the call, or a new member could read an offset that is being deleted.
-    /// `is_live` is called without the table's lock.
+    /// `is_live` reports whether a group is in use, and is called without the offsets lock.
     ///
     /// # Errors
     /// An append error. Some groups may have expired by then, each of them completely.
@@ -387,15 +393,16 @@ impl Offsets {
         &self.changelog
     }
 
-    /// Rewrites the changelog if most of it is obsolete, blocking on the disk. A failure is harmless, and a later call
-    /// retries.
+    /// Compacts the offsets changelog by rewriting it, if most of its records are obsolete. Blocks on the disk. A
+    /// failure is harmless, and a later call retries.
     pub(crate) fn rewrite_if_due(&self) {
         if self.is_mostly_old() {
             let _ = self.rewrite(yield_now);
         }
     }
 
-    /// Asks the maintenance thread to rewrite the changelog if most of its records are obsolete. Does not block.
+    /// Asks the maintenance thread to compact the offsets changelog if most of its records are obsolete. Does not
+    /// block.
     pub(crate) fn schedule_rewrite_if_due(&self) {
         if self.is_mostly_old() {
             self.maintenance.request_pass();
@@ -410,8 +417,8 @@ impl Offsets {
         self.changelog.needs_rewrite(live)
     }
 
-    /// Rewrites the changelog from the table, in key order and in chunks. Calls the callback before each chunk, so that
-    /// commits can run in between.
+    /// Compacts the offsets changelog by appending a copy of the in-memory offsets, in chunks, and deleting the older
+    /// records. Calls `let_others_go` before each chunk, so that commits can run in between.
     pub(crate) fn rewrite(&self, mut let_others_go: impl FnMut()) -> Result<()> {
         let (mut commit, mut group): (Option<Key>, Option<Arc<str>>) = (None, None);
         let mut resume: Option<Key> = None;
@@ -436,21 +443,24 @@ impl Offsets {
         })
     }
 
-    /// Appends entries to the changelog and applies them to the table. Returns the changelog's end offset.
+    /// Appends `entries` to the offsets changelog and applies them to the in-memory `table`. Returns the changelog's
+    /// end offset.
     fn apply(&self, table: &mut Table, entries: Vec<Entry>) -> Result<Offset> {
         let end = self.changelog.append(entries.iter().map(Entry::encode))?;
         entries.into_iter().for_each(|entry| table.read(entry));
         Ok(end)
     }
 
-    /// Removes the resume points that `is_chosen` selects by key or by index in the table.
+    /// Removes the resume points (saved positions in partitions without a commit) that `is_chosen` selects. The
+    /// callback gets each point's key and its index in key order.
     fn remove_resumes(&self, table: &mut Table, is_chosen: impl Fn(&Key, usize) -> bool) -> Result<()> {
         let chosen = table.resumes.keys().zip(0..).filter(|(key, rank)| is_chosen(key, *rank));
         let entries = chosen.map(|(key, _)| Entry::Resume { key: key.clone(), resume: None }).collect();
         self.apply(table, entries).map(drop)
     }
 
-    /// Deletes the given commits, and the activity records of groups that have no commit left.
+    /// Deletes the committed offsets with the given keys. For a group that has no commit left, also deletes the record
+    /// of when it was last active.
     fn remove_keys(&self, table: &mut Table, keys: Vec<Key>) -> Result<Removed> {
         let offsets = keys.len();
         let removed: BTreeSet<&Key> = keys.iter().collect();
@@ -507,7 +517,7 @@ impl Table {
     }
 }
 
-/// Returns up to `limit` entries with keys after `last`, and advances `last` to the final one.
+/// Returns up to `limit` entries of `table` with keys after `last`, and sets `last` to the final key returned.
 fn next_chunk<'a, K: Ord + Clone, V>(
     table: &'a BTreeMap<K, V>,
     last: &mut Option<K>,

@@ -1,4 +1,5 @@
-//! The life cycle of stored membership: restoring, handing over, saving and expiring the members of all groups.
+//! The life cycle of persisted group members: restoring them, handing them to the Kafka listener or their sessions,
+//! saving them and expiring them.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -18,7 +19,8 @@ use crate::common::types::TopicId;
 const EMPTY_GROUP_RETENTION: Duration = Duration::from_secs(600);
 
 impl GroupCoordinator {
-    /// Puts the stored members back into their groups. Called before any member can join.
+    /// Puts the persisted members in `caretaker` back into their groups, after a restart or a change of coordinator.
+    /// Called before any member can join.
     pub(super) fn restore(&self, caretaker: &OffsetExpiry) {
         let (mut restored, now) = (Restored::default(), self.registry.context().clock.uptime());
         let own_seat = self.state.lock().own_session_id;
@@ -33,7 +35,7 @@ impl GroupCoordinator {
         *caretaker.restored.lock() = restored;
     }
 
-    /// Deletes the stored state of a group that is being deleted, and blocks until that is durable.
+    /// Deletes the persisted membership of a group that is being deleted, and blocks until the deletion is durable.
     ///
     /// # Errors
     /// The errors of [`while_empty`](Self::while_empty), or an append or fsync error.
@@ -60,8 +62,8 @@ impl GroupCoordinator {
         self.evict_restored(group)
     }
 
-    /// Evicts the members of a group that were restored from the membership store and have not reconnected. Blocks
-    /// until the eviction is durable.
+    /// Evicts the members of a group that were restored after a restart or a change of coordinator and have not
+    /// reconnected. Blocks until the eviction is durable.
     ///
     /// # Errors
     /// An append or fsync error.
@@ -82,8 +84,8 @@ impl GroupCoordinator {
         caretaker.store.sync()
     }
 
-    /// Returns the offsets and stored members for the coordinator's current Raft term, if they are loaded. Never waits
-    /// for the disk or for other nodes.
+    /// Returns the committed offsets and persisted members of all groups, if they are loaded for the coordinator's
+    /// current Raft term. Never waits for the disk or for other nodes.
     fn loaded(&self) -> Option<Arc<OffsetExpiry>> {
         self.unload_if_term_changed();
         self.loaded_state.lock().clone()
@@ -91,7 +93,7 @@ impl GroupCoordinator {
 }
 
 impl GroupCoordinator {
-    /// Records that a Kafka listener is open, so restored Kafka clients can reconnect.
+    /// Records that a Kafka listener is open, so Kafka clients that were group members before a restart can reconnect.
     pub(crate) fn expect_kafka_clients(&self) {
         self.state.lock().has_kafka_listener = true;
     }
@@ -138,7 +140,8 @@ impl GroupCoordinator {
         restored.into_iter().map(adopt).collect()
     }
 
-    /// Removes and returns the restored Headwater consumers whose session IDs satisfy `matches`.
+    /// Removes and returns the Headwater consumers that were restored after a change of coordinator, have not
+    /// reconnected yet, and have a session ID that satisfies `matches`.
     pub(crate) fn take_restored_sessions(&self, matches: impl Fn(u64) -> bool) -> Vec<Arc<LocalMember>> {
         let Some(caretaker) = self.loaded() else { return Vec::new() };
         let sessions = &mut caretaker.restored.lock().sessions;
@@ -156,8 +159,8 @@ impl GroupCoordinator {
 }
 
 impl OffsetExpiry {
-    /// Drops the restored members that did not reconnect in time, so that their groups no longer stay active or
-    /// reserved.
+    /// Drops the members that did not reconnect in time after a restart or a change of coordinator, so that they no
+    /// longer keep their groups in use.
     pub(super) fn expire_restored(&self) {
         let now = self.registry.context().clock.uptime();
         let (clients, sessions): (Vec<_>, Vec<_>) = {

@@ -1,4 +1,4 @@
-//! Members that were loaded from the store and have not been resumed yet.
+//! Group members that were loaded after a restart or a change of coordinator, and have not reconnected yet.
 //!
 //! Loading puts every stored member back into its group, so its partitions are protected before any listener opens. The
 //! Kafka listener then adopts the Kafka clients, and a Headwater consumer in a cluster resumes its session with its
@@ -22,7 +22,7 @@ pub(crate) const NODE_SHIFT: u32 = 40;
 /// Bit position of the random process identifier in a member session ID.
 pub(crate) const PROCESS_SHIFT: u32 = 24;
 
-/// Returns whether the first session ID was issued by the same node as `current`, but by an earlier process.
+/// Returns whether the member session ID `session` was issued by the same node as `current`, but by an earlier process.
 pub(crate) fn is_predecessor(session: u64, current: u64) -> bool {
     session >> NODE_SHIFT == current >> NODE_SHIFT && session >> PROCESS_SHIFT != current >> PROCESS_SHIFT
 }
@@ -31,25 +31,27 @@ pub(crate) fn is_predecessor(session: u64, current: u64) -> bool {
 /// member's handle wakes other members, so never drop a handle while holding a lock.
 #[derive(Debug, Default)]
 pub(crate) struct Restored {
-    /// Kafka clients, by group.
+    /// The Kafka clients that have not reconnected yet, by group name.
     pub(crate) clients: BTreeMap<String, RestoredClients>,
-    /// Headwater consumers in a cluster, by session ID.
+    /// The Headwater consumers in a cluster that have not reconnected yet, by session ID.
     pub(crate) sessions: BTreeMap<u64, Arc<LocalMember>>,
 }
 
-/// The restored Kafka clients of one group.
+/// The Kafka clients of one group that were loaded after a restart or a change of coordinator.
 #[derive(Debug)]
 pub(crate) struct RestoredClients {
     pub(crate) members: BTreeMap<MemberId, Arc<LocalMember>>,
-    /// Whether a client computes the assignments, so that the group is reserved for the clients.
+    /// Whether the group's leader client computes the assignments, instead of the broker. Such a group is reserved for
+    /// Kafka clients.
     pub(crate) is_client_led: bool,
-    /// The uptime by which the client with the longest session timeout must reconnect.
+    /// The broker uptime by which the client with the longest session timeout must reconnect. The clients are evicted
+    /// then.
     pub(crate) expires_at: Duration,
 }
 
 impl Restored {
-    /// Restores the stored members of one group. If the broker assigns the group's partitions, the callback is called
-    /// to create the active group.
+    /// Restores the persisted members of the group `name`. If the broker, and not a Kafka client, assigns the group's
+    /// partitions, calls `make_live` to create the in-memory group.
     pub(crate) fn add(
         &mut self,
         now: Duration,

@@ -19,7 +19,8 @@ pub(crate) const RESUME_POINTS_MAX: usize = 100_000;
 #[derive(Debug, Default)]
 pub(crate) struct ResumePoints {
     offsets: BTreeMap<TopicIdPartition, Offset>,
-    /// For each topic that the group has consumed, the start position in partitions without an entry in `offsets`.
+    /// For each topic that the group has consumed, the start position in partitions that have no saved offset, such as
+    /// newly added ones.
     topics: BTreeMap<TopicId, Start>,
 }
 

@@ -1,9 +1,10 @@
 //! Randomized model tests of the group state machine, checked against what its consumers observe.
 //!
-//! They guard against two members owning and committing one partition (P10), unassigned partitions, a group that never
-//! stabilizes, calls accepted from removed members, and needless partition moves. Joins, static takeovers, stalls, late
-//! and missing releases, and subscription and topic changes occur in random order. All invariants are checked after
-//! each step. A failure prints its seed and a minimal sequence of steps; `HEADWATER_MODEL_SEED=n` reruns that seed.
+//! They guard against two members owning and committing one partition (guarantee P10), unassigned partitions, a group
+//! that never stabilizes, calls accepted from removed members, and needless partition moves. Joins, static takeovers,
+//! stalls, late and missing releases, and subscription and topic changes occur in random order. All invariants are
+//! checked after each step. A failure prints its seed and a minimal sequence of steps; `HEADWATER_MODEL_SEED=n` reruns
+//! that seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -127,15 +128,17 @@ fn for_seeds<T: std::fmt::Debug>(
 
 // ── Generated steps ──
 
-/// One step of a random run. A `seat` is an index into `SEATS`, and `topics` is a bit mask.
+/// One step of a random test run. A `seat` selects one of the simulated consumers, and `topics` is a bit mask of
+/// topics.
 #[derive(Clone, Debug)]
 enum Step {
-    /// Starts a new consumer in the slot. The previous one stops polling, or is replaced if the slot has a static name.
+    /// Starts a new simulated consumer in place of the selected one. The previous consumer stops polling, or is
+    /// replaced if it has a static name.
     Join {
         seat: usize,
         topics: u8,
     },
-    /// A consumer tries to join with a conflicting assignor.
+    /// A consumer tries to join with an assignor that differs from the group's.
     Stranger {
         seat: usize,
     },
@@ -218,7 +221,8 @@ fn change() -> impl Strategy<Value = Change> {
 
 // ── Simulated consumers and topics ──
 
-/// The static name of each consumer slot. Two slots share a name, to cause takeovers.
+/// The `group.instance.id` of each simulated consumer. Two of them share a name, so that one replaces the other when it
+/// joins.
 const SEATS: [Option<&str>; 7] = [None, None, None, None, Some("a"), Some("a"), Some("b")];
 const TOPICS: usize = 4;
 
@@ -235,7 +239,7 @@ struct Client {
     topics: BTreeSet<TopicId>,
     generation: u32,
     held: BTreeSet<TopicIdPartition>,
-    /// The held partitions that have been revoked.
+    /// The partitions that the consumer still holds although it has been told that they are revoked.
     told: BTreeSet<TopicIdPartition>,
     last_poll: Duration,
 }
@@ -252,7 +256,8 @@ struct World {
     /// Former members, whose calls must be rejected.
     ghosts: Vec<Client>,
     generation: u32,
-    /// The observed owner of each partition in each generation, for checking P10.
+    /// The observed owner of each partition in each generation, for checking that no partition has two owners
+    /// (guarantee P10).
     witnesses: BTreeMap<(u32, TopicIdPartition), MemberId>,
     counts: Counts,
 }

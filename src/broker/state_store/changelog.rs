@@ -1,7 +1,7 @@
 //! The changelog: an internal topic that persists an in-memory table. The latest record of each key wins.
 //!
 //! The changelog is replayed into memory when it is opened, and rewritten once most of its records are obsolete. The
-//! time to open it therefore does not depend on the number of past changes (F-16).
+//! time to open it therefore does not depend on the number of past changes (format rule F-16).
 //!
 //! The table belongs to the changelog's owner, which protects it with its own lock. Three rules keep the log and the
 //! table consistent:
@@ -43,19 +43,20 @@ use crate::log::{Cursor, Fetched, Log};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 
-/// The segment size. It is small because the log is short and its space is freed one segment at a time.
+/// The segment size of a changelog topic. It is small because the log is short and its space is freed one segment at a
+/// time.
 const SEGMENT_BYTES: u64 = 1 << 20;
-/// The approximate maximum batch size in bytes. Further changes start a new batch.
+/// The approximate maximum size of a changelog batch, in bytes. Further changes start a new batch.
 const BATCH_BYTES: usize = 64 << 10;
-/// Initial slack before the changelog is rewritten: a rewrite is due when the log has more than
-/// `4 * keys in the table + slack` records. The slack doubles after each rewrite, up to a maximum, so that a busy table
-/// does not constantly wait for the disk.
+/// The initial number of extra records (the slack) that a changelog may hold before it is compacted. A rewrite is due
+/// when the log has more than `4 * live keys + slack` records. The slack doubles after each rewrite, up to a maximum,
+/// so that a busy changelog does not constantly wait for the disk.
 const REWRITE_SLACK_RECORDS: u64 = 4096;
-/// The maximum slack, in records, before the changelog is rewritten. This is about 8 MiB, which takes about 10 ms to
-/// replay.
+/// The maximum number of records that a changelog may hold, beyond four per live key, before it is compacted. This is
+/// about 8 MiB, which takes about 10 ms to replay.
 const REWRITE_SLACK_RECORDS_MAX: u64 = 64 << 10;
 
-/// The changelog of one table.
+/// An internal topic that persists the changes to one in-memory key-value table. The latest record of each key wins.
 #[derive(Debug)]
 pub(crate) struct Changelog {
     /// Keeps the topic open.
@@ -63,14 +64,14 @@ pub(crate) struct Changelog {
     partition: Arc<Partition>,
     role: Role,
     clock: Clock,
-    /// A reusable buffer for encoding batches, locked during an append. Lock order: the table's lock, this lock, then
-    /// the partition's append lock.
+    /// A reusable buffer for encoding batches, locked during an append. Lock order: the lock of the in-memory table
+    /// that this changelog persists, this lock, then the partition's append lock.
     builder: Mutex<BatchBuilder>,
-    /// Record counts for scheduling rewrites. No other lock is taken while this one is held.
+    /// Record counts that determine when the changelog is compacted. No other lock is taken while this one is held.
     count: Mutex<Count>,
 }
 
-/// This node's role for a changelog.
+/// This node's role for a changelog: its writer, or a follower that reads it.
 #[derive(Debug)]
 enum Role {
     /// The changelog is not replicated.
@@ -81,19 +82,20 @@ enum Role {
     Follower(Mutex<Offset>),
 }
 
-/// Counters that determine when the changelog is rewritten.
+/// Counters that determine when the changelog is compacted by rewriting it.
 #[derive(Debug)]
 struct Count {
-    /// The number of records since the start of the last rewrite.
+    /// The number of records in the changelog, which is the number since the start of the last successful compaction.
     records: u64,
-    /// The current slack: a rewrite is due when the log has more than `4 * keys in the table + slack` records.
+    /// The number of extra records allowed before compaction: a rewrite is due when the log has more than
+    /// `4 * live keys + slack` records.
     slack: u64,
     is_rewriting: bool,
-    /// After a failed rewrite, the record count to exceed before the next attempt.
+    /// After a failed compaction of the changelog, the record count to exceed before the next attempt.
     retry_at: u64,
 }
 
-/// The kind of replay with which a follower caught up.
+/// The way in which a node that follows a changelog caught up: from its previous position, or by replaying everything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Replay {
     /// All records since the follower's previous position were replayed.
@@ -193,8 +195,8 @@ impl Changelog {
         Self::load(registry, topic, false, each)
     }
 
-    /// Replays the whole topic through `each`. The flag selects whether this node opens the changelog as its writer or
-    /// as a follower.
+    /// Opens a changelog on `topic` and calls `each` with every key and value. `is_writer` selects whether this node
+    /// opens the changelog as its writer or as a follower.
     fn load(
         registry: &Registry,
         topic: Topic,
@@ -217,7 +219,8 @@ impl Changelog {
         Ok(Self { _topic: topic, partition, role, clock, builder, count })
     }
 
-    /// Calls `each` for the records that a follower has not read yet. The caller must hold the table's lock.
+    /// Calls `each` for the changelog records that this follower has not read yet. The caller must hold the lock of the
+    /// in-memory table that the changelog persists.
     ///
     /// # Errors
     /// The errors of [`open`](Self::open). The next call replays the same records again.
@@ -258,8 +261,8 @@ impl Changelog {
         matches!(self.role, Role::Follower(_))
     }
 
-    /// Appends changes and returns the end offset to pass to [`sync_to`](Self::sync_to). The caller must hold the
-    /// table's lock, so that the log and the table see changes in the same order.
+    /// Appends changes and returns the end offset to pass to [`sync_to`](Self::sync_to). The caller must hold the lock
+    /// of the in-memory table that this changelog persists, so that both see changes in the same order.
     ///
     /// Changes that fit into 64 KiB form one batch, which a crash keeps or loses as a whole. With no changes, this
     /// returns the current end offset.
@@ -273,8 +276,8 @@ impl Changelog {
     /// Appends a follower's changes only if the log still ends at `at`, the offset that the follower has [read
     /// to](Self::read_to). The changes are therefore based on all earlier ones.
     ///
-    /// Blocks until a quorum and this node have the changes. Call this without the table's lock, so that other threads
-    /// can catch up meanwhile.
+    /// Blocks until a quorum and this node have the changes. Call this without the in-memory table's lock, so that
+    /// other threads can catch up meanwhile.
     ///
     /// # Errors
     /// [`Error::UnexpectedOffset`] if another node appended first. [`Error::Timeout`] without a quorum; the changes may
@@ -339,7 +342,8 @@ impl Changelog {
         Err(Error::RecordTooLarge { topic: self.partition.name().topic.to_string(), size, limit })
     }
 
-    /// Appends the builder's batch. Sends no notification, because no consumer waits on an internal topic.
+    /// Appends the batch in `builder` and returns its end offset. A follower passes `at`, the offset at which the log
+    /// must end for the append to succeed. Sends no notification, because no consumer waits on an internal topic.
     fn append_batch(&self, at: Option<Offset>, builder: &mut BatchBuilder) -> Result<Offset> {
         let (count, max_timestamp) = (builder.count(), builder.max_timestamp());
         let bytes = builder.seal();
@@ -362,20 +366,21 @@ impl Changelog {
         Ok(end)
     }
 
-    /// Returns whether the log should be [rewritten](Self::rewrite) for a table with `live` keys. Returns `false`
-    /// during a rewrite and for a while after a failed one.
+    /// Returns whether the changelog has enough obsolete records to be [rewritten](Self::rewrite), given `live` current
+    /// keys. Returns `false` during a rewrite and for a while after a failed one.
     pub(crate) fn needs_rewrite(&self, live: usize) -> bool {
         let count = self.count.lock();
         let limit = (count.slack + 4 * live as u64).max(count.retry_at);
         !count.is_rewriting && count.records > limit
     }
 
-    /// Appends a full copy of the table, waits until the copy is durable, and deletes the older records. Call this
-    /// without the table's lock. Does nothing if another rewrite is running.
+    /// Compacts the changelog: appends a full copy of the in-memory table that it persists, waits until the copy is
+    /// durable, and deletes the older records. Call this without the table's lock. Does nothing if another rewrite is
+    /// running.
     ///
-    /// `copy_some` takes the lock, [appends](Self::append) the next chunk of the table's current content, and returns
-    /// `Break` after the last chunk (CHANGELOG-2). It may omit keys added during the rewrite, because their changes are
-    /// in the retained part of the log.
+    /// `copy_some` takes the table's lock, [appends](Self::append) the next chunk of the table's current content, and
+    /// returns `Break` after the last chunk (invariant CHANGELOG-2). It may omit keys added during the rewrite, because
+    /// their changes are in the retained part of the log.
     ///
     /// # Errors
     /// The errors of `copy_some`, [`Error::Fenced`] or [`Error::Io`]. The log stays valid, but is longer.
@@ -398,7 +403,7 @@ impl Changelog {
         Ok(())
     }
 
-    /// Returns the offset of the next change.
+    /// Returns the changelog's end offset, which the next appended change will get.
     pub(crate) fn end(&self) -> Offset {
         self.fence().map_or_else(|| self.log().end(), WriterFence::end)
     }
@@ -412,7 +417,8 @@ impl Changelog {
         self.fence().map(|_| end.saturating_sub(Offset::from(writer_fence::GAP) - 1))
     }
 
-    /// Returns whether this node has stopped being the writer. Its table is then stale, and appends fail.
+    /// Returns whether this node has stopped being the writer of a replicated changelog. Its in-memory copy of the data
+    /// is then stale, and appends fail.
     pub(crate) fn is_lost(&self) -> bool {
         self.fence().is_some_and(WriterFence::is_lost)
     }
@@ -463,10 +469,11 @@ impl Changelog {
     }
 }
 
-/// Guard for the running rewrite. Dropping it updates the counters and allows the next rewrite.
+/// Guard for a running compaction of the changelog. Dropping it updates the record counts and allows the next
+/// compaction.
 struct Rewriting<'a> {
     changelog: &'a Changelog,
-    /// The number of records in the log when the rewrite began. A successful rewrite deletes all of them.
+    /// The number of records in the changelog when the compaction began. A successful compaction deletes all of them.
     old: u64,
     has_succeeded: bool,
 }

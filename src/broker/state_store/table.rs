@@ -83,8 +83,8 @@ impl<T: Table> StateStore<T> {
         &self.table
     }
 
-    /// Applies the entries that `decide` returns and blocks until they are durable. In a cluster, `decide` is called
-    /// again if another change is committed first.
+    /// Changes the table: calls `decide` with its current content, applies the returned entries, and blocks until they
+    /// are durable. In a cluster, `decide` is called again if another change is committed first.
     ///
     /// # Errors
     /// - An error from `decide` or from the append leaves the table unchanged. If the entries spanned several batches,
@@ -161,7 +161,8 @@ impl<T: Table> StateStore<T> {
         })
     }
 
-    /// Applies the new changelog records to the table. The caller holds the changelog lock.
+    /// Applies the changelog records that this node has not read yet to the in-memory table. The caller holds the
+    /// changelog lock.
     fn apply_new_records(&self, changelog: &mut Option<Arc<Changelog>>) -> Result<()> {
         let (mut keys, mut entries) = (BTreeSet::new(), Vec::new());
         let each = |key: &[u8], value: Option<&[u8]>| {
@@ -191,7 +192,7 @@ impl<T: Table> StateStore<T> {
         Ok(())
     }
 
-    /// Forces a rewrite of the changelog and returns the new log start offset.
+    /// Forces a compaction of the changelog and returns the new log start offset.
     #[cfg(test)]
     pub(crate) fn rewrite_now(&self) -> Result<crate::common::types::Offset> {
         let changelog = self.changelog.lock().clone().expect("the changelog exists");

@@ -30,25 +30,25 @@ pub(crate) const GAP: u32 = 1 << 16;
 #[derive(Debug)]
 pub(crate) struct WriterFence {
     partition: Arc<Partition>,
-    /// The pending batches. The mutex keeps them in order.
+    /// The changelog batches that are queued or in flight to Raft. The mutex keeps them in order.
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// The offset after the last accepted batch, including queued ones.
+    /// The changelog offset after the last appended batch, including batches that are not yet submitted to Raft.
     end: Offset,
-    /// The offset up to which all batches are committed.
+    /// The changelog offset up to which Raft has committed all batches.
     committed: Offset,
-    /// Submitted batches that are not yet committed, each with its end offset.
+    /// Batches that were submitted to Raft but are not yet committed, each with its end offset.
     in_flight: VecDeque<(Offset, Arc<Completion>)>,
     /// Batches that are not submitted to Raft yet because too many records are in flight, each with its end offset.
     held: VecDeque<(Offset, Payload)>,
-    /// The error that made this node stop being the writer. All further appends fail with this error.
+    /// The error that made this node stop being the changelog's writer. All further appends fail with this error.
     lost: Option<Error>,
 }
 
-/// The payload of one proposal, which is committed atomically.
+/// The records of one Raft proposal, which are committed atomically.
 #[derive(Debug)]
 enum Payload {
     Batch {
@@ -60,7 +60,8 @@ enum Payload {
 }
 
 impl WriterFence {
-    /// Takes over as the log's writer. On return, this node has all records that were committed earlier.
+    /// Takes over as the only writer of the changelog in `partition`. On return, this node has all records that were
+    /// committed earlier.
     ///
     /// # Errors
     /// [`Error::Timeout`] without a quorum, or if this node lags too far behind.
@@ -71,18 +72,19 @@ impl WriterFence {
         Ok(Self { partition: Arc::clone(partition), state: Mutex::new(state) })
     }
 
-    /// Returns the offset of the next batch.
+    /// Returns the changelog offset at which the next appended batch will start.
     pub(crate) fn end(&self) -> Offset {
         self.state.lock().end
     }
 
-    /// Returns whether a batch has failed or, according to local state, another node has taken over as the writer.
+    /// Returns whether this node can no longer write the changelog, because an append has failed or, according to local
+    /// state, another node has taken over as the writer.
     pub(crate) fn is_lost(&self) -> bool {
         // A new writer's gap moves the log end past everything that this node has submitted.
         self.settled(|state| state.lost.is_some() || self.partition.log().end() > state.submitted())
     }
 
-    /// Confirms with a quorum that no other node has taken over as the writer.
+    /// Confirms with a quorum that no other node has taken over as the changelog's writer.
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] if one has; [`Error::Timeout`] without a quorum.
@@ -94,8 +96,8 @@ impl WriterFence {
         }
     }
 
-    /// Queues a batch for appending and returns its end offset. Never waits for other nodes, because the caller holds
-    /// the table's lock.
+    /// Queues a batch for appending to the changelog and returns its end offset. Never waits for other nodes, because
+    /// the caller holds the lock of the in-memory table that the changelog persists.
     ///
     /// # Errors
     /// [`Error::NotCoordinator`] if another node has taken over, or the error of an earlier failed batch.
@@ -112,7 +114,8 @@ impl WriterFence {
         self.enqueue(batch.count, Payload::Atomic([&[batch], batches].concat()))
     }
 
-    /// Queues a payload of `count` records directly after the previous one and returns its end offset.
+    /// Queues `load`, which adds `count` records to the changelog, directly after the previously queued records.
+    /// Returns its end offset.
     fn enqueue(&self, count: u32, load: Payload) -> Result<Offset> {
         self.settled(|state| {
             if let Some(error) = &state.lost {
@@ -162,7 +165,8 @@ impl WriterFence {
         Ok(())
     }
 
-    /// Returns the completion of the oldest in-flight batch, or `None` if all records before `end` are committed.
+    /// Returns the handle to wait on next, that of the oldest batch in flight to Raft. Returns `None` if all records
+    /// before `end` are committed.
     fn waited_for(&self, end: Offset) -> Result<Option<Arc<Completion>>> {
         self.settled(|state| match (&state.lost, state.in_flight.front()) {
             _ if end <= state.committed => Ok(None),
@@ -180,12 +184,13 @@ impl WriterFence {
 }
 
 impl State {
-    /// Returns the offset after the last submitted batch.
+    /// Returns the changelog offset after the last batch that was submitted to Raft.
     fn submitted(&self) -> Offset {
         self.in_flight.back().map_or(self.committed, |(end, _)| *end)
     }
 
-    /// Removes and returns the first queued batch if the in-flight limit allows it.
+    /// Removes and returns the first queued batch with its end offset, unless submitting it to Raft would put too many
+    /// records in flight.
     fn next_due(&mut self) -> Option<(Offset, Payload)> {
         self.held.pop_front_if(|(end, _)| self.in_flight.is_empty() || *end - self.committed < u64::from(GAP))
     }

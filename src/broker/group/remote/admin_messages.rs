@@ -28,9 +28,9 @@ rpc_messages!(
         Listed(BTreeMap<String, (GroupState, usize)>),
         Described {
             live: Option<GroupDescription>,
-            /// The coordinator's uptime, against which the members' poll times are measured.
+            /// The coordinator's current uptime. The members' last poll times are uptimes on the same clock.
             now: Duration,
-            /// Whether the group is reserved for exclusive use.
+            /// Whether the group is reserved for exclusive use by one reader, such as a work queue.
             is_reserved: bool,
         },
         /// The number of committed offsets that were deleted.

@@ -45,11 +45,11 @@ pub(crate) struct Mailbox {
     pub(crate) group: String,
     pub(crate) spec: JoinSpec,
     pub(crate) join_kind: JoinKind,
-    /// Increases with every response from the coordinator, and when the membership ends.
+    /// A counter that increases with every response from the coordinator, and when the membership ends.
     version: AtomicU64,
-    /// Wakes the consumer when `version` increases.
+    /// Wakes the consumer when the coordinator responds or the membership ends.
     changed: Notify,
-    /// Wakes the transport when there is something to send.
+    /// Wakes the background heartbeat task when there is something to send to the coordinator.
     request_due: Notify,
     state: Mutex<State>,
 }
@@ -60,15 +60,15 @@ struct State {
     generation: u32,
     assigned: Vec<TopicIdPartition>,
     revoke: Vec<TopicIdPartition>,
-    /// Cached offsets of the partitions that the member owns.
+    /// The cached committed and start offsets of the partitions that the member owns.
     granted: BTreeMap<TopicIdPartition, Granted>,
-    /// Sequence number of the last response received.
+    /// The sequence number of the last heartbeat response received from the coordinator.
     last_response: u64,
-    /// Operations that the coordinator has not acknowledged.
+    /// Queued operations (commits, releases and so on) that the coordinator has not acknowledged.
     operations: VecDeque<MemberOp>,
-    /// Sequence number of the first unacknowledged operation.
+    /// The sequence number of the oldest queued operation that the coordinator has not acknowledged.
     first: u64,
-    /// Result slots of the pending commits, by operation number.
+    /// Handles for delivering the results of pending offset commits, by the sequence number of the commit operation.
     commits: BTreeMap<u64, Arc<Outcome>>,
     has_polled: bool,
     /// Number of the consumer's receive calls that are currently waiting for records.
@@ -208,7 +208,7 @@ impl RemoteMember {
         Ok(heartbeat)
     }
 
-    /// Queues a change of subscription.
+    /// Queues a change of the member's subscription, to be sent to the coordinator in the next heartbeat.
     ///
     /// # Errors
     /// The errors of [`sync`](Self::sync).
@@ -216,7 +216,7 @@ impl RemoteMember {
         self.send(|_| MemberOp::Subscribe(topics)).map(drop)
     }
 
-    /// Queues the release of revoked partitions.
+    /// Queues the release of revoked partitions, to be sent to the coordinator in the next heartbeat.
     pub(crate) fn release(&self, partitions: &[TopicIdPartition]) {
         if !partitions.is_empty() {
             // The error is ignored, because an evicted member owns no partitions.
@@ -267,7 +267,8 @@ impl RemoteMember {
         self.send_commit(MemberOp::Commit(commits.to_vec(), metadata.into()))
     }
 
-    /// Queues a `Commit` or `CommitWith` operation, and returns a handle to its result.
+    /// Queues an offset commit for the coordinator, and returns a handle to its result. `operation` must be
+    /// `MemberOp::Commit` or `MemberOp::CommitWith`.
     ///
     /// # Errors
     /// The errors of [`sync`](Self::sync).
@@ -302,7 +303,7 @@ impl RemoteMember {
     }
 }
 
-/// Guard that keeps a remote member alive while it waits for records.
+/// Guard that prevents a member in a cluster from being evicted for not polling while the member waits for records.
 #[derive(Debug)]
 pub(crate) struct WaitGuard(Arc<Mailbox>);
 
@@ -322,20 +323,21 @@ impl Drop for RemoteMember {
 }
 
 impl Mailbox {
-    /// Signals the transport to leave the group.
+    /// Tells the background heartbeat task that the consumer is leaving its group.
     pub(crate) fn leave(&self) {
         self.state.lock().has_left = true;
         self.request_due.notify_all();
     }
 }
 
-/// The methods that the transport calls.
+/// The methods for the background task that exchanges heartbeats with the coordinator.
 impl Mailbox {
     pub(crate) fn has_left(&self) -> bool {
         self.state.lock().has_left
     }
 
-    /// Resets the response sequence number, because a new coordinator starts counting again.
+    /// Resets the sequence number of the last heartbeat response, because a new coordinator numbers its responses from
+    /// the start.
     pub(crate) fn reset_for_new_coordinator(&self) {
         self.state.lock().last_response = 0;
     }
@@ -425,7 +427,7 @@ impl Mailbox {
 }
 
 impl State {
-    /// Returns the partitions released by the queued operations numbered `number` and higher.
+    /// Returns the partitions that are released by queued operations with a sequence number of at least `number`.
     fn released_from(&self, number: u64) -> BTreeSet<TopicIdPartition> {
         let pending = (self.first..).zip(&self.operations).filter(|(at, _)| *at >= number);
         let released = pending.filter_map(|(_, operation)| match operation {
@@ -440,7 +442,7 @@ impl State {
 mod tests {
     use super::*;
 
-    /// A transport that only stores the mailbox, so that the test can act as the coordinator.
+    /// A transport that sends nothing and only keeps the member's mailbox, so that the test can act as the coordinator.
     #[derive(Debug, Default)]
     struct Idle(Mutex<Option<Arc<Mailbox>>>);
 

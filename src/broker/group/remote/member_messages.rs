@@ -27,7 +27,7 @@ rpc_messages!(
         Release(Vec<TopicIdPartition>),
         /// Records the offset at which the group starts consuming a partition that has no committed offset.
         Begin(TopicIdPartition, Offset),
-        /// Commits offsets, with metadata.
+        /// Commits offsets, and stores the string as each commit's metadata.
         Commit(Vec<Commit>, String),
         /// Commits offsets and appends record batches atomically: either both happen or neither does.
         CommitWith(Vec<Commit>, Vec<PartitionBatch>),
@@ -39,7 +39,8 @@ rpc_messages!(
     pub(crate) struct HeartbeatRequest {
         /// Sequence number of the last response that the member received.
         pub(crate) last_response: u64,
-        /// Sequence number of the first entry of `operations`. The others follow consecutively.
+        /// The sequence number of the first member operation in this request. The other operations follow
+        /// consecutively.
         pub(crate) first: u64,
         pub(crate) operations: Vec<MemberOp>,
         /// Whether the consumer has polled since the previous request, or is waiting for records.
@@ -49,14 +50,15 @@ rpc_messages!(
     /// The coordinator's response to a heartbeat request.
     #[derive(Clone, PartialEq, Eq, Debug)]
     pub(crate) struct HeartbeatResponse {
-        /// Sequence number of this response, which increases with each one.
+        /// The sequence number of this heartbeat response. It increases with each response in the session.
         pub(crate) number: u64,
-        /// Sequence number of the first operation that the coordinator has not applied.
+        /// The sequence number of the member's first operation (commit, release and so on) that the coordinator has not
+        /// applied yet.
         pub(crate) done: u64,
         pub(crate) generation: u32,
         pub(crate) assigned: Vec<Granted>,
         pub(crate) revoke: Vec<TopicIdPartition>,
-        /// Results of commits, by operation number.
+        /// The results of the member's offset commits, by the sequence number of the commit operation.
         pub(crate) commits: Vec<(u64, Result<(), CoordinatorError>)>,
     }
 
@@ -90,7 +92,7 @@ rpc_messages!(
             reason: String,
         },
         Other(String),
-        /// The group still has this many members.
+        /// The request needs an empty group, but the group has this many members.
         NotEmpty(usize),
     }
 );

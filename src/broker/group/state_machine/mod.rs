@@ -9,8 +9,9 @@
 //! 3. In this and later polls, it is granted the partitions of its target that have no owner. With an eager assignor,
 //!    nothing is granted until every member has released its revoked partitions.
 //!
-//! This gives guarantee P10. An owned partition is never granted, so no partition has two owners at one time. A member
-//! owns nothing outside its target for its current generation, so no partition has two owners in one generation.
+//! These steps give each partition a single owner (guarantee P10). An owned partition is never granted, so no partition
+//! has two owners at one time. A member owns nothing outside its target for its current generation, so no partition has
+//! two owners in one generation.
 //!
 //! A member that does not poll or release in time is evicted. Its partitions are free at once, and its later calls,
 //! including commits, are rejected.
@@ -33,7 +34,7 @@ pub(crate) struct GroupStateMachine {
     topics: Topics,
     /// Increases with every new target assignment. It is 0 in a new group, before the first assignment.
     generation: u32,
-    /// Increases whenever a member's next poll may return something new.
+    /// A counter that increases whenever a member's next poll may return a new generation or assignment.
     version: u64,
     /// The highest generation that the group may have reached under an earlier coordinator. The next generation must
     /// exceed it.
@@ -47,9 +48,9 @@ pub(crate) struct GroupStateMachine {
     names: BTreeMap<String, MemberId>,
     owners: BTreeMap<TopicIdPartition, MemberId>,
     next_id: u64,
-    /// The reason for each removal, for up to [`GONE_MAX`] former members.
+    /// The reason why each former member was removed from the group, for up to [`GONE_MAX`] members.
     gone: BTreeMap<MemberId, &'static str>,
-    /// Lower bound on the next deadline: no member times out earlier.
+    /// The broker uptime before which no member can time out, so that timeout checks can be skipped until then.
     tick_at: Duration,
 }
 
@@ -98,10 +99,10 @@ pub(crate) struct MemberDescription {
     pub(crate) instance: Option<String>,
     pub(crate) topics: BTreeSet<TopicId>,
     pub(crate) owned: Vec<TopicIdPartition>,
-    /// The member's target assignment.
+    /// The partitions that the assignor chose for this member. The member may not own all of them yet.
     pub(crate) target: Vec<TopicIdPartition>,
     pub(crate) generation: u32,
-    /// Uptime of the last poll, or `None` for a static member that has left.
+    /// The coordinator's uptime at the member's last poll, or `None` for a static member that has left.
     pub(crate) last_poll: Option<Duration>,
     pub(crate) is_kafka_client: bool,
 }
@@ -158,8 +159,8 @@ impl GroupStateMachine {
         self.generation = generation;
     }
 
-    /// Puts stored members back into a group that has none. Each member comes with the time that it has to reconnect
-    /// before it is evicted.
+    /// Puts members that were persisted before a restart or a change of coordinator back into an empty group. Each
+    /// member comes with the time that it has to reconnect before it is evicted.
     ///
     /// The stored generation is kept, unless the assignment has to change because members or topics are gone.
     pub(crate) fn restore(
@@ -183,8 +184,8 @@ impl GroupStateMachine {
         self.rebalance(now);
     }
 
-    /// Reactivates a restored member that has reconnected. Returns all partitions that the member owns, and the ones
-    /// that it was already told to release.
+    /// Reactivates a member that has reconnected after a restart or a change of coordinator. Returns all partitions
+    /// that the member owns, and the ones that it was already told to release.
     ///
     /// # Errors
     /// [`Error::Evicted`] if the member was evicted because it did not reconnect in time.
@@ -201,13 +202,13 @@ impl GroupStateMachine {
         self.members.iter().map(|(id, member)| (*id, member))
     }
 
-    /// Returns a counter that increases whenever the state to be persisted may have changed. A heartbeat that changes
-    /// no assignment does not increase it.
+    /// Returns a counter that increases whenever the members or their assignments may have changed and need persisting.
+    /// A heartbeat that changes no assignment does not increase it.
     pub(crate) fn revision(&self) -> u64 {
         self.version + self.member_changes
     }
 
-    /// Evicts all members because the coordinator has moved.
+    /// Evicts all members because another node has become the group coordinator.
     pub(crate) fn end(&mut self) {
         while let Some(id) = self.members.keys().next().copied() {
             self.remove(id, MOVED);
@@ -215,8 +216,8 @@ impl GroupStateMachine {
     }
 
     /// Adds a member, which receives its partitions when it [`poll`](Self::poll)s. If another member has the same
-    /// static name, the new member takes over its target assignment, and the old one is evicted even if it is still
-    /// active.
+    /// static name (`group.instance.id`), the new member takes over its target assignment, and the old one is evicted
+    /// even if it is still active.
     ///
     /// `topics` must be current. Outdated metadata would revoke partitions that were assigned since.
     ///
@@ -350,9 +351,9 @@ impl GroupStateMachine {
         }
     }
 
-    /// Handles a member leaving, which frees its partitions. A static member's target is kept for its session timeout,
-    /// so that it gets the same partitions if it returns. A dynamic member's partitions are reassigned at once. An
-    /// unknown ID is ignored.
+    /// Handles a member leaving, which frees its partitions. A static member's assignment is reserved for its session
+    /// timeout, so that it gets the same partitions if it returns. A dynamic member's partitions are reassigned at
+    /// once. An unknown ID is ignored.
     pub(crate) fn leave(&mut self, now: Duration, id: MemberId) {
         let Ok(member) = self.active_member(id) else { return };
         if member.spec.instance.is_none() {
@@ -419,7 +420,8 @@ impl GroupStateMachine {
         evicted
     }
 
-    /// Returns the earliest deadline of any member, at which [`tick`](Self::tick) should run. Takes O(members).
+    /// Returns the earliest uptime at which any member times out, which is when [`tick`](Self::tick) should run. Takes
+    /// O(members).
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
         self.members.values().map(|member| member.deadline().0).min()
     }
@@ -596,7 +598,8 @@ impl GroupStateMachine {
         self.version += 1;
     }
 
-    /// Removes a member and frees its partitions. The caller must reassign its target.
+    /// Removes a member and frees its partitions. `reason` is reported to the member's later calls. The caller must
+    /// reassign the partitions.
     fn remove(&mut self, id: MemberId, reason: &'static str) -> Member {
         let mut member = self.members.remove(&id).expect("the caller checked that the member exists");
         self.free(std::mem::take(&mut member.owned));

@@ -41,7 +41,7 @@ impl Scene {
         self.group.join(self.now, self.spec(Some(instance)), &self.topics).expect("the assignors match")
     }
 
-    /// Polls and returns the numbers of the assigned and the revoked partitions.
+    /// Polls as member `id`, and returns the numbers of its newly assigned and newly revoked partitions.
     fn poll(&mut self, id: MemberId) -> (Vec<u32>, Vec<u32>) {
         let Heartbeat { assigned, revoke, .. } = self.group.poll(self.now, id).expect("a live member");
         (numbers(&assigned), numbers(&revoke))

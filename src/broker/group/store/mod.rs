@@ -1,5 +1,5 @@
 //! The membership store: the members of all groups, kept in a [changelog](crate::broker::state_store::changelog) so
-//! that they survive a restart and a change of coordinator (F-35).
+//! that they survive a restart and a change of coordinator (format rule F-35).
 //!
 //! A caller passes in the current state of a group, and the store appends only the difference. An update may need
 //! several records. A reader ignores an update whose last record is missing, so each update is atomic.
@@ -20,13 +20,13 @@ use crate::platform::sync::{AtomicBool, Ordering};
 /// Name of the internal topic that stores group members. Older releases replicate it but never read it.
 pub(crate) const MEMBERS_TOPIC: &str = "__group_members";
 const VERSION: u16 = 1; // F-35
-/// Maximum number of update bytes in one record. Larger updates are split.
+/// The maximum number of bytes of a group's membership update in one record. Larger updates are split across records.
 const PART_BYTES: usize = 32 << 10;
 /// Approximate number of bytes that one record adds to the log besides its key and value, including the batch and frame
 /// headers.
 const RECORD_OVERHEAD: u64 = 100;
-/// Slack before the changelog is rewritten: a rewrite is due when the log exceeds `4 * size of the stored groups` plus
-/// this many bytes.
+/// The extra bytes that the membership changelog may hold before it is compacted. A rewrite is due when the log exceeds
+/// four times the size of the stored groups plus this many bytes.
 const REWRITE_SLACK_BYTES: u64 = 1 << 20;
 
 /// The persisted members of all groups. In a cluster, the coordinator opens a new store in each Raft term.
@@ -46,22 +46,22 @@ struct Table {
     groups: BTreeMap<String, Entry>,
     /// Approximate size of the changelog, in bytes.
     log_bytes: u64,
-    /// The size at which the log is rewritten.
+    /// The size in bytes above which the membership changelog is compacted by rewriting it.
     rewrite_at: u64,
 }
 
 #[derive(Debug, Default)]
 struct Entry {
     group: StoredGroup,
-    /// The changelog offset that follows the group's latest update.
+    /// The offset in the membership changelog that follows the group's latest update.
     end: Offset,
-    /// The uptime at which the group was last updated or loaded.
+    /// The broker uptime at which the group was last updated or loaded.
     updated_at: Duration,
 }
 
 impl MembershipStore {
-    /// Loads the stored groups. In a cluster this always opens the topic, because becoming its writer stops the
-    /// previous coordinator from writing (invariant CHANGELOG-4).
+    /// Loads the persisted members of all groups. In a cluster this always opens the membership topic, because becoming
+    /// its writer stops the previous coordinator from writing (invariant CHANGELOG-4).
     ///
     /// # Errors
     /// The errors of [`Changelog::open`].
@@ -74,7 +74,8 @@ impl MembershipStore {
         Ok(store)
     }
 
-    /// Opens or creates the topic, which must precede the first update. Blocks on the disk the first time.
+    /// Opens or creates the internal topic that stores group members. This must precede the first update. Blocks on the
+    /// disk the first time.
     ///
     /// # Errors
     /// The errors of [`Changelog::open`].
@@ -97,13 +98,14 @@ impl MembershipStore {
         Ok(())
     }
 
-    /// Rejects all further updates, because this node's term as coordinator has ended.
+    /// Makes the membership store reject all further updates, because this node is no longer the group coordinator.
     pub(crate) fn close(&self) {
         // Release: pairs with the Acquire in `check_open`.
         self.is_closed.store(true, Ordering::Release);
     }
 
-    /// Checks that the store's term has not ended.
+    /// Checks that the membership store still accepts updates. It is closed when this node stops being the group
+    /// coordinator.
     ///
     /// # Errors
     /// [`Error::NotCoordinator`].
@@ -148,7 +150,8 @@ impl MembershipStore {
         self.update(name, |old| old.ownership.update_to(&new))
     }
 
-    /// Appends the update that `diff` computes from the stored state, unless it is empty. Does not wait for the disk.
+    /// Persists a change to the group `name`. `diff` gets the group's stored state and returns the encoded update; an
+    /// empty update is skipped. Does not wait for the disk.
     ///
     /// # Errors
     /// [`Error::NotCoordinator`], or an error of [`Changelog::append`]. The stored state is unchanged in that case.
@@ -166,7 +169,7 @@ impl MembershipStore {
         Ok(())
     }
 
-    /// Deletes a group, if it is stored. Does not wait for the disk.
+    /// Deletes the persisted membership of the group `name`, if there is any. Does not wait for the disk.
     ///
     /// # Errors
     /// The errors of [`update`](Self::update).
@@ -188,7 +191,7 @@ impl MembershipStore {
         expired.iter().try_for_each(|name| self.delete_locked(&mut table, name))
     }
 
-    /// Waits until the log is on the disk, or on a quorum, up to `end`.
+    /// Waits until the membership changelog is fsynced, or committed by a quorum, up to the offset `end`.
     ///
     /// # Errors
     /// The errors of [`Changelog::until_synced`].
@@ -199,7 +202,7 @@ impl MembershipStore {
         }
     }
 
-    /// Blocks until every update so far is durable.
+    /// Blocks until every membership update so far is durable.
     ///
     /// # Errors
     /// The errors of [`Changelog::sync_to`].
@@ -207,7 +210,7 @@ impl MembershipStore {
         self.changelog.get().map_or(Ok(()), |changelog| changelog.sync_to(changelog.end()))
     }
 
-    /// Rewrites the log if most of it is obsolete. Blocks on the disk.
+    /// Compacts the membership changelog by rewriting it, if most of its records are obsolete. Blocks on the disk.
     ///
     /// # Errors
     /// The errors of [`Changelog::rewrite`].
@@ -266,7 +269,7 @@ fn rewrite_threshold(state_bytes: u64) -> u64 {
     4 * state_bytes + REWRITE_SLACK_BYTES
 }
 
-/// Returns the error of a node that does not coordinate the groups.
+/// Returns the `NotCoordinator` error, for a node that is not the group coordinator.
 pub(crate) fn not_coordinator() -> Error {
     Error::NotCoordinator { what: "the groups".into() }
 }
@@ -275,7 +278,7 @@ fn key(name: &str) -> Vec<u8> {
     [&VERSION.to_le_bytes(), name.as_bytes()].concat()
 }
 
-/// Splits an update into records (F-35).
+/// Splits an encoded membership update of the group `name` into changelog records (format rule F-35).
 fn records(name: &str, update: &[u8]) -> Vec<Change> {
     let parts = u32::try_from(update.len().div_ceil(PART_BYTES)).expect("an update fits into memory");
     let record = |(index, part): (u32, &[u8])| {
@@ -298,9 +301,10 @@ fn record_size(key: &[u8], value: Option<&[u8]>) -> u64 {
 struct Replay {
     groups: BTreeMap<String, StoredGroup>,
     log_bytes: u64,
-    /// The bytes read so far of an update that spans several records.
+    /// The bytes read so far of a membership update that spans several records.
     update: Vec<u8>,
-    /// The group name and part index that the next record must have to continue the current update.
+    /// The group name and part index that the next record must have to continue a membership update that spans several
+    /// records.
     expected: Option<(String, u32)>,
 }
 

@@ -1,4 +1,4 @@
-//! The membership store's format (F-35), and its atomic updates.
+//! Tests of the membership store's record format (format rule F-35), and of the atomicity of its updates.
 
 use super::*;
 use crate::broker::group::member::{JoinSpec, MemberId, MemberSnapshot};
@@ -71,7 +71,8 @@ fn golden_group() -> StoredGroup {
     }
 }
 
-/// Returns the golden group with an assignment that needs three records.
+/// Returns a sample group whose assignment repeats the byte `fill`, and is so large that it needs three changelog
+/// records.
 fn large_group(fill: u8) -> StoredGroup {
     let mut group = golden_group();
     group.clients.classic_members.get_mut("a").unwrap().assignment = vec![fill; 2 * PART_BYTES];

@@ -22,7 +22,7 @@ pub struct Acls {
     caller: Caller,
 }
 
-/// Adapter that exposes the authorizer's ACLs as a state store table.
+/// Adapter that lets a `StateStore` persist the authorizer's in-memory ACLs in a changelog topic.
 #[derive(Debug)]
 pub(crate) struct AclTable(pub(crate) Arc<AccessControl>);
 

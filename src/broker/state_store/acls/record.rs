@@ -1,4 +1,4 @@
-//! Encoding and decoding of ACL changelog records (F-24).
+//! Encoding and decoding of ACL changelog records (format rule F-24).
 
 use std::net::IpAddr;
 
@@ -20,7 +20,7 @@ pub(crate) enum Entry {
 }
 
 impl Entry {
-    /// Encodes the entry as a changelog record.
+    /// Encodes this addition or removal of an ACL as a changelog record.
     pub(crate) fn encode(&self) -> Change {
         match self {
             Self::Added(acl) => Change { key: encode_key(acl), value: Some(VALUE.to_le_bytes().into()) },
@@ -41,7 +41,9 @@ impl Entry {
     }
 }
 
-/// Encodes the key (F-24): version, Kafka's wire codes, host, length-prefixed resource name, and the principal.
+/// Encodes an ACL as a changelog record key (format rule F-24). The key holds the version, Kafka's codes for the
+/// resource type, pattern type, operation and permission, the host, the length-prefixed resource name, and the
+/// principal.
 fn encode_key(acl: &Acl) -> Vec<u8> {
     let Acl { resource, principal, host, operation, permission } = acl;
     let mut key = Vec::with_capacity(27 + resource.name.len() + principal.as_str().len());

@@ -21,7 +21,7 @@ pub struct Quotas {
     caller: Caller,
 }
 
-/// Adapter that exposes the quota manager's quotas as a state store table.
+/// Adapter that lets a `StateStore` persist the in-memory quotas in a changelog topic.
 #[derive(Debug)]
 pub(crate) struct QuotaTable(pub(crate) Arc<QuotaManager>);
 
@@ -59,7 +59,8 @@ impl Quotas {
         self.alter([(entity, |old: &mut Quota| *old = quota)])
     }
 
-    /// Changes several quotas in one update.
+    /// Changes several quotas in one durable update. Each function in `changes` modifies the current quota of its
+    /// entity.
     ///
     /// # Errors
     /// See [`set`](Self::set).

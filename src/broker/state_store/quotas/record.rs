@@ -1,4 +1,4 @@
-//! Encoding and decoding of quota changelog records (F-25).
+//! Encoding and decoding of quota changelog records (format rule F-25).
 
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::{Quota, QuotaEntity};
@@ -17,12 +17,12 @@ const OF_TOPIC: u8 = 4; // F-25
 /// A reserved name length that marks the default quota in a record key (format rule F-25). The default quota applies to
 /// principals or clients without a quota of their own.
 const EACH: u32 = u32::MAX;
-/// The encoding of an absent limit (F-25).
+/// The value that stands for "no limit" in a quota record (format rule F-25).
 const NO_LIMIT: u64 = u64::MAX;
 
 const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("the record is not a valid quota");
 
-/// The new quota of an entity. `None` removes the quota.
+/// A change to the quota of one principal, client or topic. A `quota` of `None` removes the quota.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Entry {
     pub(crate) entity: QuotaEntity,
@@ -30,7 +30,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Encodes the entry as a changelog record.
+    /// Encodes this quota change as a changelog record.
     pub(crate) fn encode(&self) -> Change {
         Change { key: encode_entity(&self.entity), value: self.quota.as_ref().map(encode_quota) }
     }
@@ -47,7 +47,8 @@ impl Entry {
     }
 }
 
-/// Encodes the record key (F-25): version, entity kind and names.
+/// Encodes the key of a quota record (format rule F-25): version, the kind of entity (principal, client, both, or
+/// topic) and its names.
 fn encode_entity(entity: &QuotaEntity) -> Vec<u8> {
     let principal = |who: &Option<Principal>| encode_name(who.as_ref().map(Principal::as_str));
     let client = |name: &Option<String>| encode_name(name.as_deref());
@@ -60,7 +61,8 @@ fn encode_entity(entity: &QuotaEntity) -> Vec<u8> {
     [&KEY.to_le_bytes()[..], &[kind], &names].concat()
 }
 
-/// Encodes a name as its length followed by UTF-8 bytes, or `None` as the default-quota marker (F-25).
+/// Encodes a principal, client or topic name as its length followed by UTF-8 bytes. `None` stands for the default
+/// quota, and is encoded as a reserved length (format rule F-25).
 fn encode_name(name: Option<&str>) -> Vec<u8> {
     let Some(name) = name else { return EACH.to_le_bytes().into() };
     // A name longer than `u32::MAX` is rejected later, because it does not fit into a record.
@@ -68,7 +70,7 @@ fn encode_name(name: Option<&str>) -> Vec<u8> {
     [&len.to_le_bytes()[..], name.as_bytes()].concat()
 }
 
-/// Encodes the record value (F-25): version and the three limits.
+/// Encodes the value of a quota record (format rule F-25): version, then the produce, fetch and request rate limits.
 fn encode_quota(quota: &Quota) -> Vec<u8> {
     let Quota { produce_bytes, fetch_bytes, requests } = quota;
     let limits = [produce_bytes, fetch_bytes, requests].map(|limit| limit.unwrap_or(NO_LIMIT).to_le_bytes());
