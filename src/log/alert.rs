@@ -27,7 +27,7 @@ pub enum Alert {
     /// stays readable up to `durable_end`.
     #[doc(alias = "PartitionFailed")]
     PartitionFenced {
-        /// The partition.
+        /// The partition that failed.
         partition: TopicPartition,
         /// The offset after the last record that is known to be on disk.
         durable_end: Offset,
@@ -37,7 +37,7 @@ pub enum Alert {
     /// A consumer was removed from its group because it timed out or did not release revoked partitions in time. Its
     /// partitions are assigned to the other members.
     MemberEvicted {
-        /// The group.
+        /// The group from which the consumer was evicted.
         group: String,
         /// The member's ID in the group.
         member: String,
@@ -48,7 +48,7 @@ pub enum Alert {
     /// the group has caught up.
     #[doc(alias = "ConsumerLag")]
     GroupBehind {
-        /// The group.
+        /// The consumer group that is lagging.
         group: String,
         /// The number of records that the group has not processed, summed over its partitions.
         lag: u64,
@@ -57,17 +57,17 @@ pub enum Alert {
     },
     /// The lag of a group that exceeded its threshold is within the threshold again.
     GroupCaughtUp {
-        /// The group.
+        /// The consumer group that has caught up.
         group: String,
     },
     /// A group or queue has skipped records that it had not read. A consumer whose committed offset or position was
     /// deleted does not skip automatically: it gets [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange).
     RecordsSkipped {
-        /// The group or queue.
+        /// The group or queue that skipped the records.
         group: String,
-        /// The partition.
+        /// The partition in which records were skipped.
         partition: TopicPartition,
-        /// The skipped range, from the old position to the new one.
+        /// The skipped offsets, from the reader's old position to its new one.
         offsets: Range<Offset>,
         /// The number of skipped offsets that had not been processed, including transaction markers.
         count: u64,
@@ -77,7 +77,7 @@ pub enum Alert {
     /// The committed offsets of a group have [expired](crate::BrokerBuilder::offsets_retention). A Kafka client that
     /// returns to the group starts at its `auto.offset.reset`, and retention no longer waits for the group.
     OffsetsExpired {
-        /// The group.
+        /// The group whose committed offsets expired.
         group: String,
         /// The number of partitions in which the group had committed offsets.
         partitions: usize,
@@ -108,7 +108,7 @@ pub enum Alert {
     /// Recovery truncated more than a half-written batch from the end of a log. The removed records were not known to
     /// be fsynced, and their offsets are reused for new records.
     LogTruncated {
-        /// The partition.
+        /// The partition whose log was truncated.
         partition: TopicPartition,
         /// The log end offset after the truncation.
         end_offset: Offset,
@@ -120,16 +120,16 @@ pub enum Alert {
     /// Recovery or a reader found records that are corrupt or missing. Their offsets are not reused. The alert is
     /// raised once per corrupt range, regardless of the [policy](crate::OnCorruption).
     CorruptionFound {
-        /// The file and the offsets.
+        /// The corrupt or missing segment file, and the affected offsets.
         damage: Arc<Corruption>,
     },
     /// A partition's control file or its producer snapshots were missing or unusable, and were rebuilt from the
     /// segments. Information that only those files held is lost: a log start offset inside a segment, or the state of
     /// producers whose records were deleted.
     FileRebuilt {
-        /// The partition.
+        /// The partition that the rebuilt file belongs to.
         partition: TopicPartition,
-        /// The file.
+        /// The path of the file that was rebuilt.
         path: PathBuf,
     },
 }
@@ -250,7 +250,7 @@ pub(crate) struct Alerts {
 struct Listeners {
     /// One memory topic per subscriber.
     topics: Vec<memory::Topic<Alert>>,
-    /// The retained alerts, which are replayed to each new subscriber.
+    /// The alerts that are replayed to each new subscriber, because they may be raised before anything subscribes.
     kept: Vec<Alert>,
 }
 

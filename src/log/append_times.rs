@@ -1,4 +1,4 @@
-//! Append times of the segments whose age cannot be derived from their record timestamps (F-14).
+//! Append times of the segments whose age cannot be derived from their record timestamps (format rule F-14).
 //!
 //! A record may have no timestamp (a negative one), or one far in the future, such as microseconds instead of
 //! milliseconds. Judged by timestamp, the first kind would expire at once, and the second would block retention
@@ -33,16 +33,18 @@ const RECENT_MS: i64 = 60_000;
 /// The times at which the records of one segment were appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Entry {
-    /// The end of the offsets that this entry covers. All of the segment's records before it were appended by `last`.
+    /// The offset after the last record that this entry covers. The segment's records before that offset were appended
+    /// no later than the time `last`.
     end: Offset,
-    /// The time of the first append to the segment whose timestamps retention could not use.
+    /// The time of the segment's first append of a batch with a record timestamp that is missing or too far in the
+    /// future.
     first: Timestamp,
-    /// The time of the latest append.
+    /// The time of the latest recorded append to the segment.
     last: Timestamp,
 }
 
 impl Entry {
-    /// Combines the entries of two segments.
+    /// Merges the append times of this segment with those of a `later` segment.
     fn followed_by(self, later: Self) -> Self {
         Self { end: self.end.max(later.end), first: self.first, last: self.last.max(later.last) }
     }
@@ -51,14 +53,15 @@ impl Entry {
 /// Append times, keyed by the base offset that the segment had when they were recorded.
 type Entries = BTreeMap<Offset, Entry>;
 
-/// The append times of one log.
+/// The times at which a log's segments were appended to. Retention uses them if record timestamps are missing or too
+/// far in the future.
 #[derive(Debug, Default)]
 pub(crate) struct AppendTimes {
-    /// The current entries. The lock is never held during I/O.
+    /// The current append times of each segment. The lock is never held during I/O.
     entries: Mutex<Entries>,
     /// The log end offset at open, and a time by which all records before that offset had been appended.
     inherited: Mutex<(Offset, Timestamp)>,
-    /// The entries that the file holds. The lock is held while the file is written.
+    /// The append times that were last saved to the `append-times` file. The lock is held while the file is written.
     saved: Mutex<Entries>,
 }
 
@@ -84,7 +87,7 @@ impl AppendTimes {
         self.entries.lock().get(&base).map(|entry| entry.first)
     }
 
-    /// Combines the entries of the segments that began within `offsets`.
+    /// Returns the merged append times of the segments whose base offset was within `offsets`.
     fn within(&self, offsets: Range<Offset>) -> Option<Entry> {
         self.entries.lock().range(offsets).map(|(_, entry)| *entry).reduce(Entry::followed_by)
     }
@@ -146,7 +149,7 @@ impl Log {
         *self.segments.append_times().inherited.lock() = (self.report.end_offset, started);
     }
 
-    /// Writes the append times if they have changed. After a failure the next call tries again.
+    /// Writes the log's `append-times` file if its content has changed. After a failure the next call tries again.
     pub(crate) fn save_append_times(&self) {
         let times = self.segments.append_times();
         let mut saved = times.saved.lock();
@@ -180,7 +183,7 @@ impl Log {
     }
 }
 
-/// Returns the entries restricted to offsets below `end`.
+/// Returns a copy of the per-segment append times that covers only offsets below `end`.
 fn up_to(entries: &Entries, end: Offset) -> Entries {
     entries.range(..end).map(|(base, entry)| (*base, Entry { end: entry.end.min(end), ..*entry })).collect()
 }

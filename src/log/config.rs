@@ -10,7 +10,7 @@ use crate::platform::sync::plain::RwLock;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Clock;
 
-/// The sentinel value of a disabled setting.
+/// The value that a setting's atomic copy holds when that setting is disabled.
 const NEVER: u64 = u64::MAX;
 
 /// One hour, Kafka's default for `message.timestamp.after.max.ms`. Retention always uses a record's timestamp if it is

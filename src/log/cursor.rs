@@ -24,7 +24,7 @@ pub(crate) struct Cursor {
     /// The position that an earlier reader reached, possibly on another node. If this replica ends before that offset,
     /// the cursor waits for it to catch up instead of reporting an offset out of range.
     resumed_at: Offset,
-    /// The segment that contains `next` and the byte position to continue at. `None` after a seek.
+    /// The segment that contains the next offset to read, and the byte position to continue at. `None` after a seek.
     place: Option<(Arc<Segment>, u64)>,
     /// The reader that prefetches batches if the log is stored on other nodes. `None` until the first read, and after a
     /// seek.
@@ -364,7 +364,8 @@ impl Cursor {
         self.log.skips_corruption()
     }
 
-    /// Applies the corruption policy to the range from the position to `to`: skips the range or returns an error.
+    /// Handles corrupt offsets from the cursor's next offset up to `to`: skips them or returns an error, as the
+    /// broker's corruption policy says. `position` is the byte position of the corruption in the file `path`.
     fn handle_corruption(&mut self, path: &Path, position: u64, to: Offset, reason: &'static str) -> Result<()> {
         let damage = Corruption {
             partition: self.log.partition().clone(),
@@ -401,7 +402,8 @@ impl Cursor {
     }
 }
 
-/// Returns the next batch of a proxy log, if it has arrived.
+/// Returns the next batch of a log that is stored on other nodes, if it has arrived, and advances the offset `next`.
+/// Starts prefetching if `reader` is `None`.
 fn receive(remote: &Arc<ProxyLog>, reader: &mut Option<Reader>, next: &mut Offset) -> Result<Option<Fetched>> {
     let taken = reader.get_or_insert_with(|| remote.read_from(*next)).take();
     // After an error, the next read restarts the prefetching.

@@ -15,14 +15,16 @@ use crate::platform::worker::Worker;
 pub(crate) struct Budget {
     /// The limit in bytes, or `None` if only the disk's size limits the broker.
     limit: Option<u64>,
-    /// The correction that turns `taken` into the current usage: usage is `measured + taken`, in wrapping arithmetic.
-    /// Each measurement sets it to the measured usage minus `allocated`.
+    /// The correction that turns `taken`, the total bytes ever reserved, into the current disk usage: usage is
+    /// `measured + taken`, in wrapping arithmetic. Each measurement of the files sets it to their size minus
+    /// `allocated`.
     measured: AtomicU64,
-    /// The total bytes ever reserved.
+    /// The total number of bytes ever reserved from the disk budget.
     taken: AtomicU64,
-    /// The part of `taken` that has been allocated on disk, and that a measurement therefore includes.
+    /// The part of all reserved bytes (`taken`) that has been allocated on disk, and that a measurement of the files
+    /// therefore includes.
     allocated: AtomicU64,
-    /// The size in bytes of the last request that was rejected for lack of disk space or budget.
+    /// The size in bytes of the last allocation that was rejected for lack of disk space or budget.
     refused: AtomicU64,
     /// Whether a maintenance run has been requested and has not started yet.
     is_cleanup_requested: AtomicBool,
@@ -86,21 +88,21 @@ impl Budget {
         self.measured.load(Ordering::Relaxed).wrapping_add(self.taken.load(Ordering::Relaxed))
     }
 
-    /// Records that a request for `bytes` was rejected for lack of space.
+    /// Records that an allocation of `bytes` was rejected for lack of disk space or budget.
     pub(crate) fn record_rejected(&self, bytes: u64) {
         // Relaxed: only a hint for status reports.
         self.refused.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the size of the last request that was rejected for lack of space, or 0 if there was none. Space may have
-    /// been freed since.
+    /// Returns the size in bytes of the last allocation that was rejected for lack of disk space or budget, or 0 if
+    /// there was none. Space may have been freed since.
     pub(crate) fn last_rejected(&self) -> u64 {
         // Relaxed: only a hint for status reports.
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Returns the usage above which old segments are deleted. The remaining eighth of `limit` absorbs the appends that
-    /// arrive during the deletion.
+    /// Returns the disk usage above which old segments are deleted: seven eighths of the budget `limit`. The remaining
+    /// eighth absorbs the appends that arrive during the deletion.
     pub(crate) fn mark(limit: u64) -> u64 {
         limit - limit / 8
     }
@@ -142,8 +144,8 @@ impl Budget {
         Ok(Reservation { budget: self, bytes })
     }
 
-    /// Resets the usage to the result of `measure`, plus the reservations that may not have been on disk when it ran.
-    /// Returns the new usage.
+    /// Resets the tracked disk usage to the bytes that `measure` finds on disk, plus the reservations that may not have
+    /// been allocated when it ran. Returns the new usage.
     pub(crate) fn remeasure(&self, measure: impl FnOnce() -> u64) -> u64 {
         // Acquire: pairs with the Release in `Reservation::drop`, so `measure` sees those allocations.
         let allocated = self.allocated.load(Ordering::Acquire);
@@ -176,13 +178,14 @@ impl Budget {
         if self.is_cleanup_exhausted.load(Ordering::Relaxed) { Duration::from_secs(1) } else { Duration::ZERO }
     }
 
-    /// Records whether the last maintenance run failed to free enough space.
+    /// Records the outcome of a maintenance run. `is_in_vain` means that it could not free enough disk space.
     pub(crate) fn record_cleanup(&self, is_in_vain: bool) {
         // Relaxed: only a scheduling hint.
         self.is_cleanup_exhausted.store(is_in_vain, Ordering::Relaxed);
     }
 
-    /// Clears the pending request at the start of a maintenance run.
+    /// Clears the pending request to free disk space, so that a new one can be made. Called at the start of a
+    /// maintenance run.
     pub(crate) fn clear_cleanup_request(&self) {
         // Relaxed: if a request is missed, the next periodic run covers it.
         self.is_cleanup_requested.store(false, Ordering::Relaxed);

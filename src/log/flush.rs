@@ -28,8 +28,9 @@ use crate::storage::control_file::{Control, ControlFile, RecoveryPoint, Shutdown
 use crate::storage::file_name::CONTROL;
 use crate::storage::segment::{FIRST_FRAME, Segment};
 
-/// How long a recovery point may stay in the page cache before the control file is fsynced. After a power loss, only
-/// records that were fsynced within this interval can be mistaken for unsynced ones.
+/// How long a new recovery point (the position up to which the log is fsynced) may stay in the page cache before the
+/// control file that holds it is fsynced. After a power loss, only records that were fsynced within this interval can
+/// be mistaken for unsynced ones.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum time that a group commit leader waits for other threads to join before it starts the fsync. This is
@@ -55,9 +56,9 @@ pub(crate) struct Flush {
     /// Whether the last fsync of the control file failed. The lock is held during that fsync, because Linux reports a
     /// failure to one caller only. Lock order: this lock, then `control`.
     control_sync_failed: Mutex<bool>,
-    /// Whether the directory may belong to another broker by now, so that no new fsync may start.
+    /// Whether the broker has given up its data directory. Another broker may own it by now, so no new fsync may start.
     is_abandoned: AtomicBool,
-    /// The number of blocking fsync requests so far.
+    /// The number of times that a thread has blocked to wait for an fsync of this log, not counting background flushes.
     awaited: AtomicU64,
     /// Whether a background flush is scheduled for the end of the flush interval.
     is_scheduled: AtomicBool,
@@ -105,7 +106,7 @@ struct State {
 #[derive(Debug)]
 struct ControlFileState {
     checkpoint: ControlFile,
-    /// The log start offset that was last written to the file. It never decreases.
+    /// The log start offset that was last written to the control file. It never decreases.
     log_start: Offset,
     /// The base offset of the first segment. Earlier segments are deleted or about to be.
     first_segment: Offset,
@@ -125,12 +126,13 @@ struct ControlFileState {
     /// Whether data that a crashed process left in the page cache still awaits its first fsync.
     is_unsettled: bool,
     is_failed: bool,
-    /// Whether the file must no longer be written, because another broker may own it.
+    /// Whether the control file must no longer be written, because another broker may own the data directory.
     is_abandoned: bool,
 }
 
 impl Flush {
-    /// Creates the flush state of a log that is fsynced up to `durable`.
+    /// Creates the flush state of a log that is fsynced up to `durable`. `checkpoint` is the log's control file, and
+    /// `found` is the shutdown state that this file holds on disk.
     pub(crate) fn new(checkpoint: ControlFile, durable: RecoveryPoint, found: InitialState) -> Self {
         Self {
             durable: AtomicU64::new(durable.offset),
@@ -186,7 +188,7 @@ impl Flush {
         Ok(())
     }
 
-    /// Returns the number of blocking fsync requests so far.
+    /// Returns how many times a thread has blocked to wait for an fsync of this log, not counting background flushes.
     pub(crate) fn syncs_awaited(&self) -> u64 {
         // Relaxed: only a hint for the writer's choice of write pattern.
         self.awaited.load(Ordering::Relaxed)
@@ -221,7 +223,8 @@ impl Flush {
         raise(&self.is_requested)
     }
 
-    /// Clears the pending flag at the start of a background flush, so that later appends ask for another flush.
+    /// Marks the background flush that `why` triggered as no longer pending, so that later appends ask for another
+    /// flush. Called when that flush starts.
     pub(crate) fn begin_background(&self, why: FlushReason) {
         let flag = match why {
             FlushReason::Scheduled => &self.is_scheduled,
@@ -243,8 +246,8 @@ impl Flush {
         self.sync_to_uncounted(log, offset)
     }
 
-    /// Blocks until all records below `offset` are fsynced, without counting the call in `syncs_awaited`. Background
-    /// flushes use this.
+    /// Blocks until all records below `offset` are fsynced. Background flushes use this, because it does not count in
+    /// `syncs_awaited`, the number of fsyncs that producers waited for.
     pub(crate) fn sync_to_uncounted(&self, log: &Log, offset: Offset) -> Result<()> {
         if self.durable() >= offset {
             return Ok(());
@@ -365,7 +368,8 @@ impl Flush {
         segments.iter().try_for_each(|segment| sync_retry::verify(segment, self.durable()))
     }
 
-    /// Handles a failed fsync: marks the log as failed unless the error is retriable.
+    /// Handles a failed fsync of `segments`: marks the log as failed unless the error is retriable. `has_new_name`
+    /// means that the directory needed an fsync too, which the retry must then include.
     fn sync_failed(&self, log: &Log, segments: &[Arc<Segment>], has_new_name: bool, error: io::Error) -> Error {
         if !SyncRetry::allows(&error, segments) {
             return self.mark_failed(log, error);
@@ -424,19 +428,20 @@ impl Flush {
         synced
     }
 
-    /// Removes the sealed segments that were just fsynced from the unsynced list, and returns them. These are all of
-    /// `synced` except the last.
+    /// Removes the sealed segments that were just fsynced from the list of segments that need an fsync, and returns
+    /// them. These are all of `synced` except the last, which may still get appends.
     fn retire(&self, synced: &[Arc<Segment>]) -> Vec<Arc<Segment>> {
         let mut state = self.state.lock();
         let sealed = synced.len().saturating_sub(1);
         state.unsynced.drain(..sealed).collect()
     }
 
-    /// Advances the recovery point after a sync, so that later corruption of those records is not taken for a torn tail.
+    /// Writes a new recovery point to the control file after an fsync of the log, so that later corruption of the
+    /// fsynced records is not taken for a torn write.
     ///
-    /// The write goes to the page cache, which is enough if only the process dies. The control file is synced at once
-    /// after a segment was sealed, and otherwise in the background. A failure is harmless: an older recovery point is
-    /// still true.
+    /// The write goes to the page cache, which is enough if only the process dies. The control file is fsynced at once
+    /// if `is_to_be_synced` is set, as it is after a segment was sealed, and otherwise in the background. A failure is
+    /// harmless: an older recovery point is still true.
     fn checkpoint(&self, log: &Log, recovery_point: RecoveryPoint, is_to_be_synced: bool) {
         let mut changelog = self.control.lock();
         if changelog.write(log, recovery_point, ShutdownState::Open).is_err() {
@@ -454,7 +459,7 @@ impl Flush {
         }
     }
 
-    /// Syncs the control file if that was scheduled for `now` or earlier.
+    /// Fsyncs the log's control file if a delayed fsync is due at or before `now`, the uptime of the log's clock.
     pub(crate) fn sync_checkpoint(&self, now: Duration) {
         let is_due = {
             let mut changelog = self.control.lock();
@@ -582,7 +587,8 @@ impl Flush {
         written.map_err(|e| Error::io("write the recovery point to", log.spec.dir.join(CONTROL), e))
     }
 
-    /// Persists the current recovery point, so that no later recovery starts before it.
+    /// Writes the position up to which the log is fsynced (the recovery point) durably to the control file, so that no
+    /// later recovery starts before it.
     pub(crate) fn persist_recovery_point(&self, log: &Log) -> Result<()> {
         let written = {
             let mut changelog = self.control.lock();
@@ -676,8 +682,8 @@ fn sync(log: &Log, segments: &[Arc<Segment>], has_new_name: bool) -> io::Result<
     Ok(())
 }
 
-/// Returns the recovery point for offset `end`, in the last segment that can contain it. A roll may have added a later
-/// segment since `end` was read.
+/// Returns the recovery point (segment and byte position) for offset `end`, in the last of `segments` that can contain
+/// it. A roll may have added a later segment since the caller read `end`.
 fn point_at(end: Offset, segments: &[Arc<Segment>]) -> Option<RecoveryPoint> {
     let Some(last) = segments.iter().rfind(|segment| segment.base_offset() <= end) else {
         return Some(RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME });

@@ -92,7 +92,7 @@ pub(crate) struct LogSpec {
 /// The background threads that all logs of a broker share. Each thread starts with its first job.
 #[derive(Clone, Debug)]
 pub(crate) struct Workers {
-    /// The thread that preallocates segments and prefaults their pages.
+    /// The thread that preallocates segment files and prefaults their pages.
     pub(crate) prepare: Arc<Worker<Weak<Log>>>,
     /// The thread that runs background fsyncs.
     pub(crate) flush: Arc<Worker<(Weak<Log>, FlushReason)>>,
@@ -233,7 +233,8 @@ impl Log {
         Ok((log, writer))
     }
 
-    /// Adds the segments that a crashed process may have left only in the page cache to the next fsync.
+    /// Adds the segments that a crashed process may have left only in the page cache to the next fsync: those from base
+    /// offset `durable_base` on, and the active segment `tail`.
     ///
     /// This is needed even if all records are on disk. The frame that seals a segment may not be on disk, and without
     /// that frame, recovery after a power loss would truncate the following segments.
@@ -302,7 +303,7 @@ impl Log {
         &self.spec.settings
     }
 
-    /// Returns the proxy if the partition is stored only on other nodes.
+    /// Returns the proxy that reads this log over the network, if the partition is stored only on other nodes.
     pub(crate) fn remote(&self) -> Option<&Arc<ProxyLog>> {
         self.spec.remote.as_ref()
     }
@@ -502,7 +503,7 @@ impl Log {
         self.segments.size(self.spec.settings.segment_bytes())
     }
 
-    /// Returns the number of deleted segments and the bytes that they used.
+    /// Returns how many segments have been deleted since the log was opened, and how many bytes they used.
     pub(crate) fn deleted(&self) -> (u64, u64) {
         self.segments.deleted()
     }

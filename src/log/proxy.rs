@@ -50,7 +50,7 @@ pub(crate) struct FetchResult<T> {
 #[derive(Debug)]
 pub(crate) struct ProxyLog {
     source: Arc<dyn RemoteFetcher>,
-    /// The prefetch limit per reader in bytes, cached from the fetcher.
+    /// The number of buffered bytes per reader at which prefetching pauses.
     ahead: usize,
     /// The last known log start offset. Neither `start` nor `end` ever decreases.
     start: AtomicU64,
@@ -223,7 +223,7 @@ impl PrefetchBuffer {
         self.wake_fetcher.until(|| self.state.lock().has_left.then_some(())).await;
     }
 
-    /// Returns the number of bytes to request in one fetch.
+    /// Returns the number of bytes to request from a replica in one fetch.
     pub(crate) fn ahead(&self) -> usize {
         self.remote.ahead
     }

@@ -2,8 +2,8 @@
 //!
 //! All replicas have the same batches at the same offsets, but each rolls and compacts its segments independently.
 //! Missing data is therefore requested by offset. The new file uses the format of a compacted segment, which allows
-//! gaps, and replaces the old file with compaction's swap protocol (F-22). None of it is marked as clean, because the
-//! other replica may have compacted less.
+//! gaps, and replaces the old file with compaction's swap protocol (format rule F-22). None of it is marked as clean,
+//! because the other replica may have compacted less.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -32,11 +32,11 @@ pub(crate) struct Repair {
     paused: Paused,
     /// The base offsets of the segments to replace. Empty if the repair restores a missing first segment.
     bases: Vec<Offset>,
-    /// The offset range that the new segment covers.
+    /// The offset range that the repaired segment will cover.
     offsets: Range<Offset>,
-    /// The offset up to which the new file is written, initially 0.
+    /// The offset up to which the replacement segment file is written, initially 0.
     written_to: Offset,
-    /// The new file, or `None` before the first batch.
+    /// The replacement segment file, or `None` before its first batch is written.
     output: Option<Output>,
 }
 
@@ -110,18 +110,19 @@ impl Repair {
         Ok(Some(Self { log: Arc::clone(log), paused, bases, offsets, written_to: 0, output: None }))
     }
 
-    /// Returns the offsets that remain to be written to the new file. Offsets below the log start are excluded.
+    /// Returns the offsets that remain to be written to the replacement segment file. Offsets below the log start are
+    /// excluded.
     pub(crate) fn rest(&self) -> Range<Offset> {
         self.written_to.max(self.offsets.start).max(self.log.start())..self.offsets.end
     }
 
-    /// Returns the current size of the new file in bytes.
+    /// Returns the current size of the replacement segment file in bytes.
     pub(crate) fn len(&self) -> u64 {
         self.output.as_ref().map_or(0, Output::len)
     }
 
-    /// Copies this replica's own batches up to the next corrupt range. Returns that range, or `None` if the end was
-    /// reached.
+    /// Copies this replica's own batches to the replacement segment file, up to the next corrupt range. Returns that
+    /// range, or `None` if all remaining offsets were copied.
     ///
     /// # Errors
     /// [`Error::StorageFull`], or a read error other than corruption.
@@ -186,8 +187,8 @@ impl Repair {
         begun.map_err(|e| self.log.space_error("create", &FileName::Cleaned(base).path(dir), e, 0))
     }
 
-    /// Quarantines the corrupt file and swaps in the new one. Returns `false` if retention has deleted the old segments
-    /// in the meantime.
+    /// Copies the corrupt segment file to the quarantine directory and swaps in the repaired one. Returns `false` if
+    /// retention has deleted the old segments in the meantime.
     ///
     /// # Errors
     /// [`Error::StorageFull`], [`Error::Io`], [`Error::Closed`].

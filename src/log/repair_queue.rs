@@ -25,7 +25,7 @@ pub(crate) enum RepairStatus {
     Overdue,
 }
 
-/// The repair candidates of all logs of a broker.
+/// The queue of segments, from all logs of a broker, in which readers found corruption and which await repair.
 #[derive(Debug)]
 pub(crate) struct RepairQueue {
     /// The repair status of each reported segment. No other lock is taken while this one is held.
@@ -64,7 +64,7 @@ impl RepairQueue {
         self.changed.wait(deadline, || (!self.is_awaited(candidate)).then_some(())).is_some()
     }
 
-    /// Waits until the queue is not empty, and returns all candidates.
+    /// Waits until at least one segment is queued for repair, and returns all queued segments.
     pub(crate) async fn until_any(&self) -> Vec<RepairCandidate> {
         let all = || self.all.lock().keys().copied().collect::<Vec<_>>();
         self.changed.until(|| Some(all()).filter(|all| !all.is_empty())).await

@@ -25,7 +25,8 @@ impl Log {
         log
     }
 
-    /// Returns whether this log has been replaced by a successor.
+    /// Returns whether another log has replaced this one for readers, because the partition has moved to or from this
+    /// node.
     pub(crate) fn is_superseded(&self) -> bool {
         self.successor.get().is_some()
     }
@@ -48,7 +49,8 @@ impl Log {
         Ok(Self::open(spec)?.0)
     }
 
-    /// Redirects readers to `successor`, which must not have been read yet.
+    /// Redirects this log's readers to `successor`, after the partition has moved to or from this node. `successor`
+    /// must not have been read yet.
     pub(crate) fn replace_with(&self, successor: Arc<Self>) {
         let is_unread = self.remote().is_none_or(|remote| successor.predecessor.set(Arc::clone(remote)).is_ok());
         assert!(

@@ -54,8 +54,8 @@ impl Log {
         Some(sealed[last].end)
     }
 
-    /// Returns how many of the oldest segments can be deleted so that the others still store at least `limit`. A segment
-    /// that cannot be read counts as empty.
+    /// Returns how many of the oldest segments in `pieces` can be deleted so that the others still store at least
+    /// `limit` bytes or records, depending on `unit`. A segment that cannot be read counts as empty.
     fn beyond_limit(&self, pieces: &[SegmentEntry], unit: Unit, limit: u64) -> usize {
         let (mut count, mut kept) = (pieces.len(), 0);
         while kept < limit && count > 0 {
@@ -220,7 +220,7 @@ impl Log {
     }
 }
 
-/// Returns the size of a segment's frames in bytes, excluding its header page and its unused space.
+/// Returns the size of a segment's batches and their framing in bytes, excluding its header page and its unused space.
 fn stored_bytes(segment: &Segment) -> u64 {
     let end = segment.end_offset();
     segment.position_of(end).unwrap_or_else(|| segment.position_before(end)).saturating_sub(FIRST_FRAME)

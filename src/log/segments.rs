@@ -33,7 +33,8 @@ pub(crate) struct Segments {
     /// How far the oldest segment's largest timestamp was in the future at the last retention check, in milliseconds;
     /// see [`PartitionMetrics::oldest_ahead_ms`](crate::PartitionMetrics::oldest_ahead_ms).
     ahead_ms: AtomicU64,
-    /// The segments in offset order. This lock protects only the list; a file is opened under its slot's own lock.
+    /// The segments in offset order. This lock protects only the list; each element has its own lock, under which its
+    /// file is opened.
     slots: RwLock<Vec<Arc<Slot>>>,
     preallocated: Mutex<PreallocatedPool>,
     append_times: AppendTimes,
@@ -42,11 +43,11 @@ pub(crate) struct Segments {
 #[derive(Debug)]
 struct Slot {
     base: Offset,
-    /// The file's size on disk in bytes, or 0 until it has been measured.
+    /// The segment file's size on disk in bytes, or 0 until it has been measured.
     bytes: AtomicU64,
     /// The mapped segment, if it is in use. The lock protects only this field.
     segment: Mutex<Weak<Segment>>,
-    /// The bytes of frames in a sealed segment, cached once retention has measured them.
+    /// The size in bytes of a sealed segment's batches and their framing, cached once retention has measured it.
     stored_bytes: OnceLock<u64>,
     stored_records: OnceLock<u64>,
 }
@@ -88,7 +89,8 @@ pub(crate) enum Unit {
 }
 
 impl SegmentEntry {
-    /// Returns how much the segment stores, or 0 if `measure` fails. A sealed segment is measured only once.
+    /// Returns how many bytes or records the segment stores, depending on `unit`. `measure` computes the value; if it
+    /// fails, the result is 0. A sealed segment is measured only once.
     pub(crate) fn stored(&self, unit: Unit, measure: impl FnOnce() -> Option<u64>) -> u64 {
         let cache = match unit {
             Unit::Bytes => &self.slot.stored_bytes,
@@ -108,7 +110,7 @@ struct PreallocatedPool {
     /// before new numbers.
     left_over: Vec<u64>,
     next_number: u64,
-    /// Whether preallocation has stopped because the directory is about to be released.
+    /// Whether preallocation has stopped because the broker is about to unlock its data directory.
     is_abandoned: bool,
     /// Whether appends arrive without blocking fsyncs between them.
     is_streaming: bool,
@@ -118,7 +120,7 @@ struct PreallocatedPool {
 }
 
 impl PreallocatedPool {
-    /// Returns the number of the next file to create. No other caller gets the same number.
+    /// Returns the sequence number for the name of the next preallocated file. No other caller gets the same number.
     fn number(&mut self) -> u64 {
         self.left_over.pop().unwrap_or_else(|| {
             self.next_number += 1;
@@ -128,7 +130,7 @@ impl PreallocatedPool {
 }
 
 impl Segments {
-    /// Creates the list from the base offsets of the segments that recovery found.
+    /// Creates a log's segment list from the base offsets of the segments that recovery found.
     pub(crate) fn new(log_start: Offset, bases: &[Offset]) -> Self {
         let slot = |base: &Offset| Slot::new(*base, 0, Weak::new());
         Self {
@@ -180,7 +182,7 @@ impl Segments {
         slots.push(Slot::new(base, bytes, Arc::downgrade(segment)));
     }
 
-    /// Caches an already open segment in its slot, so that readers share the mapping.
+    /// Stores a weak reference to an already open segment in the segment list, so that readers share its memory map.
     pub(crate) fn keep(&self, segment: &Arc<Segment>) {
         if let Some((slot, _)) = self.find(segment.base_offset()) {
             *slot.segment.lock() = Arc::downgrade(segment);
@@ -238,7 +240,8 @@ impl Segments {
         Error::Damaged(Arc::new(Corruption { partition: spec.partition.clone(), path, position: 0, from, to, reason }))
     }
 
-    /// Returns the slot that covers `offset` and its end offset, which is `None` for the last segment.
+    /// Returns the list element of the segment that covers `offset`, and that segment's end offset, which is `None` for
+    /// the last segment.
     fn find(&self, offset: Offset) -> Option<(Arc<Slot>, Option<Offset>)> {
         let slots = self.slots.read();
         let behind = slots.partition_point(|slot| slot.base <= offset);
@@ -260,7 +263,7 @@ impl Segments {
         assert!(replaced == bases, "expected to replace segments {bases:?}, but found {replaced:?}");
     }
 
-    /// Returns whether the list has consecutive segments with exactly these base offsets.
+    /// Returns whether the log has consecutive segments with exactly these base offsets.
     pub(crate) fn contains_run(&self, bases: &[Offset]) -> bool {
         let slots = self.slots.read();
         let first = slots.partition_point(|slot| bases.first().is_some_and(|first| slot.base < *first));
@@ -304,7 +307,7 @@ impl Segments {
         (slots.len() as u64, slots.iter().map(|slot| bytes(slot).unwrap_or(bytes_full)).sum())
     }
 
-    /// Returns the number of deleted segments and the bytes that they used.
+    /// Returns how many segments have been deleted since the log was opened, and how many bytes they used.
     pub(crate) fn deleted(&self) -> (u64, u64) {
         (self.deleted_segments.value(), self.deleted_bytes.value())
     }
@@ -363,7 +366,8 @@ impl Segments {
         freed
     }
 
-    /// Adopts the preallocated files that an earlier run left in the directory.
+    /// Adopts the preallocated segment files that an earlier run left in the directory, given the sequence numbers in
+    /// their names.
     pub(crate) fn take_left_over(&self, numbers: &[u64]) {
         let mut spares = self.preallocated.lock();
         spares.left_over = numbers.to_vec();
@@ -388,7 +392,7 @@ impl Segments {
         self.create_preallocated(log, number, bytes, allocate, |_| Ok(()))
     }
 
-    /// Returns a preallocated file to the pool after a failed roll.
+    /// Puts an unused preallocated segment file back among the ready ones after a failed segment roll.
     pub(crate) fn return_to_pool(&self, spare: PreallocatedSegment) {
         self.preallocated.lock().ready.insert(0, spare);
     }
@@ -420,8 +424,8 @@ impl Segments {
         }
     }
 
-    /// Creates the preallocated file with this number. On failure, the next attempt reuses the number and any partial
-    /// file.
+    /// Creates the preallocated segment file with sequence number `number`. On failure, the next attempt reuses the
+    /// number and any partial file.
     fn create_preallocated(
         &self,
         log: &Log,
@@ -450,7 +454,7 @@ impl Segments {
         self.preallocated.lock().is_abandoned = true;
     }
 
-    /// Returns whether the directory may belong to another broker by now.
+    /// Returns whether the broker has given up its data directory, so that the log's files must no longer be changed.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.preallocated.lock().is_abandoned
     }
@@ -474,7 +478,9 @@ impl Segments {
         self.preallocated.lock().ready.clear();
     }
 
-    /// Records the current write pattern, which decides whether and how segments are preallocated.
+    /// Records the write pattern, which decides whether and how segment files are preallocated. `is_streaming` means
+    /// that no producer waits for an fsync between appends. `is_slow` means that the last segment was rolled before it
+    /// was half full.
     pub(crate) fn set_write_pattern(&self, is_streaming: bool, is_slow: bool) {
         let mut spares = self.preallocated.lock();
         (spares.is_streaming, spares.is_slow) = (is_streaming, is_slow);

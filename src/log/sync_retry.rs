@@ -19,13 +19,13 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
 
-/// The retriable sync failures of one log.
+/// The state of one log's retriable fsync failures, which are caused by a full disk or a lack of file descriptors.
 #[derive(Debug, Default)]
 pub(crate) struct SyncRetry {
     /// Whether every fsync must first rewrite the segments, because an earlier fsync failed on a full disk. The flag
     /// changes only while `state` is locked.
     must_rewrite: AtomicBool,
-    /// The failure count and the latest error. No other lock is taken while this one is held.
+    /// The number of failed fsyncs and the latest error. No other lock is taken while this one is held.
     state: Mutex<State>,
 }
 
@@ -43,7 +43,7 @@ impl SyncRetry {
         is_too_many_files(error) || is_full(error) && !segments.iter().any(|segment| segment.reserves_blocks())
     }
 
-    /// Records a failure that may be retried.
+    /// Records that an fsync failed with an error that allows a retry.
     pub(super) fn record_failure(&self, error: Error) {
         let mut state = self.state.lock();
         // Relaxed: ordered by the lock.
@@ -51,7 +51,7 @@ impl SyncRetry {
         *state = State { failures: state.failures + 1, error: Some(error) };
     }
 
-    /// Records a successful sync.
+    /// Records a successful fsync, which clears the stored error.
     pub(super) fn record_success(&self) {
         self.state.lock().error = None;
     }
@@ -61,7 +61,7 @@ impl SyncRetry {
         self.state.lock().error.is_some()
     }
 
-    /// Returns the number of failures so far.
+    /// Returns the number of retriable fsync failures so far.
     pub(crate) fn failures(&self) -> u64 {
         self.state.lock().failures
     }
@@ -74,15 +74,16 @@ impl SyncRetry {
         state.error.as_ref().filter(|_| is_new).cloned()
     }
 
-    /// Returns whether a sync has to write the segments again and verify them.
+    /// Returns whether the next fsync must rewrite and verify the unsynced segments, because an earlier fsync failed on
+    /// a full disk.
     pub(super) fn must_rewrite(&self) -> bool {
         // Relaxed: leaders are ordered by the flush state's lock. An appender that misses the change is one more append
         // in progress.
         self.must_rewrite.load(Ordering::Relaxed)
     }
 
-    /// Clears `must_rewrite`, unless the latest fsync has failed too. The writer calls this once the whole log is
-    /// durable.
+    /// Ends the rewriting of segments before each fsync that a full disk started, unless the latest fsync has failed
+    /// too. The writer calls this once the whole log is durable.
     pub(super) fn resume(&self) {
         let state = self.state.lock();
         // Relaxed: ordered by the lock.
@@ -90,7 +91,8 @@ impl SyncRetry {
     }
 }
 
-/// Checks that a segment still holds its header and all frames from offset `durable` on.
+/// Checks that a segment still holds its header and all batches from offset `durable` on. The kernel may drop unwritten
+/// pages after an fsync fails on a full disk.
 pub(super) fn verify(segment: &Segment, durable: Offset) -> io::Result<()> {
     let lost = || Err(io::Error::other("the kernel dropped records that it could not write to the full disk"));
     if is_zeros(segment.bytes(0..FIRST_FRAME.min(segment.committed()))) {

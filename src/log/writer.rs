@@ -26,7 +26,7 @@ const STREAM_BYTES: u64 = 1 << 20;
 /// costs more time than it saves in the fsync.
 const STREAM_BATCH_BYTES: u64 = 256 << 10;
 
-/// The allocation step in bytes once the disk budget is nearly used up.
+/// The number of bytes by which a segment's disk allocation grows once the disk budget is nearly used up.
 const SMALL_STEP_BYTES: u64 = 256 << 10;
 
 /// The writer of one log. Each log has exactly one.
@@ -42,8 +42,8 @@ pub(crate) struct LogWriter {
     records_times: bool,
     bytes_unflushed: u64,
     records_unflushed: u64,
-    /// The number of blocking fsync requests that the log had at the last check. `bytes_since` counts the bytes
-    /// appended since this number last changed.
+    /// The log's count of blocking fsync requests when the writer last read it. A change means that a producer has
+    /// waited for an fsync, and resets `bytes_since`, the count of bytes appended without such a wait.
     syncs_awaited: u64,
     bytes_since: u64,
 }
@@ -182,7 +182,8 @@ impl LogWriter {
         self.current.as_ref().map(|current| current.segment().base_offset())
     }
 
-    /// Returns the write pattern for the next append: streaming, or with blocking fsyncs between appends.
+    /// Classifies the workload for the next append, which has `bytes` bytes: streaming, or with producers that wait for
+    /// an fsync between appends.
     fn write_pattern(&mut self, bytes: u64) -> WritePattern {
         let awaited = self.log.flush.syncs_awaited();
         // No producer waits for the fsync of a replica.
@@ -281,8 +282,8 @@ fn write_failed(log: &Log, current: &mut SegmentWriter, len: usize, error: io::E
     log.space_error("write", current.segment().path(), error, len as u64)
 }
 
-/// Allocates space for the small pad frame that seals a segment. The disk space limits do not apply, because a segment
-/// must be sealed before it can be deleted to free space.
+/// Allocates disk space for the small end marker (pad frame) that seals a segment. The disk space limits do not apply,
+/// because a segment must be sealed before it can be deleted to free space.
 fn reserve_seal(log: &Log, current: &mut SegmentWriter) -> Result<()> {
     let seal = current.range_to_reserve(0).map(|more| more.start..more.end.min(more.start + frame::HEAD_LEN));
     let reserved = current.clear_residue().and_then(|()| seal.map_or(Ok(()), |seal| current.reserve(seal)));
@@ -351,7 +352,8 @@ impl Log {
         }
     }
 
-    /// Returns whether the disk budget is nearly used up, or the last rejected allocation would be rejected again.
+    /// Returns whether the disk budget is nearly used up, or the last allocation that failed for lack of disk space
+    /// would fail again.
     pub(crate) fn is_short_of_space(&self) -> bool {
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
         let refused = budget.last_rejected();
@@ -360,7 +362,8 @@ impl Log {
             || refused > 0 && fs.free_space(dir).is_ok_and(|free| free < min_free.saturating_add(refused))
     }
 
-    /// Converts an I/O error into [`Error::StorageFull`] if the disk is full, and into [`Error::Io`] otherwise.
+    /// Converts an I/O error into [`Error::StorageFull`] if the disk is full, and into [`Error::Io`] otherwise. `what`
+    /// names the failed operation, and `needed` is the number of bytes that it required.
     pub(crate) fn space_error(&self, what: &'static str, path: &Path, error: io::Error, needed: u64) -> Error {
         if !is_full(&error) {
             return Error::io(what, path, error);

@@ -101,9 +101,10 @@ impl Uncommitted {
 /// Decides which records compaction keeps.
 #[derive(Clone, Copy)]
 pub(crate) struct RecordFilter<'a> {
-    /// The latest offset of each key in a part of the log that ends at `scanned_to`.
+    /// The latest offset of each key in the part of the log that this compaction pass has scanned, which ends at
+    /// `scanned_to`.
     pub(crate) last: &'a OffsetMap,
-    /// The end of the range that the key map covers. Records at or after this offset are always kept.
+    /// The offset up to which this compaction pass has scanned keys. Records at or after this offset are always kept.
     pub(crate) scanned_to: Offset,
     /// The base offset of each producer ID's last batch.
     pub(crate) producers: &'a HashMap<i64, Offset>,
@@ -111,42 +112,44 @@ pub(crate) struct RecordFilter<'a> {
     /// `scanned_to` have committed.
     pub(crate) uncommitted: &'a Uncommitted,
     pub(crate) now: Timestamp,
-    /// The delete horizon to assign to tombstones and markers that have none. `None` if an earlier segment could not be
-    /// compacted, because an older record of the same key or transaction may then still exist.
+    /// The delete horizon (the time from which removal is allowed) to assign to tombstones and transaction markers that
+    /// have none. `None` if an earlier segment could not be compacted, because an older record of the same key or
+    /// transaction may then still exist.
     pub(crate) delete_horizon: Option<Timestamp>,
 }
 
-/// The result of filtering one batch.
+/// The result of applying compaction to one batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum BatchRetention {
     /// The batch is kept unchanged.
     Same,
     /// The batch was rewritten.
     Changed {
-        /// The number of records removed.
+        /// The number of records that compaction removed from the batch.
         removed: u32,
     },
     /// The batch is removed entirely.
     Gone {
-        /// The number of records removed.
+        /// The number of records that the removed batch held.
         removed: u32,
     },
 }
 
-/// Buffers and state for filtering, carried from one batch to the next.
+/// Buffers and state that compaction carries from one batch to the next.
 #[derive(Default)]
 pub(crate) struct Scratch {
-    /// The rewritten batch.
+    /// The bytes of the last batch that compaction changed.
     pub(crate) out: Vec<u8>,
-    /// The producer IDs that have retained transactional records whose marker has not been reached yet.
+    /// The producer IDs with transactional records that compaction has kept and whose commit or abort marker it has not
+    /// reached yet.
     pub(crate) awaiting_marker: HashSet<i64>,
-    /// The hash of each record's key, in record order.
+    /// The key hash of each record of the current batch, in record order.
     hashes: Vec<Option<Hash>>,
 }
 
 impl Scratch {
-    /// Creates the state for filtering from the middle of a log. `awaiting_marker` holds the producer IDs that have
-    /// retained transactional records before that point, but no marker yet.
+    /// Creates the state for compacting from the middle of a log. `awaiting_marker` holds the producer IDs that have
+    /// retained transactional records before that point, but no commit or abort marker yet.
     pub(crate) fn after(awaiting_marker: &HashSet<i64>) -> Self {
         Self { awaiting_marker: awaiting_marker.clone(), ..Self::default() }
     }
@@ -247,7 +250,8 @@ impl RecordFilter<'_> {
         Ok(BatchRetention::Changed { removed })
     }
 
-    /// Removes all records of a batch. If the batch must remain as an empty header, writes that header to `out`.
+    /// Removes all records of a batch. If compaction must keep the batch as an empty header, for example to preserve
+    /// producer state, writes that header to `out`.
     fn remove_all(&self, batch: &BatchView<'_>, out: &mut Vec<u8>) -> BatchRetention {
         let header = batch.header();
         let removed = header.records_count;
@@ -317,7 +321,7 @@ fn has_tombstone(batch: &BatchView<'_>) -> bool {
 struct RetainedRecords {
     count: u32,
     latest: Timestamp,
-    /// Whether a retained tombstone still needs a delete horizon.
+    /// Whether the batch keeps a tombstone that has no delete horizon (time from which it may be removed) yet.
     has_undated: bool,
 }
 
@@ -339,8 +343,8 @@ impl RetainedRecords {
     }
 }
 
-/// Stores the delete horizon as the batch's base timestamp, and adjusts the deltas so that record timestamps do not
-/// change.
+/// Stores the delete horizon `date` as the batch's base timestamp in place of `base`, and adjusts the deltas so that
+/// record timestamps do not change.
 fn set_delete_horizon(batch: &mut Vec<u8>, base: Timestamp, date: Timestamp) -> Result<(), Unreadable> {
     let mut out = Vec::with_capacity(batch.len() + batch.len() / 4);
     out.extend_from_slice(&batch[..HEADER_LEN]);
@@ -378,7 +382,7 @@ pub(crate) struct Output {
     buffer: Vec<u8>,
     /// The file position at which `buffer` starts.
     written: u64,
-    /// The number of bytes written since the last fsync.
+    /// The number of bytes written to the compaction output file since its last fsync.
     unsynced: u64,
     state: State,
 }
@@ -395,14 +399,14 @@ struct State {
 /// A savepoint to which an [`Output`] can be rolled back.
 pub(crate) struct Mark(State);
 
-/// The number of buffered bytes that triggers a write.
+/// The number of buffered bytes that triggers a write to the compaction output file.
 const WRITE_BYTES: usize = 1 << 20;
 /// The number of written bytes that triggers an fsync of the output file. One large fsync at the end would delay the
 /// fsyncs that producers wait for.
 const SYNC_BYTES: u64 = 8 << 20;
 
 impl Output {
-    /// Creates the output file for the segment that starts at `base_offset`.
+    /// Creates the temporary file to which compaction writes the new segment that starts at `base_offset`.
     pub(crate) fn begin(fs: &dyn Fs, dir: &Path, base_offset: Offset, owner: Owner) -> io::Result<Self> {
         let path = FileName::Cleaned(base_offset).path(dir);
         match fs.remove(&path) {
@@ -421,12 +425,12 @@ impl Output {
         &self.path
     }
 
-    /// Returns the current size in bytes, including buffered data.
+    /// Returns the size of the compaction output in bytes, including buffered data.
     pub(crate) fn len(&self) -> u64 {
         self.state.position
     }
 
-    /// Appends a batch.
+    /// Appends an encoded batch to the compaction output.
     pub(crate) fn put(&mut self, batch: &[u8]) -> io::Result<()> {
         let view = BatchView::parse(batch).map_err(|_| io::Error::other("compaction produced an invalid batch"))?;
         let place = FrameLocation { generation: self.header.generation, position: self.state.position };
@@ -452,7 +456,7 @@ impl Output {
         Ok(())
     }
 
-    /// Returns a savepoint at the current position.
+    /// Returns a savepoint at the current end of the compaction output, to which it can be rolled back.
     pub(crate) fn mark(&self) -> Mark {
         Mark(self.state.clone())
     }
@@ -471,8 +475,9 @@ impl Output {
         Ok(())
     }
 
-    /// Writes the header, fsyncs the file and returns it as a segment that covers the offsets up to `end_offset`. The
-    /// file keeps its temporary name.
+    /// Writes the segment header, fsyncs the compaction output and returns it as a segment that covers the offsets up
+    /// to `end_offset`. `clean_to` is the offset up to which the log is fully compacted. The file keeps its temporary
+    /// name.
     pub(crate) fn finish(mut self, end_offset: Offset, clean_to: Offset) -> io::Result<Segment> {
         if !self.buffer.is_empty() {
             self.write()?;

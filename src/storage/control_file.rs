@@ -5,7 +5,7 @@
 //! afterwards.
 //!
 //! An outdated control file is safe: recovery scans further and treats more of the log as possibly unsynced. An empty,
-//! zeroed or short file is normal after a crash just after the partition was created (F-5).
+//! zeroed or short file is normal after a crash just after the partition was created (format rule F-5).
 
 use std::io;
 use std::path::Path;
@@ -55,22 +55,23 @@ pub(crate) enum ShutdownState {
     Fenced,
 }
 
-/// The content of a control file.
+/// The content of a partition's control file: the state that recovery starts from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Control {
     /// The log start offset.
     pub(crate) log_start: Offset,
     /// The position up to which the log is durable.
     pub(crate) recovery_point: RecoveryPoint,
-    /// The OS boot ID at the time of writing.
+    /// The operating system's boot ID when the control file was written. Recovery uses it to tell a reboot from a
+    /// process crash.
     pub(crate) boot_id: u128,
-    /// The shutdown state.
+    /// Whether the log was open, cleanly closed or failed when the control file was written.
     pub(crate) left: ShutdownState,
 }
 
 impl Control {
-    /// Reads the control file in `dir` without modifying it. Returns `None` if the file is missing or has no valid
-    /// slot.
+    /// Reads the control file in `dir` without modifying it. Returns `None` if the file is missing, or if neither of
+    /// the two copies of the state that it holds is valid.
     ///
     /// # Errors
     /// [`Error::UnsupportedVersion`] or [`Error::Io`].
@@ -108,7 +109,8 @@ impl Control {
         bytes
     }
 
-    /// Decodes one slot. A slot that belongs to another partition is treated as empty.
+    /// Decodes one slot: one of the two alternately written copies of the state in a control file. A slot that belongs
+    /// to a partition other than `owner` is treated as empty.
     fn decode(bytes: &[u8], owner: Owner) -> Slot {
         let Some(bytes) = bytes.get(..SLOT_USED) else { return Slot::Nothing };
         let crc = u32::from_le_bytes(bytes[CRC_AT..].try_into().expect("4 bytes"));
@@ -141,7 +143,8 @@ impl Control {
     }
 }
 
-/// Reads both slots of the control file and returns the newer valid one, or `None` if neither is valid.
+/// Reads the two alternately written copies of the state in a control file, and returns the newer valid one, or `None`
+/// if neither is valid.
 ///
 /// # Errors
 /// [`Error::UnsupportedVersion`], [`Error::Io`].
@@ -168,7 +171,7 @@ enum Slot {
     Known(Written),
 }
 
-/// The content of a valid slot.
+/// One valid copy of the state in a control file, which holds two copies and overwrites them alternately.
 #[derive(Clone, Copy, Debug)]
 struct Written {
     sequence: u64,
@@ -181,15 +184,16 @@ struct Written {
 pub(crate) struct ControlFile {
     file: Arc<dyn File>,
     owner: Owner,
-    /// The more recently written of the file's two slots, or `None` if neither is valid.
+    /// The newer of the two copies of the state that the control file holds, or `None` if neither is valid.
     newest: Option<Written>,
     /// Whether the partition has a producer snapshot. Recovery uses the flag to detect that all snapshots were lost
-    /// (F-20). A change is stored by the next [`write`](Self::write).
+    /// (format rule F-20). The next [`write`](Self::write) stores the flag in the control file.
     pub(crate) has_producers: bool,
 }
 
 impl ControlFile {
-    /// Opens or creates the control file in `dir`. Also returns its content, or `None` if it has no valid slot.
+    /// Opens or creates the control file in `dir`. Also returns the state stored in it, or `None` if the file is new or
+    /// neither of its two copies of the state is valid.
     ///
     /// # Errors
     /// [`Error::UnsupportedVersion`] for a file of a later release; [`Error::Io`].
@@ -211,8 +215,8 @@ impl ControlFile {
         Ok((Self { file, owner, newest, has_producers }, newest.map(|slot| slot.control)))
     }
 
-    /// Overwrites the older slot. The write is guaranteed to be durable only after [`sync`](Self::sync), but may reach
-    /// the disk earlier.
+    /// Writes `control` over the older of the two copies of the state in the control file. The write is guaranteed to
+    /// be durable only after [`sync`](Self::sync), but may reach the disk earlier.
     pub(crate) fn write(&mut self, control: &Control) -> io::Result<()> {
         let (sequence, has_producers) = (self.newest.map_or(0, |slot| slot.sequence) + 1, self.has_producers);
         self.file.write_at(&control.encode(sequence, self.owner, has_producers), (sequence % 2) * SLOT_LEN)?;
@@ -220,7 +224,8 @@ impl ControlFile {
         Ok(())
     }
 
-    /// Repeats the last write. After a failed sync the kernel may have dropped it.
+    /// Writes the latest state to the control file again, because the kernel may have dropped that write after a failed
+    /// fsync.
     pub(crate) fn write_again(&mut self) -> io::Result<()> {
         self.newest.map_or(Ok(()), |slot| self.write(&slot.control))
     }

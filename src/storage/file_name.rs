@@ -4,13 +4,15 @@ use std::path::{Path, PathBuf};
 
 use crate::common::types::{Offset, PartitionId, TopicId};
 
-/// Name of the control file (F-5).
+/// The name of a partition's control file, which stores its log start offset, recovery point and shutdown state (format
+/// rule F-5).
 pub(crate) const CONTROL: &str = "control";
 
 /// Digits of a base offset in a file name, so that names sort as offsets do.
 const DIGITS: usize = 20;
 
-/// Returns a partition's directory under `topics`. The name uses the topic ID, never the untrusted topic name (F-4).
+/// Returns a partition's directory under `topics`. The name uses the topic ID, never the untrusted topic name (format
+/// rule F-4).
 pub(crate) fn partition_dir(topics: &Path, topic: TopicId, partition: PartitionId) -> PathBuf {
     topics.join(format!("{topic}-{partition}"))
 }
@@ -18,18 +20,19 @@ pub(crate) fn partition_dir(topics: &Path, topic: TopicId, partition: PartitionI
 /// The parsed name of a file in a partition's directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FileName {
-    /// A segment of the log, by base offset (F-6).
+    /// A segment of the log, by base offset (format rule F-6).
     Segment(Offset),
-    /// A segment's index, by the segment's base offset (F-14).
+    /// A segment's index, by the segment's base offset (format rule F-14).
     Index(Offset),
-    /// A snapshot of the producer state at an offset (F-20).
+    /// A snapshot of the producer state at an offset (format rule F-20).
     Producers(Offset),
-    /// A preallocated segment file, by sequence number (F-15).
+    /// A preallocated segment file, by sequence number (format rule F-15).
     Preallocated(u64),
-    /// An unfinished compaction output, by the base offset of the first segment that it will replace (F-22).
+    /// An unfinished compaction output, by the base offset of the first segment that it will replace (format rule
+    /// F-22).
     Cleaned(Offset),
     /// A finished and fsynced compaction output. It replaces the segments that it covers, and recovery completes an
-    /// interrupted swap (F-22).
+    /// interrupted swap (format rule F-22).
     Swap(Offset),
 }
 

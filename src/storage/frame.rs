@@ -14,18 +14,19 @@
 
 use crate::batch;
 
-/// The size of the frame head in bytes (F-8).
+/// The size in bytes of the frame head, which precedes each batch in a segment file (format rule F-8).
 pub(crate) const HEAD_LEN: u64 = 16;
-/// The alignment of frames in bytes (F-8).
+/// The alignment of frames in bytes (format rule F-8).
 pub(crate) const ALIGN: u64 = 8;
-/// The position of the CRC within the head (F-8).
+/// The byte position of the CRC within a frame's 16-byte head (format rule F-8).
 pub(crate) const CRC_AT: usize = 8;
-/// The number of leading batch bytes that the frame CRC covers. The batch's own CRC-32C covers the rest (F-10).
+/// The number of leading batch bytes that the frame CRC covers. The batch's own CRC-32C covers the rest (format rule
+/// F-10).
 const BATCH_HEAD_LEN: usize = 21;
-/// The maximum payload length, which is limited by the 30-bit length field of the frame head (F-9).
+/// The maximum payload length, which is limited by the 30-bit length field of the frame head (format rule F-9).
 const LEN_MAX: u32 = (1 << 30) - 1;
 
-/// The type of a frame (F-11).
+/// The type of a frame, the unit in which a segment file stores batches and padding (format rule F-11).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     /// A record batch.
@@ -51,17 +52,19 @@ impl Kind {
     }
 }
 
-/// The location of a frame. The frame's tag and CRC are computed from it, so the frame is invalid anywhere else.
+/// The location of a frame in a segment file. The frame's head holds a tag and a CRC that are computed from the
+/// location, so the frame is invalid anywhere else.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FrameLocation {
-    /// The random number in the segment's header that identifies this use of the file.
+    /// The random number in the segment's header. It tells this segment's frames from stale ones in a reused file.
     pub(crate) generation: u64,
     /// The frame's first byte in the file.
     pub(crate) position: u64,
 }
 
 impl FrameLocation {
-    /// Returns the tag of a frame at this location. The tag is never 0, so zeroed bytes are never a valid frame (F-9).
+    /// Returns the tag of a frame at this location: a check value in the frame's head, derived from the segment's
+    /// generation and the byte position. The tag is never 0, so zeroed bytes are never a valid frame (format rule F-9).
     fn tag(self) -> u32 {
         // The splitmix64 finalizer: every input bit affects the upper half of the result.
         let mut x = self.generation ^ self.position.wrapping_mul(0x9E37_79B9_7F4A_7C15);
@@ -72,7 +75,7 @@ impl FrameLocation {
     }
 }
 
-/// A frame's head, decoded.
+/// The decoded 16-byte head that precedes each batch or padding in a segment file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Head {
     pub(crate) kind: Kind,
@@ -97,7 +100,7 @@ impl Head {
         (u64::from(place.tag()) << 32) | u64::from(self.low())
     }
 
-    /// Encodes the whole head for `place`, to be written in one call.
+    /// Encodes the whole head of the frame at `place`, so that it can be written in one call.
     pub(crate) fn encode(self, place: FrameLocation) -> [u8; HEAD_LEN as usize] {
         let mut bytes = [0; HEAD_LEN as usize];
         bytes[..CRC_AT].copy_from_slice(&self.word(place).to_le_bytes());
@@ -113,8 +116,8 @@ impl Head {
         bytes
     }
 
-    /// Decodes a head. Returns `None` if the tag does not match `place` or the kind is unknown, which means that no
-    /// frame was committed there.
+    /// Decodes the head of the frame at `place`. Returns `None` if the head's location tag does not match `place` or
+    /// its kind is unknown, which means that no frame was completely written there.
     pub(crate) fn read(place: FrameLocation, bytes: [u8; HEAD_LEN as usize]) -> Option<Self> {
         let word = u64::from_le_bytes(bytes[..8].try_into().expect("8 bytes"));
         if (word >> 32) as u32 != place.tag() {
@@ -126,7 +129,8 @@ impl Head {
         Some(Self { kind: Kind::of(low)?, len: low & LEN_MAX, crc, flags })
     }
 
-    /// Checks the flags, and the CRC against `place` and `payload`. Returns the reason if the frame is invalid.
+    /// Checks that the frame head's flags are valid and that its CRC matches `place` and `payload`. Returns the reason
+    /// if the frame is invalid.
     pub(crate) fn check(self, place: FrameLocation, payload: &[u8]) -> Result<(), &'static str> {
         if seeded_bug!("no_crc_check") {
             return Ok(());
@@ -164,12 +168,12 @@ impl Head {
     }
 }
 
-/// Returns the byte position after a frame at `position` with `len` bytes of payload (F-8).
+/// Returns the byte position after a frame at `position` with `len` bytes of payload (format rule F-8).
 pub(crate) fn end_of(position: u64, len: u64) -> u64 {
     (position + HEAD_LEN + len).next_multiple_of(ALIGN)
 }
 
-/// Checks a batch frame's payload: its length against the frame's, and its own CRC-32C (F-10).
+/// Checks a batch frame's payload: its length against the frame's, and its own CRC-32C (format rule F-10).
 fn check_batch(payload: &[u8]) -> Result<batch::BatchView<'_>, &'static str> {
     let view = batch::BatchView::parse(payload).map_err(|_| "a batch header is invalid")?;
     if view.header().batch_len != payload.len() {
@@ -181,7 +185,7 @@ fn check_batch(payload: &[u8]) -> Result<batch::BatchView<'_>, &'static str> {
     Ok(view)
 }
 
-/// A valid frame.
+/// A valid frame of a segment file: a batch, or the padding that seals the segment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Frame<'a> {
     /// A batch and the byte position after its frame.

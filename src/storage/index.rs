@@ -2,7 +2,7 @@
 //!
 //! Kafka keeps separate offset and time indexes. Both only give the start of a scan, so here one entry serves both. The
 //! index file is written when the segment is sealed and has one checksum. An entry is used only if a valid frame is
-//! found at its position. A missing index is rebuilt from the segment (F-14).
+//! found at its position. A missing index is rebuilt from the segment (format rule F-14).
 
 use crate::common::types::{Offset, Timestamp};
 
@@ -13,27 +13,27 @@ const MAGIC: &[u8; 8] = b"HWINDEX1";
 const HEAD_LEN: usize = 24; // F-14: magic, count u32, crc u32, maximum timestamp
 const ENTRY_LEN: usize = 24; // F-14: offset, position, maximum earlier timestamp
 
-/// An index entry: a position at which a scan can start.
+/// An entry of a segment's sparse index: a position at which a scan of the segment can start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Entry {
-    /// The first offset of the frame at `position`.
+    /// The base offset of the batch at byte `position` of the segment.
     pub(crate) offset: Offset,
-    /// The byte position of the frame.
+    /// The byte position in the segment file of the indexed batch's frame.
     pub(crate) position: u64,
     /// The latest timestamp of all records of the segment before this frame.
     pub(crate) latest_before: Timestamp,
 }
 
-/// The properties of a frame that the index needs.
+/// The properties of one stored batch (a frame) that the segment index needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Frame {
-    /// The byte position of the frame.
+    /// The byte position at which the batch's frame starts in the segment file.
     pub(crate) position: u64,
-    /// The byte position after the frame.
+    /// The byte position after the batch's frame in the segment file.
     pub(crate) end: u64,
-    /// The offset of the first record.
+    /// The offset of the batch's first record.
     pub(crate) base_offset: Offset,
-    /// The maximum record timestamp.
+    /// The largest record timestamp in the batch.
     pub(crate) max_timestamp: Timestamp,
 }
 
@@ -91,7 +91,8 @@ impl Index {
         behind.checked_sub(1).map(|at| self.entries[at])
     }
 
-    /// Encodes the index in its file format (F-14).
+    /// Encodes the index in its file format (format rule F-14). `generation` is the random number from the segment's
+    /// header, which ties the index file to that segment.
     pub(crate) fn encode(&self, generation: u64) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEAD_LEN + self.entries.len() * ENTRY_LEN);
         bytes.extend_from_slice(MAGIC);
@@ -108,7 +109,8 @@ impl Index {
         bytes
     }
 
-    /// Decodes an index file. Returns `None` unless [`encode`](Self::encode) wrote it for a segment of this generation.
+    /// Decodes an index file. Returns `None` unless [`encode`](Self::encode) wrote it with the same `generation`, the
+    /// random number from the segment's header.
     pub(crate) fn decode(generation: u64, bytes: &[u8]) -> Option<Self> {
         let (head, body) = bytes.split_at_checked(HEAD_LEN)?;
         let count = u32::from_le_bytes(head[8..12].try_into().ok()?) as usize;

@@ -59,13 +59,13 @@ impl Map {
         self.len
     }
 
-    /// Returns the byte position up to which the map may be read.
+    /// Returns the committed position: the byte position below which the map's content is final and may be read.
     pub(crate) fn committed(&self) -> u64 {
         // Acquire: pairs with the Release in `MapWriter::commit`; the bytes below were stored before it.
         self.committed.load(Ordering::Acquire)
     }
 
-    /// Borrows committed bytes.
+    /// Borrows a range of bytes below the committed position, where the map's content is final.
     ///
     /// # Panics
     /// Panics if the range extends past the committed position, where bytes may still change.
@@ -108,7 +108,8 @@ impl Map {
     }
 }
 
-/// Exclusive write access to the part of a map above its committed position.
+/// Exclusive write access to the part of a memory map that readers cannot see yet: the bytes above its committed
+/// position.
 #[derive(Debug)]
 pub(crate) struct MapWriter {
     map: Arc<Map>,
@@ -128,7 +129,8 @@ impl MapWriter {
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), to, bytes.len()) };
     }
 
-    /// Atomically stores a little-endian commit word, ordered after all earlier stores.
+    /// Atomically stores `word` in little-endian order at byte `at`, ordered after all earlier stores. Segment writers
+    /// use this for the last store of a frame, which makes the frame valid.
     ///
     /// # Panics
     /// Panics if the word is not between the committed position and the end of the map, or if `at` is not a multiple of
@@ -164,8 +166,9 @@ impl MapWriter {
     }
 }
 
-/// Registers a `pthread_atfork` handler that notifies [`fork`](crate::platform::fs::fork) of every fork. MMAP-2 and
-/// MMAP-3 depend on the handler, because a child process shares the maps.
+/// Registers a `pthread_atfork` handler that notifies [`fork`](crate::platform::fs::fork) of every fork. A child
+/// process shares the memory maps, so the handler is needed to keep each map to one writer (invariant MMAP-2) and its
+/// committed bytes unchanged (invariant MMAP-3).
 pub(crate) fn watch_forks() {
     #[cfg(all(unix, not(miri)))]
     {

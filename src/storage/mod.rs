@@ -1,7 +1,7 @@
 //! On-disk storage of one partition: segments, frames, indexes, the control file and crash recovery.
 //!
 //! This layer deals with batches and offsets. It has no notion of topic handles or of waiting for records. The F-n
-//! rules are defined in `docs/format.md`. All integers are little-endian (F-1).
+//! rules are defined in `docs/format.md`. All integers are little-endian (format rule F-1).
 
 pub(crate) mod file_name;
 pub(crate) mod frame;

@@ -20,15 +20,16 @@ pub(crate) struct OffsetMap {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Hash([u64; 2]);
 
-/// The size of one slot in bytes.
+/// The size of one hash table slot in bytes.
 const SLOT_BYTES: usize = size_of::<[u64; 3]>();
 /// The maximum load factor in percent, chosen to keep probe sequences short.
 const FULL_PERCENT: usize = 75;
-/// The minimum number of slots, so that compaction makes progress even with a tiny memory limit.
+/// The minimum number of hash table slots, so that compaction makes progress even with a tiny memory limit.
 const SLOTS_MIN: usize = 1024;
 
 impl OffsetMap {
-    /// Creates a map for `keys` keys, or for as many as fit into `bytes_max` bytes if that is fewer.
+    /// Creates a map for `keys` keys, or for as many as fit into `bytes_max` bytes if that is fewer. `secret` is the
+    /// SipHash key.
     pub(crate) fn new(keys: u64, bytes_max: usize, secret: [u64; 2]) -> Self {
         let wanted = usize::try_from(keys).unwrap_or(usize::MAX).saturating_mul(100) / FULL_PERCENT + 1;
         let places = wanted.min(bytes_max / SLOT_BYTES).max(SLOTS_MIN);
@@ -40,8 +41,8 @@ impl OffsetMap {
         Hash(sip_hash::<1, 3>(self.secret, key))
     }
 
-    /// Prefetches the slots of these hashes. The map is usually larger than the CPU caches, and loading many slots
-    /// together overlaps the cache misses.
+    /// Loads the hash table slots for `hashes` into the CPU cache. The map is usually larger than the CPU caches, and
+    /// loading many slots together overlaps the cache misses.
     pub(crate) fn prefetch(&self, hashes: impl Iterator<Item = Hash>) {
         let all = hashes.fold(0, |all, hash| all ^ self.slots[self.first_slot(hash)][2]);
         std::hint::black_box(all);

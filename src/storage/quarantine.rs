@@ -18,7 +18,8 @@ use crate::storage::segment::FIRST_FRAME;
 pub(crate) struct Quarantine {
     dir: PathBuf,
     partition: TopicPartition,
-    /// Names of the files that have been copied. The mutex protects only this field.
+    /// The names of the corrupt files that have already been copied to the quarantine directory. The mutex protects
+    /// only this field.
     copied: Mutex<BTreeSet<OsString>>,
 }
 
@@ -55,13 +56,15 @@ impl Quarantine {
         fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e))
     }
 
-    /// Copies the header of a segment and everything from `position` on, durably, and returns the copy's path.
+    /// Durably copies the header of the segment file `path`, and its bytes from byte `position` on, to the quarantine
+    /// directory. Returns the copy's path.
     pub(crate) fn save_tail(&self, fs: &dyn Fs, path: &Path, position: u64) -> io::Result<PathBuf> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         self.copy_with_unique_name(fs, path, &format!("{name}.cut"), position)
     }
 
-    /// Copies a file under `name`, or under `name` and a random suffix if an earlier copy has that name.
+    /// Copies the first page of the file `path`, and its bytes from byte `position` on, to the quarantine directory,
+    /// and returns the copy's path. The copy is named `<partition>-<name>`, with a random suffix if that name is taken.
     fn copy_with_unique_name(&self, fs: &dyn Fs, path: &Path, name: &str, position: u64) -> io::Result<PathBuf> {
         let mut free = name.to_owned();
         loop {
@@ -72,7 +75,8 @@ impl Quarantine {
         }
     }
 
-    /// Copies the first page of a file and everything from `position` on. Returns `None` if the name is taken.
+    /// Copies the first page of the file `path`, and its bytes from byte `position` on, to `<partition>-<name>` in the
+    /// quarantine directory. Returns the copy's path, or `None` if that file already exists.
     fn copy(&self, fs: &dyn Fs, path: &Path, name: &str, position: u64) -> io::Result<Option<PathBuf>> {
         let (from, copy) = (fs.open_read(path)?, self.dir.join(format!("{}-{name}", self.partition)));
         fs.create_dir(&self.dir)?;

@@ -1,4 +1,5 @@
-//! Crash recovery of one partition: finds the end of the log, truncates a torn tail and reports corruption (F-17).
+//! Crash recovery of one partition: finds the end of the log, truncates a torn tail and reports corruption (format rule
+//! F-17).
 //!
 //! The scan starts at the recovery point, so its cost does not depend on the length of the log. It reads with `read_at`
 //! instead of the memory map, so that a bad sector causes an I/O error and not SIGBUS.
@@ -40,7 +41,8 @@ pub(crate) struct RecoveryContext<'a> {
     pub(crate) partition: &'a TopicPartition,
     pub(crate) on_damage: OnCorruption,
     pub(crate) quarantine: &'a Quarantine,
-    /// Free space, in bytes, that must remain after a copy to the quarantine.
+    /// The free space, in bytes, that must remain on the file system after a file is copied to the quarantine
+    /// directory.
     pub(crate) min_free: u64,
     /// Whether the partition is being created, so that an empty directory is expected.
     pub(crate) is_new: bool,
@@ -109,13 +111,13 @@ pub struct TornTail {
 pub(crate) struct Recovered {
     /// Base offsets of the segments, in order.
     pub(crate) bases: Vec<Offset>,
-    /// The last segment, unless it is sealed.
+    /// The last segment, in which appends resume, or `None` if that segment is sealed.
     pub(crate) tail: Option<Tail>,
     pub(crate) log_start: Offset,
     pub(crate) end_offset: Offset,
     /// The position up to which the log is durable.
     pub(crate) durable: RecoveryPoint,
-    /// The position of the next frame.
+    /// The end of the log: the offset, segment and byte position at which the next batch will be written.
     pub(crate) end: RecoveryPoint,
     pub(crate) checkpoint: ControlFile,
     /// Whether this recovery has already durably marked the log as open in the control file.
@@ -209,8 +211,8 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     Ok(recovered)
 }
 
-/// Returns `true` if the write succeeded and `false` if the disk is full, and passes on other errors. A full
-/// copy-on-write file system rejects even overwrites, and the log must stay readable there.
+/// Converts the result of a write: returns `true` if it succeeded and `false` if the disk is full, and passes on other
+/// errors. A full copy-on-write file system rejects even overwrites, and the log must stay readable there.
 fn unless_full(written: io::Result<()>) -> io::Result<bool> {
     written.map(|()| true).or_else(|error| if is_full(&error) { Ok(false) } else { Err(error) })
 }
@@ -274,7 +276,7 @@ fn list(site: RecoveryContext<'_>) -> Result<Listing> {
 }
 
 impl Listing {
-    /// Completes an interrupted compaction: deletes unfinished outputs and swaps in finished ones (F-22).
+    /// Completes an interrupted compaction: deletes unfinished outputs and swaps in finished ones (format rule F-22).
     fn finish_compaction(&mut self, site: RecoveryContext<'_>) -> Result<()> {
         for base in self.cleaned.drain(..) {
             remove(site, FileName::Cleaned(base))?;
@@ -338,7 +340,8 @@ fn is_before_start(control: &Control, bases: &[Offset]) -> bool {
     }
 }
 
-/// Returns whether the segment that contains the recovery point has been deleted.
+/// Returns whether the segment that contains the recovery point (the last position known to be fsynced) has been
+/// deleted. `bases` holds the base offsets of the existing segments.
 fn is_point_dropped(control: &Control, bases: &[Offset]) -> bool {
     let point = control.recovery_point;
     point.offset <= control.log_start && !bases.contains(&point.segment) && !seeded_bug!("recovery_point_dropped")
@@ -365,7 +368,7 @@ fn remove_segment(site: RecoveryContext<'_>, base: Offset) -> Result<()> {
     remove(site, FileName::Segment(base))
 }
 
-/// Removes a file, ignoring the error if it does not exist.
+/// Removes the file `name` from the partition's directory. A missing file is not an error.
 fn remove(site: RecoveryContext<'_>, name: FileName) -> Result<()> {
     let path = name.path(site.dir);
     match site.fs.remove(&path) {
@@ -383,7 +386,7 @@ fn sync_dir(site: RecoveryContext<'_>) -> Result<()> {
 
 impl Recovered {
     /// Creates an empty file in place of the lost producer snapshots. The file needs no disk space and is not a valid
-    /// snapshot, so it forces producer state to be rebuilt from the start of the log (F-20).
+    /// snapshot, so it forces producer state to be rebuilt from the start of the log (format rule F-20).
     fn replace_snapshots(&mut self, site: RecoveryContext<'_>) -> Result<()> {
         let path = FileName::Producers(self.log_start).path(site.dir);
         site.fs.create(&path).map_err(|e| Error::io("create", &path, e))?;
@@ -422,6 +425,7 @@ impl Recovered {
     }
 
     /// Fsyncs the recovered log and advances the recovery point in the control file, before any record is read.
+    /// `before` is the control file's state from before recovery.
     fn settle(&mut self, site: RecoveryContext<'_>, before: Control, boot_id: u128) -> Result<()> {
         if let Err(error) = self.sync(site, before.recovery_point.segment) {
             // Mark the log as failed, so that the next open does not trust the page cache.
@@ -452,7 +456,8 @@ impl Recovered {
     }
 
     /// Truncates the log after the last valid frame: removes all but the first `keep` segments and clears the rest of
-    /// the last one. The caller must fsync that segment.
+    /// the last one. The caller must fsync that segment. `reason` says why the next frame was invalid, for the recovery
+    /// report.
     ///
     /// If the old bytes remained, a power failure could make them reappear after newly appended frames.
     fn truncate(&mut self, site: RecoveryContext<'_>, keep: usize, reason: Option<&'static str>) -> Result<()> {
@@ -487,7 +492,7 @@ impl Recovered {
     }
 }
 
-/// A scan of the segments from the recovery point to the end of the log.
+/// Recovery's scan of a log, from the last position known to be fsynced (the recovery point) to the end.
 struct LogScan<'a> {
     site: RecoveryContext<'a>,
     ended: ShutdownKind,
@@ -498,9 +503,9 @@ struct LogScan<'a> {
     bases: &'a [Offset],
     end: RecoveryPoint,
     tail: Option<Tail>,
-    /// The number of segments that belong to the log. Later ones are truncated.
+    /// The number of segments, counted from the oldest, that recovery keeps. Later ones are removed.
     keep: usize,
-    /// The reason why the frame at the end of the scan is invalid.
+    /// The reason why the frame at which recovery's scan stopped is invalid, if it stopped at one.
     reason: Option<&'static str>,
     skipped: Vec<Corruption>,
     corrupt: Vec<Corruption>,
@@ -522,7 +527,8 @@ enum ScanStop {
 }
 
 impl<'a> LogScan<'a> {
-    /// Scans the log from `start` to its end without modifying any segment.
+    /// Scans the log from `start` to its end without modifying any segment. `bases` holds the segments' base offsets,
+    /// and `is_rebuilt` means that the control file was unusable.
     fn through(
         site: RecoveryContext<'a>,
         ended: ShutdownKind,
@@ -628,8 +634,8 @@ impl<'a> LogScan<'a> {
         }
     }
 
-    /// Moves on to the segment at index `at` after an intact one. Reports corruption if offsets are missing between
-    /// them.
+    /// Moves the scan from an intact segment to the next one, whose base offset is `self.bases[at]`. Reports corruption
+    /// if offsets are missing between them.
     fn continue_at(&mut self, at: usize) -> Result<()> {
         if self.bases[at] == self.end.offset {
             return Ok(());
@@ -637,7 +643,8 @@ impl<'a> LogScan<'a> {
         self.damage(self.end.position, self.bases[at], "offsets are missing between two segments")
     }
 
-    /// Returns the byte position and base offset of the next valid batch after the invalid frame.
+    /// Returns the byte position and base offset of the next valid batch in `file` after the invalid frame at which the
+    /// scan stopped.
     fn next_valid_batch(&self, file: &dyn File, header: &Header) -> Result<Option<(u64, Offset)>> {
         let next = FrameScanner::new(file, header).next_valid_batch(self.end.position, self.end.offset);
         next.map_err(|e| self.unreadable(header, e))
@@ -692,8 +699,8 @@ impl<'a> LogScan<'a> {
         Ok(())
     }
 
-    /// Handles a recovery point whose segment file is missing. That is corruption unless the segment held no synced
-    /// data.
+    /// Handles a missing segment file at the position where the recovery scan starts. That is corruption unless the
+    /// segment held no fsynced data.
     fn without_segment(&mut self) -> Result<()> {
         let RecoveryPoint { offset, segment, position } = self.end;
         let next = self.bases.iter().copied().find(|base| *base > segment);
@@ -715,8 +722,8 @@ impl<'a> LogScan<'a> {
         }
     }
 
-    /// Handles a segment with an invalid header. After a power failure, this is normal for a segment that was never
-    /// synced.
+    /// Handles an invalid header in the segment with base offset `self.bases[at]`. After a power failure, this is
+    /// normal for a segment that was never fsynced.
     fn without_header(&mut self, at: usize, reason: &'static str) -> Result<()> {
         let base = self.bases[at];
         let was_durable = self.is_rebuilt || self.end.segment == base && self.end.position > FIRST_FRAME;
@@ -739,8 +746,8 @@ impl<'a> LogScan<'a> {
         }
     }
 
-    /// Accepts the recovery point as the end of a cleanly closed log. Returns `false` if a batch is stored at that
-    /// position.
+    /// Accepts the recovery point from the control file as the end of a cleanly closed log, without scanning further.
+    /// Returns `false` if the segment `file` has a batch at that position.
     fn take_closed(&mut self, file: &Arc<dyn File>, header: Header) -> Result<bool> {
         let RecoveryPoint { offset, position, .. } = self.end;
         let is_full = position + HEAD_LEN > header.bytes;
@@ -768,7 +775,8 @@ impl<'a> LogScan<'a> {
         Ok(())
     }
 
-    /// Scans the frames of one segment, starting at `self.end`.
+    /// Scans the frames of one segment from the current scan position, `self.end`, and advances that position past each
+    /// valid batch.
     fn segment(&mut self, file: &dyn File, header: &Header) -> Result<ScanStop> {
         let mut window = FrameScanner::new(file, header);
         loop {
@@ -791,7 +799,8 @@ impl<'a> LogScan<'a> {
         }
     }
 
-    /// Applies the corruption policy to the offsets from the end of the scan up to `to`.
+    /// Handles corrupt offsets from the current scan position up to `to`: skips them or returns an error, as the
+    /// broker's corruption policy says. `position` is the byte position of the corruption in its segment.
     fn damage(&mut self, position: u64, to: Offset, reason: &'static str) -> Result<()> {
         self.damage_from(self.end.offset, position, to, reason)
     }

@@ -11,9 +11,9 @@ use crate::storage::frame::{self, Frame, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::segment::Span;
 use crate::storage::segment::header::Header;
 
-/// The unit in which a disk writes, or loses, bytes.
+/// The sector size in bytes: the unit in which a disk writes data, or loses it in a power failure.
 const SECTOR: u64 = 512;
-/// The unit in which a file system allocates, on most machines.
+/// The block size in bytes in which most file systems allocate disk space.
 const PAGE: u64 = 4096;
 
 /// Reads the frames of a segment file through a buffer.
@@ -52,8 +52,8 @@ impl<'a> FrameScanner<'a> {
         }))
     }
 
-    /// Finds the first valid batch after the invalid frame at `broken` whose base offset is greater than `offset`.
-    /// Returns the batch's byte position and base offset.
+    /// Finds the first valid batch whose base offset is greater than `offset`, searching after the invalid frame at
+    /// byte `broken`. Returns the batch's byte position and base offset.
     pub(crate) fn next_valid_batch(&mut self, broken: u64, offset: Offset) -> io::Result<Option<(u64, Offset)>> {
         let mut from = broken + frame::ALIGN;
         while let Some((frame, span)) = self.next_batch(from)? {
@@ -76,10 +76,10 @@ impl<'a> FrameScanner<'a> {
         Ok(offsets)
     }
 
-    /// Returns whether the invalid frame at `position` looks like a write that never reached the disk.
+    /// Returns whether the invalid frame at byte `position` looks like a write that never reached the disk.
     ///
-    /// Segments begin as zeros, so a lost write leaves a zeroed commit word or a zeroed sector. A frame with neither
-    /// was written and has been corrupted since.
+    /// Segments begin as zeros, so a lost write leaves zeros in the frame's first 8 bytes or in a whole sector. A frame
+    /// with neither was written and has been corrupted since.
     pub(crate) fn is_unwritten(&mut self, position: u64) -> io::Result<bool> {
         self.load(position, HEAD_LEN)?;
         let Some(head) = self.rest(position).first_chunk().copied() else { return Ok(true) };
@@ -151,7 +151,7 @@ pub(crate) fn has_bytes(file: &dyn File, position: u64, end: u64) -> io::Result<
     Ok(first_data(file, position..end)?.is_some())
 }
 
-/// Returns the runs of pages within a range that hold anything but zeros, in order.
+/// Returns the byte ranges of the consecutive pages of `file` within `range` that contain non-zero bytes, in order.
 pub(crate) fn data_ranges(file: &dyn File, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
     let mut runs: Vec<Range<u64>> = Vec::new();
     for_each_data_page(file, range, |page| {

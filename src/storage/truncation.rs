@@ -1,4 +1,5 @@
-//! Truncation of a log after a crash, without destroying a valid batch and without needing disk space (F-17).
+//! Truncation of a log after a crash, without destroying a valid batch and without needing disk space (format rule
+//! F-17).
 //!
 //! After the recovery point, a lost write and a corrupted write can look the same. Valid batches that follow an invalid
 //! frame are therefore copied to `quarantine/` before they are removed from the log. If the copy fails, usually because
@@ -38,16 +39,16 @@ pub struct QuarantinedTail {
     pub is_copy: bool,
 }
 
-/// The truncation of one partition's log.
+/// The state of recovery while it truncates one partition's log and saves the valid batches that it removes.
 #[derive(Debug)]
 pub(crate) struct Truncation<'a> {
     pub(crate) fs: &'a dyn Fs,
     pub(crate) dir: &'a Path,
     pub(crate) owner: Owner,
     pub(crate) quarantine: &'a Quarantine,
-    /// Bytes that a copy must leave free on the file system.
+    /// The number of bytes that must remain free on the file system after a copy to the quarantine directory.
     pub(crate) min_free: u64,
-    /// The batches that have been saved so far.
+    /// The valid batches that this truncation has removed so far, and the files in which they were saved.
     pub(crate) saved: Vec<QuarantinedTail>,
 }
 
@@ -106,7 +107,8 @@ impl Truncation<'_> {
         Ok(true)
     }
 
-    /// Copies a segment from `position` onwards to the quarantine. Returns whether the copy is durable.
+    /// Copies a segment file from byte `position` on to the quarantine directory, and records that the copy holds
+    /// `offsets`. Returns whether the copy is durable.
     fn copy(&mut self, file: &dyn File, path: &Path, position: u64, offsets: Option<Range<Offset>>) -> bool {
         if seeded_bug!("recovery_destroys_valid_batches") {
             return true;

@@ -3,7 +3,7 @@
 //! A run processes the sealed segments before the recovery point in one or more passes. A pass first scans the *dirty*
 //! segments (those not yet compacted to their end) for the last offset of each key, until its offset map is full. Then
 //! it rewrites, from the log start on, every segment that loses records, and merges segments where they fit into one.
-//! Each segment's header records how far it is clean, so no separate checkpoint is needed (F-22).
+//! Each segment's header records how far it is clean, so no separate checkpoint is needed (format rule F-22).
 //!
 //! Older segments are rewritten first. So when a tombstone gets its expiry time, all earlier records of its key are
 //! durably removed. A segment that is corrupt or that this build cannot read (compressed, without the feature
@@ -61,12 +61,13 @@ pub(crate) struct Compaction {
     /// Whether expired tombstones and transaction markers must be kept for a lagging replica. Without them, that
     /// replica would never learn that a key was deleted or how a transaction ended.
     pub(crate) keeps_tombstones: bool,
-    /// The memory limit of one pass's offset map, in bytes.
+    /// The memory limit, in bytes, of the map from key to latest offset that each compaction pass builds.
     pub(crate) memory_bytes: usize,
 }
 
 impl Compaction {
-    /// Returns the policy from a topic's configuration, with `memory_bytes` for the offset map.
+    /// Builds the compaction policy from a topic's configuration. `memory_bytes` limits the map from key to latest
+    /// offset.
     pub(crate) fn of(config: &TopicConfig, memory_bytes: usize) -> Self {
         Self {
             min_dirty_percent: config.min_dirty_percent,
@@ -98,8 +99,8 @@ pub(crate) struct Compacted {
 #[derive(Debug, Default)]
 pub(crate) struct Compactor {
     is_abandoned: AtomicBool,
-    /// The lock that is held while a file is created, renamed or removed. `abandon` waits for it, so that no file
-    /// changes after the broker has unlocked the directory.
+    /// The lock that is held while compaction or a repair creates, renames or removes a file. `abandon` waits for it,
+    /// so that no file changes after the broker has unlocked the data directory.
     file_changes: Mutex<()>,
     /// The state that is kept between compactions. A running compaction holds this lock throughout. Other compactions
     /// and repairs do not wait for the lock; they give up if it is taken.
@@ -107,8 +108,8 @@ pub(crate) struct Compactor {
 }
 
 impl Compactor {
-    /// Stops compaction because the directory is about to be released. Once this returns, compaction renames or removes
-    /// no more files.
+    /// Stops compaction because the broker is about to unlock its data directory. Once this returns, compaction renames
+    /// or removes no more files.
     pub(crate) fn abandon(&self) {
         // Release: pairs with the Acquire in `is_abandoned`.
         self.is_abandoned.store(true, Ordering::Release);
@@ -127,16 +128,16 @@ impl Compactor {
 
 #[derive(Debug, Default)]
 struct CompactorState {
-    /// Cached statistics by base offset, so that each segment header is read only once after opening.
+    /// Cached segment statistics by base offset, so that each segment header is read only once after opening.
     known: BTreeMap<Offset, SegmentStats>,
     /// The base offset of each producer ID's last batch. `None` until the already compacted segments have been scanned.
     producers: Option<HashMap<i64, Offset>>,
     transactions: TransactionScan,
-    /// New segments whose swap failed halfway. They stay mapped, so that they remain readable until the log is
-    /// reopened.
+    /// Rewritten segments whose files could not be fully swapped in for the old ones. They stay mapped, so that they
+    /// remain readable until the log is reopened.
     stuck: Vec<Arc<Segment>>,
-    /// The error of a swap that failed halfway. File names may be inconsistent, so compaction is disabled until the log
-    /// is reopened.
+    /// The error that interrupted the replacement of old segment files by a rewritten one. File names may be
+    /// inconsistent, so compaction is disabled until the log is reopened.
     failure: Option<Error>,
     /// Whether compaction is paused for a segment repair.
     is_paused: bool,
@@ -150,7 +151,7 @@ impl Paused {
     /// Pauses compaction of `log`. Returns `None` if a compaction or another repair is running.
     ///
     /// # Errors
-    /// Returns the error of an earlier swap that failed halfway.
+    /// Returns the stored error if an earlier replacement of segment files failed halfway.
     pub(crate) fn new(log: &Arc<Log>) -> Result<Option<Self>> {
         let Some(mut memory) = log.compactor.memory.try_lock() else { return Ok(None) };
         memory.failure.clone().map_or(Ok(()), Err)?;
@@ -158,8 +159,8 @@ impl Paused {
         Ok((!was_paused).then(|| Self(Arc::clone(log))))
     }
 
-    /// Replaces the segments with base offsets `bases` by the finished `segment`. Returns `false` if they no longer
-    /// exist.
+    /// Replaces the segments with base offsets `bases` by the repaired `segment`. Returns `false` if the old segments
+    /// no longer exist.
     pub(crate) fn swap(&self, bases: &[Offset], segment: Segment) -> Result<bool> {
         let mut memory = self.0.compactor.memory.lock();
         // The repaired segment may have the markers that were missing.
@@ -188,8 +189,8 @@ struct SegmentStats {
     first_time: Timestamp,
 }
 
-/// The placeholder for a timestamp that is missing or in the future. It exceeds any maximum compaction lag, because
-/// compacting early is allowed and compacting late is not.
+/// The stand-in for a segment's first timestamp if that is missing or in the future. It makes the segment look older
+/// than any maximum compaction lag, because compacting early is allowed and compacting late is not.
 const AGE_UNKNOWN: Timestamp = Timestamp(i64::MIN);
 
 /// A sealed segment that may be compacted.
@@ -235,7 +236,7 @@ impl InputSegment {
 enum Stop {
     /// The segment cannot be read, and compaction must skip it.
     Unreadable,
-    /// The callback needs no further batches.
+    /// The scan's per-batch callback needs no further batches.
     Enough,
     Failed(Error),
 }
@@ -296,13 +297,14 @@ struct Run<'a> {
     limit: Offset,
     memory: &'a mut CompactorState,
     done: Compacted,
-    /// The fraction of bytes that survived in the last rewritten dirty segment. It is used to estimate output sizes.
+    /// The fraction of bytes that compaction kept of the last dirty segment that it rewrote. It is used to estimate
+    /// output sizes.
     kept: f64,
-    /// The producer IDs whose retained transactional records still await their marker, at the start of the segment that
-    /// is being filtered; see [`Scratch::awaiting_marker`].
+    /// The producer IDs with transactional records that compaction has kept and whose commit or abort marker it has not
+    /// reached yet, as of the start of the current segment; see [`Scratch::awaiting_marker`].
     awaiting_before: HashSet<i64>,
-    /// The producer IDs whose retained transactional records still await their marker, at the end of the last fully
-    /// scanned segment; see [`Scratch::awaiting_marker`].
+    /// The producer IDs with transactional records that compaction has kept and whose commit or abort marker it has not
+    /// reached yet, as of the end of the last fully scanned segment; see [`Scratch::awaiting_marker`].
     awaiting_after: HashSet<i64>,
     /// Whether retention deleted a segment while this run was rewriting it.
     ///
@@ -312,7 +314,7 @@ struct Run<'a> {
     is_input_deleted: bool,
 }
 
-/// The result of a pass's key scan: the last offset of each key.
+/// The result of the first phase of a compaction pass: the last offset of each key in the scanned range.
 struct KeyScan {
     last: OffsetMap,
     /// The offset up to which keys were scanned.
@@ -326,7 +328,7 @@ struct SegmentGroup {
     end: Offset,
     bytes_in: u64,
     removed: u64,
-    /// Whether the output is worth swapping in, because it changes or merges its input segments.
+    /// Whether the output file should replace its input segments, because it changes or merges them.
     is_worth_it: bool,
 }
 
@@ -391,7 +393,8 @@ impl<'a> Run<'a> {
         Ok(known)
     }
 
-    /// Returns the timestamp of the first batch of records in a segment.
+    /// Returns the largest timestamp of a segment's first batch of data records, or `AGE_UNKNOWN` if it is missing or
+    /// in the future.
     fn first_time(&self, segment: &Segment) -> Timestamp {
         let mut position = FIRST_FRAME;
         while let FrameRead::Batch { batch, end } = segment.at(position) {
@@ -475,7 +478,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Scans `offsets` for the last offset of each key, until the offset map is full.
+    /// Scans `offsets` in the segments `sources` for the last offset of each key. Stops early if the key map reaches
+    /// its memory limit.
     fn scan_keys(&mut self, sources: &[InputSegment], offsets: Range<Offset>) -> Result<KeyScan> {
         let mut producers = match self.memory.producers.take() {
             Some(producers) => producers,
@@ -520,7 +524,8 @@ impl<'a> Run<'a> {
         Ok(lesson)
     }
 
-    /// Scans the clean segments for the last batch of each producer ID. This runs once after the log is opened.
+    /// Scans the already compacted segments for the base offset of each producer ID's last batch. This runs once after
+    /// the log is opened.
     fn scan_producers(&self, sources: &[InputSegment]) -> Result<HashMap<i64, Offset>> {
         let mut producers = HashMap::new();
         for source in sources.iter().filter(|source| source.has_producers()) {
@@ -587,7 +592,8 @@ impl<'a> Run<'a> {
         if end == source.offsets.end { Ok(()) } else { damaged() }
     }
 
-    /// Rewrites the segments that change as a result of the key scan.
+    /// Rewrites the segments of `sources` that have records to remove, and merges small ones. `lesson` holds the last
+    /// offset of each key.
     fn rewrite(&mut self, sources: &[InputSegment], lesson: &KeyScan) -> Result<()> {
         let producers = self.memory.producers.take().unwrap_or_default();
         let transactions = std::mem::take(&mut self.memory.transactions);
@@ -644,8 +650,8 @@ impl<'a> Run<'a> {
         self.finish(group, lesson)
     }
 
-    /// Returns whether a segment has to be rewritten. A clean segment is scanned up to the first record that would be
-    /// removed.
+    /// Returns whether compaction has to rewrite the segment `source`. An uncompacted segment always qualifies. An
+    /// already compacted one is scanned up to the first batch that the filter `judge` would change.
     fn changes(&mut self, source: &InputSegment, judge: &RecordFilter<'_>) -> Result<bool, Stop> {
         if source.is_dirty() {
             return Ok(true);
@@ -670,7 +676,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Returns whether an unchanged segment should be merged with its neighbours to reduce the number of segments.
+    /// Returns whether the segment `source`, which compaction does not change, should still be copied in order to merge
+    /// it with a neighbour. `group` is the output file in progress, and `next` is the following segment.
     fn joins(&self, group: Option<&SegmentGroup>, source: &InputSegment, next: Option<&InputSegment>) -> bool {
         let limit = self.log.settings().segment_bytes();
         match (group, next) {
@@ -689,8 +696,8 @@ impl<'a> Run<'a> {
         if source.is_dirty() { (bytes as f64 * self.kept) as u64 } else { bytes }
     }
 
-    /// Copies a segment's retained records to the output file of `group`, or starts a new output file if they do not
-    /// fit.
+    /// Copies the records of `source` that the filter `judge` keeps to the output file in progress, `group`. Starts a
+    /// new output file if there is none or they do not fit.
     fn take(
         &mut self,
         group: &mut Option<SegmentGroup>,
@@ -726,8 +733,9 @@ impl<'a> Run<'a> {
         Ok(SegmentGroup { output, bases: Vec::new(), end: base, bytes_in: 0, removed: 0, is_worth_it: false })
     }
 
-    /// Copies a segment's retained records to the output file of `group`. Returns `false` if that would make the file
-    /// longer than `limit`. The partial copy is rolled back in that case, and also if the segment is unreadable.
+    /// Copies the records of `source` that the filter `judge` keeps to the output file of `group`. Returns `false` if
+    /// that would make the file longer than `limit` bytes. The partial copy is rolled back in that case, and also if
+    /// the segment is unreadable.
     fn add(
         &mut self,
         group: &mut SegmentGroup,
@@ -780,7 +788,8 @@ impl<'a> Run<'a> {
         self.finish_up_to(group, lesson.scanned_to)
     }
 
-    /// Finishes the group's output file and swaps it in for its input segments.
+    /// Finishes the compaction output file of `group` and swaps it in for its input segments. `known_to` is the offset
+    /// up to which keys were scanned; the new segment is marked as compacted no further than that.
     fn finish_up_to(&mut self, group: Option<SegmentGroup>, known_to: Offset) -> Result<()> {
         let Some(group) = group else { return Ok(()) };
         if !group.is_worth_it || self.is_input_deleted {
@@ -815,7 +824,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Deletes the group's unfinished output file.
+    /// Deletes the unfinished compaction output file of `group`.
     fn discard(&self, group: Option<SegmentGroup>) {
         if let Some(group) = group {
             let LogSpec { fs, .. } = &self.log.spec;
@@ -832,8 +841,8 @@ impl Log {
         let _ = self.with_names(|| fs.remove(&FileName::Cleaned(base).path(dir)));
     }
 
-    /// Replaces the segments with base offsets `bases` by the finished `segment`. Returns the new segment's size, or
-    /// `None` if the old segments no longer exist.
+    /// Replaces the segments with base offsets `bases` by the rewritten `segment`, on disk and in the log's segment
+    /// list. Returns the new segment's size in bytes, or `None` if the old segments no longer exist.
     fn swap(&self, memory: &mut CompactorState, bases: &[Offset], segment: Arc<Segment>) -> Result<Option<u64>> {
         let segments = &self.segments;
         let base = segment.base_offset();

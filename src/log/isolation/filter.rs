@@ -21,7 +21,7 @@ const SCAN_BYTES: usize = 256 << 10;
 pub(crate) struct ReadCommittedFilter {
     /// The transaction coordinator. `None` in a build without the feature `network`, and after the broker was dropped.
     coordinator: Option<Arc<dyn TransactionCoordinator>>,
-    /// The cursor position after the last call. If the cursor is elsewhere now, the reader has done a seek.
+    /// The cursor's offset after the filter's last read. If the cursor is elsewhere now, the reader has done a seek.
     position: Option<Offset>,
     /// The offset at which the reader started or to which it last did a seek. A transaction that is open at this offset
     /// also blocks the reader.
@@ -59,7 +59,8 @@ impl ReadCommittedFilter {
         self.scan.as_ref().filter(|_| is_blocked).map(|scan| scan.can_advance(log))
     }
 
-    /// Returns the batches that were skipped since the last call because their outcome is unknown.
+    /// Returns the batches that were skipped since the last call because corruption has made the outcome of their
+    /// transaction unknown.
     pub(crate) fn take_skipped(&mut self) -> Vec<Corruption> {
         std::mem::take(&mut self.skipped)
     }

@@ -20,7 +20,8 @@ pub(crate) const LAG_SCAN_BYTES: usize = 16 << 20;
 const STEP_BYTES: usize = 256 << 10;
 /// The maximum number of cached transaction scans per partition. Readers at distant offsets each need their own scan.
 const SCANS_MAX: usize = 8;
-/// The maximum number of offset ranges per scan, which take about 2 MiB.
+/// The maximum number of offset ranges (of markers and aborted records) that one cached transaction scan holds. They
+/// take about 2 MiB.
 const RANGES_MAX: usize = 64 << 10;
 
 /// The selection of records that count as lag. Transaction markers never count.
@@ -40,7 +41,8 @@ pub(crate) enum Counted {
 pub(crate) struct TransactionIndex {
     /// An upper bound: no transactional batch is at or after this offset.
     end: AtomicU64,
-    /// The cached scans, most recently used last. The lock is held while the log is read, and appends never take it.
+    /// The cached results of scanning the log for transaction outcomes, most recently used last. The lock is held while
+    /// the log is read, and appends never take it.
     scans: Mutex<Vec<TransactionScan>>,
     /// Offset ranges that hold only transaction markers and aborted records. Retention may delete them even if a reader
     /// is positioned in one.
@@ -106,7 +108,8 @@ impl TransactionIndex {
         next
     }
 
-    /// Records that retention may delete these markers and aborted records without waiting for a reader.
+    /// Records that `offsets` holds only transaction markers and aborted records, so that retention may delete them
+    /// without waiting for a reader.
     pub(crate) fn release(&self, log: &Log, offsets: Range<Offset>) {
         let mut released = self.released.lock();
         released.retain(|range| range.end >= log.start() && *range != offsets);
@@ -129,8 +132,8 @@ impl TransactionIndex {
         self.end.load(Ordering::Relaxed)
     }
 
-    /// Calls `read` with a cached or new scan that covers `position`. Returns `None` if the log is on another node or
-    /// has no transactional batches from `position` on.
+    /// Calls `read` with a cached or new scan of transaction outcomes that covers the offset `position`. Returns `None`
+    /// if the log is on another node or has no transactional batches from `position` on.
     fn with_scan<R>(&self, log: &Log, position: Offset, read: impl FnOnce(&mut TransactionScan) -> R) -> Option<R> {
         let position = position.max(log.start());
         if position >= self.end() || log.remote().is_some() {
@@ -150,8 +153,8 @@ impl TransactionIndex {
     }
 }
 
-/// Advances the scan by one step and returns whether there is more to scan. Read errors are ignored, because consumers
-/// will hit and report them.
+/// Scans the next part of `log` for transaction outcomes, and returns whether there is more to scan. Read errors are
+/// ignored, because consumers will hit and report them.
 fn step(scan: &mut TransactionScan, log: &Arc<Log>) -> bool {
     scan.advance(log, STEP_BYTES).unwrap_or(false)
 }

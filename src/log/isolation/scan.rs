@@ -33,7 +33,7 @@ impl OffsetRanges {
         self.0.range(..=offset).next_back().map(|(_, end)| *end).filter(|end| *end > offset)
     }
 
-    /// Counts the offsets that lie in `within`.
+    /// Counts the offsets of this set that lie in `within`.
     pub(super) fn count(&self, within: &Range<Offset>) -> u64 {
         let overlapping = self.0.range(..within.end).rev().take_while(|(_, end)| **end > within.start);
         overlapping.map(|(start, end)| within.end.min(*end).saturating_sub(within.start.max(*start))).sum()
@@ -46,8 +46,8 @@ impl OffsetRanges {
     }
 }
 
-/// Batches of a transaction that was open at a corrupt range of the log. The marker may be lost, so the outcome is
-/// unknown.
+/// Batches of a transaction that was still open where a corrupt range of the log begins. Its commit or abort marker may
+/// be lost, so the outcome is unknown.
 #[derive(Debug)]
 pub(super) struct InDoubt {
     pub(super) offsets: Range<Offset>,
@@ -61,7 +61,7 @@ pub(super) struct InDoubt {
 pub(super) struct TransactionScan {
     pub(super) from: Offset,
     pub(super) next: Offset,
-    /// The batches that have no marker yet, by producer id.
+    /// The offsets of transactional batches whose commit or abort marker has not been found yet, by producer ID.
     open: BTreeMap<i64, Vec<Range<Offset>>>,
     pub(super) aborted: OffsetRanges,
     /// Offsets without a record: markers, and whole batches that compaction removed.
@@ -78,7 +78,7 @@ impl TransactionScan {
         Self { from, next: from, open, aborted, empty, in_doubt, cursor: None }
     }
 
-    /// Returns the first offset of the oldest transaction that has no marker so far.
+    /// Returns the first offset of the oldest transaction whose commit or abort marker has not been found yet.
     pub(super) fn first_open(&self) -> Option<Offset> {
         self.open.values().filter_map(|batches| batches.first()).map(|batch| batch.start).min()
     }
@@ -88,7 +88,7 @@ impl TransactionScan {
         self.first_open().unwrap_or(self.next)
     }
 
-    /// Returns how many ranges the scan holds in memory.
+    /// Returns how many offset ranges this scan of transaction outcomes holds in memory.
     pub(super) fn len(&self) -> usize {
         self.aborted.0.len() + self.empty.0.len()
     }

@@ -17,7 +17,8 @@ const COMPACTED_USED: usize = COMPACTED_CRC_AT + 4;
 /// The header of a segment file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Header {
-    /// A random value that distinguishes this use of the file from any other. Frame tags and checksums depend on it.
+    /// A random value that is chosen for each new segment. Frame tags and checksums depend on it, so stale frames in a
+    /// reused file are invalid.
     pub(crate) generation: u64,
     /// The segment's base offset.
     pub(crate) base_offset: Offset,
@@ -29,7 +30,7 @@ pub(crate) struct Header {
     pub(crate) compacted: Option<Compacted>,
 }
 
-/// The additional header fields of a compacted segment (F-22).
+/// The additional header fields of a compacted segment (format rule F-22).
 ///
 /// A compacted segment may have gaps in its offsets, but its frames are contiguous up to the end of the file. A lost
 /// batch is therefore detected as invalid bytes.
@@ -40,7 +41,8 @@ pub(crate) struct Compacted {
     pub(crate) end_offset: Offset,
     /// The offset up to which the log is fully compacted. Below this offset, each key has only its latest record.
     pub(crate) clean_to: Offset,
-    /// The earliest delete horizon of the segment's tombstones and transaction markers, or [`NEVER`] if none has one.
+    /// The earliest time from which compaction may remove one of the segment's tombstones or transaction markers, or
+    /// [`NEVER`] if none has such a time.
     pub(crate) earliest_delete_horizon: Timestamp,
     /// Whether the segment contains batches with a producer ID.
     pub(crate) has_producers: bool,
@@ -49,7 +51,8 @@ pub(crate) struct Compacted {
     pub(crate) may_have_stubs: bool,
 }
 
-/// The delete horizon of a segment in which no tombstone has one.
+/// The value of a segment's earliest delete horizon when none of its tombstones or transaction markers is scheduled for
+/// removal.
 pub(crate) const NEVER: Timestamp = Timestamp(i64::MAX);
 
 /// The reason why a file is not a valid segment of this partition.
@@ -154,5 +157,5 @@ fn small(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("4 bytes"))
 }
 
-/// The newest version of a segment that this release reads.
+/// The newest segment format version that this release reads.
 pub(crate) const VERSION_SUPPORTED: u32 = VERSION_COMPACTED;

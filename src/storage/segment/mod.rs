@@ -29,7 +29,7 @@ use crate::storage::segment::preallocated::{parent, warm};
 
 /// The assumed page size in bytes. On machines with larger pages, paging hints cover less of the map.
 const PAGE: u64 = 4096;
-/// The byte position of the first frame (F-7).
+/// The byte position of the first frame in a segment file, after the header page (format rule F-7).
 pub(crate) const FIRST_FRAME: u64 = 4096;
 
 /// The shared, readable view of a segment file.
@@ -175,7 +175,7 @@ impl Segment {
         self.map.committed()
     }
 
-    /// Borrows bytes below the committed end.
+    /// Borrows a byte range of the segment file. The range must lie within the part that has been completely written.
     pub(crate) fn bytes(&self, range: Range<u64>) -> &[u8] {
         self.map.slice(range)
     }
@@ -206,7 +206,8 @@ impl Segment {
         self.map.len() < self.header.bytes
     }
 
-    /// Searches for the next valid frame after the invalid one at `position`, and returns the corrupt range.
+    /// Searches for the next valid frame between the invalid one at byte `position` and the end of the readable data,
+    /// `committed`. Returns the corrupt range.
     fn hole(&self, position: u64, committed: u64, reason: &'static str) -> CorruptRange {
         let mut resume = position + frame::ALIGN;
         while resume + HEAD_LEN <= committed {
@@ -281,8 +282,8 @@ impl Segment {
         ask(index)
     }
 
-    /// Returns the byte position of an index entry after checking that the expected frame is stored there. Falls back
-    /// to the segment's first frame otherwise, because the index may be wrong.
+    /// Returns the byte position of an index entry after checking that a batch with the entry's offset is stored there.
+    /// Falls back to the segment's first frame otherwise, because the index may be wrong.
     fn confirmed(&self, entry: Option<Entry>) -> u64 {
         let entry = entry.filter(|entry| seeded_bug!("index_trusted") || self.is_frame_of(*entry));
         entry.map_or(FIRST_FRAME, |entry| entry.position)
@@ -414,7 +415,7 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    /// Reads the span from a batch's header.
+    /// Reads the offset range and maximum timestamp from a batch's header.
     pub(crate) fn of(batch: &BatchView<'_>) -> Self {
         let header = batch.header();
         Self { base_offset: header.base_offset, end_offset: header.end_offset(), max_timestamp: header.max_timestamp }

@@ -27,8 +27,8 @@ impl PreallocatedSegment {
         self.file.write_at(&header.encode(), 0)
     }
 
-    /// Creates or reuses the file `spare-<number>.log`, sets its size to `bytes`, and allocates blocks for the first
-    /// `allocate` bytes.
+    /// Creates or reuses the preallocated segment file `spare-<number>.log` in `dir`, sets its size to `bytes`, and
+    /// allocates blocks for the first `allocate` bytes.
     pub(crate) fn make(fs: &dyn Fs, dir: &Path, number: u64, bytes: u64, allocate: u64) -> io::Result<Self> {
         let path = FileName::Preallocated(number).path(dir);
         let file = match fs.create(&path) {

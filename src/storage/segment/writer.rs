@@ -46,7 +46,8 @@ pub(crate) struct SegmentWriter {
     /// Buffer for writing a frame head and its batch in one call.
     scratch: Vec<u8>,
     pub(super) position: u64,
-    /// The number of bytes with allocated blocks. A store below this position cannot hit a full disk.
+    /// The number of bytes at the start of the segment file that have allocated disk blocks. A write through the memory
+    /// map below this position cannot hit a full disk.
     pub(super) allocated: u64,
     /// The byte position up to which prefaulting has been requested.
     pub(super) wanted: u64,
@@ -62,7 +63,8 @@ pub(crate) struct Tail {
     pub(crate) file: Arc<dyn File>,
     pub(crate) position: u64,
     pub(crate) end_offset: Offset,
-    /// Whether old bytes after `position` could not be cleared. If so, the next append seals the segment.
+    /// Whether recovery could not clear the stale bytes after `position`, the end of the valid frames. If so, the next
+    /// append seals the segment and starts a new one.
     pub(crate) is_frozen: bool,
 }
 
@@ -139,13 +141,13 @@ impl SegmentWriter {
         &self.segment
     }
 
-    /// Returns the number of bytes with allocated blocks.
+    /// Returns the number of bytes at the start of the segment file that have allocated disk blocks.
     pub(crate) fn allocated(&self) -> u64 {
         self.allocated
     }
 
-    /// Returns whether more pages should be prefaulted after a batch of `len` bytes, and if so, records the new target.
-    /// Returns `true` about once every [`AHEAD`] / 2 bytes.
+    /// Returns whether a background thread should prefault more pages of the segment after a batch of `len` bytes, and
+    /// if so, records the byte position to prefault up to. Returns `true` about once every [`AHEAD`] / 2 bytes.
     pub(crate) fn wants_pages(&mut self, pace: WritePattern, len: usize) -> bool {
         // A large batch is written with `pwrite`, which allocates its own pages. Zeroing them in advance on another
         // thread took up to a third of the total CPU time, which network clients need.
@@ -187,7 +189,8 @@ impl SegmentWriter {
         (needed > self.allocated).then(|| self.allocated..needed.max(self.allocated + step).min(bytes))
     }
 
-    /// Allocates blocks for the range, so that a store into it cannot hit a full disk.
+    /// Allocates disk blocks for a byte range of the segment file, so that a write through the memory map cannot hit a
+    /// full disk.
     pub(crate) fn reserve(&mut self, range: Range<u64>) -> io::Result<()> {
         let end = range.end;
         self.file.allocate(range)?;
@@ -266,7 +269,8 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Stores a frame's head after its payload has been stored: the CRC first and the commit word last.
+    /// Writes a frame's head to the memory map, after its payload. The CRC is written first, and the 8 bytes that make
+    /// the frame valid are written last.
     fn store_head(&mut self, place: FrameLocation, head: Head) {
         self.map.store(place.position + frame::CRC_AT as u64, &head.tail());
         self.map.store_word(place.position, head.word(place));
