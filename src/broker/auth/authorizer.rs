@@ -137,7 +137,7 @@ impl AccessControl {
         self.super_users.contains(principal)
     }
 
-    /// Returns whether a principal that has `Alter` on the cluster may also change access settings, such as ACLs.
+    /// Returns whether a principal that has `Alter` on the cluster may also change the ACLs.
     ///
     /// While authorization is off, every principal has `Alter`, so this method allows only super users. Otherwise the
     /// first client to connect could lock out or impersonate the others.

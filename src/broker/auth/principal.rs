@@ -70,6 +70,7 @@ impl FromStr for Principal {
     type Err = Error;
 
     /// Parses a principal in the form `type:name`, such as `User:alice`.
+    ///
     /// # Errors
     /// [`Error::InvalidConfig`] if the text has no colon, or the type or name is empty.
     fn from_str(text: &str) -> Result<Self> {

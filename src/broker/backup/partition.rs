@@ -313,7 +313,9 @@ impl<'a> PartitionCopy<'a> {
         Ok(true)
     }
 
-    /// Copies a segment up to its end or the end of the log, distinguishing corruption from an incomplete write.
+    /// Copies the segment with base offset `base` to the backup, up to its end or the end of the log, distinguishing
+    /// corruption from an incomplete write. `next` is the base offset of the following segment, and `control` holds the
+    /// offset up to which the source log is known to be fsynced.
     fn copy_segment(
         &mut self,
         (file, path): (&dyn File, &Path),
@@ -365,7 +367,8 @@ impl<'a> PartitionCopy<'a> {
         Ok(())
     }
 
-    /// Reports the offsets from the end of the copy up to `to` as lost, if there are any.
+    /// Records the offsets from the end of the backup up to `to` as lost to corruption of the file `path`, if there are
+    /// any. Fails if the backup is not allowed to skip corrupt data.
     fn skip_to(&mut self, to: Offset, path: &Path, reason: &'static str) -> Result<()> {
         if to > self.end {
             let damage =
@@ -390,7 +393,8 @@ impl<'a> PartitionCopy<'a> {
         data_dir::segments(self.files.from, &self.source, self.owner)
     }
 
-    /// Lists the source's segments with their headers, or returns `None` if one disappears meanwhile.
+    /// Lists the segments of the partition that is being backed up with their headers, or returns `None` if one
+    /// disappears meanwhile.
     fn list_source_segments(&self) -> Result<Option<Vec<Listed>>> {
         let read = |(base, path): (Offset, PathBuf)| {
             Ok(self.open(base, &path)?.map(|(_, header)| Listed { base, path, header }))
@@ -398,7 +402,8 @@ impl<'a> PartitionCopy<'a> {
         self.list()?.into_iter().map(read).collect()
     }
 
-    /// Reads the source's producer snapshots, or returns `None` if one disappears meanwhile.
+    /// Reads the producer state snapshot files of the partition that is being backed up, by offset. Returns `None` if
+    /// one disappears meanwhile.
     fn read_snapshots(&self) -> Result<Option<BTreeMap<Offset, Vec<u8>>>> {
         let names = data_dir::list(self.files.from, &self.source)?.unwrap_or_default();
         let read = |name: &String| match FileName::parse(name)? {
@@ -410,7 +415,8 @@ impl<'a> PartitionCopy<'a> {
         names.iter().filter_map(read).collect()
     }
 
-    /// Opens a segment of the source and reads its header, or returns `None` if it does not exist.
+    /// Opens a segment file of the partition that is being backed up and reads its header, or returns `None` if the
+    /// file does not exist.
     fn open(&self, base: Offset, path: &Path) -> Result<Option<Opened>> {
         let Some(file) = self.files.open_source(path)? else { return Ok(None) };
         match Header::read(&*file, base, self.owner).map_err(|e| Error::io("read", path, e))? {
@@ -422,13 +428,14 @@ impl<'a> PartitionCopy<'a> {
         }
     }
 
-    /// Opens a segment of the source if it still has this header.
+    /// Opens the segment file at `path` if its header still equals `header`. Returns `None` if the broker has replaced
+    /// or deleted the file.
     fn open_unchanged(&self, header: &Header, path: &Path) -> Result<Option<Arc<dyn File>>> {
         Ok(self.open(header.base_offset, path)?.filter(|(_, now)| *now == Ok(*header)).map(|(file, _)| file))
     }
 
-    /// Completes the copy as a cleanly closed log and fsyncs it. Adds its size to `bytes` and its corrupt ranges to
-    /// `skipped`.
+    /// Completes the partition's backup as a cleanly closed log and fsyncs it. Adds its size to `bytes`, and the
+    /// corrupt ranges that were left out to `skipped`.
     pub(super) fn finish(mut self, bytes: &mut u64, skipped: &mut Vec<Corruption>) -> Result<()> {
         let files = self.files;
         let mut recovery_point = RecoveryPoint { offset: self.end, segment: self.end, position: FIRST_FRAME };
@@ -464,7 +471,7 @@ impl<'a> PartitionCopy<'a> {
         files.sync_dir(&self.target)
     }
 
-    /// Removes the copy.
+    /// Removes this partition's directory from the backup.
     pub(super) fn discard(self) -> Result<()> {
         self.files.to.remove_dir(&self.target).map_err(|e| Error::io("remove", &self.target, e))
     }

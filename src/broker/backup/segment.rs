@@ -15,28 +15,29 @@ use crate::storage::scanner::FrameScanner;
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::Header;
 
-/// Size of the first read in bytes. It is small because usually little has been appended since the previous call.
+/// Number of bytes that are scanned first when the backup of a segment is extended. It is small because usually little
+/// has been appended since the previous extension.
 const FIRST_READ: u64 = 32 << 10;
-/// Bytes that are copied in one write.
+/// Maximum number of bytes of a segment that the backup copies in one write.
 const CHUNK: u64 = 1 << 20;
 
-/// The copy of one segment file.
+/// The backup of one segment file, which is extended as the original grows.
 #[derive(Debug)]
 pub(super) struct SegmentCopy {
     /// The header of the segment file that is being copied.
     pub(super) header: Header,
     path: PathBuf,
-    /// The byte position after the last copied frame.
+    /// The byte position in the segment file after the last batch that was copied to the backup.
     pub(super) position: u64,
     /// The offset after the last copied batch.
     pub(super) end: Offset,
     /// Whether the source segment is sealed and has been copied completely.
     pub(super) is_sealed: bool,
-    /// Corrupt ranges that were left out.
+    /// Corrupt offset ranges of the original segment that were left out of the backup.
     pub(super) skipped: Vec<Corruption>,
 }
 
-/// The kinds of batches that have been copied.
+/// Whether a partition's backup contains batches with producer IDs, and whether it contains transactional batches.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct BatchKinds {
     pub(super) producer_ids: bool,
@@ -44,14 +45,15 @@ pub(super) struct BatchKinds {
 }
 
 impl SegmentCopy {
-    /// Creates an empty copy at `path`.
+    /// Creates an empty file at `path` for the backup of the segment that has this `header`.
     pub(super) fn create(files: Files<'_>, path: PathBuf, header: Header) -> Result<Self> {
         files.to.create(&path).map_err(|e| Error::io("create", &path, e))?;
         Ok(Self { header, path, position: FIRST_FRAME, end: header.base_offset, is_sealed: false, skipped: Vec::new() })
     }
 
-    /// Copies frames up to the first invalid one and returns why that frame is invalid, or `None` if the segment is
-    /// sealed.
+    /// Copies the new frames (batches with their on-disk framing) of the segment file `source` to the backup, and notes
+    /// their kinds in `seen`. Stops at the first invalid frame and returns why it is invalid, or `None` at the end of a
+    /// sealed segment.
     pub(super) fn extend(
         &mut self,
         files: Files<'_>,
@@ -78,7 +80,8 @@ impl SegmentCopy {
         Ok(invalid)
     }
 
-    /// Advances over the valid frames that end before byte `limit`.
+    /// Advances `position` over the valid frames (batches with their on-disk framing) of `source` that end before byte
+    /// `limit`, without copying them. Returns why the next frame is invalid, or `None` at the end of a sealed segment.
     fn scan(&mut self, source: &dyn File, limit: u64, seen: &mut BatchKinds) -> io::Result<Option<&'static str>> {
         let visible = Header { bytes: limit.min(self.header.bytes), ..self.header };
         let mut window = FrameScanner::new(source, &visible);
@@ -103,10 +106,10 @@ impl SegmentCopy {
         Ok(None)
     }
 
-    /// Writes the header, fsyncs the file and returns its size.
+    /// Writes the segment header to the backup file, fsyncs the file and returns the size of its contents.
     ///
-    /// The last segment of a log keeps space for the pad frame that seals it, so that a broker can use it as the active
-    /// segment. An empty segment keeps its full size, because any batch must fit into it.
+    /// The last segment of a log (`is_last`) keeps space for the end marker that seals it, so that a broker can use it
+    /// as the active segment. An empty segment keeps its full size, because any batch must fit into it.
     pub(super) fn finish(&self, files: Files<'_>, is_last: bool) -> Result<u64> {
         let bytes = match self.header.compacted {
             None if !is_last => self.position,
@@ -128,8 +131,8 @@ impl SegmentCopy {
     }
 }
 
-/// Returns whether the commit word of the frame at byte `position` is zero, which means that no frame has been
-/// completely written there.
+/// Returns whether the 8 bytes at `position` in a segment file are zero. The broker writes a frame's first 8 bytes
+/// last, so zeros mean that no batch has been completely written there.
 fn is_blank(source: &dyn File, position: u64) -> io::Result<bool> {
     let mut commit_word = [0; 8];
     source.read_at(&mut commit_word, position)?;
