@@ -233,7 +233,7 @@ impl Drop for Listener {
 
 impl fmt::Debug for Listener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Port").field("addr", &self.address).finish_non_exhaustive()
+        f.debug_struct("Listener").field("addr", &self.address).finish_non_exhaustive()
     }
 }
 

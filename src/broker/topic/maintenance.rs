@@ -589,7 +589,7 @@ fn size_of(fs: &dyn Fs, topics: &Path) -> io::Result<u64> {
 
 impl fmt::Debug for Maintenance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Housekeeper").field("interval", &self.interval).finish_non_exhaustive()
+        f.debug_struct("Maintenance").field("interval", &self.interval).finish_non_exhaustive()
     }
 }
 

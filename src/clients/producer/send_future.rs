@@ -117,7 +117,7 @@ impl Future for SendFuture {
 
 impl fmt::Debug for SendFuture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Ticket")
+        f.debug_struct("SendFuture")
             .field("partition", self.receipt.accumulator.partition().name())
             .field("outcome", &self.receipt.completion.outcome(self.receipt.index))
             .finish_non_exhaustive()

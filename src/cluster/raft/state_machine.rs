@@ -626,7 +626,7 @@ impl ShardState {
 
 impl fmt::Debug for ShardState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Ledger").field("shard", &self.shard).finish_non_exhaustive()
+        f.debug_struct("ShardState").field("shard", &self.shard).finish_non_exhaustive()
     }
 }
 

@@ -256,6 +256,9 @@ impl TopicConfig {
     }
 
     /// Checks that every setting is within its limits.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`], which names the setting, its value and the limit.
     pub fn check(&self) -> Result<()> {
         let refuse = |setting, value: String, limit: String| Err(Error::InvalidConfig { setting, value, limit });
         if !(1..=PARTITIONS_MAX).contains(&self.partitions) {

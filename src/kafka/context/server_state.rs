@@ -93,7 +93,7 @@ impl ServerState {
 
 impl fmt::Debug for ServerState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Served").field("broker", &self.broker).finish_non_exhaustive()
+        f.debug_struct("ServerState").field("broker", &self.broker).finish_non_exhaustive()
     }
 }
 
