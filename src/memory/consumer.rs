@@ -53,8 +53,8 @@ impl<T> ConsumerBuilder<T> {
 
     /// Starts a new group at the oldest value that the topic still retains. Has no effect if the group already exists.
     ///
-    /// This can exclude up to a quarter of a full topic, which producers may be about to overwrite. It never excludes a
-    /// value that another group has yet to read.
+    /// If the topic is full, the group may start up to a quarter of the capacity later, because producers may be about to
+    /// overwrite the oldest values. It never starts after a value that another group has yet to read.
     pub fn from_oldest(mut self) -> Self {
         self.joining.start = Start::Oldest;
         self

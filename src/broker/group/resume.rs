@@ -25,8 +25,8 @@ pub(crate) struct ResumePoints {
 }
 
 impl ResumePoints {
-    /// Collects the positions at which `group` continues in partitions without a committed offset. The result is empty
-    /// if the group has never committed, so such a group starts like a new group each time.
+    /// Collects where `group` should resume in the partitions for which it has no committed offset. The result is empty
+    /// if the group has never committed, so such a group counts as new whenever its first member joins.
     pub(crate) fn new(group: &str, commits: &BTreeMap<Key, Committed>, resumes: &BTreeMap<Key, Resume>) -> Self {
         let resumes: Vec<_> = resumes.iter().filter(|(key, _)| &*key.group == group).collect();
         if resumes.is_empty() {

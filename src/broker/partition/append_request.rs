@@ -49,7 +49,7 @@ impl Completion {
         })
     }
 
-    /// Returns whether the append has succeeded or failed.
+    /// Returns whether the append has finished, with either outcome.
     pub(crate) fn is_known(&self) -> bool {
         self.outcome.get().is_some()
     }

@@ -40,7 +40,7 @@ pub(crate) struct Subscription {
     first_shape: Option<Vec<(TopicId, PartitionId)>>,
     /// Topics that match a predicate but cannot be opened, with their errors.
     unopened: BTreeMap<TopicName, Error>,
-    /// Topics that match a predicate but cannot be opened, and for which the consumer has not had an event yet.
+    /// Topics that match a predicate but cannot be opened, and whose error has not yet been reported to the application.
     unreported: Vec<(TopicName, Error)>,
     /// The time, as broker uptime, of the next attempt to open the unavailable topics.
     retry_at: Option<Duration>,

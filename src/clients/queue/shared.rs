@@ -283,8 +283,8 @@ impl Shared {
         self.required_sync_offset(end).map_or(Ok(()), |end| self.table.changelog().sync_to(end))
     }
 
-    /// Waits asynchronously until the acks before offset `end` of the queue's state topic are durable enough; see
-    /// [`wait_for`](Self::wait_for).
+    /// Waits asynchronously until the acks before offset `end` of the queue's state topic are as durable as
+    /// `ack_durability` requires. This is the async form of [`wait_for`](Self::wait_for).
     pub(crate) async fn wait_for_async(&self, end: Offset) -> Result<()> {
         let Some(end) = self.required_sync_offset(end) else { return Ok(()) };
         self.table.changelog().until_synced(end).await

@@ -221,7 +221,9 @@ impl Table {
         let key = (topic, name.to_owned());
         let Self { next, names } = self;
         if !names.contains_key(&key) && names.keys().filter(|(of, _)| *of == topic).count() >= NAMES_MAX {
-            let limit = format!("a topic has at most {NAMES_MAX} names and they never expire; reuse an existing name");
+            let limit = format!(
+                "a topic has at most {NAMES_MAX} producer names, and they never expire; reuse an existing name"
+            );
             return Err(Error::InvalidConfig { setting: "producer name", value: name.into(), limit });
         }
         let mut new_id = || {

@@ -56,7 +56,7 @@ impl Ring {
             Ok::<_, Error>(meter)
         })?;
         let Self { producers, consumers, capacity, .. } = self;
-        let what = format!("from {producers} to {consumers} thread(s) through {capacity} places");
+        let what = format!("from {producers} producer(s) to {consumers} consumer(s) through {capacity} slots");
         self.plot.print_and_plot(&meter.report(what, size_of::<u64>()), output)
     }
 }
