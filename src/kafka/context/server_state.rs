@@ -78,12 +78,14 @@ impl ServerState {
         self.nodes.as_ref()
     }
 
-    /// Returns the broker-wide instance of `T`, creating it on first use. See [`RequestContext::of_broker`].
+    /// Returns the broker-wide instance of `T`, creating it on first use.
+    /// See [`RequestContext::of_broker`](super::RequestContext::of_broker).
     pub(crate) fn of_broker<T: Any + Send + Sync>(&self, make: impl FnOnce() -> T) -> Arc<T> {
         self.extensions.get_or_insert(make)
     }
 
-    /// Runs blocking `work` without delaying other requests. See [`RequestContext::blocking`].
+    /// Runs blocking `work` without delaying other requests.
+    /// See [`RequestContext::blocking`](super::RequestContext::blocking).
     pub(crate) async fn blocking<R: Send>(&self, work: impl FnOnce() -> R + Send) -> R {
         let (mut work, mut done) = (Some(work), None);
         self.host.block(&mut || done = work.take().map(|work| work())).await;

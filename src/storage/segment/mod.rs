@@ -1,7 +1,8 @@
 //! Segment files. A segment has a fixed size from its creation, and consists of a header page followed by frames.
 //!
 //! Readers share a [`Segment`] and read through its memory map. The appender has exclusive use of the
-//! [`SegmentWriter`]. Small batches are stored through the map and large ones are written with `write_at`; both go to
+//! [`SegmentWriter`](writer::SegmentWriter).
+//! Small batches are stored through the map and large ones are written with `write_at`; both go to
 //! the same page cache. If the platform has no unified page cache, or a store could hit a full disk, all batches use
 //! `write_at`.
 
