@@ -389,7 +389,7 @@ mod tests {
             (0..NAMES_MAX).map(|number| ((ORDERS, number.to_string()), ProducerIdAndEpoch { ids: vec![0], epoch: 0 }));
         table.names.extend(known);
         let rejection = table.open(ORDERS, "more").expect_err("one too many");
-        assert!(rejection.to_string().contains("10000 names"), "{rejection}");
+        assert!(rejection.to_string().contains("10000 producer names"), "{rejection}");
         table.open(ORDERS, "7").expect("a known one");
         table.open(TopicId(2), "more").expect("another topic's");
     }
