@@ -230,7 +230,7 @@ fn min_free_bytes_is_enforced_and_named_in_error() {
     };
     let Error::StorageFull { free, needed, min_free, .. } = error else { panic!("{error}") };
     assert!(min_free == floor && free < floor + needed, "{free} free, {needed} needed, {min_free} reserved");
-    assert!(error.to_string().contains("min_free_bytes = 1048576"), "{error}");
+    assert!(error.to_string().contains("1048576 bytes must stay free (min_free_bytes)"), "{error}");
     let used: usize = fs.files().iter().map(|path| fs.read_file(path).expect("the file exists").len()).sum();
     assert!(used as u64 <= floor, "{used} bytes of 2 MiB are used");
     // Sends succeed again after the disk grows.

@@ -200,7 +200,7 @@ fn alter_applies_to_open_handles_and_is_durable() {
     let mut producer = topic.producer().expect("a producer");
     let value = vec![b'x'; 20_000];
     let refused = producer.send(Record::new(&value).key(b"k")).expect_err("too large");
-    assert!(refused.to_string().contains("Topic::alter"), "{refused}");
+    assert!(refused.to_string().contains("max.message.bytes is 16000"), "{refused}");
     let alter = |config: &mut TopicConfig| {
         (config.segment_bytes, config.max_message_bytes) = (4 * SMALL, 30_000);
         config.retention = Retention::bytes(1 << 30).age(Duration::from_secs(60));
