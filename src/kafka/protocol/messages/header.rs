@@ -52,6 +52,7 @@ pub(crate) fn response_frame<'a, M: Message<'a>>(correlation_id: i32, response: 
 }
 
 /// Encodes a request frame: the length, the header and the body.
+#[allow(dead_code, reason = "only the client of the CLI, tests and fuzz targets send requests")]
 pub(crate) fn request_frame<'a, M: Message<'a>>(
     correlation_id: i32,
     client_id: Option<&str>,
@@ -72,6 +73,7 @@ pub(crate) fn request_frame<'a, M: Message<'a>>(
 }
 
 /// Reads what follows the length of a [`response_frame`]: the correlation id and the body.
+#[allow(dead_code, reason = "only the client of the CLI, tests and fuzz targets send requests")]
 pub(crate) fn read_response<'a, M: Message<'a>>(reader: &mut Reader<'a>, version: i16) -> Result<(i32, M), WireError> {
     let correlation_id = reader.i32()?;
     if version >= M::FLEXIBLE_FROM && M::KEY != API_VERSIONS {
