@@ -15,6 +15,7 @@ pub(crate) mod append_times;
 pub(crate) mod segments;
 pub(crate) mod sync_retry;
 pub(crate) mod flush;
+pub(crate) mod sync_many;
 pub(crate) mod until_durable;
 pub(crate) mod writer;
 pub(crate) mod proxy;
