@@ -25,6 +25,8 @@ use crate::common::config::{COMPACTION_MEMORY_DEFAULT, OnCorruption, TopicConfig
 use crate::common::error::{Error, Result};
 use crate::log::Workers;
 use crate::log::alert::Alerts;
+use crate::log::wal::Wal;
+use crate::log::wal::files::WalSpec;
 use crate::platform::fs::{Disk, Fs, Simulated};
 use crate::platform::sync::AtomicBool;
 use crate::platform::sync::plain::Mutex;
@@ -374,10 +376,14 @@ impl BrokerBuilder {
         let limiter = Arc::new(QuotaManager::new(clock.clone()));
         let watcher: Weak<QuotaManager> = Arc::downgrade(&limiter);
         clock.watch(watcher);
+        let (alerts, partitions) = (Arc::new(Alerts::new()), meta.partition_counts());
+        let exists = |(topic, partition)| partitions.get(&topic).is_some_and(|count| partition < *count);
+        let wal = WalSpec { fs: Arc::clone(&fs), dir: dir.clone(), min_free, budget: disk_budget };
+        let wal = Wal::open(wal, &clock, &alerts, exists)?;
         let context = Arc::new(BrokerContext {
             meta,
             maintenance,
-            alerts: Arc::new(Alerts::new()),
+            alerts,
             producer_ids: ProducerIds::new(Arc::clone(&fs), dir.clone()),
             replication: OnceLock::new(),
             transaction_coordinator: OnceLock::new(),
@@ -389,7 +395,7 @@ impl BrokerBuilder {
             request_memory,
             guard: Arc::new(AccessControl::new(guard)),
             limiter,
-            workers: Workers::new(),
+            workers: Workers::with_wal(wal, is_node),
             linger_timer: Arc::new(partition::linger::linger_timer()),
             closer: Worker::new("headwater-close", |close: Box<dyn FnOnce() + Send>| close()),
             is_closed: AtomicBool::new(false),

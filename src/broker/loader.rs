@@ -1,8 +1,8 @@
 //! Opens stored topics and offsets after a restart, so that they get housekeeping even if no client uses them.
 //!
 //! Topics and committed offsets are opened lazily, which keeps startup fast. Housekeeping sees only what is open. Its
-//! first pass therefore opens the offsets, every topic with retention or compaction, and every topic with committed
-//! offsets (to monitor consumer lag). They then stay open.
+//! first pass therefore opens the offsets, every topic with retention or compaction, every topic with committed
+//! offsets (to monitor consumer lag), and every topic with entries in the shared write-ahead log. They then stay open.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -35,7 +35,8 @@ impl Broker {
     pub(super) fn resume_housekeeping(&self, is_node: bool) {
         let context = self.registry.context();
         let has_topics = context.meta.topics().iter().any(|(_, entry)| has_cleanup(&entry.config));
-        if is_node || has_topics || Changelog::exists(&self.registry, OFFSETS_TOPIC) {
+        let has_wal = context.workers.wal.as_ref().is_some_and(|wal| !wal.inherited_topics().is_empty());
+        if is_node || has_topics || has_wal || Changelog::exists(&self.registry, OFFSETS_TOPIC) {
             let (registry, groups) = (Arc::clone(&self.registry), Arc::clone(&self.groups));
             let loader = self.service(|| BrokerLoader { registry, groups, is_node, is_ended: AtomicBool::new(false) });
             let loader: Weak<BrokerLoader> = Arc::downgrade(&loader);
@@ -69,7 +70,9 @@ impl Loader for BrokerLoader {
             Err(Error::NotCoordinator { .. }) => Default::default(),
             Err(error) => (Default::default(), Some(error)),
         };
-        let is_wanted = |entry: &Entry| has_cleanup(&entry.config) || committed.contains(&entry.id);
+        let in_wal = context.workers.wal.as_ref().map(|wal| wal.inherited_topics()).unwrap_or_default();
+        let is_wanted =
+            |entry: &Entry| has_cleanup(&entry.config) || committed.contains(&entry.id) || in_wal.contains(&entry.id);
         // A partition holds two file descriptors. A quarter of the limit is left for segment rolls, connections and the
         // application.
         let open = context.maintenance.open_partitions();

@@ -132,6 +132,14 @@ pub enum Alert {
         /// The path of the file that was rebuilt.
         path: PathBuf,
     },
+    /// A file of the shared write-ahead log is corrupt. Its valid entries are still used. If the machine lost power,
+    /// acknowledged records that only the corrupt part held are lost, and their offsets may be reused.
+    WalCorrupt {
+        /// The corrupt file.
+        path: PathBuf,
+        /// The byte position of the first corrupt data in the file.
+        position: u64,
+    },
 }
 
 impl fmt::Display for Alert {
@@ -187,6 +195,10 @@ impl fmt::Display for Alert {
             }
             Self::FileRebuilt { partition, path } => {
                 write!(f, "{} of {partition} was missing or unusable and was rebuilt from the log", path.display())
+            }
+            Self::WalCorrupt { path, position } => {
+                let risk = "acknowledged records may be lost if the machine lost power";
+                write!(f, "the write-ahead log {} is corrupt at byte {position}; {risk}", path.display())
             }
         }
     }

@@ -1,9 +1,8 @@
-//! Group commit: one fsync serves every thread that is waiting for it.
+//! The fsyncs of one log's own files, and the two offsets that they advance.
 //!
-//! The first waiter becomes the leader and fsyncs everything appended so far. Threads that arrive during the fsync form
-//! the next group, and one of them leads it. No timer or background thread is needed. Before its fsync, a leader
-//! briefly waits for the threads of the previous group to return. Otherwise the writers would split into two
-//! alternating groups, each waiting for the other's fsync.
+//! The *flushed offset* is the end of what is fsynced in the log's segments. Recovery points, retention and compaction
+//! depend on it. The *durable offset* is the end of what survives a power loss, and acks depend on it. It is ahead of the
+//! flushed offset while the newest records are fsynced only in the shared write-ahead log.
 //!
 //! A failed fsync marks the log as failed. The kernel may drop the pages that it could not write and report success
 //! next time, so the fsync is not retried and nothing more is acked (PostgreSQL's "fsyncgate" of 2018). `sync_retry`
@@ -19,10 +18,10 @@ use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::alert::Alert;
 use crate::log::failure::LogFailure;
+use crate::log::group_commit::{GroupCommit, Turn};
 use crate::log::sync_retry::{self, SyncRetry};
-use crate::platform::sync::plain::{Condvar, Mutex};
-use crate::platform::sync::{AtomicBool, AtomicU64, Ordering, fence, yield_now};
-use crate::platform::time::Deadline;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, AtomicU64, Ordering, fence};
 use crate::ring::Notify;
 use crate::storage::control_file::{Control, ControlFile, RecoveryPoint, ShutdownState};
 use crate::storage::file_name::CONTROL;
@@ -33,20 +32,16 @@ use crate::storage::segment::{FIRST_FRAME, Segment};
 /// be mistaken for unsynced ones.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The maximum time that a group commit leader waits for other threads to join before it starts the fsync. This is
-/// enough for a thread that was just woken to append again, so it need not grow on a slow disk.
-const GATHERING_MAX: Duration = Duration::from_micros(500);
-
-/// The group commit state of one log: its flushed offset, the threads that wait for it, and the control file.
+/// The fsync state of one log: its durable and flushed offsets, the threads that wait for them, and the control file.
 #[derive(Debug)]
 pub(crate) struct Flush {
     durable: AtomicU64,
+    flushed: AtomicU64,
     failure: OnceLock<LogFailure>,
     retry: SyncRetry,
-    /// Whether a thread is leading a group commit, and which segments need an fsync. The lock is never held during I/O.
+    /// The part of the log that needs an fsync. The lock is never held during I/O, and may be taken under that of `group`.
     state: Mutex<State>,
-    /// Wakes the threads that wait for the current group commit leader to finish its fsync.
-    leader_done: Condvar,
+    group: GroupCommit,
     /// Wakes async waiters, and readers that see only durable records.
     synced: Notify,
     /// The control file and its last written state. This lock is taken by the group commit leader, by the first append,
@@ -88,19 +83,29 @@ pub(crate) enum InitialState {
 
 #[derive(Debug, Default)]
 struct State {
-    has_leader: bool,
-    /// The number of threads that have started to wait since the last fsync began.
-    waiting: usize,
-    /// The number of threads that the next group commit leader waits for. It is the number that were waiting when the
-    /// last fsync ended, including those whose records that fsync covered.
-    expected_waiters: usize,
-    /// How long the next group commit leader waits for other threads to join: half the duration of the last fsync, up
-    /// to `GATHERING_MAX`.
-    gather_timeout: Duration,
+    /// The segment and byte position of the durable offset.
+    durable: RecoveryPoint,
+    /// Whether data that a crashed process left in the page cache still awaits its first fsync.
+    is_unsettled: bool,
     /// The segments that may have unsynced bytes, in offset order. The last one is the active segment.
     unsynced: VecDeque<Arc<Segment>>,
     /// Whether a segment file was added since the last fsync of the directory.
     needs_dir_sync: bool,
+}
+
+/// The frames of a log that are not durable yet, all of which are in its active segment.
+#[derive(Debug)]
+pub(super) struct Unsynced {
+    pub(super) segment: Arc<Segment>,
+    /// The position of the first of these frames.
+    pub(super) from: RecoveryPoint,
+}
+
+impl Unsynced {
+    /// Returns the size of the frames in bytes.
+    pub(super) fn bytes(&self) -> u64 {
+        self.segment.committed().saturating_sub(self.from.position)
+    }
 }
 
 #[derive(Debug)]
@@ -123,8 +128,6 @@ struct ControlFileState {
     is_marked_open: bool,
     /// Whether the control file marks the log as cleanly closed.
     is_clean: bool,
-    /// Whether data that a crashed process left in the page cache still awaits its first fsync.
-    is_unsettled: bool,
     is_failed: bool,
     /// Whether the control file must no longer be written, because another broker may own the data directory.
     is_abandoned: bool,
@@ -136,10 +139,11 @@ impl Flush {
     pub(crate) fn new(checkpoint: ControlFile, durable: RecoveryPoint, found: InitialState) -> Self {
         Self {
             durable: AtomicU64::new(durable.offset),
+            flushed: AtomicU64::new(durable.offset),
             failure: OnceLock::new(),
             retry: SyncRetry::default(),
-            state: Mutex::new(State::default()),
-            leader_done: Condvar::new(),
+            state: Mutex::new(State { durable, ..State::default() }),
+            group: GroupCommit::default(),
             synced: Notify::symmetric(),
             control: Mutex::new(ControlFileState {
                 checkpoint,
@@ -151,7 +155,6 @@ impl Flush {
                 frozen: None,
                 is_marked_open: found == InitialState::Open,
                 is_clean: found == InitialState::Clean,
-                is_unsettled: false,
                 is_failed: false,
                 is_abandoned: false,
             }),
@@ -163,10 +166,45 @@ impl Flush {
         }
     }
 
-    /// Returns the flushed offset: the offset after the last fsynced record.
+    /// Returns the durable offset: the offset after the last record that survives a power loss.
     pub(crate) fn durable(&self) -> Offset {
-        // Acquire: pairs with the Release in `lead`, which comes after the sync.
+        // Acquire: pairs with the Release in `advance_durable` and `lead`, which come after the sync.
         self.durable.load(Ordering::Acquire)
+    }
+
+    /// Returns the flushed offset: the offset after the last record that is fsynced in the log's own files.
+    pub(crate) fn flushed(&self) -> Offset {
+        // Acquire: pairs with the Release in `lead`, which comes after the sync.
+        self.flushed.load(Ordering::Acquire)
+    }
+
+    /// Records that the log is durable up to `end`. The caller must then notify [`synced`](Self::synced).
+    pub(super) fn advance_durable(&self, end: RecoveryPoint) {
+        let mut state = self.state.lock();
+        if (end.offset, end.segment) >= (state.durable.offset, state.durable.segment) {
+            state.durable = end;
+        }
+        // Release: pairs with the Acquire in `durable`.
+        self.durable.fetch_max(end.offset, Ordering::Release);
+    }
+
+    /// Returns the frames that the shared write-ahead log would have to copy, or `None` if a copy of frames is not
+    /// enough to make the log durable. That is so after a roll, a process crash or a failed fsync.
+    pub(super) fn unsynced(&self) -> Option<Unsynced> {
+        // Acquire: pairs with the Release in `abandon`.
+        if self.failure().is_some() || self.retry.must_rewrite() || self.is_abandoned.load(Ordering::Acquire) {
+            return None;
+        }
+        let state = self.state.lock();
+        let is_simple = state.unsynced.len() == 1 && !state.is_unsettled || seeded_bug!("wal_after_roll");
+        let segment = Arc::clone(state.unsynced.back().filter(|_| is_simple)?);
+        let base = segment.base_offset();
+        let from = match state.durable {
+            durable if durable.segment == base => durable,
+            durable if durable.offset == base => RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME },
+            _ => return None,
+        };
+        Some(Unsynced { segment, from })
     }
 
     /// Returns the reason why the log rejects appends, if it has failed or was deleted.
@@ -182,7 +220,7 @@ impl Flush {
     /// Fsyncs the whole log if an earlier fsync failed on a full disk. The writer calls this before each append.
     pub(crate) fn resume_after_full_disk(&self, log: &Log) -> Result<()> {
         if self.retry.must_rewrite() {
-            self.lead_until(log, |_| self.durable() >= log.end() && !self.retry.is_failing())?;
+            self.lead_until(log, |_| self.flushed() >= log.end() && !self.retry.is_failing())?;
             self.retry.resume();
         }
         Ok(())
@@ -199,7 +237,7 @@ impl Flush {
         self.state.lock().unsynced.back().cloned()
     }
 
-    /// Returns the [`Notify`] that fires when the flushed offset advances or the log fails.
+    /// Returns the [`Notify`] that fires when the durable offset advances or the log fails.
     pub(crate) fn synced(&self) -> &Notify {
         &self.synced
     }
@@ -249,21 +287,21 @@ impl Flush {
     /// Blocks until all records below `offset` are fsynced. Background flushes use this, because it does not count in
     /// `syncs_awaited`, the number of fsyncs that producers waited for.
     pub(crate) fn sync_to_uncounted(&self, log: &Log, offset: Offset) -> Result<()> {
-        if self.durable() >= offset {
+        if self.flushed() >= offset {
             return Ok(());
         }
-        self.lead_until(log, |_| self.durable() >= offset)
+        self.lead_until(log, |_| self.flushed() >= offset)
     }
 
     /// Fsyncs all appended records, without counting the call in `syncs_awaited`. After a process crash, this runs the
     /// first fsync even if there are no unsynced records, because compaction cannot start before it.
     pub(crate) fn catch_up(&self, log: &Log) -> Result<()> {
-        let end = log.end();
-        if self.control.lock().is_unsettled {
-            // The directory needs an fsync until the first one after opening has run.
-            self.lead_until(log, |state| !state.needs_dir_sync)?;
-        }
-        self.sync_to_uncounted(log, end)
+        self.catch_up_to(log, log.end())
+    }
+
+    /// Fsyncs the records below `end`, as [`catch_up`](Self::catch_up) does for all records.
+    pub(super) fn catch_up_to(&self, log: &Log, end: Offset) -> Result<()> {
+        self.lead_until(log, |state| !state.is_unsettled && self.flushed() >= end)
     }
 
     /// Fsyncs the sealed segments and closes their files. This is needed when the log rolls and no append follows,
@@ -273,54 +311,23 @@ impl Flush {
     }
 
     fn lead_until(&self, log: &Log, is_reached: impl Fn(&State) -> bool) -> Result<()> {
-        let mut has_come = false;
-        loop {
-            let mut state = self.state.lock();
-            if is_reached(&state) {
-                return Ok(());
+        let outcome = || {
+            if is_reached(&self.state.lock()) {
+                return Some(Ok(()));
             }
-            if let Some(fence) = self.failure() {
-                return Err(fence.error(log.partition()));
-            }
+            let failure = self.failure().map(|failure| failure.error(log.partition()));
             // Acquire: pairs with the Release in `abandon`.
-            if self.is_abandoned.load(Ordering::Acquire) {
-                return Err(Error::Closed { what: "the broker" });
-            }
-            state.waiting += usize::from(!std::mem::replace(&mut has_come, true));
-            if state.has_leader {
-                self.leader_done.wait(&mut state);
-                continue;
-            }
-            state.has_leader = true;
-            drop(state);
-            let leading = FlushLeaderGuard { flush: self };
-            let served = self.gather();
-            let begun = log.spec.clock.uptime();
-            let led = self.lead(log);
-            let took = log.spec.clock.uptime().saturating_sub(begun);
-            {
-                let mut state = self.state.lock();
-                (state.expected_waiters, state.gather_timeout) = (served + state.waiting, GATHERING_MAX.min(took / 2));
-            }
-            drop(leading);
-            self.synced.notify_all();
-            led?;
-        }
-    }
-
-    /// Waits up to `gather_timeout` for the threads that shared the previous fsync to append and wait again. Returns
-    /// the number of threads that are now waiting. The next fsync covers the records of all of them.
-    fn gather(&self) -> usize {
-        // Use the system clock, because the log's clock may be a manual one.
-        let deadline = Deadline::after(self.state.lock().gather_timeout);
+            let closed = || self.is_abandoned.load(Ordering::Acquire).then_some(Error::Closed { what: "the broker" });
+            failure.or_else(closed).map(Err)
+        };
         loop {
-            {
-                let mut state = self.state.lock();
-                if state.waiting >= state.expected_waiters || deadline.left().is_none() {
-                    return std::mem::take(&mut state.waiting);
+            match self.group.join(&log.spec.clock, outcome, || self.lead(log)) {
+                Turn::Done(outcome) => return outcome,
+                Turn::Led(led) => {
+                    self.synced.notify_all();
+                    led?;
                 }
             }
-            yield_now();
         }
     }
 
@@ -334,8 +341,9 @@ impl Flush {
         // Before the sync, while `end` is still the end of the last append and is found without a scan.
         let recovery_point = point_at(end, &segments);
         if seeded_bug!("ack_before_sync") {
-            // Release: pairs with the Acquire in `durable`.
+            // Release (both): pairs with the Acquire in `durable` and `flushed`.
             self.durable.store(end, Ordering::Release);
+            self.flushed.store(end, Ordering::Release);
         }
         if let Err(error) = self.sync_or_rewrite(log, &segments, has_new_name) {
             if seeded_bug!("sync_retried") {
@@ -347,8 +355,14 @@ impl Flush {
             return Err(self.sync_failed(log, &segments, has_new_name, error));
         }
         self.retry.record_success();
-        // Release: pairs with the Acquire in `durable`.
-        self.durable.store(end, Ordering::Release);
+        // If the position is unknown, name no segment, so that the shared log takes nothing.
+        self.advance_durable(recovery_point.unwrap_or(RecoveryPoint {
+            offset: end,
+            segment: Offset::MAX,
+            position: 0,
+        }));
+        // Release: pairs with the Acquire in `flushed`.
+        self.flushed.store(end, Ordering::Release);
         let retired = self.retire(&segments);
         for segment in &retired {
             segment.retire(&*log.spec.fs);
@@ -365,7 +379,7 @@ impl Flush {
         }
         segments.iter().for_each(|segment| segment.rewrite_on_next_sync());
         sync(log, segments, has_new_name)?;
-        segments.iter().try_for_each(|segment| sync_retry::verify(segment, self.durable()))
+        segments.iter().try_for_each(|segment| sync_retry::verify(segment, self.flushed()))
     }
 
     /// Handles a failed fsync of `segments`: marks the log as failed unless the error is retriable. `has_new_name`
@@ -387,28 +401,24 @@ impl Flush {
     /// recovery point is persisted. Otherwise, recovery after a power loss could start at the old point, find a gap,
     /// and truncate the acked records.
     pub(crate) fn settle_first(&self) {
-        for segment in &self.state.lock().unsynced {
-            segment.rewrite_on_next_sync();
-        }
-        self.control.lock().is_unsettled = true;
+        let mut state = self.state.lock();
+        state.unsynced.iter().for_each(|segment| segment.rewrite_on_next_sync());
+        state.is_unsettled = true;
     }
 
     fn settle(&self, log: &Log, end: Offset, segments: &[Arc<Segment>]) -> io::Result<()> {
-        {
-            let mut changelog = self.control.lock();
-            if !changelog.is_unsettled {
-                return Ok(());
-            }
-            // Always move the recovery point to the log end: a later recovery that started before a hole would truncate
-            // the records that are acked now. If the last segment is unreadable and was skipped, use the start of the
-            // next segment.
-            let next = RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME };
-            let recovery_point = point_at(end, segments).unwrap_or(next);
-            changelog.write(log, recovery_point, ShutdownState::Open)?;
+        if !self.state.lock().is_unsettled {
+            return Ok(());
         }
+        // Always move the recovery point to the log end: a later recovery that started before a hole would truncate the
+        // records that are acked now. If the last segment is unreadable and was skipped, use the start of the next
+        // segment.
+        let next = RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME };
+        let recovery_point = point_at(end, segments).unwrap_or(next);
+        self.control.lock().write(log, recovery_point, ShutdownState::Open)?;
         self.sync_control_file()?;
-        let mut changelog = self.control.lock();
-        (changelog.is_unsettled, changelog.is_marked_open) = (false, true);
+        self.control.lock().is_marked_open = true;
+        self.state.lock().is_unsettled = false;
         Ok(())
     }
 
@@ -417,11 +427,11 @@ impl Flush {
     fn sync_control_file(&self) -> io::Result<()> {
         let mut has_failed = self.control_sync_failed.lock();
         let file = {
-            let mut changelog = self.control.lock();
-            if *has_failed && !changelog.is_abandoned {
-                changelog.checkpoint.write_again()?;
+            let mut file_state = self.control.lock();
+            if *has_failed && !file_state.is_abandoned {
+                file_state.checkpoint.write_again()?;
             }
-            changelog.checkpoint.file()
+            file_state.checkpoint.file()
         };
         let synced = file.sync_data();
         *has_failed = synced.is_err();
@@ -443,16 +453,16 @@ impl Flush {
     /// if `is_to_be_synced` is set, as it is after a segment was sealed, and otherwise in the background. A failure is
     /// harmless: an older recovery point is still true.
     fn checkpoint(&self, log: &Log, recovery_point: RecoveryPoint, is_to_be_synced: bool) {
-        let mut changelog = self.control.lock();
-        if changelog.write(log, recovery_point, ShutdownState::Open).is_err() {
+        let mut file_state = self.control.lock();
+        if file_state.write(log, recovery_point, ShutdownState::Open).is_err() {
             return;
         }
         if is_to_be_synced {
-            drop(changelog);
+            drop(file_state);
             let _ = self.sync_control_file();
-        } else if changelog.sync_due.is_none() {
-            changelog.sync_due = Some(log.spec.clock.uptime() + CHECKPOINT_INTERVAL);
-            drop(changelog);
+        } else if file_state.sync_due.is_none() {
+            file_state.sync_due = Some(log.spec.clock.uptime() + CHECKPOINT_INTERVAL);
+            drop(file_state);
             if !log.schedule_checkpoint(CHECKPOINT_INTERVAL) {
                 self.control.lock().sync_due = None; // the next sync tries again
             }
@@ -462,8 +472,8 @@ impl Flush {
     /// Fsyncs the log's control file if a delayed fsync is due at or before `now`, the uptime of the log's clock.
     pub(crate) fn sync_checkpoint(&self, now: Duration) {
         let is_due = {
-            let mut changelog = self.control.lock();
-            changelog.sync_due.take_if(|due| *due <= now).is_some() && !changelog.is_abandoned
+            let mut file_state = self.control.lock();
+            file_state.sync_due.take_if(|due| *due <= now).is_some() && !file_state.is_abandoned
         };
         if is_due {
             let _ = self.sync_control_file();
@@ -485,12 +495,12 @@ impl Flush {
     /// append after opening.
     pub(crate) fn mark_open(&self, log: &Log) -> Result<()> {
         let written = {
-            let mut changelog = self.control.lock();
-            if changelog.is_marked_open || seeded_bug!("clean_flag_kept") {
+            let mut file_state = self.control.lock();
+            if file_state.is_marked_open || seeded_bug!("clean_flag_kept") {
                 return Ok(());
             }
-            let recovery_point = changelog.recovery_point;
-            changelog.write(log, recovery_point, ShutdownState::Open)
+            let recovery_point = file_state.recovery_point;
+            file_state.write(log, recovery_point, ShutdownState::Open)
         };
         let marked = written.and_then(|()| self.sync_control_file());
         marked.map_err(|e| Error::io("mark as open", log.spec.dir.join(CONTROL), e))?;
@@ -506,22 +516,22 @@ impl Flush {
         }
         let segments: Vec<_> = self.state.lock().unsynced.iter().cloned().collect();
         let written = {
-            let mut changelog = self.control.lock();
-            if changelog.is_clean {
+            let mut file_state = self.control.lock();
+            if file_state.is_clean {
                 return Ok(()); // nothing was appended
             }
-            if segments.first().is_some_and(|first| Some(first.base_offset()) == changelog.frozen) {
+            if segments.first().is_some_and(|first| Some(first.base_offset()) == file_state.frozen) {
                 return Ok(());
             }
             let end = log.end();
             let recovery_point = match point_at(end, &segments) {
-                _ if end == changelog.recovery_point.offset => changelog.recovery_point,
+                _ if end == file_state.recovery_point.offset => file_state.recovery_point,
                 Some(recovery_point) => recovery_point,
                 // If the end position is unknown, the log stays marked as open and recovery finds the end.
                 None => return Ok(()),
             };
-            let written = changelog.write(log, recovery_point, ShutdownState::Clean);
-            changelog.is_abandoned = true;
+            let written = file_state.write(log, recovery_point, ShutdownState::Clean);
+            file_state.is_abandoned = true;
             written
         };
         match written.and_then(|()| self.sync_control_file()) {
@@ -534,7 +544,7 @@ impl Flush {
     /// Persists `start` as the log start offset, before the earlier segments are deleted. `first` is the base offset of
     /// the segment that contains `start`, and the log must be durable up to `start`.
     pub(crate) fn persist_log_start(&self, log: &Log, start: Offset, first: Offset) -> Result<()> {
-        let durable = self.durable();
+        let durable = self.flushed();
         let segments: Vec<_> = self.state.lock().unsynced.iter().cloned().collect();
         // The recovery point must not precede the log start offset.
         let not_before = match self.recovery_point() {
@@ -544,12 +554,12 @@ impl Flush {
         let unknown = || io::Error::new(io::ErrorKind::InvalidData, "the last segment cannot be read to its end");
         let write = || {
             let not_before = not_before.ok_or_else(unknown)?;
-            let mut changelog = self.control.lock();
-            let left = if changelog.is_clean { ShutdownState::Clean } else { ShutdownState::Open };
-            let is_behind = changelog.recovery_point.offset < start;
-            let recovery_point = if is_behind { not_before } else { changelog.recovery_point };
-            changelog.first_segment = changelog.first_segment.max(first);
-            changelog.write_with_start(log, start, recovery_point, left)
+            let mut file_state = self.control.lock();
+            let left = if file_state.is_clean { ShutdownState::Clean } else { ShutdownState::Open };
+            let is_behind = file_state.recovery_point.offset < start;
+            let recovery_point = if is_behind { not_before } else { file_state.recovery_point };
+            file_state.first_segment = file_state.first_segment.max(first);
+            file_state.write_with_start(log, start, recovery_point, left)
         };
         let sync = || if seeded_bug!("start_not_synced") { Ok(()) } else { self.sync_control_file() };
         let noted = write().and_then(|()| sync());
@@ -563,9 +573,10 @@ impl Flush {
     /// Returns the base offset of the segment in which recovery would start, according to the last write of the control
     /// file. Returns `None` if the log has failed, or if data left by a crashed process has not been fsynced yet.
     pub(crate) fn recovery_segment(&self) -> Option<Offset> {
-        let changelog = self.control.lock();
-        let is_known = !changelog.is_unsettled && !changelog.is_failed;
-        is_known.then_some(changelog.recovery_point.segment)
+        let is_unsettled = self.state.lock().is_unsettled;
+        let file_state = self.control.lock();
+        let is_known = !is_unsettled && !file_state.is_failed;
+        is_known.then_some(file_state.recovery_point.segment)
     }
 
     /// Fsyncs the sealed segments and moves the recovery point past them.
@@ -577,13 +588,14 @@ impl Flush {
         self.mark_open(log)?;
         // The directory needs an fsync until the first one after opening, which also covers data left by a crashed
         // process.
-        self.lead_until(log, |state| state.unsynced.len() <= 1 && !state.needs_dir_sync && self.durable() >= base)?;
-        let mut changelog = self.control.lock();
-        if changelog.is_unsettled || changelog.recovery_point.segment >= base {
+        self.lead_until(log, |state| state.unsynced.len() <= 1 && !state.needs_dir_sync && self.flushed() >= base)?;
+        let is_unsettled = self.state.lock().is_unsettled;
+        let mut file_state = self.control.lock();
+        if is_unsettled || file_state.recovery_point.segment >= base {
             return Ok(());
         }
         let behind = RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME };
-        let written = changelog.write(log, behind, ShutdownState::Open);
+        let written = file_state.write(log, behind, ShutdownState::Open);
         written.map_err(|e| Error::io("write the recovery point to", log.spec.dir.join(CONTROL), e))
     }
 
@@ -591,10 +603,10 @@ impl Flush {
     /// later recovery starts before it.
     pub(crate) fn persist_recovery_point(&self, log: &Log) -> Result<()> {
         let written = {
-            let mut changelog = self.control.lock();
-            let recovery_point = changelog.recovery_point;
-            let left = if changelog.is_clean { ShutdownState::Clean } else { ShutdownState::Open };
-            changelog.write(log, recovery_point, left)
+            let mut file_state = self.control.lock();
+            let recovery_point = file_state.recovery_point;
+            let left = if file_state.is_clean { ShutdownState::Clean } else { ShutdownState::Open };
+            file_state.write(log, recovery_point, left)
         };
         let held = written.and_then(|()| self.sync_control_file());
         held.map_err(|e| Error::io("write the recovery point to", log.spec.dir.join(CONTROL), e))
@@ -611,18 +623,14 @@ impl Flush {
     pub(crate) fn mark_deleted(&self) {
         self.failure.get_or_init(|| LogFailure::Deleted);
         self.abandon();
-        drop(self.state.lock());
-        self.leader_done.notify_all();
+        self.group.wake_all();
         self.synced.notify_all();
     }
 
     /// Releases the segments of a closed or deleted log, after waiting for any fsync in progress.
     pub(crate) fn release_segments(&self) {
-        let mut state = self.state.lock();
-        while state.has_leader {
-            self.leader_done.wait(&mut state);
-        }
-        state.unsynced.clear();
+        self.group.wait_for_leader();
+        self.state.lock().unsynced.clear();
     }
 
     /// Marks the log as failed after a write or fsync error, wakes every waiter and raises an alert. Returns the error
@@ -634,13 +642,12 @@ impl Flush {
         {
             // Record the failure so that the next open does not trust the page cache. An error is ignored here: the
             // caller already gets one, and after a reboot recovery reads from the disk anyway.
-            let mut changelog = self.control.lock();
-            changelog.is_failed = true;
-            let recovery_point = changelog.recovery_point;
-            let _ = changelog.write(log, recovery_point, ShutdownState::Fenced);
+            let mut file_state = self.control.lock();
+            file_state.is_failed = true;
+            let recovery_point = file_state.recovery_point;
+            let _ = file_state.write(log, recovery_point, ShutdownState::Fenced);
         }
-        drop(self.state.lock());
-        self.leader_done.notify_all();
+        self.group.wake_all();
         self.synced.notify_all();
         if is_first {
             let partition = log.partition().clone();
@@ -657,18 +664,6 @@ fn raise(flag: &AtomicBool) -> bool {
     // Relaxed (both): ordered by the fence. The load avoids writing the cache line when the flag is already set, which
     // is the common case.
     !flag.load(Ordering::Relaxed) && !flag.swap(true, Ordering::Relaxed)
-}
-
-/// A guard that lets another thread lead the group commit when it is dropped, including during a panic.
-struct FlushLeaderGuard<'a> {
-    flush: &'a Flush,
-}
-
-impl Drop for FlushLeaderGuard<'_> {
-    fn drop(&mut self) {
-        self.flush.state.lock().has_leader = false;
-        self.flush.leader_done.notify_all();
-    }
 }
 
 fn sync(log: &Log, segments: &[Arc<Segment>], has_new_name: bool) -> io::Result<()> {
@@ -732,33 +727,9 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::common::config::TopicConfig;
     use crate::common::types::TopicId;
-    use crate::log::LogSpec;
     use crate::platform::fs::{Fs, Simulated};
     use crate::storage::control_file::Owner;
-
-    #[test]
-    fn flush_leader_waits_for_previous_group_to_return() {
-        let (log, mut writer) = Log::open(LogSpec::in_memory(TopicConfig::default())).expect("opened");
-        let flush = log.flush();
-        writer.append_one();
-        {
-            // Simulate a previous group of two, with a timeout that the test never reaches.
-            let mut state = flush.state.lock();
-            (state.expected_waiters, state.gather_timeout) = (2, Duration::from_secs(600));
-        }
-        std::thread::scope(|scope| {
-            scope.spawn(|| log.sync_to(1).expect("synced"));
-            while flush.state.lock().waiting == 0 && flush.durable() == 0 {
-                yield_now();
-            }
-            writer.append_one();
-            assert_eq!(flush.durable(), 0, "the leader did not wait for the second writer");
-            log.sync_to(2).expect("synced");
-        });
-        assert_eq!((flush.durable(), flush.state.lock().expected_waiters), (2, 2), "one sync for both");
-    }
 
     #[test]
     fn requested_flush_keeps_scheduled_flush_pending() {

@@ -1,7 +1,8 @@
 //! A partition's log: a sequence of segments with one writer, any number of readers, and group commit.
 //!
 //! ```text
-//! log_start ≤ recovery point ≤ flushed offset ≤ log end          log_start ≤ high watermark ≤ log end
+//! log_start ≤ recovery point ≤ flushed offset ≤ durable offset ≤ log end
+//! log_start ≤ high watermark ≤ log end
 //! base offset of segment n+1 = end offset of segment n, even if compaction has removed the last records
 //! ```
 //! The log deals only with offsets and batches. Producers and consumers belong to higher layers.
@@ -14,7 +15,9 @@ pub(crate) mod repair_queue;
 pub(crate) mod append_times;
 pub(crate) mod segments;
 pub(crate) mod sync_retry;
+pub(crate) mod group_commit;
 pub(crate) mod flush;
+pub(crate) mod wal;
 pub(crate) mod sync_many;
 pub(crate) mod until_durable;
 pub(crate) mod writer;
@@ -46,6 +49,7 @@ use crate::log::flush::{Flush, FlushReason, InitialState};
 use crate::log::proxy::ProxyLog;
 use crate::log::repair_queue::{RepairCandidate, RepairQueue, RepairStatus};
 use crate::log::segments::Segments;
+use crate::log::wal::Wal;
 use crate::log::writer::LogWriter;
 use crate::platform::fs::Fs;
 use crate::platform::sync::plain::Mutex;
@@ -62,6 +66,9 @@ pub(crate) use cursor::{Cursor, Fetched};
 
 /// The delay before the flush thread retries an fsync that failed for lack of disk space or file descriptors.
 const SYNC_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The number of threads that run requested fsyncs. A disk serves several fsyncs at once much faster than in turn.
+const SYNC_THREADS: usize = 4;
 
 /// The configuration of a log, and the shared services that it uses.
 #[derive(Clone, Debug)]
@@ -95,10 +102,16 @@ pub(crate) struct LogSpec {
 pub(crate) struct Workers {
     /// The thread that preallocates segment files and prefaults their pages.
     pub(crate) prepare: Arc<Worker<Weak<Log>>>,
-    /// The thread that runs background fsyncs.
+    /// The thread that runs the fsyncs that no caller waits for.
     pub(crate) flush: Arc<Worker<(Weak<Log>, FlushReason)>>,
-    /// The thread that fsyncs control files. The flush thread does not do this work, because it would delay the acks
-    /// that wait for that thread.
+    /// The threads that run the fsyncs that are needed at once. Each log always uses the same one.
+    sync: Arc<[Worker<(Weak<Log>, FlushReason)>; SYNC_THREADS]>,
+    /// The shared write-ahead log, from which logs are recovered.
+    pub(crate) wal: Option<Arc<Wal>>,
+    /// Whether new syncs may use the shared write-ahead log. On a cluster node the Raft log has that job.
+    commits_to_wal: bool,
+    /// The thread that fsyncs control files. It is separate from the flush thread, so that a long fsync of a segment
+    /// does not delay it.
     pub(crate) checkpoint: Arc<Worker<Weak<Log>>>,
     /// The segments that a cluster node's repair task has to check.
     pub(crate) repair_queue: Arc<RepairQueue>,
@@ -115,8 +128,20 @@ impl Workers {
             checkpoint: Arc::new(Worker::new("headwater-checkpoint", checkpoint)),
             prepare: Arc::new(Worker::new("headwater-prepare", prepare)),
             flush: Arc::new(Worker::new("headwater-flush", flush)),
+            sync: Arc::new(std::array::from_fn(|_| Worker::new("headwater-sync", flush))),
+            wal: None,
+            commits_to_wal: false,
             repair_queue: Arc::new(RepairQueue::new()),
         }
+    }
+
+    /// Creates the workers of a broker, which has a shared write-ahead log.
+    pub(crate) fn with_wal(wal: Arc<Wal>, is_node: bool) -> Self {
+        Self { wal: Some(wal), commits_to_wal: !is_node, ..Self::new() }
+    }
+
+    fn wal_for_commits(&self) -> Option<&Wal> {
+        self.wal.as_deref().filter(|_| self.commits_to_wal)
     }
 }
 
@@ -158,6 +183,7 @@ impl Log {
     /// [`Error::Damaged`] for corruption that the policy does not skip, [`Error::UnsupportedVersion`], or
     /// [`Error::Io`].
     pub(crate) fn open(spec: LogSpec) -> Result<(Arc<Self>, LogWriter)> {
+        let wal_entries = spec.workers.wal.as_ref().map(|wal| wal.inherited((spec.owner.topic, spec.owner.partition)));
         let site = RecoveryContext {
             fs: &*spec.fs,
             dir: &spec.dir,
@@ -167,6 +193,7 @@ impl Log {
             quarantine: &spec.quarantine,
             min_free: spec.min_free,
             is_new: spec.is_new,
+            wal_entries: wal_entries.as_deref().unwrap_or_default(),
         };
         let recovered = recovery::recover(site)?;
         alert(&spec, &recovered.report);
@@ -222,15 +249,17 @@ impl Log {
             log.flush.settle_first();
         }
         let writer = LogWriter::new(Arc::clone(&log), tail, &recovered.preallocated);
-        if is_unsettled || log.flush.durable() < log.end() {
+        if is_unsettled || log.flush.flushed() < log.end() {
             // Fsync the records that a crashed process left in the page cache, so that readers of durable records can
             // see them.
             if log.spec.fs.allows_threads() {
-                log.request_flush();
+                // If the thread cannot be started, the first producer that waits for an fsync runs it.
+                let _ = log.spec.workers.flush.submit((Arc::downgrade(&log), FlushReason::Requested));
             } else {
                 log.flush.catch_up(&log).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })?;
             }
         }
+        log.spec.workers.wal.iter().for_each(|wal| wal.adopt(&log));
         Ok((log, writer))
     }
 
@@ -586,11 +615,14 @@ impl Log {
     ///
     /// # Errors
     /// [`Error::Fenced`] if this or an earlier fsync failed.
-    pub(crate) fn sync_to(&self, offset: Offset) -> Result<()> {
-        if self.is_replica() { Ok(()) } else { self.sync_local(offset) }
+    pub(crate) fn sync_to(self: &Arc<Self>, offset: Offset) -> Result<()> {
+        if self.is_replica() || self.flush.durable() >= offset {
+            return Ok(());
+        }
+        sync_many::sync_all(&[(self, offset)]).into_iter().collect()
     }
 
-    /// Blocks until all records below `offset` are fsynced on this node, even if the log is replicated.
+    /// Blocks until all records below `offset` are fsynced in the log's own files, even if the log is replicated.
     ///
     /// # Errors
     /// [`Error::Fenced`] if this or an earlier fsync failed.
@@ -612,6 +644,7 @@ impl Log {
     /// accepting appends.
     pub(crate) fn close(&self) -> Result<()> {
         let closed = self.sync_local(self.end()).and_then(|()| self.flush.mark_clean(self));
+        self.spec.workers.wal.iter().filter(|_| closed.is_ok()).for_each(|wal| wal.release(self));
         self.save_append_times();
         self.abandon();
         closed
@@ -631,13 +664,15 @@ impl Log {
         self.flush.abandon();
     }
 
-    /// Requests an immediate fsync on the flush thread. On a file system without threads, the fsync runs in the calling
-    /// thread.
+    /// Requests an immediate fsync of the log's own files on a sync thread. On a file system without threads, the fsync
+    /// runs in the calling thread.
     pub(crate) fn request_flush(self: &Arc<Self>) {
+        let Owner { topic, partition } = self.spec.owner;
+        let thread = ((topic.0 >> 64) as usize).wrapping_add(partition as usize) % SYNC_THREADS;
         if !self.spec.fs.allows_threads() {
             self.flush_in_background(FlushReason::Requested);
         } else if self.flush.request()
-            && self.spec.workers.flush.submit((Arc::downgrade(self), FlushReason::Requested)).is_err()
+            && self.spec.workers.sync[thread].submit((Arc::downgrade(self), FlushReason::Requested)).is_err()
         {
             // The thread could not be started. Clear the flag so that the next request tries again.
             self.flush.begin_background(FlushReason::Requested);
@@ -672,8 +707,12 @@ impl Log {
     /// error marks the log as failed, and later callers get that error.
     fn flush_in_background(self: &Arc<Self>, why: FlushReason) {
         self.flush.begin_background(why);
+        // Records in the shared write-ahead log already meet `flush.ms`, and its checkpoint fsyncs their segment.
+        if why == FlushReason::Scheduled && self.flush.durable() >= self.end() && !self.flush.retry().is_failing() {
+            return;
+        }
         let _ = self.flush.catch_up(self);
-        if self.flush.retry().is_failing() && self.failure().is_none() && self.flush.durable() < self.end() {
+        if self.flush.retry().is_failing() && self.failure().is_none() && self.flush.flushed() < self.end() {
             self.schedule_flush_after(Some(SYNC_RETRY_INTERVAL));
         }
     }

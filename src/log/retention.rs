@@ -34,7 +34,7 @@ impl Log {
         if self.failure().is_some() {
             return None;
         }
-        let durable = self.flush.durable();
+        let durable = self.flush.flushed();
         let pieces = self.segments.entries();
         let sealed = pieces.split_last().map_or(&[][..], |(_, sealed)| sealed);
         let on_disk = sealed.partition_point(|piece| piece.end <= durable);
@@ -122,7 +122,7 @@ impl Log {
     fn oldest_deletable(&self) -> Option<SegmentEntry> {
         let pieces = self.segments.entries();
         let is_last = pieces.len() == 1;
-        pieces.into_iter().next().filter(|oldest| !is_last && oldest.end <= self.flush.durable())
+        pieces.into_iter().next().filter(|oldest| !is_last && oldest.end <= self.flush.flushed())
     }
 
     /// Returns the log end offset if all records of the active segment are older than `age`, which means that the log
@@ -138,7 +138,7 @@ impl Log {
     /// # Errors
     /// [`Error::Io`] if the new log start offset could not be persisted. Nothing is deleted in that case.
     pub(crate) fn trim_to(&self, offset: Offset) -> Result<Freed> {
-        let start = |log: &Self| log.segments.base_of(offset.min(log.flush.durable()));
+        let start = |log: &Self| log.segments.base_of(offset.min(log.flush.flushed()));
         self.move_start(start)
     }
 

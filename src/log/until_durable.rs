@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::log::Log;
+use crate::log::sync_many::request_sync;
 use crate::ring::{Notify, Waiting};
 
 /// A task's wait for an offset to reach the disk.
@@ -17,7 +18,7 @@ pub(crate) struct UntilDurable {
     failures_seen: u64,
 }
 
-/// An owning handle to the [`Notify`] that fires when a log's flushed offset advances.
+/// An owning handle to the [`Notify`] that fires when a log's durable offset advances.
 pub(crate) struct Synced(Arc<Log>);
 
 impl Deref for Synced {
@@ -48,8 +49,8 @@ impl UntilDurable {
         if let Poll::Ready(answer) = self.waiting.poll_ready(cx, &mut ask) {
             return Poll::Ready(answer);
         }
-        log.request_flush();
-        // On a file system without threads, `request_flush` has just run the fsync inline.
+        request_sync([log]);
+        // On a file system without threads, `request_sync` has just run the fsync inline.
         self.waiting.poll_ready(cx, ask)
     }
 }

@@ -12,6 +12,7 @@ pub(crate) mod segment;
 pub(crate) mod scanner;
 pub(crate) mod quarantine;
 pub(crate) mod truncation;
+pub(crate) mod wal;
 pub(crate) mod recovery;
 pub(crate) mod offset_map;
 pub(crate) mod compaction;

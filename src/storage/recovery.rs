@@ -8,6 +8,8 @@
 //! - *After the recovery point*, the first invalid frame starts the torn tail. The tail is durably
 //!   [truncated](crate::storage::truncation) before any append or read. Otherwise a new frame could make an old one
 //!   reachable again, or a later power failure could lose records that were already read.
+//! - *Entries of the shared write-ahead log* that lie after the recovery point are written back before the scan. After a
+//!   process crash that is skipped if the segments turn out to have all of them.
 //! - *An unchanged boot ID* suggests that only the process crashed, but does not prove it: a detached volume or a
 //!   restored snapshot also loses the page cache. Recovery therefore runs the same scan, and assumes a power failure if
 //!   it finds signs of a lost write. With an unchanged boot ID, an invalid frame that does not look like a lost write
@@ -30,6 +32,8 @@ use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::{Header, HeaderError, VERSION_SUPPORTED};
 use crate::storage::segment::writer::Tail;
 use crate::storage::truncation::{QuarantinedTail, Truncation};
+use crate::storage::wal::reader::Entry;
+use crate::storage::wal::redo::Redo;
 
 /// The partition directory and settings that recovery works with.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +50,8 @@ pub(crate) struct RecoveryContext<'a> {
     pub(crate) min_free: u64,
     /// Whether the partition is being created, so that an empty directory is expected.
     pub(crate) is_new: bool,
+    /// The partition's entries in the shared write-ahead log, oldest first.
+    pub(crate) wal_entries: &'a [Entry],
 }
 
 /// Report of how a partition was last shut down and what recovery did when opening it.
@@ -153,14 +159,28 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
         }
     }
     control.recovery_point = past_dropped(&control, &bases, ended);
+    let is_replayed = ended != ShutdownKind::New && !seeded_bug!("wal_not_replayed");
+    let redo = Redo::after(if is_replayed { site.wal_entries } else { &[] }, control.recovery_point);
+    if ended != ShutdownKind::ProcessDied {
+        redo.apply(fs, dir, &mut bases)?;
+    }
     let mut walk = LogScan::through(site, ended, &bases, control.recovery_point, is_rebuilt)?;
-    if walk.ended == ShutdownKind::ProcessDied && walk.has_lost_writes()? {
+    if ended == ShutdownKind::ProcessDied && walk.is_corrupt_before(redo.end_offset()) {
+        redo.apply(fs, dir, &mut bases)?;
+        walk = LogScan::through(site, ended, &bases, control.recovery_point, is_rebuilt)?;
+    }
+    if walk.ended == ShutdownKind::ProcessDied && (walk.end.offset < redo.end_offset() || walk.has_lost_writes()?) {
         // No boot has the ID 0. If this recovery is interrupted, the next one must not trust the page cache either.
         control.boot_id = 0;
         unless_full(checkpoint.write(&control)).map_err(|e| Error::io("write the control file of", dir, e))?;
+        redo.apply(fs, dir, &mut bases)?;
         walk = LogScan::through(site, ShutdownKind::MachineDied, &bases, control.recovery_point, is_rebuilt)?;
     }
-    let LogScan { ended, end, tail, keep, reason, skipped, corrupt, .. } = walk;
+    let LogScan { ended, end, mut tail, keep, reason, skipped, corrupt, .. } = walk;
+    if let Some(tail) = tail.as_mut().filter(|_| end.offset < redo.end_offset() && !seeded_bug!("wal_gap_reused")) {
+        // The log ends before entries that the shared log still has. Another replay would write those over new frames.
+        tail.is_frozen = true;
+    }
     let report = RecoveryReport {
         partition: site.partition.clone(),
         ended,
@@ -563,6 +583,11 @@ impl<'a> LogScan<'a> {
             walk.without_files()?;
         }
         walk.run().map(|()| walk)
+    }
+
+    /// Returns whether the scan has passed corrupt records below `offset`.
+    fn is_corrupt_before(&self, offset: Offset) -> bool {
+        self.skipped.iter().chain(&self.corrupt).any(|corruption| corruption.from < offset)
     }
 
     /// Returns whether a later segment or a valid batch follows the point at which the scan ended. That indicates lost

@@ -31,6 +31,7 @@ use crate::log::failure::LogFailure;
 use crate::log::isolation::index::TransactionIndex;
 use crate::log::proxy::ProxyLog;
 use crate::log::segments::Freed;
+use crate::log::sync_many::request_sync;
 use crate::log::writer::{EncodedBatch, LogWriter};
 use crate::log::{Log, LogSpec, TruncationListener};
 use crate::platform::counter::Counter;
@@ -372,7 +373,7 @@ impl Partition {
     /// partition, whose records are durable once they are appended.
     pub(crate) fn request_flush(&self) {
         if self.replicated.is_none() {
-            self.log().request_flush();
+            request_sync([self.log()]);
         }
     }
 

@@ -74,6 +74,13 @@ pub(crate) struct BrokerContext {
     pub(crate) lock: Mutex<Option<Arc<dyn crate::platform::fs::File>>>,
 }
 
+impl Drop for BrokerContext {
+    /// Stops the shared write-ahead log before the directory lock is released.
+    fn drop(&mut self) {
+        self.workers.wal.iter().for_each(|wal| wal.abandon());
+    }
+}
+
 impl BrokerContext {
     /// Returns [`Error::Closed`] if the broker has been closed.
     pub(crate) fn check_open(&self) -> Result<()> {
@@ -141,6 +148,7 @@ impl BrokerContext {
     /// Cleans up after the deleted topic `id`: removes its partition directories and its producers' names, and takes it
     /// off the list of deleted topics that still have files.
     pub(crate) fn remove_deleted_topic(&self, id: TopicId) -> Result<()> {
+        self.workers.wal.iter().for_each(|wal| wal.release_topic(id));
         self.remove_dirs(id)?;
         self.producer_ids.forget(id);
         self.meta.forget(id);

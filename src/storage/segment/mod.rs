@@ -144,6 +144,11 @@ impl Segment {
         Ok(Ok(Self::new(header, path, map, (!is_durable).then_some(file), end_offset, index)))
     }
 
+    /// Returns the segment's header.
+    pub(crate) fn header(&self) -> &Header {
+        &self.header
+    }
+
     /// Returns the segment's base offset.
     pub(crate) fn base_offset(&self) -> Offset {
         self.header.base_offset

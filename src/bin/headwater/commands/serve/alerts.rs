@@ -71,6 +71,7 @@ impl From<Alert> for AlertJson {
                 Self { group: Some(group), ..Self::of_partition("records_skipped", &partition) }
             }
             Alert::OffsetsExpired { group, .. } => Self { group: Some(group), ..Self::new("offsets_expired") },
+            Alert::WalCorrupt { .. } => Self::new("wal_corrupt"),
             Alert::DiskBudgetShort { .. } => Self::new("disk_budget_short"),
             _ => Self::new("other"),
         };
