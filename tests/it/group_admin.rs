@@ -284,7 +284,7 @@ fn disk_error_leaves_group_offsets_unchanged() {
     group.reset(Start::Offset(3), ["t"]).expect("space is free again");
     assert_eq!(offsets(&broker, "g"), [(0, 3), (1, 3)]);
     // After a failed fsync, the deletion must not be reported as successful.
-    fs.fail(Fault::always(FaultKind::Eio).only(OpKind::SyncData));
+    fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
     assert_eq!(group.delete().expect_err("not on the disk").kind(), "fenced");
     assert_eq!(offsets(&open_on(&fs.crash(0)), "g"), [(0, 3), (1, 3)]);
 }
