@@ -267,6 +267,12 @@ impl FaultInjector {
         Ok(())
     }
 
+    /// Returns whether any injected fault that targets a Kafka API can still fire.
+    pub(crate) fn is_active(&self) -> bool {
+        // Relaxed: pairs with the store in `update`; the socket orders the two.
+        self.is_active.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn clear(&self) {
         let mut lines = self.lines.lock();
         lines.clear();
@@ -349,8 +355,7 @@ pub(crate) async fn answer<'a>(
     if let Some(refused) = not_coordinator::refuse(session, header, body)? {
         return Ok(Some(refused));
     }
-    // Relaxed: pairs with the store in `update`; the socket orders the two.
-    if !script.is_active.load(Ordering::Relaxed) {
+    if !script.is_active() {
         return Ok(crate::kafka::handlers::answer(session, header, body).await?);
     }
     Box::pin(answer_or_fail(script, session, header, body)).await

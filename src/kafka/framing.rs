@@ -105,6 +105,11 @@ impl Connection {
         Ok(self.next_frame()?.is_some())
     }
 
+    /// Returns the API key of the next request without consuming it, or `None` if the key has not arrived.
+    pub(crate) fn next_api_key(&self) -> Option<i16> {
+        self.received.get(self.start + LENGTH_BYTES..)?.first_chunk().copied().map(i16::from_be_bytes)
+    }
+
     /// Consumes the next request, if it is complete. Its bytes stay in the buffer until the next call of
     /// [`room`](Self::room).
     ///

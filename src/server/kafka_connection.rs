@@ -1,11 +1,16 @@
 //! Serves one Kafka connection.
 //!
-//! The task reads a request, handles it and writes the response before it reads the next one. A client that sends too fast
-//! or does not read therefore blocks only itself: further requests wait in the kernel's socket buffer (backpressure).
+//! The task handles requests one at a time and answers them in order. Only Produce requests overlap: once a request's
+//! batches are appended, the task reads on while they wait in the [`ProducePipeline`] to become durable. Any other request
+//! first waits until the pipeline is empty, so it sees the effects of all earlier ones.
+//!
+//! Nothing is read while the pipeline is full or a response is being written. A client that sends too fast or does not
+//! read therefore blocks only itself: further requests wait in the kernel's socket buffer (backpressure).
 
 #![allow(clippy::disallowed_types, reason = "the server owns the sockets")]
 
 use std::future::pending;
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,12 +24,16 @@ use crate::kafka::context::RequestContext;
 use crate::kafka::context::connection_state::ConnectionState;
 use crate::kafka::fault::{self, Disconnect};
 use crate::kafka::framing::{Connection, FrameError};
-use crate::kafka::handlers::{FETCH, UNAUTHENTICATED_APIS, sasl};
+use crate::kafka::handlers::{FETCH, PRODUCE, UNAUTHENTICATED_APIS, produce, sasl};
+use crate::kafka::protocol::messages::header::read_request;
+use crate::kafka::protocol::messages::produce::ProduceRequest;
+use crate::kafka::protocol::wire::Message;
 use crate::net::stream::Stream;
-use crate::net::task::unless;
+use crate::net::task::{first, unless};
 use crate::server::connection::{CloseReason, in_time, send, shutdown_signal};
 use crate::server::listener_state::{ListenerState, count};
 use crate::server::memory_pool::BUFFER_FREE;
+use crate::server::produce_pipeline::{PipelineEnd, ProducePipeline, Responses};
 
 /// Time for which an idle connection keeps its read buffer. The next request usually arrives sooner.
 const BUFFER_KEPT: Duration = Duration::from_secs(1);
@@ -45,29 +54,112 @@ pub(super) async fn serve_kafka(
     listener.connections.lock().add(peer);
     let request_bytes = listener.settings.limits.request_bytes;
     let mut inbox = ReadBuffer {
-        connection: Connection::new(request_bytes.min(UNAUTHENTICATED_FRAME_MAX)),
+        connection: Connection::new(if peer.is_known() {
+            request_bytes
+        } else {
+            request_bytes.min(UNAUTHENTICATED_FRAME_MAX)
+        }),
         peer,
         listener,
         shut: listener.is_shut.subscribe(),
         memory: None,
         is_new: true,
-        login_by: Some(Instant::now() + listener.limits.frame_timeout),
+        login_by: (!peer.is_known()).then(|| Instant::now() + listener.limits.frame_timeout),
     };
-    while !peer.is_known() {
-        if !handle_next_request(stream, &mut inbox).await? {
-            return Ok(());
+    let mut pipeline = ProducePipeline::default();
+    let served = async {
+        while handle_next_request(stream, &mut inbox, &mut pipeline).await? {
+            if inbox.login_by.is_some() && peer.is_known() {
+                inbox.login_by = None;
+                inbox.connection.allow(request_bytes);
+            }
+        }
+        Ok(())
+    };
+    let served = served.await;
+    // Whatever ends the connection, the client learns the results of the requests that were appended before.
+    let drained = drain(stream, &mut inbox, &mut pipeline).await;
+    served.and(drained.map(drop))
+}
+
+/// Waits until the next request has arrived, and meanwhile answers the requests in `pipeline` as they finish. Returns
+/// `false` if the connection should close.
+async fn receive_and_respond(
+    stream: &mut Stream<'_>,
+    inbox: &mut ReadBuffer<'_>,
+    pipeline: &mut ProducePipeline,
+) -> Result<bool, CloseReason> {
+    while !pipeline.is_empty() {
+        let responses = match pipeline.is_full() {
+            true => pipeline.responses().await,
+            false => {
+                let finished = async { Continue(pipeline.responses().await) };
+                // A client that waits for a response is not idle.
+                match first(finished, async { Break(inbox.receive(stream, Duration::MAX).await) }).await {
+                    Continue(responses) => responses,
+                    Break(received) => return received,
+                }
+            }
+        };
+        if !respond(stream, inbox, pipeline, responses).await? {
+            return Ok(false);
         }
     }
-    inbox.login_by = None;
-    inbox.connection.allow(request_bytes);
-    while handle_next_request(stream, &mut inbox).await? {}
-    Ok(())
+    let (late, idle_timeout) = (inbox.login_by, inbox.listener.limits.idle_timeout);
+    in_time(late, inbox.receive(stream, idle_timeout)).await
+}
+
+/// Answers all requests in `pipeline`. Returns `false` if the connection should close.
+async fn drain(
+    stream: &mut Stream<'_>,
+    inbox: &mut ReadBuffer<'_>,
+    pipeline: &mut ProducePipeline,
+) -> Result<bool, CloseReason> {
+    while !pipeline.is_empty() {
+        let responses = pipeline.responses().await;
+        if !respond(stream, inbox, pipeline, responses).await? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Writes `responses`, which came from `pipeline`. Returns `false` if the connection should close. The pipeline is empty
+/// in that case and after an error, because a client expects no response to be skipped.
+async fn respond(
+    stream: &mut Stream<'_>,
+    inbox: &mut ReadBuffer<'_>,
+    pipeline: &mut ProducePipeline,
+    Responses { frames, reservation, end }: Responses,
+) -> Result<bool, CloseReason> {
+    let written = async {
+        let _memory = if reservation.is_some() { reservation } else { inbox.reserve_response(frames.len()).await? };
+        send(stream, frames.into(), inbox.listener.limits.idle_timeout).await
+    };
+    let written = written.await;
+    if written.is_err() || end.is_some() {
+        *pipeline = ProducePipeline::default();
+    }
+    match end {
+        Some(PipelineEnd::Panicked) => Err(CloseReason::Panicked),
+        Some(PipelineEnd::Rejected) => written.map(|()| false),
+        None => written.map(|()| true),
+    }
 }
 
 /// Reads and handles one request. Returns `false` if the connection should close.
-async fn handle_next_request(stream: &mut Stream<'_>, inbox: &mut ReadBuffer<'_>) -> Result<bool, CloseReason> {
+async fn handle_next_request(
+    stream: &mut Stream<'_>,
+    inbox: &mut ReadBuffer<'_>,
+    pipeline: &mut ProducePipeline,
+) -> Result<bool, CloseReason> {
     let (listener, peer, late) = (inbox.listener, inbox.peer, inbox.login_by);
-    if !in_time(late, inbox.receive(stream)).await? {
+    if !receive_and_respond(stream, inbox, pipeline).await? {
+        return Ok(false);
+    }
+    // An injected fault acts on a request from its start to its response.
+    let is_pipelined = inbox.connection.next_api_key() == Some(PRODUCE) && !listener.faults.is_active();
+    if !is_pipelined && !drain(stream, inbox, pipeline).await? {
         return Ok(false);
     }
     // The broker has closed.
@@ -97,10 +189,18 @@ async fn handle_next_request(stream: &mut Stream<'_>, inbox: &mut ReadBuffer<'_>
     if peer.is_known() {
         session.charge(&mut session.meter(QuotaType::Requests, None), 1);
     }
-    // Boxed because the handler's future is large and most connections are idle.
-    let waits = request.header.api_key == FETCH;
-    let answering = Box::pin(fault::answer(&listener.faults, &session, &request.header, &mut request.body));
-    let Some(answer) = unless(disconnected(stream.socket(), waits), answering).await else { return Ok(false) };
+    // The handlers' futures are boxed because they are large and most connections are idle.
+    let version = request.header.api_version;
+    let answer = if is_pipelined && ProduceRequest::VERSIONS.contains(&version) {
+        let produced = read_request(&mut request.body, version).map_err(FrameError::from)?;
+        pipeline.push(&request.header, Box::pin(produce::append(&session, produced, version)).await, listener);
+        Ok(None)
+    } else {
+        let waits = request.header.api_key == FETCH;
+        let answering = Box::pin(fault::answer(&listener.faults, &session, &request.header, &mut request.body));
+        let Some(answer) = unless(disconnected(stream.socket(), waits), answering).await else { return Ok(false) };
+        answer
+    };
     let (is_last, pause) = (session.is_last(), session.pause());
     // Release the broker before writing, so that a slow client cannot keep the data directory locked.
     drop(session);
@@ -117,6 +217,9 @@ async fn handle_next_request(stream: &mut Stream<'_>, inbox: &mut ReadBuffer<'_>
         return Err(CloseReason::Denied);
     }
     if !is_last && !pause.is_zero() {
+        if !drain(stream, inbox, pipeline).await? {
+            return Ok(false);
+        }
         // The response carried the throttle time. Read nothing from the client until that time has passed.
         let quiet = unless(disconnected(stream.socket(), true), sleep(pause));
         let _ = unless(shutdown_signal(&mut inbox.shut), quiet).await;
@@ -140,15 +243,16 @@ struct ReadBuffer<'a> {
 }
 
 impl ReadBuffer<'_> {
-    /// Reads until a complete request is buffered. Returns `false` if the connection should close instead.
-    async fn receive(&mut self, stream: &mut Stream<'_>) -> Result<bool, CloseReason> {
+    /// Reads until a complete request is buffered. Returns `false` if the connection should close instead, as it
+    /// does if no request begins within `idle_timeout`. This is cancel safe, but the timeouts then start again.
+    async fn receive(&mut self, stream: &mut Stream<'_>, idle_timeout: Duration) -> Result<bool, CloseReason> {
         if *self.shut.borrow() {
             return Ok(false);
         }
         let mut begun = None;
         while !self.connection.has_request()? {
             if self.connection.pending() == 0 {
-                if !self.wait_idle(stream).await? {
+                if !self.wait_idle(stream, idle_timeout).await? {
                     return Ok(false);
                 }
                 continue;
@@ -175,9 +279,8 @@ impl ReadBuffer<'_> {
 
     /// Waits for the first bytes of a request. Returns `false` if the connection should close. Releases the read buffer
     /// if the connection stays idle for [`BUFFER_KEPT`].
-    async fn wait_idle(&mut self, stream: &mut Stream<'_>) -> Result<bool, CloseReason> {
-        let caps = &self.listener.limits;
-        let patience = if self.is_new { caps.frame_timeout } else { caps.idle_timeout };
+    async fn wait_idle(&mut self, stream: &mut Stream<'_>, idle_timeout: Duration) -> Result<bool, CloseReason> {
+        let patience = if self.is_new { self.listener.limits.frame_timeout } else { idle_timeout };
         let reading = timeout(BUFFER_KEPT.min(patience), stream.read_buf(self.connection.room()));
         match unless(shutdown_signal(&mut self.shut), reading).await {
             None => return Ok(false),

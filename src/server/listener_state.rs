@@ -61,6 +61,8 @@ pub(crate) struct ListenerState {
     pub(super) limits: ConnectionLimits,
     /// The memory budget for requests and responses, shared by all listeners of the broker.
     pub(super) memory: MemoryPool,
+    /// Permits for the threads that fsync Produce requests, shared by all listeners of the broker.
+    pub(super) sync_threads: Arc<Semaphore>,
     /// Permits that limit how many HTTP responses are generated concurrently.
     pub(super) http_permits: Semaphore,
     pub(super) is_shut: watch::Sender<bool>,
@@ -114,7 +116,7 @@ pub(super) fn count(counter: &AtomicU64) {
 }
 
 impl ListenerState {
-    /// Starts a graceful shutdown: stops accepting, and closes each connection after its in-flight request.
+    /// Starts a graceful shutdown: stops accepting, and closes each connection after its in-flight requests.
     pub(crate) fn shut(&self) {
         self.is_shut.send_replace(true);
     }

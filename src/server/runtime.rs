@@ -25,13 +25,14 @@ use crate::server::accept::{Listening, accept};
 use crate::server::http_connection::sample_periodically;
 use crate::server::listener_state::{ConnectionLimits, Counts, HTTP_RESPONSES_MAX, ListenerState};
 use crate::server::memory_pool::MemoryPool;
+use crate::server::sync_queue::SYNC_THREADS_MAX;
 
 /// The `listen` backlog: connections that the kernel queues until they are accepted.
 const BACKLOG: u32 = 1024;
 /// Maximum number of requests that may block on disk I/O at once, each on its own thread. Further requests wait
 /// asynchronously.
 const BLOCKED_MAX: usize = 128;
-/// Threads that tokio's blocking pool may use beyond the [`BLOCKED_MAX`] for disk I/O, so that the async workers always
+/// Threads that tokio's blocking pool may use beyond those for disk I/O, so that the async workers always
 /// have a thread to run on.
 const EXTRA_THREADS: usize = 32;
 
@@ -40,6 +41,7 @@ const EXTRA_THREADS: usize = 32;
 pub(crate) struct Transport {
     runtime: Runtime,
     pub(super) memory: MemoryPool,
+    sync_threads: Arc<Semaphore>,
 }
 
 impl Transport {
@@ -51,9 +53,10 @@ impl Transport {
     pub(crate) fn start(memory: usize) -> io::Result<Self> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let builder = &mut Builder::new_multi_thread();
-        let builder = builder.worker_threads(cores.clamp(2, 4)).max_blocking_threads(BLOCKED_MAX + EXTRA_THREADS);
+        let builder = builder.worker_threads(cores.clamp(2, 4));
+        let builder = builder.max_blocking_threads(BLOCKED_MAX + SYNC_THREADS_MAX + EXTRA_THREADS);
         let runtime = builder.thread_name("headwater-network").enable_all().build()?;
-        Ok(Self { runtime, memory: MemoryPool::new(memory) })
+        Ok(Self { runtime, memory: MemoryPool::new(memory), sync_threads: Arc::new(Semaphore::new(SYNC_THREADS_MAX)) })
     }
 
     /// Creates the state for a new listener.
@@ -71,6 +74,7 @@ impl Transport {
             settings: Arc::new(settings),
             encryption,
             memory: self.memory.clone(),
+            sync_threads: Arc::clone(&self.sync_threads),
             http_permits: Semaphore::new(HTTP_RESPONSES_MAX),
             limits: caps,
             is_shut: watch::Sender::new(false),

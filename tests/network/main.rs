@@ -36,6 +36,7 @@ mod isolation;
 mod login;
 mod model;
 mod observe;
+mod pipelining;
 mod port;
 mod siege;
 #[cfg(feature = "tls")]

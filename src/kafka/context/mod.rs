@@ -273,6 +273,11 @@ impl RequestContext {
         Duration::from_millis(self.pause.load(Ordering::Relaxed))
     }
 
+    /// Returns the [`pause`](Self::pause) as the `throttle_time_ms` field of a response.
+    pub(crate) fn throttle_time_ms(&self) -> i32 {
+        i32::try_from(self.pause().as_millis()).unwrap_or(i32::MAX)
+    }
+
     /// Closes the connection after this request. This reports a failure to a client that expects no response, such as a
     /// producer with `acks=0`.
     pub(crate) fn hang_up(&self) {

@@ -12,7 +12,7 @@
 //!    authorize the request itself.
 //! 3. Add a line to the table. If only the coordinator may handle the API, also list it in [`not_coordinator`].
 
-pub(super) mod produce;
+pub(crate) mod produce;
 pub(super) mod fetch;
 pub(super) mod list_offsets;
 pub(super) mod metadata;
@@ -163,6 +163,8 @@ pub(crate) fn served() -> Vec<(i16, std::ops::RangeInclusive<i16>)> {
     APIS.iter().map(|api| (api.key, api.min_version..=api.max_version)).collect()
 }
 
+/// API key of Produce. A connection reads the next Produce request while earlier ones wait to become durable.
+pub(crate) const PRODUCE: i16 = 0;
 /// API key of Fetch. A fetch may wait long and has no side effects, so it can be cancelled when its client disconnects.
 pub(crate) const FETCH: i16 = 1;
 /// API key of ApiVersions. Every version gets a response, because the client does not yet know what the broker
@@ -196,6 +198,6 @@ pub(super) fn framed(
     header: &RequestHeader<'_>,
     mut response: impl Message<'static>,
 ) -> Pieces {
-    response.throttle(i32::try_from(session.pause().as_millis()).unwrap_or(i32::MAX));
+    response.throttle(session.throttle_time_ms());
     response_frame(header.correlation_id, &response, header.api_version)
 }

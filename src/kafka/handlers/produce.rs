@@ -1,10 +1,12 @@
 //! Handler for Produce. Each batch is validated once and stored as the client encoded it.
 //!
-//! All batches of a request are appended before the handler waits for any fsync, so the waits overlap. In a cluster,
-//! all batches are likewise proposed to Raft first. A batch that a quorum has committed is durable, whatever `acks` the
-//! client requested.
+//! A request has two steps. [`append`] stores all its batches, or proposes them to Raft in a cluster, and returns a
+//! [`PendingProduce`]. That value then waits until they are durable. It does not borrow the request, so a connection can
+//! append its next requests in the meantime. A batch that a quorum has committed is durable, whatever `acks` the client
+//! requested.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +17,6 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::topic::handle::Topic;
-use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
 use crate::common::types::Offset;
@@ -31,10 +32,11 @@ use crate::kafka::txn::metadata::ProducerIdAndEpoch;
 use crate::log::config::Settings;
 use crate::log::until_durable::until_durable;
 use crate::log::writer::EncodedBatch;
+use crate::log::{Log, sync_many};
 
 /// A batch that has been appended to a partition's log and must be fsynced before the Produce response is sent.
 struct Unsynced {
-    partition: Arc<Partition>,
+    log: Arc<Log>,
     end: Offset,
     place: PlaceInResponse,
 }
@@ -104,22 +106,156 @@ impl From<BatchError> for ProduceError {
 /// buffer.
 const BUFFERS_KEPT: usize = 8;
 const BUFFER_KEPT_BYTES: usize = 4 << 20;
+/// The value of `acks` with which a client asks for durability.
+const ACKS_ALL: i16 = -1;
 /// First Produce version that supports zstd.
 const ZSTD_FROM: i16 = 7;
 /// Decompressed batch size, in bytes, above which the handler yields so that other requests can run.
 const UNPACKED_AT_ONCE: usize = 1 << 20;
 
-/// Handles Produce. With `acks=0` there is no response, so closing the connection is the only way to report a failure.
+/// A Produce request whose batches are appended or proposed, but may not be durable yet.
+pub(crate) struct PendingProduce {
+    /// The response as far as it is known. A proposed batch counts as timed out until its result arrives.
+    response: ProduceResponse<'static>,
+    wants_response: bool,
+    unsynced: Vec<Unsynced>,
+    undecided: Vec<(PlaceInResponse, ProposedBatch)>,
+    timeout: Duration,
+    batch_bytes: usize,
+}
+
+/// The way in which a client learns the result of a Produce request.
+pub(crate) enum Outcome {
+    Respond(ProduceResponse<'static>),
+    /// A request with `acks=0` has succeeded.
+    Silent,
+    /// A request with `acks=0` has failed. There is no response, so closing the connection is the only way to report it.
+    Disconnect,
+}
+
+impl PendingProduce {
+    /// Returns the total size of the batches that were appended or proposed.
+    pub(crate) fn batch_bytes(&self) -> usize {
+        self.batch_bytes
+    }
+
+    /// Estimates the memory that the request holds until it is answered: its response, and its proposed batches.
+    pub(crate) fn memory(&self) -> usize {
+        let of_partition = |answer: &PartitionProduceResponse<'_>| {
+            size_of_val(answer)
+                + size_of_val(&*answer.record_errors)
+                + answer.error_message.as_deref().map_or(0, str::len)
+        };
+        let of_topic = |topic: &TopicProduceResponse<'_>| {
+            size_of_val(topic) + topic.name.len() + topic.partition_responses.iter().map(of_partition).sum::<usize>()
+        };
+        let proposed = if self.undecided.is_empty() { 0 } else { self.batch_bytes };
+        self.response.responses.iter().map(of_topic).sum::<usize>() + size_of_val(&*self.unsynced) + proposed
+    }
+
+    /// Returns whether the response has to wait for an fsync.
+    pub(crate) fn needs_sync(&self) -> bool {
+        !self.unsynced.is_empty()
+    }
+
+    /// Blocks until the appended batches of all `requests` are durable or have failed.
+    pub(crate) fn sync_all(requests: &mut [Self]) {
+        let mut ends = BTreeMap::new();
+        for Unsynced { log, end, .. } in requests.iter().flat_map(|request| &request.unsynced) {
+            let (_, highest) = ends.entry(log.partition_key()).or_insert((log, *end));
+            *highest = (*end).max(*highest);
+        }
+        let (partitions, ends): (Vec<_>, Vec<_>) = ends.into_iter().unzip();
+        let results = partitions.into_iter().zip(sync_many::sync_all(&ends));
+        let failed: BTreeMap<_, _> =
+            results.filter_map(|(partition, result)| Some((partition, result.err()?))).collect();
+        for request in requests {
+            for Unsynced { log, end, place } in std::mem::take(&mut request.unsynced) {
+                // An earlier fsync may have covered this batch.
+                if let Some(error) = failed.get(&log.partition_key()).filter(|_| log.durable_end() < end) {
+                    reject(&mut request.response, place, error.clone());
+                }
+            }
+        }
+    }
+
+    /// Starts to fsync the appended batches in the background, for a task that has no thread to block.
+    pub(crate) fn request_sync(&self) {
+        if self.needs_sync() {
+            sync_many::request_sync(self.unsynced.iter().map(|batch| &batch.log));
+        }
+    }
+
+    /// Waits asynchronously until the appended batches are durable or have failed. Call
+    /// [`request_sync`](Self::request_sync) first, so that they share an fsync.
+    pub(crate) async fn until_synced(&mut self) {
+        for Unsynced { log, end, place } in std::mem::take(&mut self.unsynced) {
+            if let Err(error) = until_durable(&log, end).await {
+                reject(&mut self.response, place, error);
+            }
+        }
+    }
+
+    /// Returns how long the client waits for a quorum, or `None` if no batch was proposed.
+    ///
+    /// A batch that times out may still commit. The producer retries, and idempotence prevents a duplicate.
+    pub(crate) fn commit_timeout(&self) -> Option<Duration> {
+        (!self.undecided.is_empty()).then_some(self.timeout)
+    }
+
+    /// Waits until the proposed batches are committed or rejected. If this is cancelled, the response keeps the results
+    /// that have been collected.
+    pub(crate) async fn until_committed(&mut self) {
+        for (place, batch) in &self.undecided {
+            let answer = &mut self.response.responses[place.0].partition_responses[place.1];
+            *answer = match batch.committed().await {
+                Ok(base_offset) => accepted(answer.index, &batch.partition, base_offset),
+                Err(error) => refused(answer.index, error.into()),
+            };
+        }
+    }
+
+    /// Returns the result for the client.
+    ///
+    /// # Panics
+    /// If the caller has not waited for the fsync.
+    pub(crate) fn finish(self) -> Outcome {
+        assert!(!self.needs_sync(), "{} batches would be acknowledged before their fsync", self.unsynced.len());
+        let mut answers = self.response.responses.iter().flat_map(|topic| &topic.partition_responses);
+        match self.wants_response {
+            true => Outcome::Respond(self.response),
+            false if answers.any(|answer| answer.error_code != 0) => Outcome::Disconnect,
+            false => Outcome::Silent,
+        }
+    }
+}
+
+/// Handles Produce from start to end, for a connection that does not overlap it with other requests.
 pub(crate) async fn produce(
     session: &RequestContext,
     request: ProduceRequest<'_>,
     version: i16,
 ) -> Option<ProduceResponse<'static>> {
-    let acks = match request.acks {
-        0 | 1 => Ok(Acks::Appended),
-        -1 => Ok(Acks::Synced),
-        other => Err(other),
-    };
+    let mut pending = append(session, request, version).await;
+    if pending.needs_sync() && !session.is_busy() {
+        session.blocking(|| PendingProduce::sync_all(std::slice::from_mut(&mut pending))).await;
+    }
+    pending.request_sync();
+    pending.until_synced().await;
+    if let Some(timeout) = pending.commit_timeout() {
+        session.timeout(timeout, pending.until_committed()).await;
+    }
+    match pending.finish() {
+        Outcome::Respond(response) => return Some(response),
+        Outcome::Silent => {}
+        Outcome::Disconnect => session.hang_up(),
+    }
+    None
+}
+
+/// Validates the batches of a Produce request, appends or proposes them in order, and charges them to the client's quota.
+pub(crate) async fn append(session: &RequestContext, request: ProduceRequest<'_>, version: i16) -> PendingProduce {
+    let acks = if (-1..=1).contains(&request.acks) { Ok(request.acks) } else { Err(request.acks) };
     let buffers = session.of_broker(Buffers::default);
     let mut storing = Storing {
         writer: Writer::of(session, request.transactional_id.as_deref()).await,
@@ -127,7 +263,7 @@ pub(crate) async fn produce(
         knows_zstd: version >= ZSTD_FROM,
         unpacked_left: session.limits().unpacked_bytes,
     };
-    let (mut unsynced, mut undecided) = (Vec::new(), Vec::new());
+    let (mut unsynced, mut undecided, mut batch_bytes) = (Vec::new(), Vec::new(), 0);
     let mut responses = Vec::with_capacity(request.topic_data.len());
     for data in request.topic_data {
         let topic = topic_of(session, Operation::Write, &data.name, data.topic_id);
@@ -156,18 +292,21 @@ pub(crate) async fn produce(
                 session.yield_now().await;
             }
             if stored.is_ok() {
-                session.charge(&mut meter, records.map_or(0, <[u8]>::len));
+                let bytes = records.map_or(0, <[u8]>::len);
+                session.charge(&mut meter, bytes);
+                batch_bytes += bytes;
             }
             let place = (responses.len(), answers.len());
             answers.push(match stored {
                 Ok(Stored::Here { partition, base_offset, end }) => {
-                    let answer = accepted(index, &partition, base_offset);
-                    unsynced.push(Unsynced { partition, end, place });
-                    answer
+                    if request.acks == ACKS_ALL {
+                        unsynced.push(Unsynced { log: Arc::clone(partition.log()), end, place });
+                    }
+                    accepted(index, &partition, base_offset)
                 }
                 Ok(Stored::Undecided(batch)) => {
                     undecided.push((place, batch));
-                    // Placeholder, replaced below if the result arrives in time.
+                    // Placeholder, replaced if the result arrives in time.
                     refused(
                         index,
                         ProduceError::of_all(error_code::REQUEST_TIMED_OUT, "timed out waiting for a quorum"),
@@ -184,37 +323,15 @@ pub(crate) async fn produce(
         // If the pool is full, the buffer is dropped.
         let _ = buffers.0.push(storing.buffer);
     }
-    if acks == Ok(Acks::Synced) && !unsynced.is_empty() {
-        let failed = match session.is_busy() {
-            false => session.blocking(|| sync(&unsynced)).await,
-            true => sync_as_task(&unsynced).await,
-        };
-        for (place, error) in failed {
-            let answer = &mut responses[place.0].partition_responses[place.1];
-            *answer = refused(answer.index, error.into());
-        }
-    }
-    if !undecided.is_empty() {
-        let timeout = Duration::from_millis(request.timeout_ms.try_into().unwrap_or(0));
-        let all_decided = async {
-            for (place, batch) in &undecided {
-                let answer = &mut responses[place.0].partition_responses[place.1];
-                *answer = match batch.committed().await {
-                    Ok(base_offset) => accepted(answer.index, &batch.partition, base_offset),
-                    Err(error) => refused(answer.index, error.into()),
-                };
-            }
-        };
-        // A batch that times out may still commit. The producer retries, and idempotence prevents a duplicate.
-        let _ = session.timeout(timeout, all_decided).await;
-    }
-    if request.acks != 0 {
-        return Some(ProduceResponse { responses, ..Default::default() });
-    }
-    if responses.iter().flat_map(|topic| &topic.partition_responses).any(|answer| answer.error_code != 0) {
-        session.hang_up();
-    }
-    None
+    let response = ProduceResponse { responses, throttle_time_ms: session.throttle_time_ms(), ..Default::default() };
+    let timeout = Duration::from_millis(request.timeout_ms.try_into().unwrap_or(0));
+    PendingProduce { response, wants_response: request.acks != 0, unsynced, undecided, timeout, batch_bytes }
+}
+
+/// Replaces the result at `place` in `response` with `error`.
+fn reject(response: &mut ProduceResponse<'static>, place: PlaceInResponse, error: Error) {
+    let answer = &mut response.responses[place.0].partition_responses[place.1];
+    *answer = refused(answer.index, error.into());
 }
 
 fn accepted(index: i32, partition: &Partition, base_offset: Offset) -> PartitionProduceResponse<'static> {
@@ -371,30 +488,6 @@ impl<'a> Writer<'a> {
 
 fn no_transaction(code: i16) -> ProduceError {
     ProduceError::of_all(code, "the producer has no open transaction that includes this partition")
-}
-
-/// Fsyncs the batches that a Produce request has appended, and returns each failure with its position in the response.
-///
-/// Two threads share the work: the calling thread goes through the list from the front, and the broker's flush thread
-/// from the back. If both reach the same batch, one waits for the other's fsync instead of issuing its own.
-fn sync(unsynced: &[Unsynced]) -> Vec<(PlaceInResponse, Error)> {
-    for one in unsynced.iter().skip(1).rev() {
-        one.partition.log().request_flush();
-    }
-    let synced = unsynced.iter().map(|one| (one.place, one.partition.wait_for(Acks::Synced, one.end)));
-    synced.filter_map(|(place, synced)| synced.err().map(|error| (place, error))).collect()
-}
-
-/// Waits asynchronously for the broker's flush thread to fsync the batches that a Produce request has appended. Returns
-/// each failure with its position in the response. Used when no thread for blocking work is free.
-async fn sync_as_task(unsynced: &[Unsynced]) -> Vec<(PlaceInResponse, Error)> {
-    let mut failed = Vec::new();
-    for one in unsynced {
-        if let Err(error) = until_durable(one.partition.log(), one.end).await {
-            failed.push((one.place, error));
-        }
-    }
-    failed
 }
 
 /// Pool of buffers for copying batches from a request frame to a log. Each request in progress uses one.
