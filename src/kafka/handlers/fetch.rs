@@ -4,13 +4,16 @@
 //! answered as soon as it has enough data, hits an error, or times out. Records are not copied: the response holds
 //! references to the segments that contain its batches.
 //!
+//! The partitions of a waiting request are watched in groups, and an append makes it read only that partition's group
+//! again. A wake-up therefore costs the same for a request of any width.
+//!
 //! Fetch sessions are not supported. The response has session ID 0, so clients send all partitions in every request.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashSet};
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
 use crate::batch::Compression;
@@ -31,11 +34,15 @@ use crate::kafka::resolve::{VISIBILITY, check_leader, topic_of};
 use crate::kafka::txn::coordinator::Transactions;
 use crate::log::cursor::Committed;
 use crate::log::{Cursor, Fetched};
+use crate::platform::sync::plain::Mutex;
 use crate::ring::{Notify, Waiting, arm_all};
 
 /// Maximum number of record batches in a Fetch response. It bounds the per-batch memory held for a client that is slow
 /// to read.
 const BATCHES_MAX: usize = 1 << 14;
+/// Number of partitions that share a waker while a fetch waits. Each group costs a process-wide memory barrier when the
+/// wait begins, and a wake-up reads a whole group.
+const WATCHED_TOGETHER: usize = 128;
 /// First Fetch version that supports zstd.
 const ZSTD_FROM: i16 = 10;
 
@@ -56,6 +63,8 @@ pub(crate) async fn fetch(
     let mut room = ResponseBudget {
         bytes: 0,
         batches: 0,
+        unfilled: 0,
+        has_error: false,
         bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(session.limits().fetch_bytes),
         bytes_min: usize::try_from(request.min_bytes).unwrap_or(0),
     };
@@ -110,36 +119,71 @@ const TXN_WAIT_MIN: Duration = Duration::from_secs(1);
 /// Reads batches from the requested partitions until the Fetch response has its minimum size or `wait` has passed.
 /// `room` tracks the response's size and limits.
 async fn read(session: &RequestContext, topics: &mut [RequestedTopic], room: &mut ResponseBudget, wait: Duration) {
-    if read_on(topics, room) || wait.is_zero() {
+    let mut open = Vec::new();
+    for place in topics.iter_mut().flat_map(|topic| &mut topic.places) {
+        match place {
+            RequestedPartition::Open(place) => open.push(&mut **place),
+            RequestedPartition::Refused { .. } => room.has_error = true,
+        }
+    }
+    room.unfilled = open.len();
+    read_on(&mut open, room);
+    if room.is_ready() || wait.is_zero() {
         return;
     }
-    let partitions: Vec<_> =
-        topics.iter().flat_map(RequestedTopic::open).map(|place| Arc::clone(&place.partition)).collect();
+    let partitions: Vec<_> = open.iter().map(|place| Arc::clone(&place.partition)).collect();
     let mut waiting: Vec<Waiting<&Notify>> =
         partitions.iter().map(|partition| Waiting::new(partition.visibility_notify(VISIBILITY))).collect();
+    let mut groups: Vec<_> = open.chunks_mut(WATCHED_TOGETHER).zip(waiting.chunks_mut(WATCHED_TOGETHER)).collect();
+    let changes = Arc::new(Mutex::new(Changes { groups: (0..groups.len()).collect(), task: None }));
+    let waker = |group| Waker::from(Arc::new(GroupWaker { group, changes: Arc::clone(&changes) }));
+    let wakers: Vec<_> = (0..groups.len()).map(waker).collect();
     let enough = poll_fn(|cx| {
-        arm_all(&mut waiting, cx.waker());
-        if read_on(topics, room) { Poll::Ready(()) } else { Poll::Pending }
+        let armed = Changes { groups: BTreeSet::new(), task: Some(cx.waker().clone()) };
+        let changed = std::mem::replace(&mut *changes.lock(), armed);
+        for group in changed.groups {
+            let (open, waiting) = &mut groups[group];
+            arm_all(waiting, &wakers[group]);
+            read_on(open, room);
+        }
+        if room.is_ready() { Poll::Ready(()) } else { Poll::Pending }
     });
     // On timeout, respond with the data read so far.
     let _ = session.timeout(wait, enough).await;
 }
 
-/// Adds the newly available batches of the requested partitions to the Fetch response, within the size limits in
-/// `room`. Returns whether the response should be sent now.
-fn read_on(topics: &mut [RequestedTopic], room: &mut ResponseBudget) -> bool {
-    let (mut is_wrong, mut is_open) = (false, false);
-    for place in topics.iter_mut().flat_map(|topic| &mut topic.places) {
-        match place {
-            RequestedPartition::Open(open) => {
-                open.read_on(room);
-                is_wrong |= open.error.is_some();
-                is_open |= !open.is_full;
-            }
-            RequestedPartition::Refused { .. } => is_wrong = true,
-        }
+/// Adds the newly available batches of `partitions` to the Fetch response, within the size limits in `room`.
+fn read_on(partitions: &mut [&mut Open], room: &mut ResponseBudget) {
+    for open in partitions {
+        let was_full = open.is_full;
+        open.read_on(room);
+        room.has_error |= open.error.is_some();
+        room.unfilled -= usize::from(open.is_full && !was_full);
     }
-    is_wrong || !is_open || room.bytes >= room.bytes_min.min(room.bytes_max) || room.batches >= BATCHES_MAX
+}
+
+/// The groups of partitions that have changed since a waiting fetch last read them, and the task to wake for them.
+struct Changes {
+    groups: BTreeSet<usize>,
+    task: Option<Waker>,
+}
+
+/// The waker of one group of a waiting fetch's partitions.
+struct GroupWaker {
+    group: usize,
+    /// Leaf lock: no other lock is taken and no waker runs while it is held.
+    changes: Arc<Mutex<Changes>>,
+}
+
+impl Wake for GroupWaker {
+    fn wake(self: Arc<Self>) {
+        let task = {
+            let mut changes = self.changes.lock();
+            changes.groups.insert(self.group);
+            changes.task.take()
+        };
+        task.into_iter().for_each(Waker::wake);
+    }
 }
 
 /// State shared by all partitions of one Fetch request.
@@ -159,6 +203,19 @@ struct ResponseBudget {
     batches: usize,
     bytes_max: usize,
     bytes_min: usize,
+    /// The number of partitions that can still add batches to the response.
+    unfilled: usize,
+    has_error: bool,
+}
+
+impl ResponseBudget {
+    /// Returns whether the response should be sent now.
+    fn is_ready(&self) -> bool {
+        self.has_error
+            || self.unfilled == 0
+            || self.bytes >= self.bytes_min.min(self.bytes_max)
+            || self.batches >= BATCHES_MAX
+    }
 }
 
 /// A topic in a Fetch request.
