@@ -13,6 +13,7 @@ use crate::broker::topic::handle::Topic;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId, TopicName};
 use crate::log::Log;
+use crate::log::sync_many::request_sync;
 use crate::log::until_durable::until_durable;
 
 use super::classic_group::code;
@@ -28,7 +29,7 @@ use crate::kafka::protocol::messages::group_offsets::{
     OffsetFetchRequestTopics, OffsetFetchResponse, OffsetFetchResponseGroup, OffsetFetchResponsePartition,
     OffsetFetchResponsePartitions, OffsetFetchResponseTopic, OffsetFetchResponseTopics,
 };
-use crate::kafka::txn::coordinator::Transactions;
+use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 
 /// One partition's validated offset from an OffsetCommit request, with the topic and partition index of its entry in
 /// the response.
@@ -114,7 +115,10 @@ fn check<'a>(
     commit: &'a OffsetCommitRequestPartition<'_>,
 ) -> Result<(OffsetAndMetadata<'a>, Arc<Log>), i16> {
     let partition = u32::try_from(commit.partition_index).map_err(|_| error_code::UNKNOWN_TOPIC_OR_PARTITION)?;
-    let open = topic.partition(partition).map_err(|_| error_code::UNKNOWN_TOPIC_OR_PARTITION)?;
+    let open = topic.partition(partition).map_err(|error| match error {
+        Error::UnknownPartition { .. } => error_code::UNKNOWN_TOPIC_OR_PARTITION,
+        error => code(&error),
+    })?;
     let offset = Offset::try_from(commit.committed_offset).map_err(|_| error_code::INVALID_REQUEST)?;
     let metadata = commit.committed_metadata.as_deref().unwrap_or_default();
     if metadata.len() > METADATA_BYTES_MAX {
@@ -137,21 +141,16 @@ async fn note(
         return Err(error_code::INVALID_GROUP_ID);
     }
     let failed = |error: Error| code(&error);
-    for ValidatedCommit { note, log, .. } in wanted {
-        // Clients may commit an offset beyond the end of the log.
-        until_durable(log, note.commit.offset.min(log.end())).await.map_err(failed)?;
+    // Clients may commit an offset beyond the end of the log.
+    let ends = wanted.iter().map(|wanted| (&wanted.log, wanted.note.commit.offset.min(wanted.log.end())));
+    let unsynced: Vec<_> = ends.filter(|(log, end)| log.durable_end() < *end).collect();
+    request_sync(unsynced.iter().map(|(log, _)| *log));
+    for (log, end) in unsynced {
+        until_durable(log, end).await.map_err(failed)?;
     }
     let opened = session.blocking(|| {
-        // Complete decided transactions first, or their offsets would later overwrite this commit. An unreadable
-        // transaction changelog is ignored, because its transactions will never complete.
-        match Transactions::if_any(session.broker()) {
-            // In a cluster, another node may have an intact copy.
-            Err(error @ Error::Damaged(_)) if session.broker().registry().context().replication.get().is_some() => {
-                return Err(error);
-            }
-            Ok(_) | Err(Error::Damaged(_) | Error::UnsupportedVersion { .. }) => {}
-            Err(error) => return Err(error),
-        }
+        // Complete decided transactions first, or their offsets would later overwrite this commit.
+        transactions(session)?;
         session.groups().offsets()
     });
     let offsets = opened.await.map_err(failed)?;
@@ -177,6 +176,17 @@ async fn note(
     Ok(codes)
 }
 
+/// Loads the transaction state, and returns `None` if no transaction can commit offsets. That includes a changelog that
+/// is permanently unreadable, because its transactions will never complete.
+fn transactions(session: &RequestContext) -> Result<Option<Arc<TransactionCoordinator>>> {
+    match Transactions::if_any(session.broker()) {
+        // In a cluster, another node may have an intact copy.
+        Err(error @ Error::Damaged(_)) if session.registry().context().replication.get().is_some() => Err(error),
+        Err(Error::Damaged(_) | Error::UnsupportedVersion { .. }) => Ok(None),
+        loaded => loaded,
+    }
+}
+
 /// Handles OffsetFetch. A partition without a committed offset gets offset -1 and no error.
 pub(crate) async fn offset_fetch(
     session: &RequestContext,
@@ -187,10 +197,14 @@ pub(crate) async fn offset_fetch(
     // With `require_stable`, a consumer must not start from an offset that a pending transaction may replace.
     let book = match request.require_stable {
         true => {
-            let book = || Transactions::if_any(session.broker()).ok()?.inspect(|book| book.expire(session.broker()));
+            let book = || Ok(transactions(session)?.inspect(|book| book.expire(session.broker())));
             session.blocking(book).await
         }
-        false => None,
+        false => Ok(None),
+    };
+    let (offsets, book) = match book {
+        Ok(book) => (offsets, book),
+        Err(error) => (Err(error), None),
     };
     let unstable = |group: &str| book.as_ref().map(|book| book.unstable(group)).unwrap_or_default();
     // List the topics once, because a request may name many groups.
@@ -396,7 +410,7 @@ fn delete(
             if subscribed.contains(&topic.id()) {
                 return Err(error_code::GROUP_SUBSCRIBED_TO_TOPIC);
             }
-            let known = u32::try_from(index).ok().filter(|index| topic.partition(*index).is_ok());
+            let known = u32::try_from(index).ok().filter(|index| *index < topic.partition_count());
             places.push((topic.id(), known.ok_or(error_code::UNKNOWN_TOPIC_OR_PARTITION)?));
             Ok(())
         };

@@ -34,10 +34,10 @@ use crate::broker::partition::replication;
 use crate::broker::state_store::changelog::{Changelog, Replay};
 use crate::broker::state_store::writer_fence::catch_up;
 use crate::broker::topic::registry::Registry;
-use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::TRANSACTION_TOPIC as TOPIC;
+use crate::log::sync_many::sync_all;
 use crate::log::{Cursor, Log};
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::time::Deadline;
@@ -389,13 +389,19 @@ impl TransactionCoordinator {
     /// can truncate the log below that offset, and the transaction's next records would then lie outside its recorded
     /// range. So each recorded offset is lowered to at most the current log end offset.
     fn correct(&self, registry: &Registry) -> Result<()> {
-        let end_of = |place: &TopicIdPartition| registry.partition(*place).ok().map(|partition| partition.log().end());
         let mut table = self.table.write();
         let mut changed = Vec::new();
         for (name, producer) in table.producers.iter().filter(|(_, producer)| producer.is_in_progress()) {
             let mut corrected = producer.clone();
             for (place, from) in &mut corrected.partitions {
-                *from = end_of(place).map_or(*from, |end| end.min(*from));
+                match registry.partition(*place) {
+                    Ok(partition) => *from = partition.log().end().min(*from),
+                    // The partition may open later, for example once a file descriptor is free, and get more records.
+                    Err(error) if error.is_retriable() && producer.stage == TransactionState::Open => {
+                        return Err(error);
+                    }
+                    Err(_) => {}
+                }
             }
             if corrected.partitions != producer.partitions {
                 changed.push((name.clone(), corrected));
@@ -593,10 +599,14 @@ impl TransactionCoordinator {
         commits: Vec<(TopicIdPartition, PendingCommit)>,
     ) -> Result<(), i16> {
         // Sync the records first. If a power failure lost them but kept the offset, the group would skip new records.
+        let mut consumed = Vec::with_capacity(commits.len());
         for (place, commit) in &commits {
             let partition = broker.registry().partition(*place).map_err(failed)?;
-            partition.log().sync_to(commit.offset.min(partition.log().end())).map_err(failed)?;
+            let end = commit.offset.min(partition.log().end());
+            consumed.push((partition, end));
         }
+        let ends: Vec<_> = consumed.iter().map(|(partition, end)| (partition.log(), *end)).collect();
+        sync_all(&ends).into_iter().try_for_each(|synced| synced.map_err(failed))?;
         let commits = commits.into_iter().map(|(place, commit)| ((group.to_owned(), place), commit));
         self.change(broker, claim, |producer| producer.commits.extend(commits))
     }
@@ -778,9 +788,10 @@ impl TransactionCoordinator {
                 continue;
             }
             let end = partition.wait_until_applied(end?, 0)?;
-            partition.wait_for(Acks::Synced, end)?;
             marked.push((partition, end - 1));
         }
+        let ends: Vec<_> = marked.iter().map(|(partition, marker)| (partition.log(), marker + 1)).collect();
+        sync_all(&ends).into_iter().collect::<Result<()>>()?;
         Ok(marked)
     }
 
