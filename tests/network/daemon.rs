@@ -31,7 +31,11 @@ pub(crate) struct Daemon(KillOnDrop, Lines<BufReader<ChildStdout>>);
 impl Daemon {
     pub(crate) fn start(arguments: &[&str]) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_headwater"));
-        let command = command.args(arguments).stdout(Stdio::piped()).stderr(Stdio::piped());
+        Self::spawn(command.args(arguments))
+    }
+
+    fn spawn(command: &mut Command) -> Self {
+        let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("start headwater");
         let lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
         Self(KillOnDrop(child), lines)
@@ -70,6 +74,24 @@ fn sigterm_shuts_daemon_down_cleanly() {
     let orders = Broker::open(path).unwrap().topic("orders").open().unwrap();
     let ended: Vec<_> = orders.recovery().map(|report| report.ended).collect();
     assert_eq!(ended, [ShutdownKind::Closed; 2]);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn daemon_raises_open_file_limit_and_accepts_again_after_reaching_it() {
+    let dir = directory();
+    let script = r#"ulimit -Sn 32 && ulimit -Hn 64 && exec "$0" serve --listen 127.0.0.1:0 --dir "$1""#;
+    let mut shell = Command::new("sh");
+    let mut daemon = Daemon::spawn(shell.args(["-c", script, env!("CARGO_BIN_EXE_headwater")]).arg(dir.path()));
+    let address = daemon.address();
+    let last_descriptor = format!("/proc/{}/fd/63", daemon.0.0.id());
+    // The kernel queues the connections that the daemon cannot accept yet.
+    let mut clients: Vec<_> = (0..80).map(|_| Client::connect(address)).collect();
+    wait_until("the daemon to reach its hard limit", || std::fs::read_link(&last_descriptor).is_ok());
+    clients[0].check_served();
+    clients.drain(..60);
+    clients.iter_mut().for_each(Client::check_served);
+    daemon.stop();
 }
 
 #[test]

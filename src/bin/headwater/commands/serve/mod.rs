@@ -112,6 +112,7 @@ fn request_memory(text: &str) -> Result<u64, String> {
 pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure> {
     // Install the handler first, so that a signal during startup also leads to a graceful shutdown.
     let mut stop = StopSignal::install()?;
+    raise_open_file_limit();
 
     let mut builder = options.storage.builder(&options.dir);
     if !options.no_create_topics {
@@ -179,6 +180,25 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
     }
     Ok(broker.close(within.saturating_sub(since.elapsed()))?)
 }
+
+/// Raises the soft limit on open files to the hard limit. Each connection needs a file descriptor, and the usual soft limit
+/// of 1,024 exists only for programs that call `select`.
+#[cfg(unix)]
+fn raise_open_file_limit() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    /// The highest limit that macOS always accepts (`OPEN_MAX`). It reports an infinite hard limit, but rejects that value.
+    const PORTABLE_MAX: u64 = 10_240;
+
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let raise_to = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum });
+    if raise_to(maximum).is_err() && current.is_some_and(|current| current < PORTABLE_MAX) {
+        // The broker also works under a low limit.
+        let _ = raise_to(Some(PORTABLE_MAX));
+    }
+}
+
+#[cfg(not(unix))]
+fn raise_open_file_limit() {}
 
 /// Sends `state` to systemd (`sd_notify`) if `NOTIFY_SOCKET` is set.
 #[cfg(unix)]
