@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use headwater::{Acks, Broker, Record, ShardStatus, Topic};
@@ -87,22 +88,21 @@ impl Cluster {
         Ok(Rate { count: count as usize, time, p50, p99 })
     }
 
-    /// Kills the leader of a partition and restarts it. Returns the longest time that a producer on another node waited
-    /// for an ack.
-    pub(crate) fn kill_leader(&mut self) -> Result<Duration> {
-        let [partition, leader] = self.nodes[0].ask("foreign")?[..] else {
-            return Err("no remote leader found".into());
-        };
-        let at = leader as usize - 1;
-        writeln!(self.nodes[0].input, "gap {partition}")?;
-        std::thread::sleep(Duration::from_millis(500));
+    /// Starts callers on the first node, which send to all partitions until the cluster is dropped.
+    pub(crate) fn start_background_load(&mut self) -> Result<()> {
+        self.nodes[0].ask("background").map(drop)
+    }
+
+    /// Kills the node with index `at`, which leads a shard, and restarts it once the background load has resumed.
+    /// Returns the longest time that a caller waited for an ack.
+    pub(crate) fn kill_leader(&mut self, at: usize) -> Result<Duration> {
+        self.nodes[0].ask("gap")?;
         self.nodes[at].child.kill()?;
-        let mut line = String::new();
-        self.nodes[0].output.read_line(&mut line)?;
-        let gap = Duration::from_millis(line.trim().parse()?);
+        self.nodes[at].child.wait()?;
+        let [millis] = self.nodes[0].ask("gap")?[..] else { return Err("the first node has stopped".into()) };
         self.nodes[at] = Node::start(&self.dir, at, &self.addresses, self.shards)?;
         self.nodes[0].ask("settle")?;
-        Ok(gap)
+        Ok(Duration::from_millis(millis))
     }
 
     /// Restarts a node with an empty directory. Returns a description of how fast it catches up and how that affects
@@ -136,19 +136,26 @@ impl Cluster {
         ))
     }
 
+    /// Returns the CPU time that all nodes have used, and the bytes that they have written to files.
+    pub(crate) fn usage(&self) -> Result<(Duration, u64)> {
+        const TICK: Duration = Duration::from_millis(10);
+        let (mut cpu, mut written) = (Duration::ZERO, 0);
+        for node in &self.nodes {
+            let read = |file| std::fs::read_to_string(format!("/proc/{}/{file}", node.child.id()));
+            let (stat, io) = (read("stat")?, read("io")?);
+            let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+            cpu += TICK * (fields[11].parse::<u32>()? + fields[12].parse::<u32>()?);
+            written += io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap_or("0").parse::<u64>()?;
+        }
+        Ok((cpu, written))
+    }
+
     /// Returns the mean CPU usage of an idle node, as a percentage of one core.
     pub(crate) fn idle(&mut self, time: Duration) -> Result<f64> {
-        let ticks = |node: &Node| -> Result<f64> {
-            let stat = std::fs::read_to_string(format!("/proc/{}/stat", node.child.id()))?;
-            let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-            Ok(fields[11].parse::<f64>()? + fields[12].parse::<f64>()?)
-        };
         std::thread::sleep(Duration::from_secs(1));
-        let before = self.nodes.iter().map(ticks).sum::<Result<f64>>()?;
+        let (before, _) = self.usage()?;
         std::thread::sleep(time);
-        let after = self.nodes.iter().map(ticks).sum::<Result<f64>>()?;
-        const TICKS_PER_SECOND: f64 = 100.0;
-        Ok((after - before) / TICKS_PER_SECOND / time.as_secs_f64() / self.nodes.len() as f64 * 100.0)
+        Ok((self.usage()?.0 - before).div_duration_f64(time) / self.nodes.len() as f64 * 100.0)
     }
 }
 
@@ -184,6 +191,53 @@ fn send(topic: &Topic, acks: Acks, load: Load) -> Result<Rate> {
     })
 }
 
+/// The progress of one caller of the background load.
+#[derive(Default)]
+struct Progress {
+    sends: u32,
+    longest: Duration,
+    has_failed: bool,
+}
+
+/// Starts the callers of the background load, which run until the process ends.
+fn start_background(topic: &Topic) -> Result<Vec<Arc<Mutex<Progress>>>> {
+    let start = |caller: u32| {
+        let (mut producer, partitions) = (topic.producer()?, topic.config().partitions);
+        let progress = Arc::new(Mutex::new(Progress::default()));
+        let theirs = Arc::clone(&progress);
+        std::thread::spawn(move || {
+            for turn in caller.. {
+                let begun = Instant::now();
+                let sent = producer.send(Record::new(&[7; 1024]).partition(turn % partitions));
+                let mut progress = theirs.lock().expect("no holder panics");
+                progress.sends += 1;
+                progress.longest = progress.longest.max(begun.elapsed());
+                progress.has_failed |= sent.is_err();
+            }
+        });
+        Ok(progress)
+    };
+    (0..64).map(start).collect()
+}
+
+/// Waits until every caller of the background load has sent to all `partitions`. Returns the longest wait for an ack
+/// since the last call.
+fn longest_wait(callers: &[Arc<Mutex<Progress>>], partitions: u32) -> Result<Duration> {
+    let lock = |at: usize| callers[at].lock().expect("no holder panics");
+    let before: Vec<u32> = (0..callers.len()).map(|at| lock(at).sends).collect();
+    let mut longest = Duration::ZERO;
+    for (at, before) in before.into_iter().enumerate() {
+        while lock(at).sends <= before + partitions {
+            if lock(at).has_failed {
+                return Err("a send of the background load failed".into());
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        longest = longest.max(std::mem::take(&mut lock(at).longest));
+    }
+    Ok(longest)
+}
+
 /// Waits until `is_so` holds for every shard, and returns the elapsed milliseconds.
 fn until(broker: &Broker, is_so: impl Fn(u64, &ShardStatus) -> bool) -> Result<Vec<u64>> {
     let since = Instant::now();
@@ -210,9 +264,10 @@ pub(crate) fn node(words: &[String]) -> Result<()> {
         .shards(shards.parse()?)
         .insecure();
     let broker = Broker::builder().data_dir(dir).cluster(cluster).open()?;
+    let mut background = Vec::new();
     for line in std::io::stdin().lines() {
         let line = line?;
-        match task(&broker, &line) {
+        match task(&broker, &mut background, &line) {
             Ok(numbers) => println!("{}", numbers.iter().map(u64::to_string).collect::<Vec<_>>().join(" ")),
             Err(error) => println!("failed: {error}"),
         }
@@ -220,7 +275,7 @@ pub(crate) fn node(words: &[String]) -> Result<()> {
     Ok(())
 }
 
-fn task(broker: &Broker, line: &str) -> Result<Vec<u64>> {
+fn task(broker: &Broker, background: &mut Vec<Arc<Mutex<Progress>>>, line: &str) -> Result<Vec<u64>> {
     let words: Vec<&str> = line.split(' ').collect();
     let topic = || broker.topic(TOPIC).open();
     let told = |rate: Rate| {
@@ -243,26 +298,11 @@ fn task(broker: &Broker, line: &str) -> Result<Vec<u64>> {
                 Load { callers, records, bytes, time: Duration::from_millis(time.parse()?) },
             )?)
         }
-        ["foreign"] => {
-            let (topic, status) = (topic()?, broker.cluster()?.status());
-            let leaders: Vec<_> = (0..topic.config().partitions)
-                .filter_map(|partition| {
-                    let leader = status.leader_of(&topic, partition).filter(|leader| Some(*leader) != status.node)?;
-                    Some(vec![partition.into(), leader])
-                })
-                .collect();
-            leaders.into_iter().next().ok_or("this node leads every partition")?
+        ["background"] => {
+            *background = start_background(&topic()?)?;
+            vec![]
         }
-        ["gap", partition] => {
-            let (mut producer, partition) = (topic()?.producer()?, partition.parse()?);
-            let (since, mut longest) = (Instant::now(), Duration::ZERO);
-            while since.elapsed() < Duration::from_secs(3) {
-                let begun = Instant::now();
-                producer.send(Record::new(b"x").partition(partition)).map_err(|refused| refused.error)?;
-                longest = longest.max(begun.elapsed());
-            }
-            vec![longest.as_millis() as u64]
-        }
+        ["gap"] => vec![longest_wait(background, topic()?.config().partitions)?.as_millis() as u64],
         _ => return Err(format!("unknown task {line}").into()),
     })
 }

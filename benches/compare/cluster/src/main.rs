@@ -9,10 +9,12 @@
 //!   Both settings are measured.
 //! - In each *round*, every system starts with an empty directory and runs alone. The tables show the median, minimum
 //!   and maximum.
-//! - *Failover* kills a partition's leader and measures how long a caller on another node waits for its next ack.
+//! - `batches` compares the cluster with standalone brokers that fsync the same batches to the same disk.
+//! - `fail-over` kills a leader while 64 callers on another node send 1 KiB records to all partitions. It measures the
+//!   longest time that one of them waits for an ack. The load continues while the killed node restarts.
 //!
-//! `cargo run --release -- [--only callers,fail-over,join,shards] [--seconds N] [--rounds N] [--partitions N] [--kills
-//! N] [--dir DIR] [--nats PROGRAM]`
+//! `cargo run --release -- [--only callers,batches,fail-over,join,shards] [--seconds N] [--rounds N] [--partitions N]
+//! [--kills N] [--dir DIR] [--nats PROGRAM]`
 //!
 //! `sync_interval: always` needs nats-server 2.10 or later; see `benches/compare/README.md`.
 
@@ -39,7 +41,7 @@ const SHARDS_DEFAULT: u32 = 3;
 const SHARDS: [u32; 4] = [1, 2, 4, 8];
 
 /// The measurements that `--only` can select.
-const PARTS: [&str; 4] = ["callers", "fail-over", "join", "shards"];
+const PARTS: [&str; 5] = ["callers", "batches", "fail-over", "join", "shards"];
 
 struct Options {
     parts: Vec<String>,
@@ -87,7 +89,7 @@ fn options(words: &[String]) -> Result<Options> {
                     return Err(format!("unknown measurement {strange}; choose from {}", PARTS.join(", ")).into());
                 }
             }
-            "--seconds" => options.time = Duration::from_secs(value.parse()?),
+            "--seconds" => options.time = Duration::try_from_secs_f64(value.parse()?)?,
             "--rounds" => options.rounds = value.parse::<NonZeroUsize>()?.get(),
             "--partitions" => options.partitions = value.parse::<NonZeroUsize>()?.get(),
             "--kills" => options.kills = value.parse()?,
@@ -117,7 +119,10 @@ fn compare(options: &Options) -> Result<()> {
     if does("callers") {
         callers(options, &dir)?;
     }
-    if does("fail-over") {
+    if does("batches") {
+        batches(options, &dir)?;
+    }
+    if does("fail-over") && options.kills > 0 {
         fail_over(&mut start()?, options.kills)?;
     }
     if does("join") {
@@ -158,7 +163,6 @@ impl Rounds {
 fn callers(options: &Options, dir: &Path) -> Result<()> {
     let loads = CELLS.map(|(callers, records, bytes)| Load { callers, records, bytes, time: options.time });
     let [mut ours, mut synced, mut lazy]: [[Rounds; CELLS.len()]; 3] = Default::default();
-    let (batches, mut apart) = (CELLS.len() - 1, [1, 3].map(|brokers| (brokers, Rounds::default())));
     let measure = |rounds: &mut [Rounds], run: &mut dyn FnMut(Load) -> Result<Rate>| {
         // Flush the previous system's dirty pages, so that this system does not pay for them.
         rustix::fs::sync();
@@ -173,10 +177,6 @@ fn callers(options: &Options, dir: &Path) -> Result<()> {
                 cluster.map_err(|error| format!("{}: {error}; pass its path with --nats", options.nats.display()))?;
             measure(rounds, &mut |load| cluster.load(load))?;
         }
-        for (brokers, rounds) in &mut apart {
-            rustix::fs::sync();
-            rounds.add(headwater::apart(dir, *brokers, options.partitions, loads[batches])?);
-        }
     }
     println!("\n## Sends per second, acked by a quorum\n");
     println!(
@@ -189,26 +189,50 @@ fn callers(options: &Options, dir: &Path) -> Result<()> {
         print!("| {} | {} | {:.1} ", synced.rate(), synced.latency(), ours.times(synced));
         println!("| {} | {:.1} |", lazy.rate(), ours.times(lazy));
     }
+    Ok(())
+}
+
+fn batches(options: &Options, dir: &Path) -> Result<()> {
+    let (callers, records, bytes) = CELLS[CELLS.len() - 1];
+    let load = Load { callers, records, bytes, time: options.time };
+    let (mut ours, mut apart) = (Rounds::default(), [1, 3].map(|brokers| (brokers, Rounds::default())));
+    let (mut cpu, mut written, mut sent) = (Duration::ZERO, 0, 0);
+    for _ in 0..options.rounds {
+        let mut cluster = headwater::Cluster::start(dir, SHARDS_DEFAULT, options.partitions)?;
+        rustix::fs::sync();
+        let before = cluster.usage()?;
+        let rate = cluster.load(load)?;
+        let after = cluster.usage()?;
+        (cpu, written, sent) = (cpu + after.0 - before.0, written + after.1 - before.1, sent + rate.count);
+        ours.add(rate);
+        drop(cluster);
+        for (brokers, rounds) in &mut apart {
+            rustix::fs::sync();
+            rounds.add(headwater::apart(dir, *brokers, options.partitions, load)?);
+        }
+    }
     println!("\n## Synced batches on standalone brokers\n");
+    println!(
+        "The cluster acks {} batches per second. Its three nodes together use {:.1?} of CPU time per batch, and write \
+         {:.1} bytes per payload byte.\n",
+        ours.rate(),
+        cpu.div_f64(sent.max(1) as f64),
+        written as f64 / (sent * records * bytes) as f64
+    );
     println!("| brokers on this disk | sends per second, each | the cluster, × |\n|--:|--:|--:|");
     for (brokers, rounds) in apart {
-        println!("| {brokers} | {} | {:.2} |", rounds.rate(), ours[batches].times(&rounds));
+        println!("| {brokers} | {} | {:.2} |", rounds.rate(), ours.times(&rounds));
     }
     Ok(())
 }
 
 fn fail_over(ours: &mut headwater::Cluster, kills: usize) -> Result<()> {
-    println!("\n## Fail-over\n");
-    let mut gaps = (0..kills).map(|_| ours.kill_leader()).collect::<Result<Vec<_>>>()?;
+    println!("\n## Failover under load\n");
+    ours.start_background_load()?;
+    let mut gaps = (0..kills).map(|kill| ours.kill_leader(1 + kill % 2)).collect::<Result<Vec<_>>>()?;
     gaps.sort();
-    let at = |share: f64| gaps[((gaps.len() - 1) as f64 * share).round() as usize].as_millis();
-    println!(
-        "{} leaders killed: the next ack came after {} ms (p50), {} ms (p99), {} ms (longest).",
-        gaps.len(),
-        at(0.5),
-        at(0.99),
-        at(1.0)
-    );
+    let [median, p99, longest] = [50, 99, 100].map(|percent| gaps[(kills * percent).div_ceil(100) - 1].as_millis());
+    println!("{kills} leaders killed: sends resumed after {median} ms (median), {p99} ms (p99), {longest} ms (maximum).");
     Ok(())
 }
 
