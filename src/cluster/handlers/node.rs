@@ -53,9 +53,10 @@ impl Node {
                 self.append_entries(replica, request, has_majority).await.unwrap_or_default()
             }
             Request::Vote(replica, request) => match self.replica(replica) {
-                Some(raft) => encode(&self.vote(raft, replica, request).await),
+                Some(raft) => encode(&raft.vote(request).await),
                 None => Vec::new(),
             },
+            Request::PreVote(replica, last) => encode(&self.pre_vote(replica, last).await),
             Request::Install { replica, vote, piece, from } => {
                 encode(&self.receive_snapshot_chunk(replica, vote, piece, &from).await)
             }

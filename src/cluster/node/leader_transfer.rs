@@ -7,23 +7,18 @@
 //! - TRANSFER-2: the target makes a majority of the voters release the leader's lease, and campaigns immediately.
 //!
 //! A failure at any step only costs a normal election, whose winner has every committed entry.
-//!
-//! - TRANSFER-3: a candidate with a shorter log than a voter cannot get that vote. In openraft both then wait for their
-//!   next election timeout, which is longer than before. Here the voter campaigns immediately, unless it has a leader.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::RaftError;
-use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::storage::Snapshot;
 use openraft::{ServerState, SnapshotMeta};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::cluster::node::{LEASE, Node};
+use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{Fault, Replica, Request};
-use crate::cluster::raft::{NodeId, Raft, ShardId, Vote};
+use crate::cluster::raft::{NodeId, ShardId, Vote};
 use crate::cluster::rpc::Lane;
 
 /// The largest lag, in Raft log entries, at which a replica may become a voter or the leader.
@@ -102,34 +97,6 @@ impl Node {
             free += usize::from(done.is_ok_and(|done| done.is_some()));
         }
         raft.trigger().elect().await.map_err(|_| Fault::NotReady)
-    }
-
-    /// Handles a Raft vote request. If the candidate's log is shorter than this node's and no leader is active, this
-    /// node starts its own election at once instead of waiting for a timeout (invariant TRANSFER-3).
-    pub(crate) async fn vote(
-        &self,
-        raft: &Raft,
-        replica: Replica,
-        request: VoteRequest<NodeId>,
-    ) -> Result<VoteResponse<NodeId>, RaftError<NodeId>> {
-        let (vote, last) = (request.vote, request.last_log_id);
-        let mut response = raft.vote(request).await?;
-        if response.vote_granted || response.last_log_id <= last {
-            return Ok(response);
-        }
-        let heard = raft.with_raft_state(|state| state.vote_last_modified()).await?;
-        let leads = response.vote.leader_id.node_id == replica.node;
-        let is_heard = || heard.is_some_and(|heard| heard.elapsed() <= LEASE);
-        if response.vote.committed && (leads || is_heard()) {
-            return Ok(response);
-        }
-        if vote > response.vote {
-            self.release_leader(replica, vote).await;
-            raft.trigger().elect().await?;
-        }
-        // Hide the longer log, or openraft would extend the candidate's next election timeout, even much later.
-        response.last_log_id = last;
-        Ok(response)
     }
 
     /// Makes a local replica release its leader's lease, so that it can vote at once, and ignore leaders older than

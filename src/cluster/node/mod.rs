@@ -3,6 +3,7 @@
 //! - `identity`, `files` and `start_reserve`: the files in the node's `cluster/` directory.
 //! - `shard` and `shard_info`: per-shard state, and each shard's leader and replicas.
 //! - `propose`, `raft_network` and `leader_transfer`: committing commands, Raft RPCs and leadership transfer.
+//! - `election`: the election timer and the pre-vote.
 //! - `member_sessions`, `producer_ids` and `access_cache`: group sessions, named producers, and ACLs, quotas and users.
 //! - `unsafe_recovery`: forcing a new cluster from one surviving node.
 
@@ -18,6 +19,7 @@ pub(crate) mod start_reserve;
 pub(crate) mod shard_info;
 pub(crate) mod propose;
 pub(crate) mod leader_transfer;
+pub(crate) mod election;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -232,18 +234,20 @@ impl Node {
         let config = openraft::Config {
             cluster_name: format!("{:032x}", identity.cluster),
             heartbeat_interval: 250,
-            // A follower campaigns after the maximum timeout (the lease) plus a random time between the two values.
-            election_timeout_min: 500,
+            // `election` has the timer. openraft still uses the minimum as the timeout of a vote request, and the maximum
+            // as the lease.
+            enable_elect: false,
+            election_timeout_min: LEASE.as_millis() as u64 - 1,
             election_timeout_max: LEASE.as_millis() as u64,
             // Snapshots are also triggered by log size: see `keep_log_short`.
             snapshot_policy: SnapshotPolicy::LogsSinceLast(10_000),
             max_in_snapshot_log_to_keep: 200,
-            enable_elect: identity.initial_members.is_empty(), // NODE-4
             ..openraft::Config::default()
         };
         let config = Arc::new(config.validate().expect("the Raft configuration is valid"));
         let mut rafts = Vec::new();
-        for (shard, Shard { state: ledger, answered_at, .. }) in (0..).zip(shards) {
+        for (shard, Shard { state: ledger, answered_at, has_begun, .. }) in (0..).zip(shards) {
+            *has_begun.lock() = identity.initial_members.is_empty(); // NODE-4
             if !identity.initial_members.is_empty() && wal.extent(shard).last.is_none() {
                 let first = first_entry(&identity.initial_members);
                 wal.space().retry(|| wal.append(shard, [first.clone()])).await?;

@@ -16,6 +16,8 @@ use crate::platform::sync::plain::Mutex;
 #[derive(Debug)]
 pub(crate) struct Shard {
     pub(crate) state: Arc<ShardState>,
+    /// Whether the cluster's bootstrap is far enough for this replica to campaign (invariant NODE-4).
+    pub(crate) has_begun: Mutex<bool>,
     /// Read-locked by each proposal, and write-locked to block proposals during a leadership transfer.
     pub(crate) gate: RwLock<()>,
     /// The shard's leader and membership as last reported by another node. Set only while this node is not assigned the
@@ -32,8 +34,8 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
-    pub(crate) fn new(ledger: Arc<ShardState>) -> Self {
-        let (gate, heard, led_at, answered_at, in_sync, shipment) = Default::default();
-        Self { state: ledger, gate, remote_info: heard, led_at, answered_at, in_sync, snapshot_chunks: shipment }
+    pub(crate) fn new(state: Arc<ShardState>) -> Self {
+        let (has_begun, gate, remote_info, led_at, answered_at, in_sync, snapshot_chunks) = Default::default();
+        Self { state, has_begun, gate, remote_info, led_at, answered_at, in_sync, snapshot_chunks }
     }
 }

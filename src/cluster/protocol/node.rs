@@ -137,6 +137,9 @@ pub(crate) enum Request {
         name: String,
         from: String,
     },
+    /// Asks whether a replica would vote for a candidate whose log ends at this entry. Response:
+    /// `Result<PreVoteResponse, Fault>`. Older releases cannot decode the request, and respond with `Fault::Refused`.
+    PreVote(Replica, Option<LogId>),
 }
 
 impl Request {
@@ -153,6 +156,14 @@ impl Request {
 pub(crate) struct Replica {
     pub(crate) shard: ShardId,
     pub(crate) node: NodeId,
+}
+
+/// A voter's response to `Request::PreVote`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct PreVoteResponse {
+    pub(crate) is_granted: bool,
+    /// The voter's current vote, which the request does not change.
+    pub(crate) vote: Vote,
 }
 
 /// The leader, members and progress of a shard, as seen by one replica.

@@ -101,6 +101,7 @@ async fn join(node: &Node, seed: &str, attempt: u64) -> Option<Result<BootstrapC
 /// [`Error::Io`](crate::Error::Io) if the completion cannot be persisted.
 pub(crate) async fn complete_bootstrap(node: &Node, identity: &Identity) -> Result<()> {
     let initial_members = &identity.initial_members;
+    let begin = |shard| *node.shard(shard).has_begun.lock() = true;
     let mut most_since = None;
     while node.shard(0).state.members().last_id == 0 {
         let placed = assign_identities(node, identity).await;
@@ -110,7 +111,7 @@ pub(crate) async fn complete_bootstrap(node: &Node, identity: &Identity) -> Resu
             let has_leader = raft.metrics().borrow().current_leader.is_some();
             let is_first = placed == initial_members.len() && u64::from(shard) % placed as u64 + 1 == identity.node;
             if is_first || is_late || has_leader {
-                raft.runtime_config().elect(true); // NODE-4
+                begin(shard); // NODE-4
             }
             if is_first && node.open_shards().wal.vote(shard).is_none() {
                 // Campaign without waiting for the election timeout. This fails only if the node has stopped.
@@ -119,12 +120,12 @@ pub(crate) async fn complete_bootstrap(node: &Node, identity: &Identity) -> Resu
         }
         // Commit the member list as soon as there is a leader: until then no node is a member or can leave.
         if timeout(ROUND, node.until(0, |now| now.current_leader.map(drop))).await.is_ok() {
-            node.rafts()[0].runtime_config().elect(true); // The current leader may stop before it commits.
+            begin(0); // The current leader may stop before it commits.
             // A failure is retried in the next iteration.
             let _ = node.commit_item(0, Item::Bootstrap { members: initial_members.clone() }).await;
         }
     }
-    node.rafts().iter().for_each(|raft| raft.runtime_config().elect(true));
+    node.shard_ids().for_each(begin);
     node.update_identity(|identity| identity.initial_members.clear()).await
 }
 

@@ -27,6 +27,7 @@ use tokio::time::{sleep, timeout_at};
 use crate::cluster::node::Node;
 use crate::cluster::node::identity::Identity;
 use crate::cluster::proposals::{Proposal, complete_all};
+use crate::cluster::protocol::node::Replica;
 use crate::cluster::raft::command::{Command, Item, RequestId};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::{NodeId, ShardId};
@@ -63,6 +64,9 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
     for shard in 0..identity.shards {
         tasks.spawn(propose(Arc::clone(node), shard));
         tasks.spawn(watch_raft_state(Arc::clone(node), shard));
+        let (voter, own) = (Arc::clone(node), Replica { shard, node: identity.node });
+        // The maintenance loop reports a replica that has stopped.
+        tasks.spawn(async move { _ = voter.run_election_timer(own).await });
         let (node, custody) = (Arc::clone(node), ReplicaLifecycle { node: Arc::clone(node), id: identity.node, shard });
         tasks.spawn(async move {
             let Err(error) = custody.run().await;

@@ -43,9 +43,6 @@ impl ReplicaLifecycle {
     /// # Errors
     /// A local storage error, after which the node must stop (invariant SM-3).
     pub(crate) async fn run(self) -> Result<Infallible> {
-        if self.is_remote() {
-            self.node.rafts()[self.shard as usize].runtime_config().elect(false);
-        }
         // Run both concurrently: fetching can take long, and sends need to know the leader meanwhile.
         first(self.reconcile(), async { Ok(self.watch().await) }).await
     }
@@ -104,7 +101,6 @@ impl ReplicaLifecycle {
         }
         node.update_identity(|identity| _ = identity.remote.remove(shard)).await?; // REPLICA-3
         self.set_locality(Locality::Local);
-        node.rafts()[*shard as usize].runtime_config().elect(true);
         // Apply the changes acknowledged meanwhile, whose callers did not wait for this replica.
         while timeout(ROUND, ledger.applied().until(line.acked_index())).await.is_err() && self.is_wanted() {}
         blocking(|| node.partitions_of(*shard).iter().for_each(|partition| partition.read_locally()));
@@ -130,8 +126,6 @@ impl ReplicaLifecycle {
         let Self { node, shard, .. } = self;
         node.update_identity(|identity| _ = identity.remote.insert(*shard)).await?; // REPLICA-3
         self.set_locality(Locality::Remote);
-        // The replica may not have learned that it is no longer a voter, so keep it from campaigning.
-        node.rafts()[*shard as usize].runtime_config().elect(false);
         let ledger = &node.shard(*shard).state;
         let is_done = ledger.space().retry(|| ledger.discard(&node.partitions_of(*shard))).await?;
         blocking(|| node.registry().context().maintenance.measure());

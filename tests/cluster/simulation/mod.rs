@@ -11,6 +11,7 @@
 pub(crate) mod history;
 mod host;
 mod life;
+mod failover;
 #[path = "../../../src/cluster/rpc/turmoil.rs"]
 mod turmoil;
 

@@ -1,0 +1,167 @@
+//! The election timer and the pre-vote (Ongaro, *Consensus: Bridging Theory and Practice*, 9.6).
+//!
+//! openraft counts the votes, but its timer is switched off. That timer has no pre-vote, so a replica with a short log
+//! raises its term in an election that it cannot win, and the winner may then need a second election. It also adds two
+//! seconds to the timeout of a replica that has once seen a longer log, however long ago. And it is checked only every
+//! 375 ms.
+//!
+//! - ELECTION-1: a replica campaigns only if a quorum has no leader and has no longer log. It asks first, which changes
+//!   nothing on any node, so it can ask again soon.
+//! - ELECTION-2: a replica campaigns in a term above that of every voter that answered.
+//! - ELECTION-3: a node of a release without pre-votes counts as agreeing. Its real vote then decides.
+//!
+//! These rules affect only how soon a leader is elected. Safety rests on the real votes.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::ServerState;
+use openraft::error::Fatal;
+use rand::Rng;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::node::{LEASE, Node, STATUS_TIMEOUT};
+use crate::cluster::protocol::node::{Fault, PreVoteResponse, Replica, Request};
+use crate::cluster::raft::runtime::SeededRng;
+use crate::cluster::raft::{LogId, NodeId, Raft, ShardId, Vote};
+use crate::cluster::rpc::Lane;
+
+/// The shortest silence of a leader after which a follower campaigns. It exceeds the lease, so that the leases of the
+/// other voters have usually ended too.
+const LEADER_TIMEOUT: Duration = LEASE.saturating_add(Duration::from_millis(250));
+/// The shortest time that an election gets to produce a leader before the next one starts.
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
+/// The shortest pause after a pre-vote has failed.
+const PRE_VOTE_PAUSE: Duration = Duration::from_millis(50);
+/// The longest random time that is added to these, so that replicas rarely campaign at the same moment.
+const JITTER_MAX: Duration = Duration::from_millis(250);
+/// The interval at which a replica that must not campaign checks whether that has changed.
+const IDLE_PAUSE: Duration = Duration::from_millis(500);
+
+/// The part of a replica's Raft state that elections depend on.
+#[derive(PartialEq)]
+struct VoterState {
+    vote: Vote,
+    /// The time of the last message from the leader, or else of the last change of the vote.
+    heard_at: Option<Instant>,
+    is_leader: bool,
+    /// The sets of voters in each of which a candidate needs a majority. There are two during a membership change.
+    quorums: Vec<BTreeSet<NodeId>>,
+}
+
+impl VoterState {
+    /// Reads the state after openraft has handled all earlier messages, including their fsyncs.
+    async fn of(raft: &Raft) -> Result<Self, Fatal<NodeId>> {
+        raft.with_raft_state(|state| Self {
+            vote: *state.vote_ref(),
+            heard_at: state.vote_last_modified(),
+            is_leader: state.server_state == ServerState::Leader,
+            quorums: state.membership_state.effective().membership().get_joint_config().clone(),
+        })
+        .await
+    }
+
+    fn silence(&self) -> Duration {
+        self.heard_at.map_or(Duration::MAX, |at| at.elapsed())
+    }
+
+    fn voters(&self) -> BTreeSet<NodeId> {
+        self.quorums.iter().flatten().copied().collect()
+    }
+
+    fn is_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        self.quorums.iter().all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
+    }
+}
+
+fn jitter() -> Duration {
+    SeededRng.gen_range(Duration::ZERO..JITTER_MAX)
+}
+
+impl Node {
+    /// Starts an election whenever the local replica `own` has no leader and can win.
+    ///
+    /// # Errors
+    /// The reason why the replica has stopped.
+    pub(crate) async fn run_election_timer(self: &Arc<Self>, own: Replica) -> Result<Infallible, Fatal<NodeId>> {
+        let (raft, mut delay) = (&self.rafts()[own.shard as usize], jitter());
+        loop {
+            let state = VoterState::of(raft).await?;
+            let voters = state.voters();
+            if state.is_leader || !voters.contains(&own.node) || !self.may_campaign(own.shard) {
+                sleep(IDLE_PAUSE).await;
+                continue;
+            }
+            let timeout = if state.vote.committed { LEADER_TIMEOUT } else { ELECTION_TIMEOUT };
+            let left = (timeout + delay).saturating_sub(state.silence());
+            if voters.len() > 1 && !left.is_zero() {
+                sleep(left).await;
+                continue;
+            }
+            delay = jitter();
+            match self.hold_pre_vote(own, &state).await {
+                // A leader or another candidate may have been heard meanwhile.
+                Some(highest) if VoterState::of(raft).await? == state => {
+                    if highest.leader_id.term > state.vote.leader_id.term {
+                        self.release_leader(own, Vote { committed: false, ..highest }).await; // ELECTION-2
+                    }
+                    raft.trigger().elect().await?;
+                    // Start the timeout only after the fsync of the vote, or a slow disk would never finish an election.
+                    raft.with_raft_state(|_| ()).await?;
+                    sleep(ELECTION_TIMEOUT + delay).await;
+                }
+                _ => sleep(PRE_VOTE_PAUSE + delay).await,
+            }
+        }
+    }
+
+    /// Returns whether this node may campaign in `shard`. It must not before the bootstrap allows it (NODE-4). Nor may
+    /// it without the shard's records, because it may not have learned that it is no longer a voter.
+    fn may_campaign(&self, shard: ShardId) -> bool {
+        *self.shard(shard).has_begun.lock() && !self.proposals().queue(shard).is_remote()
+    }
+
+    /// Asks the other voters whether they would vote for the replica `own`. If a quorum would, returns the highest vote
+    /// that was reported.
+    async fn hold_pre_vote(self: &Arc<Self>, own: Replica, state: &VoterState) -> Option<Vote> {
+        let (shard, last) = (own.shard, self.open_shards().wal.extent(own.shard).last);
+        let mut asking = JoinSet::new();
+        for node in state.voters().into_iter().filter(|node| *node != own.node) {
+            let (this, request) = (Arc::clone(self), Request::PreVote(Replica { shard, node }, last));
+            asking.spawn(async move {
+                let address = this.address_of(shard, node)?;
+                let response: Result<PreVoteResponse, Fault> =
+                    this.ask(&address, Lane::Control, &request, STATUS_TIMEOUT).await?;
+                Some((node, response))
+            });
+        }
+        let (mut granted, mut highest) = (BTreeSet::from([own.node]), state.vote);
+        while !state.is_quorum(&granted) {
+            match asking.join_next().await?.ok().flatten() {
+                Some((node, Ok(PreVoteResponse { is_granted, vote }))) => {
+                    granted.extend(is_granted.then_some(node));
+                    highest = if vote > highest { vote } else { highest };
+                }
+                Some((node, Err(Fault::Refused(_)))) => _ = granted.insert(node), // ELECTION-3
+                Some((_, Err(_))) | None => {}
+            }
+        }
+        Some(highest)
+    }
+
+    /// Answers whether the local replica would vote for a candidate whose log ends at `last` (ELECTION-1).
+    ///
+    /// # Errors
+    /// [`Fault::NotReady`] if the replica is not running.
+    pub(crate) async fn pre_vote(&self, replica: Replica, last: Option<LogId>) -> Result<PreVoteResponse, Fault> {
+        let raft = self.replica(replica).ok_or(Fault::NotReady)?;
+        let state = VoterState::of(raft).await.map_err(|_| Fault::NotReady)?;
+        let has_lease = state.vote.committed && state.silence() <= LEASE;
+        let has_leader = has_lease || state.is_leader && self.has_quorum(replica.shard);
+        let is_granted = !has_leader && last >= self.open_shards().wal.extent(replica.shard).last;
+        Ok(PreVoteResponse { is_granted, vote: state.vote })
+    }
+}
