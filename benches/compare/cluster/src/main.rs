@@ -232,7 +232,9 @@ fn fail_over(ours: &mut headwater::Cluster, kills: usize) -> Result<()> {
     let mut gaps = (0..kills).map(|kill| ours.kill_leader(1 + kill % 2)).collect::<Result<Vec<_>>>()?;
     gaps.sort();
     let [median, p99, longest] = [50, 99, 100].map(|percent| gaps[(kills * percent).div_ceil(100) - 1].as_millis());
-    println!("{kills} leaders killed: sends resumed after {median} ms (median), {p99} ms (p99), {longest} ms (maximum).");
+    println!(
+        "{kills} leaders killed: sends resumed after {median} ms (median), {p99} ms (p99), {longest} ms (maximum)."
+    );
     Ok(())
 }
 
