@@ -25,8 +25,8 @@ pub struct ClusterStatus {
     pub members: Vec<MemberStatus>,
     /// The status of each shard, indexed by shard number.
     pub shards: Vec<ShardStatus>,
-    /// True if the node's disk is full. The node lags until space is freed, and then resumes by itself. The other nodes
-    /// do not wait for it.
+    /// True if the node's disk is full, or if the node has run out of file descriptors or address space. The node lags
+    /// until the shortage ends, and then resumes by itself. The other nodes do not wait for it.
     pub is_short_of_space: bool,
     /// The reason why the node has stopped participating in the cluster, or why it cannot join (for example, a
     /// duplicate name). A node that cannot join keeps retrying.

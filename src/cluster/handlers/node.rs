@@ -20,6 +20,7 @@ use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;
 use crate::cluster::raft::command::{Item, RawPartitionKey, place, raw};
 use crate::cluster::raft::log_store::REQUEST_BYTES;
 use crate::cluster::raft::runtime::blocking;
+use crate::cluster::raft::shared_bytes::decode_shared;
 use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::raft::state_machine::{RecordFetcher, snapshot};
 use crate::cluster::raft::{Raft, ShardId, Types, Vote};
@@ -38,7 +39,7 @@ impl Node {
     /// Handles a request from another node or a cluster client, and returns the encoded response.
     pub(crate) async fn handle_request(self: Arc<Self>, is_visitor: bool, request: Vec<u8>) -> Vec<u8> {
         let refuse = |reason: &str| encode(&Err::<(), Fault>(Fault::Refused(reason.into())));
-        let Some(request) = decode::<Request>(&request) else {
+        let Some(request) = decode_shared::<Request>(request) else {
             return refuse("cannot decode the request; the sender may run an incompatible release");
         };
         if is_visitor && !request.is_allowed_for_clients() {
@@ -156,10 +157,9 @@ impl Node {
         // Report no leader without a quorum, because a partitioned leader still believes that it leads.
         let is_in_touch = self.has_quorum(replica.shard);
         let (shard_info, partitions) = (self.local_shard_info(replica.shard), self.partitions_of(replica.shard));
-        let offsets = partitions
-            .iter()
-            .map(|partition| partition.log())
-            .map(|log| (raw(log.partition_key()), log.start()..log.end()));
+        // A partition without records needs no entry, so the idle partitions of a wide topic cost no bandwidth.
+        let logs = partitions.iter().map(|partition| partition.log()).filter(|log| log.end() > 0);
+        let offsets = logs.map(|log| (raw(log.partition_key()), log.start()..log.end()));
         Some(ShardInfo { leader: shard_info.leader.filter(|_| is_in_touch), offsets: offsets.collect(), ..shard_info })
     }
 

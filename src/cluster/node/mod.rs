@@ -241,7 +241,8 @@ impl Node {
             election_timeout_max: LEASE.as_millis() as u64,
             // Snapshots are also triggered by log size: see `keep_log_short`.
             snapshot_policy: SnapshotPolicy::LogsSinceLast(10_000),
-            max_in_snapshot_log_to_keep: 200,
+            // Only `keep_log_short` purges. openraft's own policy asserts that no further purge has been requested.
+            max_in_snapshot_log_to_keep: u64::MAX,
             ..openraft::Config::default()
         };
         let config = Arc::new(config.validate().expect("the Raft configuration is valid"));
@@ -405,7 +406,7 @@ impl Node {
         self.failed.wait(deadline, || self.failure())
     }
 
-    /// Returns whether the Raft log or a state machine is waiting for free disk space.
+    /// Returns whether the Raft log or a state machine is waiting for disk space, file descriptors or address space.
     pub(crate) fn is_short_of_space(&self) -> bool {
         let is_short = |taken_up: &OpenShards| {
             taken_up.wal.space().is_short() || taken_up.shards.iter().any(|shard| shard.state.space().is_short())

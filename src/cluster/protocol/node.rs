@@ -16,6 +16,7 @@ use crate::broker::group::remote::member_messages::{HeartbeatRequest, JoinKind};
 use crate::cluster::protocol::client::ClientRequest;
 use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;
 use crate::cluster::raft::command::{ApplyResult, Command, Item, RawPartitionKey};
+use crate::cluster::raft::shared_bytes::encode_into;
 use crate::cluster::raft::{LogId, NodeId, ShardId, Types, Vote};
 use crate::common::types::Offset;
 
@@ -273,7 +274,7 @@ pub(crate) const FEATURE_LEVEL: u32 = 1;
 pub(crate) type Proposed = Result<(LogId, ApplyResult), Fault>;
 
 pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(message).expect("encoding a message into a Vec cannot fail")
+    encode_into(message, Vec::new()).expect("encoding a message into a Vec cannot fail")
 }
 
 /// Decodes a message. Returns `None` if the bytes are not a valid `T` for this release.

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey};
-use crate::cluster::raft::NodeId;
 use crate::cluster::raft::placement::Placement;
+use crate::cluster::raft::{NodeId, shared_bytes};
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::types::{InvalidName, Offset, TopicId, TopicName, TopicPartition};
@@ -58,6 +58,7 @@ pub(crate) enum Item {
         expected: Option<Offset>,
         count: u32,
         max_timestamp: i64,
+        #[serde(deserialize_with = "shared_bytes::deserialize")]
         batch: Bytes,
     },
     /// Creates a topic. The result is 1, or 0 if a conflicting change was committed first. `Alter`, `Delete`, `Trim`

@@ -45,8 +45,8 @@ fn written(result: Result<(), Error>) -> Result<(), StorageError> {
 }
 
 impl ShardLog {
-    fn read(&self, indexes: std::ops::Range<u64>, bytes: usize) -> Result<Vec<Entry>, StorageError> {
-        let read = self.wal.read(self.shard, indexes, bytes);
+    async fn read(&self, indexes: std::ops::Range<u64>, bytes: usize) -> Result<Vec<Entry>, StorageError> {
+        let read = self.wal.space().retry_inline(|| self.wal.read(self.shard, indexes.clone(), bytes)).await;
         read.map_err(|error| StorageIOError::read_logs(AnyError::new(&error)).into())
     }
 }
@@ -66,11 +66,11 @@ impl RaftLogReader<Types> for ShardLog {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => u64::MAX,
         };
-        self.read(start..end, usize::MAX)
+        self.read(start..end, usize::MAX).await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
-        self.read(start..end, REQUEST_BYTES)
+        self.read(start..end, REQUEST_BYTES).await
     }
 }
 

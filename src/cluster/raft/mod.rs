@@ -7,11 +7,13 @@
 //! - `wal` and `log_store`: the shared log, and openraft's per-shard view of it.
 //! - `command`, `state_machine` and `snapshot`: the entries, how they are applied, and the resulting state.
 //! - `catalog` and `placement`: the topic list and replica assignment, which the metadata shard holds.
-//! - `runtime`, `applied_index` and `disk_full`: a seedable runtime, an awaitable index and retries on a full disk.
+//! - `runtime`, `applied_index` and `shared_bytes`: a seedable runtime, an awaitable index, and encoding without copies.
+//! - `shortage`: retries while there is no disk space, file descriptor or address space.
 
 pub(crate) mod runtime;
-pub(crate) mod disk_full;
+pub(crate) mod shortage;
 pub(crate) mod applied_index;
+pub(crate) mod shared_bytes;
 pub(crate) mod placement;
 pub(crate) mod command;
 pub(crate) mod wal;

@@ -4,7 +4,7 @@
 //!   node already has from before a restart is treated as if it were appended now.
 //! - SM-2: a command is applied once, however often it is committed.
 //! - SM-3: a local failure to apply an entry stops this node's replica. Other nodes have applied the entry, so this one
-//!   must not skip it. If the disk is full, the node waits for space instead.
+//!   must not skip it. If the node lacks disk space, file descriptors or address space, it waits instead.
 //! - SM-4: no entry is applied to a partition until it has all earlier records. Records that were lost or
 //!   [discarded](ShardState::discard) are first fetched from other replicas.
 
@@ -25,21 +25,24 @@ use crate::broker::topic::registry::Registry;
 use crate::cluster::raft::applied_index::AppliedIndex;
 use crate::cluster::raft::catalog::Catalog;
 use crate::cluster::raft::command::{ApplyError, ApplyResult, Command, Item, RequestId, place};
-use crate::cluster::raft::disk_full::DiskFullRetry;
 use crate::cluster::raft::placement::Placement;
 use crate::cluster::raft::runtime::blocking;
+use crate::cluster::raft::shortage::{ShortageRetry, is_shortage};
 use crate::cluster::raft::snapshot::{ClientCommands, LastCommand, Member, Members, PartitionSnapshot, ShardSnapshot};
 use crate::cluster::raft::{Entry, LogId, Membership, NodeId, ShardId, StorageError, Types};
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::Log;
+use crate::log::sync_many::sync_all_local;
 use crate::log::writer::EncodedBatch;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
 
 /// The retry delay when no other replica can supply missing records.
 const SUPPLY_PAUSE: Duration = Duration::from_millis(500);
+/// The largest number of operations in an entry that is applied on the async worker thread, which also sends heartbeats.
+const INLINE_ITEMS_MAX: usize = 128;
 
 /// A source from which a replica fetches the records that it lacks.
 pub(crate) trait RecordFetcher: Send + Sync {
@@ -80,7 +83,7 @@ pub(crate) struct ShardState {
     /// The partitions whose local log may lack records of already applied Raft entries. Those records are fetched from
     /// other replicas before the next write (invariant SM-4). The lock guards only this field.
     unchecked: Mutex<BTreeSet<PartitionKey>>,
-    space: DiskFullRetry,
+    space: ShortageRetry,
 }
 
 /// The shard's logical clock, and the offsets and producer state from which each of its partitions resumes when it is
@@ -100,6 +103,8 @@ struct State {
     last_commands: BTreeMap<NodeId, LastCommand>,
     client_commands: ClientCommands,
     open: BTreeMap<PartitionKey, Arc<Partition>>,
+    /// The partitions that an entry has changed since the node started.
+    written: BTreeSet<PartitionKey>,
     /// A reusable copy of the batch being appended, because the log writes the base offset into it.
     buffer: Vec<u8>,
     /// The progress of an atomic multi-partition write that is waiting for disk space: the number of its record batches
@@ -150,7 +155,7 @@ impl ShardState {
         } = checkpoint;
         let unchecked = Mutex::new(places.points.lock().keys().copied().collect());
         let (progress, noted) = (Arc::new(AppliedIndex::new(index)), Arc::new(AppliedIndex::new(index)));
-        let (open, buffer) = Default::default();
+        let (open, written, buffer) = Default::default();
         let state = Mutex::new(State {
             applied,
             membership,
@@ -158,6 +163,7 @@ impl ShardState {
             last_commands: answered,
             client_commands: visitors,
             open,
+            written,
             buffer,
             batches_done: 0,
         });
@@ -179,12 +185,12 @@ impl ShardState {
             writing: RwLock::default(),
             unchecked,
             fetcher: OnceLock::new(),
-            space: DiskFullRetry::default(),
+            space: ShortageRetry::default(),
         }))
     }
 
-    /// Returns the helper that retries this shard's writes while the disk is full.
-    pub(crate) fn space(&self) -> &DiskFullRetry {
+    /// Returns the helper that retries this shard's writes during a shortage.
+    pub(crate) fn space(&self) -> &ShortageRetry {
         &self.space
     }
 
@@ -300,16 +306,21 @@ impl ShardState {
         // SM-1.
         self.places.clock.jump(self.places.clock.now().max(Timestamp(at)));
         let _writing = self.writing().await;
-        for at in items.iter().flat_map(Item::needs) {
-            while !self.complete(at).await? {
-                // Retry until a replica with the records is available. The other nodes continue meanwhile.
-                tokio::time::sleep(SUPPLY_PAUSE).await;
-            }
+        let mut unwritten: Vec<PartitionKey> = {
+            let state = self.state.lock();
+            items.iter().flat_map(Item::needs).filter(|at| !state.written.contains(at)).collect()
+        };
+        unwritten.sort_unstable();
+        unwritten.dedup();
+        // The first append to a partition may create its segment.
+        let is_quick = unwritten.is_empty() && items.len() <= INLINE_ITEMS_MAX && items.iter().all(Item::is_quick);
+        if !unwritten.is_empty() {
+            self.prepare_first_writes(&unwritten).await?;
         }
         let mut results = Vec::with_capacity(items.len());
         while results.len() < items.len() {
             let rest = &items[results.len()..];
-            results.append(&mut match rest.iter().all(Item::is_quick) {
+            results.append(&mut match is_quick {
                 true => self.space.retry_inline(|| self.apply_items(rest)).await?,
                 false => self.space.retry(|| self.apply_items(rest)).await?,
             });
@@ -326,41 +337,90 @@ impl ShardState {
         Ok(decided)
     }
 
-    /// Opens the partition `at` and fetches from other replicas any records of already applied Raft entries that it
-    /// lacks (invariant SM-4). Returns `false` if no replica could supply them.
-    async fn complete(&self, at: PartitionKey) -> Result<bool> {
-        if self.state.lock().open.contains_key(&at) {
+    /// Makes partitions ready for their first entry since the node started. Waits until they have all earlier records.
+    async fn prepare_first_writes(&self, places: &[PartitionKey]) -> Result<()> {
+        while !self.complete(places).await? {
+            // Retry until a replica with the records is available. The other nodes continue meanwhile.
+            tokio::time::sleep(SUPPLY_PAUSE).await;
+        }
+        blocking(|| {
+            let partitions: Vec<Arc<Partition>> = {
+                let State { open, written, .. } = &mut *self.state.lock();
+                written.extend(places.iter().filter(|at| open.contains_key(at)));
+                places.iter().filter_map(|at| open.get(at).cloned()).collect()
+            };
+            // This may fsync, so do it without the lock.
+            partitions.iter().for_each(|partition| partition.expect_appends());
+        });
+        Ok(())
+    }
+
+    /// Opens partitions and fetches from other replicas any records of already applied Raft entries that they lack
+    /// (invariant SM-4). Returns `false` if no replica could supply some of them.
+    async fn complete(&self, places: &[PartitionKey]) -> Result<bool> {
+        let lacking = self.space.retry(|| self.resume_all(places)).await?;
+        if lacking.is_empty() {
             return Ok(true);
         }
-        let completing = async {
-            let partition = self.space.retry(|| self.registry.partition(at)).await?;
-            let (log, ReplicaPoint { start, end, .. }) = (partition.local_log(), self.places.point(at));
-            if start >= end {
-                self.space.retry(|| partition.skip_to(end)).await?;
-            } else if log.end() < end {
-                let supplier = self.fetcher.get().and_then(Weak::upgrade);
-                let supplier = supplier.ok_or(Error::Closed { what: "the cluster" })?;
-                if !supplier.supply(Arc::clone(&partition), at, end).await {
-                    return Ok(false);
-                }
-            }
-            let take_up = || {
-                // Fsync before taking the lock, on which async tasks block.
-                log.sync_local(end)?;
-                partition.expect_appends();
-                let mut state = self.state.lock();
-                Ok(state.open.contains_key(&at) || self.resume_partition(&mut state, at, &partition)?)
+        for (at, partition) in lacking {
+            let supplier = self.fetcher.get().and_then(Weak::upgrade).ok_or(Error::Closed { what: "the cluster" })?;
+            // A failure shows below. Another partition may still get its records.
+            supplier.supply(partition, at, self.places.point(at).end).await;
+        }
+        Ok(self.space.retry(|| self.resume_all(places)).await?.is_empty())
+    }
+
+    /// Opens and [resumes](Self::resume_partition) those of `places` that are not open yet. Returns the partitions that
+    /// cannot resume because they lack records.
+    fn resume_all(&self, places: &[PartitionKey]) -> Result<Vec<(PartitionKey, Arc<Partition>)>> {
+        let (mut found, mut ends, mut lacking) = (Vec::new(), Vec::new(), Vec::new());
+        for at in places.iter().copied().filter(|at| !self.state.lock().open.contains_key(at)) {
+            let ReplicaPoint { start, end, .. } = self.places.point(at);
+            let skip = |partition: Arc<Partition>| match start >= end {
+                true => partition.skip_to(end).map(|()| partition),
+                false => Ok(partition),
             };
-            self.space.retry(take_up).await
-        };
-        match completing.await.map_err(|error| self.explain(at, error)) {
-            // A missing partition is not an error here. Appends to it are rejected when they are applied.
+            if let Some(partition) = self.unless_missing(at, self.registry.partition(at).and_then(skip))? {
+                ends.push((partition.local_log(), end));
+                found.push((at, partition));
+            }
+        }
+        // Fsync before taking the lock, which would hold up the shard's entries.
+        ends.retain(|(log, end)| log.end() >= *end);
+        self.sync_logs(&ends)?;
+        for (at, partition) in found {
+            let mut state = self.state.lock();
+            if !state.open.contains_key(&at)
+                && self.unless_missing(at, self.resume_partition(&mut state, at, &partition))? == Some(false)
+            {
+                lacking.push((at, partition));
+            }
+        }
+        Ok(lacking)
+    }
+
+    /// Maps the error for a partition that does not exist to `None`. That is no failure of this node: appends to the
+    /// partition are rejected when they are applied.
+    fn unless_missing<T>(&self, at: PartitionKey, result: Result<T>) -> Result<Option<T>> {
+        match result.map_err(|error| self.explain(at, error)) {
             Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. } | Error::UnknownPartition { .. }) => {
                 self.unchecked.lock().remove(&at);
-                Ok(true)
+                Ok(None)
             }
-            completed => completed,
+            result => result.map(Some),
         }
+    }
+
+    /// Fsyncs each log below its offset, in parallel. Logs that have no new records cost no I/O, and those of deleted
+    /// topics may fail.
+    fn sync_logs(&self, ends: &[(Arc<Log>, Offset)]) -> Result<()> {
+        let borrowed: Vec<_> = ends.iter().map(|(log, end)| (log, *end)).collect();
+        sync_all_local(&borrowed).into_iter().zip(ends).try_for_each(|(synced, (log, _))| {
+            match synced.map_err(|error| self.explain(log.partition_key(), error)) {
+                Err(Error::TopicDeleted { .. }) => Ok(()),
+                synced => synced,
+            }
+        })
     }
 
     /// Resets a partition to the offsets and producer state that the shard has saved for it, and marks the partition
@@ -369,6 +429,7 @@ impl ShardState {
         let (log, point) = (partition.local_log(), self.places.point(at));
         if log.end() < point.end {
             state.open.remove(&at);
+            state.written.remove(&at);
             self.unchecked.lock().insert(at);
             return Ok(false);
         }
@@ -385,9 +446,9 @@ impl ShardState {
     /// A local failure, which stops this node's replica (SM-3).
     pub(crate) async fn complete_all(&self) -> Result<()> {
         let _writing = self.writing().await;
-        let unchecked = self.unchecked.lock().clone();
-        for at in unchecked {
-            self.complete(at).await?;
+        let unchecked: Vec<PartitionKey> = self.unchecked.lock().iter().copied().collect();
+        if !unchecked.is_empty() {
+            self.complete(&unchecked).await?;
         }
         Ok(())
     }
@@ -408,6 +469,7 @@ impl ShardState {
     pub(crate) fn discard(&self, partitions: &[Arc<Partition>]) -> Result<bool> {
         let Ok(_alone) = self.writing.try_write() else { return Ok(false) };
         let mut state = self.state.lock();
+        state.written.clear();
         for (at, partition) in std::mem::take(&mut state.open) {
             let point = partition.point();
             self.places.points.lock().insert(at, point);
@@ -443,6 +505,7 @@ impl ShardState {
         }
         let there = self.registry.ids();
         state.open.retain(|(topic, _), _| there.contains(topic));
+        state.written.retain(|(topic, _)| there.contains(topic));
         self.places.points.lock().retain(|(topic, _), _| there.contains(topic));
         true
     }
@@ -470,16 +533,16 @@ impl ShardState {
         }
     }
 
-    /// Applies items in order and returns their results. Stops early at an item for which the disk has no space.
+    /// Applies items in order and returns their results. Stops early at an item that hits a shortage.
     ///
     /// # Errors
-    /// A local failure, which stops this node's replica (SM-3), or a full disk at the first item.
+    /// A local failure, which stops this node's replica (SM-3), or a shortage at the first item.
     fn apply_items(&self, items: &[Item]) -> Result<Vec<Result<u64, ApplyError>>> {
         let (mut state, mut results) = (self.state.lock(), Vec::with_capacity(items.len()));
         for item in items {
             results.push(match self.apply_item(&mut state, item.clone()) {
                 Ok(result) => Ok(result),
-                Err(error) if error.is_full() && !results.is_empty() => break,
+                Err(error) if is_shortage(&error) && !results.is_empty() => break,
                 Err(error) => Err(ApplyError::of(error)?),
             });
         }
@@ -490,6 +553,7 @@ impl ShardState {
         if let Some(change) = item.change()? {
             if let ControlCommand::Delete { id, .. } = &change {
                 state.open.retain(|(topic, _), _| topic != id);
+                state.written.retain(|(topic, _)| topic != id);
             }
             let explain = |error| item.needs().into_iter().fold(error, |error, at| self.explain(at, error));
             return self.catalog.apply(&change).map(u64::from).map_err(explain);
@@ -591,6 +655,11 @@ impl ShardState {
             self.catalog.adopt_list();
         }
         self.places.clock.jump(Timestamp(checkpoint.now));
+        let fetched = checkpoint.partitions.iter().filter_map(|point| {
+            let log = self.registry.partition(place(point.place)).ok()?.local_log();
+            (log.end() >= point.end).then_some((log, point.end))
+        });
+        self.sync_logs(&fetched.collect::<Vec<_>>())?;
         for point in &checkpoint.partitions {
             let at = place(point.place);
             self.places.points.lock().insert(at, point.replica());
@@ -743,7 +812,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
-        let read = blocking(|| ShardSnapshot::read(self.0.registry.context(), self.0.shard));
+        let read = self.0.space.retry(|| ShardSnapshot::read(self.0.registry.context(), self.0.shard)).await;
         let checkpoint = read.map_err(|error| StorageIOError::read_snapshot(None, AnyError::new(&error)))?;
         Ok(checkpoint.applied.is_some().then(|| snapshot(checkpoint)))
     }
@@ -760,12 +829,7 @@ pub(crate) struct Builder {
 impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
         let build = || {
-            for (log, end) in &self.dirty {
-                match log.sync_local(*end).map_err(|error| self.state.explain(log.partition_key(), error)) {
-                    Err(Error::TopicDeleted { .. }) => {}
-                    synced => synced?,
-                }
-            }
+            self.state.sync_logs(&self.dirty)?;
             if seeded_bug!("cluster_purged_before_checkpoint") {
                 self.state.snapshot_index.advance(self.snapshot.index());
                 return Ok(());

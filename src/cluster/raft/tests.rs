@@ -172,9 +172,9 @@ fn take(wal: &Wal, shard: ShardId, model: &Model, step: &Step, number: u64) -> (
             let last = known.unwrap_or(log_id(number, 1, index));
             after.purged = Some(last);
             after.entries.retain(|entry| entry.log_id.index > index);
-            wal.purge(shard, last)
+            wal.purge(shard, last).and_then(|()| wal.delete_old_segments())
         }
-        Step::CarryForward(_) => wal.carry_forward(shard),
+        Step::CarryForward(_) => wal.carry_forward(shard).and_then(|()| wal.delete_old_segments()),
         _ => {
             after.vote = Some(Vote::new(number, 1));
             wal.save_vote(shard, Vote::new(number, 1))

@@ -17,8 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::BatchBuilder;
 use crate::broker::topic::context::BrokerContext;
-use crate::cluster::raft::disk_full::DiskFullRetry;
 use crate::cluster::raft::runtime::{blocking, simulated_sync_time};
+use crate::cluster::raft::shared_bytes::encode_into;
+use crate::cluster::raft::shortage::ShortageRetry;
 use crate::cluster::raft::{Entry, LogId, ShardId, Vote};
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
@@ -69,7 +70,7 @@ pub(crate) struct Wal {
     /// The WAL's writer and the in-memory index of each shard's Raft entries. Locked during an append, but not during
     /// an fsync.
     state: Mutex<State>,
-    space: DiskFullRetry,
+    space: ShortageRetry,
     syncer: Syncer,
 }
 
@@ -87,6 +88,10 @@ enum Syncer {
 struct State {
     writer: LogWriter,
     batch: BatchBuilder,
+    /// A reusable buffer for one encoded record.
+    encoded: Vec<u8>,
+    /// Whether entries were purged or moved since old segments were last deleted.
+    has_garbage: bool,
     shards: BTreeMap<ShardId, Shard>,
 }
 
@@ -148,7 +153,8 @@ impl Wal {
             remote: None,
         })?;
         let shards = read(&log)?;
-        let state = Mutex::new(State { writer, batch: BatchBuilder::new(), shards });
+        let state =
+            Mutex::new(State { writer, batch: BatchBuilder::new(), encoded: Vec::new(), has_garbage: true, shards });
         let synced = Arc::downgrade(&log);
         // An error either fails the log, which wakes the waiters, or the flush thread retries until the fsync succeeds.
         let sync = move |end| drop(synced.upgrade().map(|log| log.sync_to(end).inspect_err(|_| log.request_flush())));
@@ -156,18 +162,18 @@ impl Wal {
             true => Syncer::Thread(Worker::new("headwater-wal", sync)),
             false => Syncer::Tasks { delay: Mutex::default() },
         };
-        Ok(Self { log, state, space: DiskFullRetry::default(), syncer })
+        Ok(Self { log, state, space: ShortageRetry::default(), syncer })
     }
 
-    /// Returns the helper that retries writes to the WAL while the disk is full.
-    pub(crate) fn space(&self) -> &DiskFullRetry {
+    /// Returns the helper that retries the WAL's operations during a shortage.
+    pub(crate) fn space(&self) -> &ShortageRetry {
         &self.space
     }
 
     /// Appends entries to a shard's log and fsyncs them.
     ///
     /// # Errors
-    /// [`Error::StorageFull`], [`Error::Io`], [`Error::Fenced`]. Except after a full disk, the replica must then stop,
+    /// [`Error::StorageFull`], [`Error::Io`], [`Error::Fenced`]. Except after a shortage, the replica must then stop,
     /// because it is unknown which entries the log contains.
     pub(crate) fn append(&self, shard: ShardId, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
         self.append_and_sync(shard, entries.into_iter().map(WalRecord::Entry))
@@ -225,10 +231,9 @@ impl Wal {
         self.append_and_sync(shard, [WalRecord::Cut(index)])
     }
 
-    /// Durably purges a shard's applied entries up to `last`, and deletes the segments that are no longer needed.
+    /// Durably purges a shard's applied entries up to `last`.
     pub(crate) fn purge(&self, shard: ShardId, last: LogId) -> Result<()> {
-        self.append_and_sync(shard, [WalRecord::Purged(last)])?;
-        self.delete_old_segments()
+        self.append_and_sync(shard, [WalRecord::Purged(last)])
     }
 
     /// Copies a shard's remaining entries to the end of the WAL, so that old segments can be deleted. A node that has
@@ -240,8 +245,7 @@ impl Wal {
             entries.retain(|entry| state.shards[&shard].entries.iter().any(|kept| kept.id == entry.log_id));
             state.append(entries.into_iter().map(|entry| (shard, WalRecord::Moved(entry))))?
         };
-        self.log.sync_to(end)?;
-        self.delete_old_segments()
+        self.log.sync_to(end)
     }
 
     fn append_and_sync(&self, shard: ShardId, notes: impl IntoIterator<Item = WalRecord>) -> Result<()> {
@@ -349,8 +353,19 @@ impl Wal {
         state.shards.iter().filter(|(_, shard)| keeps(shard)).map(|(id, _)| *id).collect()
     }
 
-    /// Deletes the oldest segments that contain no live entries.
-    fn delete_old_segments(&self) -> Result<()> {
+    /// Returns whether [`delete_old_segments`](Self::delete_old_segments) may find something to delete.
+    pub(crate) fn has_garbage(&self) -> bool {
+        self.state.lock().has_garbage
+    }
+
+    /// Deletes the oldest segments that contain no live entries. This is not part of [`purge`](Self::purge), because the
+    /// shard that purges commits nothing meanwhile, and deleting a large file takes tens of milliseconds.
+    pub(crate) fn delete_old_segments(&self) -> Result<()> {
+        self.state.lock().has_garbage = false;
+        self.trim().inspect_err(|_| self.state.lock().has_garbage = true)
+    }
+
+    fn trim(&self) -> Result<()> {
         let (oldest, end) = {
             let mut state = self.state.lock();
             let oldest = state.shards.values().filter_map(Shard::oldest).min();
@@ -382,13 +397,14 @@ impl State {
         self.batch.clear();
         let mut end = self.writer.end();
         for (shard, note) in notes {
-            let bytes = postcard::to_allocvec(&(shard, &note))
+            let bytes = encode_into(&(shard, &note), std::mem::take(&mut self.encoded))
                 .map_err(|error| Error::Codec { what: "an entry of the Raft log".into(), reason: error.to_string() })?;
             if !self.batch.is_empty() && self.batch.len() + bytes.len() > BATCH_BYTES {
                 end = self.write(&mut waiting)?;
             }
             let pushed = self.batch.push(&Record::new(&bytes), Timestamp(0));
             pushed.map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
+            self.encoded = bytes;
             waiting.push((shard, note));
         }
         if !waiting.is_empty() {
@@ -409,6 +425,7 @@ impl State {
         self.batch.clear();
         let base = appended?;
         for (at, (shard, note)) in (base..).zip(waiting.drain(..)) {
+            self.has_garbage |= matches!(note, WalRecord::Purged(_) | WalRecord::Moved(_));
             self.shards.entry(shard).or_default().apply(at, note);
         }
         Ok(base + u64::from(count))

@@ -40,6 +40,8 @@ const ROUND: Duration = Duration::from_millis(250);
 /// The number of maintenance loop iterations (250 ms each) without a Raft election after which each shard's leadership
 /// moves to its preferred leader. A node without a quorum for as long asks whether it has been removed.
 const STABLE_ROUNDS: u32 = 8;
+/// The number of entries before a snapshot that stay in the Raft log, so that a follower with a small lag needs no snapshot.
+const ENTRIES_KEPT: u64 = 200;
 
 /// Runs a node until the returned future is dropped.
 ///
@@ -145,9 +147,21 @@ async fn watch_raft_state(node: Arc<Node>, shard: ShardId) {
     }
 }
 
-/// Snapshots and purges the shards that keep old segments of the shared Raft log from being deleted.
+/// Purges the entries that snapshots cover, and deletes the old segments of the shared Raft log. Takes snapshots of the
+/// shards that keep such segments from being deleted.
 async fn keep_log_short(node: &Node) {
     let wal = &node.open_shards().wal;
+    if wal.has_garbage() {
+        // A failure is retried in the next round, unless it has failed the log.
+        let _ = blocking(|| wal.delete_old_segments());
+    }
+    for raft in node.rafts() {
+        let RaftMetrics { snapshot, purged, .. } = *raft.metrics().borrow();
+        let covered = snapshot.and_then(|snapshot| snapshot.index.checked_sub(ENTRIES_KEPT));
+        if let Some(index) = covered.filter(|_| covered > purged.map(|purged| purged.index)) {
+            let _ = raft.trigger().purge_log(index).await;
+        }
+    }
     for shard in wal.laggards() {
         let raft = &node.rafts()[shard as usize];
         let RaftMetrics { last_applied, snapshot, purged, .. } = *raft.metrics().borrow();

@@ -8,6 +8,7 @@
 //! - REPLICA-3: the shard is persisted as remote before the first file is deleted, and stays so until the last record
 //!   has been fetched.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -142,6 +143,8 @@ impl ReplicaLifecycle {
             while self.is_wanted() && !self.is_remote() {
                 sleep(ROUND).await;
             }
+            // The offsets that this node's readers have been told, so that only partitions that changed are touched.
+            let mut known = BTreeMap::new();
             while !self.is_wanted() || self.is_remote() {
                 let mut heard =
                     self.ask_leader().await.unwrap_or_else(|| ShardInfo { leader: None, ..node.shard_info(*shard) });
@@ -149,9 +152,15 @@ impl ReplicaLifecycle {
                 node.set_remote_info(*shard, Some(heard));
                 blocking(|| {
                     for (at, offsets) in offsets {
+                        if known.get(&at) == Some(&offsets) {
+                            continue;
+                        }
                         // The topic may not be known here yet.
                         let Ok(partition) = node.registry().partition(place(at)) else { continue };
-                        partition.log().remote().inspect(|remote| remote.advance_offsets(offsets));
+                        if let Some(remote) = partition.log().remote() {
+                            remote.advance_offsets(offsets.clone());
+                            known.insert(at, offsets);
+                        }
                         partition.notify_waiters();
                     }
                 });

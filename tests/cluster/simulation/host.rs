@@ -259,6 +259,11 @@ impl Host {
                     sleep(Duration::from_millis(200)).await;
                     continue;
                 }
+                // The host has no file descriptors.
+                Err(error @ Error::Io { .. }) if error.is_retriable() => {
+                    sleep(Duration::from_millis(200)).await;
+                    continue;
+                }
                 polled => polled?,
             };
             for record in batch.iter() {

@@ -51,10 +51,12 @@ pub(crate) enum Fault {
     /// The disks of all hosts but one stall. Then all hosts lose power, and the one with the working disk restarts
     /// last.
     Brownout,
+    /// One host cannot open any file.
+    NoDescriptors,
 }
 
 impl Fault {
-    const ALL: [(Self, &str); 17] = [
+    const ALL: [(Self, &str); 18] = [
         (Self::PowerCut, "power cuts"),
         (Self::PowerCutOfAll, "power cuts of all hosts"),
         (Self::Kill, "kills"),
@@ -72,6 +74,7 @@ impl Fault {
         (Self::Corruption, "corrupted files"),
         (Self::SlowDisk, "slow disks"),
         (Self::Brownout, "brownouts"),
+        (Self::NoDescriptors, "periods without file descriptors"),
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -103,6 +106,7 @@ enum Step {
     Renew(usize),
     HealLinks,
     HealDisk(usize),
+    FreeDescriptors(usize),
     CutPower(usize),
 }
 
@@ -128,7 +132,10 @@ pub(crate) fn run_seed(seed: u64) -> Report {
     load_dice(seed);
     let mut life = Simulation::new(seed);
     // Enable a random subset of the faults, so that some seeds have few kinds, and more of each.
-    let mut some: Vec<Fault> = Fault::ALL.iter().map(|(fault, _)| *fault).filter(|_| life.random.one_in(2)).collect();
+    // A fault that is added later must not draw a number here, or the regression seeds would get other faults.
+    let drawn = Fault::ALL.iter().map(|(fault, _)| *fault).filter(|fault| *fault <= Fault::Brownout);
+    let mut some: Vec<Fault> = drawn.filter(|_| life.random.one_in(2)).collect();
+    some.extend([Fault::NoDescriptors; 3].into_iter().filter(|_| seed % 4 == 1));
     some.extend(life.world.shards_move().then_some(Fault::Join));
     let mut next = Duration::from_secs(if life.random.one_in(4) { 0 } else { 4 });
     while life.sim.elapsed() < FAULT_PHASE && life.problems().is_empty() {
@@ -223,12 +230,15 @@ impl Simulation {
             }
             Step::HealLinks => self.heal_links(),
             Step::HealDisk(at) => self.hosts[at].delay_syncs(Duration::ZERO),
+            Step::FreeDescriptors(at) => self.hosts[at].machine.borrow().set_descriptor_limit(u64::MAX),
             Step::CutPower(at) => self.cut_power(at),
         }
     }
 
     fn start(&mut self, at: usize) {
         if !self.hosts[at].is_on.replace(true) {
+            self.hosts[at].reader.set(None);
+            self.take(Step::FreeDescriptors(at));
             self.sim.bounce(NAMES[at]);
         }
     }
@@ -301,6 +311,12 @@ impl Simulation {
                     self.after(time, Step::CutPower(at));
                     self.after(if at == one { time + SOON } else { time }, Step::Start(at));
                 }
+            }
+            // A node that is still starting reports the error instead.
+            Fault::NoDescriptors if self.hosts[one].reader.get().is_none() => return,
+            Fault::NoDescriptors => {
+                self.hosts[one].machine.borrow().set_descriptor_limit(0);
+                self.later(SOON, Step::FreeDescriptors(one));
             }
             Fault::ClockJump => {
                 let clock = &self.hosts[one].clock;
