@@ -14,7 +14,9 @@ use crate::common::record::{Header, Record};
 use crate::common::types::Timestamp;
 
 /// The minimum size of an allocated batch buffer, in bytes.
-const BUFFER_LEN_MIN: usize = 512;
+const BUFFER_LEN_MIN: usize = 256;
+/// The maximum number of bytes that are initialised ahead of the record that needs them.
+const GROWTH_MAX: usize = 4096;
 
 /// The producer ID, epoch and base sequence that identify a batch for idempotence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,8 +51,13 @@ pub(crate) struct BatchBuilder {
 impl BatchBuilder {
     /// Creates an empty builder without allocating.
     pub(crate) fn new() -> Self {
+        Self::with_buffer(Vec::new())
+    }
+
+    /// Creates an empty builder that overwrites `buffer`, such as one that [`take`](Self::take) has returned.
+    pub(crate) fn with_buffer(buffer: Vec<u8>) -> Self {
         let producer = ProducerStamp::NONE;
-        Self { buffer: Vec::new(), end: HEADER_LEN, count: 0, base_timestamp: 0, max_timestamp: 0, producer }
+        Self { buffer, end: HEADER_LEN, count: 0, base_timestamp: 0, max_timestamp: 0, producer }
     }
 
     /// Adds a record and returns its offset delta, which is its index in the batch. A record without a timestamp gets
@@ -123,14 +130,6 @@ impl BatchBuilder {
         batch
     }
 
-    /// Gives the builder a recycled buffer, which saves an allocation after [`take`](Self::take). Does nothing if the
-    /// builder has records, or if its current buffer is at least as large.
-    pub(crate) fn reuse(&mut self, buffer: Vec<u8>) {
-        if self.is_empty() && buffer.len() > self.buffer.len() {
-            self.buffer = buffer;
-        }
-    }
-
     /// Returns the greatest timestamp in the batch, or 0 if the batch is empty.
     pub(crate) fn max_timestamp(&self) -> Timestamp {
         Timestamp(self.max_timestamp)
@@ -164,13 +163,14 @@ impl BatchBuilder {
 
     #[cold]
     fn grow(&mut self, len_min: usize) {
-        let len = len_min.max(self.buffer.len().saturating_mul(2)).max(BUFFER_LEN_MIN);
+        let len = len_min.max(self.buffer.len() + self.buffer.len().min(GROWTH_MAX)).max(BUFFER_LEN_MIN);
         self.buffer.resize(len, 0);
     }
 }
 
 /// Returns an upper bound on the length in bytes of a batch that contains only `record`, so that callers can check a
 /// limit before encoding. Subtract [`HEADER_LEN`] to bound the length that the record adds to an existing batch.
+#[inline]
 pub(crate) fn encoded_len(record: &Record<'_>) -> usize {
     let widest = Deltas { timestamp: i64::MIN, offset: i32::MAX };
     body_len(record, widest).saturating_add(HEADER_LEN + varint::I32_LEN_MAX)

@@ -12,8 +12,8 @@ use headwater::time::Clock;
 use headwater::{Acks, Broker, Error, OwnedRecord, PartitionId, Partitioner, Record, Timestamp, TopicName};
 
 use crate::support::{
-    SMALL, builder_on, directory, drain, join_thread, lingering_producer, numbered, open_dir, open_on, reader, records,
-    simulated_fs, small_topic, unsynced_producer, values,
+    SMALL, block_on, builder_on, directory, drain, join_thread, lingering_producer, numbered, open_dir, open_on,
+    reader, records, simulated_fs, small_topic, unsynced_producer, values,
 };
 
 #[test]
@@ -248,6 +248,45 @@ fn appended_part_of_failed_batch_honours_acks() {
         let read = drain(&mut reader(&small_topic(&after, "t")));
         let found: Vec<_> = read.iter().map(|record| (record.partition, record.offset)).collect();
         assert_eq!(found, told, "{}: reported as synced, but lost in a power cut", refused.error);
+    }
+}
+
+#[test]
+fn every_way_to_send_to_many_partitions_shares_one_fsync() {
+    const PARTITIONS: u32 = 16;
+    let all = numbered(0..3 * PARTITIONS as usize);
+    let batch: Vec<_> = (0..).zip(&all).map(|(at, value)| Record::new(value).partition(at % PARTITIONS)).collect();
+    for way in ["send_batch", "idempotent", "flush", "flush_async", "wait", "await"] {
+        let fs = simulated_fs();
+        let broker = open_on(&fs);
+        let topic = broker.topic("t").partitions(PARTITIONS).segment_bytes(SMALL).create().expect("a topic");
+        let mut producer = lingering_producer(&topic, Acks::Synced);
+        let mut loader = topic.producer_builder().build_idempotent("loader").expect("a producer");
+        let mut numbers = 0..;
+        let mut send = || match way {
+            "send_batch" => drop(producer.send_batch(&batch).expect("sent")),
+            "idempotent" => {
+                drop(loader.send_batch(&numbers.by_ref().zip(batch.clone()).collect::<Vec<_>>()).expect("sent"))
+            }
+            _ => {
+                let futures: Vec<_> =
+                    batch.iter().map(|one| producer.send_nowait(one.clone()).expect("taken")).collect();
+                match way {
+                    "flush" => producer.flush().expect("flushed"),
+                    "flush_async" => block_on(producer.flush_async()).expect("flushed"),
+                    "wait" => futures.into_iter().for_each(|future| _ = future.wait().expect("acked")),
+                    _ => futures.into_iter().for_each(|future| _ = block_on(future).expect("acked")),
+                }
+            }
+        };
+        // The first round creates the files.
+        send();
+        let before = fs.operations_of(OpKind::SyncData);
+        send();
+        let fsyncs = fs.operations_of(OpKind::SyncData) - before;
+        assert!((1..=2).contains(&fsyncs), "{way}: {fsyncs} fsyncs for {PARTITIONS} partitions");
+        assert!(topic.metrics().iter().all(|of| of.batches_appended == 2), "{way}: one batch per partition and round");
+        assert_eq!(values(&small_topic(&open_on(&fs.crash(0)), "t")).len(), 2 * all.len(), "{way}: after a power cut");
     }
 }
 

@@ -95,6 +95,33 @@ fn waiting_or_flushing_sends_lingering_batch_immediately() {
 }
 
 #[test]
+fn waiting_sends_the_batches_of_all_partitions_and_a_blocking_send_only_its_own() {
+    let broker = Broker::in_memory().expect("a broker");
+    let topic = broker.topic("t").partitions(3).create().expect("a topic");
+    let ends = || topic.metrics().iter().map(|of| of.log_end).collect::<Vec<_>>();
+    let mut producer = lingering_producer(&topic, Acks::Appended);
+    let [first, second, _] =
+        [0, 1, 2].map(|id| producer.send_nowait(Record::new("v").partition(id)).expect("accepted"));
+    producer.send(Record::new("v").partition(0)).expect("sent");
+    assert_eq!((first.wait().expect("appended"), ends()), (0, vec![2, 0, 0]));
+    assert_eq!((second.wait().expect("appended"), ends()), (0, vec![2, 1, 1]));
+}
+
+#[test]
+fn flush_after_a_failed_flush_still_waits_for_the_fsync() {
+    let fs = simulated_fs();
+    let broker = open_on(&fs);
+    let topic = small_topic(&broker, "t");
+    let mut producer = lingering_producer(&topic, Acks::Synced);
+    producer.send(Record::new("v0")).expect("sent");
+    drop(producer.send_nowait(Record::new("v1")).expect("accepted"));
+    fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
+    for attempt in 0..2 {
+        assert!(producer.flush().is_err(), "flush {attempt} acknowledged a record that is not durable");
+    }
+}
+
+#[test]
 fn dropping_send_future_does_not_cancel_the_send() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = broker.topic("t").create().expect("a topic");

@@ -1,13 +1,17 @@
 //! A request to append a batch to a partition, and the completion that delivers its result.
 
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use crate::batch::BatchView;
 use crate::common::error::{Error, Result};
 use crate::common::record::{DeliveryError, OwnedRecord};
 use crate::common::types::{Offset, Timestamp};
+use crate::platform::sync::plain::Mutex;
 use crate::ring::Notify;
+
+/// The maximum total capacity of the buffers in a [`BufferPool`], in bytes.
+const POOL_BYTES_MAX: usize = 2 << 20;
 
 /// A request to append an encoded and checksummed batch that has no base offset yet.
 #[derive(Debug)]
@@ -23,6 +27,33 @@ pub(crate) struct AppendRequest {
 pub(crate) struct Completion {
     outcome: OnceLock<Outcome>,
     done: Notify,
+    /// The pool that gets the batch's buffer back after the append.
+    pool: Weak<BufferPool>,
+}
+
+/// The buffers of appended batches, which their producer fills again. All partitions of a producer share one pool, so an
+/// idle partition keeps no buffer.
+#[derive(Debug, Default)]
+pub(crate) struct BufferPool {
+    /// The buffers and their total capacity. No other lock is taken while this one is held.
+    buffers: Mutex<(Vec<Vec<u8>>, usize)>,
+}
+
+impl BufferPool {
+    /// Takes the most recently used buffer, or returns an empty one.
+    pub(crate) fn take(&self) -> Vec<u8> {
+        let (buffers, bytes) = &mut *self.buffers.lock();
+        buffers.pop().inspect(|buffer| *bytes -= buffer.capacity()).unwrap_or_default()
+    }
+
+    /// Adds a buffer to the pool, or frees it if the pool is full.
+    fn put(&self, buffer: Vec<u8>) {
+        let (buffers, bytes) = &mut *self.buffers.lock();
+        if *bytes + buffer.capacity() <= POOL_BYTES_MAX {
+            *bytes += buffer.capacity();
+            buffers.push(buffer);
+        }
+    }
 }
 
 /// The result of an append: the batch's offsets, or the error together with the batch's bytes.
@@ -30,7 +61,19 @@ pub(crate) type Outcome = std::result::Result<Range<Offset>, (Error, Vec<u8>)>;
 
 impl Completion {
     pub(crate) fn new() -> Self {
-        Self { outcome: OnceLock::new(), done: Notify::symmetric() }
+        Self { outcome: OnceLock::new(), done: Notify::symmetric(), pool: Weak::new() }
+    }
+
+    /// Creates the completion of a batch whose buffer goes back to `pool` after the append.
+    pub(crate) fn recycling(pool: &Arc<BufferPool>) -> Self {
+        Self { pool: Arc::downgrade(pool), ..Self::new() }
+    }
+
+    /// Returns the buffer of the appended batch to its pool, or frees it if there is none.
+    pub(crate) fn recycle(&self, buffer: Vec<u8>) {
+        if let Some(pool) = self.pool.upgrade() {
+            pool.put(buffer);
+        }
     }
 
     /// Returns the [`Notify`] that fires when the batch's append has succeeded or failed.
@@ -73,4 +116,20 @@ fn record_of(batch: &[u8], index: u32) -> Option<OwnedRecord> {
     let batch = BatchView::parse(batch).ok()?;
     let record = batch.records().nth(index as usize)?.ok()?;
     Some(record.to_owned_record())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pool_keeps_a_bounded_number_of_bytes_and_no_completion_keeps_it_alive() {
+        let pool = Arc::new(BufferPool::default());
+        let completion = Completion::recycling(&pool);
+        for _ in 0..2 {
+            (0..10).for_each(|_| completion.recycle(Vec::with_capacity(POOL_BYTES_MAX / 4)));
+            assert_eq!(std::iter::repeat_with(|| pool.take()).take_while(|buffer| buffer.capacity() > 0).count(), 4);
+        }
+        assert!(Arc::into_inner(pool).is_some());
+    }
 }

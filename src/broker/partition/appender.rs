@@ -15,12 +15,11 @@ use crate::platform::counter::Counter;
 use crate::platform::time::Clock;
 use crate::ring::{self, Notify};
 
-/// The counters, buffer pool and notifiers of a partition, which threads can use without holding the lock that
+/// The counters and notifiers of a partition, which threads can use without holding the lock that
 /// serializes appends.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) appended: Arc<Notify>,
-    pub(crate) buffers: crossbeam::queue::ArrayQueue<Vec<u8>>,
     /// Results of finished appends whose waiting senders have not been woken yet. They are woken after the append lock
     /// is released.
     pub(crate) unnotified: crossbeam::queue::SegQueue<Arc<Completion>>,
@@ -225,8 +224,7 @@ impl ring::Writer for Appender {
         match self.append(EncodedBatch { bytes: &mut bytes, count, max_timestamp }) {
             Ok(base) => {
                 completion.complete(Ok(base..base + u64::from(count)));
-                // If the pool is full, the buffer is freed.
-                let _ = self.shared.buffers.push(bytes);
+                completion.recycle(bytes);
             }
             Err(error) => completion.complete(Err((error, bytes))),
         }

@@ -42,8 +42,6 @@ use crate::storage::file_name::{CONTROL, FileName};
 
 /// The maximum number of batches that can wait in a partition's queue while another thread is appending.
 const QUEUE_CAPACITY: usize = 256;
-/// The maximum number of batch buffers that are pooled for reuse.
-const BUFFERS_KEPT: usize = 16;
 /// How long a caller waits for this node to apply a batch that the cluster has committed.
 const BEHIND_MAX: Duration = Duration::from_secs(30);
 
@@ -108,7 +106,6 @@ impl Partition {
         let producers = Producers::open(&log, Arc::clone(&snapshots), loaded, clock)?;
         let shared = Arc::new(Shared {
             appended: Arc::new(if replicated.is_some() { Notify::symmetric() } else { Notify::new() }),
-            buffers: crossbeam::queue::ArrayQueue::new(BUFFERS_KEPT),
             unnotified: crossbeam::queue::SegQueue::new(),
             batches: Counter::new(),
             records: Counter::new(),
@@ -400,11 +397,6 @@ impl Partition {
         }
     }
 
-    /// Takes a reusable buffer for encoding a batch from the partition's pool, if one is available.
-    pub(crate) fn buffer(&self) -> Option<Vec<u8>> {
-        self.shared.buffers.pop()
-    }
-
     /// Blocks until the records before `end` are as durable as `acks` requires.
     ///
     /// # Errors
@@ -519,6 +511,8 @@ impl Partition {
         // could deadlock. The batch is rejected when its linger time expires instead.
         if !self.is_replicated() {
             self.submit_pending_batches();
+            // Wait for an append in progress, because it may create files in the directory that is removed next.
+            self.with_appender(|_| ());
         }
         self.notify_waiters();
         self.visibility_notify(Visibility::APPENDED).notify_all();

@@ -1,19 +1,26 @@
-//! The record accumulator: encodes one producer's records for one partition as they arrive, and submits them in
+//! The record accumulator: encodes the records of one producer's `send_nowait` calls as they arrive, and submits them in
 //! batches.
+//!
+//! A full batch is submitted alone. When the linger time expires or a caller waits, the open batches of all partitions
+//! are submitted together, so that they share one fsync. A partition holds a buffer only while it has an open batch,
+//! and no call visits a partition that has had no record since the last flush.
 
-use std::fmt;
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::batch::{BatchBuilder, BatchError, HEADER_LEN, encoded_len};
+use crate::batch::{BatchBuilder, HEADER_LEN, encoded_len};
 use crate::broker::partition::Partition;
-use crate::broker::partition::append_request::{AppendRequest, Completion};
+use crate::broker::partition::append_request::{AppendRequest, BufferPool, Completion};
 use crate::broker::partition::linger::{LingerTimer, PendingBatch};
+use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wait_for_all};
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
-use crate::common::types::Offset;
-use crate::log::writer::EncodedBatch;
+use crate::common::types::{Offset, PartitionId};
+use crate::log::sync_many::request_sync;
+use crate::log::until_durable::until_durable;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 
@@ -29,320 +36,301 @@ pub(crate) struct BatchingConfig {
     pub(crate) allows_threads: bool,
 }
 
-/// The buffer in which one producer collects records into a batch for one partition.
+/// The batches in which one producer collects records, and the results that its next flush has to report.
 pub(crate) struct Accumulator {
-    partition: Arc<Partition>,
-    collecting: BatchingConfig,
-    /// The batch that is being filled. A thread keeps this lock while it submits the batch to the partition, so batches
-    /// arrive in order. Lock order: take this lock before the partition's append lock, never after it.
-    open: Mutex<Open>,
+    config: BatchingConfig,
+    /// The partitions to which batches were submitted since the last flush. A thread holds this lock from before it
+    /// takes a batch out of `filling` until it has submitted it, so batches arrive in order. Lock order: this lock, then
+    /// `filling` or a partition's append lock.
+    unflushed: Mutex<BTreeMap<PartitionId, Unflushed>>,
+    /// The open batches. This lock is never held during I/O, so the producer goes on while the timer submits batches.
+    filling: Mutex<Filling>,
+    buffers: Arc<BufferPool>,
 }
 
-/// The result of adding a record to the batch that a producer is filling for a partition.
-pub(crate) struct Collected {
+/// The handle for awaiting one batch, shared by the `SendFuture`s of its records.
+pub(crate) struct Receipt {
+    pub(crate) partition: Arc<Partition>,
     pub(crate) completion: Arc<Completion>,
+    pub(crate) acks: Acks,
+    accumulator: Weak<Accumulator>,
+}
+
+/// The result of adding a record to a batch.
+pub(crate) struct Collected {
+    pub(crate) receipt: Arc<Receipt>,
+    /// The record's index in its batch.
     pub(crate) index: u32,
-    /// Whether adding the record caused a full batch to be submitted to the partition, either before or after the
-    /// record was added.
+    /// Whether a full batch was submitted to the partition, either before or after the record was added.
     pub(crate) has_sent: bool,
 }
 
-/// A handle for awaiting a record that the producer has accepted. It holds the shared result of the record's batch, and
-/// the record's index in that batch.
-#[derive(Clone)]
-pub(crate) struct Receipt {
-    pub(crate) accumulator: Arc<Accumulator>,
-    pub(crate) completion: Arc<Completion>,
-    pub(crate) index: u32,
-    pub(crate) acks: Acks,
+#[derive(Default)]
+struct Filling {
+    open: PartitionMap<OpenBatch>,
+    /// The hook that is registered with each partition that has ever had an open batch.
+    hooks: PartitionMap<Arc<dyn PendingBatch>>,
+    /// The time at which the open batches are submitted.
+    due: Option<Deadline>,
+    /// Whether the linger timer is set to call this accumulator.
+    is_scheduled: bool,
 }
 
-/// The batch that is being filled.
-struct Open {
+/// A batch that is being filled. It has at least one record.
+struct OpenBatch {
     builder: BatchBuilder,
-    /// The shared cell that receives this batch's append result. The `SendFuture`s of its records wait on it. `None`
-    /// while the batch is empty.
-    completion: Option<Arc<Completion>>,
-    /// The time at which the linger expires and the batch is submitted.
-    due: Option<Deadline>,
-    /// Whether the timer that submits batches after `linger.ms` is already set to call this accumulator.
-    is_scheduled: bool,
-    /// Whether records were submitted while this batch was locked. If so, the threads and tasks waiting on the
-    /// partition must be woken after unlocking.
-    needs_notify: bool,
-    /// The pending append results of batches that were submitted to the partition and have not been checked yet. The
-    /// capacity of the partition's append queue limits their number.
+    receipt: Arc<Receipt>,
+}
+
+/// The batches that were submitted to one partition since the last flush.
+struct Unflushed {
+    partition: Arc<Partition>,
+    /// The results that have not been checked yet. The capacity of the partition's append queue limits their number.
     in_flight: Vec<Arc<Completion>>,
-    /// The highest end offset of the submitted batches that are known to be appended.
+    /// The highest end offset of the batches that are known to be appended.
     end: Offset,
-    /// The first error from appending a submitted batch that `flush` has not returned yet.
+    /// The first append error that `flush` has not returned yet.
     first_error: Option<Error>,
 }
 
 impl Accumulator {
-    pub(crate) fn new(partition: Arc<Partition>, collecting: BatchingConfig) -> Arc<Self> {
-        let open = Open {
-            builder: BatchBuilder::new(),
-            completion: None,
-            due: None,
-            is_scheduled: false,
-            needs_notify: false,
-            in_flight: Vec::new(),
-            end: 0,
-            first_error: None,
-        };
-        let this = Arc::new(Self { partition, collecting, open: Mutex::new(open) });
-        this.partition.register_pending_batch(this.as_holder());
-        this
+    pub(crate) fn new(config: BatchingConfig) -> Arc<Self> {
+        Arc::new(Self { config, unflushed: Mutex::default(), filling: Mutex::default(), buffers: Arc::default() })
     }
 
-    /// Locks the batch that is being filled and runs `work` on it. If `work` submitted records, wakes the threads and
-    /// tasks waiting on the partition after releasing the lock.
-    fn with_open<R>(&self, work: impl FnOnce(&mut Open) -> R) -> R {
-        let (result, has_news) = {
-            let mut open = self.open.lock();
-            (work(&mut open), std::mem::take(&mut open.needs_notify))
-        };
-        if has_news {
-            self.partition.notify_waiters();
-        }
-        result
-    }
-
-    fn as_holder(self: &Arc<Self>) -> Weak<dyn PendingBatch> {
-        // The annotation is needed: `downgrade` must infer `Self` before the result is coerced to a trait object.
-        let weak: Weak<Self> = Arc::downgrade(self);
-        weak
-    }
-
-    pub(crate) fn partition(&self) -> &Arc<Partition> {
-        &self.partition
-    }
-
-    /// Returns the topic's current `max_message_bytes`.
-    fn batch_bytes_max(&self) -> usize {
-        self.partition.log().settings().max_message_bytes()
-    }
-
-    /// Submits any buffered records to the partition, then appends `record` immediately and returns its offset.
-    ///
-    /// # Errors
-    /// Returns a validation error or an error of [`Partition::append`]. In both cases the record is not in the log.
-    pub(crate) fn send(&self, record: &Record<'_>) -> Result<Offset> {
-        self.check_size(encoded_len(record))?;
-        self.with_open(|open| {
-            self.submit(open);
-            open.needs_notify = true;
-            let pushed = open.builder.push(record, self.collecting.clock.now());
-            let appended = pushed.map_err(invalid).and_then(|_| self.append(&mut open.builder));
-            open.builder.clear();
-            appended
-        })
-    }
-
-    /// Submits any buffered records to the partition, then appends `records` immediately in as few batches as possible.
-    ///
-    /// Calls `tell` with the input index and offset of each appended record. Returns the offset after the last appended
-    /// record, and the error that stopped the send, if any.
-    pub(crate) fn send_batches<'r, 'b: 'r>(
-        &self,
-        records: impl Iterator<Item = (usize, &'r Record<'b>)>,
-        mut tell: impl FnMut(usize, Offset),
-    ) -> (Option<Offset>, Result<()>) {
-        self.with_open(|open| {
-            self.submit(open);
-            open.needs_notify = true;
-            let builder = &mut open.builder;
-            let now = self.collecting.clock.now();
-            let (mut numbers, mut end) = (Vec::new(), None);
-            let mut append = |builder: &mut BatchBuilder, numbers: &mut Vec<usize>| -> Result<()> {
-                if builder.is_empty() {
-                    return Ok(());
-                }
-                let base = self.append(builder);
-                builder.clear();
-                let base = base?;
-                end = Some(base + numbers.len() as u64);
-                numbers.drain(..).zip(base..).for_each(|(number, offset)| tell(number, offset));
-                Ok(())
-            };
-            let fill = || {
-                for (number, record) in records {
-                    let size = encoded_len(record);
-                    self.check_size(size)?;
-                    if builder.len() + size - HEADER_LEN > self.batch_bytes_max() {
-                        append(builder, &mut numbers)?;
-                    }
-                    builder.push(record, now).map_err(invalid)?;
-                    numbers.push(number);
-                }
-                append(builder, &mut numbers)
-            };
-            let filled = fill();
-            open.builder.clear();
-            (end, filled)
-        })
-    }
-
-    /// Submits any buffered records, then appends `records` as one batch if the log end offset equals `expected`.
-    ///
-    /// # Errors
-    /// Returns a validation error or an error of [`Partition::append_at`].
-    pub(crate) fn send_at(&self, expected: Offset, records: &[Record<'_>]) -> Result<Offset> {
-        let size = records.iter().map(|record| encoded_len(record) - HEADER_LEN).sum::<usize>() + HEADER_LEN;
-        self.check_size(size)?;
-        if records.is_empty() {
-            return Err(Error::InvalidRecord { what: "cannot send a batch with no records".into() });
-        }
-        self.with_open(|open| {
-            self.submit(open);
-            open.needs_notify = true;
-            let now = self.collecting.clock.now();
-            let mut pushed = records.iter().map(|record| open.builder.push(record, now).map(drop));
-            let pushed = pushed.try_for_each(|pushed| pushed).map_err(invalid);
-            let appended = pushed.and_then(|()| {
-                let (count, max_timestamp) = (open.builder.count(), open.builder.max_timestamp());
-                self.partition.append_at(expected, EncodedBatch { bytes: open.builder.seal(), count, max_timestamp })
-            });
-            open.builder.clear();
-            appended
-        })
-    }
-
-    fn append(&self, builder: &mut BatchBuilder) -> Result<Offset> {
-        let (count, max_timestamp) = (builder.count(), builder.max_timestamp());
-        self.partition.append(EncodedBatch { bytes: builder.seal(), count, max_timestamp })
-    }
-
-    /// Adds a record to the batch that is being filled, and submits that batch to the partition if it is full.
+    /// Adds a record to the open batch of `partition`, whose number is `id`, and submits that batch if it is full.
     ///
     /// # Errors
     /// Returns a validation error, in which case the record is not added.
-    pub(crate) fn collect(self: &Arc<Self>, record: &Record<'_>) -> Result<Collected> {
-        let size = encoded_len(record);
-        self.check_size(size)?;
-        let limit = self.collecting.batch_bytes.min(self.batch_bytes_max());
-        self.with_open(|open| {
-            let has_no_room = !open.builder.is_empty() && open.builder.len() + size - HEADER_LEN > limit;
-            if has_no_room {
-                self.submit(open);
+    #[inline]
+    pub(crate) fn collect(
+        self: &Arc<Self>,
+        id: PartitionId,
+        partition: &Arc<Partition>,
+        record: &Record<'_>,
+    ) -> Result<Collected> {
+        let (size, size_max) = (encoded_len(record), batch_bytes_max(partition));
+        check_size(partition, size_max, size)?;
+        let (limit, now) = (self.config.batch_bytes.min(size_max), self.config.clock.now());
+        let mut filling = self.filling.lock();
+        let has_no_room = match filling.open.get_mut(&id) {
+            // `size` is an overestimate, so a record that passes this check never makes the batch full.
+            Some(batch) if batch.builder.len() + size - HEADER_LEN <= limit => {
+                let index = batch.builder.push(record, now).map_err(invalid)?;
+                return Ok(Collected { receipt: Arc::clone(&batch.receipt), index, has_sent: false });
             }
-            let index = open.builder.push(record, self.collecting.clock.now()).map_err(invalid)?;
-            let completion = Arc::clone(open.completion.get_or_insert_with(|| Arc::new(Completion::new())));
-            let is_full = self.collecting.linger.is_zero() || open.builder.len() >= limit;
-            if is_full || index == 0 && !self.linger(open) {
-                self.submit(open);
-            }
-            Ok(Collected { completion, index, has_sent: has_no_room || is_full })
-        })
+            batch => batch.is_some(),
+        };
+        drop(filling);
+        if has_no_room {
+            self.submit_partition(id);
+        }
+        let mut builder = BatchBuilder::with_buffer(self.buffers.take());
+        builder.push(record, now).map_err(invalid)?;
+        let is_full = self.config.linger.is_zero() || builder.len() >= limit;
+        let receipt = self.open_batch(id, partition, builder, is_full);
+        Ok(Collected { receipt, index: 0, has_sent: has_no_room || is_full })
     }
 
-    fn check_size(&self, size: usize) -> Result<()> {
-        if size > self.batch_bytes_max() {
-            let topic = self.partition.name().topic.to_string();
-            return Err(Error::RecordTooLarge { topic, size, limit: self.batch_bytes_max() });
-        }
-        Ok(())
-    }
-
-    /// Starts the timer that submits a new batch after `linger.ms`. Returns `false` if the timer could not be
-    /// scheduled; the caller must then submit the batch immediately.
-    fn linger(self: &Arc<Self>, open: &mut Open) -> bool {
-        let due = Deadline::after(self.collecting.linger);
-        open.due = Some(due);
-        if !open.is_scheduled && self.collecting.allows_threads {
-            open.is_scheduled = self.collecting.lingerer.submit_at(due, self.as_holder()).is_ok();
-        }
-        open.is_scheduled || !self.collecting.allows_threads
-    }
-
-    /// Submits the batch whose append result `completion` will receive, if that batch is still being filled. Does
-    /// nothing if it was already submitted to the partition.
-    pub(crate) fn submit_if_holding(&self, completion: &Arc<Completion>) {
-        if completion.is_known() {
-            return;
-        }
-        self.with_open(|open| {
-            if open.completion.as_ref().is_some_and(|held| Arc::ptr_eq(held, completion)) {
-                self.submit(open);
-            }
+    /// Makes `builder` the partition's open batch. Submits it at once if it `is_full`, or if the linger timer cannot be
+    /// started.
+    fn open_batch(
+        self: &Arc<Self>,
+        id: PartitionId,
+        partition: &Arc<Partition>,
+        builder: BatchBuilder,
+        is_full: bool,
+    ) -> Arc<Receipt> {
+        let receipt = Arc::new(Receipt {
+            partition: Arc::clone(partition),
+            completion: Arc::new(Completion::recycling(&self.buffers)),
+            acks: self.config.acks,
+            accumulator: Arc::downgrade(self),
         });
-    }
-
-    /// Submits the buffered records, if any, to the partition without waiting for `linger.ms`.
-    pub(crate) fn submit_now(&self) {
-        self.with_open(|open| self.submit(open));
-    }
-
-    fn submit(&self, open: &mut Open) {
-        let Some(completion) = open.completion.take() else { return };
-        open.due = None;
-        let (count, max_timestamp) = (open.builder.count(), open.builder.max_timestamp());
-        let bytes = open.builder.take();
-        if let Some(buffer) = self.partition.buffer() {
-            open.builder.reuse(buffer);
+        let mut filling = self.filling.lock();
+        if !filling.hooks.contains_key(&id) {
+            drop(filling);
+            partition.expect_appends();
+            let hook: Arc<dyn PendingBatch> = Arc::new(PartitionHook { accumulator: Arc::downgrade(self), id });
+            partition.register_pending_batch(Arc::downgrade(&hook));
+            filling = self.filling.lock();
+            filling.hooks.insert(id, hook);
         }
-        open.collect_completed();
-        open.in_flight.push(Arc::clone(&completion));
-        open.needs_notify = true;
-        self.partition.submit(AppendRequest { bytes, count, max_timestamp, completion });
-        if self.collecting.acks != Acks::Appended && self.collecting.allows_threads {
-            self.partition.request_flush();
+        filling.open.insert(id, OpenBatch { builder, receipt: Arc::clone(&receipt) });
+        let lingers = !is_full && self.linger(&mut filling);
+        drop(filling);
+        if !lingers {
+            self.submit_partition(id);
+        }
+        receipt
+    }
+
+    /// Makes sure that the timer submits the open batches within `linger.ms`. Returns `false` if the timer could not be
+    /// started.
+    fn linger(self: &Arc<Self>, filling: &mut Filling) -> bool {
+        let due = *filling.due.get_or_insert_with(|| Deadline::after(self.config.linger));
+        if !filling.is_scheduled && self.config.allows_threads {
+            filling.is_scheduled = self.config.lingerer.submit_at(due, Arc::<Self>::downgrade(self)).is_ok();
+        }
+        filling.is_scheduled || !self.config.allows_threads
+    }
+
+    /// Submits the partition's open batch, if it has one, and starts its fsync in the background. A later append to the
+    /// partition cannot overtake any record that was collected before this call.
+    pub(crate) fn submit_partition(&self, id: PartitionId) {
+        self.sync_ahead(&self.submit(&[id]));
+    }
+
+    /// Submits all open batches and returns their receipts. The caller arranges the fsync.
+    fn submit_all(&self) -> Vec<Arc<Receipt>> {
+        let mut ids: Vec<_> = {
+            let mut filling = self.filling.lock();
+            filling.due = None;
+            // Iterating takes time in proportion to the capacity, which an earlier burst may have left large.
+            let needed = filling.open.len();
+            filling.open.shrink_to(4 * needed + 64);
+            filling.open.keys().copied().collect()
+        };
+        ids.sort_unstable();
+        self.submit(&ids)
+    }
+
+    /// Submits the open batches of the partitions `ids`, and returns their receipts.
+    fn submit(&self, ids: &[PartitionId]) -> Vec<Arc<Receipt>> {
+        let mut receipts = Vec::new();
+        let mut unflushed = self.unflushed.lock();
+        for id in ids {
+            let Some(OpenBatch { mut builder, receipt }) = self.filling.lock().take(*id) else { continue };
+            let Receipt { partition, completion, .. } = &*receipt;
+            let submitted = unflushed.entry(*id).or_insert_with(|| Unflushed::new(partition));
+            submitted.in_flight.push(Arc::clone(completion));
+            let (count, max_timestamp, completion) = (builder.count(), builder.max_timestamp(), Arc::clone(completion));
+            partition.submit(AppendRequest { bytes: builder.take(), count, max_timestamp, completion });
+            submitted.collect_completed();
+            receipts.push(receipt);
+        }
+        drop(unflushed);
+        receipts.iter().for_each(|receipt| receipt.partition.notify_waiters());
+        receipts
+    }
+
+    /// Starts the fsync of batches for which no caller is waiting yet, unless it would block this thread.
+    fn sync_ahead(&self, receipts: &[Arc<Receipt>]) {
+        if self.config.allows_threads {
+            request_acks(self.config.acks, receipts);
         }
     }
 
-    /// Submits any buffered records, and blocks until all submitted records are as durable as the producer's acks
-    /// require. The wait for the appends ends at `deadline`; `timeout` is used only in the error message.
+    /// Submits all open batches, and blocks until all submitted records are as durable as the producer's acks require.
+    /// The wait for the appends ends at `deadline`; `timeout` is used only in the error message. The producer must not
+    /// collect records during this call.
     ///
     /// # Errors
-    /// Returns the first batch error since the last flush, or [`Error::Timeout`].
+    /// Returns the first batch error since the last flush, an fsync error, or [`Error::Timeout`].
     pub(crate) fn flush(&self, deadline: Deadline, timeout: Duration) -> Result<()> {
-        let unsettled = self.with_open(|open| {
-            self.submit(open);
-            open.in_flight.clone()
-        });
-        let appended = unsettled.iter().all(|batch| batch.done().wait(deadline, || batch.end()).is_some());
-        let (rejection, end) = {
-            let mut open = self.open.lock();
-            open.collect_completed();
-            (open.first_error.take(), open.end)
-        };
+        self.submit_all();
+        for batch in self.in_flight() {
+            batch.done().wait(deadline, || batch.is_known().then_some(()));
+        }
+        let mut unflushed = std::mem::take(&mut *self.unflushed.lock());
+        unflushed.values_mut().for_each(Unflushed::collect_completed);
         // Wait for the acks of the appended batches even if other batches were rejected.
-        self.partition.wait_for(self.collecting.acks, end)?;
-        if let Some(rejection) = rejection {
-            return Err(rejection);
-        }
-        if !appended {
+        let synced = wait_for_all(self.config.acks, unflushed.values().map(|some| (&*some.partition, some.end)));
+        let mut flushed = Ok(());
+        for ((id, mut some), synced) in unflushed.into_iter().zip(synced) {
+            let (is_appended, is_synced) = (some.in_flight.is_empty(), synced.is_ok());
             let way_out = "records in flight may still be appended; flush again";
-            return Err(Error::Timeout { what: "the flush", after: timeout, way_out });
+            let late = || (!is_appended).then_some(Error::Timeout { what: "the flush", after: timeout, way_out });
+            flushed = flushed.and(synced).and(some.first_error.take().or_else(late).map_or(Ok(()), Err));
+            if !is_appended || !is_synced {
+                self.unflushed.lock().insert(id, some);
+            }
         }
-        Ok(())
+        flushed
     }
 
-    /// Submits the batch that is being filled, and returns a handle for awaiting each batch in flight.
-    pub(crate) fn receipts(self: &Arc<Self>) -> Vec<Receipt> {
-        let unsettled = self.with_open(|open| {
-            self.submit(open);
-            open.in_flight.clone()
-        });
-        let receipt =
-            |completion| Receipt { accumulator: Arc::clone(self), completion, index: 0, acks: self.collecting.acks };
-        unsettled.into_iter().map(receipt).collect()
+    /// Submits all open batches, and waits until [`flush`](Self::flush) has nothing left to wait for. Errors are left
+    /// for that method to report.
+    pub(crate) async fn until_flushed(&self) {
+        self.submit_all();
+        for batch in self.in_flight() {
+            batch.done().until(|| batch.is_known().then_some(())).await;
+        }
+        if self.config.acks == Acks::Appended {
+            return;
+        }
+        let end_of = |some: &mut Unflushed| {
+            some.collect_completed();
+            (Arc::clone(some.partition.log()), some.end)
+        };
+        let ends: Vec<_> = self.unflushed.lock().values_mut().map(end_of).collect();
+        request_sync(ends.iter().map(|(log, _)| log));
+        for (log, end) in &ends {
+            let _ = until_durable(log, *end).await;
+        }
+    }
+
+    fn in_flight(&self) -> Vec<Arc<Completion>> {
+        self.unflushed.lock().values().flat_map(|some| &some.in_flight).cloned().collect()
     }
 }
 
-impl Open {
+impl Receipt {
+    /// Submits all open batches of the producer if this batch is still one of them, and returns their receipts. The
+    /// caller arranges the fsync.
+    pub(crate) fn submit_if_open(self: &Arc<Self>) -> Vec<Arc<Receipt>> {
+        self.open_in().map_or_else(Vec::new, |accumulator| accumulator.submit_all())
+    }
+
+    /// Submits batches like [`submit_if_open`](Self::submit_if_open), and starts their fsync in the background.
+    pub(crate) fn submit_and_request_sync(self: &Arc<Self>) {
+        request_acks(self.acks, &self.submit_if_open());
+    }
+
+    /// Returns the accumulator if it is still filling this batch.
+    fn open_in(self: &Arc<Self>) -> Option<Arc<Accumulator>> {
+        if self.completion.is_known() {
+            return None;
+        }
+        let id = self.partition.name().partition;
+        let is_this = |batch: &OpenBatch| Arc::ptr_eq(&batch.receipt, self);
+        self.accumulator.upgrade().filter(|accumulator| accumulator.filling.lock().open.get(&id).is_some_and(is_this))
+    }
+}
+
+/// Starts the fsync of submitted batches in the background, if `acks` needs one.
+fn request_acks(acks: Acks, receipts: &[Arc<Receipt>]) {
+    if acks != Acks::Appended && !receipts.is_empty() {
+        request_sync(receipts.iter().map(|receipt| receipt.partition.log()));
+    }
+}
+
+impl Filling {
+    fn take(&mut self, id: PartitionId) -> Option<OpenBatch> {
+        let batch = self.open.remove(&id)?;
+        if self.open.is_empty() {
+            self.due = None;
+        }
+        Some(batch)
+    }
+}
+
+impl Unflushed {
+    fn new(partition: &Arc<Partition>) -> Self {
+        Self { partition: Arc::clone(partition), in_flight: Vec::new(), end: 0, first_error: None }
+    }
+
     /// Removes the completed batches from `in_flight`, recording their end offset or their error.
     fn collect_completed(&mut self) {
-        let Self { in_flight: unsettled, end, first_error: rejection, .. } = self;
-        unsettled.retain(|batch| match batch.end() {
+        let Self { in_flight, end, first_error, .. } = self;
+        in_flight.retain(|batch| match batch.end() {
             None => true,
             Some(Ok(batch_end)) => {
                 *end = (*end).max(batch_end);
                 false
             }
             Some(Err(error)) => {
-                rejection.get_or_insert(error);
+                first_error.get_or_insert(error);
                 false
             }
         });
@@ -351,36 +339,56 @@ impl Open {
 
 impl PendingBatch for Accumulator {
     fn submit_now(&self) {
-        self.submit_now();
+        self.sync_ahead(&self.submit_all());
     }
 
     fn submit_due(self: Arc<Self>) {
-        self.with_open(|open| {
-            open.is_scheduled = match open.due {
-                // The timer was set for a batch that has already been submitted. Reschedule it for the newer batch.
-                Some(due) if due.left().is_some() => self.collecting.lingerer.submit_at(due, self.as_holder()).is_ok(),
-                _ => false,
-            };
-            if !open.is_scheduled {
-                self.submit(open);
-            }
-        });
+        let mut filling = self.filling.lock();
+        filling.is_scheduled = false;
+        // If the timer was set for batches that have already been submitted, set it again for the newer ones.
+        let is_due = filling.due.is_some_and(|due| due.left().is_none() || !self.linger(&mut filling));
+        drop(filling);
+        if is_due {
+            self.submit_now();
+        }
     }
 }
 
-impl Drop for Accumulator {
-    /// Submits any buffered records, so that they are appended even without a flush. Does not wait for an fsync.
-    fn drop(&mut self) {
+/// The handle through which a partition that closes or is deleted submits its open batch, and no other.
+struct PartitionHook {
+    accumulator: Weak<Accumulator>,
+    id: PartitionId,
+}
+
+impl PendingBatch for PartitionHook {
+    fn submit_now(&self) {
+        self.accumulator.upgrade().inspect(|accumulator| accumulator.submit_partition(self.id));
+    }
+
+    fn submit_due(self: Arc<Self>) {
         self.submit_now();
     }
 }
 
-pub(crate) fn invalid(error: BatchError) -> Error {
-    Error::InvalidRecord { what: error.to_string() }
-}
+type PartitionMap<V> = HashMap<PartitionId, V, BuildHasherDefault<PartitionHasher>>;
 
-impl fmt::Debug for Accumulator {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Accumulator").field("partition", self.partition.name()).finish_non_exhaustive()
+/// A multiplicative hash of a partition number. The default hash would take as long as encoding a small record.
+#[derive(Default)]
+struct PartitionHasher(u64);
+
+impl Hasher for PartitionHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u32(u32::from(*byte)));
+    }
+
+    #[inline]
+    fn write_u32(&mut self, number: u32) {
+        self.0 = (self.0 ^ u64::from(number)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    }
+
+    #[inline]
+    fn finish(&self) -> u64 {
+        // The table indexes by the low bits, and the high bits of a product are the well-mixed ones.
+        self.0.rotate_left(26)
     }
 }

@@ -20,7 +20,7 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::producer_state::state::{ProducerEntry, SEQUENCE_HEADER, number_of, sequence_after};
 use crate::broker::topic::handle::Topic;
-use crate::clients::producer::accumulator::invalid;
+use crate::clients::producer::append::{Append, batch_bytes_max, check_size, invalid, wait_for_all};
 use crate::clients::producer::partitioner::{Partitioner, call_partitioner};
 use crate::clients::producer::{ProducerBuilder, RecordMetadata};
 use crate::common::config::{Acks, OnThrottle, Visibility};
@@ -28,7 +28,6 @@ use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, SendError};
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::log::Cursor;
-use crate::log::writer::EncodedBatch;
 
 /// The result of an idempotent send: the record was either appended or recognized as a duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -126,8 +125,18 @@ pub struct IdempotentProducer {
     must_resend: BTreeMap<PartitionId, u64>,
 }
 
-/// A record to send, with its index in the caller's input and its sequence number.
+/// The progress of a send in one partition.
+struct Progress<'s, 'r, 'b> {
+    partition: Arc<Partition>,
+    /// The append whose result has not been collected, with the records of its batch.
+    started: Option<(&'s [Numbered<'r, 'b>], Append)>,
+    /// The offset after the last stored record that the send has to wait for.
+    end: Offset,
+}
+
+/// A record to send, with its partition, its index in the caller's input and its sequence number.
 struct Numbered<'r, 'b> {
+    partition: PartitionId,
     at: usize,
     number: u64,
     record: &'r Record<'b>,
@@ -186,7 +195,7 @@ impl IdempotentProducer {
     pub fn send<'a>(&mut self, sequence: u64, record: Record<'a>) -> Result<SendOutcome, SendError<'a>> {
         let sent = self.choose_partition(sequence, &record).and_then(|partition| {
             let mut stored = [None];
-            self.send_to(partition, &[Numbered { at: 0, number: sequence, record: &record }], &mut stored)?;
+            self.send_all(&[Numbered { partition, at: 0, number: sequence, record: &record }], &mut stored)?;
             let [stored] = stored;
             Ok(stored.expect("a successful send has an outcome"))
         });
@@ -224,23 +233,18 @@ impl IdempotentProducer {
                 format!("sequence numbers in a batch must increase, but {after} follows {before}; nothing was sent");
             return Err(Error::InvalidRecord { what });
         }
-        let mut by_partition: BTreeMap<PartitionId, Vec<Numbered<'_, '_>>> = BTreeMap::new();
+        let mut all = Vec::with_capacity(records.len());
         for (at, (number, record)) in records.iter().enumerate() {
             let partition = self.choose_partition(*number, record)?;
             // Validate first, so that an oversized record fails the call before any record is sent.
-            check_size(self.topic.partition(partition)?, self.limit(), encoded_len(&with_number(record, &[0; 8])))?;
-            by_partition.entry(partition).or_default().push(Numbered { at, number: *number, record });
+            let opened = self.topic.partition(partition)?;
+            check_size(opened, batch_bytes_max(opened), encoded_len(&with_number(record, &[0; 8])))?;
+            all.push(Numbered { partition, at, number: *number, record });
         }
+        // The sort is stable, so each partition's records keep their order.
+        all.sort_by_key(|one| one.partition);
         let mut stored = vec![None; records.len()];
-        let mut partitions = by_partition.iter();
-        while let Some((partition, some)) = partitions.next() {
-            let sent = self.send_to(*partition, some, &mut stored);
-            if sent.is_err() {
-                // The records of the partitions that were not attempted must be resent too.
-                partitions.for_each(|(partition, some)| self.require_resend(*partition, some[0].number));
-                return sent.map(|()| Vec::new());
-            }
-        }
+        self.send_all(&all, &mut stored)?;
         Ok(stored
             .into_iter()
             .map(|stored| stored.expect("every record has an outcome after a successful send"))
@@ -257,12 +261,7 @@ impl IdempotentProducer {
     /// - [`Error::ProducerFenced`] if a newer instance has taken over the name.
     /// - [`Error::Fenced`] if the partition has failed and cannot be fsynced.
     pub fn last_sequence(&self, partition: PartitionId) -> Result<Option<u64>> {
-        self.permit.check()?;
-        self.topic.context().check_open()?;
-        let partition = self.topic.partition(partition)?;
-        let standing = partition.producer_entry(&self.identity)?;
-        partition.wait_for(self.acks, standing.end)?;
-        Ok(standing.last_number)
+        self.lowest_last_sequence(partition..=partition)
     }
 
     /// Returns the sequence number up to which every record sent is stored, across all partitions. Records up to and
@@ -274,9 +273,23 @@ impl IdempotentProducer {
     /// # Errors
     /// Returns the same errors as [`last_sequence`](Self::last_sequence).
     pub fn stored_up_to(&self) -> Result<Option<u64>> {
-        let partitions = 0..self.topic.config().partitions;
-        let last = partitions.map(|partition| self.last_sequence(partition)).collect::<Result<Option<Vec<_>>>>()?;
-        Ok(last.and_then(|last| last.into_iter().min()))
+        self.lowest_last_sequence(0..self.topic.partition_count())
+    }
+
+    fn lowest_last_sequence(&self, partitions: impl Iterator<Item = PartitionId>) -> Result<Option<u64>> {
+        self.permit.check()?;
+        self.topic.context().check_open()?;
+        let (mut ends, mut lowest) = (Vec::new(), Some(u64::MAX));
+        for id in partitions {
+            let partition = self.topic.partition(id)?;
+            let standing = partition.producer_entry(&self.identity)?;
+            ends.push((&**partition, standing.end));
+            lowest = lowest.min(standing.last_number);
+            if lowest.is_none() {
+                break;
+            }
+        }
+        wait_for_all(self.acks, ends).into_iter().collect::<Result<()>>().map(|()| lowest)
     }
 
     /// Returns the producer's name.
@@ -296,24 +309,45 @@ impl IdempotentProducer {
         if let Some(partition) = record.partition {
             return Ok(partition);
         }
-        let chosen = call_partitioner(&*self.partitioner, self.topic.name(), record, self.topic.config().partitions)?;
-        let by_number = || (number % u64::from(self.topic.config().partitions)) as PartitionId;
-        Ok(chosen.unwrap_or_else(by_number))
+        let partitions = self.topic.partition_count();
+        let chosen = call_partitioner(&*self.partitioner, self.topic.name(), record, partitions)?;
+        Ok(chosen.unwrap_or_else(|| (number % u64::from(partitions)) as PartitionId))
     }
 
-    fn limit(&self) -> usize {
-        self.topic.config().max_message_bytes as usize
-    }
-
-    /// Appends the records in `some` to `partition` in order, skipping duplicates, in as few batches as possible.
+    /// Appends the records in `all`, which are grouped by partition, and then waits for the acks of all partitions.
     /// Writes each record's outcome (appended or duplicate) to `stored`, at the record's input index.
-    fn send_to(
+    fn send_all(&mut self, all: &[Numbered<'_, '_>], stored: &mut [Option<SendOutcome>]) -> Result<()> {
+        let (mut partitions, mut sent) = (Vec::new(), Ok(()));
+        for some in all.chunk_by(|one, next| one.partition == next.partition) {
+            if sent.is_err() {
+                // The records of the partitions that were not attempted must be resent too.
+                self.require_resend(some[0].partition, some[0].number);
+                continue;
+            }
+            sent = self.topic.partition(some[0].partition).cloned().and_then(|partition| {
+                let mut progress = Progress { partition, started: None, end: 0 };
+                let started = self.start(&mut progress, some, stored);
+                partitions.push(progress);
+                started
+            });
+        }
+        for progress in &mut partitions {
+            sent = sent.and(self.finish(progress, stored));
+        }
+        // Wait for the acks of the stored records even if other records were rejected.
+        let synced = wait_for_all(self.acks, partitions.iter().map(|progress| (&*progress.partition, progress.end)));
+        sent.and(synced.into_iter().collect())
+    }
+
+    /// Appends the records of one partition in order, skipping duplicates, in as few batches as possible. Does not wait
+    /// for the last batch.
+    fn start<'s, 'r, 'b>(
         &mut self,
-        partition: PartitionId,
-        some: &[Numbered<'_, '_>],
+        progress: &mut Progress<'s, 'r, 'b>,
+        some: &'s [Numbered<'r, 'b>],
         stored: &mut [Option<SendOutcome>],
     ) -> Result<()> {
-        let opened = Arc::clone(self.topic.partition(partition)?);
+        let (partition, opened) = (some[0].partition, Arc::clone(&progress.partition));
         let size = || some.iter().map(|one| encoded_len(one.record)).sum();
         self.meter.pass(size, self.on_throttle, || self.topic.check_open())?;
         if partition >= self.partitions {
@@ -323,7 +357,6 @@ impl IdempotentProducer {
         let is_there = |one: &Numbered<'_, '_>| standing.last_number.is_some_and(|last| one.number <= last);
         let (before, new) = some.split_at(some.partition_point(is_there));
         self.check_no_skipped_resend(&opened, new, standing.last_number)?;
-        let mut end = 0;
         if !before.is_empty() {
             let places = recent_offsets(&opened, &standing);
             let metadata = |offset: &Offset| RecordMetadata { partition, offset: *offset };
@@ -331,28 +364,33 @@ impl IdempotentProducer {
                 stored[*at] = Some(SendOutcome::Before(places.get(number).map(metadata)));
             }
             // The originals of the duplicates must also satisfy this producer's acks.
-            end = standing.end;
+            progress.end = standing.end;
         }
-        let mut sequence = standing.next;
-        let mut rest = new;
-        let mut sent = Ok(());
-        while !rest.is_empty() && sent.is_ok() {
-            sent = self.fill(&opened, rest).and_then(|count| {
-                let base = self.append(&opened, sequence)?;
-                sequence = sequence_after(sequence, count as u32);
-                for (one, offset) in rest[..count].iter().zip(base..) {
-                    stored[one.at] = Some(SendOutcome::Now(RecordMetadata { partition, offset }));
-                }
-                end = base + count as u64;
-                rest = &rest[count..];
-                Ok(())
-            });
+        let (mut base_sequence, mut rest) = (standing.next, new);
+        while let Some(first) = rest.first() {
+            // A batch must not follow one that was rejected.
+            self.finish(progress, stored)?;
+            self.builder.stamp(ProducerStamp { id: self.identity.id(), epoch: self.identity.epoch, base_sequence });
+            let started =
+                self.fill(&opened, rest).and_then(|count| Ok((count, Append::start(&opened, &mut self.builder)?)));
+            let (count, append) = started.inspect_err(|error| self.record_failure(partition, first.number, error))?;
+            progress.started = Some((&rest[..count], append));
+            (base_sequence, rest) = (sequence_after(base_sequence, count as u32), &rest[count..]);
         }
-        opened.notify_waiters();
-        if let (Err(error), Some(refused)) = (&sent, rest.first()) {
-            self.record_failure(partition, refused.number, error);
+        Ok(())
+    }
+
+    /// Waits for the append that was last started in a partition, if there is one, and records its outcome.
+    fn finish(&mut self, progress: &mut Progress<'_, '_, '_>, stored: &mut [Option<SendOutcome>]) -> Result<()> {
+        let Some((batch, append)) = progress.started.take() else { return Ok(()) };
+        let Numbered { partition, number, .. } = batch[0];
+        let base =
+            append.finish(&progress.partition).inspect_err(|error| self.record_failure(partition, number, error))?;
+        for (one, offset) in batch.iter().zip(base..) {
+            stored[one.at] = Some(SendOutcome::Now(RecordMetadata { partition, offset }));
         }
-        sent.and_then(|()| opened.wait_for(self.acks, end))
+        progress.end = base + batch.len() as u64;
+        Ok(())
     }
 
     /// Checks that no newer producer with the same name has fenced this one. This is needed before using a newly added
@@ -370,7 +408,7 @@ impl IdempotentProducer {
     /// Encodes records from the start of `some` into the producer's batch buffer until `max_message_bytes` is reached,
     /// and returns how many fit.
     fn fill(&mut self, opened: &Partition, some: &[Numbered<'_, '_>]) -> Result<usize> {
-        let (limit, now) = (self.limit(), self.topic.context().clock.now());
+        let (limit, now) = (batch_bytes_max(opened), self.topic.context().clock.now());
         self.builder.clear();
         for (count, Numbered { number, record, .. }) in some.iter().enumerate() {
             let number = number.to_be_bytes();
@@ -387,14 +425,6 @@ impl IdempotentProducer {
 
     fn push(&mut self, record: &Record<'_>, now: Timestamp) -> Result<()> {
         self.builder.push(record, now).map(drop).map_err(invalid)
-    }
-
-    fn append(&mut self, opened: &Partition, base_sequence: i32) -> Result<Offset> {
-        let stamp = ProducerStamp { id: self.identity.id(), epoch: self.identity.epoch, base_sequence };
-        let builder = &mut self.builder;
-        builder.stamp(stamp);
-        let (count, max_timestamp) = (builder.count(), builder.max_timestamp());
-        opened.append(EncodedBatch { bytes: builder.seal(), count, max_timestamp })
     }
 
     /// Rejects a send that skips a sequence number that failed earlier. Otherwise, a later resend of that record would
@@ -442,13 +472,6 @@ fn with_number<'n>(record: &Record<'n>, number: &'n [u8; 8]) -> Record<'n> {
     let mut numbered = record.clone();
     numbered.headers.push(Header { name: SEQUENCE_HEADER, value: Some(number) });
     numbered
-}
-
-fn check_size(opened: &Partition, limit: usize, size: usize) -> Result<()> {
-    if size > limit {
-        return Err(Error::RecordTooLarge { topic: opened.name().topic.to_string(), size, limit });
-    }
-    Ok(())
 }
 
 /// Returns the offsets of the producer's most recent records, by sequence number. Batches that cannot be read are

@@ -1,6 +1,7 @@
 //! The producer: blocking, non-blocking, batch, idempotent and conditional sends.
 
 pub(crate) mod partitioner;
+mod append;
 pub(crate) mod accumulator;
 pub(crate) mod send_future;
 pub(crate) mod idempotent;
@@ -15,17 +16,20 @@ pub use idempotent::{IdempotentProducer, SendOutcome};
 pub use partitioner::{KeyPartitioner, Partitioner};
 pub use send_future::SendFuture;
 
-use crate::batch::encoded_len;
+use crate::batch::{BatchBuilder, HEADER_LEN, encoded_len};
 use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::Operation;
+use crate::broker::partition::Partition;
+use crate::broker::partition::linger::PendingBatch;
 use crate::broker::topic::handle::Topic;
-use crate::clients::producer::accumulator::{Accumulator, BatchingConfig, Collected, Receipt};
+use crate::clients::producer::accumulator::{Accumulator, BatchingConfig, Collected};
+use crate::clients::producer::append::{Append, batch_bytes_max, check_size, invalid, seal, wait_for_all};
 use crate::clients::producer::partitioner::call_partitioner;
 use crate::common::config::{Acks, OnThrottle};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Record, SendError};
-use crate::common::types::{Offset, PartitionId};
+use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::platform::time::Deadline;
 
 /// The partition and offset at which a record was appended.
@@ -68,8 +72,10 @@ pub struct Producer {
     on_throttle: OnThrottle,
     partitioner: Arc<dyn Partitioner>,
     collecting: BatchingConfig,
-    /// One accumulator per partition, created on first use.
-    accumulators: Vec<Option<Arc<Accumulator>>>,
+    /// The batches of `send_nowait`, created by its first call.
+    accumulator: Option<Arc<Accumulator>>,
+    /// The buffer in which the blocking sends encode their batches, whichever partition they are for.
+    builder: BatchBuilder,
     /// The current partition for records without a key (sticky partitioning).
     sticky: PartitionId,
 }
@@ -133,7 +139,7 @@ impl ProducerBuilder {
     /// ms. Zero sends each record immediately.
     ///
     /// The batch is sent earlier if you wait for one of its [`SendFuture`]s, flush, or use another send method on its
-    /// partition.
+    /// partition. When one batch is due or waited for, the producer's batches for other partitions are sent with it.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.linger = linger;
@@ -193,10 +199,10 @@ impl ProducerBuilder {
         let partitions = self.topic.partition_count();
         // Start at a random partition, so that many short-lived producers do not all write to partition 0.
         let sticky = (context.fs.random() % u64::from(partitions)) as PartitionId;
-        let accumulators = vec![None; partitions as usize];
+        let (accumulator, builder) = (None, BatchBuilder::new());
         let meter = self.topic.meter(QuotaType::Produce);
         let Self { topic, partitioner, on_throttle, .. } = self;
-        Ok(Producer { topic, permit, meter, on_throttle, partitioner, collecting, accumulators, sticky })
+        Ok(Producer { topic, permit, meter, on_throttle, partitioner, collecting, accumulator, builder, sticky })
     }
 }
 
@@ -214,19 +220,28 @@ impl Producer {
     ///   and the fsync failed.
     /// - [`Error::StorageFull`] or [`Error::Io`]. The record may be in the log anyway, if it was the fsync that ran out
     ///   of space or file descriptors.
+    #[inline]
     pub fn send<'a>(&mut self, record: Record<'a>) -> Result<RecordMetadata, SendError<'a>> {
-        let acks = self.collecting.acks;
-        let sent = self.choose_partition(&record).and_then(|partition| {
-            self.charge_quota(std::slice::from_ref(&record))?;
-            let accumulator = self.accumulator(partition)?;
-            let offset = accumulator.send(&record)?;
-            accumulator.partition().wait_for(acks, offset + 1)?;
-            Ok(RecordMetadata { partition, offset })
-        });
+        let sent = self.try_send(&record);
         if record.key.is_none() {
             self.advance_sticky_partition();
         }
         sent.map_err(|error| SendError::new(record, error))
+    }
+
+    fn try_send(&mut self, record: &Record<'_>) -> Result<RecordMetadata> {
+        let id = self.choose_partition(record)?;
+        self.charge_quota(std::slice::from_ref(record))?;
+        let partition = self.topic.partition(id)?;
+        check_size(partition, batch_bytes_max(partition), encoded_len(record))?;
+        self.submit_buffered(id);
+        self.builder.clear();
+        self.builder.push(record, self.collecting.clock.now()).map_err(invalid)?;
+        let appended = partition.append(seal(&mut self.builder));
+        partition.notify_waiters();
+        let offset = appended?;
+        partition.wait_for(self.collecting.acks, offset + 1)?;
+        Ok(RecordMetadata { partition: id, offset })
     }
 
     /// Adds a record to the current batch and returns a [`SendFuture`] without waiting for the acknowledgement.
@@ -240,25 +255,29 @@ impl Producer {
     ///
     /// # Errors
     /// [`SendError`] contains the record if it is rejected immediately. The future reports later failures.
+    #[inline]
     pub fn send_nowait<'a>(&mut self, record: Record<'a>) -> Result<SendFuture, SendError<'a>> {
-        let acks = self.collecting.acks;
-        let taken = self.choose_partition(&record).and_then(|partition| {
-            self.charge_quota(std::slice::from_ref(&record))?;
-            let accumulator = Arc::clone(self.accumulator(partition)?);
-            let Collected { completion, index, has_sent } = accumulator.collect(&record)?;
-            if has_sent && record.key.is_none() {
-                self.advance_sticky_partition();
-            }
-            Ok(SendFuture::new(Receipt { accumulator, completion, index, acks }))
-        });
-        taken.map_err(|error| SendError::new(record, error))
+        self.try_send_nowait(&record).map_err(|error| SendError::new(record, error))
+    }
+
+    fn try_send_nowait(&mut self, record: &Record<'_>) -> Result<SendFuture> {
+        let id = self.choose_partition(record)?;
+        self.charge_quota(std::slice::from_ref(record))?;
+        let partition = self.topic.partition(id)?;
+        let accumulator = self.accumulator.get_or_insert_with(|| Accumulator::new(self.collecting.clone()));
+        let Collected { receipt, index, has_sent } = accumulator.collect(id, partition, record)?;
+        if has_sent && record.key.is_none() {
+            self.advance_sticky_partition();
+        }
+        Ok(SendFuture::new(receipt, index))
     }
 
     /// Sends several records and blocks until they are as durable as the producer's [`acks`](ProducerBuilder::acks)
     /// require. Returns their partitions and offsets in input order.
     ///
     /// The records for each partition are written as one batch, or as few batches as `max_message_bytes` allows. Each
-    /// batch is appended atomically, even across a crash.
+    /// batch is appended atomically, even across a crash. The call appends to all partitions before it waits, so they
+    /// share the wait for the disk or for the cluster.
     ///
     /// # Errors
     /// [`SendBatchError`] lists the records that were appended and gives the error for the rest.
@@ -274,32 +293,30 @@ impl Producer {
     }
 
     fn try_send_batch(&mut self, records: &[Record<'_>], sent: &mut [Option<RecordMetadata>]) -> Result<()> {
-        let chosen = records.iter().map(|record| self.choose_partition(record)).collect::<Result<Vec<_>>>()?;
-        let mut partitions = chosen.clone();
-        partitions.sort_unstable();
-        partitions.dedup();
-        // Validate first, so that an unknown partition fails the call before any record is sent.
-        partitions.iter().try_for_each(|partition| self.topic.partition(*partition).map(drop))?;
-        self.charge_quota(records)?;
-        let acks = self.collecting.acks;
-        let mut ends = Vec::with_capacity(partitions.len());
-        let mut rejection = None;
-        for partition in partitions {
-            let accumulator = self.accumulator(partition)?;
-            let mine = (0..records.len()).filter(|at| chosen[*at] == partition);
-            let (end, sent_all) = accumulator.send_batches(mine.map(|at| (at, &records[at])), |at, offset| {
-                sent[at] = Some(RecordMetadata { partition, offset });
-            });
-            ends.extend(end.map(|end| (Arc::clone(accumulator.partition()), end)));
-            if let Err(error) = sent_all {
-                rejection = Some(error);
-                break;
-            }
+        let mut routes = Vec::with_capacity(records.len());
+        for (at, record) in records.iter().enumerate() {
+            routes.push(Route { partition: self.choose_partition(record)?, at });
         }
+        // The sort is stable, so each partition's records keep their order.
+        routes.sort_by_key(|route| route.partition);
+        // Validate first, so that an unknown partition fails the call before any record is sent.
+        if let Some(highest) = routes.last() {
+            self.topic.partition(highest.partition)?;
+        }
+        self.charge_quota(records)?;
         self.advance_sticky_partition();
+
+        let now = self.collecting.clock.now();
+        let mut batches = Batches { records, sent, now, started: Vec::new(), ends: Vec::new() };
+        let started = routes.chunk_by(|one, next| one.partition == next.partition).try_for_each(|routes| {
+            let id = routes[0].partition;
+            self.accumulator.iter().for_each(|accumulator| accumulator.submit_partition(id));
+            batches.start(self.topic.partition(id)?, routes, &mut self.builder)
+        });
+        let finished = batches.finish_from(0);
         // Wait for the acks of the appended records even if other records were rejected.
-        ends.iter().try_for_each(|(partition, end)| partition.wait_for(acks, *end))?;
-        rejection.map_or(Ok(()), Err)
+        let synced: Result<()> = wait_for_all(self.collecting.acks, batches.ends).into_iter().collect();
+        synced.and(finished).and(started)
     }
 
     /// Appends one record to `partition` only if the log end offset equals `expected`. Blocks until the record is as
@@ -362,15 +379,25 @@ impl Producer {
         Ok(base..base + records.len() as u64)
     }
 
-    fn send_if(&mut self, partition: PartitionId, expected: Offset, records: &[Record<'_>]) -> Result<Offset> {
+    fn send_if(&mut self, id: PartitionId, expected: Offset, records: &[Record<'_>]) -> Result<Offset> {
         self.permit.check()?;
         self.topic.context().check_open()?;
         records.iter().try_for_each(|record| self.topic.check_record(record))?;
         self.charge_quota(records)?;
-        let acks = self.collecting.acks;
-        let accumulator = self.accumulator(partition)?;
-        let base = accumulator.send_at(expected, records)?;
-        accumulator.partition().wait_for(acks, base + records.len() as u64)?;
+        let partition = self.topic.partition(id)?;
+        let size = records.iter().map(|record| encoded_len(record) - HEADER_LEN).sum::<usize>() + HEADER_LEN;
+        check_size(partition, batch_bytes_max(partition), size)?;
+        if records.is_empty() {
+            return Err(Error::InvalidRecord { what: "cannot send a batch with no records".into() });
+        }
+        self.submit_buffered(id);
+        self.builder.clear();
+        let now = self.collecting.clock.now();
+        records.iter().try_for_each(|record| self.builder.push(record, now).map(drop)).map_err(invalid)?;
+        let appended = partition.append_at(expected, seal(&mut self.builder));
+        partition.notify_waiters();
+        let base = appended?;
+        partition.wait_for(self.collecting.acks, base + records.len() as u64)?;
         Ok(base)
     }
 
@@ -394,11 +421,7 @@ impl Producer {
     }
 
     fn flush_until(&mut self, deadline: Deadline, timeout: Duration) -> Result<()> {
-        // Submit every batch before waiting for any, so that each partition's fsync covers all of its records.
-        self.accumulators.iter().flatten().for_each(|accumulator| accumulator.submit_now());
-        let flushed: Vec<_> =
-            self.accumulators.iter().flatten().map(|accumulator| accumulator.flush(deadline, timeout)).collect();
-        flushed.into_iter().collect()
+        self.accumulator.as_ref().map_or(Ok(()), |accumulator| accumulator.flush(deadline, timeout))
     }
 
     /// Flushes asynchronously; see [`flush`](Self::flush). This method is cancel-safe: cancelling it does not withdraw
@@ -407,10 +430,8 @@ impl Producer {
     /// # Errors
     /// Returns the same errors as [`flush`](Self::flush).
     pub async fn flush_async(&mut self) -> Result<()> {
-        let receipts: Vec<_> = self.accumulators.iter().flatten().flat_map(|all| all.receipts()).collect();
-        for receipt in receipts {
-            // `flush_until` below reports the errors in order.
-            let _ = SendFuture::new(receipt).await;
+        if let Some(accumulator) = &self.accumulator {
+            accumulator.until_flushed().await;
         }
         self.flush_until(Deadline::never(), Duration::MAX)
     }
@@ -431,6 +452,7 @@ impl Producer {
 
     /// Validates a record and chooses its partition: the record's explicit partition, else the partitioner's choice,
     /// else the sticky partition.
+    #[inline]
     fn choose_partition(&self, record: &Record<'_>) -> Result<PartitionId> {
         self.permit.check()?;
         self.topic.check_open()?;
@@ -443,6 +465,7 @@ impl Producer {
     }
 
     /// Charges the records to the produce quota. If throttled, blocks or fails according to `on_throttle`.
+    #[inline]
     fn charge_quota(&mut self, records: &[Record<'_>]) -> Result<()> {
         let Self { topic, meter, on_throttle, .. } = self;
         meter.pass(|| records.iter().map(encoded_len).sum(), *on_throttle, || topic.check_open())
@@ -450,20 +473,73 @@ impl Producer {
 
     /// Switches to the next sticky partition for records without a key.
     fn advance_sticky_partition(&mut self) {
-        self.sticky = (self.sticky + 1) % self.topic.partition_count();
+        let next = self.sticky + 1;
+        self.sticky = if next < self.topic.partition_count() { next } else { 0 };
     }
 
-    fn accumulator(&mut self, partition: PartitionId) -> Result<&Arc<Accumulator>> {
-        let opened = self.topic.partition(partition)?;
-        let at = partition as usize;
-        if at >= self.accumulators.len() {
-            self.accumulators.resize(at + 1, None); // partitions were added
+    /// Submits the records that `send_nowait` has buffered for a partition, so that the next append comes after them.
+    #[inline]
+    fn submit_buffered(&self, id: PartitionId) {
+        if let Some(accumulator) = &self.accumulator {
+            accumulator.submit_partition(id);
         }
-        let slot = &mut self.accumulators[at];
-        Ok(slot.get_or_insert_with(|| {
-            opened.expect_appends();
-            Accumulator::new(Arc::clone(opened), self.collecting.clone())
-        }))
+    }
+}
+
+/// The partition of the record at index `at` of a `send_batch` call.
+struct Route {
+    partition: PartitionId,
+    at: usize,
+}
+
+/// The progress of a `send_batch` call.
+struct Batches<'a, 'r> {
+    records: &'a [Record<'r>],
+    sent: &'a mut [Option<RecordMetadata>],
+    now: Timestamp,
+    /// The appends whose results have not been collected, each with the records of its batch.
+    started: Vec<(&'a Partition, &'a [Route], Append)>,
+    /// The offset after the last appended record of each partition.
+    ends: Vec<(&'a Partition, Offset)>,
+}
+
+impl<'a> Batches<'a, '_> {
+    /// Appends the records of one partition in as few batches as possible, without waiting for the last batch.
+    fn start(&mut self, partition: &'a Partition, mut routes: &'a [Route], builder: &mut BatchBuilder) -> Result<()> {
+        let (limit, others) = (batch_bytes_max(partition), self.started.len());
+        while !routes.is_empty() {
+            builder.clear();
+            for route in routes {
+                let record = &self.records[route.at];
+                let size = encoded_len(record);
+                check_size(partition, limit, size)?;
+                if builder.len() + size - HEADER_LEN > limit {
+                    break;
+                }
+                builder.push(record, self.now).map_err(invalid)?;
+            }
+            // A batch must not follow one that was rejected, or a retry would reorder the records.
+            self.finish_from(others)?;
+            let (batch, rest) = routes.split_at(builder.count() as usize);
+            self.started.push((partition, batch, Append::start(partition, builder)?));
+            routes = rest;
+        }
+        Ok(())
+    }
+
+    /// Waits for the started appends from index `first` on, and records their offsets. Returns the first error.
+    fn finish_from(&mut self, first: usize) -> Result<()> {
+        let mut finished = Ok(());
+        for (partition, routes, append) in self.started.drain(first..) {
+            finished = finished.and(append.finish(partition).map(|base| {
+                for (route, offset) in routes.iter().zip(base..) {
+                    self.sent[route.at] = Some(RecordMetadata { partition: route.partition, offset });
+                }
+                self.ends.pop_if(|(last, _)| std::ptr::eq(*last, partition));
+                self.ends.push((partition, base + routes.len() as u64));
+            }));
+        }
+        finished
     }
 }
 
@@ -488,7 +564,7 @@ impl From<SendBatchError> for Error {
 impl Drop for Producer {
     /// Submits the buffered records, even if their `SendFuture`s are still alive. Does not wait for an fsync.
     fn drop(&mut self) {
-        self.accumulators.iter().flatten().for_each(|accumulator| accumulator.submit_now());
+        self.accumulator.iter().for_each(|accumulator| accumulator.submit_now());
     }
 }
 
@@ -502,7 +578,8 @@ impl Clone for Producer {
             on_throttle: self.on_throttle,
             partitioner: Arc::clone(&self.partitioner),
             collecting: self.collecting.clone(),
-            accumulators: vec![None; self.accumulators.len()],
+            accumulator: None,
+            builder: BatchBuilder::new(),
             sticky: self.sticky,
         }
     }

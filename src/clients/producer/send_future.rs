@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::broker::partition::append_request::Completion;
 use crate::clients::producer::accumulator::Receipt;
+use crate::clients::producer::append::wait_for_all;
 use crate::common::config::Acks;
 use crate::common::error::Error;
 use crate::common::record::DeliveryError;
@@ -21,16 +22,23 @@ use crate::ring::{Notify, Waiting};
 /// The pending result of [`send_nowait`](crate::Producer::send_nowait).
 ///
 /// Call [`wait`](Self::wait) to block, or `.await` it on any async runtime. Both return the record's offset once the
-/// producer's acks are satisfied. Waiting sends the record's batch immediately, regardless of the linger time.
+/// producer's acks are satisfied. Waiting sends the record's batch immediately, regardless of the linger time. The
+/// producer's batches for other partitions are sent with it, so that they share one fsync.
 ///
 /// Dropping the future does not cancel the send. The next [`flush`](crate::Producer::flush) reports any error.
 #[must_use = "this future reports whether the send succeeded; wait for it, or `drop` it to ignore the result"]
 #[doc(alias = "Ticket")]
 pub struct SendFuture {
-    receipt: Receipt,
-    /// The registration that wakes this future when the record's batch has been appended to the log. `None` until the
-    /// future is first polled.
-    appended: Option<Waiting<CompletionNotify>>,
+    receipt: Arc<Receipt>,
+    /// The record's index in its batch.
+    index: u32,
+    /// `None` until the future is first polled. Most futures never are, so this is boxed to keep them small.
+    waits: Option<Box<Waits>>,
+}
+
+/// The registrations that wake a future when its batch has been appended to the log, and when it is durable.
+struct Waits {
+    appended: Waiting<CompletionNotify>,
     durable: Option<UntilDurable>,
 }
 
@@ -47,8 +55,9 @@ impl Deref for CompletionNotify {
 }
 
 impl SendFuture {
-    pub(crate) fn new(receipt: Receipt) -> Self {
-        Self { receipt, appended: None, durable: None }
+    #[inline]
+    pub(crate) fn new(receipt: Arc<Receipt>, index: u32) -> Self {
+        Self { receipt, index, waits: None }
     }
 
     /// Blocks until the record is as durable as the producer's acks require, and returns its offset.
@@ -57,7 +66,7 @@ impl SendFuture {
     /// [`DeliveryError`] contains the record if its batch was rejected. It contains no record if the append succeeded
     /// and the fsync failed.
     pub fn wait(self) -> Result<Offset, DeliveryError> {
-        self.receipt.wait(Deadline::never()).expect("a wait without a deadline cannot time out")
+        self.wait_until(Deadline::never()).expect("a wait without a deadline cannot time out")
     }
 
     /// Blocks like [`wait`](Self::wait), but waits at most `timeout` for the record to be appended. The timeout does
@@ -67,21 +76,27 @@ impl SendFuture {
     /// On timeout, the outer `Err` returns this future so that you can wait again. The inner result is that of
     /// [`wait`](Self::wait).
     pub fn wait_timeout(self, timeout: Duration) -> Result<Result<Offset, DeliveryError>, Self> {
-        self.receipt.wait(Deadline::after(timeout)).ok_or(self)
+        self.wait_until(Deadline::after(timeout)).ok_or(self)
     }
 
     /// Returns the partition that the record is sent to.
     pub fn partition(&self) -> crate::common::types::PartitionId {
-        self.receipt.accumulator.partition().name().partition
+        self.receipt.partition.name().partition
     }
-}
 
-impl Receipt {
-    fn wait(&self, deadline: Deadline) -> Option<Result<Offset, DeliveryError>> {
-        self.accumulator.submit_if_holding(&self.completion);
-        let outcome = self.completion.done().wait(deadline, || self.completion.outcome(self.index))?;
+    fn wait_until(&self, deadline: Deadline) -> Option<Result<Offset, DeliveryError>> {
+        let submitted = self.receipt.submit_if_open();
+        let Receipt { partition, completion, acks, .. } = &*self.receipt;
+        let outcome = completion.done().wait(deadline, || completion.outcome(self.index))?;
         Some(outcome.and_then(|offset| {
-            let synced = self.accumulator.partition().wait_for(self.acks, offset + 1);
+            let synced = if submitted.len() <= 1 {
+                partition.wait_for(*acks, offset + 1)
+            } else {
+                // The futures of the other batches report their own errors.
+                let others = submitted.iter().filter(|other| !Arc::ptr_eq(&other.partition, partition));
+                let others = others.filter_map(|other| Some((&*other.partition, other.completion.end()?.ok()?)));
+                wait_for_all(*acks, [(&**partition, offset + 1)].into_iter().chain(others)).swap_remove(0)
+            };
             synced.map(|()| offset).map_err(not_durable)
         }))
     }
@@ -98,10 +113,12 @@ impl Future for SendFuture {
 
     /// Polls for the acknowledgement. Dropping a pending future does not cancel the send, and unregisters its waker.
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { receipt, appended, durable } = self.get_mut();
-        receipt.accumulator.submit_if_holding(&receipt.completion);
-        let appended = appended.get_or_insert_with(|| Waiting::new(CompletionNotify(Arc::clone(&receipt.completion))));
-        let offset = match appended.poll_ready(cx, || receipt.completion.outcome(receipt.index)) {
+        let Self { receipt, index, waits } = self.get_mut();
+        let Waits { appended, durable } = &mut **waits.get_or_insert_with(|| {
+            receipt.submit_and_request_sync();
+            Box::new(Waits { appended: Waiting::new(CompletionNotify(Arc::clone(&receipt.completion))), durable: None })
+        });
+        let offset = match appended.poll_ready(cx, || receipt.completion.outcome(*index)) {
             Poll::Ready(Ok(offset)) => offset,
             Poll::Ready(Err(refused)) => return Poll::Ready(Err(refused)),
             Poll::Pending => return Poll::Pending,
@@ -109,7 +126,7 @@ impl Future for SendFuture {
         if receipt.acks == Acks::Appended {
             return Poll::Ready(Ok(offset));
         }
-        let log = receipt.accumulator.partition().log();
+        let log = receipt.partition.log();
         let durable = durable.get_or_insert_with(|| UntilDurable::new(log));
         durable.poll(cx, log, offset + 1).map(|synced| synced.map(|()| offset).map_err(not_durable))
     }
@@ -118,8 +135,8 @@ impl Future for SendFuture {
 impl fmt::Debug for SendFuture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SendFuture")
-            .field("partition", self.receipt.accumulator.partition().name())
-            .field("outcome", &self.receipt.completion.outcome(self.receipt.index))
+            .field("partition", self.receipt.partition.name())
+            .field("outcome", &self.receipt.completion.outcome(self.index))
             .finish_non_exhaustive()
     }
 }
