@@ -759,11 +759,11 @@ fn log_start_follows_control_file_even_inside_batch() {
 fn meta_of_later_version_is_rejected_unmodified() {
     // F-18
     let directory = Directory::golden();
-    let later = "headwater meta 3\nsomething that version 2 has never heard of\n";
+    let later = "headwater meta 4\nsomething that version 3 has never heard of\n";
     fs::write(directory.path().join("meta"), later).expect("written");
     let before = directory.snapshot();
     let refusal = Broker::open(directory.path()).expect_err("F-18");
-    assert!(matches!(refusal, Error::UnsupportedVersion { found: 3, supported: 2, .. }), "F-18: {refusal}");
+    assert!(matches!(refusal, Error::UnsupportedVersion { found: 4, supported: 3, .. }), "F-18: {refusal}");
     assert!(directory.snapshot() == before, "F-18: something was changed");
 }
 

@@ -20,6 +20,7 @@ use crate::broker::state_store::table::StateStore;
 use crate::broker::topic::context::{BrokerContext, is_node_dir};
 use crate::broker::topic::data_dir::{self, LOCK, TOPICS};
 use crate::broker::topic::maintenance::Maintenance;
+use crate::broker::topic::parallel::Parallel;
 use crate::broker::topic::registry::{Policy, Registry};
 use crate::common::config::{COMPACTION_MEMORY_DEFAULT, OnCorruption, TopicConfig};
 use crate::common::error::{Error, Result};
@@ -365,6 +366,7 @@ impl BrokerBuilder {
         let meta = data_dir::check(&fs, &dir)?;
         make(&dir.join(TOPICS))?;
         data_dir::sync_names(&*fs, &dir)?;
+        meta.sync_appended()?;
         let maintenance = Maintenance::new(
             Arc::clone(&fs),
             &dir,
@@ -387,6 +389,8 @@ impl BrokerBuilder {
             producer_ids: ProducerIds::new(Arc::clone(&fs), dir.clone()),
             replication: OnceLock::new(),
             transaction_coordinator: OnceLock::new(),
+            parallel: Arc::new(Parallel::new(&*fs)),
+            dirs: Mutex::default(),
             fs,
             dir,
             clock,
@@ -398,9 +402,12 @@ impl BrokerBuilder {
             workers: Workers::with_wal(wal, is_node),
             linger_timer: Arc::new(partition::linger::linger_timer()),
             closer: Worker::new("headwater-close", |close: Box<dyn FnOnce() + Send>| close()),
+            opener: Worker::new("headwater-open", |open: Box<dyn FnOnce() + Send>| open()),
             is_closed: AtomicBool::new(false),
             lock: Mutex::new(Some(lock)),
         });
+        // An earlier process may have died before it fsynced a partition directory that it had created or removed.
+        context.sync_topics_dir()?;
         let registry = Arc::new(Registry::new(context, policy));
         let rulebook = AclTable(Arc::clone(&registry.context().guard));
         let acls = Arc::new(StateStore::open(Arc::clone(&registry), rulebook)?);

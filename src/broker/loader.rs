@@ -12,7 +12,7 @@ use crate::broker::group::GroupCoordinator;
 use crate::broker::group::offsets::OFFSETS_TOPIC;
 use crate::broker::handle::Broker;
 use crate::broker::state_store::changelog::Changelog;
-use crate::broker::topic::maintenance::{Loader, has_cleanup};
+use crate::broker::topic::maintenance::Loader;
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::OpenMode;
@@ -34,7 +34,7 @@ impl Broker {
     /// (retention, compaction or offset expiry). On a cluster node (`is_node`), the pass is always scheduled.
     pub(super) fn resume_housekeeping(&self, is_node: bool) {
         let context = self.registry.context();
-        let has_topics = context.meta.topics().iter().any(|(_, entry)| has_cleanup(&entry.config));
+        let has_topics = context.meta.partitions_with_cleanup() > 0;
         let has_wal = context.workers.wal.as_ref().is_some_and(|wal| !wal.inherited_topics().is_empty());
         if is_node || has_topics || has_wal || Changelog::exists(&self.registry, OFFSETS_TOPIC) {
             let (registry, groups) = (Arc::clone(&self.registry), Arc::clone(&self.groups));
@@ -72,7 +72,7 @@ impl Loader for BrokerLoader {
         };
         let in_wal = context.workers.wal.as_ref().map(|wal| wal.inherited_topics()).unwrap_or_default();
         let is_wanted =
-            |entry: &Entry| has_cleanup(&entry.config) || committed.contains(&entry.id) || in_wal.contains(&entry.id);
+            |entry: &Entry| entry.config.has_cleanup() || committed.contains(&entry.id) || in_wal.contains(&entry.id);
         // A partition holds two file descriptors. A quarter of the limit is left for segment rolls, connections and the
         // application.
         let open = context.maintenance.open_partitions();
@@ -91,7 +91,7 @@ impl Loader for BrokerLoader {
                 continue;
             };
             room = left;
-            match self.registry.topic(&name, OpenMode::Open, &entry.config) {
+            match self.registry.topic(&name, OpenMode::Open, &entry.config).and_then(|topic| topic.recover_all()) {
                 // `UnknownTopic` means that the topic was deleted concurrently.
                 Ok(_) | Err(Error::UnknownTopic { .. }) => {}
                 Err(error) => _ = failed.get_or_insert(error),

@@ -4,7 +4,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::handle::Topic;
 use crate::common::config::Visibility;
 use crate::common::error::Error;
-use crate::common::types::TopicId;
+use crate::common::types::{TopicId, TopicName};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
@@ -32,6 +32,33 @@ pub(crate) fn topic_of(session: &RequestContext, operation: Operation, name: &st
         error => error_code::code(&error),
     })?;
     check(session, operation, &topic.resource())?;
+    Ok(topic)
+}
+
+/// Returns the topic that a request names, like [`topic_of`], with its `partitions` recovered. Opening a topic or a
+/// partition reads the disk, so it runs where it delays no other request. If all is open, this does not yield.
+///
+/// # Errors
+/// As [`topic_of`]. A partition that cannot be opened returns its error when the handler asks for it.
+pub(crate) async fn open_topic(
+    session: &RequestContext,
+    operation: Operation,
+    name: &str,
+    id: [u8; 16],
+    partitions: impl IntoIterator<Item = i32>,
+) -> Result<Topic, i16> {
+    let registry = session.registry();
+    let named = match name {
+        "" => registry.context().meta.name_of(TopicId(u128::from_be_bytes(id))),
+        name => TopicName::new(name).ok(),
+    };
+    let find = || topic_of(session, operation, name, id);
+    let topic =
+        if named.is_some_and(|name| registry.is_pending(&name)) { session.blocking(find).await } else { find() }?;
+    let pending: Vec<_> = partitions.into_iter().map(i32::cast_unsigned).filter(|at| topic.is_pending(*at)).collect();
+    if !pending.is_empty() {
+        let _ = session.blocking(|| topic.recover(&pending)).await;
+    }
     Ok(topic)
 }
 

@@ -72,7 +72,7 @@ pub struct MetricsSnapshot {
 #[non_exhaustive]
 #[doc(alias = "Unready")]
 pub enum NotReadyReason {
-    /// A topic is being opened, which can include crash recovery. Calls that open another topic wait until it finishes.
+    /// A topic is being opened, which can include crash recovery. Calls that use this topic wait until it finishes.
     Opening(TopicName),
     /// The partition has failed: it rejects writes because a write or fsync returned an error.
     #[doc(alias = "PartitionFailed")]
@@ -328,14 +328,14 @@ impl Broker {
         disk: &DiskSnapshot,
     ) -> Vec<NotReadyReason> {
         let context = self.registry().context();
-        let opening = self.registry().opening().map(NotReadyReason::Opening);
+        let opening = self.registry().opening().into_iter().map(NotReadyReason::Opening);
         let fenced = open.filter(|partition| is_fenced(partition)).map(|it| NotReadyReason::Fenced(it.name().clone()));
         let wanted_bytes = context.maintenance.budget().last_rejected();
         let is_full = wanted_bytes > 0 && !disk.has_room(wanted_bytes);
         let full = is_full.then_some(NotReadyReason::DiskFull { wanted_bytes });
         let is_alone = context.replication.get().is_some_and(|others| !others.has_majority());
         let alone = is_alone.then_some(NotReadyReason::NoMajority);
-        opening.into_iter().chain(fenced).chain(full).chain(alone).collect()
+        opening.chain(fenced).chain(full).chain(alone).collect()
     }
 
     fn disk(&self) -> DiskSnapshot {

@@ -177,7 +177,7 @@ fn directory_is_locked_until_holding_process_dies() {
 fn files_of_newer_version_are_rejected_and_left_unchanged() {
     let meta = |fs: &Simulated| {
         fs.corrupt("/data/meta", |bytes| {
-            let text = String::from_utf8(bytes.clone()).expect("text").replacen("meta 2", "meta 3", 1);
+            let text = String::from_utf8(bytes.clone()).expect("text").replacen("meta 2", "meta 4", 1);
             *bytes = text.into_bytes();
         })
     };
@@ -194,7 +194,7 @@ fn files_of_newer_version_are_rejected_and_left_unchanged() {
     meta(&later).expect("exists");
     let before = later.read_file("/data/meta").expect("the file exists");
     let refusal = builder_on(&later).open().expect_err("newer metadata version");
-    assert!(matches!(&refusal, Error::UnsupportedVersion { path, found: 3, supported: 2 } if path.ends_with("meta")));
+    assert!(matches!(&refusal, Error::UnsupportedVersion { path, found: 4, supported: 3 } if path.ends_with("meta")));
     assert_eq!(later.read_file("/data/meta").expect("the file exists"), before);
 
     // Sets the version and checksum as a later release would. The position of the checksum is found by search.

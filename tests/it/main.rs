@@ -36,6 +36,7 @@ mod recovery;
 mod regression;
 mod retention;
 mod retention_time;
+mod scale;
 mod segment;
 mod skips;
 mod subscription;

@@ -72,8 +72,8 @@ fn invalid_setting_is_rejected_with_name_value_and_limit() {
     let broker = Broker::in_memory().expect("a broker");
     let topic = || broker.topic("t");
     let cases = [
-        (topic().partitions(0), "partitions = 0", "1 to 10000"),
-        (topic().partitions(PARTITIONS_MAX + 1), "partitions = 10001", "1 to 10000"),
+        (topic().partitions(0), "partitions = 0", "1 to 100000"),
+        (topic().partitions(PARTITIONS_MAX + 1), "partitions = 100001", "1 to 100000"),
         (topic().segment_bytes(SEGMENT_BYTES_MIN - 4096), "segment.bytes = 61440", "65536"),
         (topic().segment_bytes(SEGMENT_BYTES_MAX + 4096), "segment.bytes = 1073745920", "1073741824"),
         (topic().max_message_bytes(1023), "max.message.bytes = 1023", "1024"),
@@ -262,7 +262,7 @@ fn invalid_alter_is_rejected_and_changes_nothing() {
             |config| config.partitions = 2,
             "partitions = 2 is rejected: the partition count cannot be decreased, and t has 3",
         ),
-        (|config| config.partitions = 10_001, "1 to 10000"),
+        (|config| config.partitions = 100_001, "1 to 100000"),
         (|config| config.segment_bytes = 1, "segment.bytes = 1"),
         (|config| config.max_message_bytes = 1, "max.message.bytes = 1"),
     ];

@@ -43,7 +43,7 @@ impl TopicBuilder {
         }
     }
 
-    /// Sets the number of partitions, from 1 to 10,000. Default: 1.
+    /// Sets the number of partitions, from 1 to 100,000, or to 10,000 in a cluster. Default: 1.
     #[doc(alias = "num.partitions")]
     pub fn partitions(mut self, partitions: u32) -> Self {
         self.config.partitions = partitions;
@@ -155,6 +155,10 @@ impl TopicBuilder {
     }
 
     /// Opens an existing topic, running crash recovery if necessary.
+    ///
+    /// On a standalone broker, a *wide* topic of more than 1,024 partitions opens at once. Its partitions are recovered in
+    /// the background, and one that is needed earlier is recovered first. If a partition cannot be opened, the calls
+    /// that use it get the error, and the other partitions work.
     ///
     /// # Errors
     /// - [`Denied`](crate::Error::Denied) if the caller lacks permission, whether or not the topic exists.

@@ -1,5 +1,6 @@
 //! The state that all topics of a broker share.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
@@ -11,9 +12,10 @@ use crate::broker::partition::producer_state::ids::ProducerIds;
 use crate::broker::partition::replication::Replication;
 use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::metadata::MetadataStore;
-use crate::common::config::{Acks, OnCorruption};
+use crate::broker::topic::parallel::Parallel;
+use crate::common::config::{Acks, OnCorruption, PARTITIONS_MAX};
 use crate::common::error::{Error, Result};
-use crate::common::types::TopicId;
+use crate::common::types::{PartitionId, TopicId};
 use crate::log::Workers;
 use crate::log::alert::Alerts;
 use crate::log::isolation::TransactionCoordinator;
@@ -22,6 +24,8 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Clock;
 use crate::platform::worker::Worker;
+use crate::storage::control_file::Owner;
+use crate::storage::file_name::partition_dir;
 
 /// The subdirectory of the data directory that holds a node's cluster state. An `identity` file in it marks the node as
 /// a cluster member (format rule F-27).
@@ -69,6 +73,11 @@ pub(crate) struct BrokerContext {
     pub(crate) transaction_coordinator: OnceLock<Weak<dyn TransactionCoordinator>>,
     /// Background thread that closes the broker, because the final disk I/O can take arbitrarily long.
     pub(crate) closer: Worker<Box<dyn FnOnce() + Send>>,
+    /// Background thread that recovers the partitions of wide topics.
+    pub(crate) opener: Worker<Box<dyn FnOnce() + Send>>,
+    pub(crate) parallel: Arc<Parallel>,
+    /// The mutex protects only this field.
+    pub(crate) dirs: Mutex<PartitionDirs>,
     pub(crate) is_closed: AtomicBool,
     /// The data directory lock, or `None` after closing has released it. The mutex protects only this field.
     pub(crate) lock: Mutex<Option<Arc<dyn crate::platform::fs::File>>>,
@@ -79,6 +88,18 @@ impl Drop for BrokerContext {
     fn drop(&mut self) {
         self.workers.wal.iter().for_each(|wal| wal.abandon());
     }
+}
+
+/// What the broker knows about the directories in `topics/`, so that deleting a topic need not list them all.
+#[derive(Debug, Default)]
+pub(crate) struct PartitionDirs {
+    /// For each topic, a number above those of all its directories. An unfinished partition increase leaves more
+    /// directories than the topic has partitions.
+    ends: BTreeMap<TopicId, PartitionId>,
+    /// Whether `ends` includes the directories of earlier runs.
+    is_listed: bool,
+    /// Deleted topics whose directories no thread is removing, because an earlier attempt failed or was interrupted.
+    leftovers: BTreeSet<TopicId>,
 }
 
 impl BrokerContext {
@@ -133,26 +154,45 @@ impl BrokerContext {
         self.dir.join("topics")
     }
 
-    /// Removes the remaining files of deleted topics. Files that cannot be removed are retried on the next call.
-    pub(crate) fn remove_deleted(&self) -> Result<()> {
-        let deleted = self.meta.deleted();
-        if deleted.is_empty() {
-            return Ok(());
-        }
-        // Try every topic, even if one fails.
-        let removed: Vec<_> = deleted.into_iter().map(|id| self.remove_deleted_topic(id)).collect();
-        self.maintenance.measure();
-        removed.into_iter().collect()
+    /// Makes the entries of the partitions' directories durable.
+    pub(crate) fn sync_topics_dir(&self) -> Result<()> {
+        let topics = self.topics_dir();
+        self.fs.sync_dir(&topics).map_err(|e| Error::io("sync", &topics, e))
     }
 
-    /// Cleans up after the deleted topic `id`: removes its partition directories and its producers' names, and takes it
-    /// off the list of deleted topics that still have files.
-    pub(crate) fn remove_deleted_topic(&self, id: TopicId) -> Result<()> {
-        self.workers.wal.iter().for_each(|wal| wal.release_topic(id));
-        self.remove_dirs(id)?;
-        self.producer_ids.forget(id);
-        self.meta.forget(id);
-        Ok(())
+    /// Records that the topic `id` may have directories for the partitions below `end`.
+    pub(crate) fn note_dirs(&self, id: TopicId, end: PartitionId) {
+        let mut dirs = self.dirs.lock();
+        let known = dirs.ends.entry(id).or_default();
+        *known = end.max(*known);
+    }
+
+    /// Leaves the files of deleted topics for a later deletion to remove.
+    pub(crate) fn add_leftovers(&self, ids: impl IntoIterator<Item = TopicId>) {
+        self.dirs.lock().leftovers.extend(ids);
+    }
+
+    /// Returns the deleted topics that still have files. The caller must remove them or add them again.
+    pub(crate) fn take_leftovers(&self) -> BTreeSet<TopicId> {
+        std::mem::take(&mut self.dirs.lock().leftovers)
+    }
+
+    /// Cleans up after deleted topics: removes their partition directories and their producers' names, and takes them off
+    /// the list of deleted topics that still have files. A topic for which that fails becomes a leftover.
+    pub(crate) fn remove_deleted(&self, ids: impl IntoIterator<Item = TopicId>) -> Result<()> {
+        let remove = |id| {
+            self.workers.wal.iter().for_each(|wal| wal.release_topic(id));
+            self.remove_dirs(id).inspect_err(|_| self.add_leftovers([id]))?;
+            self.producer_ids.forget(id);
+            self.meta.forget(id);
+            Ok(())
+        };
+        // Try every topic, even if one fails. A node may have created a leftover again, with the same ID.
+        let removed: Vec<_> = ids.into_iter().filter(|id| self.meta.name_of(*id).is_none()).map(remove).collect();
+        if !removed.is_empty() {
+            self.maintenance.measure();
+        }
+        removed.into_iter().collect()
     }
 
     /// Durably creates a directory inside the data directory, including missing parents.
@@ -179,12 +219,28 @@ impl BrokerContext {
     /// Removes all partition directories of a topic, including those left by an unfinished partition increase.
     pub(crate) fn remove_dirs(&self, id: TopicId) -> Result<()> {
         let topics = self.topics_dir();
-        let names = self.fs.list(&topics).map_err(|e| Error::io("list", &topics, e))?;
-        let prefix = format!("{id}-");
-        for name in names.iter().filter(|name| name.starts_with(&prefix)) {
-            let dir = topics.join(name);
-            self.remove_dir(&dir).map_err(|e| Error::io("remove", &dir, e))?;
+        if !self.dirs.lock().is_listed {
+            for name in self.fs.list(&topics).map_err(|e| Error::io("list", &topics, e))? {
+                if let Some(owner) = parse_partition_dir(&name).filter(|owner| owner.partition < PARTITIONS_MAX) {
+                    self.note_dirs(owner.topic, owner.partition + 1);
+                }
+            }
+            self.dirs.lock().is_listed = true;
         }
-        self.fs.sync_dir(&topics).map_err(|e| Error::io("sync", &topics, e))
+        let Some(end) = self.dirs.lock().ends.get(&id).copied() else { return Ok(()) };
+        self.parallel.try_for_each(&Vec::from_iter(0..end), |number| {
+            let dir = partition_dir(&topics, id, *number);
+            self.remove_dir(&dir).map_err(|e| Error::io("remove", &dir, e))
+        })?;
+        self.sync_topics_dir()?;
+        self.dirs.lock().ends.remove(&id);
+        Ok(())
     }
+}
+
+/// Returns the partition that the directory `name` in `topics/` belongs to, if it has such a name (format rule F-4).
+pub(crate) fn parse_partition_dir(name: &str) -> Option<Owner> {
+    let (topic, partition) = name.split_once('-')?;
+    let (topic, partition) = (TopicId(u128::from_str_radix(topic, 16).ok()?), partition.parse().ok()?);
+    (name == format!("{topic}-{partition}")).then_some(Owner { topic, partition })
 }

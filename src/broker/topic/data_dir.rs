@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::broker::partition::producer_state::ids::{self, NEXT_ID_MARKER, PRODUCERS};
-use crate::broker::topic::context::{CLUSTER, IDENTITY};
+use crate::broker::topic::context::{CLUSTER, IDENTITY, parse_partition_dir};
 use crate::broker::topic::metadata::{META, MetadataStore, proves_meta_existed};
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, TopicId};
+use crate::common::types::Offset;
 use crate::platform::fs::Fs;
 use crate::storage::control_file::{Control, Owner};
 use crate::storage::file_name::{FileName, partition_dir};
@@ -150,13 +150,8 @@ pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<MetadataStore> {
 
 /// Returns the partitions that have a directory, in order, or `None` if `topics/` does not exist.
 pub(crate) fn partitions(fs: &dyn Fs, dir: &Path) -> Result<Option<Vec<Owner>>> {
-    let parse = |name: &String| {
-        let (topic, partition) = name.split_once('-')?;
-        let (topic, partition) = (TopicId(u128::from_str_radix(topic, 16).ok()?), partition.parse().ok()?);
-        (*name == format!("{topic}-{partition}")).then_some(Owner { topic, partition })
-    };
     Ok(list(fs, &dir.join(TOPICS))?.map(|names| {
-        let mut owners: Vec<Owner> = names.iter().filter_map(parse).collect();
+        let mut owners: Vec<Owner> = names.iter().filter_map(|name| parse_partition_dir(name)).collect();
         owners.sort_unstable_by_key(|owner| (owner.topic, owner.partition));
         owners
     }))

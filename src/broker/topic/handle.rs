@@ -1,7 +1,7 @@
 //! The public `Topic` handle: a named set of partitions in one broker.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use crate::batch::encoded_len;
 use crate::broker::auth::caller::Caller;
@@ -12,21 +12,21 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ControlCommand;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::metadata::Entry;
-use crate::common::config::{OnCorruption, TopicConfig};
+use crate::broker::topic::partitions::Partitions;
+use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::metrics::PartitionMetrics;
 use crate::common::record::Record;
-use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
-use crate::log::LogSpec;
+use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
 use crate::log::config::Settings;
 use crate::log::disk_budget::BudgetExceeded;
-use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
-use crate::storage::control_file::Owner;
-use crate::storage::file_name::partition_dir;
-use crate::storage::quarantine::Quarantine;
 use crate::storage::recovery::RecoveryReport;
+
+/// The largest number of partitions that are all recovered before their topic counts as open. That takes a fraction of
+/// a second. The partitions of a wider topic are recovered in the background, and at once if a caller needs them.
+const RECOVERED_AT_ONCE: PartitionId = 1024;
 
 /// A handle to a topic. The handle is cheap to clone and can be used from any thread.
 ///
@@ -46,76 +46,66 @@ struct Inner {
     /// order: this lock first, then the lock of the broker's `MetadataStore`.
     altering: Mutex<()>,
     is_deleted: AtomicBool,
-    /// The open partitions. This field is declared before `context`, which holds the data directory lock, so that the
-    /// partitions are dropped before that lock is released.
-    partitions: PartitionList,
+    partitions: Arc<Partitions>,
     context: Arc<BrokerContext>,
 }
 
-/// Append-only list of a topic's open partitions, which can grow while other threads read it.
-///
-/// Dropping the list shuts the partitions down without an fsync, because the data directory lock may be released next.
-struct PartitionList {
-    partitions: Vec<Arc<Partition>>,
-    added: OnceLock<Box<PartitionList>>,
-}
-
-impl PartitionList {
-    pub(super) fn get(&self, partition: PartitionId) -> Option<&Arc<Partition>> {
-        let mut at = partition as usize;
-        let mut some = self;
-        while at >= some.partitions.len() {
-            at -= some.partitions.len();
-            some = some.added.get()?;
-        }
-        some.partitions.get(at)
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Partition>> {
-        let rows = std::iter::successors(Some(self), |some| some.added.get().map(|added| &**added));
-        rows.flat_map(|row| &row.partitions)
-    }
-
-    fn count(&self) -> PartitionId {
-        let mut count = self.partitions.len();
-        let mut some = self;
-        while let Some(added) = some.added.get() {
-            count += added.partitions.len();
-            some = added;
-        }
-        count as PartitionId // at most `PARTITIONS_MAX`
-    }
-
-    /// Adds the partitions in `more` after the topic's existing ones. Callers must not run this concurrently.
-    fn add(&self, more: PartitionList) {
-        let mut last = self;
-        while let Some(added) = last.added.get() {
-            last = added;
-        }
-        let is_last = last.added.set(Box::new(more)).is_ok();
-        assert!(is_last, "two threads added partitions concurrently");
-    }
-}
-
-impl Drop for PartitionList {
+impl Drop for Inner {
+    /// Shuts the partitions down before `context` releases the data directory lock.
     fn drop(&mut self) {
-        for partition in &self.partitions {
-            partition.abandon();
-        }
+        self.partitions.abandon();
     }
 }
 
 impl Topic {
-    /// Opens all partitions of a topic, creating any that do not exist.
-    pub(crate) fn open(context: Arc<BrokerContext>, name: TopicName, entry: Entry, is_new: bool) -> Result<Self> {
-        let Entry { id, config } = entry;
-        let count = config.partitions;
+    /// Durably creates the partitions of a new topic, which the caller then adds to the topic list.
+    pub(crate) fn create(context: &Arc<BrokerContext>, name: TopicName, entry: Entry) -> Result<Self> {
+        let count = entry.config.partitions;
+        let topic = Self::new(context, name, entry, 0);
+        let partitions = &topic.inner.partitions;
+        partitions.add(partitions.create(context, 0..count)?);
+        context.maintenance.expect_work(&topic.config());
+        Ok(topic)
+    }
+
+    /// Opens a stored topic and recovers its partitions, or starts to recover them if there are many.
+    pub(crate) fn open(context: &Arc<BrokerContext>, name: TopicName, entry: Entry) -> Result<Self> {
+        let count = entry.config.partitions;
+        let topic = Self::new(context, name, entry, count);
+        let (partitions, parallel) = (Arc::clone(&topic.inner.partitions), Arc::clone(&context.parallel));
+        // A replica must be open at the Raft entry from which its shard resumes, so a node defers nothing.
+        if count > RECOVERED_AT_ONCE && context.fs.allows_threads() && context.replication.get().is_none() {
+            // A partition that fails here, or that no thread opens, is opened by its first user, who gets the error.
+            let recover = move || drop(parallel.for_each(&partitions.pending(), |at| partitions.get(*at).map(drop)));
+            let _ = context.opener.submit(Box::new(recover));
+        } else {
+            parallel.try_for_each(&partitions.pending(), |at| partitions.get(*at).map(drop))?;
+        }
+        context.maintenance.expect_work(&topic.config());
+        Ok(topic)
+    }
+
+    fn new(context: &Arc<BrokerContext>, name: TopicName, Entry { id, config }: Entry, stored: PartitionId) -> Self {
         let settings = Arc::new(Settings::new(config));
-        let partitions = open_partitions(&context, &name, id, &settings, 0..count, is_new)?;
-        context.maintenance.expect_work(&settings.config());
-        let (altering, is_deleted) = (Mutex::new(()), AtomicBool::new(false));
+        let partitions = Arc::new(Partitions::new(context, name.clone(), id, Arc::clone(&settings), stored));
+        let (altering, is_deleted, context) = (Mutex::new(()), AtomicBool::new(false), Arc::clone(context));
         let inner = Arc::new(Inner { name, id, settings, altering, is_deleted, partitions, context });
-        Ok(Self { inner, caller: Caller::default() })
+        Self { inner, caller: Caller::default() }
+    }
+
+    /// Returns whether `partition` has yet to be recovered, so that [`partition`](Self::partition) would block.
+    pub(crate) fn is_pending(&self, partition: PartitionId) -> bool {
+        self.inner.partitions.is_pending(partition)
+    }
+
+    /// Blocks until `partitions` are recovered, even if some fail, and returns the first error.
+    pub(crate) fn recover(&self, partitions: &[PartitionId]) -> Result<()> {
+        self.context().parallel.for_each(partitions, |at| self.partition(*at).map(drop))
+    }
+
+    /// Blocks until all partitions are recovered, even if some fail, and returns the first error.
+    pub(crate) fn recover_all(&self) -> Result<()> {
+        self.recover(&self.inner.partitions.pending())
     }
 
     /// Returns a handle to this topic whose operations are checked against the permissions of `caller`.
@@ -206,6 +196,7 @@ impl Topic {
             let is_altered = match context.replication.get() {
                 None => self.alter_from(&before, after)?,
                 Some(replication) => {
+                    after.check_for_cluster()?;
                     replication.change(0, ControlCommand::Alter { name: name.clone(), id: *id, before, after })?
                 }
             };
@@ -229,12 +220,10 @@ impl Topic {
             }
             // Create the partition files before updating the topic list, so that every listed partition exists.
             let range = before.partitions..after.partitions;
-            let is_more = !range.is_empty();
-            let added = open_partitions(context, name, *id, settings, range, true)?;
-            context.meta.change(name, Entry { id: *id, config: Arc::clone(&after) })?;
-            if is_more {
-                partitions.add(added);
-            }
+            let added = (!range.is_empty()).then(|| partitions.create(context, range)).transpose()?;
+            let changed = context.meta.change(name, Entry { id: *id, config: Arc::clone(&after) });
+            changed.inspect_err(|_| added.iter().for_each(|added| added.abandon()))?;
+            added.into_iter().for_each(|added| partitions.add(added));
             settings.alter(Arc::clone(&after));
         }
         context.maintenance.expect_work(&after);
@@ -243,19 +232,28 @@ impl Topic {
     }
 
     /// Returns a report for each partition that says how it was last shut down and what recovery did.
+    ///
+    /// In a [wide topic](crate::TopicBuilder::open), this blocks until all partitions are recovered, and leaves out those
+    /// that cannot be opened. [`offsets`](Self::offsets) returns their errors.
     pub fn recovery(&self) -> impl Iterator<Item = &RecoveryReport> {
-        self.inner.partitions.iter().map(|partition| partition.log().report())
+        let _ = self.recover_all();
+        self.inner.partitions.iter().flatten().map(|partition| partition.log().report())
     }
 
     /// Returns each partition's metrics since it was opened, indexed by partition number.
+    ///
+    /// In a [wide topic](crate::TopicBuilder::open), this blocks until all partitions are recovered. One that cannot be
+    /// opened has zeros.
     pub fn metrics(&self) -> Vec<PartitionMetrics> {
-        self.inner.partitions.iter().map(|partition| partition.metrics()).collect()
+        let _ = self.recover_all();
+        self.inner.partitions.iter().map(|partition| partition.map(|open| open.metrics()).unwrap_or_default()).collect()
     }
 
     /// Returns a partition's offset range, from the log start offset to the offset after the last record.
     ///
     /// # Errors
     /// - [`Error::UnknownPartition`], [`Error::TopicDeleted`] or [`Error::Denied`].
+    /// - The errors of [`TopicBuilder::open`](crate::TopicBuilder::open), if the partition of a wide topic cannot be opened.
     /// - [`Error::Timeout`] if the partition is stored only on other nodes and none of them responds.
     pub fn offsets(&self, partition: PartitionId) -> Result<std::ops::Range<Offset>> {
         self.caller.check(Operation::Describe, &self.resource())?;
@@ -301,12 +299,13 @@ impl Topic {
         self.inner.partitions.count()
     }
 
+    /// Returns a partition. Blocks to recover it if it is [pending](Self::is_pending).
+    ///
+    /// # Errors
+    /// [`Error::UnknownPartition`], or the error from opening the partition.
+    #[inline]
     pub(crate) fn partition(&self, partition: PartitionId) -> Result<&Arc<Partition>> {
-        self.inner.partitions.get(partition).ok_or_else(|| Error::UnknownPartition {
-            topic: self.inner.name.to_string(),
-            partition,
-            partitions: self.partition_count(),
-        })
+        self.inner.partitions.get(partition)
     }
 
     pub(crate) fn context(&self) -> &Arc<BrokerContext> {
@@ -373,75 +372,24 @@ impl Topic {
     /// Stops all writes to the partitions of a deleted topic and wakes their waiters. Call this with no lock held,
     /// because wakers run user code.
     pub(crate) fn end_deleted(&self) {
-        for partition in self.inner.partitions.iter() {
+        self.inner.partitions.stop_opening(Error::TopicDeleted { topic: self.inner.name.to_string() });
+        for partition in self.inner.partitions.iter().flatten() {
             partition.mark_deleted();
         }
     }
 
     /// Makes all producers of this topic submit their pending batches.
     pub(crate) fn submit_pending_batches(&self) {
-        self.inner.partitions.iter().for_each(|partition| partition.submit_pending_batches());
+        self.inner.partitions.iter().flatten().for_each(|partition| partition.submit_pending_batches());
     }
 
-    /// Closes every partition, even if some fail, and returns the first error.
-    pub(crate) fn close(&self) -> Result<()> {
-        // Wait for any configuration change to finish before the directory lock is released.
-        let _altering = self.inner.altering.lock();
-        let closed: Vec<_> = self.inner.partitions.iter().map(|partition| partition.close()).collect();
-        closed.into_iter().collect()
+    /// Stops opening and adding partitions because the broker closes, and returns the open ones for the caller to close.
+    pub(crate) fn begin_close(&self) -> impl Iterator<Item = &Arc<Partition>> {
+        // Wait for a configuration change to finish. Later ones find the broker closed.
+        drop(self.inner.altering.lock());
+        self.inner.partitions.stop_opening(Error::Closed { what: "the broker" });
+        self.inner.partitions.iter().flatten()
     }
-}
-
-/// Opens the partitions in `range`. If one fails to open, those opened so far are shut down without an fsync.
-fn open_partitions(
-    context: &BrokerContext,
-    name: &TopicName,
-    id: TopicId,
-    settings: &Arc<Settings>,
-    range: std::ops::Range<PartitionId>,
-    is_new: bool,
-) -> Result<PartitionList> {
-    let mut opened = PartitionList { partitions: Vec::new(), added: OnceLock::new() };
-    if range.is_empty() {
-        return Ok(opened);
-    }
-    let replication = context.replication.get();
-    let had_transactions = context.meta.find(&TopicName::new(TRANSACTION_TOPIC)?).is_some();
-    for partition in range {
-        let dir = partition_dir(&context.topics_dir(), id, partition);
-        context.fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
-        let named = TopicPartition { topic: name.clone(), partition };
-        let spec = LogSpec {
-            fs: Arc::clone(&context.fs),
-            quarantine: Arc::new(Quarantine::new(context.dir.join("quarantine"), named.clone())),
-            partition: named,
-            owner: Owner { topic: id, partition },
-            settings: Arc::clone(settings),
-            clock: context.clock.clone(),
-            // A replica that skipped corrupt data would diverge and could replicate the gap to other nodes.
-            on_damage: if replication.is_some() { OnCorruption::Refuse } else { context.on_damage },
-            min_free: context.min_free,
-            budget: Arc::clone(context.maintenance.budget()),
-            alerts: Arc::clone(&context.alerts),
-            workers: context.workers.clone(),
-            is_new,
-            is_replica: replication.is_some(),
-            remote: None,
-            dir,
-        };
-        let partition = Partition::open(spec, context.clock.clone(), replication.cloned())?;
-        if !replication.is_some_and(|others| others.is_cluster_client()) {
-            context.maintenance.register_partition(&partition);
-        }
-        if had_transactions {
-            partition.transactions().expect_before(partition.log().end());
-        }
-        opened.partitions.push(partition);
-    }
-    // Make the partitions' directory entries durable before any record in them is acknowledged.
-    let topics = context.topics_dir();
-    context.fs.sync_dir(&topics).map_err(|e| Error::io("sync", &topics, e))?;
-    Ok(opened)
 }
 
 impl fmt::Debug for Topic {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use crossbeam::channel::{self, Sender};
 
 use crate::broker::partition::Partition;
-use crate::common::config::{Retention, TopicConfig};
+use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 use crate::log::compaction::{Compacted, Compaction};
@@ -224,7 +224,7 @@ impl Maintenance {
     }
 
     fn needs_maintenance(&self, config: &TopicConfig) -> bool {
-        self.budget.limit().is_some() || has_cleanup(config)
+        self.budget.limit().is_some() || config.has_cleanup()
     }
 
     /// Returns the interval between maintenance passes that a topic requires, or `None` if the topic needs no
@@ -368,20 +368,20 @@ impl Maintenance {
         if log.remote().is_some() {
             // The nodes that store the partition enforce the other retention limits.
             let consumed = passed.filter(|passed| config.retention.until_consumed && *passed > log.start());
-            return consumed.filter(|_| has_retention(&config)).map_or(Ok(()), |end| partition.trim_to(end).map(drop));
+            return consumed.filter(|_| config.has_retention()).map_or(Ok(()), |end| partition.trim_to(end).map(drop));
         }
         // Roll first, so that the sealed segment can be deleted in this pass. Rolling fails on a full disk, so its
         // error is returned only after the older segments have been deleted.
-        let age = config.retention.age.filter(|_| has_retention(&config));
+        let age = config.retention.age.filter(|_| config.has_retention());
         // When space is short, also roll an active segment whose records are no longer needed, because that segment may
         // occupy the whole budget.
-        let consumed = passed.filter(|_| config.retention.until_consumed && has_retention(&config)).unwrap_or(0);
+        let consumed = passed.filter(|_| config.retention.until_consumed && config.has_retention()).unwrap_or(0);
         let unneeded = Some(log.end()).filter(|end| consumed.max(log.start()) >= *end && log.is_short_of_space());
         let expired = age.and_then(|age| log.end_if_expired(now, age)).or(unneeded);
         let rolled = partition.roll_if_old(now, expired);
         kept.segments_rolled += u64::from(matches!(rolled, Ok(true)));
         kept.count(log.delete_segments_before_start()?);
-        if has_retention(&config)
+        if config.has_retention()
             && partition.decides_on_retention()
             && let Some(end) =
                 log.deletable_end(&RetentionCheck { retention: config.retention, now, min_committed: passed })
@@ -469,7 +469,7 @@ impl Maintenance {
     /// Returns the lowest offset that consumer groups still need in each partition, or an empty map if none of the
     /// partitions in `wards` uses `until_consumed` retention.
     fn consumed_offsets_if_needed(&self, wards: &[Weak<Partition>]) -> BTreeMap<(TopicId, PartitionId), Offset> {
-        let is_asked = |config: Arc<TopicConfig>| config.retention.until_consumed && has_retention(&config);
+        let is_asked = |config: Arc<TopicConfig>| config.retention.until_consumed && config.has_retention();
         let mut open = wards.iter().filter_map(Weak::upgrade);
         if !open.any(|partition| is_asked(partition.log().settings().config())) {
             return BTreeMap::new();
@@ -558,21 +558,11 @@ impl HousekeepingReport {
     }
 }
 
-/// Returns whether retention can ever delete records of a topic with this configuration.
-fn has_retention(config: &TopicConfig) -> bool {
-    config.cleanup_policy.deletes() && config.retention != Retention::forever()
-}
-
-/// Returns whether a topic needs retention or compaction.
-pub(crate) fn has_cleanup(config: &TopicConfig) -> bool {
-    has_retention(config) || config.cleanup_policy.compacts()
-}
-
 /// Returns whether the disk budget may delete a topic's records before they reach the topic's retention limits. Topics
 /// with `until_consumed` retention are exempt: retention already deletes their consumed records, and the rest must be
 /// kept.
 fn yields_to_budget(config: &TopicConfig) -> bool {
-    has_retention(config) && (!config.retention.until_consumed || seeded_bug!("retention_budget_deletes_unconsumed"))
+    config.has_retention() && (!config.retention.until_consumed || seeded_bug!("retention_budget_deletes_unconsumed"))
 }
 
 /// Returns the disk space allocated to all partition files. A file that disappears during the scan counts as zero.

@@ -1,8 +1,11 @@
 //! Topics: their stored metadata, the registry of open topics, background maintenance and the public handle.
 
+pub(crate) mod parallel;
+mod meta_format;
 pub(crate) mod metadata;
 pub(crate) mod maintenance;
 pub(crate) mod context;
+mod partitions;
 pub(crate) mod handle;
 pub(crate) mod data_dir;
 pub(crate) mod registry;

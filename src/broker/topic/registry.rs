@@ -1,4 +1,7 @@
 //! The topic registry, which creates, opens and deletes a broker's topics by name.
+//!
+//! That work can take seconds for a topic with many partitions, so it runs without the registry's lock. A thread
+//! [claims](Claim) the topic's name instead, and only callers that need the same name wait for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -16,7 +19,7 @@ use crate::broker::topic::metadata::{Deletion, Entry, MetadataWriteError};
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
-use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
@@ -25,10 +28,10 @@ use crate::ring::Notify;
 pub(crate) struct Registry {
     context: Arc<BrokerContext>,
     policy: Policy,
-    /// The open topics. This lock is held while a topic is opened, created or deleted, so no topic is opened twice.
+    /// The open topics and the claimed names. This lock is never held during I/O.
     topics: Mutex<Topics>,
-    /// The topic that is being opened, readable without waiting for `topics`. The mutex protects only this field.
-    opening: Mutex<Option<TopicName>>,
+    /// Wakes the threads that wait for a claim to end.
+    released: Condvar,
 }
 
 /// Limits and defaults for topic creation.
@@ -44,15 +47,58 @@ pub(crate) struct Policy {
 #[derive(Debug, Default)]
 struct Topics {
     open: BTreeMap<TopicName, Topic>,
+    claimed: BTreeMap<TopicName, Activity>,
     is_closed: bool,
+}
+
+/// What a thread is doing with the topic whose name it has claimed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Activity {
+    Opening,
+    Creating,
+    Deleting,
+}
+
+/// The exclusive right to open, create or delete the topic `name`. It ends on drop.
+struct Claim<'a> {
+    registry: &'a Registry,
+    name: &'a TopicName,
+}
+
+impl Claim<'_> {
+    /// Registers `topic` as open and ends the claim.
+    fn publish(self, topic: Topic) -> Topic {
+        self.registry.topics.lock().open.insert(self.name.clone(), topic.clone());
+        topic
+    }
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.registry.topics.lock().claimed.remove(self.name);
+        self.registry.released.notify_all();
+    }
 }
 
 impl Registry {
     /// Creates the registry and removes any remaining files of deleted topics.
     pub(crate) fn new(context: Arc<BrokerContext>, policy: Policy) -> Self {
         // Ignore errors: leftover files only waste space.
-        let _ = context.remove_deleted();
-        Self { context, policy, topics: Mutex::default(), opening: Mutex::default() }
+        let _ = context.remove_deleted(context.meta.deleted());
+        Self { context, policy, topics: Mutex::default(), released: Condvar::new() }
+    }
+
+    /// Locks the registry at a moment when no thread has claimed `name`.
+    fn lock_unclaimed(&self, name: &TopicName) -> MutexGuard<'_, Topics> {
+        let mut topics = self.topics.lock();
+        self.released.wait_while(&mut topics, |topics| topics.claimed.contains_key(name));
+        topics
+    }
+
+    /// Claims `name`, which must be unclaimed, and unlocks the registry.
+    fn claim<'a>(&'a self, mut topics: MutexGuard<'_, Topics>, name: &'a TopicName, activity: Activity) -> Claim<'a> {
+        topics.claimed.insert(name.clone(), activity);
+        Claim { registry: self, name }
     }
 
     /// Returns the state shared by the broker's topics.
@@ -94,39 +140,51 @@ impl Registry {
         }
     }
 
-    /// Returns the topic that is being opened, if any. Opening blocks other registry calls, and can be slow after a
-    /// crash.
-    pub(crate) fn opening(&self) -> Option<TopicName> {
-        self.opening.lock().clone()
+    /// Returns the topics that are being opened, which can be slow after a crash.
+    pub(crate) fn opening(&self) -> Vec<TopicName> {
+        let topics = self.topics.lock();
+        topics.claimed.iter().filter(|(_, it)| **it == Activity::Opening).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns whether opening the topic `name` would do I/O, or wait for another thread's.
+    pub(crate) fn is_pending(&self, name: &TopicName) -> bool {
+        let topics = self.topics.lock();
+        (!topics.open.contains_key(name) || topics.claimed.contains_key(name)) && self.context.meta.find(name).is_some()
     }
 
     /// Opens or creates a topic.
     pub(crate) fn topic(&self, name: &TopicName, want: OpenMode, config: &TopicConfig) -> Result<Topic> {
         let mut topics = self.topics.lock();
-        if topics.is_closed {
-            return Err(Error::Closed { what: "the broker" });
-        }
-        if let Some(entry) = self.context.meta.find(name) {
+        // A topic that is being created does not exist until it is listed, so a caller that only opens need not wait.
+        let must_wait = || want != OpenMode::Open || self.context.meta.find(name).is_some();
+        let listed = loop {
+            if topics.is_closed {
+                return Err(Error::Closed { what: "the broker" });
+            }
+            match topics.claimed.contains_key(name) {
+                false => break self.context.meta.find(name),
+                true if must_wait() => self.released.wait(&mut topics),
+                true => break None,
+            }
+        };
+        if let Some(entry) = listed {
             if want == OpenMode::Create {
                 return Err(Error::TopicExists { topic: name.to_string() });
             }
             if let Some(topic) = topics.open.get(name) {
                 return Ok(topic.clone());
             }
+            let claim = self.claim(topics, name, Activity::Opening);
             let _opening = span!(target: "headwater::registry", "open", topic = name);
-            *self.opening.lock() = Some(name.clone());
-            let opened = Topic::open(Arc::clone(&self.context), name.clone(), entry, false);
-            *self.opening.lock() = None;
-            let topic = opened?;
-            topics.open.insert(name.clone(), topic.clone());
-            return Ok(topic);
+            return Ok(claim.publish(Topic::open(&self.context, name.clone(), entry)?));
         }
         if want == OpenMode::Open {
             return Err(Error::UnknownTopic { topic: name.to_string() });
         }
         config.check()?;
         let limit = self.policy.topics_max;
-        if !name.is_internal() && self.context.meta.count() >= limit {
+        let creating = topics.claimed.iter().filter(|(_, it)| **it == Activity::Creating).map(|(name, _)| name);
+        if !name.is_internal() && self.context.meta.count_with(creating) >= limit {
             return Err(Error::TooManyTopics { topic: name.to_string(), limit });
         }
         let fs = &self.context.fs;
@@ -134,6 +192,7 @@ impl Registry {
         let config = Arc::new(config.clone());
         if let Some(replication) = self.context.replication.get() {
             drop(topics);
+            config.check_for_cluster()?;
             match replication.change(0, ControlCommand::Create { name: name.clone(), id, config: Arc::clone(&config) })
             {
                 // Another caller created the topic first.
@@ -142,10 +201,7 @@ impl Registry {
             }
             return self.topic(name, OpenMode::Open, &config);
         }
-        let topic = self.create_local(&mut topics, name, Entry { id, config })?;
-        drop(topics);
-        self.context.meta.notify_changed();
-        Ok(topic)
+        self.create_local(topics, name, Entry { id, config })
     }
 
     /// Checks the permissions of `caller`, opens or creates a topic, and returns a handle whose operations are also
@@ -172,22 +228,24 @@ impl Registry {
         Ok(self.topic(name, want, config)?.for_caller(caller))
     }
 
-    /// Creates a topic that does not exist yet. The caller must then call `notify_changed` on the metadata store.
-    fn create_local(&self, topics: &mut Topics, name: &TopicName, entry: Entry) -> Result<Topic> {
-        let id = entry.id;
+    /// Creates a topic whose name is neither listed nor claimed.
+    fn create_local(&self, topics: MutexGuard<'_, Topics>, name: &TopicName, entry: Entry) -> Result<Topic> {
+        let (claim, id) = (self.claim(topics, name, Activity::Creating), entry.id);
         // Create the files before updating the list, so that every listed topic exists on disk.
         let unlisted = |error| MetadataWriteError { error, is_unchanged: true };
-        let opened = Topic::open(Arc::clone(&self.context), name.clone(), entry.clone(), true).map_err(unlisted);
+        let opened = Topic::create(&self.context, name.clone(), entry.clone()).map_err(unlisted);
         let made = opened.and_then(|topic| self.context.meta.add(name, entry).map(|()| topic));
         let topic = made.map_err(|MetadataWriteError { error, is_unchanged }| {
             self.context.meta.mark_for_removal(id);
-            if is_unchanged {
-                // Files that cannot be removed now are retried at the next topic deletion or the next open.
-                let _ = self.context.remove_deleted_topic(id);
+            // Files that cannot be removed now are retried at the next topic deletion or the next open.
+            match is_unchanged {
+                true => drop(self.context.remove_deleted([id])),
+                false => self.context.add_leftovers([id]),
             }
             error
         })?;
-        topics.open.insert(name.clone(), topic.clone());
+        let topic = claim.publish(topic);
+        self.context.meta.notify_changed();
         Ok(topic)
     }
 
@@ -204,20 +262,17 @@ impl Registry {
         let listed = |name| self.context.meta.find(name).map(|entry| entry.id);
         match change {
             ControlCommand::Create { name, id, config } => {
-                let mut topics = self.topics.lock();
+                let topics = self.lock_unclaimed(name);
                 match listed(name) {
-                    Some(there) if there == *id => return Ok(true),
-                    Some(_) => return Err(Error::TopicExists { topic: name.to_string() }),
+                    Some(there) if there == *id => Ok(true),
+                    Some(_) => Err(Error::TopicExists { topic: name.to_string() }),
                     None if let Some(other) = self.context.meta.name_of(*id) => {
-                        return Err(Error::TopicExists { topic: other.to_string() });
+                        Err(Error::TopicExists { topic: other.to_string() })
                     }
                     None => {
-                        drop(self.create_local(&mut topics, name, Entry { id: *id, config: Arc::clone(config) })?)
+                        self.create_local(topics, name, Entry { id: *id, config: Arc::clone(config) }).map(|_| true)
                     }
                 }
-                drop(topics);
-                self.context.meta.notify_changed();
-                Ok(true)
             }
             ControlCommand::Delete { name, id } if listed(name) == Some(*id) => self.delete_local(name).map(|()| true),
             ControlCommand::Alter { name, id, before, after } if listed(name) == Some(*id) => {
@@ -256,6 +311,8 @@ impl Registry {
         }
         let gone: Vec<Topic> = {
             let mut topics = self.topics.lock();
+            // A cluster client's files are in memory, so neither this wait nor the change of the list involves I/O.
+            self.released.wait_while(&mut topics, |topics| !topics.claimed.is_empty());
             let is_gone =
                 |name: &TopicName, topic: &mut Topic| listed.get(name).is_none_or(|entry| entry.id != topic.id());
             let gone = topics.open.extract_if(.., is_gone).map(|(_, topic)| topic).collect();
@@ -266,7 +323,7 @@ impl Registry {
         for topic in gone {
             topic.delete_with(|| Ok(()))?;
             topic.end_deleted();
-            self.context.remove_deleted_topic(topic.id())?;
+            self.context.remove_deleted([topic.id()])?;
         }
         Ok(())
     }
@@ -317,32 +374,37 @@ impl Registry {
     }
 
     fn delete_local(&self, name: &TopicName) -> Result<()> {
-        let (topic, deletion) = {
-            let mut topics = self.topics.lock();
-            if topics.is_closed {
-                return Err(Error::Closed { what: "the broker" });
-            }
-            if seeded_bug!("deletion_files_before_list")
-                && let Some(entry) = self.context.meta.find(name)
-            {
-                let _ = self.context.remove_dirs(entry.id);
-            }
-            let delete = || self.context.meta.delete(name);
-            let (_, deletion) = match topics.open.get(name) {
-                Some(topic) => topic.delete_with(delete)?,
-                None => delete()?,
-            };
-            (topics.open.remove(name), deletion)
-        };
+        let topics = self.lock_unclaimed(name);
+        if topics.is_closed {
+            return Err(Error::Closed { what: "the broker" });
+        }
+        let topic = topics.open.get(name).cloned();
+        let claim = self.claim(topics, name, Activity::Deleting);
+        if seeded_bug!("deletion_files_before_list")
+            && let Some(entry) = self.context.meta.find(name)
+        {
+            let _ = self.context.remove_dirs(entry.id);
+        }
+        // Take the leftovers first. The list that is written next then lacks them for certain.
+        let leftovers = self.context.take_leftovers();
+        let delete = || self.context.meta.delete(name);
+        let deleted = topic.as_ref().map_or_else(delete, |topic| topic.delete_with(delete));
+        let (id, deletion) = deleted.inspect_err(|_| self.context.add_leftovers(leftovers.clone()))?;
+        self.topics.lock().open.remove(name);
+        drop(claim);
         self.context.meta.notify_changed();
         if let Some(topic) = &topic {
             topic.end_deleted();
         }
+        let ids = leftovers.into_iter().chain([id]);
         match deletion {
-            Deletion::Unknown(error) => Err(error),
-            // Remove the files outside the lock, because that can be slow. Failures are retried later.
+            Deletion::Unknown(error) => {
+                self.context.add_leftovers(ids);
+                Err(error)
+            }
+            // Failures are retried later.
             Deletion::Done => {
-                let _ = self.context.remove_deleted();
+                let _ = self.context.remove_deleted(ids);
                 Ok(())
             }
         }
@@ -359,10 +421,13 @@ impl Registry {
         let open: BTreeMap<TopicName, Topic> = {
             let mut topics = self.topics.lock();
             topics.is_closed = true;
+            self.released.wait_while(&mut topics, |topics| !topics.claimed.is_empty());
             std::mem::take(&mut topics.open)
         };
-        let closed: Vec<_> = open.values().map(Topic::close).collect();
-        closed.into_iter().collect()
+        let partitions: Vec<_> = open.values().flat_map(Topic::begin_close).collect();
+        let closed = self.context.parallel.for_each(&partitions, |partition| partition.close());
+        self.context.meta.close();
+        closed
     }
 }
 

@@ -10,7 +10,8 @@ use crate::common::types::{TopicId, TopicName};
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct TopicConfig {
-    /// The number of partitions. 1 to 10,000; default 1. It can be increased later, but not decreased.
+    /// The number of partitions. 1 to 100,000, or to 10,000 in a cluster; default 1. It can be increased later, but
+    /// not decreased.
     #[doc(alias = "num.partitions")]
     pub partitions: u32,
     /// Size of a segment file in bytes. 64 KiB to 1 GiB; default 64 MiB. Files are rounded up to a multiple of 4 KiB,
@@ -212,8 +213,10 @@ pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 pub const SEGMENT_BYTES_DEFAULT: u64 = 64 << 20;
 /// The default value of `max.message.bytes`, which limits the size of a record batch.
 pub const MAX_MESSAGE_BYTES_DEFAULT: u32 = 1 << 20;
-/// The maximum number of partitions in a topic.
-pub const PARTITIONS_MAX: u32 = 10_000;
+/// The maximum number of partitions in a topic of a standalone broker. In a cluster, the maximum is 10,000.
+pub const PARTITIONS_MAX: u32 = 100_000;
+/// The maximum number of partitions in a topic of a cluster. Nodes of every release must accept a committed topic.
+const PARTITIONS_MAX_IN_CLUSTER: u32 = 10_000;
 /// The page size in bytes. The size of a segment file is a multiple of it.
 pub(crate) const PAGE: u64 = 4096;
 
@@ -221,6 +224,16 @@ impl TopicConfig {
     /// Returns the maximum batch size in bytes at which four batches still fit into a segment of `segment_bytes`.
     pub(crate) fn batch_bytes_limit(segment_bytes: u64) -> u32 {
         u32::try_from(segment_bytes / 4 - 64).expect("a segment is at most 1 GiB")
+    }
+
+    /// Returns whether retention can ever delete records of the topic.
+    pub(crate) fn has_retention(&self) -> bool {
+        self.cleanup_policy.deletes() && self.retention != Retention::forever()
+    }
+
+    /// Returns whether the topic needs retention or compaction.
+    pub(crate) fn has_cleanup(&self) -> bool {
+        self.has_retention() || self.cleanup_policy.compacts()
     }
 
     /// Returns `max.compaction.lag.ms`, or `None` if it is not set or the topic is not compacted.
@@ -253,6 +266,15 @@ impl TopicConfig {
         let Some((setting, value)) = self.entries().into_iter().find(|(name, _)| is_new(name)) else { return Ok(()) };
         let limit = "a node of the cluster runs a release without this setting; upgrade all nodes first".into();
         Err(Error::InvalidConfig { setting, value, limit })
+    }
+
+    /// Fails if the topic has more partitions than a cluster allows.
+    pub(crate) fn check_for_cluster(&self) -> Result<()> {
+        if self.partitions <= PARTITIONS_MAX_IN_CLUSTER {
+            return Ok(());
+        }
+        let limit = format!("the allowed range in a cluster is 1 to {PARTITIONS_MAX_IN_CLUSTER}");
+        Err(Error::InvalidConfig { setting: "partitions", value: self.partitions.to_string(), limit })
     }
 
     /// Checks that every setting is within its limits.
@@ -547,8 +569,8 @@ mod tests {
     fn out_of_range_error_names_setting_value_and_limit() {
         type Change = fn(&mut TopicConfig);
         let cases: [(Change, &str, &str); 8] = [
-            (|c| c.partitions = 0, "partitions = 0", "1 to 10000"),
-            (|c| c.partitions = 10_001, "partitions = 10001", "1 to 10000"),
+            (|c| c.partitions = 0, "partitions = 0", "1 to 100000"),
+            (|c| c.partitions = 100_001, "partitions = 100001", "1 to 100000"),
             (|c| c.segment_bytes = 1000, "segment.bytes = 1000", "65536 to 1073741824"),
             (|c| c.segment_bytes = (1 << 30) + 1, "segment.bytes = 1073741825", "65536 to 1073741824"),
             (|c| c.max_message_bytes = 256 << 20, "max.message.bytes = 268435456", "1024 to 268435392"),

@@ -16,7 +16,7 @@ use crate::kafka::protocol::messages::offsets::{
     ListOffsetsResponse, ListOffsetsTopicResponse, OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse,
     OffsetForLeaderPartition, OffsetForLeaderTopicResult,
 };
-use crate::kafka::resolve::{VISIBILITY, check_leader, topic_of};
+use crate::kafka::resolve::{VISIBILITY, check_leader, open_topic};
 use crate::kafka::txn::coordinator::Transactions;
 
 // ── ListOffsets ──
@@ -50,7 +50,8 @@ pub(crate) async fn list_offsets(
     // As in Kafka, reject duplicate partitions, because each one may cost a search of the log.
     let mut named = HashSet::new();
     for asked in request.topics {
-        let topic = topic_of(session, Operation::Describe, &asked.name, [0; 16]);
+        let indexes: Vec<_> = asked.partitions.iter().map(|partition| partition.partition_index).collect();
+        let topic = open_topic(session, Operation::Describe, &asked.name, [0; 16], indexes).await;
         let place = |partition: &ListOffsetsPartition<'_>| {
             let found = topic.as_ref().map_err(|code| *code).and_then(|topic| {
                 let transactions = transactions.as_ref().map_err(|code| *code)?;
@@ -116,8 +117,10 @@ pub(crate) async fn offset_for_leader_epoch(
     request: OffsetForLeaderEpochRequest<'_>,
     _version: i16,
 ) -> Option<OffsetForLeaderEpochResponse<'static>> {
-    let topics = request.topics.into_iter().map(|asked| {
-        let topic = topic_of(session, Operation::Describe, &asked.topic, [0; 16]);
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for asked in request.topics {
+        let indexes: Vec<_> = asked.partitions.iter().map(|partition| partition.partition).collect();
+        let topic = open_topic(session, Operation::Describe, &asked.topic, [0; 16], indexes).await;
         let place = |partition: OffsetForLeaderPartition<'_>| {
             let ended = topic.as_ref().map_err(|code| *code).and_then(|topic| epoch_end(session, topic, &partition));
             let partition = partition.partition;
@@ -132,13 +135,13 @@ pub(crate) async fn offset_for_leader_epoch(
                 },
             }
         };
-        OffsetForLeaderTopicResult {
+        topics.push(OffsetForLeaderTopicResult {
             partitions: asked.partitions.into_iter().map(place).collect(),
             topic: Cow::Owned(asked.topic.into_owned()),
             ..Default::default()
-        }
-    });
-    Some(OffsetForLeaderEpochResponse { topics: topics.collect(), ..Default::default() })
+        });
+    }
+    Some(OffsetForLeaderEpochResponse { topics, ..Default::default() })
 }
 
 fn epoch_end(
@@ -166,7 +169,8 @@ pub(crate) async fn delete_records(
 ) -> Option<DeleteRecordsResponse<'static>> {
     let mut topics = Vec::with_capacity(request.topics.len());
     for asked in request.topics {
-        let topic = topic_of(session, Operation::Delete, &asked.name, [0; 16]);
+        let indexes: Vec<_> = asked.partitions.iter().map(|partition| partition.partition_index).collect();
+        let topic = open_topic(session, Operation::Delete, &asked.name, [0; 16], indexes).await;
         let place = |partition: &DeleteRecordsPartition<'_>| {
             let deleted = topic.as_ref().map_err(|code| *code).and_then(|topic| delete(session, topic, partition));
             let partition_index = partition.partition_index;

@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::metadata::Entry;
@@ -27,6 +28,8 @@ use crate::kafka::protocol::wire::Pieces;
 
 /// Maximum number of partitions in a DescribeTopicPartitions response. Kafka's `max.request.partition.size.limit`.
 const PARTITIONS_MAX: i32 = 2000;
+/// The range that selects all partitions of a topic.
+const ALL: Range<i32> = 0..i32::MAX;
 
 /// Handles ApiVersions, listing the supported APIs and their version ranges.
 pub(crate) async fn api_versions(
@@ -69,7 +72,7 @@ pub(crate) async fn metadata(
             // Creating topics may block.
             session.blocking(|| asked_for(session, asked, may_create)).await
         }
-        _ => listed(session).into_iter().map(|(name, entry)| found(session, &name, &entry)).collect(),
+        _ => listed(session).into_iter().map(|(name, entry)| found(session, &name, &entry, ALL)).collect(),
     };
     let is_asked = request.include_topic_authorized_operations;
     let topics = topics.into_iter().map(|topic| MetadataResponseTopic {
@@ -145,13 +148,14 @@ fn asked_for(
             },
         };
         if told.insert(name.to_string()) {
-            topics.push(find(session, &name, may_create));
+            topics.push(find(session, &name, may_create, ALL));
         }
     }
     topics
 }
 
-fn find(session: &RequestContext, name: &str, may_create: bool) -> MetadataResponseTopic<'static> {
+/// Returns the metadata of the topic `name`, with those of its partitions that are `wanted`.
+fn find(session: &RequestContext, name: &str, may_create: bool, wanted: Range<i32>) -> MetadataResponseTopic<'static> {
     let refused =
         |error_code| MetadataResponseTopic { error_code, name: Some(Cow::Owned(name.into())), ..Default::default() };
     // Authorize before the lookup, so that the error does not reveal whether the topic exists.
@@ -170,7 +174,7 @@ fn find(session: &RequestContext, name: &str, may_create: bool) -> MetadataRespo
         Ok((valid, entry))
     });
     match entry {
-        Ok((name, entry)) => found(session, &name, &entry),
+        Ok((name, entry)) => found(session, &name, &entry, wanted),
         Err(Error::Denied { .. }) => refused(error_code::TOPIC_AUTHORIZATION_FAILED),
         Err(error) => refused(error_code::code(&error)),
     }
@@ -180,8 +184,14 @@ fn nameless() -> MetadataResponseTopic<'static> {
     MetadataResponseTopic { name: None, ..Default::default() }
 }
 
-fn found(session: &RequestContext, name: &TopicName, entry: &Entry) -> MetadataResponseTopic<'static> {
-    let partitions = partition_indices(entry).map(|partition_index| {
+fn found(
+    session: &RequestContext,
+    name: &TopicName,
+    entry: &Entry,
+    wanted: Range<i32>,
+) -> MetadataResponseTopic<'static> {
+    let count = i32::try_from(entry.config.partitions).expect("a topic has at most 100,000 partitions");
+    let partitions = (wanted.start..wanted.end.min(count)).map(|partition_index| {
         let place = (entry.id, partition_index.cast_unsigned());
         let Leadership { leader, epoch, replicas, in_sync } =
             session.leaders().leadership_for(place, session.client_id());
@@ -201,10 +211,6 @@ fn found(session: &RequestContext, name: &TopicName, entry: &Entry) -> MetadataR
         partitions: partitions.collect(),
         ..Default::default()
     }
-}
-
-fn partition_indices(entry: &Entry) -> std::ops::Range<i32> {
-    0..i32::try_from(entry.config.partitions).expect("a topic has at most 10,000 partitions")
 }
 
 /// Handles DescribeCluster, listing the nodes.
@@ -266,11 +272,11 @@ pub(crate) async fn describe_topic_partitions(
             response.next_cursor = Some(Cursor { topic_name, partition_index: from, ..Default::default() });
             break;
         }
-        let topic = find(session, name, false);
-        let all = topic.partitions.len();
-        let partitions = topic.partitions.into_iter().skip(from as usize).take(left as usize);
-        let partitions: Vec<_> = partitions.map(described).collect();
-        let next = from + partitions.len() as i32; // a topic has at most 10,000 partitions
+        // One partition more than fits shows whether another page follows.
+        let mut topic = find(session, name, false, from..from.saturating_add(left + 1));
+        let next = topic.partitions.get(left as usize).map(|next| next.partition_index);
+        topic.partitions.truncate(left as usize);
+        let partitions: Vec<_> = topic.partitions.into_iter().map(described).collect();
         left -= partitions.len() as i32;
         response.topics.push(DescribeTopicPartitionsResponseTopic {
             topic_authorized_operations: of_topic(session, true, topic.error_code, topic.name.as_deref()),
@@ -280,7 +286,7 @@ pub(crate) async fn describe_topic_partitions(
             partitions,
             ..Default::default()
         });
-        if (next as usize) < all {
+        if let Some(next) = next {
             let topic_name = Cow::Owned(name.to_string());
             response.next_cursor = Some(Cursor { topic_name, partition_index: next, ..Default::default() });
             break;

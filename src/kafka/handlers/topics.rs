@@ -387,7 +387,7 @@ mod tests {
             (wanted("no/name"), error_code::INVALID_TOPIC_EXCEPTION),
             (wanted("__own"), error_code::INVALID_TOPIC_EXCEPTION),
             (CreatableTopic { num_partitions: 0, ..wanted("a") }, error_code::INVALID_PARTITIONS),
-            (CreatableTopic { num_partitions: 10_001, ..wanted("a") }, error_code::INVALID_PARTITIONS),
+            (CreatableTopic { num_partitions: 100_001, ..wanted("a") }, error_code::INVALID_PARTITIONS),
             (CreatableTopic { replication_factor: 0, ..wanted("a") }, error_code::INVALID_REPLICATION_FACTOR),
             (CreatableTopic { replication_factor: 3, ..wanted("a") }, error_code::INVALID_REPLICATION_FACTOR),
             (with(wanted("a"), "no.such.setting", "1"), error_code::INVALID_CONFIG),

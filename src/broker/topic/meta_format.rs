@@ -1,0 +1,291 @@
+//! The topic list, and its encoding in the `meta` file (format rule F-3).
+//!
+//! The file has a version line, one line per topic and per deleted topic, and a line with the CRC-32 of all that. In
+//! version 3, changes follow, each as one line with a checksum of its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::common::config::TopicConfig;
+use crate::common::error::{Error, Result};
+use crate::common::types::{TopicId, TopicName};
+
+/// Name of the file in the data directory that lists the topics with their IDs and configurations.
+pub(crate) const META: &str = "meta";
+const FIRST_LINE: &str = "headwater meta "; // F-3: followed by the version
+/// The first version, which is still read. It has fewer topic settings and no lines for deleted topics.
+const VERSION_1: u32 = 1;
+/// The version of a file that ends with the list's checksum.
+const VERSION_PLAIN: u32 = 2;
+/// The version of a file to which changes may have been appended.
+const VERSION: u32 = 3; // F-18
+
+/// The ID and configuration of a topic in the topic list.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Entry {
+    pub(crate) id: TopicId,
+    pub(crate) config: Arc<TopicConfig>,
+}
+
+/// A broker's topics.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct List {
+    /// The cluster ID reported to network clients, or `None` until it is first requested.
+    pub(super) cluster: Option<u128>,
+    /// Deleted topics whose directories may still exist.
+    pub(super) deleted: BTreeSet<TopicId>,
+    topics: BTreeMap<TopicName, Entry>,
+    // The remaining fields are derived from `topics`.
+    names: BTreeMap<TopicId, TopicName>,
+    user_topics: usize,
+    partitions_with_cleanup: u64,
+}
+
+/// A change to the topic list, which is also one line of the file.
+#[derive(Clone, Debug)]
+pub(super) enum Change {
+    Cluster(u128),
+    /// Adds a topic or replaces its configuration.
+    Put(TopicName, Entry),
+    Delete(TopicId),
+}
+
+/// The layout of a file to which changes may be appended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Extent {
+    /// The length of the list with its checksum line, in bytes.
+    pub(super) list_len: u64,
+    /// The length of the list and the valid changes after it.
+    pub(super) len: u64,
+    /// The list's checksum. The checksum of each change starts from it, so a line of another file is not valid here.
+    pub(super) crc: u32,
+}
+
+impl List {
+    pub(super) fn topics(&self) -> &BTreeMap<TopicName, Entry> {
+        &self.topics
+    }
+
+    pub(super) fn name_of(&self, id: TopicId) -> Option<&TopicName> {
+        self.names.get(&id)
+    }
+
+    /// Returns the number of topics that are not internal.
+    pub(super) fn user_topics(&self) -> usize {
+        self.user_topics
+    }
+
+    /// Returns the number of partitions in the topics with retention or compaction.
+    pub(super) fn partitions_with_cleanup(&self) -> u64 {
+        self.partitions_with_cleanup
+    }
+
+    pub(super) fn replace_topics(&mut self, topics: BTreeMap<TopicName, Entry>) {
+        *self = Self { cluster: self.cluster, deleted: std::mem::take(&mut self.deleted), ..Self::default() };
+        topics.into_iter().for_each(|(name, entry)| self.apply(Change::Put(name, entry)));
+    }
+
+    pub(super) fn apply(&mut self, change: Change) {
+        match change {
+            Change::Cluster(id) => self.cluster = Some(id),
+            Change::Put(name, entry) => {
+                self.remove(&name);
+                // A node creates a topic again, with the same ID, after a failed attempt.
+                self.deleted.remove(&entry.id);
+                self.user_topics += usize::from(!name.is_internal());
+                self.partitions_with_cleanup += entry.partitions_with_cleanup();
+                self.names.insert(entry.id, name.clone());
+                self.topics.insert(name, entry);
+            }
+            Change::Delete(id) => {
+                if let Some(name) = self.names.get(&id).cloned() {
+                    self.remove(&name);
+                }
+                self.deleted.insert(id);
+            }
+        }
+    }
+
+    fn remove(&mut self, name: &TopicName) {
+        let Some(entry) = self.topics.remove(name) else { return };
+        self.user_topics -= usize::from(!name.is_internal());
+        self.partitions_with_cleanup -= entry.partitions_with_cleanup();
+        self.names.remove(&entry.id);
+    }
+}
+
+impl Entry {
+    fn partitions_with_cleanup(&self) -> u64 {
+        if self.config.has_cleanup() { self.config.partitions.into() } else { 0 }
+    }
+}
+
+/// Encodes `list` as a whole file. If changes are going to be appended to it (`is_open`), also returns its layout.
+pub(super) fn print(list: &List, is_open: bool) -> (String, Option<Extent>) {
+    let mut text = format!("{FIRST_LINE}{}\n", if is_open { VERSION } else { VERSION_PLAIN });
+    let topics = list.topics.iter().map(|(name, entry)| Change::Put(name.clone(), entry.clone()));
+    let deleted = list.deleted.iter().map(|id| Change::Delete(*id));
+    for change in list.cluster.map(Change::Cluster).into_iter().chain(topics).chain(deleted) {
+        text += &print_change(&change);
+        text.push('\n');
+    }
+    let crc = crc32fast::hash(text.as_bytes());
+    text += &format!("crc32 {crc:08x}\n");
+    let len = text.len() as u64;
+    (text, is_open.then_some(Extent { list_len: len, len, crc }))
+}
+
+/// Encodes `change` as a line to append to the file that `extent` describes.
+pub(super) fn print_appended(change: &Change, extent: Extent) -> String {
+    let line = print_change(change);
+    let checksum = checksum_suffix(&line, extent.crc);
+    line + &checksum
+}
+
+fn checksum_suffix(line: &str, list_crc: u32) -> String {
+    let mut crc = crc32fast::Hasher::new_with_initial(list_crc);
+    crc.update(line.as_bytes());
+    format!(" crc32={:08x}\n", crc.finalize())
+}
+
+fn print_change(change: &Change) -> String {
+    match change {
+        Change::Cluster(id) => format!("cluster id={id:032x}"),
+        Change::Put(name, Entry { id, config }) => {
+            let mut line = format!("topic {name} id={id}");
+            config.entries().iter().for_each(|(setting, value)| line.extend([" ", setting, "=", value]));
+            line
+        }
+        Change::Delete(id) => format!("deleted id={id}"),
+    }
+}
+
+/// Decodes the file at `path`. Also returns its layout, if its version allows appended changes.
+pub(super) fn parse(path: &Path, bytes: &[u8]) -> Result<(List, Option<Extent>)> {
+    let no_meta = |reason: &str| Error::NotADataDirectory {
+        path: path.parent().map(PathBuf::from).unwrap_or_default(),
+        reason: format!("`{META}` {reason}"),
+    };
+    let corrupt = || no_meta("is corrupt (checksum mismatch); restore it from a backup");
+    let is_open = bytes.starts_with(format!("{FIRST_LINE}{VERSION}\n").as_bytes());
+    let (bytes, appended) = bytes.split_at(if is_open { list_len(bytes) } else { bytes.len() });
+    let text = std::str::from_utf8(bytes).map_err(|_| no_meta("is not valid UTF-8 text; restore it from a backup"))?;
+    let version = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE));
+    let version = version.ok_or_else(|| no_meta("has an invalid first line; restore it from a backup"))?;
+    match version.parse::<u32>() {
+        Ok(VERSION_1..=VERSION) => {}
+        Ok(found) => return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION }),
+        Err(_) => return Err(no_meta("has no valid version number; restore it from a backup")),
+    }
+    let end = text.strip_suffix('\n').and_then(|text| text.rfind('\n')).map_or(0, |end| end + 1);
+    let (body, last) = text.split_at(end);
+    let crc = crc32fast::hash(body.as_bytes());
+    if last != format!("crc32 {crc:08x}\n") {
+        return Err(corrupt());
+    }
+    // A crash can tear only the last change, because each is fsynced before the next is written.
+    let mut changes = lines(appended).map(|line| Some((line.len() as u64, checked(line, crc)?)));
+    let valid: Vec<_> = changes.by_ref().map_while(|change| change).collect();
+    if changes.any(|change| change.is_some()) {
+        return Err(corrupt());
+    }
+    let mut list = List::default();
+    let unreadable = || no_meta("contains a topic entry that cannot be parsed");
+    for line in body.lines().skip(1) {
+        match parse_change(line).ok_or_else(unreadable)? {
+            // Earlier releases could write both lines for one topic, which then counts as listed.
+            Change::Delete(id) if list.names.contains_key(&id) => {}
+            change => list.apply(change),
+        }
+    }
+    for (_, line) in &valid {
+        list.apply(parse_change(line).ok_or_else(unreadable)?);
+    }
+    let list_len = bytes.len() as u64;
+    let len = list_len + valid.iter().map(|(len, _)| len).sum::<u64>();
+    Ok((list, is_open.then_some(Extent { list_len, len, crc })))
+}
+
+fn lines(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    bytes.split_inclusive(|byte| *byte == b'\n')
+}
+
+/// Returns the length of the list, up to the end of its checksum line, or the whole length if that line is missing.
+fn list_len(bytes: &[u8]) -> usize {
+    let mut len = 0;
+    for line in lines(bytes) {
+        len += line.len();
+        if line.starts_with(b"crc32 ") {
+            break;
+        }
+    }
+    len
+}
+
+/// Returns an appended line without its checksum, or `None` if the checksum is wrong.
+fn checked(line: &[u8], list_crc: u32) -> Option<&str> {
+    let line = std::str::from_utf8(line).ok()?;
+    let (change, suffix) = line.split_at(line.rfind(' ')?);
+    (suffix == checksum_suffix(change, list_crc)).then_some(change)
+}
+
+fn parse_change(line: &str) -> Option<Change> {
+    let id = |word: &str| u128::from_str_radix(word.strip_prefix("id=")?, 16).ok().map(TopicId);
+    if let Some(deleted) = line.strip_prefix("deleted ") {
+        return Some(Change::Delete(id(deleted)?));
+    }
+    if let Some(cluster) = line.strip_prefix("cluster ") {
+        return Some(Change::Cluster(id(cluster)?.0));
+    }
+    let mut words = line.strip_prefix("topic ")?.split(' ');
+    let name = TopicName::new(words.next()?).ok()?;
+    let id = id(words.next()?)?;
+    let mut config = TopicConfig::default();
+    for word in words {
+        let (setting, value) = word.split_once('=')?;
+        config.set(setting, value).ok()?;
+    }
+    config.check().ok()?;
+    Some(Change::Put(name, Entry { id, config: Arc::new(config) }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(name: &str, id: u128, partitions: u32) -> Change {
+        let config = Arc::new(TopicConfig { partitions, ..TopicConfig::default() });
+        Change::Put(TopicName::new(name).expect("valid name"), Entry { id: TopicId(id), config })
+    }
+
+    fn sample() -> List {
+        let mut list = List::default();
+        for change in [Change::Cluster(9), put("a", 1, 1), put("b.c", u128::MAX, 12), Change::Delete(TopicId(7))] {
+            list.apply(change);
+        }
+        list
+    }
+
+    #[test]
+    fn topic_list_round_trips() {
+        for is_open in [false, true] {
+            let (text, extent) = print(&sample(), is_open);
+            assert_eq!(parse(Path::new("d/meta"), text.as_bytes()).expect("parse"), (sample(), extent));
+        }
+    }
+
+    #[test]
+    fn parse_rejects_any_changed_byte_and_newer_versions() {
+        for (text, _) in [print(&sample(), false), print(&sample(), true)] {
+            for at in 0..text.len() {
+                let mut bytes = text.clone().into_bytes();
+                bytes[at] ^= 1;
+                parse(Path::new("d/meta"), &bytes).expect_err("a byte was changed");
+            }
+        }
+        let later = print(&sample(), false).0.replacen("meta 2", "meta 4", 1);
+        let rejection = parse(Path::new("d/meta"), later.as_bytes()).expect_err("version 4");
+        assert!(matches!(rejection, Error::UnsupportedVersion { found: 4, .. }), "{rejection}");
+    }
+}

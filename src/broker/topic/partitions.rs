@@ -1,0 +1,211 @@
+//! The partitions of an open topic, each of which is recovered when it is first needed.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock, Weak};
+
+use crate::broker::partition::Partition;
+use crate::broker::topic::context::BrokerContext;
+use crate::common::config::OnCorruption;
+use crate::common::error::{Error, Result};
+use crate::common::types::{PartitionId, TopicId, TopicName, TopicPartition};
+use crate::log::LogSpec;
+use crate::log::config::Settings;
+use crate::log::isolation::TRANSACTION_TOPIC;
+use crate::platform::sync::plain::Mutex;
+use crate::storage::control_file::Owner;
+use crate::storage::file_name::partition_dir;
+use crate::storage::quarantine::Quarantine;
+use crate::storage::recovery::ShutdownKind;
+
+/// The partitions of one topic. The list can grow while other threads read it.
+pub(super) struct Partitions {
+    name: TopicName,
+    id: TopicId,
+    settings: Arc<Settings>,
+    /// Weak, so that the thread that opens partitions in the background does not keep the data directory locked. The
+    /// topic holds a strong reference until it has called [`stop_opening`](Self::stop_opening).
+    context: Weak<BrokerContext>,
+    slots: Slots,
+    /// The error for partitions that are not open, once no more may be opened.
+    stopped: OnceLock<Error>,
+}
+
+/// A run of consecutive partitions, and the runs that were added after it.
+pub(super) struct Slots {
+    run: Box<[Slot]>,
+    added: OnceLock<Box<Slots>>,
+}
+
+struct Slot {
+    number: PartitionId,
+    partition: OnceLock<Arc<Partition>>,
+    /// Held while the partition is opened, so that it is opened once.
+    opening: Mutex<()>,
+}
+
+impl Slots {
+    fn new(numbers: Range<PartitionId>) -> Self {
+        let slot = |number| Slot { number, partition: OnceLock::new(), opening: Mutex::new(()) };
+        Self { run: numbers.map(slot).collect(), added: OnceLock::new() }
+    }
+
+    fn runs(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |slots| slots.added.get().map(|added| &**added))
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &Slot> {
+        self.runs().flat_map(|slots| &slots.run)
+    }
+
+    #[inline]
+    fn get(&self, number: PartitionId) -> Option<&Slot> {
+        let (mut at, mut slots) = (number as usize, self);
+        while at >= slots.run.len() {
+            at -= slots.run.len();
+            slots = slots.added.get()?;
+        }
+        slots.run.get(at)
+    }
+
+    /// Shuts the open partitions down without an fsync.
+    pub(super) fn abandon(&self) {
+        self.iter().filter_map(|slot| slot.partition.get()).for_each(|partition| partition.abandon());
+    }
+}
+
+impl Partitions {
+    /// Returns a list of `count` stored partitions, none of which is open yet.
+    pub(super) fn new(
+        context: &Arc<BrokerContext>,
+        name: TopicName,
+        id: TopicId,
+        settings: Arc<Settings>,
+        count: PartitionId,
+    ) -> Self {
+        let (context, slots) = (Arc::downgrade(context), Slots::new(0..count));
+        Self { name, id, settings, context, slots, stopped: OnceLock::new() }
+    }
+
+    #[inline]
+    pub(super) fn count(&self) -> PartitionId {
+        self.slots.runs().map(|slots| slots.run.len() as PartitionId).sum() // at most `PARTITIONS_MAX`
+    }
+
+    /// Returns a partition, and blocks to recover it if it is not open yet.
+    ///
+    /// # Errors
+    /// [`Error::UnknownPartition`], or the error from opening the partition. The next call tries again.
+    #[inline]
+    pub(super) fn get(&self, number: PartitionId) -> Result<&Arc<Partition>> {
+        let slot = self.slots.get(number).ok_or_else(|| Error::UnknownPartition {
+            topic: self.name.to_string(),
+            partition: number,
+            partitions: self.count(),
+        })?;
+        slot.partition.get().map_or_else(|| self.open(slot, false), Ok)
+    }
+
+    /// Returns whether the partition exists and is not open yet.
+    pub(super) fn is_pending(&self, number: PartitionId) -> bool {
+        self.slots.get(number).is_some_and(|slot| slot.partition.get().is_none())
+    }
+
+    /// Returns each partition in order, or `None` in its place if it is not open.
+    pub(super) fn iter(&self) -> impl Iterator<Item = Option<&Arc<Partition>>> {
+        self.slots.iter().map(|slot| slot.partition.get())
+    }
+
+    /// Returns the numbers of the partitions that are not open yet.
+    pub(super) fn pending(&self) -> Vec<PartitionId> {
+        self.slots.iter().filter(|slot| slot.partition.get().is_none()).map(|slot| slot.number).collect()
+    }
+
+    /// Durably creates the partitions `numbers` and opens them, without [adding](Self::add) them to the list. If one
+    /// fails, those opened so far are shut down without an fsync.
+    pub(super) fn create(&self, context: &BrokerContext, numbers: Range<PartitionId>) -> Result<Slots> {
+        context.note_dirs(self.id, numbers.end);
+        let slots = Slots::new(numbers);
+        let create = |slot: &Slot| {
+            // Closing the broker waits for this call. A node must finish, because the cluster has committed the change.
+            if context.replication.get().is_none() {
+                context.check_open()?;
+            }
+            self.open(slot, true).map(drop)
+        };
+        let created = context.parallel.try_for_each(&slots.run, create).and_then(|()| context.sync_topics_dir());
+        created.inspect_err(|_| slots.abandon())?;
+        Ok(slots)
+    }
+
+    /// Adds `more` after the existing partitions. Callers must not run this concurrently.
+    pub(super) fn add(&self, more: Slots) {
+        let last = self.slots.runs().last().unwrap_or(&self.slots);
+        let is_last = last.added.set(Box::new(more)).is_ok();
+        assert!(is_last, "two threads added partitions concurrently");
+    }
+
+    /// Waits for the partitions that are being opened, and makes every later attempt fail with `error`. Only the first
+    /// error is kept.
+    pub(super) fn stop_opening(&self, error: Error) {
+        let _ = self.stopped.set(error);
+        self.slots.iter().for_each(|slot| drop(slot.opening.lock()));
+    }
+
+    /// Shuts the partitions down without an fsync, because the data directory lock may be released next.
+    pub(super) fn abandon(&self) {
+        self.stop_opening(Error::Closed { what: "the broker" });
+        self.slots.abandon();
+    }
+
+    #[cold]
+    fn open<'a>(&self, slot: &'a Slot, is_new: bool) -> Result<&'a Arc<Partition>> {
+        let _opening = slot.opening.lock();
+        if let Some(partition) = slot.partition.get() {
+            return Ok(partition);
+        }
+        if let Some(error) = self.stopped.get() {
+            return Err(error.clone());
+        }
+        let context = self.context.upgrade().ok_or(Error::Closed { what: "the broker" })?;
+        let partition = self.recover(&context, slot.number, is_new)?;
+        Ok(slot.partition.get_or_init(|| partition))
+    }
+
+    fn recover(&self, context: &BrokerContext, number: PartitionId, is_new: bool) -> Result<Arc<Partition>> {
+        let replication = context.replication.get();
+        let had_transactions = context.meta.find(&TopicName::new(TRANSACTION_TOPIC)?).is_some();
+        let dir = partition_dir(&context.topics_dir(), self.id, number);
+        context.fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
+        let named = TopicPartition { topic: self.name.clone(), partition: number };
+        let spec = LogSpec {
+            fs: Arc::clone(&context.fs),
+            quarantine: Arc::new(Quarantine::new(context.dir.join("quarantine"), named.clone())),
+            partition: named,
+            owner: Owner { topic: self.id, partition: number },
+            settings: Arc::clone(&self.settings),
+            clock: context.clock.clone(),
+            // A replica that skipped corrupt data would diverge and could replicate the gap to other nodes.
+            on_damage: if replication.is_some() { OnCorruption::Refuse } else { context.on_damage },
+            min_free: context.min_free,
+            budget: Arc::clone(context.maintenance.budget()),
+            alerts: Arc::clone(&context.alerts),
+            workers: context.workers.clone(),
+            is_new,
+            is_replica: replication.is_some(),
+            remote: None,
+            dir,
+        };
+        let partition = Partition::open(spec, context.clock.clone(), replication.cloned())?;
+        // A directory that was lost has just been created again. Its entry must be durable before a record is acked.
+        if !is_new && partition.local_log().report().ended == ShutdownKind::New {
+            context.sync_topics_dir().inspect_err(|_| partition.abandon())?;
+        }
+        if !replication.is_some_and(|others| others.is_cluster_client()) {
+            context.maintenance.register_partition(&partition);
+        }
+        if had_transactions {
+            partition.transactions().expect_before(partition.log().end());
+        }
+        Ok(partition)
+    }
+}
