@@ -36,6 +36,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
+    #[inline]
     const fn bits(self) -> u32 {
         match self {
             Self::Batch => 1 << 30,
@@ -43,6 +44,7 @@ impl Kind {
         }
     }
 
+    #[inline]
     const fn of(low: u32) -> Option<Self> {
         match low >> 30 {
             1 => Some(Self::Batch),
@@ -65,6 +67,7 @@ pub(crate) struct FrameLocation {
 impl FrameLocation {
     /// Returns the tag of a frame at this location: a check value in the frame's head, derived from the segment's
     /// generation and the byte position. The tag is never 0, so zeroed bytes are never a valid frame (format rule F-9).
+    #[inline]
     fn tag(self) -> u32 {
         // The splitmix64 finalizer: every input bit affects the upper half of the result.
         let mut x = self.generation ^ self.position.wrapping_mul(0x9E37_79B9_7F4A_7C15);
@@ -88,6 +91,7 @@ pub(crate) struct Head {
 impl Head {
     /// Creates the head of a frame at `place` for `payload`. For a pad frame, `len` is the padding length and `payload`
     /// is ignored.
+    #[inline]
     pub(crate) fn new(place: FrameLocation, kind: Kind, len: u32, payload: &[u8]) -> Self {
         assert!(len <= LEN_MAX, "a frame of {len} bytes exceeds the maximum length ({LEN_MAX})");
         let head = Self { kind, len, crc: 0, flags: 0 };
@@ -96,11 +100,13 @@ impl Head {
 
     /// Returns the commit word for a frame at `place`: the first 8 bytes of the head, which hold the length, kind and
     /// tag and are stored last.
+    #[inline]
     pub(crate) fn word(self, place: FrameLocation) -> u64 {
         (u64::from(place.tag()) << 32) | u64::from(self.low())
     }
 
     /// Encodes the whole head of the frame at `place`, so that it can be written in one call.
+    #[inline]
     pub(crate) fn encode(self, place: FrameLocation) -> [u8; HEAD_LEN as usize] {
         let mut bytes = [0; HEAD_LEN as usize];
         bytes[..CRC_AT].copy_from_slice(&self.word(place).to_le_bytes());
@@ -109,6 +115,7 @@ impl Head {
     }
 
     /// Encodes the second half of the frame head: the CRC and the flags.
+    #[inline]
     pub(crate) fn tail(self) -> [u8; 8] {
         let mut bytes = [0; 8];
         bytes[..4].copy_from_slice(&self.crc.to_le_bytes());
@@ -118,6 +125,7 @@ impl Head {
 
     /// Decodes the head of the frame at `place`. Returns `None` if the head's location tag does not match `place` or
     /// its kind is unknown, which means that no frame was completely written there.
+    #[inline]
     pub(crate) fn read(place: FrameLocation, bytes: [u8; HEAD_LEN as usize]) -> Option<Self> {
         let word = u64::from_le_bytes(bytes[..8].try_into().expect("8 bytes"));
         if (word >> 32) as u32 != place.tag() {
@@ -131,6 +139,7 @@ impl Head {
 
     /// Checks that the frame head's flags are valid and that its CRC matches `place` and `payload`. Returns the reason
     /// if the frame is invalid.
+    #[inline]
     pub(crate) fn check(self, place: FrameLocation, payload: &[u8]) -> Result<(), &'static str> {
         if seeded_bug!("no_crc_check") {
             return Ok(());
@@ -145,35 +154,112 @@ impl Head {
     }
 
     /// Returns the byte position after this frame and its padding.
+    #[inline]
     pub(crate) fn end(self, position: u64) -> u64 {
         end_of(position, u64::from(self.len))
     }
 
+    #[inline]
     fn low(self) -> u32 {
         self.kind.bits() | self.len
     }
 
+    #[inline(always)]
     fn checksum(self, place: FrameLocation, payload: &[u8]) -> u32 {
-        let covered = match self.kind {
-            Kind::Batch => &payload[..BATCH_HEAD_LEN.min(payload.len())],
-            Kind::Pad => &[],
-        };
-        let mut bytes = [0; 24 + BATCH_HEAD_LEN];
-        bytes[..8].copy_from_slice(&place.generation.to_le_bytes());
-        bytes[8..16].copy_from_slice(&place.position.to_le_bytes());
-        bytes[16..20].copy_from_slice(&self.low().to_le_bytes());
-        bytes[20..24].copy_from_slice(&self.flags.to_le_bytes());
-        bytes[24..24 + covered.len()].copy_from_slice(covered);
-        crc32fast::hash(&bytes[..24 + covered.len()])
+        match (self.kind, payload.first_chunk()) {
+            (Kind::Batch, Some(covered)) => self.batch_checksum(place, covered),
+            (Kind::Batch, None) => self.general_checksum(place, payload),
+            (Kind::Pad, _) => self.general_checksum(place, &[]),
+        }
+    }
+
+    /// Computes the CRC of a frame whose CRC covers the bytes `covered` of its payload.
+    #[cold]
+    fn general_checksum(self, place: FrameLocation, covered: &[u8]) -> u32 {
+        let mut crc = crc32fast::Hasher::new();
+        crc.update(&place.generation.to_le_bytes());
+        crc.update(&place.position.to_le_bytes());
+        crc.update(&self.low().to_le_bytes());
+        crc.update(&self.flags.to_le_bytes());
+        crc.update(covered);
+        crc.finalize()
+    }
+
+    /// Computes the same value as [`general_checksum`](Self::general_checksum) for a batch frame, from [`CRC_TERMS`]. The
+    /// lookups do not depend on each other, and words that are usually zero need none.
+    #[inline(never)]
+    fn batch_checksum(self, place: FrameLocation, covered: &[u8; BATCH_HEAD_LEN]) -> u32 {
+        let word = |at: usize| u32::from_le_bytes([covered[at], covered[at + 1], covered[at + 2], covered[at + 3]]);
+        let unless_zero = |at, word| if word == 0 { 0 } else { crc_term(at, word) };
+        CRC_OF_ZEROS
+            ^ crc_term(0, place.generation as u32)
+            ^ crc_term(4, (place.generation >> 32) as u32)
+            ^ crc_term(8, place.position as u32)
+            ^ unless_zero(12, (place.position >> 32) as u32)
+            ^ crc_term(16, self.low())
+            ^ unless_zero(20, self.flags)
+            ^ unless_zero(24, word(0))
+            ^ crc_term(28, word(4))
+            ^ crc_term(32, word(8))
+            ^ unless_zero(36, word(12))
+            ^ crc_term(40, word(16))
+            ^ CRC_TERMS[44][covered[20] as usize]
     }
 }
 
+/// The number of bytes that the CRC of a batch frame covers.
+const COVERED_LEN: usize = 24 + BATCH_HEAD_LEN;
+
+/// The CRC-32 of [`COVERED_LEN`] zeros.
+const CRC_OF_ZEROS: u32 = !crc_shift(!0, COVERED_LEN);
+
+/// For each position among the covered bytes and each value, what that byte contributes to a batch frame's CRC.
+///
+/// A CRC is linear: for inputs of one length, it is the CRC of zeros XOR one term per byte. Every append and every read
+/// of a batch computes this CRC, and a general routine spends most of its time on setup for so few bytes. Most covered
+/// bytes change rarely, so only a small part of the table is in use at a time.
+static CRC_TERMS: [[u32; 256]; COVERED_LEN] = {
+    let mut terms = [[0; 256]; COVERED_LEN];
+    let mut byte = 0;
+    while byte < 256 {
+        let (mut at, mut term) = (COVERED_LEN, byte as u32);
+        while at > 0 {
+            (at, term) = (at - 1, crc_shift(term, 1));
+            terms[at][byte] = term;
+        }
+        byte += 1;
+    }
+    terms
+};
+
+/// Advances the state of a CRC-32 over `zeros` zero bytes.
+const fn crc_shift(mut state: u32, zeros: usize) -> u32 {
+    const REFLECTED_POLYNOMIAL: u32 = 0xEDB8_8320;
+    let mut bits = zeros * 8;
+    while bits > 0 {
+        state = (state >> 1) ^ ((state & 1) * REFLECTED_POLYNOMIAL);
+        bits -= 1;
+    }
+    state
+}
+
+/// Returns what the little-endian `word` at position `at` of the covered bytes contributes to a batch frame's CRC.
+#[inline(always)]
+fn crc_term(at: usize, word: u32) -> u32 {
+    CRC_TERMS[at][word as u8 as usize]
+        ^ CRC_TERMS[at + 1][(word >> 8) as u8 as usize]
+        ^ CRC_TERMS[at + 2][(word >> 16) as u8 as usize]
+        ^ CRC_TERMS[at + 3][(word >> 24) as usize]
+}
+
 /// Returns the byte position after a frame at `position` with `len` bytes of payload (format rule F-8).
+#[inline]
 pub(crate) fn end_of(position: u64, len: u64) -> u64 {
     (position + HEAD_LEN + len).next_multiple_of(ALIGN)
 }
 
 /// Checks a batch frame's payload: its length against the frame's, and its own CRC-32C (format rule F-10).
+#[inline(always)]
 fn check_batch(payload: &[u8]) -> Result<batch::BatchView<'_>, &'static str> {
     let view = batch::BatchView::parse(payload).map_err(|_| "a batch header is invalid")?;
     if view.header().batch_len != payload.len() {
@@ -196,6 +282,7 @@ pub(crate) enum Frame<'a> {
 
 /// Decodes and validates the frame at `place`, given the segment's bytes from that position in `rest`. Returns the
 /// reason if the frame is invalid or incomplete.
+#[inline(always)]
 pub(crate) fn decode(place: FrameLocation, rest: &[u8]) -> Result<Frame<'_>, &'static str> {
     let (head, rest) = rest.split_first_chunk().ok_or("a frame head is truncated")?;
     let head = Head::read(place, *head).ok_or("an expected frame is missing")?;
@@ -245,6 +332,17 @@ mod tests {
             }
             let whole = Head::read(PLACE, bytes).is_some_and(|head| head.check(PLACE, &payload).is_ok());
             assert!(!whole, "flipping bit {bit} was not detected");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn table_checksum_equals_crc32(generation: u64, position: u64, len in 0..LEN_MAX, flags: u32, covered: [u8; 21]) {
+            let head = Head { kind: Kind::Batch, len, crc: 0, flags };
+            let place = FrameLocation { generation, position };
+            assert_eq!(head.batch_checksum(place, &covered), head.general_checksum(place, &covered));
+            let (head, place) = (Head { flags: 0, ..head }, FrameLocation { position: position >> 32, ..place });
+            assert_eq!(head.batch_checksum(place, &[0; 21]), head.general_checksum(place, &[0; 21]));
         }
     }
 
