@@ -5,7 +5,7 @@ use std::fmt;
 use crate::batch::BatchError;
 use crate::batch::header::{BatchHeader, Compression, HEADER_LEN, TimestampType, crc_of};
 use crate::batch::varint::Reader;
-use crate::common::record::{Header, OwnedRecord, RawHeaders, RecordView};
+use crate::common::record::{Header, OwnedRecord, RecordView};
 use crate::common::types::{Offset, Timestamp};
 
 /// A borrowed record batch with a valid header and exactly the length that the header declares.
@@ -17,6 +17,7 @@ pub(crate) struct BatchView<'a> {
 
 impl<'a> BatchView<'a> {
     /// Parses the batch at the start of `bytes` and ignores any bytes after it. Validates only the header, not the CRC.
+    #[inline(always)]
     pub(crate) fn parse(bytes: &'a [u8]) -> Result<Self, BatchError> {
         let header = BatchHeader::parse(bytes)?;
         let Some(batch) = bytes.get(..header.batch_len) else {
@@ -26,16 +27,19 @@ impl<'a> BatchView<'a> {
     }
 
     /// Checks the CRC, which covers the bytes from the attributes field to the end of the batch.
+    #[inline]
     pub(crate) fn verify(&self) -> Result<(), BatchError> {
         let (stored, computed) = (self.header.crc, crc_of(self.bytes));
         if stored == computed { Ok(()) } else { Err(BatchError::CrcMismatch { stored, computed }) }
     }
 
+    #[inline]
     pub(crate) fn header(&self) -> &BatchHeader {
         &self.header
     }
 
     /// Returns the whole encoded batch, including the header.
+    #[inline]
     pub(crate) fn bytes(&self) -> &'a [u8] {
         self.bytes
     }
@@ -51,25 +55,61 @@ impl<'a> BatchView<'a> {
     /// Returns an iterator over the records from `offset` on. Earlier records are checked only for length and offset
     /// order.
     pub(crate) fn records_from(&self, offset: Offset) -> Records<'a> {
-        let header = &self.header;
+        self.records_after(self.start(), offset)
+    }
+
+    /// Returns the progress of a reader that has not read any record of this batch.
+    #[inline]
+    pub(crate) fn start(&self) -> Progress {
         // A control batch holds a transaction marker, which consumers must not see as a record.
-        let (records, records_left) = match header.is_control() {
-            false => (&self.bytes[HEADER_LEN..], header.records_count),
-            true => (&[][..], 0),
-        };
+        match self.header.is_control() {
+            false => Progress { position: HEADER_LEN, left: self.header.records_count, next_delta: 0 },
+            true => Progress { position: self.bytes.len(), left: 0, next_delta: 0 },
+        }
+    }
+
+    /// Returns how far `records`, an iterator over this batch, has read.
+    pub(super) fn progress_of(&self, records: &Records<'a>) -> Progress {
+        let position = self.bytes.len() - records.rest().len();
+        Progress { position, left: records.records_left, next_delta: records.delta_next.unsigned_abs() }
+    }
+
+    /// Returns an iterator like [`records_from`](Self::records_from) that continues at `progress`.
+    #[inline]
+    pub(super) fn records_after(&self, progress: Progress, offset: Offset) -> Records<'a> {
+        let header = &self.header;
         Records {
-            reader: Reader::new(records),
-            records_left,
+            reader: Reader::new(&self.bytes[progress.position..]),
+            records_left: progress.left,
             compression: header.compression(),
             base_offset: header.base_offset,
             delta_from: i64::try_from(offset.saturating_sub(header.base_offset)).unwrap_or(i64::MAX),
-            delta_next: 0,
+            delta_next: progress.next_delta.cast_signed(),
             delta_last: header.last_offset_delta.into(),
             times: match header.timestamp_type() {
                 TimestampType::CreateTime => TimestampSource::Each { base: header.base_timestamp.0 },
                 TimestampType::LogAppendTime => TimestampSource::One(header.max_timestamp),
             },
         }
+    }
+}
+
+/// A reader's position within one batch, from which it can continue without parsing the earlier records again.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Progress {
+    /// The byte position of the next record in the batch.
+    pub(super) position: usize,
+    /// The number of unread records.
+    pub(super) left: u32,
+    /// The least offset delta that the next record may have.
+    pub(super) next_delta: u64,
+}
+
+impl Progress {
+    /// Returns whether all records of the batch have been read.
+    #[inline]
+    pub(crate) fn is_done(self) -> bool {
+        self.left == 0
     }
 }
 
@@ -190,15 +230,28 @@ fn read_bytes<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a [u8]>, BatchErro
     }
 }
 
-/// Validates all headers of a record, so that [`Headers`] can later decode them without errors.
+/// Validates all headers of a record, so that [`Headers`] can later decode them without errors. Returns the bytes from
+/// their count on, or no bytes if the record has no headers.
 #[inline]
-fn read_headers<'a>(reader: &mut Reader<'a>) -> Result<RawHeaders<'a>, BatchError> {
-    let count = reader.i32().and_then(|count| u32::try_from(count).ok()).ok_or(BAD_HEADER_COUNT)?;
-    let headers = RawHeaders { count, bytes: reader.rest() };
+fn read_headers<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], BatchError> {
+    let encoded = reader.rest();
+    let count = read_header_count(reader).ok_or(BAD_HEADER_COUNT)?;
     for _ in 0..count {
         read_header(reader)?;
     }
-    Ok(headers)
+    Ok(if count == 0 { &[] } else { encoded })
+}
+
+/// Returns whether `encoded` is exactly the valid headers of one record, starting with their count.
+#[inline(never)]
+pub(super) fn are_headers_valid(encoded: &[u8]) -> bool {
+    let mut reader = Reader::new(encoded);
+    read_headers(&mut reader).is_ok() && reader.rest().is_empty()
+}
+
+#[inline]
+fn read_header_count(reader: &mut Reader<'_>) -> Option<u32> {
+    u32::try_from(reader.i32()?).ok()
 }
 
 fn read_header<'a>(reader: &mut Reader<'a>) -> Result<Header<'a>, BatchError> {
@@ -246,8 +299,10 @@ impl fmt::Debug for Headers<'_> {
 
 impl<'a> RecordView<'a> {
     /// Returns an iterator over the record's headers, in order.
+    #[inline]
     pub fn headers(self) -> Headers<'a> {
-        Headers { left: self.headers.count, reader: Reader::new(self.headers.bytes) }
+        let mut reader = Reader::new(self.headers);
+        Headers { left: read_header_count(&mut reader).unwrap_or(0), reader }
     }
 
     /// Copies the record, so that it can outlive its batch. This allocates for the key, the value and each header.
@@ -269,6 +324,7 @@ mod tests {
         ATTRIBUTES_AT, BASE_OFFSET_AT, BASE_TIMESTAMP_AT, BATCH_LENGTH_AT, CRC_AT, LAST_OFFSET_DELTA_AT,
         LEADER_EPOCH_AT, MAGIC_AT, MAX_TIMESTAMP_AT, RECORDS_COUNT_AT, patch, put_field,
     };
+    use crate::batch::locate::Wanted;
     use crate::common::record::Record;
     use proptest::collection::vec;
     use proptest::prelude::*;
@@ -358,7 +414,12 @@ mod tests {
         }
 
         #[test]
-        fn records_from_returns_the_matching_suffix(records in records(), base in 0_u64..1000, from in 0_u64..1200) {
+        fn records_from_returns_the_matching_suffix(
+            records in records(),
+            base in 0_u64..100,
+            from in 0_u64..200,
+            step in 1_usize..90,
+        ) {
             let mut bytes = encode(&records);
             patch(&mut bytes, base, 0);
             let batch = BatchView::parse(&bytes).expect("our own batch");
@@ -366,6 +427,7 @@ mod tests {
             let mut tail = offsets(batch.records()).expect("our own records");
             tail.retain(|&offset| offset >= from);
             prop_assert_eq!(offsets(batch.records_from(from)), Ok(tail));
+            check_locate(&batch, from, step);
         }
 
         #[test]
@@ -407,6 +469,37 @@ mod tests {
         }
         assert!(count <= batch.header().records_count, "{count} records where {:?}", batch.header());
         assert!(records.next().is_none(), "the iterator continued after its end or an error");
+        check_locate(&batch, 0, usize::MAX);
+    }
+
+    /// Checks that `locate`, in steps of `max` records, finds the same records or the same error as the iterator.
+    fn check_locate(batch: &BatchView<'_>, from: Offset, max: usize) {
+        let owned = |record: RecordView<'_>| (record.offset(), record.to_owned_record());
+        let expected: Result<Vec<_>, _> = batch.records_from(from).map(|record| record.map(owned)).collect();
+        let buffer = [b"abc", batch.bytes()].concat();
+        let (mut found, mut progress) = (Vec::new(), batch.start());
+        let located = loop {
+            let before = found.len();
+            match batch.locate(progress, Wanted { from, max, shift: 3 }, &mut found, |_| ()) {
+                Err(error) => break Err(error),
+                Ok(after) if after.is_done() => break Ok(found.iter().map(|it| owned(it.view(&buffer))).collect()),
+                Ok(after) => progress = after,
+            }
+            assert_eq!(found.len() - before, max, "a step that leaves records unread is full");
+        };
+        assert_eq!(located, expected);
+    }
+
+    #[test]
+    fn locate_agrees_with_the_iterator_for_every_changed_byte() {
+        let whole = three();
+        for at in ATTRIBUTES_AT..whole.len() {
+            for byte in (0..12).chain([0x20, 0x7f, 0x80, 0x81, 0xff, whole[at] ^ 1, whole[at].wrapping_add(2)]) {
+                let mut bytes = whole.clone();
+                bytes[at] = byte;
+                read_all(&bytes);
+            }
+        }
     }
 
     #[test]
@@ -494,6 +587,7 @@ mod tests {
             let mut records = BatchView::parse(&bytes).expect(what).records();
             assert_eq!(records.find_map(Result::err), Some(error), "{what}");
             assert!(records.next().is_none(), "{what}: the iterator continued after the error");
+            read_all(&bytes);
         }
     }
 

@@ -103,7 +103,7 @@ pub(crate) struct BatchHeader {
 
 impl BatchHeader {
     /// Reads the header at the front of `bytes`, which may end before the batch does.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, BatchError> {
         let Some(header) = bytes.first_chunk::<HEADER_LEN>() else {
             return Err(BatchError::Truncated { have: bytes.len(), need: HEADER_LEN });
@@ -133,30 +133,36 @@ impl BatchHeader {
     }
 
     /// Returns the last offset of the batch. Compaction may have removed the record at that offset.
+    #[inline]
     pub(crate) fn last_offset(&self) -> Offset {
         self.base_offset + u64::from(self.last_offset_delta.unsigned_abs())
     }
 
     /// Returns the offset after the batch's last offset, which is where the next batch begins.
+    #[inline]
     pub(crate) fn end_offset(&self) -> Offset {
         self.last_offset() + 1
     }
 
     /// Returns whether this is a control batch, which holds a transaction marker instead of user records.
+    #[inline]
     pub(crate) fn is_control(&self) -> bool {
         self.attributes & CONTROL_BIT != 0
     }
 
     /// Returns whether the batch belongs to a transaction, that is, holds transactional records or a commit or abort
     /// marker.
+    #[inline]
     pub(crate) fn is_transactional(&self) -> bool {
         self.attributes & TRANSACTIONAL_BIT != 0
     }
 
+    #[inline]
     pub(crate) fn compression(&self) -> Compression {
         self.compression
     }
 
+    #[inline]
     pub(crate) fn timestamp_type(&self) -> TimestampType {
         if self.attributes & LOG_APPEND_TIME_BIT == 0 {
             TimestampType::CreateTime
@@ -170,6 +176,7 @@ impl BatchHeader {
 ///
 /// # Panics
 /// If `bytes` is shorter than a header.
+#[inline]
 pub(crate) fn patch(bytes: &mut [u8], base_offset: Offset, leader_epoch: LeaderEpoch) {
     debug_assert!(i64::try_from(base_offset).is_ok(), "base offset {base_offset} is beyond 63 bits");
     put_field(bytes, BASE_OFFSET_AT, base_offset.to_be_bytes());
@@ -200,6 +207,7 @@ pub(crate) fn has_producer(bytes: &[u8]) -> bool {
 }
 
 /// Computes the CRC-32C to store at [`CRC_AT`]. `batch` must be exactly one batch.
+#[inline]
 pub(crate) fn crc_of(batch: &[u8]) -> u32 {
     // Avoid `checksum(Crc32Iscsi, …)`: its algorithm lookup doubles the cost for a small batch.
     crc_fast::crc32_iscsi(&batch[ATTRIBUTES_AT..])

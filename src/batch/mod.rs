@@ -22,6 +22,7 @@ pub(crate) mod varint;
 pub(crate) mod header;
 pub(crate) mod encode;
 pub(crate) mod decode;
+pub(crate) mod locate;
 pub(crate) mod compression;
 pub(crate) mod validate;
 pub(crate) mod txn_marker;

@@ -15,7 +15,7 @@ fn zigzag(value: i64) -> u64 {
 }
 
 #[inline]
-fn unzigzag(raw: u64) -> i64 {
+pub(super) fn unzigzag(raw: u64) -> i64 {
     (raw >> 1).cast_signed() ^ -((raw & 1).cast_signed())
 }
 
@@ -76,6 +76,7 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    #[inline]
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
     }

@@ -149,40 +149,39 @@ pub struct RecordView<'a> {
     pub(crate) timestamp: Timestamp,
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) value: Option<&'a [u8]>,
-    /// The encoded headers, which are decoded on demand. They were validated together with the batch.
-    pub(crate) headers: RawHeaders<'a>,
-}
-
-/// The headers of one record in their encoded form: `count` headers, stored consecutively.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RawHeaders<'a> {
-    pub(crate) count: u32,
-    pub(crate) bytes: &'a [u8],
+    /// The encoded headers, starting with their count, or no bytes if there are none. They were validated together with
+    /// the batch, and are decoded on demand.
+    pub(crate) headers: &'a [u8],
 }
 
 impl<'a> RecordView<'a> {
     /// Returns the record's offset in its partition.
+    #[inline]
     pub fn offset(&self) -> Offset {
         self.offset
     }
 
     /// Returns the creation time that the producer gave the record.
+    #[inline]
     pub fn timestamp(&self) -> Timestamp {
         self.timestamp
     }
 
     /// Returns the record's key, if it has one.
+    #[inline]
     pub fn key(&self) -> Option<&'a [u8]> {
         self.key
     }
 
     /// Returns the record's value. A tombstone has an empty value; use [`is_tombstone`](Self::is_tombstone) to
     /// distinguish the two.
+    #[inline]
     pub fn value(&self) -> &'a [u8] {
         self.value.unwrap_or_default()
     }
 
     /// Returns whether the record's value is null.
+    #[inline]
     pub fn is_tombstone(&self) -> bool {
         self.value.is_none()
     }

@@ -3,8 +3,9 @@
 
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+use crate::batch::header::BatchHeader;
 use crate::batch::{BatchError, BatchView, Compression, compression};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
@@ -13,7 +14,7 @@ use crate::log::proxy::{ProxyLog, Reader, Received};
 use crate::log::repair_queue::RepairCandidate;
 use crate::platform::time::Deadline;
 use crate::storage::file_name::FileName;
-use crate::storage::frame::HEAD_LEN;
+use crate::storage::frame::{self, Frame, FrameLocation, HEAD_LEN};
 use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
 
 /// A read position in a log.
@@ -24,8 +25,11 @@ pub(crate) struct Cursor {
     /// The position that an earlier reader reached, possibly on another node. If this replica ends before that offset,
     /// the cursor waits for it to catch up instead of reporting an offset out of range.
     resumed_at: Offset,
-    /// The segment that contains the next offset to read, and the byte position to continue at. `None` after a seek.
+    /// The segment that contains the next offset to read, and the byte position to continue at. `None` after a seek,
+    /// and while the cursor is parked.
     place: Option<(Arc<Segment>, u64)>,
+    /// The place of a [parked](Self::park) cursor.
+    parked: Option<(Weak<Segment>, u64)>,
     /// The reader that prefetches batches if the log is stored on other nodes. `None` until the first read, and after a
     /// seek.
     reader: Option<Reader>,
@@ -62,6 +66,15 @@ impl Fetched {
                 Body::Received(bytes) => bytes,
             },
             Some(plain) => plain,
+        }
+    }
+
+    /// Returns the batch's [`bytes`](Self::bytes), followed by the rest of its segment if they are in one. The batches
+    /// that [`Cursor::following`] returns are in this buffer.
+    pub(crate) fn buffer(&self) -> &[u8] {
+        match (&self.plain, &self.body) {
+            (None, Body::Mapped(segment, bytes)) => segment.bytes(bytes.start..segment.committed()),
+            _ => self.bytes(),
         }
     }
 
@@ -153,10 +166,47 @@ impl AsRef<[u8]> for Committed {
     }
 }
 
+/// The batches that directly follow a [`Fetched`] in its segment, for a reader that holds on to that one.
+///
+/// This is the fast path for small batches: it updates no reference count and takes no lock. It ends before anything that
+/// needs a decision, such as a gap, a compressed batch, a corrupt frame or the end of the segment, and leaves that to
+/// [`Cursor::next`].
+pub(crate) struct Following<'a> {
+    /// The first batch's [`buffer`](Fetched::buffer), and the position in the segment at which it starts.
+    buffer: &'a [u8],
+    buffer_at: u64,
+    generation: u64,
+    /// The offset before which a batch must start.
+    end: Offset,
+    /// The cursor's next offset and byte position.
+    next: &'a mut Offset,
+    position: &'a mut u64,
+}
+
+impl<'a> Following<'a> {
+    /// Verifies the next batch and moves the cursor past it, if `is_wanted` accepts its header. Returns the batch and its
+    /// position in the first batch's buffer.
+    #[inline(always)]
+    pub(crate) fn next_if(&mut self, is_wanted: impl FnOnce(&BatchHeader) -> bool) -> Option<(BatchView<'a>, usize)> {
+        let (at, position) = ((*self.position - self.buffer_at) as usize, *self.position);
+        let rest = self.buffer.get(at..).filter(|_| *self.next < self.end)?;
+        // The header is not verified yet, so it can only decline the batch.
+        let header = BatchHeader::parse(rest.get(HEAD_LEN as usize..)?).ok()?;
+        if header.base_offset != *self.next || header.compression() != Compression::None || !is_wanted(&header) {
+            return None;
+        }
+        let place = FrameLocation { generation: self.generation, position };
+        let Ok(Frame::Batch { batch, end }) = frame::decode(place, rest) else { return None };
+        (*self.next, *self.position) = (batch.header().end_offset(), end);
+        Some((batch, at + HEAD_LEN as usize))
+    }
+}
+
 impl Cursor {
     /// Creates a cursor whose next read starts at `offset`.
     pub(crate) fn new(log: Arc<Log>, offset: Offset) -> Self {
-        Self { log, next: offset, resumed_at: 0, place: None, reader: None, skipped: Vec::new(), awaited: None }
+        let (place, parked, reader, skipped, awaited) = Default::default();
+        Self { log, next: offset, resumed_at: 0, place, parked, reader, skipped, awaited }
     }
 
     /// Creates a cursor at the frame at byte `position` of `segment`. The position must come from the segment's index.
@@ -181,8 +231,23 @@ impl Cursor {
     /// Moves the cursor to `offset`. The next read checks whether the offset is in range.
     pub(crate) fn seek(&mut self, offset: Offset) {
         if offset != self.next {
-            (self.next, self.place, self.reader, self.awaited) = (offset, None, None, None);
+            (self.next, self.place, self.parked, self.reader, self.awaited) = (offset, None, None, None, None);
         }
+    }
+
+    /// Stops keeping the current segment mapped. If something else keeps it mapped, the next read continues at the same
+    /// byte position. Otherwise that read opens the segment again.
+    ///
+    /// A cursor parks itself at the end of the log, because a process may have far more idle partitions than memory maps.
+    pub(crate) fn park(&mut self) {
+        if let Some((segment, position)) = self.place.take() {
+            self.parked = Some((Arc::downgrade(&segment), position));
+        }
+    }
+
+    /// Returns whether the cursor keeps a segment mapped.
+    pub(crate) fn holds_segment(&self) -> bool {
+        self.place.is_some()
     }
 
     /// Returns the next offset to read. This can be past the end of the last returned batch if compaction has left a
@@ -216,11 +281,33 @@ impl Cursor {
             match self.read(visible) {
                 // The log was replaced during the read, and its files were removed.
                 Err(_) if self.log.is_superseded() => {}
-                read => return read,
+                read => {
+                    if self.next >= visible && self.place.is_some() && self.next >= self.log.end() {
+                        self.park();
+                    }
+                    return read;
+                }
             }
         }
-        (self.log, self.place, self.reader) = (Arc::clone(self.log.current()), None, None);
+        (self.log, self.place, self.parked, self.reader) = (Arc::clone(self.log.current()), None, None, None);
         self.next(visible.min(self.log.end()))
+    }
+
+    /// Returns a reader of the batches below `visible` that follow `last`, the batch that this cursor returned last.
+    /// Returns `None` if the next batch cannot be in the [`buffer`](Fetched::buffer) of `last`.
+    pub(crate) fn following<'a>(&'a mut self, last: &'a Fetched, visible: Offset) -> Option<Following<'a>> {
+        let (Body::Mapped(segment, bytes), Some((current, position))) = (&last.body, &mut self.place) else {
+            return None;
+        };
+        let is_next = Arc::ptr_eq(segment, current) && !last.is_compressed && self.next == last.offsets.end;
+        (is_next && self.next >= self.log.start() && !self.log.is_superseded()).then(|| Following {
+            end: visible.min(segment.end_offset()),
+            buffer: last.buffer(),
+            buffer_at: bytes.start,
+            generation: segment.generation(),
+            next: &mut self.next,
+            position,
+        })
     }
 
     fn read(&mut self, visible: Offset) -> Result<Option<Fetched>> {
@@ -319,7 +406,8 @@ impl Cursor {
 
     /// Returns the segment and byte position to read next, or `None` if a corrupt segment was skipped.
     fn locate(&mut self) -> Result<Option<(Arc<Segment>, u64)>> {
-        if let Some(place) = self.place.take() {
+        let unpark = |(segment, position): (Weak<Segment>, u64)| Some((segment.upgrade()?, position));
+        if let Some(place) = self.place.take().or_else(|| self.parked.take().and_then(unpark)) {
             return Ok(Some(place));
         }
         match self.log.segments.open(&self.log, self.next) {
@@ -437,6 +525,19 @@ mod tests {
         log.sync_to(3).expect("synced");
         assert_eq!(log.segments.bases(), [0, 1, 2]);
         log
+    }
+
+    #[test]
+    fn cursor_at_the_end_of_the_log_keeps_no_segment_mapped() {
+        let (log, mut writer) = Log::open(LogSpec::in_memory(TopicConfig::default())).expect("opened");
+        let mut cursor = Cursor::new(Arc::clone(&log), 0);
+        for round in 0..2 {
+            (0..2).for_each(|_| writer.append_one());
+            for (offset, holds_segment) in [(2 * round, true), (2 * round + 1, false)] {
+                let fetched = cursor.next(log.end()).expect("read").expect("a batch");
+                assert_eq!((fetched.base_offset(), cursor.holds_segment()), (offset, holds_segment));
+            }
+        }
     }
 
     #[test]

@@ -60,6 +60,7 @@ impl Map {
     }
 
     /// Returns the committed position: the byte position below which the map's content is final and may be read.
+    #[inline]
     pub(crate) fn committed(&self) -> u64 {
         // Acquire: pairs with the Release in `MapWriter::commit`; the bytes below were stored before it.
         self.committed.load(Ordering::Acquire)
@@ -69,6 +70,7 @@ impl Map {
     ///
     /// # Panics
     /// Panics if the range extends past the committed position, where bytes may still change.
+    #[inline]
     pub(crate) fn slice(&self, range: Range<u64>) -> &[u8] {
         let committed = self.committed();
         let Range { start, end } = range;
@@ -120,6 +122,7 @@ impl MapWriter {
     ///
     /// # Panics
     /// Panics if the range is not between the committed position and the end of the map.
+    #[inline]
     pub(crate) fn store(&mut self, at: u64, bytes: &[u8]) {
         self.check(at, bytes.len());
         // SAFETY: `check` has shown that `at` lies within the region (MMAP-1).
@@ -135,6 +138,7 @@ impl MapWriter {
     /// # Panics
     /// Panics if the word is not between the committed position and the end of the map, or if `at` is not a multiple of
     /// 8.
+    #[inline]
     pub(crate) fn store_word(&mut self, at: u64, word: u64) {
         self.check(at, size_of::<u64>());
         assert!(at.is_multiple_of(8), "a commit word at {at}, which is not a multiple of 8");
@@ -149,6 +153,7 @@ impl MapWriter {
     }
 
     /// Advances the committed position to `end`. The bytes below it become readable and must never change again.
+    #[inline]
     pub(crate) fn commit(&mut self, end: u64) {
         // Relaxed: only this writer stores it.
         let committed = self.map.committed.load(Ordering::Relaxed);
@@ -157,6 +162,7 @@ impl MapWriter {
         self.map.committed.store(end, Ordering::Release);
     }
 
+    #[inline]
     fn check(&self, at: u64, len: usize) {
         // Relaxed: only this writer stores it.
         let committed = self.map.committed.load(Ordering::Relaxed);
@@ -164,6 +170,23 @@ impl MapWriter {
         let fits = at >= committed && end.is_some_and(|end| end <= self.map.len);
         assert!(fits, "store of {len} bytes at {at}: the map is committed to {committed} of {}", self.map.len);
     }
+}
+
+/// Asks the processor to load the two cache lines that are `distance` bytes after the start of `bytes`. This is a hint,
+/// which has no effect if that address is not mapped.
+#[inline(always)]
+pub(crate) fn prefetch(bytes: &[u8], distance: usize) {
+    #[cfg(all(target_arch = "x86_64", not(miri)))]
+    {
+        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+        let first = bytes.as_ptr().wrapping_add(distance);
+        // SAFETY: every x86-64 processor has SSE, and a prefetch never faults, whatever the address.
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(first.cast()) };
+        // SAFETY: as above.
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(first.wrapping_add(64).cast()) };
+    }
+    #[cfg(not(all(target_arch = "x86_64", not(miri))))]
+    let _ = (bytes, distance);
 }
 
 /// Registers a `pthread_atfork` handler that notifies [`fork`](crate::platform::fs::fork) of every fork. A child

@@ -3,7 +3,9 @@
 use std::fmt;
 use std::ops::Deref;
 
+use crate::batch::locate::RecordLocation;
 use crate::clients::consumer::Consumer;
+use crate::clients::consumer::fetcher::Fetcher;
 use crate::common::error::{Corruption, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{PartitionId, TopicName};
@@ -24,18 +26,21 @@ impl<'a> Batch<'a> {
     }
 
     /// Returns the number of records. This is 0 only if the poll skipped corrupt data and found no records after it.
+    #[inline]
     pub fn len(&self) -> usize {
         self.consumer.fetcher.len()
     }
 
     /// Returns `true` if the batch has no records; see [`len`](Self::len).
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Returns an iterator over the records, grouped by partition and in offset order within each partition.
+    #[inline]
     pub fn iter(&self) -> Records<'_> {
-        Records { consumer: self.consumer, next: 0 }
+        Records { fetcher: &self.consumer.fetcher, next_run: 0, run: None, left: self.len() }
     }
 
     /// Returns the corrupt ranges that this poll skipped, each with its file and the exact offsets lost.
@@ -79,6 +84,7 @@ impl<'b> IntoIterator for &'b Batch<'_> {
     type Item = ConsumerRecord<'b>;
     type IntoIter = Records<'b>;
 
+    #[inline]
     fn into_iter(self) -> Records<'b> {
         self.iter()
     }
@@ -104,11 +110,13 @@ impl<'a> ConsumerRecord<'a> {
     }
 
     /// Returns the name of the record's topic.
+    #[inline]
     pub fn topic(&self) -> &'a TopicName {
         self.topic
     }
 
     /// Returns the record's partition.
+    #[inline]
     pub fn partition(&self) -> PartitionId {
         self.partition
     }
@@ -117,6 +125,7 @@ impl<'a> ConsumerRecord<'a> {
 impl<'a> Deref for ConsumerRecord<'a> {
     type Target = RecordView<'a>;
 
+    #[inline]
     fn deref(&self) -> &RecordView<'a> {
         &self.record
     }
@@ -125,22 +134,51 @@ impl<'a> Deref for ConsumerRecord<'a> {
 /// An iterator over the records of a [`Batch`].
 #[derive(Clone)]
 pub struct Records<'a> {
-    consumer: &'a Consumer,
-    next: usize,
+    fetcher: &'a Fetcher,
+    next_run: usize,
+    /// The run that is being read, or `None` before the first record.
+    run: Option<CurrentRun<'a>>,
+    left: usize,
+}
+
+/// The unread records of one run of a fetch, with what they have in common.
+#[derive(Clone)]
+struct CurrentRun<'a> {
+    records: std::slice::Iter<'a, RecordLocation>,
+    buffer: &'a [u8],
+    topic: &'a TopicName,
+    partition: PartitionId,
+}
+
+impl<'a> CurrentRun<'a> {
+    fn new(fetcher: &'a Fetcher, index: usize) -> Option<Self> {
+        let run = fetcher.run(index)?;
+        let (topic, partition) = (run.topic.name(), run.partition.name().partition);
+        Some(Self { records: run.records.iter(), buffer: run.buffer, topic, partition })
+    }
 }
 
 impl<'a> Iterator for Records<'a> {
     type Item = ConsumerRecord<'a>;
 
+    // This is inlined into the caller's loop, which then loads only the fields that it uses.
+    #[inline]
     fn next(&mut self) -> Option<ConsumerRecord<'a>> {
-        let (record, topic, partition) = self.consumer.fetcher.record(self.next)?;
-        self.next += 1;
-        Some(ConsumerRecord { record, topic: topic.name(), partition })
+        loop {
+            if let Some(CurrentRun { records, buffer, topic, partition }) = &mut self.run
+                && let Some(location) = records.next()
+            {
+                self.left -= 1;
+                return Some(ConsumerRecord { record: location.view(buffer), topic, partition: *partition });
+            }
+            self.run = Some(CurrentRun::new(self.fetcher, self.next_run)?);
+            self.next_run += 1;
+        }
     }
 
+    #[inline]
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let left = self.consumer.fetcher.len() - self.next;
-        (left, Some(left))
+        (self.left, Some(self.left))
     }
 }
 

@@ -1,10 +1,12 @@
 //! The fetcher: reads record batches at a consumer's positions and indexes the records in them.
 
-use std::collections::BTreeSet;
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::batch::decode::Progress;
+use crate::batch::header::BatchHeader;
+use crate::batch::locate::{RecordLocation, Wanted};
 use crate::broker::auth::quota::{Meter, QuotaManager, QuotaType};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
@@ -12,14 +14,19 @@ use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::commit::PartitionOffset;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::record::{RawHeaders, RecordView};
-use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicPartition};
+use crate::common::record::RecordView;
+use crate::common::types::{Offset, PartitionId, TopicId, TopicPartition};
 use crate::log::isolation::IsolationLevel;
 use crate::log::isolation::TransactionCoordinator;
 use crate::log::isolation::filter::ReadCommittedFilter;
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::log::{Cursor, Fetched};
 use crate::platform::time::Deadline;
+use crate::storage::mmap::prefetch;
+
+/// The maximum number of partitions that one poll returns records from, and that keep their segment mapped between polls.
+/// Linux allows a process about 65,000 memory maps.
+const MAPPED_MAX: usize = 4096;
 
 /// The maximum number of records and bytes that one poll returns.
 #[derive(Clone, Copy, Debug)]
@@ -31,6 +38,10 @@ pub(crate) struct Limits {
 /// One consumer's assigned partitions, and the result of its last fetch.
 pub(crate) struct Fetcher {
     assigned: Vec<Assigned>,
+    /// Each partition's index in `assigned`.
+    indexes: BTreeMap<TopicPartition, usize>,
+    /// The number of assigned partitions that have `keeps_map` set.
+    mapped: usize,
     visibility: Visibility,
     limits: Limits,
     isolation_level: IsolationLevel,
@@ -39,11 +50,14 @@ pub(crate) struct Fetcher {
     coordinator: Option<Arc<dyn TransactionCoordinator>>,
     /// Index in `assigned` of the next partition to read (round-robin).
     next_partition: usize,
-    batches: Vec<FetchedBatch>,
-    entries: Vec<Entry>,
+    runs: Vec<Run>,
+    /// The records of the last fetch, each located in the buffer of its run.
+    records: Vec<RecordLocation>,
+    /// The total size of the batches in the last fetch.
+    bytes: usize,
     skipped: Vec<Corruption>,
     /// Indexes in `assigned` of the partitions in which the last fetch returned or skipped records.
-    touched: BTreeSet<usize>,
+    touched: Vec<usize>,
 }
 
 /// An assigned partition and the consumer's read state in it.
@@ -56,79 +70,52 @@ struct Assigned {
     filter: Option<Box<ReadCommittedFilter>>,
     /// The offset of the next record to return.
     position: Offset,
-    /// A fetched batch whose remaining records did not fit in the previous poll.
-    rest: Option<Fetched>,
+    /// A fetched batch whose remaining records did not fit in the previous poll, and where those records start.
+    rest: Option<(Fetched, Progress)>,
+    /// Whether the partition may keep a segment mapped until it is read again.
+    keeps_map: bool,
     is_paused: bool,
     /// Bytes read that have not been added to the partition's metrics yet.
     read: usize,
 }
 
-/// A record batch from the log, kept alive because the records of the current poll point into its bytes.
-struct FetchedBatch {
-    fetched: Fetched,
-    /// Index of the batch's partition in `assigned`.
+/// Consecutive record batches in one buffer, kept alive because the records of the current poll point into it.
+struct Run {
+    /// The first batch. The others follow it in its [`buffer`](Fetched::buffer).
+    first: Fetched,
+    /// Index of the run's partition in `assigned`.
     from: usize,
+    /// Index in `records` after the run's last record. A run has at least one record.
+    end: usize,
 }
 
-/// The location of one fetched record within its record batch. It stores byte ranges, not references, because the
-/// `Fetcher` owns both the batch and this value, and a struct cannot borrow from itself.
+/// Consecutive records of one partition in the last fetch.
 #[derive(Clone, Copy)]
-struct Entry {
-    offset: Offset,
-    timestamp: Timestamp,
-    batch: u32,
-    headers_count: u32,
-    key: ByteRange,
-    value: ByteRange,
-    headers: ByteRange,
+pub(crate) struct RunView<'a> {
+    pub(crate) topic: &'a Topic,
+    pub(crate) partition: &'a Arc<Partition>,
+    pub(crate) records: &'a [RecordLocation],
+    /// The buffer in which the records are located.
+    pub(crate) buffer: &'a [u8],
+    first: &'a Fetched,
+}
+
+impl RunView<'_> {
+    /// Returns an owned handle to one of the run's records. The handle stays valid after the next fetch.
+    pub(crate) fn pin(&self, location: RecordLocation) -> PinnedRecord {
+        PinnedRecord { first: self.first.clone(), location }
+    }
 }
 
 /// A record that stays valid after the next poll. It keeps its log segment memory-mapped until the record is dropped.
 pub(crate) struct PinnedRecord {
-    fetched: Fetched,
-    entry: Entry,
+    first: Fetched,
+    location: RecordLocation,
 }
 
 impl PinnedRecord {
     pub(crate) fn record(&self) -> RecordView<'_> {
-        self.entry.view(self.fetched.bytes())
-    }
-}
-
-impl Entry {
-    /// Returns a view of the record, given the bytes of its batch.
-    fn view(self, whole: &[u8]) -> RecordView<'_> {
-        RecordView {
-            offset: self.offset,
-            timestamp: self.timestamp,
-            key: self.key.get(whole),
-            value: self.value.get(whole),
-            headers: RawHeaders { count: self.headers_count, bytes: self.headers.get(whole).unwrap_or_default() },
-        }
-    }
-}
-
-/// A byte range within a batch.
-#[derive(Clone, Copy)]
-struct ByteRange {
-    start: u32,
-    len: u32,
-}
-
-/// The range that represents a null key or value.
-const NULL: ByteRange = ByteRange { start: u32::MAX, len: 0 };
-
-impl ByteRange {
-    fn of(part: Option<&[u8]>, whole: &[u8]) -> Self {
-        let Some(part) = part else { return NULL };
-        // Both addresses are within one batch, which is at most 1 GiB, so the difference fits in a `u32`.
-        let start = part.as_ptr().addr().saturating_sub(whole.as_ptr().addr()) as u32;
-        Self { start, len: part.len() as u32 }
-    }
-
-    fn get(self, whole: &[u8]) -> Option<&[u8]> {
-        let Range { start, end } = self.start as usize..self.start as usize + self.len as usize;
-        whole.get(start..end)
+        self.location.view(self.first.buffer())
     }
 }
 
@@ -167,6 +154,87 @@ impl Assigned {
         has_moved
     }
 
+    /// Appends to `records` the locations of up to `room` records of `fetched`, from the consumer's position on, and
+    /// advances the position past them. `progress` is where an earlier poll stopped in this batch.
+    fn locate(
+        &mut self,
+        fetched: &mut Fetched,
+        progress: Option<Progress>,
+        room: usize,
+        records: &mut Vec<RecordLocation>,
+    ) -> Result<()> {
+        let log = self.partition.log();
+        fetched.inflate().map_err(|error| log.unreadable(fetched, error))?;
+        let (batch, before) = (fetched.batch()?, records.len());
+        let ahead = prefetch_distance(batch.bytes().len(), fetched.buffer().len());
+        let wanted = Wanted { from: self.position, max: room, shift: 0 };
+        let located = batch.locate(progress.unwrap_or(batch.start()), wanted, records, |it| prefetch(it, ahead));
+        let progress = located.map_err(|error| {
+            records.truncate(before);
+            log.unreadable(fetched, error)
+        })?;
+        match records.last().filter(|_| !progress.is_done()) {
+            Some(last) => (self.position, self.rest) = (last.offset + 1, Some((fetched.clone(), progress))),
+            // After compaction, the batch's end offset can be well past its last record.
+            None => self.position = fetched.end_offset(),
+        }
+        Ok(())
+    }
+
+    /// Appends to `records` the locations of the records in the batches that follow `last`, for as long as whole batches
+    /// fit in `room` and need no special handling. Advances the position past them, and returns the size of the batches.
+    fn locate_following(
+        &mut self,
+        last: &Fetched,
+        visible: Offset,
+        room: Limits,
+        records: &mut Vec<RecordLocation>,
+    ) -> usize {
+        if self.filter.as_ref().is_some_and(|filter| !filter.is_clear()) {
+            return 0;
+        }
+        let Some(mut following) = self.cursor.following(last, visible) else { return 0 };
+        let (is_filtered, buffer_len) = (self.filter.is_some(), last.buffer().len());
+        let (mut records_left, mut bytes) = (room.records, 0);
+        while bytes < room.bytes {
+            let is_wanted = |header: &BatchHeader| {
+                let is_special = header.is_control() || is_filtered && header.is_transactional();
+                !is_special && (1..=records_left).contains(&(header.records_count as usize))
+            };
+            let Some((batch, shift)) = following.next_if(is_wanted) else { break };
+            let (len, before) = (batch.bytes().len(), records.len());
+            let ahead = prefetch_distance(len, buffer_len - shift);
+            let wanted = Wanted { from: 0, max: usize::MAX, shift };
+            if batch.locate(batch.start(), wanted, records, |it| prefetch(it, ahead)).is_err() {
+                // The next read of the cursor returns this batch again, and its error is reported then.
+                records.truncate(before);
+                self.cursor.seek(self.position);
+                break;
+            }
+            self.position = batch.header().end_offset();
+            (records_left, bytes) = (records_left - batch.header().records_count as usize, bytes + len);
+        }
+        if let Some(filter) = &mut self.filter {
+            filter.passed_to(self.cursor.position());
+        }
+        self.meter.charge(bytes);
+        self.read += bytes;
+        bytes
+    }
+
+    /// Keeps the partition's segment mapped if the next poll needs it and `may_keep` is set, and otherwise releases it.
+    fn keep_or_release_map(&mut self, may_keep: bool) {
+        let is_needed = self.cursor.holds_segment() || self.rest.is_some() && self.partition.log().remote().is_none();
+        self.keeps_map = is_needed && may_keep;
+        if self.keeps_map {
+            return;
+        }
+        if is_needed && self.rest.take().is_some() {
+            self.cursor.seek(self.position);
+        }
+        self.cursor.park();
+    }
+
     /// Adds the bytes that this consumer has read to the partition's metrics. Called once per poll instead of once per
     /// batch, because all consumers of the partition contend for that metric's counter.
     fn record_bytes_read(&mut self) {
@@ -180,15 +248,18 @@ impl Fetcher {
     pub(crate) fn new(visibility: Visibility, limits: Limits) -> Self {
         Self {
             assigned: Vec::new(),
+            indexes: BTreeMap::new(),
+            mapped: 0,
             visibility,
             limits,
             isolation_level: IsolationLevel::ReadUncommitted,
             coordinator: None,
             next_partition: 0,
-            batches: Vec::new(),
-            entries: Vec::new(),
+            runs: Vec::new(),
+            records: Vec::new(),
+            bytes: 0,
             skipped: Vec::new(),
-            touched: BTreeSet::new(),
+            touched: Vec::new(),
         }
     }
 
@@ -217,9 +288,20 @@ impl Fetcher {
         let (topic, meter) = (topic.clone(), topic.meter(QuotaType::Fetch));
         let filter = (self.isolation_level == IsolationLevel::ReadCommitted)
             .then(|| Box::new(ReadCommittedFilter::new(self.coordinator.clone())));
-        let assigned =
-            Assigned { topic, meter, partition, cursor, filter, position, rest: None, is_paused: false, read: 0 };
-        self.assigned.push(assigned);
+        let (rest, keeps_map, is_paused, read) = Default::default();
+        self.indexes.entry(partition.name().clone()).or_insert(self.assigned.len());
+        self.assigned.push(Assigned {
+            topic,
+            meter,
+            partition,
+            cursor,
+            filter,
+            position,
+            rest,
+            keeps_map,
+            is_paused,
+            read,
+        });
         Ok(())
     }
 
@@ -235,17 +317,16 @@ impl Fetcher {
     /// Removes the partitions selected by `is_theirs` and returns their positions. The last fetch must have been
     /// released with [`release_fetched`](Self::release_fetched).
     pub(crate) fn unassign(&mut self, is_theirs: impl Fn(TopicId, PartitionId) -> bool) -> Vec<PartitionOffset> {
-        debug_assert!(
-            self.batches.is_empty(),
-            "partitions unassigned while {} fetched batches are still held",
-            self.batches.len()
-        );
+        debug_assert!(self.runs.is_empty(), "partitions unassigned while {} runs are still held", self.runs.len());
         let place = |assigned: &Assigned| (assigned.topic.id(), assigned.partition.name().partition);
         let (gone, kept) = std::mem::take(&mut self.assigned).into_iter().partition(|assigned| {
             let (topic, partition) = place(assigned);
             is_theirs(topic, partition)
         });
         self.assigned = kept;
+        let names = self.assigned.iter().map(|assigned| assigned.partition.name().clone());
+        self.indexes = names.zip(0..).collect();
+        self.mapped = self.assigned.iter().filter(|assigned| assigned.keeps_map).count();
         self.next_partition = 0;
         let left = |Assigned { topic, partition, position, .. }: Assigned| PartitionOffset {
             topic: topic.id(),
@@ -257,8 +338,9 @@ impl Fetcher {
 
     /// Drops the record batches and corruption reports that the previous `fetch` call kept for the consumer to read.
     pub(crate) fn release_fetched(&mut self) {
-        self.batches.clear();
-        self.entries.clear();
+        self.runs.clear();
+        self.records.clear();
+        self.bytes = 0;
         self.skipped.clear();
         self.touched.clear();
     }
@@ -309,27 +391,30 @@ impl Fetcher {
     /// consumer's positions. Returns whether it found records or skipped corruption.
     pub(crate) fn fetch(&mut self) -> Result<bool> {
         self.release_fetched();
-        let mut bytes = 0;
         for _ in 0..self.assigned.len() {
             let at = self.next_partition;
             self.next_partition = (self.next_partition + 1) % self.assigned.len();
             let is_due = self.assigned[at].is_readable();
-            let fetched = is_due.and_then(|is_due| if is_due { self.fetch_from(at, &mut bytes) } else { Ok(()) });
-            self.assigned[at].record_bytes_read();
+            let fetched = is_due.and_then(|is_due| if is_due { self.fetch_from(at) } else { Ok(()) });
+            let assigned = &mut self.assigned[at];
+            assigned.record_bytes_read();
+            self.mapped -= usize::from(assigned.keeps_map);
+            assigned.keep_or_release_map(self.mapped < MAPPED_MAX);
+            self.mapped += usize::from(assigned.keeps_map);
             if let Err(error) = fetched {
                 // Return the records of other partitions first. The next fetch starts at this partition and hits the
                 // error again.
-                if self.entries.is_empty() && self.skipped.is_empty() {
+                if self.records.is_empty() && self.skipped.is_empty() {
                     return Err(error);
                 }
                 self.next_partition = at;
                 break;
             }
-            if self.entries.len() >= self.limits.records || bytes >= self.limits.bytes {
+            if self.is_full() || self.touched.len() >= MAPPED_MAX {
                 break;
             }
         }
-        Ok(!self.entries.is_empty() || !self.skipped.is_empty())
+        Ok(!self.records.is_empty() || !self.skipped.is_empty())
     }
 
     /// Fetches like [`fetch`](Self::fetch), but no more than `records` records.
@@ -341,12 +426,17 @@ impl Fetcher {
         fetched
     }
 
-    fn fetch_from(&mut self, at: usize, bytes: &mut usize) -> Result<()> {
-        let assigned = &mut self.assigned[at];
-        let visible = assigned.partition.log().visible_end(self.visibility);
-        while self.entries.len() < self.limits.records && *bytes < self.limits.bytes {
-            let mut fetched = match assigned.rest.take() {
-                Some(rest) => rest,
+    fn is_full(&self) -> bool {
+        self.records.len() >= self.limits.records || self.bytes >= self.limits.bytes
+    }
+
+    fn fetch_from(&mut self, at: usize) -> Result<()> {
+        let visible = self.assigned[at].partition.log().visible_end(self.visibility);
+        let touch = |touched: &mut Vec<usize>| touched.extend((touched.last() != Some(&at)).then_some(at));
+        while !self.is_full() {
+            let assigned = &mut self.assigned[at];
+            let (mut fetched, progress) = match assigned.rest.take() {
+                Some((rest, progress)) => (rest, Some(progress)),
                 None => {
                     let fetched = assigned.next_batch(visible);
                     let mut skipped = assigned.cursor.take_skipped();
@@ -357,7 +447,7 @@ impl Fetcher {
                         assigned.partition.count_skipped(damage.to - damage.from);
                         assigned.position = assigned.position.max(damage.to);
                         self.skipped.push(damage);
-                        self.touched.insert(at);
+                        touch(&mut self.touched);
                     }
                     if matches!(fetched, Err(Error::OffsetOutOfRange { .. })) && assigned.skip_released() {
                         continue;
@@ -366,7 +456,7 @@ impl Fetcher {
                         Some(fetched) => {
                             assigned.meter.charge(fetched.len());
                             assigned.read += fetched.len();
-                            fetched
+                            (fetched, None)
                         }
                         None => {
                             // Also skip offsets that compaction removed at the end of a segment.
@@ -376,53 +466,54 @@ impl Fetcher {
                     }
                 }
             };
-            let room = self.limits.records - self.entries.len();
-            let (batch, lent) = (self.batches.len() as u32, self.entries.len());
-            match index_records(assigned, &mut fetched, batch, room, &mut self.entries) {
-                Ok(()) => {}
-                Err(error) => {
-                    // The position has not moved, so the next poll reports the error again.
-                    assigned.cursor.seek(assigned.position);
-                    return Err(error);
-                }
+            let before = self.records.len();
+            if let Err(error) = assigned.locate(&mut fetched, progress, self.limits.records - before, &mut self.records)
+            {
+                // The position has not moved, so the next poll reports the error again.
+                assigned.cursor.seek(assigned.position);
+                return Err(error);
             }
-            self.touched.insert(at);
-            if self.entries.len() == lent {
+            touch(&mut self.touched);
+            if self.records.len() == before {
                 // Compaction left only the batch header, which does not count towards the poll's limits.
                 continue;
             }
-            *bytes += fetched.len();
-            if assigned.position < fetched.end_offset() {
-                assigned.rest = Some(fetched.clone());
+            self.bytes += fetched.len();
+            if assigned.rest.is_none() {
+                let records = self.limits.records - self.records.len();
+                let room = Limits { records, bytes: self.limits.bytes.saturating_sub(self.bytes) };
+                self.bytes += assigned.locate_following(&fetched, visible, room, &mut self.records);
             }
-            self.batches.push(FetchedBatch { fetched, from: at });
+            self.runs.push(Run { first: fetched, from: at, end: self.records.len() });
         }
         Ok(())
     }
 
     /// Returns the number of records in the last fetch.
+    #[inline]
     pub(crate) fn len(&self) -> usize {
-        self.entries.len()
+        self.records.len()
     }
 
     /// Returns the total size of the batches in the last fetch.
     #[cfg(feature = "dashboard")]
     pub(crate) fn fetched_bytes(&self) -> usize {
-        self.batches.iter().map(|lent| lent.fetched.len()).sum()
+        self.bytes
+    }
+
+    /// Returns the run of records at `index` in the last fetch.
+    pub(crate) fn run(&self, index: usize) -> Option<RunView<'_>> {
+        let Run { first, from, end } = self.runs.get(index)?;
+        let start = index.checked_sub(1).map_or(0, |previous| self.runs[previous].end);
+        let Assigned { topic, partition, .. } = &self.assigned[*from];
+        Some(RunView { topic, partition, records: &self.records[start..*end], buffer: first.buffer(), first })
     }
 
     /// Returns the record at `index` in the last fetch, with its topic and partition.
+    #[cfg(feature = "dashboard")]
     pub(crate) fn record(&self, index: usize) -> Option<(RecordView<'_>, &Topic, PartitionId)> {
-        let entry = self.entries.get(index)?;
-        let lent = &self.batches[entry.batch as usize];
-        let assigned = &self.assigned[lent.from];
-        Some((entry.view(lent.fetched.bytes()), &assigned.topic, assigned.partition.name().partition))
-    }
-
-    /// Returns an owned handle to the record at `index` in the last fetch. The handle stays valid after the next fetch.
-    pub(crate) fn pin_record(&self, index: usize) -> Option<PinnedRecord> {
-        let entry = *self.entries.get(index)?;
-        Some(PinnedRecord { fetched: self.batches[entry.batch as usize].fetched.clone(), entry })
+        let run = self.run(self.runs.partition_point(|run| run.end <= index))?;
+        Some((self.records[index].view(run.buffer), run.topic, run.partition.name().partition))
     }
 
     /// Returns the corrupt ranges that the last fetch skipped.
@@ -449,9 +540,8 @@ impl Fetcher {
 
     /// Rewinds a partition to an offset that was read earlier. If retention has deleted that offset, the next fetch
     /// fails.
-    pub(crate) fn rewind_to(&mut self, place: TopicIdPartition, offset: Offset) {
-        let place_of = |assigned: &Assigned| (assigned.topic.id(), assigned.partition.name().partition);
-        if let Some(assigned) = self.assigned.iter_mut().find(|assigned| place_of(assigned) == place)
+    pub(crate) fn rewind_to(&mut self, partition: &TopicPartition, offset: Offset) {
+        if let Ok(assigned) = self.find_mut(partition)
             && assigned.position != offset
         {
             assigned.position = offset;
@@ -554,20 +644,21 @@ impl Fetcher {
     }
 
     fn find(&self, partition: &TopicPartition) -> Option<&Assigned> {
-        self.assigned.iter().find(|assigned| assigned.partition.name() == partition)
+        self.indexes.get(partition).map(|at| &self.assigned[*at])
     }
 
     fn find_mut(&mut self, partition: &TopicPartition) -> Result<&mut Assigned> {
-        let found = self.assigned.iter_mut().find(|assigned| assigned.partition.name() == partition);
+        let found = self.indexes.get(partition).map(|at| &mut self.assigned[*at]);
         found.ok_or_else(|| not_assigned(partition))
     }
 
     /// Rewinds the positions, so that the next poll returns the records of the last fetch again.
     pub(crate) fn rewind_last_fetch(&mut self) {
         // Iterate in reverse, so that each partition ends up at the offset of its first record.
-        for entry in self.entries.iter().rev() {
-            let assigned = &mut self.assigned[self.batches[entry.batch as usize].from];
-            (assigned.position, assigned.rest) = (entry.offset, None);
+        for (index, run) in self.runs.iter().enumerate().rev() {
+            let start = index.checked_sub(1).map_or(0, |previous| self.runs[previous].end);
+            let assigned = &mut self.assigned[run.from];
+            (assigned.position, assigned.rest) = (self.records[start].offset, None);
         }
         for at in &self.touched {
             let assigned = &mut self.assigned[*at];
@@ -580,44 +671,15 @@ fn not_assigned(partition: &TopicPartition) -> Error {
     Error::NotAssigned { partition: partition.clone() }
 }
 
-/// Appends to `entries` the location of each record in `fetched` from the consumer's position on, up to `room` records,
-/// and advances the position past them. `batch` is the index of `fetched` among the current poll's batches.
-fn index_records(
-    assigned: &mut Assigned,
-    fetched: &mut Fetched,
-    batch: u32,
-    room: usize,
-    entries: &mut Vec<Entry>,
-) -> Result<()> {
-    let log = assigned.partition.log();
-    fetched.inflate().map_err(|error| log.unreadable(fetched, error))?;
-    let before = (entries.len(), assigned.position);
-    let whole = fetched.bytes();
-    for record in fetched.batch()?.records_from(assigned.position).take(room) {
-        let record = match record {
-            Ok(record) => record,
-            Err(error) => {
-                (_, assigned.position) = before;
-                entries.truncate(before.0);
-                return Err(log.unreadable(fetched, error));
-            }
-        };
-        entries.push(Entry {
-            offset: record.offset,
-            timestamp: record.timestamp,
-            batch,
-            headers_count: record.headers.count,
-            key: ByteRange::of(record.key, whole),
-            value: ByteRange::of(record.value, whole),
-            headers: ByteRange::of(Some(record.headers.bytes), whole),
-        });
-        assigned.position = record.offset + 1;
-    }
-    if entries.len() - before.0 < room {
-        // The batch is exhausted. After compaction, its end offset can be well past its last record.
-        assigned.position = fetched.end_offset();
-    }
-    Ok(())
+/// Returns how far ahead of its records to prefetch while a batch of `batch_len` bytes is parsed. `available` is the number
+/// of readable bytes from the batch's start.
+///
+/// Verifying a checksum waits for memory, and parsing does not, so the next batch is loaded while this one is parsed. A
+/// reader near the end of the log prefetches nothing new: it would take cache lines from the appender.
+#[inline]
+fn prefetch_distance(batch_len: usize, available: usize) -> usize {
+    let distance = batch_len.max(2 << 10);
+    if batch_len + distance <= available { distance } else { 0 }
 }
 
 #[cfg(test)]

@@ -3,10 +3,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::batch::decode::Progress;
+use crate::batch::locate::{RecordLocation, Wanted};
 use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
 use crate::common::error::{Error, Result};
-use crate::common::record::{RawHeaders, RecordView};
+use crate::common::record::RecordView;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::filter::ReadCommittedFilter;
 use crate::log::{Cursor, Fetched, Log};
@@ -16,66 +18,21 @@ use crate::log::{Cursor, Fetched, Log};
 pub(crate) struct JobRecord {
     /// The record batch that contains this record, shared with the batch's other records.
     fetched: Arc<Fetched>,
-    offset: Offset,
-    timestamp: Timestamp,
-    key: Option<ByteRange>,
-    value: Option<ByteRange>,
-    headers_count: u32,
-    headers: ByteRange,
-}
-
-/// A byte range within a batch.
-#[derive(Clone, Copy, Debug)]
-struct ByteRange {
-    start: u32,
-    len: u32,
-}
-
-impl ByteRange {
-    fn of(part: &[u8], whole: &[u8]) -> Self {
-        // Both are addresses within one batch, which is at most 1 GiB.
-        let start = part.as_ptr().addr().saturating_sub(whole.as_ptr().addr()) as u32;
-        Self { start, len: part.len() as u32 }
-    }
-
-    fn get(self, whole: &[u8]) -> &[u8] {
-        let start = self.start as usize;
-        whole.get(start..start + self.len as usize).unwrap_or_default()
-    }
+    location: RecordLocation,
 }
 
 impl JobRecord {
-    fn of(record: &RecordView<'_>, fetched: &Arc<Fetched>) -> Self {
-        let whole = fetched.bytes();
-        Self {
-            fetched: Arc::clone(fetched),
-            offset: record.offset,
-            timestamp: record.timestamp,
-            key: record.key.map(|key| ByteRange::of(key, whole)),
-            value: record.value.map(|value| ByteRange::of(value, whole)),
-            headers_count: record.headers.count,
-            headers: ByteRange::of(record.headers.bytes, whole),
-        }
-    }
-
     /// Returns the record, borrowed from its batch.
     pub(crate) fn view(&self) -> RecordView<'_> {
-        let whole = self.fetched.bytes();
-        RecordView {
-            offset: self.offset,
-            timestamp: self.timestamp,
-            key: self.key.map(|key| key.get(whole)),
-            value: self.value.map(|value| value.get(whole)),
-            headers: RawHeaders { count: self.headers_count, bytes: self.headers.get(whole) },
-        }
+        self.location.view(self.fetched.bytes())
     }
 
     pub(crate) fn offset(&self) -> Offset {
-        self.offset
+        self.location.offset
     }
 
     pub(crate) fn timestamp(&self) -> Timestamp {
-        self.timestamp
+        self.location.timestamp
     }
 }
 
@@ -87,8 +44,8 @@ pub(crate) struct Reader {
     /// The offset ranges skipped since the last call to [`take_skipped`](Self::take_skipped), each with the reason.
     skipped: Vec<(Range<Offset>, &'static str)>,
     position: Offset,
-    /// A fetched batch that still has unread records.
-    rest: Option<Arc<Fetched>>,
+    /// A fetched batch that still has unread records, and where they start.
+    rest: Option<(Arc<Fetched>, Progress)>,
 }
 
 /// The alert reason for jobs that are skipped because they are before the log start.
@@ -134,17 +91,10 @@ impl Reader {
     /// # Errors
     /// As [`Cursor::next`]. The position is unchanged after an error.
     pub(crate) fn read(&mut self, max: usize) -> Result<Read> {
-        let fetched = match self.rest.take() {
-            Some(rest) => Some(rest),
-            None => self.fetch_plain()?,
+        let records = match self.rest.take() {
+            Some((rest, progress)) => self.read_batch(rest, Some(progress), max)?,
+            None => self.fetch_plain()?.map_or(Ok(Vec::new()), |fetched| self.read_batch(fetched, None, max))?,
         };
-        let mut records = Vec::new();
-        if let Some(fetched) = fetched {
-            self.read_batch(&fetched, max, &mut records)?;
-            if self.position < fetched.end_offset() {
-                self.rest = Some(fetched);
-            }
-        }
         Ok(Read { records, position: self.position })
     }
 
@@ -191,21 +141,22 @@ impl Reader {
         }
     }
 
-    fn read_batch(&mut self, fetched: &Arc<Fetched>, max: usize, records: &mut Vec<JobRecord>) -> Result<()> {
-        let from = self.position;
-        for record in fetched.batch()?.records_from(from).take(max) {
-            match record {
-                Ok(record) => records.push(JobRecord::of(&record, fetched)),
-                Err(error) => {
-                    self.cursor.seek(from);
-                    return Err(self.partition.log().unreadable(fetched, error));
-                }
-            }
+    /// Reads up to `max` records of `fetched`. `progress` is where an earlier read stopped in this batch.
+    fn read_batch(&mut self, fetched: Arc<Fetched>, progress: Option<Progress>, max: usize) -> Result<Vec<JobRecord>> {
+        let (batch, mut found) = (fetched.batch()?, Vec::new());
+        let wanted = Wanted { from: self.position, max, shift: 0 };
+        let progress =
+            batch.locate(progress.unwrap_or(batch.start()), wanted, &mut found, |_| ()).map_err(|error| {
+                self.cursor.seek(self.position);
+                self.partition.log().unreadable(&fetched, error)
+            })?;
+        let records = found.iter().map(|it| JobRecord { fetched: Arc::clone(&fetched), location: *it }).collect();
+        match found.last().filter(|_| !progress.is_done()) {
+            Some(last) => (self.position, self.rest) = (last.offset + 1, Some((fetched, progress))),
+            // After compaction, the batch's end offset can be past its last record.
+            None => self.position = fetched.end_offset(),
         }
-        // If fewer than `max` records were left, move to the batch's end offset, which can be past its last record.
-        let last = records.last().filter(|_| records.len() >= max);
-        self.position = last.map_or(fetched.end_offset(), |last| last.offset + 1);
-        Ok(())
+        Ok(records)
     }
 
     /// Returns whether the log must be fsynced before this reader can continue: it has read all durable records, and

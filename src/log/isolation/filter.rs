@@ -52,6 +52,17 @@ impl ReadCommittedFilter {
         next
     }
 
+    /// Returns whether every batch outside a transaction would be delivered now. The reader may then take such batches
+    /// from the cursor itself, and must call [`passed_to`](Self::passed_to) afterwards.
+    pub(crate) fn is_clear(&self) -> bool {
+        self.scan.is_none() && self.blocked.is_none()
+    }
+
+    /// Notes that the reader has moved the cursor to `position` by reading, not by a seek.
+    pub(crate) fn passed_to(&mut self, position: Offset) {
+        self.position = Some(position);
+    }
+
     /// Returns `None` if the reader is not waiting for a transaction marker. Otherwise returns whether the log has new
     /// batches to scan for the marker.
     pub(crate) fn can_unblock(&self, log: &Log, cursor: &Cursor) -> Option<bool> {

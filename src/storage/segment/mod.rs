@@ -154,6 +154,11 @@ impl Segment {
         self.header.base_offset
     }
 
+    /// Returns the random number that tells this segment's frames from stale ones.
+    pub(crate) fn generation(&self) -> u64 {
+        self.header.generation
+    }
+
     /// Returns the file size in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.header.bytes

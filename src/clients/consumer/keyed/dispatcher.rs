@@ -101,8 +101,10 @@ impl<'r, E> Dispatcher<'r, E> {
         let handed_over = self.release_drained();
         let committed = handed_over.and(self.commit_done());
         let state = self.pool.state();
-        for (place, track) in &self.tracks {
-            self.consumer.fetcher.rewind_to(*place, state.schedule.committable_offset(*track));
+        for track in self.tracks.values() {
+            self.consumer
+                .fetcher
+                .rewind_to(self.progress[*track].partition.name(), state.schedule.committable_offset(*track));
         }
         drop(state);
         (committed, self.skipped)
@@ -206,21 +208,16 @@ impl<'r, E> Dispatcher<'r, E> {
         self.skipped.extend_from_slice(fetcher.skipped());
         let touched = fetcher.fetched_offsets();
         let mut state = self.pool.state();
-        for index in 0..fetcher.len() {
-            let (record, topic, partition) = fetcher.record(index).expect("the index is within the last fetch");
-            let place = (topic.id(), partition);
-            let track = *self.tracks.entry(place).or_insert_with(|| {
-                let touched = touched
-                    .iter()
-                    .find(|done| done.partition_key() == place)
-                    .expect("the last fetch read this partition");
-                let partition = Arc::clone(&touched.partition);
-                self.progress.push(PartitionProgress { topic: place.0, partition, committed: record.offset() });
-                state.schedule.add_track(record.offset())
+        for run in (0..).map_while(|index| fetcher.run(index)) {
+            let (topic, first) = (run.topic.id(), run.records[0].offset);
+            let track = *self.tracks.entry((topic, run.partition.name().partition)).or_insert_with(|| {
+                self.progress.push(PartitionProgress { topic, partition: Arc::clone(run.partition), committed: first });
+                state.schedule.add_track(first)
             });
-            let held = fetcher.pin_record(index).expect("the index is within the last fetch");
-            let work = Work { held, partition: Arc::clone(&self.progress[track].partition) };
-            state.schedule.add(track, record.offset(), record.key(), work);
+            for location in run.records {
+                let work = Work { held: run.pin(*location), partition: Arc::clone(run.partition) };
+                state.schedule.add(track, location.offset, location.view(run.buffer).key(), work);
+            }
         }
         for PartitionOffset { topic, partition, offset } in touched {
             // A partition without records has no track yet. Its skipped offsets are committed with its first record.
