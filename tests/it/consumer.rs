@@ -368,3 +368,77 @@ fn slow_consumer_does_not_block_producer() {
     assert_eq!(slow.lag(), 20_000);
     assert_eq!(drain(&mut slow).into_iter().map(|record| record.value).collect::<Vec<_>>(), numbered(0..20_000));
 }
+
+#[test]
+fn polls_return_every_field_whatever_the_batch_sizes_and_limits() {
+    let broker = Broker::in_memory().expect("a broker");
+    let topic = small_topic(&broker, "t");
+    let bytes = [7; 9000];
+    let record = |number: usize| {
+        // Lengths and timestamp deltas take one to three bytes.
+        let field = &bytes[..[0, 5, 63, 64, 100, 9000, 1][number % 7]];
+        let record = match number % 5 {
+            0 => Record::tombstone(field),
+            1 => Record::new("v").key(field),
+            2 => Record::new(field).header("h", "1").header("h", "2"),
+            _ => Record::new(field),
+        };
+        record.timestamp(Timestamp([5, 4, 900, 1 << 30][number % 4]))
+    };
+    let (sent, mut producer) = (Vec::from_iter((0..140).map(record)), unsynced_producer(&topic));
+    for records in sent.chunks(20) {
+        for range in [0..1, 1..2, 2..5, 5..6, 6..20] {
+            producer.send_batch(&records[range]).expect("sent");
+        }
+    }
+    for (limit, start) in [(1, 0), (4, 3), (20, 0), (500, 9)] {
+        let mut consumer = topic.consumer(Start::Offset(start)).max_poll_records(limit).build().expect("a consumer");
+        let mut next = start;
+        while let Some(batch) = consumer.poll(Duration::ZERO).expect("a poll") {
+            assert_eq!(batch.iter().len(), limit.min(sent.len() - next as usize));
+            for record in &batch {
+                assert_eq!(
+                    (record.offset(), record.to_owned_record().as_record()),
+                    (next, sent[next as usize].clone())
+                );
+                next += 1;
+            }
+        }
+        assert_eq!(next, 140);
+    }
+}
+
+#[test]
+fn readers_of_many_partitions_wait_for_them_together() {
+    const PARTITIONS: usize = 16;
+    let fs = simulated_fs();
+    let broker = open_on(&fs);
+    let topic = broker.topic("t").partitions(PARTITIONS as u32).create().expect("a topic");
+    let records = Vec::from_iter((0..PARTITIONS as u32).map(|partition| Record::new("v").partition(partition)));
+    let mut producer = unsynced_producer(&topic);
+    let mut check = |what: &str, work: &mut dyn FnMut()| {
+        // The first rounds create files.
+        let fsyncs = [(); 2].map(|()| {
+            producer.send_batch(&records).expect("sent");
+            let before = fs.operations_of(OpKind::SyncData);
+            work();
+            fs.operations_of(OpKind::SyncData) - before
+        });
+        assert!((1..=4).contains(&fsyncs[1]), "{what} took {fsyncs:?} fsyncs for {PARTITIONS} partitions");
+    };
+
+    let mut consumer = broker.consumer("g", Start::Earliest).topics(["t"]).build().expect("a consumer");
+    check("a commit", &mut || consumer.poll(Duration::ZERO).expect("a poll").expect("records").commit().expect("done"));
+    check("an async commit", &mut || {
+        block_on(consumer.poll(Duration::ZERO).expect("a poll").expect("records").commit_async()).expect("done");
+    });
+    let mut groups = ["a", "b"].into_iter();
+    check("a start at the end", &mut || {
+        let group = groups.next().expect("two rounds");
+        broker.consumer(group, Start::Latest).topics(["t"]).build().expect("a consumer");
+    });
+    let (queue, mut jobs) = (broker.queue("q").topic("t").build().expect("a queue"), Vec::new());
+    jobs.extend(queue.take_batch(1000, Duration::ZERO).expect("jobs"));
+    check("a take", &mut || jobs.extend(queue.take_batch(1000, Duration::ZERO).expect("jobs")));
+    assert_eq!(jobs.len(), 8 * PARTITIONS);
+}

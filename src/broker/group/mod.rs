@@ -40,6 +40,7 @@ use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdmin
 use crate::broker::group::remote::client::{GroupTransport, RemoteMember};
 use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::restored::Restored;
+use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::store::{MembershipStore, not_coordinator};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::Changelog;
@@ -212,6 +213,20 @@ impl GroupCoordinator {
         match self.offsets_if_any() {
             Err(Error::NotCoordinator { .. }) => Offsets::follow(&self.registry).map(|offsets| Some(Arc::new(offsets))),
             known => known,
+        }
+    }
+
+    /// Returns where `group` should resume in partitions that have no committed offset, for example because the offset
+    /// expired. Includes only the positions that this broker knows.
+    ///
+    /// # Errors
+    /// The error from reading the offsets topic. A caller that ignored it would take a returning group for a new one.
+    pub(crate) fn resume_points(&self, group: &str) -> Result<ResumePoints> {
+        match self.read_only_offsets() {
+            Ok(Some(offsets)) => Ok(offsets.resume_points(group)),
+            // There is no offsets topic yet, or this is a cluster client, which has no copy of it.
+            Ok(None) | Err(Error::UnknownTopic { .. } | Error::Unsupported { .. }) => Ok(ResumePoints::default()),
+            Err(error) => Err(error),
         }
     }
 

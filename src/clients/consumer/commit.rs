@@ -10,6 +10,7 @@ use crate::broker::partition::Partition;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId};
+use crate::log::sync_many::{request_sync, sync_all};
 use crate::log::until_durable::until_durable;
 
 /// An offset to commit for one partition.
@@ -48,9 +49,11 @@ impl Committer {
     /// member (the other partitions are committed). After a storage error the committed offsets are unchanged, unless
     /// only the fsync failed, in which case the commit may have taken effect.
     pub(crate) fn commit(&self, done: &[PartitionOffset]) -> Result<()> {
+        let ends: Vec<_> = done.iter().map(|done| (done.partition.log(), done.offset)).collect();
+        let synced = if seeded_bug!("commit_before_data") { vec![Ok(()); ends.len()] } else { sync_all(&ends) };
         let mut there = Vec::with_capacity(done.len());
-        for done in done {
-            if seeded_bug!("commit_before_data") || topic_exists(done.partition.log().sync_to(done.offset))? {
+        for (done, synced) in done.iter().zip(synced) {
+            if topic_exists(synced)? {
                 there.push(done);
             }
         }
@@ -60,6 +63,8 @@ impl Committer {
 
     /// Commits the offsets asynchronously; see [`commit`](Self::commit).
     pub(crate) async fn commit_async(&self, done: &[PartitionOffset]) -> Result<()> {
+        let ends: Vec<_> = done.iter().map(|done| (done.partition.log(), done.offset)).collect();
+        request_sync(ends.iter().filter(|(log, end)| log.durable_end() < *end).map(|(log, _)| *log));
         let mut there = Vec::with_capacity(done.len());
         for done in done {
             if topic_exists(until_durable(done.partition.log(), done.offset).await)? {

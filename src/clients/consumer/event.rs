@@ -67,11 +67,15 @@ pub enum Event<'a> {
 pub struct Revoked {
     committer: Committer,
     left: Vec<PartitionOffset>,
+    /// The indexes in `left`, sorted by partition name.
+    by_name: Vec<usize>,
 }
 
 impl Revoked {
     pub(crate) fn new(committer: Committer, left: Vec<PartitionOffset>) -> Self {
-        Self { committer, left }
+        let mut by_name = Vec::from_iter(0..left.len());
+        by_name.sort_by_key(|at| left[*at].partition.name());
+        Self { committer, left, by_name }
     }
 
     /// Returns the revoked partitions, each with the offset after the last record that was polled.
@@ -118,8 +122,8 @@ impl Revoked {
     }
 
     fn prepare_commit(&self, partition: &TopicPartition, offset: Offset) -> Result<PartitionOffset> {
-        let left = self.left.iter().find(|left| left.partition.name() == partition);
-        let left = left.ok_or_else(|| Error::NotAssigned { partition: partition.clone() })?;
+        let found = self.by_name.binary_search_by_key(&partition, |at| self.left[*at].partition.name());
+        let left = &self.left[self.by_name[found.map_err(|_| Error::NotAssigned { partition: partition.clone() })?]];
         if offset > left.offset {
             return Err(Error::CommitAhead { partition: partition.clone(), offset, position: left.offset });
         }

@@ -22,6 +22,7 @@ use crate::log::isolation::filter::ReadCommittedFilter;
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::log::{Cursor, Fetched};
 use crate::platform::time::Deadline;
+use crate::ring::Notify;
 use crate::storage::mmap::prefetch;
 
 /// The maximum number of partitions that one poll returns records from, and that keep their segment mapped between polls.
@@ -42,6 +43,8 @@ pub(crate) struct Fetcher {
     indexes: BTreeMap<TopicPartition, usize>,
     /// The number of assigned partitions that have `keeps_map` set.
     mapped: usize,
+    /// [`MAPPED_MAX`], except in tests.
+    mapped_max: usize,
     visibility: Visibility,
     limits: Limits,
     isolation_level: IsolationLevel,
@@ -250,6 +253,7 @@ impl Fetcher {
             assigned: Vec::new(),
             indexes: BTreeMap::new(),
             mapped: 0,
+            mapped_max: MAPPED_MAX,
             visibility,
             limits,
             isolation_level: IsolationLevel::ReadUncommitted,
@@ -349,9 +353,9 @@ impl Fetcher {
         self.visibility
     }
 
-    /// Returns the assigned partitions, so that the consumer can wait for their notifications.
-    pub(crate) fn partitions(&self) -> Vec<Arc<Partition>> {
-        self.assigned.iter().map(|assigned| Arc::clone(&assigned.partition)).collect()
+    /// Returns the notifiers that signal new records in the assigned partitions.
+    pub(crate) fn notifiers(&self) -> impl Iterator<Item = &Notify> {
+        self.assigned.iter().map(|assigned| assigned.partition.visibility_notify(self.visibility))
     }
 
     /// Returns whether a fetch may find records or report that a topic is closed.
@@ -399,7 +403,7 @@ impl Fetcher {
             let assigned = &mut self.assigned[at];
             assigned.record_bytes_read();
             self.mapped -= usize::from(assigned.keeps_map);
-            assigned.keep_or_release_map(self.mapped < MAPPED_MAX);
+            assigned.keep_or_release_map(self.mapped < self.mapped_max);
             self.mapped += usize::from(assigned.keeps_map);
             if let Err(error) = fetched {
                 // Return the records of other partitions first. The next fetch starts at this partition and hits the
@@ -410,7 +414,7 @@ impl Fetcher {
                 self.next_partition = at;
                 break;
             }
-            if self.is_full() || self.touched.len() >= MAPPED_MAX {
+            if self.is_full() || self.touched.len() >= self.mapped_max {
                 break;
             }
         }
@@ -701,6 +705,49 @@ mod tests {
         assert!(fetcher.fetch().expect("the remaining topic's records are returned first"));
         assert_eq!(fetcher.len(), 1);
         assert!(matches!(fetcher.fetch(), Err(Error::TopicDeleted { .. })));
+    }
+
+    #[test]
+    fn fetcher_maps_a_bounded_number_of_segments_and_none_when_it_has_caught_up() {
+        let broker = Broker::in_memory().expect("a broker");
+        let topic = broker.topic("t").partitions(5).create().expect("a topic");
+        let mut producer = topic.producer().expect("a producer");
+        for partition in (0..5).chain(0..5) {
+            producer.send_batch(&vec![Record::new("v").partition(partition); 3]).expect("sent");
+        }
+        for records in [2, 3, 100] {
+            let limits = Limits { records, bytes: 1 << 20 };
+            let mut fetcher = Fetcher { mapped_max: 2, ..Fetcher::new(Visibility::default(), limits) };
+            (0..5).for_each(|partition| fetcher.assign(&topic, partition, 0).expect("there"));
+            let holding = |fetcher: &Fetcher| {
+                fetcher.assigned.iter().filter(|it| it.cursor.holds_segment() || it.rest.is_some()).count()
+            };
+            let mut offsets = vec![Vec::new(); 5];
+            while fetcher.fetch().expect("fetched") {
+                assert!(holding(&fetcher) <= 2 && fetcher.touched.len() <= 2, "{records} records per poll");
+                for run in (0..).map_while(|index| fetcher.run(index)) {
+                    offsets[run.partition.name().partition as usize].extend(run.records.iter().map(|it| it.offset));
+                }
+            }
+            assert_eq!((offsets, holding(&fetcher), fetcher.mapped), (vec![Vec::from_iter(0..6); 5], 0, 0));
+        }
+    }
+
+    #[test]
+    fn small_batches_of_one_segment_share_a_run() {
+        let broker = Broker::in_memory().expect("a broker");
+        let topic = broker.topic("t").create().expect("a topic");
+        let mut producer = topic.producer().expect("a producer");
+        (0..10).for_each(|_| _ = producer.send(Record::new("v")).expect("sent"));
+        for isolation_level in [IsolationLevel::ReadUncommitted, IsolationLevel::ReadCommitted] {
+            let limits = Limits { records: 8, bytes: 1 << 20 };
+            let mut fetcher = Fetcher { isolation_level, ..Fetcher::new(Visibility::default(), limits) };
+            fetcher.assign(&topic, 0, 0).expect("there");
+            for records in [8, 2] {
+                assert!(fetcher.fetch().expect("fetched"));
+                assert_eq!((fetcher.len(), fetcher.runs.len()), (records, 1));
+            }
+        }
     }
 
     #[test]

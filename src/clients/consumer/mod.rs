@@ -10,6 +10,8 @@ pub(crate) mod atomic;
 pub(crate) mod event;
 pub(crate) mod builder;
 pub(crate) mod keyed;
+#[cfg(test)]
+mod tests;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -43,6 +45,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicName, TopicPartition};
 use crate::log::alert::Alert;
 use crate::log::isolation::IsolationLevel;
+use crate::log::sync_many::sync_all;
 use crate::platform::time::Deadline;
 use crate::ring::{Notify, Waiting, arm_all, wait_any};
 
@@ -123,20 +126,6 @@ enum Change {
 impl JoinedGroup {
     fn member(&self) -> &Arc<Membership> {
         &self.committer.member
-    }
-
-    /// Returns where the group should resume in partitions that have no committed offset, for example because the
-    /// offset expired. Includes only the positions that this broker knows.
-    ///
-    /// # Errors
-    /// The error from reading the offsets log.
-    fn resume_points(&self) -> Result<ResumePoints> {
-        match self.groups.read_only_offsets() {
-            Ok(Some(offsets)) => Ok(offsets.resume_points(&self.spec.name)),
-            // There is no offsets log yet, or this is a cluster client, which has no copy of it.
-            Ok(None) | Err(Error::UnknownTopic { .. } | Error::Unsupported { .. }) => Ok(ResumePoints::default()),
-            Err(error) => Err(error),
-        }
     }
 
     /// Returns the offset at which the group starts in a partition without a committed offset. `offset` is the
@@ -477,9 +466,7 @@ impl Consumer {
         // Merge the pending events. A partition whose assignment was never reported is not reported as lost either.
         for change in std::mem::take(&mut self.changes) {
             match change {
-                Change::Assigned(partitions) => {
-                    lost.retain(|lost| partitions.iter().all(|(partition, _)| partition != lost));
-                }
+                Change::Assigned(partitions) => partitions.iter().for_each(|(partition, _)| _ = lost.remove(partition)),
                 Change::Revoked(revoked) => lost.extend(revoked.positions().map(|(partition, _)| partition.clone())),
                 Change::Lost(partitions) => lost.extend(partitions),
                 unopened @ Change::Unopened(..) => self.changes.push_back(unopened),
@@ -497,6 +484,7 @@ impl Consumer {
     /// Determines the start offset of each newly assigned partition, and starts reading there. After an error, the
     /// remaining partitions are retried at the next poll.
     fn init_positions(&mut self) -> Result<()> {
+        self.sync_latest_starts();
         let mut assigned = Vec::new();
         let mut placed = Ok(());
         let resume_points = OnceCell::new();
@@ -518,6 +506,20 @@ impl Consumer {
             self.changes.push_back(Change::Assigned(assigned));
         }
         placed
+    }
+
+    /// Makes the records durable in all newly assigned partitions in which the group is going to start at the end.
+    /// [`JoinedGroup::begin_at`] needs that, and would otherwise wait for one partition after another.
+    fn sync_latest_starts(&self) {
+        let Some(joined) = self.joined.as_ref().filter(|_| self.start == Start::Latest && self.granted.len() > 1)
+        else {
+            return;
+        };
+        let uncommitted = self.granted.iter().filter(|place| joined.member().committed(**place).is_none());
+        let partitions = uncommitted.filter_map(|(topic, at)| self.subscription.topic(*topic)?.partition(*at).ok());
+        let ends: Vec<_> = partitions.map(|it| (it.log(), it.log().visible_end(self.fetcher.visibility()))).collect();
+        // `begin_at` handles a partition that has failed.
+        sync_all(&ends);
     }
 
     fn assign(
@@ -543,7 +545,8 @@ impl Consumer {
                 (None, Start::Offset(offset)) if log.check_offset(offset).is_err() => offset,
                 (None, _) => {
                     let begin = || {
-                        let resume = match resume_points.get_or_init(|| joined.resume_points()) {
+                        let resume = match resume_points.get_or_init(|| joined.groups.resume_points(&joined.spec.name))
+                        {
                             Ok(points) => points.of(place),
                             // Starting at the end could skip records that a returning group has not read.
                             Err(error) if self.start == Start::Latest => return Err(error.clone()),
@@ -569,15 +572,18 @@ impl Consumer {
     /// Blocks until there may be new records, or a change to the consumer's assignment or topics. Returns `false` if
     /// `deadline` passed without either.
     fn wait(&self, deadline: Deadline) -> bool {
-        let waits = self.joined.as_ref().map(|joined| joined.member().wait());
-        let partitions = self.fetcher.partitions();
-        let news: Vec<&Notify> = self.notifiers(&partitions).collect();
+        self.wait_or(deadline, true, &[], || false)
+    }
+
+    /// Blocks like [`wait`](Self::wait), but also until `is_done` returns `true`, which the notifiers `others` signal. New
+    /// records end the wait only if `wants_records` is set.
+    fn wait_or(&self, deadline: Deadline, wants_records: bool, others: &[&Notify], is_done: impl Fn() -> bool) -> bool {
+        let _waits = self.joined.as_ref().map(|joined| joined.member().wait());
+        let news: Vec<&Notify> = self.notifiers(wants_records).chain(others.iter().copied()).collect();
         let group = self.joined.as_ref().map_or_else(Deadline::never, |joined| joined.member().deadline());
         let quota = self.fetcher.throttled().map_or_else(Deadline::never, |(_, left)| Deadline::after(left));
-        let has_news =
-            wait_any(&news, deadline.earlier(group).earlier(quota), || self.is_ready().then_some(())).is_some();
-        drop(waits);
-        has_news || deadline.left().is_some()
+        let has_news = || (wants_records && self.fetcher.is_ready() || self.has_changes() || is_done()).then_some(());
+        wait_any(&news, deadline.earlier(group).earlier(quota), has_news).is_some() || deadline.left().is_some()
     }
 
     async fn wait_async(&self) {
@@ -588,35 +594,22 @@ impl Consumer {
         if let Some((limiter, left)) = self.fetcher.throttled() {
             self.fetcher.wake_after(left, limiter);
         }
-        let partitions = self.fetcher.partitions();
-        let mut waiting: Vec<_> = self.notifiers(&partitions).map(Waiting::new).collect();
+        let mut waiting: Vec<_> = self.notifiers(true).map(Waiting::new).collect();
         poll_fn(|cx| {
             arm_all(&mut waiting, cx.waker());
-            if self.is_ready() { Poll::Ready(()) } else { Poll::Pending }
+            if self.fetcher.is_ready() || self.has_changes() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
 
-    /// Returns the notifiers that can wake this consumer: those of its partitions, its group, the topic registry and
-    /// its quota manager.
-    fn notifiers<'a>(
-        &'a self,
-        partitions: &'a [Arc<crate::broker::partition::Partition>],
-    ) -> impl Iterator<Item = &'a Notify> {
-        let visibility = self.fetcher.visibility();
+    /// Returns the notifiers that can wake this consumer: those of its group, the topic registry and its quota manager,
+    /// and those of its partitions if it `wants_records`.
+    fn notifiers(&self, wants_records: bool) -> impl Iterator<Item = &Notify> {
+        let partitions = wants_records.then(|| self.fetcher.notifiers()).into_iter().flatten();
         let group = self.joined.iter().map(|joined| joined.member().changed());
         let registry = self.registry.iter().map(|registry| registry.changed());
         let quota = self.fetcher.throttled().into_iter().map(|(limiter, _)| limiter.wakeup());
-        partitions
-            .iter()
-            .map(move |partition| partition.visibility_notify(visibility))
-            .chain(group)
-            .chain(registry)
-            .chain(quota)
-    }
-
-    fn is_ready(&self) -> bool {
-        self.fetcher.is_ready() || self.has_changes()
+        partitions.chain(group).chain(registry).chain(quota)
     }
 
     /// Returns whether the consumer's group or the broker's set of topics has changed since the consumer last updated

@@ -32,12 +32,14 @@ pub(crate) struct Subscription {
     seen: Option<(u64, u64)>,
     /// The currently subscribed topics, in the order in which they were added.
     topics: Vec<Topic>,
+    /// Each subscribed topic's index in `topics`.
+    ranks: BTreeMap<TopicId, usize>,
     /// The ID and partition count of each subscribed topic as of the last call to `refresh`, which compares them to
     /// detect added or removed partitions.
     shape: Vec<(TopicId, PartitionId)>,
     /// The ID and partition count of each subscribed topic when the consumer was created. Used to recognize partitions
     /// that were added later.
-    first_shape: Option<Vec<(TopicId, PartitionId)>>,
+    first_shape: Option<BTreeMap<TopicId, PartitionId>>,
     /// Topics that match a predicate but cannot be opened, with their errors.
     unopened: BTreeMap<TopicName, Error>,
     /// Topics that match a predicate but cannot be opened, and whose error has not yet been reported to the application.
@@ -94,6 +96,7 @@ impl Subscription {
 
     fn add(&mut self, topic: Topic) {
         if self.topic(topic.id()).is_none() {
+            self.ranks.insert(topic.id(), self.topics.len());
             self.topics.push(topic);
         }
     }
@@ -118,8 +121,10 @@ impl Subscription {
             return Ok(false);
         }
         // Build the new state separately. If an error left `self` half updated, the next refresh would miss the change.
-        let mut found = Self { topics: self.topics.clone(), ..Self::default() };
-        found.topics.retain(|topic| !is_gone(topic) && (self.is_named(topic) || self.may_read(topic.name())));
+        let mut found = Self::default();
+        let named: BTreeSet<&str> = self.named.iter().map(Named::name).collect();
+        let is_readable = |topic: &Topic| named.contains(topic.name().as_str()) || self.may_read(topic.name());
+        self.topics.iter().filter(|topic| !is_gone(topic) && is_readable(topic)).for_each(|it| found.add(it.clone()));
         if self.has_rules() {
             for name in registry.names() {
                 // Skip internal topics, whose names start with two underscores.
@@ -136,7 +141,7 @@ impl Subscription {
             }
         }
         self.seen = Some(version);
-        self.topics = found.topics;
+        (self.topics, self.ranks) = (found.topics, found.ranks);
         let news = found.unopened.iter().filter(|(name, _)| !self.unopened.contains_key(*name));
         self.unreported.extend(news.map(|(name, error)| (name.clone(), error.clone())));
         self.unopened = found.unopened;
@@ -146,16 +151,12 @@ impl Subscription {
             retry_at
         });
         let shape: Vec<_> = self.topics.iter().map(|topic| (topic.id(), topic.partition_count())).collect();
-        self.first_shape.get_or_insert_with(|| shape.clone());
+        self.first_shape.get_or_insert_with(|| shape.iter().copied().collect());
         Ok(std::mem::replace(&mut self.shape, shape.clone()) != shape)
     }
 
     fn may_read(&self, name: &TopicName) -> bool {
         self.caller.may(Operation::Read, &Resource::topic(name.as_str()))
-    }
-
-    fn is_named(&self, topic: &Topic) -> bool {
-        self.named.iter().any(|named| named.name() == topic.name().as_str())
     }
 
     /// Checks that the subscription still has a topic or a predicate.
@@ -191,20 +192,17 @@ impl Subscription {
 
     /// Returns the subscribed topic with this ID, if any.
     pub(crate) fn topic(&self, id: TopicId) -> Option<&Topic> {
-        self.topics.iter().find(|topic| topic.id() == id)
+        self.ranks.get(&id).map(|rank| &self.topics[*rank])
     }
 
     /// Returns whether the partition joined the subscription after the consumer was created.
     pub(crate) fn is_new_partition(&self, (topic, partition): TopicIdPartition) -> bool {
-        let was_there = |shape: &Vec<(TopicId, PartitionId)>| {
-            shape.iter().any(|(known, partitions)| *known == topic && partition < *partitions)
-        };
-        self.first_shape.as_ref().is_some_and(|shape| !was_there(shape))
+        self.first_shape.as_ref().is_some_and(|shape| shape.get(&topic).is_none_or(|count| partition >= *count))
     }
 
     /// Returns the topic's index in subscription order.
     pub(crate) fn rank(&self, id: TopicId) -> usize {
-        self.topics.iter().take_while(|topic| topic.id() != id).count()
+        self.ranks.get(&id).copied().unwrap_or(self.topics.len())
     }
 }
 

@@ -288,24 +288,24 @@ impl QueueBuilder {
         // Reserve the group before opening the state store, which another node may still be writing.
         let membership = self.broker.all_groups().take(&self.name)?;
         let table = QueueRegistry::table(opened, &self.broker, &self.name)?;
-        let committed = membership.committed();
-        let resume_points = LazyCell::new(|| {
-            let offsets = self.broker.all_groups().read_only_offsets().ok().flatten();
-            offsets.map(|offsets| offsets.resume_points(&self.name)).unwrap_or_default()
-        });
+        let committed = membership.committed().into_iter();
+        let committed: BTreeMap<_, _> =
+            committed.map(|(place, offset, metadata)| (place, (offset, metadata))).collect();
+        let resume_points = LazyCell::new(|| self.broker.all_groups().resume_points(&self.name));
         let mut taken_over = Vec::new();
         let mut lines = Vec::new();
         for topic in &sources {
             for partition in 0..topic.partition_count() {
                 let row = table.row(&Key { queue: self.name.clone(), topic: topic.id(), partition });
-                let found = committed.iter().find(|(place, ..)| *place == (topic.id(), partition));
-                let committed = found.map(|(_, offset, _)| *offset);
-                if let Some((_, offset, _)) = found.filter(|(_, _, metadata)| metadata != BY_QUEUE) {
+                let found = committed.get(&(topic.id(), partition));
+                let committed = found.map(|(offset, _)| *offset);
+                if let Some((offset, _)) = found.filter(|(_, metadata)| metadata != BY_QUEUE) {
                     table.append(row, &[StateUpdate::Begin(*offset)])?;
                     taken_over.push(Commit { topic: topic.id(), partition, offset: *offset });
                 }
-                let expired = match committed.is_none().then(|| resume_points.of((topic.id(), partition))) {
-                    Some(Some(Start::Offset(offset))) => Some(offset),
+                let points = committed.is_none().then(|| resume_points.as_ref().map_err(Error::clone)).transpose()?;
+                let expired = match points.and_then(|points| points.of((topic.id(), partition))) {
+                    Some(Start::Offset(offset)) => Some(offset),
                     _ => None,
                 };
                 let spec = QueuePartitionSpec {

@@ -13,6 +13,7 @@ use crate::common::config::{Acks, OpenMode, SEGMENT_BYTES_MAX, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, RecordView};
 use crate::common::types::{PartitionId, TopicName, TopicPartition};
+use crate::log::sync_many::sync_all;
 use crate::platform::sync::plain::Mutex;
 
 /// Header with the name of the queue that dead-lettered the job.
@@ -122,11 +123,13 @@ impl DeadLetters {
     pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
         let _one_at_a_time = self.redriving.lock();
         let (opened, table) = (self.opened()?, &self.table);
+        let partitions = (0..).zip(&opened.redriven).map(|(partition, _)| opened.topic.partition(partition));
+        let partitions = partitions.collect::<Result<Vec<_>>>()?;
+        // Sync first: only durable dead letters may be redriven.
+        let ends: Vec<_> = partitions.iter().map(|partition| (partition.log(), partition.log().end())).collect();
         let mut sent = 0;
-        for (partition, row) in (0..).zip(&opened.redriven) {
-            let partition = opened.topic.partition(partition)?;
-            // Sync first: only durable dead letters may be redriven.
-            partition.log().sync_to(partition.log().end())?;
+        for ((partition, row), synced) in partitions.into_iter().zip(&opened.redriven).zip(sync_all(&ends)) {
+            synced?;
             let mut reader = Reader::new(self.registry.context(), Arc::clone(partition), table.saved(*row).base());
             while sent < max {
                 let most = usize::try_from(max - sent).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);

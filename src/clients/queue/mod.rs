@@ -44,6 +44,7 @@ use crate::clients::queue::partition::DeliveryId;
 use crate::clients::queue::shared::Shared;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
+use crate::log::sync_many::request_sync;
 use crate::log::until_durable::until_durable;
 use crate::platform::time::Deadline;
 use crate::ring::{Waiting, wait_any};
@@ -197,10 +198,10 @@ impl Queue {
     /// Waits asynchronously until the records that the queue will deliver next are on disk, so that taking a job
     /// afterwards does not block on an fsync.
     async fn until_durable(&self) -> Result<()> {
-        for line in self.shared.partitions.iter() {
-            if let Some((log, end)) = line.to_be_synced() {
-                until_durable(log, end).await?;
-            }
+        let ends = self.shared.to_be_synced();
+        request_sync(ends.iter().map(|(log, _)| *log));
+        for (log, end) in ends {
+            until_durable(log, end).await?;
         }
         Ok(())
     }
@@ -232,24 +233,25 @@ impl Queue {
     /// the caller must fsync that topic, and the first error that affected only some of the jobs, such as an expired
     /// delivery.
     fn append_acks(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<(Offset, Option<Error>)> {
-        let mut jobs: Vec<Delivery> = jobs.into_iter().collect();
+        let jobs: Vec<Delivery> = jobs.into_iter().collect();
         if jobs.iter().any(|job| !job.is_of(&self.shared)) {
             let limit = format!("every job must come from this queue, {:?}", self.name());
             return Err(Error::InvalidConfig { setting: "jobs", value: "a job from another queue".into(), limit });
         }
-        let mut by_line: BTreeMap<usize, Vec<DeliveryId>> = BTreeMap::new();
-        for place in jobs.iter().map(Delivery::place) {
-            by_line.entry(place.partition_index).or_default().push(place.delivery_id);
+        let mut by_line: BTreeMap<usize, Vec<Delivery>> = BTreeMap::new();
+        for job in jobs {
+            by_line.entry(job.place().partition_index).or_default().push(job);
         }
         let (mut noted_to, mut problem) = (0, None);
-        for (line, answers) in by_line {
+        for (line, mut jobs) in by_line {
+            let answers: Vec<DeliveryId> = jobs.iter().map(|job| job.place().delivery_id).collect();
             match self.shared.ack_partition(line, &answers) {
                 Ok((end, expired)) => {
                     let late =
                         expired.first().map(|late| self.shared.partitions[line].expired(self.name(), late.offset));
                     problem = problem.or(late);
                     noted_to = end.max(noted_to);
-                    jobs.iter_mut().filter(|job| job.place().partition_index == line).for_each(Delivery::set_settled);
+                    jobs.iter_mut().for_each(Delivery::set_settled);
                 }
                 Err(error) => problem = problem.or(Some(error)),
             }

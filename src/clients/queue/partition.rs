@@ -294,8 +294,11 @@ impl QueuePartition {
     /// or `None` if no fsync is needed. An async caller awaits that fsync first, so that [`take`](Self::take) does not
     /// block.
     pub(crate) fn to_be_synced(&self) -> Option<(&Arc<Log>, Offset)> {
-        let jobs = self.jobs.lock();
         let log = self.partition.log();
+        if log.durable_end() >= log.end() {
+            return None;
+        }
+        let jobs = self.jobs.lock();
         let is_waited_for = jobs.state.ready_len() == 0 && jobs.state.len() < self.max_in_flight;
         (is_waited_for && wants_sync(log, jobs.state.next())).then(|| (log, log.end()))
     }

@@ -16,6 +16,8 @@ use crate::clients::queue::state_store::Table;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicName};
+use crate::log::Log;
+use crate::log::sync_many::sync_all;
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicUsize, Ordering};
@@ -138,8 +140,15 @@ impl Shared {
         let mut jobs = Vec::new();
         // Relaxed: the counter only affects fairness.
         let turn = self.next_partition.fetch_add(1, Ordering::Relaxed);
+        let mut may_share_sync = self.partitions.len() > 1;
         for at in 0..self.partitions.len() {
             let line = (turn.wrapping_add(at)) % self.partitions.len();
+            if may_share_sync && self.partitions[line].to_be_synced().is_some() {
+                // This call has to wait for an fsync, so it makes that one serve all partitions. `take` reports a
+                // partition that has failed.
+                may_share_sync = false;
+                sync_all(&self.to_be_synced());
+            }
             match self.partitions[line].take(max - jobs.len(), self.settings.visibility_timeout) {
                 Ok(taken) => jobs.extend(taken.into_iter().map(|taken| Job { partition_index: line, taken })),
                 Err(error) => problem = problem.or(Some(error)),
@@ -162,6 +171,11 @@ impl Shared {
             Some(error) if jobs.is_empty() => Err(error),
             _ => Ok(jobs),
         }
+    }
+
+    /// Returns the logs that must be fsynced before their next jobs can be delivered, each with its end offset.
+    pub(crate) fn to_be_synced(&self) -> Vec<(&Arc<Log>, Offset)> {
+        self.partitions.iter().filter_map(QueuePartition::to_be_synced).collect()
     }
 
     fn is_last(&self, delivery: u32) -> bool {

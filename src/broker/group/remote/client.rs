@@ -223,7 +223,8 @@ impl RemoteMember {
             let _ = self.send(|state| {
                 partitions.iter().for_each(|place| _ = state.granted.remove(place));
                 // A new coordinator may have repeated the revocation.
-                state.revoke.retain(|place| !partitions.contains(place));
+                let released = BTreeSet::from_iter(partitions);
+                state.revoke.retain(|place| !released.contains(place));
                 MemberOp::Release(partitions.to_vec())
             });
         }

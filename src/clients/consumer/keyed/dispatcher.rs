@@ -1,6 +1,6 @@
 //! The dispatcher of `for_each_key`: polls, passes records to the workers, commits, and releases revoked partitions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::broker::group::membership::WaitGuard;
@@ -127,12 +127,12 @@ impl<'r, E> Dispatcher<'r, E> {
                 Change::Assigned(_) | Change::Unopened(..) => {}
                 Change::Revoked(revoked) => {
                     let tracks = self.tracks_of(revoked.positions().map(|(partition, _)| partition));
-                    tracks.iter().for_each(|track| self.pool.state().schedule.end_track(*track));
+                    self.pool.state().schedule.end_tracks(&tracks);
                     self.draining.push(DrainingPartitions { tracks, revoked: Some(revoked) });
                 }
                 Change::Lost(partitions) => {
                     let tracks = self.tracks_of(partitions.iter());
-                    tracks.iter().for_each(|track| self.pool.state().schedule.abandon_track(*track));
+                    self.pool.state().schedule.abandon_tracks(&tracks);
                     self.draining.push(DrainingPartitions { tracks, revoked: None });
                 }
             }
@@ -143,9 +143,9 @@ impl<'r, E> Dispatcher<'r, E> {
     /// Removes `partitions` from the map of assigned partitions, and returns the IDs under which the scheduler tracks
     /// their progress.
     fn tracks_of<'a>(&mut self, partitions: impl Iterator<Item = &'a TopicPartition>) -> Vec<TrackId> {
-        let gone: Vec<_> = partitions.collect();
+        let gone: BTreeSet<_> = partitions.collect();
         let fed = &self.progress;
-        self.tracks.extract_if(.., |_, track| gone.contains(&fed[*track].partition.name())).map(|gone| gone.1).collect()
+        self.tracks.extract_if(.., |_, track| gone.contains(fed[*track].partition.name())).map(|gone| gone.1).collect()
     }
 
     /// Commits and releases the revoked partitions whose started records have all finished.
@@ -178,26 +178,15 @@ impl<'r, E> Dispatcher<'r, E> {
     /// is `false`.
     fn wait(&self, deadline: Deadline, is_known_idle: bool) {
         let Self { consumer, settings, pool, draining: leaving, .. } = self;
-        let waits = self.wait_guard();
-        let group = consumer.joined.as_ref().map_or_else(Deadline::never, |joined| joined.member().deadline());
         let has_room = !pool.state().wants_room;
-        let partitions = if has_room { consumer.fetcher.partitions() } else { Vec::new() };
-        let news: Vec<_> = consumer.notifiers(&partitions).chain([pool.notifier(), settings.stop.notifier()]).collect();
         let is_new = |state: &State<E>| {
             state.has_failed()
                 || state.wants_room && pool.room(state) > 0
                 || !is_known_idle && state.schedule.is_idle()
                 || leaving.iter().any(|it| it.tracks.iter().all(|track| state.schedule.has_ended(*track)))
         };
-        let quota = consumer.fetcher.throttled().map_or_else(Deadline::never, |(_, left)| Deadline::after(left));
-        crate::ring::wait_any(&news, deadline.earlier(group).earlier(quota), || {
-            let has_news = settings.stop.is_stopped()
-                || consumer.has_changes()
-                || has_room && consumer.fetcher.is_ready()
-                || is_new(&pool.state());
-            has_news.then_some(())
-        });
-        drop(waits);
+        let others = [pool.notifier(), settings.stop.notifier()];
+        consumer.wait_or(deadline, has_room, &others, || settings.stop.is_stopped() || is_new(&pool.state()));
     }
 
     /// Fetches up to `room` records and passes them to the workers. Returns whether the fetch found anything.

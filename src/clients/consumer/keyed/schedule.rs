@@ -164,16 +164,16 @@ impl<J> Schedule<J> {
         self.prune();
     }
 
-    /// Stops scheduling one partition. Its records up to the highest started one are still processed, and the later
-    /// ones are dropped.
-    pub(crate) fn end_track(&mut self, track: TrackId) {
-        self.tracks[track].end();
+    /// Stops scheduling some partitions. In each, the records up to the highest started one are still processed, and the
+    /// later ones are dropped.
+    pub(crate) fn end_tracks(&mut self, tracks: &[TrackId]) {
+        tracks.iter().for_each(|track| self.tracks[*track].end());
         self.prune();
     }
 
-    /// Drops all unstarted records of a partition that now belongs to another member.
-    pub(crate) fn abandon_track(&mut self, track: TrackId) {
-        self.tracks[track].bound = 0;
+    /// Drops all unstarted records of partitions that now belong to another member.
+    pub(crate) fn abandon_tracks(&mut self, tracks: &[TrackId]) {
+        tracks.iter().for_each(|track| self.tracks[*track].bound = 0);
         self.prune();
     }
 
@@ -456,7 +456,7 @@ mod tests {
                 }
                 Step::EndTrack(track) => {
                     model.end_track(track);
-                    schedule.end_track(track);
+                    schedule.end_tracks(&[track]);
                 }
                 Step::End => {
                     model.end();
