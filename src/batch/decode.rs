@@ -231,7 +231,7 @@ fn read_bytes<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a [u8]>, BatchErro
 }
 
 /// Validates all headers of a record, so that [`Headers`] can later decode them without errors. Returns the bytes from
-/// their count on, or no bytes if the record has no headers.
+/// their count on.
 #[inline]
 fn read_headers<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], BatchError> {
     let encoded = reader.rest();
@@ -239,7 +239,7 @@ fn read_headers<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], BatchError> {
     for _ in 0..count {
         read_header(reader)?;
     }
-    Ok(if count == 0 { &[] } else { encoded })
+    Ok(encoded)
 }
 
 /// Returns whether `encoded` is exactly the valid headers of one record, starting with their count.

@@ -1,8 +1,8 @@
 //! Validates the records of a batch and notes where their fields are, so that a reader can later borrow them without
 //! parsing or failing.
 //!
-//! This is the inner loop of every consumer. It has a fast path for records whose varints take one or two bytes. The fast
-//! path reports no errors: it leaves every other record, valid or not, to the general decoder in `decode.rs`.
+//! This is the inner loop of every consumer. It has a fast path for records whose varints take one or two bytes. The
+//! fast path reports no errors: it leaves every other record, valid or not, to the general decoder in `decode.rs`.
 
 use crate::batch::BatchError;
 use crate::batch::decode::{BatchView, Progress, are_headers_valid};
@@ -11,49 +11,43 @@ use crate::batch::varint::unzigzag;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, Timestamp};
 
-/// The position of a validated record's fields in a buffer. It stores byte ranges, not references, so that one struct can
-/// own both the buffer and this value.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The position of a validated record's fields in a buffer. It stores byte ranges, not references, so that one struct
+/// can own both the buffer and this value. The buffer is a segment or one batch, and neither exceeds 2 GiB.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct RecordLocation {
     pub(crate) offset: Offset,
     pub(crate) timestamp: Timestamp,
-    key: ByteRange,
-    value: ByteRange,
-    headers: ByteRange,
+    key: Field,
+    value: Field,
+    /// The position after the headers, which start at the end of the value.
+    end: u32,
 }
 
-/// A byte range within a segment or a decompressed batch. Neither exceeds 2 GiB.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct ByteRange {
+/// The byte range of a key or value.
+#[derive(Clone, Copy, Debug)]
+struct Field {
+    /// The position of the first byte, or [`NULL`].
     start: u32,
-    len: u32,
+    end: u32,
 }
 
-impl ByteRange {
-    /// A null key or value, or the headers of a record that has none. This range is outside every buffer.
-    const NULL: Self = Self { start: u32::MAX, len: 0 };
+/// The start of a null key or value. It is outside every buffer.
+const NULL: u32 = u32::MAX;
 
-    #[inline]
-    fn new(start: usize, len: usize) -> Self {
-        Self { start: start as u32, len: len as u32 }
-    }
-
-    #[inline]
-    fn get(self, buffer: &[u8]) -> Option<&[u8]> {
-        buffer.get(self.start as usize..self.start as usize + self.len as usize)
-    }
-}
+/// The number of records that the general decoder reads before the fast path is tried again.
+const GENERAL_RUN: usize = 16;
 
 impl RecordLocation {
     /// Returns the record, given the buffer in which it was located.
     #[inline]
     pub(crate) fn view<'a>(&self, buffer: &'a [u8]) -> RecordView<'a> {
+        let get = |start: u32, end: u32| buffer.get(start as usize..end as usize);
         RecordView {
             offset: self.offset,
             timestamp: self.timestamp,
-            key: self.key.get(buffer),
-            value: self.value.get(buffer),
-            headers: self.headers.get(buffer).unwrap_or_default(),
+            key: get(self.key.start, self.key.end),
+            value: get(self.value.start, self.value.end),
+            headers: get(self.value.end, self.end).unwrap_or_default(),
         }
     }
 }
@@ -70,8 +64,9 @@ pub(crate) struct Wanted {
 }
 
 impl BatchView<'_> {
-    /// Validates the `wanted` records after `progress`, appends their locations to `found`, and returns the progress after
-    /// them. Passes the bytes of most records to `on_record`, which can prefetch what follows them.
+    /// Validates the `wanted` records after `progress`, appends their locations to `found`, and returns the progress
+    /// after them. Passes the first byte of most records to `on_record`, which can prefetch
+    /// what follows.
     ///
     /// # Errors
     /// The errors of [`records`](Self::records). Some locations may have been appended by then.
@@ -81,49 +76,52 @@ impl BatchView<'_> {
         mut progress: Progress,
         wanted: Wanted,
         found: &mut Vec<RecordLocation>,
-        on_record: impl Fn(&[u8]),
+        on_record: impl Fn(&u8) + Copy,
     ) -> Result<Progress, BatchError> {
         let (header, bytes) = (self.header(), self.bytes());
         let (base_timestamp, timestamp_mask) = match header.timestamp_type() {
             TimestampType::CreateTime => (header.base_timestamp.0, -1),
             TimestampType::LogAppendTime => (header.max_timestamp.0, 0),
         };
-        let mut room = wanted.max;
-        while room > 0 && progress.left > 0 {
+        // A record has at least 7 bytes, so a false count cannot cause a large allocation.
+        let count = wanted.max.min(progress.left as usize).min(bytes.len() / 7 + 1);
+        found.reserve(count);
+        let short = ShortRecords {
+            batch: bytes,
+            shift: wanted.shift,
+            base_offset: header.base_offset,
+            last_delta: header.last_offset_delta.unsigned_abs().into(),
+            base_timestamp,
+            timestamp_mask,
+        };
+        let found_max = found.len() + count;
+        while found.len() < found_max && progress.left > 0 {
             if header.compression() == Compression::None && header.base_offset + progress.next_delta >= wanted.from {
-                let left_after = (progress.left as usize).saturating_sub(room) as u32;
-                room -= (progress.left - left_after) as usize;
-                while progress.left > left_after
-                    && let Some(record) = ShortRecord::parse(bytes, progress.position, wanted.shift)
-                    && record.offset_delta >= progress.next_delta
-                    && record.offset_delta <= u64::from(header.last_offset_delta.unsigned_abs())
-                {
-                    let ShortRecord { offset_delta, timestamp_delta, key, value, headers, end } = record;
-                    on_record(&bytes[progress.position..end]);
-                    let timestamp = Timestamp(base_timestamp.wrapping_add(timestamp_delta & timestamp_mask));
-                    let offset = header.base_offset + offset_delta;
-                    found.push(RecordLocation { offset, timestamp, key, value, headers });
-                    progress = Progress { position: end, left: progress.left - 1, next_delta: offset_delta + 1 };
+                // For a batch of one record, a call would cost as much as the work.
+                match count {
+                    1 => _ = short.locate_one::<false>(&mut progress, found, on_record),
+                    _ => short.locate::<false>(&mut progress, found, found_max, on_record),
                 }
-                if progress.left == left_after {
-                    break;
+                if found.len() < found_max {
+                    short.locate::<true>(&mut progress, found, found_max, on_record);
                 }
-                room += (progress.left - left_after) as usize;
             }
-            progress = locate_next(bytes, progress, wanted, found)?;
-            room -= 1;
+            if found.len() < found_max {
+                let max = GENERAL_RUN.min(found_max - found.len());
+                progress = locate_general(bytes, progress, Wanted { max, ..wanted }, found)?;
+            }
         }
         if progress.left == 0 && progress.position < bytes.len() {
             // The general decoder decides whether bytes may follow the last record.
-            progress = locate_next(bytes, progress, wanted, found)?;
+            progress = locate_general(bytes, progress, Wanted { max: 1, ..wanted }, found)?;
         }
         Ok(progress)
     }
 }
 
-/// Locates the next wanted record of the batch `bytes` with the general decoder, if there is one.
+/// Locates the `wanted` records of the batch `bytes` with the general decoder.
 #[inline(never)]
-fn locate_next(
+fn locate_general(
     bytes: &[u8],
     progress: Progress,
     wanted: Wanted,
@@ -131,54 +129,98 @@ fn locate_next(
 ) -> Result<Progress, BatchError> {
     let batch = BatchView::parse(bytes)?;
     let mut records = batch.records_after(progress, wanted.from);
-    if let Some(RecordView { offset, timestamp, key, value, headers }) = records.next().transpose()? {
-        let range =
-            |part: &[u8]| ByteRange::new(wanted.shift + part.as_ptr().addr() - bytes.as_ptr().addr(), part.len());
-        let [key, value, headers] = [key, value, (!headers.is_empty()).then_some(headers)];
-        let [key, value, headers] = [key, value, headers].map(|part| part.map_or(ByteRange::NULL, range));
-        found.push(RecordLocation { offset, timestamp, key, value, headers });
+    for record in records.by_ref().take(wanted.max) {
+        let RecordView { offset, timestamp, key, value, headers } = record?;
+        let range = |part: &[u8]| {
+            let start = wanted.shift + (part.as_ptr().addr() - bytes.as_ptr().addr());
+            Field { start: start as u32, end: (start + part.len()) as u32 }
+        };
+        let headers = range(headers);
+        let [key, value] = [key, value].map(|part| part.map_or(Field { start: NULL, end: headers.start }, range));
+        found.push(RecordLocation { offset, timestamp, key, value, end: headers.end });
     }
     Ok(batch.progress_of(&records))
 }
 
-/// A well-formed record in which no varint before the headers takes more than two bytes.
-struct ShortRecord {
-    offset_delta: u64,
-    timestamp_delta: i64,
-    key: ByteRange,
-    value: ByteRange,
-    headers: ByteRange,
-    /// The position after the record in its batch.
-    end: usize,
+/// What the fast path needs to know about a batch.
+#[derive(Clone, Copy)]
+struct ShortRecords<'a> {
+    batch: &'a [u8],
+    /// The position of the batch in the buffer to which the locations refer.
+    shift: usize,
+    base_offset: Offset,
+    last_delta: u64,
+    base_timestamp: i64,
+    /// All ones if the records' timestamp deltas count, and otherwise zero.
+    timestamp_mask: i64,
 }
 
-impl ShortRecord {
-    /// Parses the record at position `at` of `batch`, and adds `shift` to its ranges. Returns `None` if it is not a short
-    /// record.
+impl ShortRecords<'_> {
+    /// Locates records until `found` has `found_max` entries or [`locate_one`](Self::locate_one) declines.
+    ///
+    /// This is a function of its own, and without `HEADERS` it calls none, so that its state stays in registers.
+    #[inline(never)]
+    fn locate<const HEADERS: bool>(
+        self,
+        progress: &mut Progress,
+        found: &mut Vec<RecordLocation>,
+        found_max: usize,
+        on_record: impl Fn(&u8) + Copy,
+    ) {
+        let mut local = *progress;
+        while found.len() < found_max
+            && local.left > 0
+            && self.locate_one::<HEADERS>(&mut local, found, on_record).is_some()
+        {}
+        *progress = local;
+    }
+
+    /// Locates the record at `progress` if it is well-formed and no varint before its headers takes more than two bytes.
+    /// Without `HEADERS`, also declines a record that has headers.
     #[inline(always)]
-    fn parse(batch: &[u8], at: usize, shift: usize) -> Option<Self> {
+    fn locate_one<const HEADERS: bool>(
+        &self,
+        progress: &mut Progress,
+        found: &mut Vec<RecordLocation>,
+        on_record: impl Fn(&u8),
+    ) -> Option<()> {
         // One bounds check covers the attributes and four varints.
-        let head: &[u8; 9] = batch.get(at..)?.first_chunk()?;
+        let at = progress.position;
+        let head: &[u8; 9] = self.batch.get(at..)?.first_chunk()?;
         let (length, next) = short_varint(head, 0)?;
         let end = at + next + length / 2;
         let (timestamp_delta, next) = short_varint(head, next + 1)?;
         let (offset_delta, next) = short_varint(head, next)?;
+        let delta = offset_delta as u64 / 2;
         // The lowest bit of a zigzag varint is its sign.
-        if (length | offset_delta) & 1 != 0 {
+        if (length | offset_delta) & 1 != 0 || delta < progress.next_delta || delta > self.last_delta {
             return None;
         }
-        let record = batch.get(..end)?;
         let (key_length, next) = short_varint(head, next)?;
-        let (key, next) = field(key_length, at + next, shift)?;
-        let (value_length, next) = short_varint(record, next)?;
-        let (value, next) = field(value_length, next, shift)?;
-        let headers = match record.get(next..)? {
-            [0] => ByteRange::NULL,
-            headers if are_headers_valid(headers) => ByteRange::new(shift + next, headers.len()),
-            _ => return None,
-        };
-        let (offset_delta, timestamp_delta) = (offset_delta as u64 / 2, unzigzag(timestamp_delta as u64));
-        Some(Self { offset_delta, timestamp_delta, key, value, headers, end })
+        let (key, key_end) = field(key_length, at + next, self.shift)?;
+        let (value_length, next) = short_varint(self.batch.get(key_end..key_end + 2)?, 0)?;
+        let (value, value_end) = field(value_length, key_end + next, self.shift)?;
+        // Positions only grow, so a record whose headers end where it does contains all its fields.
+        let has_no_headers = value_end + 1 == end && *self.batch.get(value_end)? == 0;
+        if !(has_no_headers || HEADERS && are_headers_valid(self.batch.get(value_end..end)?)) {
+            return None;
+        }
+        let timestamp =
+            Timestamp(self.base_timestamp.wrapping_add(unzigzag(timestamp_delta as u64) & self.timestamp_mask));
+        // The capacity was reserved. Checking it here shows the compiler that `push` calls nothing.
+        if found.len() == found.capacity() {
+            return None;
+        }
+        found.push(RecordLocation {
+            offset: self.base_offset + delta,
+            timestamp,
+            key,
+            value,
+            end: (self.shift + end) as u32,
+        });
+        on_record(&head[0]);
+        *progress = Progress { position: end, left: progress.left - 1, next_delta: delta + 1 };
+        Some(())
     }
 }
 
@@ -193,11 +235,12 @@ fn short_varint(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     (high < 0x80).then_some((low - 0x80 + (high << 7), at + 2))
 }
 
-/// Returns the range of the key or value at `at` that has the zigzag-encoded `length`, and the position after it.
+/// Returns the key or value at `at` that has the zigzag-encoded `length`, moved by `shift`, and the position after it.
 #[inline(always)]
-fn field(length: usize, at: usize, shift: usize) -> Option<(ByteRange, usize)> {
+fn field(length: usize, at: usize, shift: usize) -> Option<(Field, usize)> {
     if length & 1 == 0 {
-        return Some((ByteRange::new(shift + at, length / 2), at + length / 2));
+        let end = at + length / 2;
+        return Some((Field { start: (shift + at) as u32, end: (shift + end) as u32 }, end));
     }
-    (length == 1).then_some((ByteRange::NULL, at))
+    (length == 1).then_some((Field { start: NULL, end: (shift + at) as u32 }, at))
 }

@@ -149,7 +149,7 @@ pub struct RecordView<'a> {
     pub(crate) timestamp: Timestamp,
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) value: Option<&'a [u8]>,
-    /// The encoded headers, starting with their count, or no bytes if there are none. They were validated together with
+    /// The encoded headers, starting with their count. They were validated together with
     /// the batch, and are decoded on demand.
     pub(crate) headers: &'a [u8],
 }

@@ -11,6 +11,7 @@ use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::proxy::{ProxyLog, Reader, Received};
+use crate::log::read_ahead::ReadAhead;
 use crate::log::repair_queue::RepairCandidate;
 use crate::platform::time::Deadline;
 use crate::storage::file_name::FileName;
@@ -36,6 +37,7 @@ pub(crate) struct Cursor {
     skipped: Vec<Corruption>,
     /// The segment whose repair the cursor last had to wait for.
     awaited: Option<RepairCandidate>,
+    read_ahead: ReadAhead,
 }
 
 /// A verified batch. It keeps the segment mapping or buffer that holds its bytes alive.
@@ -205,8 +207,8 @@ impl<'a> Following<'a> {
 impl Cursor {
     /// Creates a cursor whose next read starts at `offset`.
     pub(crate) fn new(log: Arc<Log>, offset: Offset) -> Self {
-        let (place, parked, reader, skipped, awaited) = Default::default();
-        Self { log, next: offset, resumed_at: 0, place, parked, reader, skipped, awaited }
+        let (place, parked, reader, skipped, awaited, read_ahead) = Default::default();
+        Self { log, next: offset, resumed_at: 0, place, parked, reader, skipped, awaited, read_ahead }
     }
 
     /// Creates a cursor at the frame at byte `position` of `segment`. The position must come from the segment's index.
@@ -242,6 +244,18 @@ impl Cursor {
     pub(crate) fn park(&mut self) {
         if let Some((segment, position)) = self.place.take() {
             self.parked = Some((Arc::downgrade(&segment), position));
+        }
+    }
+
+    /// Lets a background thread prepare the pages that the cursor reads next, if it is replaying a backlog. The reader
+    /// should have finished with the batches returned so far, whose pages may be unmapped until they are accessed again.
+    pub(crate) fn read_ahead(&mut self) {
+        if let Some((segment, position)) = &self.place
+            && let Some(job) = self.read_ahead.advance(segment.map(), *position)
+            && self.log.spec.fs.allows_threads()
+        {
+            // Without the thread, the reader faults the pages in itself.
+            let _ = self.log.spec.workers.read_ahead.submit(job);
         }
     }
 

@@ -22,6 +22,7 @@ pub(crate) mod sync_many;
 pub(crate) mod until_durable;
 pub(crate) mod writer;
 pub(crate) mod proxy;
+pub(crate) mod read_ahead;
 pub(crate) mod cursor;
 pub(crate) mod retention;
 pub(crate) mod compaction;
@@ -47,6 +48,7 @@ use crate::log::disk_budget::Budget;
 use crate::log::failure::LogFailure;
 use crate::log::flush::{Flush, FlushReason, InitialState};
 use crate::log::proxy::ProxyLog;
+use crate::log::read_ahead::ReadAheadJob;
 use crate::log::repair_queue::{RepairCandidate, RepairQueue, RepairStatus};
 use crate::log::segments::Segments;
 use crate::log::wal::Wal;
@@ -102,6 +104,8 @@ pub(crate) struct LogSpec {
 pub(crate) struct Workers {
     /// The thread that preallocates segment files and prefaults their pages.
     pub(crate) prepare: Arc<Worker<Weak<Log>>>,
+    /// The thread that maps and unmaps pages for consumers that replay a backlog.
+    read_ahead: Arc<Worker<ReadAheadJob>>,
     /// The thread that runs the fsyncs that no caller waits for.
     pub(crate) flush: Arc<Worker<(Weak<Log>, FlushReason)>>,
     /// The threads that run the fsyncs that are needed at once. Each log always uses the same one.
@@ -127,6 +131,7 @@ impl Workers {
         Self {
             checkpoint: Arc::new(Worker::new("headwater-checkpoint", checkpoint)),
             prepare: Arc::new(Worker::new("headwater-prepare", prepare)),
+            read_ahead: Arc::new(Worker::new("headwater-read", ReadAheadJob::run)),
             flush: Arc::new(Worker::new("headwater-flush", flush)),
             sync: Arc::new(std::array::from_fn(|_| Worker::new("headwater-sync", flush))),
             wal: None,

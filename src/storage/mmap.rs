@@ -96,6 +96,17 @@ impl Map {
         let _ = (range, &self.region);
     }
 
+    /// Prefaults the pages of a range for reading. This is a hint, so errors are ignored.
+    pub(crate) fn populate_for_reading(&self, range: Range<u64>) {
+        #[cfg(target_os = "linux")]
+        if let Region::Mapped(map) = &self.region {
+            let (start, len) = (range.start as usize, (range.end - range.start) as usize);
+            let _ = map.advise_range(memmap2::Advice::PopulateRead, start, len);
+        }
+        #[cfg(not(target_os = "linux"))]
+        let _ = range;
+    }
+
     /// Unmaps the pages of a range; their content stays in the page cache. This is a hint, so errors are ignored.
     pub(crate) fn release(&self, range: Range<u64>) {
         #[cfg(target_os = "linux")]
@@ -172,21 +183,21 @@ impl MapWriter {
     }
 }
 
-/// Asks the processor to load the two cache lines that are `distance` bytes after the start of `bytes`. This is a hint,
+/// Asks the processor to load the two cache lines that are `distance` bytes after `byte`. This is a hint,
 /// which has no effect if that address is not mapped.
 #[inline(always)]
-pub(crate) fn prefetch(bytes: &[u8], distance: usize) {
+pub(crate) fn prefetch(byte: &u8, distance: usize) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        let first = bytes.as_ptr().wrapping_add(distance);
+        let first = ptr::from_ref(byte).wrapping_add(distance);
         // SAFETY: every x86-64 processor has SSE, and a prefetch never faults, whatever the address.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(first.cast()) };
         // SAFETY: as above.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(first.wrapping_add(64).cast()) };
     }
     #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    let _ = (bytes, distance);
+    let _ = (byte, distance);
 }
 
 /// Registers a `pthread_atfork` handler that notifies [`fork`](crate::platform::fs::fork) of every fork. A child

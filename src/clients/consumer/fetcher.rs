@@ -28,6 +28,9 @@ use crate::storage::mmap::prefetch;
 /// The maximum number of partitions that one poll returns records from, and that keep their segment mapped between polls.
 /// Linux allows a process about 65,000 memory maps.
 const MAPPED_MAX: usize = 4096;
+/// The number of partitions with a backlog up to which a consumer reads ahead. With more, the pages that are read ahead
+/// could leave the page cache before their turn.
+const READ_AHEAD_MAX: usize = 64;
 
 /// The maximum number of records and bytes that one poll returns.
 #[derive(Clone, Copy, Debug)]
@@ -171,7 +174,7 @@ impl Assigned {
         let (batch, before) = (fetched.batch()?, records.len());
         let ahead = prefetch_distance(batch.bytes().len(), fetched.buffer().len());
         let wanted = Wanted { from: self.position, max: room, shift: 0 };
-        let located = batch.locate(progress.unwrap_or(batch.start()), wanted, records, |it| prefetch(it, ahead));
+        let located = batch.locate(progress.unwrap_or(batch.start()), wanted, records, move |it| prefetch(it, ahead));
         let progress = located.map_err(|error| {
             records.truncate(before);
             log.unreadable(fetched, error)
@@ -186,6 +189,7 @@ impl Assigned {
 
     /// Appends to `records` the locations of the records in the batches that follow `last`, for as long as whole batches
     /// fit in `room` and need no special handling. Advances the position past them, and returns the size of the batches.
+    #[inline(never)]
     fn locate_following(
         &mut self,
         last: &Fetched,
@@ -208,7 +212,7 @@ impl Assigned {
             let (len, before) = (batch.bytes().len(), records.len());
             let ahead = prefetch_distance(len, buffer_len - shift);
             let wanted = Wanted { from: 0, max: usize::MAX, shift };
-            if batch.locate(batch.start(), wanted, records, |it| prefetch(it, ahead)).is_err() {
+            if batch.locate(batch.start(), wanted, records, move |it| prefetch(it, ahead)).is_err() {
                 // The next read of the cursor returns this batch again, and its error is reported then.
                 records.truncate(before);
                 self.cursor.seek(self.position);
@@ -435,6 +439,9 @@ impl Fetcher {
     }
 
     fn fetch_from(&mut self, at: usize) -> Result<()> {
+        if self.mapped <= READ_AHEAD_MAX {
+            self.assigned[at].cursor.read_ahead();
+        }
         let visible = self.assigned[at].partition.log().visible_end(self.visibility);
         let touch = |touched: &mut Vec<usize>| touched.extend((touched.last() != Some(&at)).then_some(at));
         while !self.is_full() {

@@ -159,6 +159,11 @@ impl Segment {
         self.header.generation
     }
 
+    /// Returns the memory map, for paging hints.
+    pub(crate) fn map(&self) -> &Arc<Map> {
+        &self.map
+    }
+
     /// Returns the file size in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.header.bytes
