@@ -225,8 +225,9 @@ fn purposes(tree: &Tree) -> Vec<Finding> {
 fn misplaced_unsafe(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (path, source) in tree.rust(&["src/", "tests/", "benches/", "examples/"]) {
-        // The comparison benchmarks are separate packages.
-        if path.starts_with("benches/compare/") || UNSAFE_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
+        // The comparison benchmarks are separate packages, and the baseline of the read benchmark maps a file.
+        let is_baseline = path.starts_with("benches/compare/") || path == "benches/read.rs";
+        if is_baseline || UNSAFE_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
             continue;
         }
         let keywords = tokens(&source.code).into_iter().filter(|token| token.text == "unsafe");
