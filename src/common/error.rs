@@ -547,7 +547,7 @@ impl Error {
                 Self::Throttled { .. } | Self::GroupNotEmpty { .. } | Self::Evicted { may_rejoin: true, .. }
             )
             || matches!(self, Self::NotCoordinator { .. } | Self::OutOfTouch)
-            || matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::Interrupted || is_too_many_files(source))
+            || matches!(self, Self::Io { source, .. } if matches!(source.kind(), io::ErrorKind::Interrupted | io::ErrorKind::OutOfMemory) || is_shortage(source))
     }
 
     /// Returns whether the disk, the broker's disk budget or a memory topic is full.
@@ -685,11 +685,21 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Returns whether an I/O error is `EMFILE` or `ENFILE`: the process or the system is out of file descriptors.
-pub(crate) fn is_too_many_files(error: &io::Error) -> bool {
+/// Returns whether an operation could not start, because there was no file descriptor (`EMFILE`, `ENFILE`) or no address
+/// space for a map. An `ENOMEM` that still has its code comes from a write or an fsync, and does not count.
+pub(crate) fn is_shortage(error: &io::Error) -> bool {
     const ENFILE: i32 = 23;
     const EMFILE: i32 = 24;
-    cfg!(unix) && matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
+    match error.raw_os_error() {
+        Some(code) => cfg!(unix) && matches!(code, ENFILE | EMFILE),
+        None => error.kind() == io::ErrorKind::OutOfMemory,
+    }
+}
+
+/// Returns whether a write or an fsync failed before it touched the file, so that it can be repeated: for lack of a
+/// [resource](is_shortage), or because its file may not be reopened.
+pub(crate) fn is_not_started(error: &io::Error) -> bool {
+    is_shortage(error) || error.kind() == io::ErrorKind::Interrupted && error.raw_os_error().is_none()
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use crate::log::{Log, LogSpec};
 use crate::platform::fs::replace::StagedFile;
 use crate::platform::sync::plain::Mutex;
 use crate::storage::segment::Segment;
+use crate::storage::segment::file::SegmentFile;
 
 const FILE: &str = "append-times";
 const FILE_NEW: &str = "append-times.new";
@@ -115,12 +116,17 @@ impl Log {
     /// This is normally the segment's largest record timestamp. If a record has no timestamp, or one far in the future,
     /// the time of the segment's last append is taken into account too.
     pub(crate) fn retention_time(&self, segment: &Segment, now: Timestamp) -> Timestamp {
+        self.retention_time_of(segment.file(), segment.latest(), now)
+    }
+
+    /// Returns the [`retention_time`](Self::retention_time) of a segment that need not be mapped. `latest` is its
+    /// largest record timestamp.
+    pub(crate) fn retention_time_of(&self, segment: &SegmentFile, latest: Timestamp, now: Timestamp) -> Timestamp {
         let times = self.segments.append_times();
         let offsets = segment.base_offset()..segment.end_offset();
-        let latest = segment.latest();
         let entry = times.within(offsets.clone());
         let usable = Some(latest).filter(|latest| is_usable(&self.spec, *latest, now));
-        let is_compacted = segment.compacted().is_some();
+        let is_compacted = segment.header().compacted.is_some();
         let appended = match entry {
             // Compaction may have merged it with later segments that needed no entry.
             Some(entry) if entry.end >= offsets.end || is_compacted && usable.is_some() => entry.last,
@@ -139,7 +145,7 @@ impl Log {
 
     /// Returns whether an append time is recorded for the segment. If so, the segment may contain batches without a
     /// usable timestamp, such as transaction markers.
-    pub(crate) fn has_append_time(&self, segment: &Segment) -> bool {
+    pub(crate) fn has_append_time(&self, segment: &SegmentFile) -> bool {
         self.segments.append_times().within(segment.base_offset()..segment.end_offset()).is_some()
     }
 

@@ -25,7 +25,8 @@ use crate::platform::sync::{AtomicBool, AtomicU64, Ordering, fence};
 use crate::ring::Notify;
 use crate::storage::control_file::{Control, ControlFile, RecoveryPoint, ShutdownState};
 use crate::storage::file_name::CONTROL;
-use crate::storage::segment::{FIRST_FRAME, Segment};
+use crate::storage::segment::FIRST_FRAME;
+use crate::storage::segment::file::SegmentFile;
 
 /// How long a new recovery point (the position up to which the log is fsynced) may stay in the page cache before the
 /// control file that holds it is fsynced. After a power loss, only records that were fsynced within this interval can
@@ -88,7 +89,7 @@ struct State {
     /// Whether data that a crashed process left in the page cache still awaits its first fsync.
     is_unsettled: bool,
     /// The segments that may have unsynced bytes, in offset order. The last one is the active segment.
-    unsynced: VecDeque<Arc<Segment>>,
+    unsynced: VecDeque<Arc<SegmentFile>>,
     /// Whether a segment file was added since the last fsync of the directory.
     needs_dir_sync: bool,
 }
@@ -96,7 +97,7 @@ struct State {
 /// The frames of a log that are not durable yet, all of which are in its active segment.
 #[derive(Debug)]
 pub(super) struct Unsynced {
-    pub(super) segment: Arc<Segment>,
+    pub(super) segment: Arc<SegmentFile>,
     /// The position of the first of these frames.
     pub(super) from: RecoveryPoint,
 }
@@ -104,7 +105,7 @@ pub(super) struct Unsynced {
 impl Unsynced {
     /// Returns the size of the frames in bytes.
     pub(super) fn bytes(&self) -> u64 {
-        self.segment.committed().saturating_sub(self.from.position)
+        self.segment.written().saturating_sub(self.from.position)
     }
 }
 
@@ -233,7 +234,7 @@ impl Flush {
     }
 
     /// Returns the active segment, or `None` if the log has none yet.
-    pub(crate) fn last_segment(&self) -> Option<Arc<Segment>> {
+    pub(crate) fn last_segment(&self) -> Option<Arc<SegmentFile>> {
         self.state.lock().unsynced.back().cloned()
     }
 
@@ -243,7 +244,7 @@ impl Flush {
     }
 
     /// Registers a new active segment. Must be called before any record in the segment is published.
-    pub(crate) fn begin_segment(&self, segment: Arc<Segment>) {
+    pub(crate) fn begin_segment(&self, segment: Arc<SegmentFile>) {
         let mut state = self.state.lock();
         state.unsynced.push_back(segment);
         state.needs_dir_sync = true;
@@ -339,7 +340,7 @@ impl Flush {
             (state.unsynced.iter().cloned().collect::<Vec<_>>(), std::mem::take(&mut state.needs_dir_sync))
         };
         // Before the sync, while `end` is still the end of the last append and is found without a scan.
-        let recovery_point = point_at(end, &segments);
+        let recovery_point = point_at(end, &segments).ok().flatten();
         if seeded_bug!("ack_before_sync") {
             // Release (both): pairs with the Acquire in `durable` and `flushed`.
             self.durable.store(end, Ordering::Release);
@@ -373,18 +374,18 @@ impl Flush {
         Ok(())
     }
 
-    fn sync_or_rewrite(&self, log: &Log, segments: &[Arc<Segment>], has_new_name: bool) -> io::Result<()> {
+    fn sync_or_rewrite(&self, log: &Log, segments: &[Arc<SegmentFile>], has_new_name: bool) -> io::Result<()> {
         if !self.retry.must_rewrite() || seeded_bug!("full_sync_not_rewritten") {
             return sync(log, segments, has_new_name);
         }
         segments.iter().for_each(|segment| segment.rewrite_on_next_sync());
         sync(log, segments, has_new_name)?;
-        segments.iter().try_for_each(|segment| sync_retry::verify(segment, self.flushed()))
+        segments.iter().try_for_each(|segment| sync_retry::verify(&*segment.map()?, self.flushed()))
     }
 
     /// Handles a failed fsync of `segments`: marks the log as failed unless the error is retriable. `has_new_name`
     /// means that the directory needed an fsync too, which the retry must then include.
-    fn sync_failed(&self, log: &Log, segments: &[Arc<Segment>], has_new_name: bool, error: io::Error) -> Error {
+    fn sync_failed(&self, log: &Log, segments: &[Arc<SegmentFile>], has_new_name: bool, error: io::Error) -> Error {
         if !SyncRetry::allows(&error, segments) {
             return self.mark_failed(log, error);
         }
@@ -406,7 +407,7 @@ impl Flush {
         state.is_unsettled = true;
     }
 
-    fn settle(&self, log: &Log, end: Offset, segments: &[Arc<Segment>]) -> io::Result<()> {
+    fn settle(&self, log: &Log, end: Offset, segments: &[Arc<SegmentFile>]) -> io::Result<()> {
         if !self.state.lock().is_unsettled {
             return Ok(());
         }
@@ -414,7 +415,7 @@ impl Flush {
         // records that are acked now. If the last segment is unreadable and was skipped, use the start of the next
         // segment.
         let next = RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME };
-        let recovery_point = point_at(end, segments).unwrap_or(next);
+        let recovery_point = point_at(end, segments)?.unwrap_or(next);
         self.control.lock().write(log, recovery_point, ShutdownState::Open)?;
         self.sync_control_file()?;
         self.control.lock().is_marked_open = true;
@@ -431,7 +432,7 @@ impl Flush {
             if *has_failed && !file_state.is_abandoned {
                 file_state.checkpoint.write_again()?;
             }
-            file_state.checkpoint.file()
+            file_state.checkpoint.prepare_sync()?
         };
         let synced = file.sync_data();
         *has_failed = synced.is_err();
@@ -440,7 +441,7 @@ impl Flush {
 
     /// Removes the sealed segments that were just fsynced from the list of segments that need an fsync, and returns
     /// them. These are all of `synced` except the last, which may still get appends.
-    fn retire(&self, synced: &[Arc<Segment>]) -> Vec<Arc<Segment>> {
+    fn retire(&self, synced: &[Arc<SegmentFile>]) -> Vec<Arc<SegmentFile>> {
         let mut state = self.state.lock();
         let sealed = synced.len().saturating_sub(1);
         state.unsynced.drain(..sealed).collect()
@@ -524,7 +525,7 @@ impl Flush {
                 return Ok(());
             }
             let end = log.end();
-            let recovery_point = match point_at(end, &segments) {
+            let recovery_point = match point_at(end, &segments).ok().flatten() {
                 _ if end == file_state.recovery_point.offset => file_state.recovery_point,
                 Some(recovery_point) => recovery_point,
                 // If the end position is unknown, the log stays marked as open and recovery finds the end.
@@ -549,11 +550,11 @@ impl Flush {
         // The recovery point must not precede the log start offset.
         let not_before = match self.recovery_point() {
             recovery_point if recovery_point.offset < start => point_at(durable, &segments),
-            recovery_point => Some(recovery_point),
+            recovery_point => Ok(Some(recovery_point)),
         };
         let unknown = || io::Error::new(io::ErrorKind::InvalidData, "the last segment cannot be read to its end");
         let write = || {
-            let not_before = not_before.ok_or_else(unknown)?;
+            let not_before = not_before?.ok_or_else(unknown)?;
             let mut file_state = self.control.lock();
             let left = if file_state.is_clean { ShutdownState::Clean } else { ShutdownState::Open };
             let is_behind = file_state.recovery_point.offset < start;
@@ -614,7 +615,10 @@ impl Flush {
 
     /// Stops all further fsyncs and control file writes, because the directory lock is about to be released.
     pub(crate) fn abandon(&self) {
-        self.control.lock().is_abandoned = true;
+        let mut file_state = self.control.lock();
+        file_state.is_abandoned = true;
+        file_state.checkpoint.stop_reopening();
+        drop(file_state);
         // Release: pairs with the Acquire in `lead_until`.
         self.is_abandoned.store(true, Ordering::Release);
     }
@@ -666,7 +670,7 @@ fn raise(flag: &AtomicBool) -> bool {
     !flag.load(Ordering::Relaxed) && !flag.swap(true, Ordering::Relaxed)
 }
 
-fn sync(log: &Log, segments: &[Arc<Segment>], has_new_name: bool) -> io::Result<()> {
+fn sync(log: &Log, segments: &[Arc<SegmentFile>], has_new_name: bool) -> io::Result<()> {
     let skip = usize::from(seeded_bug!("sync_skips_last"));
     for segment in &segments[..segments.len() - skip.min(segments.len())] {
         segment.sync()?;
@@ -679,17 +683,17 @@ fn sync(log: &Log, segments: &[Arc<Segment>], has_new_name: bool) -> io::Result<
 
 /// Returns the recovery point (segment and byte position) for offset `end`, in the last of `segments` that can contain
 /// it. A roll may have added a later segment since the caller read `end`.
-fn point_at(end: Offset, segments: &[Arc<Segment>]) -> Option<RecoveryPoint> {
+fn point_at(end: Offset, segments: &[Arc<SegmentFile>]) -> io::Result<Option<RecoveryPoint>> {
     let Some(last) = segments.iter().rfind(|segment| segment.base_offset() <= end) else {
-        return Some(RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME });
+        return Ok(Some(RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME }));
     };
     let segment = last.base_offset();
     if end != segment && last.end_offset() < end {
         // The records in between are unreadable and were skipped. The next append starts a new segment.
-        return Some(RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME });
+        return Ok(Some(RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME }));
     }
-    let position = if end == segment { FIRST_FRAME } else { last.position_of(end)? };
-    Some(RecoveryPoint { offset: end, segment, position })
+    let position = if end == segment { Some(FIRST_FRAME) } else { last.position_of(end)? };
+    Ok(position.map(|position| RecoveryPoint { offset: end, segment, position }))
 }
 
 impl ControlFileState {

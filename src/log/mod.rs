@@ -20,6 +20,7 @@ pub(crate) mod flush;
 pub(crate) mod wal;
 pub(crate) mod sync_many;
 pub(crate) mod until_durable;
+mod write_pattern;
 pub(crate) mod writer;
 pub(crate) mod proxy;
 pub(crate) mod read_ahead;
@@ -54,6 +55,7 @@ use crate::log::segments::Segments;
 use crate::log::wal::Wal;
 use crate::log::writer::LogWriter;
 use crate::platform::fs::Fs;
+use crate::platform::fs::cache::{FileCache, Pools};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::{Clock, ClockObserver, Deadline};
@@ -119,6 +121,8 @@ pub(crate) struct Workers {
     pub(crate) checkpoint: Arc<Worker<Weak<Log>>>,
     /// The segments that a cluster node's repair task has to check.
     pub(crate) repair_queue: Arc<RepairQueue>,
+    /// The limits on open files and memory maps, for a file system that does not share those of the process.
+    pools: Arc<Pools>,
 }
 
 impl Workers {
@@ -137,6 +141,7 @@ impl Workers {
             wal: None,
             commits_to_wal: false,
             repair_queue: Arc::new(RepairQueue::new()),
+            pools: Pools::new(),
         }
     }
 
@@ -203,13 +208,9 @@ impl Log {
         let recovered = recovery::recover(site)?;
         alert(&spec, &recovered.report);
         let frozen = recovered.tail.as_ref().filter(|tail| tail.is_frozen).map(|tail| tail.header.base_offset);
-        let tail = match recovered.tail {
-            None => None,
-            Some(tail) => {
-                let resumed = SegmentWriter::resume(&*spec.fs, &spec.dir, tail);
-                Some(resumed.map_err(|e| Error::io("map the last segment in", &spec.dir, e))?)
-            }
-        };
+        let cache = FileCache::new(&spec.fs, &spec.workers.pools);
+        let checkpoint = recovered.checkpoint.cached(&cache, &spec.dir);
+        let tail = recovered.tail.map(|tail| SegmentWriter::resume(cache, &spec.dir, tail));
         let found = match recovered.report.ended {
             _ if recovered.is_marked_open => InitialState::Open,
             ShutdownKind::Closed => InitialState::Clean,
@@ -219,7 +220,7 @@ impl Log {
             this: Weak::clone(this),
             segments: Segments::new(recovered.log_start, &recovered.bases),
             end: AtomicU64::new(recovered.end_offset),
-            flush: Flush::new(recovered.checkpoint, recovered.durable, found),
+            flush: Flush::new(checkpoint, recovered.durable, found),
             compactor: Compactor::default(),
             alerted: Mutex::new(
                 recovered.report.skipped.iter().chain(&recovered.report.corrupt).map(|d| d.to).collect(),
@@ -282,7 +283,7 @@ impl Log {
             match self.segments.open_unsynced(self, base) {
                 // Recovery has already reported this corruption, and the policy is to skip it.
                 Err(Error::Damaged(_)) if self.skips_corruption() => {}
-                opened => self.flush.begin_segment(opened?),
+                opened => self.flush.begin_segment(Arc::clone(opened?.file())),
             }
         }
         if let Some(tail) = tail {
@@ -331,6 +332,18 @@ impl Log {
     /// Returns the directory that holds the log's files.
     pub(crate) fn dir(&self) -> &Path {
         &self.spec.dir
+    }
+
+    /// Returns the cache that bounds the descriptors and maps of this log and others.
+    fn file_cache(&self) -> FileCache {
+        FileCache::new(&self.spec.fs, &self.spec.workers.pools)
+    }
+
+    /// Returns the number of bytes that the disk and the disk budget still allow the broker to use.
+    fn space_left(&self) -> u64 {
+        let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
+        let on_disk = fs.free_space(dir).unwrap_or(0).saturating_sub(*min_free);
+        on_disk.min(budget.limit().map_or(u64::MAX, |limit| limit.saturating_sub(budget.used())))
     }
 
     /// Returns the topic's current configuration.
@@ -660,6 +673,7 @@ impl Log {
         self.compactor.abandon();
         self.segments.abandon();
         self.flush.mark_deleted();
+        self.segments.close_files();
     }
 
     /// Stops all background work on the log's files, so that another broker can open them.

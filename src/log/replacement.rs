@@ -69,7 +69,6 @@ impl Log {
         self.mark_deleted();
         // A deleted file keeps its disk space while it is mapped, and this `Log` outlives its files.
         self.flush.release_segments();
-        self.segments.close_preallocated();
         let LogSpec { fs, dir, .. } = &self.spec;
         let mut names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
         names.sort_unstable_by_key(|name| name == CONTROL);

@@ -73,7 +73,7 @@ impl Log {
 
     /// Counts the records of a segment, excluding transaction markers and offsets that compaction has emptied.
     fn stored_records(&self, segment: &Segment) -> u64 {
-        if segment.compacted().is_none() && !self.has_append_time(segment) {
+        if segment.compacted().is_none() && !self.has_append_time(segment.file()) {
             return segment.end_offset() - segment.base_offset();
         }
         let (mut position, mut records) = (FIRST_FRAME, 0);
@@ -130,7 +130,8 @@ impl Log {
     pub(crate) fn end_if_expired(&self, now: Timestamp, age: Duration) -> Option<Offset> {
         let last = self.flush.last_segment()?;
         let end = last.end_offset();
-        (end > last.base_offset() && is_older(self.retention_time(&last, now), now, age)).then_some(end)
+        (end > last.base_offset() && is_older(self.retention_time_of(&last, last.latest().ok()?, now), now, age))
+            .then_some(end)
     }
 
     /// Deletes the fsynced segments that end at or before `offset`.

@@ -1,25 +1,30 @@
 //! The ordered list of a log's segments. A segment is mapped on demand and unmapped when its last reader releases it.
 //!
 //! A long log costs only its list of base offsets, so the time to open a topic does not depend on its backlog. The only
-//! mapped segments are those that are being read, being written or not yet fsynced.
+//! mapped segments are those that are being read, and some of those that are being written or not yet fsynced.
 
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::append_times::AppendTimes;
+use crate::log::failure::LogFailure;
 use crate::log::{Log, LogSpec};
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::sync::{AtomicU64, Ordering};
+use crate::platform::time::Deadline;
 use crate::storage::file_name::FileName;
+use crate::storage::segment::file::SegmentFile;
 use crate::storage::segment::header::{HeaderError, VERSION_SUPPORTED};
 use crate::storage::segment::preallocated::PreallocatedSegment;
 use crate::storage::segment::{FIRST_FRAME, Segment};
 
-/// The number of preallocated segment files to keep ready. One is not enough, because a segment can fill in tens of
-/// milliseconds.
-const PREALLOCATED_AHEAD: usize = 2;
+/// The time after the last roll at which the preallocated segment files are deleted, because the log is no longer busy.
+const PREALLOCATED_KEPT: Duration = Duration::from_secs(30);
+/// A preallocated segment file takes at most one in this many of the bytes that the broker may still use.
+const PREALLOCATED_SHARE: u64 = 16;
 
 /// The segments of one log.
 #[derive(Debug)]
@@ -45,11 +50,20 @@ struct Slot {
     base: Offset,
     /// The segment file's size on disk in bytes, or 0 until it has been measured.
     bytes: AtomicU64,
-    /// The mapped segment, if it is in use. The lock protects only this field.
-    segment: Mutex<Weak<Segment>>,
+    /// The lock protects only this field, and is held while the segment is mapped.
+    source: Mutex<Source>,
     /// The size in bytes of a sealed segment's batches and their framing, cached once retention has measured it.
     stored_bytes: OnceLock<u64>,
     stored_records: OnceLock<u64>,
+}
+
+/// The place from which readers get a segment's map.
+#[derive(Debug)]
+enum Source {
+    /// A file that is being written or is not fsynced yet. It manages its own maps.
+    Writable(Weak<SegmentFile>),
+    /// The map of a durable file, if it is in use.
+    Durable(Weak<Segment>),
 }
 
 /// An entry of the segment list. The segment's file need not be open.
@@ -69,15 +83,25 @@ pub(crate) struct Freed {
 }
 
 impl Slot {
-    fn new(base: Offset, bytes: u64, segment: Weak<Segment>) -> Arc<Self> {
+    fn new(base: Offset, bytes: u64, source: Source) -> Arc<Self> {
         let (stored_bytes, stored_records) = Default::default();
-        Arc::new(Self {
-            base,
-            bytes: AtomicU64::new(bytes),
-            segment: Mutex::new(segment),
-            stored_bytes,
-            stored_records,
-        })
+        Arc::new(Self { base, bytes: AtomicU64::new(bytes), source: Mutex::new(source), stored_bytes, stored_records })
+    }
+
+    /// Returns the segment's file if it is being written or is not fsynced yet.
+    fn writable(&self) -> Option<Arc<SegmentFile>> {
+        if let Source::Writable(file) = &*self.source.lock() { file.upgrade() } else { None }
+    }
+
+    /// Closes the segment's file, whose path is about to vanish or to name another file.
+    fn close(&self) {
+        self.writable().iter().for_each(|file| file.close());
+    }
+}
+
+impl Drop for Segments {
+    fn drop(&mut self) {
+        self.close_files();
     }
 }
 
@@ -112,11 +136,12 @@ struct PreallocatedPool {
     next_number: u64,
     /// Whether preallocation has stopped because the broker is about to unlock its data directory.
     is_abandoned: bool,
-    /// Whether appends arrive without blocking fsyncs between them.
-    is_streaming: bool,
-    /// Whether the last segment was rolled before it was half full. No files are preallocated then, because most of
-    /// their space would be wasted.
-    is_slow: bool,
+    /// The number of files to keep ready.
+    wanted: usize,
+    /// The uptime of the log's clock at which the files are deleted.
+    expires_at: Duration,
+    /// The time of the job that is scheduled to check `expires_at`.
+    expiry_job: Option<Deadline>,
 }
 
 impl PreallocatedPool {
@@ -127,12 +152,21 @@ impl PreallocatedPool {
             self.next_number - 1
         })
     }
+
+    /// Makes sure that [`Segments::prepare`] runs again later if there are files that it may have to delete.
+    fn schedule_expiry(&mut self, log: &Log) {
+        let has_files = !(self.ready.is_empty() && self.left_over.is_empty());
+        if has_files && log.spec.fs.allows_threads() && self.expiry_job.is_none_or(|due| due.left().is_none()) {
+            let due = Deadline::after(PREALLOCATED_KEPT);
+            self.expiry_job = log.spec.workers.prepare.submit_at(due, Weak::clone(&log.this)).ok().map(|()| due);
+        }
+    }
 }
 
 impl Segments {
     /// Creates a log's segment list from the base offsets of the segments that recovery found.
     pub(crate) fn new(log_start: Offset, bases: &[Offset]) -> Self {
-        let slot = |base: &Offset| Slot::new(*base, 0, Weak::new());
+        let slot = |base: &Offset| Slot::new(*base, 0, Source::Durable(Weak::new()));
         Self {
             log_start: AtomicU64::new(log_start),
             edit_lock: Mutex::new(()),
@@ -174,18 +208,20 @@ impl Segments {
 
     /// Adds a new last segment, which currently uses `bytes` on disk. If an empty segment has the same base offset, the
     /// new one replaces it.
-    pub(crate) fn push(&self, segment: &Arc<Segment>, bytes: u64) {
+    pub(crate) fn push(&self, segment: &Arc<SegmentFile>, bytes: u64) {
         let mut slots = self.slots.write();
         let base = segment.base_offset();
-        slots.pop_if(|last| last.base == base);
+        let replaced = slots.pop_if(|last| last.base == base);
         assert!(slots.last().is_none_or(|last| last.base < base), "segment {base} does not follow the last segment");
-        slots.push(Slot::new(base, bytes, Arc::downgrade(segment)));
+        slots.push(Slot::new(base, bytes, Source::Writable(Arc::downgrade(segment))));
+        drop(slots);
+        replaced.iter().for_each(|slot| slot.close());
     }
 
-    /// Stores a weak reference to an already open segment in the segment list, so that readers share its memory map.
-    pub(crate) fn keep(&self, segment: &Arc<Segment>) {
+    /// Makes readers get their maps from `segment`, the file of a listed segment that has been opened for writing.
+    pub(crate) fn keep(&self, segment: &Arc<SegmentFile>) {
         if let Some((slot, _)) = self.find(segment.base_offset()) {
-            *slot.segment.lock() = Arc::downgrade(segment);
+            *slot.source.lock() = Source::Writable(Arc::downgrade(segment));
         }
     }
 
@@ -205,23 +241,32 @@ impl Segments {
             let next = self.slots.read().first().map_or_else(|| log.end(), |first| first.base);
             return Err(self.damaged(log, offset, next, "the file is missing"));
         };
-        let mut cached = slot.segment.lock();
-        if let Some(segment) = cached.upgrade() {
-            return Ok(segment);
-        }
         let spec = &log.spec;
-        let end = end.unwrap_or_else(|| log.end());
         let path = || FileName::Segment(slot.base).path(&spec.dir);
-        let opened = Segment::open_sealed(&*spec.fs, &spec.dir, slot.base..end, spec.owner, is_durable);
+        let mut source = slot.source.lock();
+        match &*source {
+            Source::Durable(segment) if let Some(segment) = segment.upgrade() => return Ok(segment),
+            Source::Writable(file) if let Some(file) = file.upgrade() => match file.map() {
+                Err(_) if file.is_closed() => {}
+                mapped => return mapped.map_err(|e| Error::io("map", path(), e)),
+            },
+            _ => {}
+        }
+        // The path of a deleted log's last segment may belong to a new log by now.
+        if let Some(deleted @ LogFailure::Deleted) = log.failure().filter(|_| end.is_none()) {
+            return Err(deleted.error(log.partition()));
+        }
+        let end = end.unwrap_or_else(|| log.end());
+        let opened = Segment::open_sealed(log.file_cache(), &spec.dir, slot.base..end, spec.owner, is_durable);
         let segment = match opened {
-            Ok(Ok(segment)) => Arc::new(segment),
+            Ok(Ok(segment)) => segment,
             Ok(Err(HeaderError::Version(found))) => {
                 return Err(Error::UnsupportedVersion { path: path(), found, supported: VERSION_SUPPORTED });
             }
             Ok(Err(HeaderError::Damaged(reason))) => return Err(self.damaged(log, slot.base, end, reason)),
             // Compaction replaced the segment after the lookup. The replacement covers the same offsets, so look again.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && !self.has(&slot) => {
-                drop(cached);
+                drop(source);
                 return self.open_as(log, offset, is_durable);
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -229,7 +274,10 @@ impl Segments {
             }
             Err(error) => return Err(Error::io("open", path(), error)),
         };
-        *cached = Arc::downgrade(&segment);
+        *source = match is_durable {
+            true => Source::Durable(Arc::downgrade(&segment)),
+            false => Source::Writable(Arc::downgrade(segment.file())),
+        };
         Ok(segment)
     }
 
@@ -258,8 +306,11 @@ impl Segments {
     pub(crate) fn replace(&self, bases: &[Offset], segment: &Arc<Segment>) {
         let mut slots = self.slots.write();
         let first = slots.partition_point(|slot| slot.base < segment.base_offset());
-        let slot = Slot::new(segment.base_offset(), segment.size(), Arc::downgrade(segment));
-        let replaced: Vec<_> = slots.splice(first..first + bases.len(), [slot]).map(|slot| slot.base).collect();
+        let slot = Slot::new(segment.base_offset(), segment.size(), Source::Durable(Arc::downgrade(segment)));
+        let replaced: Vec<_> = slots.splice(first..first + bases.len(), [slot]).collect();
+        drop(slots);
+        replaced.iter().for_each(|slot| slot.close());
+        let replaced: Vec<_> = replaced.iter().map(|slot| slot.base).collect();
         assert!(replaced == bases, "expected to replace segments {bases:?}, but found {replaced:?}");
     }
 
@@ -282,6 +333,18 @@ impl Segments {
             // Relaxed: the size is used only for metrics and limits.
             last.bytes.fetch_max(bytes, Ordering::Relaxed);
         }
+    }
+
+    /// Returns the active segment's size on disk in bytes.
+    pub(crate) fn active_bytes(&self) -> u64 {
+        // Relaxed: only the log's writer changes the size of the active segment.
+        self.slots.read().last().map_or(0, |last| last.bytes.load(Ordering::Relaxed))
+    }
+
+    /// Records that the last segment uses `bytes` on disk now that it is sealed.
+    pub(crate) fn record_sealed_bytes(&self, bytes: u64) {
+        // Relaxed: the size is used only for metrics and limits.
+        self.slots.read().last().iter().for_each(|last| last.bytes.store(bytes, Ordering::Relaxed));
     }
 
     /// Returns a segment's size on disk in bytes, or 0 if it cannot be determined.
@@ -342,6 +405,7 @@ impl Segments {
         self.log_start.store(start, Ordering::Release);
         let removed = self.before(first);
         self.slots.write().drain(..removed.len());
+        removed.iter().for_each(|piece| piece.slot.close());
         removed
     }
 
@@ -368,15 +432,22 @@ impl Segments {
 
     /// Adopts the preallocated segment files that an earlier run left in the directory, given the sequence numbers in
     /// their names.
-    pub(crate) fn take_left_over(&self, numbers: &[u64]) {
+    pub(crate) fn take_left_over(&self, log: &Log, numbers: &[u64]) {
         let mut spares = self.preallocated.lock();
         spares.left_over = numbers.to_vec();
         spares.next_number = numbers.iter().max().map_or(0, |last| last + 1);
+        spares.expires_at = log.spec.clock.uptime() + PREALLOCATED_KEPT;
+        spares.schedule_expiry(log);
     }
 
-    /// Returns a file of `bytes` bytes for the next segment. If no preallocated file fits, creates one and allocates
-    /// its first `allocate` bytes.
-    pub(crate) fn take_preallocated(&self, log: &Log, bytes: u64, allocate: u64) -> Result<PreallocatedSegment> {
+    /// Returns a file of `bytes` bytes for the next segment. If no preallocated file fits, creates one and allocates as
+    /// many of its bytes as `allocate` returns.
+    pub(crate) fn take_preallocated(
+        &self,
+        log: &Log,
+        bytes: u64,
+        allocate: impl FnOnce() -> u64,
+    ) -> Result<PreallocatedSegment> {
         let (number, of_other_size) = {
             let mut spares = self.preallocated.lock();
             if spares.ready.first().is_some_and(|spare| spare.bytes() == bytes) {
@@ -389,58 +460,54 @@ impl Segments {
         for spare in of_other_size {
             let _ = log.spec.fs.remove(spare.path());
         }
-        self.create_preallocated(log, number, bytes, allocate, |_| Ok(()))
+        self.create_preallocated(log, number, bytes, allocate())
     }
 
     /// Puts an unused preallocated segment file back among the ready ones after a failed segment roll.
     pub(crate) fn return_to_pool(&self, spare: PreallocatedSegment) {
-        self.preallocated.lock().ready.insert(0, spare);
+        self.preallocated.lock().ready.insert(0, spare.closed());
     }
 
-    /// Preallocates segment files until enough are ready. Errors are ignored, because the appender will hit them too
-    /// and can report them.
-    pub(crate) fn prepare(&self, log: &Log) {
-        loop {
-            let (number, is_streaming) = {
-                let mut spares = self.preallocated.lock();
-                // Before the first roll it is unknown whether the log will ever need a second segment.
-                let is_needed = self.slots.read().len() > 1 && !spares.is_slow;
-                // Preallocation must not cause records to be deleted.
-                let has_room = log.spec.budget.is_below_mark(log.spec.settings.segment_bytes());
-                if !is_needed || !has_room || spares.is_abandoned || spares.ready.len() >= PREALLOCATED_AHEAD {
-                    return;
-                }
-                (spares.number(), spares.is_streaming)
-            };
-            let bytes = log.spec.settings.segment_bytes();
-            let made = self.create_preallocated(log, number, bytes, bytes, |spare| {
-                spare.allocate_all()?;
-                if is_streaming { Ok(()) } else { spare.warm(&*log.spec.fs) }
-            });
-            match made {
-                Ok(spare) => self.preallocated.lock().ready.push(spare),
-                Err(_) => return,
-            }
+    /// Sets the number of segment files to preallocate in the background. The writer calls this after each roll.
+    pub(crate) fn want_preallocated(&self, log: &Arc<Log>, count: usize) {
+        let mut spares = self.preallocated.lock();
+        spares.wanted = count;
+        if count > 0 {
+            spares.expires_at = log.spec.clock.uptime() + PREALLOCATED_KEPT;
+            drop(spares);
+            log.prepare_soon();
         }
+    }
+
+    /// Preallocates segment files until enough are ready, or deletes them if the log has stopped filling segments. Errors
+    /// are ignored, because the appender will hit them too and can report them.
+    pub(crate) fn prepare(&self, log: &Log) {
+        if log.spec.clock.uptime() >= self.preallocated.lock().expires_at {
+            self.delete_preallocated(log);
+            return;
+        }
+        let bytes = log.spec.settings.segment_bytes();
+        let is_wanted = |spares: &PreallocatedPool| !spares.is_abandoned && spares.ready.len() < spares.wanted;
+        // Preallocation must not cause records to be deleted or rejected.
+        let has_room = || log.spec.budget.is_below_mark(bytes) && log.space_left() / PREALLOCATED_SHARE >= bytes;
+        while is_wanted(&self.preallocated.lock()) && has_room() {
+            let number = self.preallocated.lock().number();
+            let Ok(spare) = self.create_preallocated(log, number, bytes, bytes) else { break };
+            let spare = spare.closed();
+            self.preallocated.lock().ready.push(spare);
+        }
+        self.preallocated.lock().schedule_expiry(log);
     }
 
     /// Creates the preallocated segment file with sequence number `number`. On failure, the next attempt reuses the
     /// number and any partial file.
-    fn create_preallocated(
-        &self,
-        log: &Log,
-        number: u64,
-        bytes: u64,
-        allocate: u64,
-        finish: impl Fn(&mut PreallocatedSegment) -> std::io::Result<()>,
-    ) -> Result<PreallocatedSegment> {
-        let LogSpec { fs, dir, .. } = &log.spec;
+    fn create_preallocated(&self, log: &Log, number: u64, bytes: u64, allocate: u64) -> Result<PreallocatedSegment> {
+        let LogSpec { dir, .. } = &log.spec;
         // The space limits do not apply to an empty segment, because its predecessor can be deleted only once it
         // exists.
         let taken = (allocate > FIRST_FRAME).then(|| log.check_space(allocate)).transpose();
         let made = taken.and_then(|_taken| {
-            let made = PreallocatedSegment::make(&**fs, dir, number, bytes, allocate)
-                .and_then(|mut spare| finish(&mut spare).map(|()| spare));
+            let made = PreallocatedSegment::make(&log.file_cache(), dir, number, bytes, allocate);
             made.map_err(|e| log.space_error("create", &FileName::Preallocated(number).path(dir), e, allocate))
         });
         if made.is_err() {
@@ -449,9 +516,15 @@ impl Segments {
         made
     }
 
-    /// Stops the preallocation of segment files.
+    /// Stops the preallocation of segment files, and the reopening of those that are not durable.
     pub(crate) fn abandon(&self) {
         self.preallocated.lock().is_abandoned = true;
+        self.entries().iter().filter_map(|piece| piece.slot.writable()).for_each(|file| file.stop_reopening());
+    }
+
+    /// Closes and unmaps the segment files for good. A deleted file keeps its disk space until then.
+    pub(crate) fn close_files(&self) {
+        self.entries().iter().for_each(|piece| piece.slot.close());
     }
 
     /// Returns whether the broker has given up its data directory, so that the log's files must no longer be changed.
@@ -471,18 +544,5 @@ impl Segments {
         let ready = ready.into_iter().map(|spare| spare.path().to_path_buf());
         let paths = ready.chain(left_over.into_iter().map(|number| FileName::Preallocated(number).path(&log.spec.dir)));
         paths.filter(|path| log.spec.fs.remove(path).is_ok()).count() > 0
-    }
-
-    /// Closes the preallocated files that are ready, without deleting them.
-    pub(crate) fn close_preallocated(&self) {
-        self.preallocated.lock().ready.clear();
-    }
-
-    /// Records the write pattern, which decides whether and how segment files are preallocated. `is_streaming` means
-    /// that no producer waits for an fsync between appends. `is_slow` means that the last segment was rolled before it
-    /// was half full.
-    pub(crate) fn set_write_pattern(&self, is_streaming: bool, is_slow: bool) {
-        let mut spares = self.preallocated.lock();
-        (spares.is_streaming, spares.is_slow) = (is_streaming, is_slow);
     }
 }

@@ -1,5 +1,5 @@
 //! Retriable fsync failures, which do not mark the log as failed: a full copy-on-write disk, and a lack of file
-//! descriptors.
+//! descriptors or address space.
 //!
 //! Both conditions are temporary, so the waiters get a retriable error and a later fsync tries again. The records stay
 //! in the log without an ack, as after a timeout.
@@ -12,11 +12,12 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::common::error::{Error, is_full, is_too_many_files};
+use crate::common::error::{Error, is_full, is_not_started};
 use crate::common::types::Offset;
 use crate::platform::fs::is_zeros;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
+use crate::storage::segment::file::SegmentFile;
 use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
 
 /// The state of one log's retriable fsync failures, which are caused by a full disk or a lack of file descriptors.
@@ -38,9 +39,9 @@ struct State {
 
 impl SyncRetry {
     /// Returns whether a sync of `segments` that failed with `error` may be tried again.
-    pub(super) fn allows(error: &io::Error, segments: &[Arc<Segment>]) -> bool {
+    pub(super) fn allows(error: &io::Error, segments: &[Arc<SegmentFile>]) -> bool {
         // Where blocks are reserved, ENOSPC comes from the device below the file system, which is a failure of the disk.
-        is_too_many_files(error) || is_full(error) && !segments.iter().any(|segment| segment.reserves_blocks())
+        is_not_started(error) || is_full(error) && !segments.iter().any(|segment| segment.reserves_blocks())
     }
 
     /// Records that an fsync failed with an error that allows a retry.

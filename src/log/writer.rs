@@ -1,33 +1,43 @@
 //! The single writer of a log, which assigns offsets, appends batches and rolls segments.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::batch;
 use crate::common::config::PAGE;
-use crate::common::error::{Error, Result, is_full};
+use crate::common::error::{Error, Result, is_full, is_not_started};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
 use crate::log::append_times::needs_append_time;
 use crate::log::disk_budget::{BudgetExceeded, Reservation};
+use crate::log::write_pattern::Workload;
 use crate::log::{Log, LogSpec};
+use crate::platform::fs::File;
 use crate::storage::frame;
+use crate::storage::scanner::FrameScanner;
 use crate::storage::segment::header::Header;
-use crate::storage::segment::writer::{SegmentWriter, WritePattern};
-use crate::storage::segment::{FIRST_FRAME, FrameRead, Span};
+use crate::storage::segment::writer::{SegmentWriter, allocation_end};
+use crate::storage::segment::{FIRST_FRAME, Span};
 
 /// The number of appended bytes that triggers a background fsync, regardless of the acks setting. This bounds the stall
 /// of a later fsync, keeps the log below the kernel's dirty page limit, and shortens the recovery scan.
 const FLUSH_BYTES: u64 = 32 << 20;
 
-/// The number of bytes appended without a blocking fsync after which the writer treats the workload as streaming.
-const STREAM_BYTES: u64 = 1 << 20;
-/// The batch size from which the writer always treats the workload as streaming. Writing zeros ahead of such batches
-/// costs more time than it saves in the fsync.
-const STREAM_BATCH_BYTES: u64 = 256 << 10;
-
 /// The number of bytes by which a segment's disk allocation grows once the disk budget is nearly used up.
 const SMALL_STEP_BYTES: u64 = 256 << 10;
+/// The first allocation of a segment of an internal topic, in bytes. It lets consumers commit for a while after the disk
+/// has filled up, which may be what frees space.
+const INTERNAL_FIRST_BYTES: u64 = 256 << 10;
+/// The first allocation of a segment whose predecessor filled quickly, in bytes.
+const BUSY_FIRST_BYTES: u64 = 2 << 20;
+/// An allocation that exceeds the need takes at most one in this many of the bytes that the broker may still use.
+const STEP_SHARE: u64 = 16;
+
+/// The time within which a segment must fill for one segment file to be preallocated, in milliseconds.
+const QUICK_FILL_MS: u64 = 10_000;
+/// The time within which a segment must fill for two to be preallocated, in milliseconds.
+const RAPID_FILL_MS: u64 = 1_000;
 
 /// The writer of one log. Each log has exactly one.
 #[derive(Debug)]
@@ -42,10 +52,7 @@ pub(crate) struct LogWriter {
     records_times: bool,
     bytes_unflushed: u64,
     records_unflushed: u64,
-    /// The log's count of blocking fsync requests when the writer last read it. A change means that a producer has
-    /// waited for an fsync, and resets `bytes_since`, the count of bytes appended without such a wait.
-    syncs_awaited: u64,
-    bytes_since: u64,
+    workload: Workload,
 }
 
 /// An encoded and checksummed batch whose base offset is not assigned yet.
@@ -61,7 +68,7 @@ pub(crate) struct EncodedBatch<'a> {
 
 impl LogWriter {
     pub(crate) fn new(log: Arc<Log>, current: Option<SegmentWriter>, spares: &[u64]) -> Self {
-        log.segments.take_left_over(spares);
+        log.segments.take_left_over(&log, spares);
         let end = log.end();
         if end > 0 {
             log.segments.append_times().load(&log.spec, end);
@@ -77,8 +84,7 @@ impl LogWriter {
             is_marked_open: false,
             bytes_unflushed: 0,
             records_unflushed: 0,
-            syncs_awaited: 0,
-            bytes_since: STREAM_BYTES,
+            workload: Workload::new(),
         }
     }
 
@@ -96,12 +102,14 @@ impl LogWriter {
         self.log.flush.resume_after_full_disk(&self.log)?;
         let now = self.log.spec.clock.now();
         if self.is_old(now) {
-            self.roll(bytes.len())?;
+            self.roll_for_age(bytes.len())?;
         }
         let base_offset = self.end;
         let span = Span { base_offset, end_offset: base_offset + u64::from(count), max_timestamp };
         batch::patch(bytes, base_offset, EPOCH);
-        let pace = self.write_pattern(bytes.len() as u64);
+        // No producer waits for the fsync of a replica.
+        let awaited = if self.log.is_replica() { 0 } else { self.log.flush.syncs_awaited() };
+        let pace = self.workload.record(bytes.len() as u64, awaited, now);
         self.make_room(bytes.len())?;
         let Self { log, current, .. } = self;
         let current = current.as_mut().expect("`make_room` provides an active segment");
@@ -112,7 +120,7 @@ impl LogWriter {
         if let Err(error) = current.append(bytes, span, pace) {
             return Err(write_failed(log, current, bytes.len(), error));
         }
-        if current.wants_pages(pace, bytes.len()) {
+        if current.wants_pages(pace, bytes.len(), self.workload.ahead(pace, current)) {
             log.prepare_soon();
         }
         self.begun.get_or_insert(now);
@@ -135,6 +143,16 @@ impl LogWriter {
     fn is_old(&self, now: Timestamp) -> bool {
         let age = self.begun.and_then(|begun| u64::try_from(now.0.saturating_sub(begun.0)).ok());
         age.is_some_and(|age| age >= self.log.spec.settings.segment_age_ms())
+    }
+
+    /// Rolls the log before a batch of `len` bytes because of the active segment's age. If there are no resources for a
+    /// new segment, the old one takes the batch if it can, and the next append tries again.
+    #[cold]
+    fn roll_for_age(&mut self, len: usize) -> Result<()> {
+        match self.roll(len) {
+            Err(error) if error.is_retriable() && self.current.as_ref().is_some_and(|old| old.has_room(len)) => Ok(()),
+            rolled => rolled,
+        }
     }
 
     /// Rolls the log if the active segment has reached its maximum age or has expired. Returns whether the log was
@@ -167,9 +185,10 @@ impl LogWriter {
         const SMALL_APPEND: usize = 512;
         let Some(current) = &mut self.current else { return };
         let Some(lacking) = current.range_to_reserve(SMALL_APPEND) else { return };
+        let size = current.segment().header().bytes;
         let _ = [16 << 10, 1 << 10]
             .into_iter()
-            .any(|bytes: u64| current.reserve(lacking.start..lacking.end.min(lacking.start + bytes)).is_ok());
+            .any(|bytes: u64| current.reserve(lacking.start..size.min(lacking.start + bytes)).is_ok());
     }
 
     /// Returns the offset that the next batch will get.
@@ -180,20 +199,6 @@ impl LogWriter {
     /// Returns the base offset of the active segment, or `None` if there is none.
     pub(crate) fn segment(&self) -> Option<Offset> {
         self.current.as_ref().map(|current| current.segment().base_offset())
-    }
-
-    /// Classifies the workload for the next append, which has `bytes` bytes: streaming, or with producers that wait for
-    /// an fsync between appends.
-    fn write_pattern(&mut self, bytes: u64) -> WritePattern {
-        let awaited = self.log.flush.syncs_awaited();
-        // No producer waits for the fsync of a replica.
-        if bytes >= STREAM_BATCH_BYTES || self.log.is_replica() {
-            self.bytes_since = STREAM_BYTES;
-        } else if awaited != self.syncs_awaited {
-            (self.syncs_awaited, self.bytes_since) = (awaited, 0);
-        }
-        self.bytes_since = self.bytes_since.saturating_add(bytes);
-        if self.bytes_since > STREAM_BYTES { WritePattern::Stream } else { WritePattern::Synced }
     }
 
     /// Ensures that the active segment has capacity and allocated blocks for `len` more bytes, rolling if necessary.
@@ -212,33 +217,55 @@ impl LogWriter {
         if let Some(current) = &mut self.current {
             reserve_seal(log, current)?;
         }
-        let is_half_empty = |current: &SegmentWriter| current.has_room(len.max(current.segment().size() as usize / 2));
-        let is_slow = self.current.as_ref().is_some_and(is_half_empty);
+        let spares = self.spares_wanted();
         let LogSpec { fs, owner, settings, .. } = &log.spec;
         // A batch that is larger than a segment gets one that fits it (F-12).
         let bytes = settings.segment_bytes().max(frame::end_of(FIRST_FRAME, len as u64).next_multiple_of(PAGE));
-        let spare = log.segments.take_preallocated(log, bytes, FIRST_FRAME + len as u64)?;
+        let cache = log.file_cache();
+        let allocate = || {
+            let needed = bytes.min(frame::end_of(FIRST_FRAME, len as u64) + frame::HEAD_LEN);
+            let wanted = match () {
+                () if spares > 0 => BUSY_FIRST_BYTES,
+                () if log.partition().topic.is_internal() => INTERNAL_FIRST_BYTES,
+                () => 0,
+            };
+            if len == 0 {
+                FIRST_FRAME
+            } else {
+                log.affordable(0..needed, bytes.min(allocation_end(needed).max(wanted)))
+            }
+        };
+        let mut spare = log.segments.take_preallocated(log, bytes, allocate)?;
         let (generation, base_offset) = (fs.random(), self.end);
         let header = Header { generation, base_offset, bytes, owner: *owner, compacted: None };
         let failed = |e| log.space_error("create a segment in", &log.spec.dir, e, bytes);
         // An empty segment that is too small for the batch has the new one's name, so it is replaced and not sealed. The
         // recovery point may already be in it: the new header must be durable before the rename.
         let replaces = self.segment() == Some(base_offset);
-        let sync_header = || if replaces { fs.open(spare.path())?.sync_data() } else { Ok(()) };
-        if let Err(error) = spare.write_header(&header).and_then(|()| sync_header()) {
-            log.segments.return_to_pool(spare);
-            return Err(failed(error));
-        }
+        let write_header = |file: Arc<dyn File>| {
+            file.write_at(&header.encode(), 0)?;
+            if replaces { file.sync_data().map(|()| file) } else { Ok(file) }
+        };
+        let file = match spare.open(&cache).and_then(write_header) {
+            Ok(file) => file,
+            Err(error) => {
+                log.segments.return_to_pool(spare);
+                return Err(failed(error));
+            }
+        };
         // Seal the old segment before the new one is renamed into place. A crash in between then leaves a log that ends
         // in a sealed segment, not one that seems to lack frames. If the rename fails, the next append tries again.
-        if let Some(current) = self.current.as_mut().filter(|_| !replaces)
-            && let Err(error) = current.seal()
-        {
-            log.segments.return_to_pool(spare);
-            return Err(write_failed(log, current, 0, error));
+        if let Some(current) = self.current.as_mut().filter(|_| !replaces) {
+            match current.seal(log.segments.active_bytes()) {
+                Ok(on_disk) => log.segments.record_sealed_bytes(on_disk),
+                Err(error) => {
+                    log.segments.return_to_pool(spare);
+                    return Err(write_failed(log, current, 0, error));
+                }
+            }
         }
         self.current.take_if(|_| !replaces);
-        let next = SegmentWriter::create(&**fs, spare, header).map_err(|(spare, error)| {
+        let next = SegmentWriter::create(cache, spare, file, header).map_err(|(spare, error)| {
             log.segments.return_to_pool(spare);
             failed(error)
         })?;
@@ -247,11 +274,19 @@ impl LogWriter {
         log.flush.begin_segment(Arc::clone(next.segment()));
         self.current = Some(next);
         (self.begun, self.records_times) = (None, false);
-        if self.end > 0 {
-            log.segments.set_write_pattern(self.bytes_since > STREAM_BYTES, is_slow);
-            log.prepare_soon();
-        }
+        log.segments.want_preallocated(log, spares);
         Ok(())
+    }
+
+    /// Returns how many segment files should be preallocated, judging by the active segment at its roll. One is not
+    /// always enough, because a segment can fill in tens of milliseconds.
+    fn spares_wanted(&self) -> usize {
+        let is_filled = self.current.as_ref().is_some_and(|old| old.position() > old.segment().header().bytes / 2);
+        match self.begun.filter(|_| is_filled).map(|begun| self.log.spec.clock.now().0.abs_diff(begun.0)) {
+            Some(..RAPID_FILL_MS) => 2,
+            Some(..QUICK_FILL_MS) => 1,
+            _ => 0,
+        }
     }
 
     /// Requests or schedules a background fsync, so that records that no producer waits for also reach the disk in
@@ -273,8 +308,12 @@ impl LogWriter {
 const EPOCH: LeaderEpoch = 0;
 
 /// Handles a failed write of a batch of `len` bytes. On a file system where allocation reserves no blocks, a full disk
-/// first shows up here, and the write is undone. Any other error marks the log as failed.
+/// first shows up here, and the write is undone. A write that found no descriptor has changed nothing. Any other error
+/// marks the log as failed.
 fn write_failed(log: &Log, current: &mut SegmentWriter, len: usize, error: io::Error) -> Error {
+    if is_not_started(&error) {
+        return log.space_error("open", current.segment().path(), error, 0);
+    }
     if !is_full(&error) || current.segment().reserves_blocks() {
         return log.flush.mark_failed(log, error);
     }
@@ -285,24 +324,25 @@ fn write_failed(log: &Log, current: &mut SegmentWriter, len: usize, error: io::E
 /// Allocates disk space for the small end marker (pad frame) that seals a segment. The disk space limits do not apply,
 /// because a segment must be sealed before it can be deleted to free space.
 fn reserve_seal(log: &Log, current: &mut SegmentWriter) -> Result<()> {
-    let seal = current.range_to_reserve(0).map(|more| more.start..more.end.min(more.start + frame::HEAD_LEN));
+    let seal = current.range_to_reserve(0);
     let reserved = current.clear_residue().and_then(|()| seal.map_or(Ok(()), |seal| current.reserve(seal)));
     reserved.map_err(|e| log.space_error("allocate blocks for", current.segment().path(), e, frame::HEAD_LEN))
 }
 
+#[inline]
 fn reserve(log: &Log, current: &mut SegmentWriter, len: usize) -> Result<()> {
     current.clear_residue().map_err(|e| log.space_error("zero", current.segment().path(), e, len as u64))?;
-    let Some(mut more) = current.range_to_reserve(len) else { return Ok(()) };
-    // Near the end of the budget, a large allocation step would delete records or be rejected although the batch still
-    // fits.
-    if !log.spec.budget.is_below_mark(more.end - more.start) {
-        let needed = frame::end_of(more.start, len as u64) + 2 * frame::HEAD_LEN;
-        more.end = more.end.min(needed.max(more.start + SMALL_STEP_BYTES));
-    }
-    let _taken = log.check_space(more.end - more.start)?;
-    let path = current.segment().path().to_path_buf();
-    let needed = more.end - more.start;
-    current.reserve(more).map_err(|e| log.space_error("allocate blocks for", &path, e, needed))?;
+    current.range_to_reserve(len).map_or(Ok(()), |needed| allocate(log, current, needed))
+}
+
+/// Allocates the `needed` bytes of the active segment, and more for later appends if there is space to spare.
+#[cold]
+fn allocate(log: &Log, current: &mut SegmentWriter, needed: Range<u64>) -> Result<()> {
+    let wanted = allocation_end(needed.end).min(current.segment().header().bytes);
+    let more = needed.start..log.affordable(needed, wanted);
+    let bytes = more.end - more.start;
+    let _taken = log.check_space(bytes)?;
+    current.reserve(more).map_err(|e| log.space_error("allocate blocks for", current.segment().path(), e, bytes))?;
     log.segments.record_active_bytes(current.allocated());
     Ok(())
 }
@@ -310,14 +350,35 @@ fn reserve(log: &Log, current: &mut SegmentWriter, len: usize) -> Result<()> {
 /// Estimates when the first record was appended to a segment that existed before the log was opened. The result is
 /// never in the future.
 fn first_time(log: &Log, current: &SegmentWriter) -> Option<Timestamp> {
-    let FrameRead::Batch { batch, .. } = current.segment().at(FIRST_FRAME) else { return None };
-    let now = log.spec.clock.now();
-    let timestamp = Some(batch.header().max_timestamp).filter(|timestamp| timestamp.0 >= 0);
-    let recorded = log.segments.append_times().first(current.segment().base_offset());
-    timestamp.into_iter().chain(recorded).chain([now]).min()
+    let segment = current.segment();
+    if current.position() == FIRST_FRAME {
+        return None;
+    }
+    // Not through a map, which would stay resident although the partition may never be used.
+    let read = segment.descriptor().and_then(|open| FrameScanner::new(&*open.file, segment.header()).span(FIRST_FRAME));
+    let first = read.ok().and_then(Result::ok).flatten();
+    let timestamp = first.map(|(span, _)| span.max_timestamp).filter(|timestamp| timestamp.0 >= 0);
+    let recorded = log.segments.append_times().first(segment.base_offset());
+    timestamp.into_iter().chain(recorded).chain([log.spec.clock.now()]).min()
 }
 
 impl Log {
+    /// Returns the byte position up to which a segment is allocated if the range `needed` must be, and everything up to
+    /// `wanted` is welcome. The excess is small in relation to the remaining space. Otherwise one log could take the
+    /// space that others need, or be rejected although its batch fits.
+    fn affordable(&self, needed: Range<u64>, wanted: u64) -> u64 {
+        let least = wanted.min(needed.end.next_multiple_of(PAGE));
+        if least == wanted {
+            return wanted;
+        }
+        let mut step = self.space_left() / STEP_SHARE;
+        // Near the end of the budget, a large step would also cause records to be deleted.
+        if !self.spec.budget.is_below_mark(wanted - needed.start) {
+            step = step.min(SMALL_STEP_BYTES);
+        }
+        (needed.start.saturating_add(step) / PAGE * PAGE).clamp(least, wanted)
+    }
+
     /// Reserves `needed` bytes, or fails if that would violate the minimum free space or the broker's disk budget. The
     /// caller must hold the reservation until the bytes are allocated.
     pub(crate) fn check_space(&self, needed: u64) -> Result<Reservation<'_>> {
@@ -366,7 +427,10 @@ impl Log {
     /// names the failed operation, and `needed` is the number of bytes that it required.
     pub(crate) fn space_error(&self, what: &'static str, path: &Path, error: io::Error, needed: u64) -> Error {
         if !is_full(&error) {
-            return Error::io(what, path, error);
+            // The files of a deleted log cannot be reopened.
+            return self
+                .failure()
+                .map_or_else(|| Error::io(what, path, error), |failure| failure.error(self.partition()));
         }
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
         budget.record_rejected(needed);

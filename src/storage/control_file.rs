@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicId};
+use crate::platform::fs::cache::{CachedFile, Descriptor, FileCache};
 use crate::platform::fs::{File, Fs};
 use crate::storage::file_name::CONTROL;
 
@@ -182,13 +183,20 @@ struct Written {
 /// The open control file of a partition.
 #[derive(Debug)]
 pub(crate) struct ControlFile {
-    file: Arc<dyn File>,
+    file: Handle,
     owner: Owner,
     /// The newer of the two copies of the state that the control file holds, or `None` if neither is valid.
     newest: Option<Written>,
     /// Whether the partition has a producer snapshot. Recovery uses the flag to detect that all snapshots were lost
     /// (format rule F-20). The next [`write`](Self::write) stores the flag in the control file.
     pub(crate) has_producers: bool,
+}
+
+#[derive(Debug)]
+enum Handle {
+    Open(Arc<dyn File>),
+    /// A file whose descriptors are stamped with the sequence number of the last write before they were opened.
+    Cached(CachedFile),
 }
 
 impl ControlFile {
@@ -212,14 +220,32 @@ impl ControlFile {
             file.allocate(0..2 * SLOT_LEN).map_err(|e| Error::io("allocate", &path, e))?;
         }
         let has_producers = newest.is_some_and(|slot| slot.has_producers);
-        Ok((Self { file, owner, newest, has_producers }, newest.map(|slot| slot.control)))
+        Ok((Self { file: Handle::Open(file), owner, newest, has_producers }, newest.map(|slot| slot.control)))
+    }
+
+    /// Lets `cache` close the descriptor between uses. `dir` is the directory in which the file was opened.
+    pub(crate) fn cached(self, cache: &FileCache, dir: &Path) -> Self {
+        let Handle::Open(file) = self.file else { return self };
+        Self { file: Handle::Cached(cache.adopt(dir.join(CONTROL).into(), file)), ..self }
+    }
+
+    fn sequence(&self) -> u64 {
+        self.newest.map_or(0, |slot| slot.sequence)
+    }
+
+    fn descriptor(&self) -> io::Result<Descriptor> {
+        match &self.file {
+            Handle::Open(file) => Ok(Descriptor { file: Arc::clone(file), since: 0 }),
+            Handle::Cached(file) => file.get(|| self.sequence()),
+        }
     }
 
     /// Writes `control` over the older of the two copies of the state in the control file. The write is guaranteed to
     /// be durable only after [`sync`](Self::sync), but may reach the disk earlier.
     pub(crate) fn write(&mut self, control: &Control) -> io::Result<()> {
-        let (sequence, has_producers) = (self.newest.map_or(0, |slot| slot.sequence) + 1, self.has_producers);
-        self.file.write_at(&control.encode(sequence, self.owner, has_producers), (sequence % 2) * SLOT_LEN)?;
+        let (sequence, has_producers) = (self.sequence() + 1, self.has_producers);
+        let slot = control.encode(sequence, self.owner, has_producers);
+        self.descriptor()?.file.write_at(&slot, (sequence % 2) * SLOT_LEN)?;
         self.newest = Some(Written { sequence, control: *control, has_producers });
         Ok(())
     }
@@ -231,13 +257,26 @@ impl ControlFile {
     }
 
     /// Fsyncs the control file.
-    pub(crate) fn sync(&self) -> io::Result<()> {
-        self.file.sync_data()
+    pub(crate) fn sync(&mut self) -> io::Result<()> {
+        self.prepare_sync()?.sync_data()
     }
 
-    /// Returns the file handle, so that the caller can fsync it without blocking writers of the control file.
-    pub(crate) fn file(&self) -> Arc<dyn File> {
-        Arc::clone(&self.file)
+    /// Returns an open file whose fsync makes the latest write durable, so that the caller can fsync it without blocking
+    /// writers of the control file.
+    pub(crate) fn prepare_sync(&mut self) -> io::Result<Arc<dyn File>> {
+        let Descriptor { file, since } = self.descriptor()?;
+        // The file was closed after the latest write, so an error of that write may have gone unreported.
+        if since == self.sequence() {
+            self.write_again()?;
+        }
+        Ok(file)
+    }
+
+    /// Forbids reopening the file, because its path may soon belong to another broker or another log.
+    pub(crate) fn stop_reopening(&self) {
+        if let Handle::Cached(file) = &self.file {
+            file.stop_reopening();
+        }
     }
 }
 

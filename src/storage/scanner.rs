@@ -22,13 +22,15 @@ pub(crate) struct FrameScanner<'a> {
     header: &'a Header,
     bytes: Vec<u8>,
     start: u64,
+    /// The number of bytes that the next read loads at least. It starts small, because most scans are short.
+    piece: u64,
 }
 
 impl<'a> FrameScanner<'a> {
-    const PIECE: u64 = 1 << 20;
+    const PIECE_MAX: u64 = 1 << 20;
 
     pub(crate) fn new(file: &'a dyn File, header: &'a Header) -> Self {
-        Self { file, header, bytes: Vec::new(), start: 0 }
+        Self { file, header, bytes: Vec::new(), start: 0, piece: PAGE }
     }
 
     /// Returns the frame at `position`, or the reason why it is invalid.
@@ -127,7 +129,8 @@ impl<'a> FrameScanner<'a> {
         if have.contains(&position) && end <= have.end {
             return Ok(());
         }
-        let wanted = len.max(Self::PIECE).min(self.header.bytes - position);
+        let wanted = len.max(self.piece).min(self.header.bytes - position);
+        self.piece = Self::PIECE_MAX.min(8 * self.piece);
         match wanted as usize {
             // Not `resize`: in an unoptimised build it writes byte by byte, which dominates the crash tests.
             wanted if wanted > self.bytes.len() => self.bytes = vec![0; wanted],
@@ -180,11 +183,15 @@ fn for_each_data_page(
     Range { start: mut position, end }: Range<u64>,
     mut visit: impl FnMut(Range<u64>) -> ControlFlow<()>,
 ) -> io::Result<()> {
-    let mut buffer = vec![0; end.saturating_sub(position).min(256 << 10) as usize];
+    let mut buffer = Vec::new();
     while let Some(data) = file.next_data(position)?
         && data < end
     {
         position = data;
+        // Start with a small read, because the data of a young segment ends within a page.
+        if buffer.len() < 256 << 10 {
+            buffer = vec![0; (PAGE as usize).max(8 * buffer.len())];
+        }
         let wanted = (end - position).min(buffer.len() as u64) as usize;
         let read = file.read_at(&mut buffer[..wanted], position)?;
         if read == 0 {

@@ -347,8 +347,9 @@ fn poll_reports_transient_open_error_and_then_succeeds() {
     }
     assert!(segments(&fs, &topic).len() >= 3);
     let mut consumer = topic.consumer(Start::Earliest).max_poll_records(1000).build().expect("a consumer");
-    fs.fail(Fault::once(FaultKind::Emfile).only(OpKind::OpenRead));
+    fs.fail(Fault::forever(FaultKind::Emfile).only(OpKind::OpenRead));
     let refusal = consumer.poll(Duration::ZERO).expect_err("no file descriptor");
+    fs.heal();
     assert!(matches!(&refusal, Error::Io { what: "open", .. }) && refusal.is_retriable(), "{refusal}");
     assert_eq!(consumer.position(&partition_of("t", 0)), Some(0));
     let offsets: Vec<_> = drain(&mut consumer).into_iter().map(|ReadRecord { offset, .. }| offset).collect();

@@ -215,7 +215,7 @@ fn full_disk_rejects_sends_allows_reads_and_recovers() {
 
 #[test]
 fn min_free_bytes_is_enforced_and_named_in_error() {
-    let fs = simulated_fs();
+    let fs = simulated_fs().with_allocation(Allocation::Sparse);
     fs.set_capacity(2 << 20);
     let floor = 1 << 20;
     let broker = builder_on(&fs).min_free_bytes(floor).open().expect("a broker");
@@ -231,8 +231,8 @@ fn min_free_bytes_is_enforced_and_named_in_error() {
     let Error::StorageFull { free, needed, min_free, .. } = error else { panic!("{error}") };
     assert!(min_free == floor && free < floor + needed, "{free} free, {needed} needed, {min_free} reserved");
     assert!(error.to_string().contains("1048576 bytes must stay free (min_free_bytes)"), "{error}");
-    let used: usize = fs.files().iter().map(|path| fs.read_file(path).expect("the file exists").len()).sum();
-    assert!(used as u64 <= floor, "{used} bytes of 2 MiB are used");
+    let used: u64 = fs.files().iter().map(|path| fs.allocated(path).expect("the file exists")).sum();
+    assert!(used <= floor, "{used} bytes of 2 MiB are used");
     // Sends succeed again after the disk grows.
     fs.set_capacity(4 << 20);
     producer.send(Record::new(&value)).expect("there is space again");
@@ -240,7 +240,7 @@ fn min_free_bytes_is_enforced_and_named_in_error() {
 
 #[test]
 fn roll_without_file_descriptors_fails_and_is_retried() {
-    for kind in [OpKind::Create, OpKind::Rename, OpKind::WriteAt, OpKind::Map] {
+    for kind in [OpKind::Create, OpKind::Rename, OpKind::WriteAt] {
         let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");

@@ -12,6 +12,7 @@ mod compaction;
 mod consumer;
 mod damage;
 mod fault;
+mod footprint;
 mod former_names;
 mod group;
 mod group_admin;

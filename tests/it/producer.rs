@@ -460,8 +460,8 @@ fn oversized_record_is_returned_with_size_and_limit() {
 
 #[test]
 fn send_on_full_disk_returns_record_and_appends_nothing() {
-    // The first append creates a file, sets its length, allocates blocks, and then allocates more.
-    for (kind, passed) in [(OpKind::SetLen, 0), (OpKind::Allocate, 0), (OpKind::Allocate, 1)] {
+    // The first append creates a file, sets its length and allocates blocks.
+    for (kind, passed) in [(OpKind::SetLen, 0), (OpKind::Allocate, 0)] {
         let fs = simulated_fs();
         let broker = open_on(&fs);
         let topic = small_topic(&broker, "t");

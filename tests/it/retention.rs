@@ -454,7 +454,9 @@ fn budget_deletes_by_priority_and_age_and_spares_forever_topics() {
     assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_deleted, 0);
     fill(&kept, 2);
     let done = broker.housekeep().expect("housekeeping succeeds");
-    assert!(done.segments_deleted > 0 && done.bytes_deleted == done.segments_deleted * SMALL);
+    // Near the end of the budget, a segment's last page is allocated only if a record needs it.
+    let deleted = done.segments_deleted * (SMALL - 4096)..=done.segments_deleted * SMALL;
+    assert!(done.segments_deleted > 0 && deleted.contains(&done.bytes_deleted), "{done:?}");
     assert_eq!((sealed(&kept), sealed(&old), sealed(&new)), (6, 4, 4));
     assert!(sealed(&low) < 4);
     for _ in 0..2 {

@@ -40,8 +40,9 @@ use crate::platform::time::{Clock, Deadline};
 use crate::ring::{Combiner, Notify};
 use crate::storage::file_name::{CONTROL, FileName};
 
-/// The maximum number of batches that can wait in a partition's queue while another thread is appending.
-const QUEUE_CAPACITY: usize = 256;
+/// The maximum number of batches that can wait in a partition's queue while another thread is appending. Every
+/// partition allocates the queue up front, so it is short. A sender that finds it full waits for the append lock.
+const QUEUE_CAPACITY: usize = 32;
 /// How long a caller waits for this node to apply a batch that the cluster has committed.
 const BEHIND_MAX: Duration = Duration::from_secs(30);
 

@@ -376,6 +376,7 @@ impl ClockObserver for Wal {
 fn copy_unsynced(log: &Log, commit: &mut Commit, limit: u64) -> Option<RecoveryPoint> {
     let end: Offset = log.end();
     let Unsynced { segment, from } = log.flush.unsynced()?;
+    let segment = segment.map().ok()?;
     let mut to = from;
     // Check each frame. If its write-back has failed, the kernel may have dropped the page, and only an fsync of the
     // segment would report that.

@@ -115,6 +115,15 @@ impl Fs for Disk {
         rustix::process::getrlimit(rustix::process::Resource::Nofile).current
     }
 
+    #[cfg(target_os = "linux")]
+    fn address_space_limit(&self) -> Option<u64> {
+        rustix::process::getrlimit(rustix::process::Resource::As).current
+    }
+
+    fn is_native(&self) -> bool {
+        true
+    }
+
     fn boot_id(&self) -> io::Result<u128> {
         Ok(boot_id())
     }
@@ -297,6 +306,12 @@ impl File for DiskFile {
 
     fn mapped_write_unit(&self) -> Option<u64> {
         file_system(&self.file).mapped_write_unit()
+    }
+
+    #[cfg(unix)]
+    fn id(&self) -> Option<(u64, u64)> {
+        use std::os::unix::fs::MetadataExt;
+        self.file.metadata().ok().map(|file| (file.dev(), file.ino()))
     }
 }
 

@@ -48,6 +48,9 @@ pub(crate) extern "C" fn after_fork_in_child() {
 pub(crate) struct Process(u64);
 
 impl Process {
+    /// The process that has not been forked from one with a broker.
+    pub(super) const ORIGINAL: Self = Self(0);
+
     pub(crate) fn current() -> Self {
         // Relaxed: it changes only while the process has one thread.
         Self(FORKS.load(Ordering::Relaxed))
@@ -67,7 +70,7 @@ impl Process {
 /// Fails if `path` is inside a data directory that the parent process had locked when it forked this process.
 pub(super) fn check_not_inherited(path: &Path) -> io::Result<()> {
     let covers = |entry: &Entry| entry.file.is_none() && entry.path.parent().is_some_and(|dir| path.starts_with(dir));
-    if Process(0).is_current() || !locks()?.iter().any(covers) { Ok(()) } else { Err(inherited()) }
+    if Process::ORIGINAL.is_current() || !locks()?.iter().any(covers) { Ok(()) } else { Err(inherited()) }
 }
 
 fn inherited() -> io::Error {
@@ -76,7 +79,7 @@ fn inherited() -> io::Error {
 }
 
 fn locks() -> io::Result<MutexGuard<'static, Vec<Entry>>> {
-    if Process(0).is_current() {
+    if Process::ORIGINAL.is_current() {
         return Ok(LOCKS.lock());
     }
     // A thread that held the mutex during the fork does not exist here, and never releases it.

@@ -9,6 +9,7 @@
 //!   may have reached the disk, in any order.
 //! - A create, rename or remove is durable only after [`Fs::sync_dir`] returns for its directory.
 //! - After a failed fsync, it is unknown which bytes reached the disk, even if a later fsync succeeds.
+//! - An fsync reports the errors only of writes that were made while its [`File`] was open.
 //! - A 512-byte sector is written atomically.
 
 pub(crate) mod fork;
@@ -16,6 +17,8 @@ pub(crate) mod fork;
 pub mod disk;
 pub mod simulated;
 pub(crate) mod replace;
+pub(crate) mod pool;
+pub(crate) mod cache;
 #[cfg(test)]
 mod tests;
 
@@ -74,6 +77,16 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     /// limit.
     fn descriptor_limit(&self) -> Option<u64> {
         None
+    }
+    /// Returns the maximum size of the process's address space in bytes. The default returns `None`, meaning no limit.
+    fn address_space_limit(&self) -> Option<u64> {
+        None
+    }
+    /// Returns whether this is the operating system's file system with no layer in between. Its files and maps then
+    /// count against the limits of the whole process, and the broker may fsync a file through one of its maps instead
+    /// of calling [`File::sync_data`]. The default returns `false`.
+    fn is_native(&self) -> bool {
+        false
     }
     /// Reads a whole file into memory. Use this only for small files.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -144,6 +157,11 @@ pub trait File: Send + Sync + fmt::Debug {
     /// Such a file is written only with [`write_at`](Self::write_at), and any write or fsync may fail with
     /// `StorageFull`.
     fn mapped_write_unit(&self) -> Option<u64> {
+        None
+    }
+    /// Returns two numbers that distinguish this file from all other existing ones, such as its device and inode. The
+    /// default returns `None`, and a file that is reopened by its path is then assumed to be the same.
+    fn id(&self) -> Option<(u64, u64)> {
         None
     }
 }

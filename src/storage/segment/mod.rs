@@ -1,65 +1,59 @@
 //! Segment files. A segment has a fixed size from its creation, and consists of a header page followed by frames.
 //!
-//! Readers share a [`Segment`] and read through its memory map. The appender has exclusive use of the
-//! [`SegmentWriter`](writer::SegmentWriter).
+//! A [`SegmentFile`] has the state of one file. Readers share a [`Segment`], which is a memory map of it. The appender
+//! has exclusive use of the [`SegmentWriter`](writer::SegmentWriter).
+//!
 //! Small batches are stored through the map and large ones are written with `write_at`; both go to
 //! the same page cache. If the platform has no unified page cache, or a store could hit a full disk, all batches use
 //! `write_at`.
 
 pub(crate) mod header;
 pub(crate) mod preallocated;
+pub(crate) mod file;
 pub(crate) mod writer;
 
 use std::io;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use crate::batch::BatchView;
 use crate::common::types::{Offset, Timestamp};
+use crate::platform::fs::cache::FileCache;
 use crate::platform::fs::{File, Fs};
-use crate::platform::sync::plain::{Mutex, RwLock};
-use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicU64, Ordering};
 use crate::storage::control_file::Owner;
 use crate::storage::file_name::FileName;
 use crate::storage::frame::{self, Frame, FrameLocation, HEAD_LEN};
 use crate::storage::index::{self, Entry, Index};
 use crate::storage::mmap::Map;
+use crate::storage::segment::file::SegmentFile;
 use crate::storage::segment::header::{Compacted, Header, HeaderError};
-use crate::storage::segment::preallocated::{parent, warm};
 
 /// The assumed page size in bytes. On machines with larger pages, paging hints cover less of the map.
 const PAGE: u64 = 4096;
 /// The byte position of the first frame in a segment file, after the header page (format rule F-7).
 pub(crate) const FIRST_FRAME: u64 = 4096;
 
-/// The shared, readable view of a segment file.
+/// A memory map of a segment file, which readers share. The map of a young segment covers only its beginning, and
+/// [ends](Self::end_offset) before the segment once the file has outgrown it.
 #[derive(Debug)]
 pub(crate) struct Segment {
-    header: Header,
-    path: PathBuf,
+    file: Arc<SegmentFile>,
     map: Arc<Map>,
-    /// The file handle, kept open until the segment is sealed and fsynced, because the OS reports a write error only
-    /// once per open file. The mutex protects only this field.
-    file: Mutex<Option<Arc<dyn File>>>,
-    /// The byte position up to which the segment must be written again before the next fsync. After a failed fsync, the
-    /// kernel may consider those pages clean although they are not on disk. The mutex is held during the rewrite.
-    rewrite_end: Mutex<u64>,
+    /// The end offset at which the file outgrew this map, or [`Offset::MAX`] if it has not.
+    outgrown_at: AtomicU64,
     /// The byte position up to which pages have been unmapped. The mutex protects only this field.
     released: Mutex<u64>,
-    /// The byte position up to which pages should be prefaulted ahead of the appender.
-    wanted: AtomicU64,
-    /// Whether producers wait for an fsync between appends.
-    is_synced_often: AtomicBool,
     /// The byte position up to which pages have been prefaulted.
     populated: AtomicU64,
-    /// The offset after the last appended record.
-    end_offset: AtomicU64,
-    /// The end of the last append, packed into one word so that it is read atomically. The upper half holds the low 32
-    /// bits of the end offset, and the lower half the byte position. It is 0 until the first append after opening.
-    last_append: AtomicU64,
-    /// The index, or `None` until first use if the segment was opened without one. The lock protects only this field.
-    index: RwLock<Option<Index>>,
+}
+
+impl Drop for Segment {
+    fn drop(&mut self) {
+        self.file.forget_map(&self.map);
+    }
 }
 
 /// A corrupt byte range in a segment.
@@ -87,28 +81,9 @@ pub(crate) enum FrameRead<'a> {
 }
 
 impl Segment {
-    fn new(
-        header: Header,
-        path: PathBuf,
-        map: Arc<Map>,
-        file: Option<Arc<dyn File>>,
-        end_offset: Offset,
-        index: Option<Index>,
-    ) -> Self {
-        Self {
-            header,
-            path,
-            map,
-            file: Mutex::new(file),
-            rewrite_end: Mutex::new(0),
-            released: Mutex::new(0),
-            wanted: AtomicU64::new(0),
-            is_synced_often: AtomicBool::new(false),
-            populated: AtomicU64::new(0),
-            end_offset: AtomicU64::new(end_offset),
-            last_append: AtomicU64::new(0),
-            index: RwLock::new(index),
-        }
+    fn new(file: Arc<SegmentFile>, map: Arc<Map>) -> Self {
+        let outgrown_at = AtomicU64::new(Offset::MAX);
+        Self { file, map, outgrown_at, released: Mutex::new(0), populated: AtomicU64::new(0) }
     }
 
     /// Creates a segment from `file`, which compaction has written and fsynced. The file is renamed to the segment's
@@ -116,47 +91,57 @@ impl Segment {
     pub(crate) fn rewritten(header: Header, dir: &Path, file: &dyn File, index: Index) -> io::Result<Self> {
         let end_offset = header.compacted.map_or(header.base_offset, |compacted| compacted.end_offset);
         let map = Arc::new(Map::new(file.map(header.bytes as usize)?, header.bytes));
-        Ok(Self::new(header, FileName::Segment(header.base_offset).path(dir), map, None, end_offset, Some(index)))
+        Ok(Self::new(Arc::new(SegmentFile::sealed(header, dir, header.bytes, end_offset, Some(index))), map))
     }
 
-    /// Opens a sealed segment. Frames are validated as they are read. Unless `is_durable` is set, the file stays open
-    /// so that it can be fsynced.
+    /// Opens a sealed segment. Frames are validated as they are read. Unless `is_durable` is set, its
+    /// [file](Self::file) can be fsynced, and the caller must [close](SegmentFile::close) it in the end.
     ///
     /// # Errors
     /// The inner result is a [`HeaderError`] if the file is not a valid segment of this partition.
     pub(crate) fn open_sealed(
-        fs: &dyn Fs,
+        cache: FileCache,
         dir: &Path,
         range: Range<Offset>,
         owner: Owner,
         is_durable: bool,
-    ) -> io::Result<Result<Self, HeaderError>> {
+    ) -> io::Result<Result<Arc<Self>, HeaderError>> {
         let Range { start: base_offset, end: end_offset } = range;
         let path = FileName::Segment(base_offset).path(dir);
-        let file = if is_durable { fs.open_read(&path)? } else { fs.open(&path)? };
-        let header = match Header::read(&*file, base_offset, owner)? {
+        let opened = cache.with_descriptor(|fs| if is_durable { fs.open_read(&path) } else { fs.open(&path) })?;
+        let header = match Header::read(&*opened, base_offset, owner)? {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
-        let len = file.len()?.min(header.bytes);
-        let map = Arc::new(Map::new(file.map(len as usize)?, len));
-        let index = read_index(fs, dir, &header);
-        Ok(Ok(Self::new(header, path, map, (!is_durable).then_some(file), end_offset, index)))
+        let len = opened.len()?.min(header.bytes);
+        let file = SegmentFile::sealed(header, dir, len, end_offset, read_index(cache.fs(), dir, &header));
+        if is_durable {
+            let map = Arc::new(Map::new(cache.map(&*opened, len)?, len));
+            return Ok(Ok(Arc::new(Self::new(Arc::new(file), map))));
+        }
+        let segment = Arc::new(file.writable(cache, opened)).map()?;
+        segment.file.inherit(segment.position_of(end_offset));
+        Ok(Ok(segment))
+    }
+
+    /// Returns the file that this is a map of.
+    pub(crate) fn file(&self) -> &Arc<SegmentFile> {
+        &self.file
     }
 
     /// Returns the segment's header.
     pub(crate) fn header(&self) -> &Header {
-        &self.header
+        &self.file.header
     }
 
     /// Returns the segment's base offset.
     pub(crate) fn base_offset(&self) -> Offset {
-        self.header.base_offset
+        self.file.header.base_offset
     }
 
     /// Returns the random number that tells this segment's frames from stale ones.
     pub(crate) fn generation(&self) -> u64 {
-        self.header.generation
+        self.file.header.generation
     }
 
     /// Returns the memory map, for paging hints.
@@ -166,24 +151,33 @@ impl Segment {
 
     /// Returns the file size in bytes.
     pub(crate) fn size(&self) -> u64 {
-        self.header.bytes
+        self.file.header.bytes
     }
 
     /// Returns the compaction metadata if the segment is compacted. Only compacted segments may have offset gaps
     /// between batches.
     pub(crate) fn compacted(&self) -> Option<&Compacted> {
-        self.header.compacted.as_ref()
+        self.file.header.compacted.as_ref()
     }
 
     /// Returns the path of the segment file.
     pub(crate) fn path(&self) -> &Path {
-        &self.path
+        &self.file.path
     }
 
-    /// Returns the offset after the last appended record.
+    /// Returns the offset after the last record that can be read through this map. A reader that gets there must open
+    /// the segment of that offset, which may be a longer map of the same file.
+    #[inline]
     pub(crate) fn end_offset(&self) -> Offset {
-        // Acquire: pairs with the Release in `SegmentWriter::append`, so all batches below the offset are readable.
-        self.end_offset.load(Ordering::Acquire)
+        let end = self.file.end_offset();
+        // Relaxed: `stop_at` precedes the appends that this map lacks, and the Acquire above has seen them if `end` has.
+        end.min(self.outgrown_at.load(Ordering::Relaxed))
+    }
+
+    /// Records that this map gets no batches from `offset` on. The caller holds the file's `appended` lock.
+    fn stop_at(&self, offset: Offset) {
+        // Relaxed: published by the lock, and by the Release of the next append.
+        self.outgrown_at.store(offset, Ordering::Relaxed);
     }
 
     /// Returns the byte position up to which the segment may be read.
@@ -207,10 +201,10 @@ impl Segment {
 
     fn frame_at(&self, position: u64, committed: u64) -> Result<FrameRead<'_>, &'static str> {
         if position + HEAD_LEN > committed {
-            let ends_early = self.is_truncated() && position + HEAD_LEN <= self.header.bytes;
+            let ends_early = self.is_truncated() && position + HEAD_LEN <= self.file.header.bytes;
             return if ends_early { Err("the file has been truncated") } else { Ok(FrameRead::End) };
         }
-        let place = FrameLocation { generation: self.header.generation, position };
+        let place = FrameLocation { generation: self.file.header.generation, position };
         Ok(match frame::decode(place, self.map.slice(position..committed))? {
             Frame::Pad => FrameRead::End,
             Frame::Batch { batch, end } => FrameRead::Batch { batch, end },
@@ -219,7 +213,7 @@ impl Segment {
 
     /// Returns whether the file, when it was mapped, was shorter than the size recorded in its header.
     fn is_truncated(&self) -> bool {
-        self.map.len() < self.header.bytes
+        self.file.len < self.file.header.bytes
     }
 
     /// Searches for the next valid frame between the invalid one at byte `position` and the end of the readable data,
@@ -257,11 +251,8 @@ impl Segment {
     /// Returns the byte position of the batch whose base offset is `offset`, or the end position if `offset` is the
     /// segment's end offset. Returns `None` otherwise.
     pub(crate) fn position_of(&self, offset: Offset) -> Option<u64> {
-        // Fast path: every fsync looks up the end position, which needs no scan.
-        // Acquire: pairs with the Release in `SegmentWriter::append`, which stores the end offset first.
-        let last = self.last_append.load(Ordering::Acquire);
-        if last != 0 && last >> 32 == offset & 0xFFFF_FFFF && self.end_offset() == offset {
-            return Some(last & 0xFFFF_FFFF);
+        if let Some(end) = self.file.end_position(offset).filter(|_| self.end_offset() == offset) {
+            return Some(end);
         }
         let mut position = self.position_before(offset);
         loop {
@@ -284,14 +275,19 @@ impl Segment {
     }
 
     fn with_index<R>(&self, ask: impl Fn(&Index) -> R) -> R {
-        if let Some(index) = &*self.index.read() {
+        if let Some(index) = &self.file.appended.read().index {
             return ask(index);
         }
         let mut built = Index::default();
         self.extend(&mut built);
-        let mut index = self.index.write();
+        let mut appended = self.file.appended.write();
+        // Relaxed: ordered by the lock.
+        if self.outgrown_at.load(Ordering::Relaxed) != Offset::MAX {
+            // This map lacks the latest batches, so its index must not become the file's.
+            return ask(&built);
+        }
         // Index concurrent appends under the lock. From then on the appender updates the index itself.
-        let index = index.get_or_insert_with(|| {
+        let index = appended.index.get_or_insert_with(|| {
             self.extend(&mut built);
             built
         });
@@ -327,30 +323,8 @@ impl Segment {
         }
     }
 
-    /// Fsyncs the segment, making all appends so far durable.
-    pub(crate) fn sync(&self) -> io::Result<()> {
-        let Some(file) = self.file.lock().clone() else { return Ok(()) };
-        self.release_behind();
-        let mut doubtful = self.rewrite_end.lock();
-        file.write_again(0..*doubtful)?;
-        *doubtful = 0;
-        drop(doubtful);
-        file.sync_data()
-    }
-
-    /// Returns whether the file is open for writing, and its file system guarantees that writes to allocated blocks
-    /// cannot fail on a full disk.
-    pub(crate) fn reserves_blocks(&self) -> bool {
-        self.file.lock().clone().is_some_and(|file| file.mapped_write_unit().is_some())
-    }
-
-    /// Makes the next fsync rewrite all bytes appended so far. A crashed process may have had a failed fsync, after
-    /// which the kernel treats unwritten pages as clean.
-    pub(crate) fn rewrite_on_next_sync(&self) {
-        *self.rewrite_end.lock() = self.map.committed();
-    }
-
-    /// Unmaps the fully written pages once enough have accumulated. Mapped pages make an fsync slower; see [`warm`].
+    /// Unmaps the fully written pages once enough have accumulated. An fsync has to write-protect each mapped page that
+    /// is dirty, which interrupts every other core.
     fn release_behind(&self) {
         const WORTH_IT: u64 = 256 << 10;
         let mut released = self.released.lock();
@@ -361,44 +335,9 @@ impl Segment {
         }
     }
 
-    /// Prepares the part of the file that the appender will reach next. Errors are ignored; the appender reports them.
-    ///
-    /// For streaming appends, this prefaults the pages, because a page fault costs as much as ten small appends. For
-    /// appends between fsyncs, it writes the blocks in advance. A block that was never written forces each fsync to
-    /// commit the file system journal, which adds about 50% to its cost.
-    pub(crate) fn make_ready(&self) {
-        // Relaxed: these positions are only hints, and a single thread runs this method.
-        let wanted = self.wanted.load(Ordering::Relaxed) / PAGE * PAGE;
-        let start = self.populated.load(Ordering::Relaxed).max(self.committed()).next_multiple_of(PAGE);
-        if start < wanted {
-            // Relaxed: a hint.
-            let file = self.file.lock().clone();
-            match file.filter(|_| self.is_synced_often.load(Ordering::Relaxed)) {
-                Some(file) => drop(warm(&*file, &self.map, start..wanted)),
-                None => self.map.populate(start..wanted),
-            }
-            // Relaxed: only this thread uses `populated`.
-            self.populated.store(wanted, Ordering::Relaxed);
-        }
-    }
-
-    /// Closes the file, unmaps the pages and writes the index of a sealed and fsynced segment. Errors are ignored,
-    /// because a missing index is rebuilt.
-    pub(crate) fn retire(&self, fs: &dyn Fs) {
-        if self.file.lock().take().is_none() {
-            return;
-        }
-        self.map.release(0..self.map.len());
-        self.write_index(fs);
-    }
-
     /// Writes the index file next to the segment. Errors are ignored, because a missing index is rebuilt.
     pub(crate) fn write_index(&self, fs: &dyn Fs) {
-        if let Some(index) = &*self.index.read() {
-            let path = FileName::Index(self.header.base_offset).path(parent(&self.path));
-            let _ = fs.remove(&path);
-            let _ = fs.create(&path).and_then(|file| file.write_at(&index.encode(self.header.generation), 0));
-        }
+        self.file.write_index(fs);
     }
 
     /// Unmaps the pages that a scan has faulted in. Their content stays in the page cache.

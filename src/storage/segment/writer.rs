@@ -1,27 +1,28 @@
 //! Appends frames to the active segment.
 
+use std::cell::Cell;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::common::types::Offset;
+use crate::platform::fs::File;
+use crate::platform::fs::cache::FileCache;
 use crate::platform::fs::fork::Process;
-use crate::platform::fs::{File, Fs};
 use crate::platform::sync::Ordering;
 use crate::storage::file_name::FileName;
 use crate::storage::frame::{self, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::index::Index;
-use crate::storage::mmap::{Map, MapWriter};
+use crate::storage::segment::file::{Appended, SegmentFile};
 use crate::storage::segment::header::Header;
 use crate::storage::segment::preallocated::{PreallocatedSegment, parent};
-use crate::storage::segment::{FIRST_FRAME, Segment, Span, index_frame};
+use crate::storage::segment::{FIRST_FRAME, PAGE, Span, index_frame};
 
-/// How far ahead of streaming appends pages are prefaulted, in bytes.
-const AHEAD: u64 = 4 << 20;
-/// How far ahead blocks are written with zeros when every append is fsynced, in bytes. It is smaller than [`AHEAD`],
-/// because a producer's fsync may have to wait for these writes.
-const AHEAD_SYNCED: u64 = 1 << 20;
+/// The largest step in which a segment's disk allocation grows, in bytes.
+const STEP_MAX: u64 = 8 << 20;
+/// The number of bytes that are appended without a memory map after the attempt to create one has failed.
+const UNMAPPED_BYTES: u64 = 1 << 20;
 
 /// The batch size from which `pwrite` is used instead of the memory map. From this size on, `pwrite` is faster than
 /// faulting in new pages (see `benches/append.rs`).
@@ -30,27 +31,31 @@ const WRITE_FROM: usize = 4 << 10;
 /// calls.
 const WRITE_WHOLE: usize = 64 << 10;
 
+thread_local! {
+    /// Buffer for writing a frame head and its batch in one call. It belongs to the thread, because a broker has far
+    /// fewer threads than partitions.
+    static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
 /// Exclusive write access to the active segment.
 #[derive(Debug)]
 pub(crate) struct SegmentWriter {
-    segment: Arc<Segment>,
-    pub(super) file: Arc<dyn File>,
-    pub(super) map: MapWriter,
+    segment: Arc<SegmentFile>,
     /// The file's [`mapped_write_unit`](File::mapped_write_unit), or `None` if all writes must use `write_at` instead
     /// of the memory map.
     store_unit: Option<u64>,
     /// The process that opened the segment. A forked child must not write through the memory map.
-    pub(super) owner: Process,
+    owner: Process,
     /// The end of the bytes that a failed write may have left after the last frame.
     residue_end: Option<u64>,
-    /// Buffer for writing a frame head and its batch in one call.
-    scratch: Vec<u8>,
-    pub(super) position: u64,
+    position: u64,
     /// The number of bytes at the start of the segment file that have allocated disk blocks. A write through the memory
     /// map below this position cannot hit a full disk.
-    pub(super) allocated: u64,
+    allocated: u64,
     /// The byte position up to which prefaulting has been requested.
-    pub(super) wanted: u64,
+    wanted: u64,
+    /// The byte position before which no new attempt is made to map the segment.
+    unmapped_until: u64,
     /// Whether recovery could not clear the stale bytes after the last frame, so that the segment accepts no more
     /// batches; see [`Tail::is_frozen`].
     is_frozen: bool,
@@ -72,73 +77,58 @@ impl SegmentWriter {
     /// Turns a preallocated file into the segment that starts at `header.base_offset`. This does not fsync: the fsync
     /// of the first batch covers the file and its directory.
     ///
-    /// The header must already have been [written](PreallocatedSegment::write_header) to the file. If the rename fails,
-    /// the preallocated file is returned with the error.
+    /// The header must already have been written to `file`, which is the [open](PreallocatedSegment::open) preallocated
+    /// file. If the rename fails, the preallocated file is returned with the error.
     pub(crate) fn create(
-        fs: &dyn Fs,
+        cache: FileCache,
         spare: PreallocatedSegment,
+        file: Arc<dyn File>,
         header: Header,
     ) -> Result<Self, (PreallocatedSegment, io::Error)> {
-        let segment_path = FileName::Segment(header.base_offset).path(parent(&spare.path));
-        if let Err(error) = fs.rename(&spare.path, &segment_path) {
+        let dir = parent(&spare.path);
+        if let Err(error) = cache.fs().rename(&spare.path, &FileName::Segment(header.base_offset).path(dir)) {
             return Err((spare, error));
         }
-        let PreallocatedSegment { file, map, allocated, .. } = spare;
-        let mut writer = map.writer();
-        writer.commit(FIRST_FRAME);
-        let segment = Arc::new(Segment::new(
-            header,
-            segment_path,
-            map,
-            Some(Arc::clone(&file)),
-            header.base_offset,
-            Some(Index::default()),
-        ));
-        let store_unit = store_unit(fs, &*file);
-        Ok(Self {
-            segment,
-            file,
-            map: writer,
-            store_unit,
-            owner: Process::current(),
-            residue_end: None,
-            scratch: Vec::new(),
-            position: FIRST_FRAME,
-            allocated,
-            wanted: 0,
-            is_frozen: false,
-        })
+        let segment = SegmentFile::sealed(header, dir, header.bytes, header.base_offset, Some(Index::default()));
+        Ok(Self::new(cache, segment.active(FIRST_FRAME, 0), file, FIRST_FRAME, spare.allocated))
     }
 
     /// Resumes appending to the last segment of an existing log.
-    pub(crate) fn resume(fs: &dyn Fs, dir: &Path, tail: Tail) -> io::Result<Self> {
+    pub(crate) fn resume(cache: FileCache, dir: &Path, tail: Tail) -> Self {
         let Tail { header, file, position, end_offset, is_frozen } = tail;
-        let map = Arc::new(Map::new(file.map(header.bytes as usize)?, 0));
-        let mut writer = map.writer();
-        writer.commit(position);
-        let path = FileName::Segment(header.base_offset).path(dir);
-        let segment = Arc::new(Segment::new(header, path, map, Some(Arc::clone(&file)), end_offset, None));
-        let store_unit = store_unit(fs, &*file);
+        let index = (position == FIRST_FRAME).then(Index::default);
+        let segment = SegmentFile::sealed(header, dir, header.bytes, end_offset, index).active(position, position);
         // Blocks after the tail may or may not be allocated. `reserve` allocates them again, which is cheap if they
         // are.
-        Ok(Self {
-            segment,
-            file,
-            map: writer,
-            store_unit,
-            owner: Process::current(),
-            residue_end: None,
-            scratch: Vec::new(),
-            position,
-            allocated: position,
-            wanted: 0,
-            is_frozen,
-        })
+        Self { is_frozen, ..Self::new(cache, segment, file, position, position) }
     }
 
-    /// Returns the shared, readable view of the segment.
-    pub(crate) fn segment(&self) -> &Arc<Segment> {
+    fn new(cache: FileCache, segment: SegmentFile, file: Arc<dyn File>, position: u64, allocated: u64) -> Self {
+        let has_unified_cache = cache.fs().has_unified_cache();
+        let segment = Arc::new(segment.writable(cache, file));
+        segment.grow_to(allocated);
+        let unit = if seeded_bug!("stores_without_reservation") { Some(1) } else { segment.mapped_write_unit() };
+        Self {
+            segment,
+            store_unit: unit.filter(|_| has_unified_cache),
+            owner: Process::current(),
+            residue_end: None,
+            position,
+            allocated,
+            wanted: 0,
+            unmapped_until: 0,
+            is_frozen: false,
+        }
+    }
+
+    /// Returns the shared state of the segment file.
+    pub(crate) fn segment(&self) -> &Arc<SegmentFile> {
         &self.segment
+    }
+
+    /// Returns the byte position at which the next frame starts.
+    pub(crate) fn position(&self) -> u64 {
+        self.position
     }
 
     /// Returns the number of bytes at the start of the segment file that have allocated disk blocks.
@@ -146,27 +136,28 @@ impl SegmentWriter {
         self.allocated
     }
 
-    /// Returns whether a background thread should prefault more pages of the segment after a batch of `len` bytes, and
-    /// if so, records the byte position to prefault up to. Returns `true` about once every [`AHEAD`] / 2 bytes.
-    pub(crate) fn wants_pages(&mut self, pace: WritePattern, len: usize) -> bool {
-        // A large batch is written with `pwrite`, which allocates its own pages. Zeroing them in advance on another
-        // thread took up to a third of the total CPU time, which network clients need.
-        if pace == WritePattern::Stream && len >= WRITE_FROM {
+    /// Returns whether a background thread should [prepare](SegmentFile::make_ready) the next `ahead` bytes of the
+    /// segment after a batch of `len` bytes, and if so, records that request. Returns `true` about once every `ahead` / 2
+    /// bytes.
+    #[inline]
+    pub(crate) fn wants_pages(&mut self, pace: WritePattern, len: usize, ahead: u64) -> bool {
+        if ahead == 0 || self.position + ahead / 2 < self.wanted || self.wanted == self.allocated {
             return false;
         }
-        let ahead = match pace {
-            WritePattern::Stream => AHEAD,
-            WritePattern::Synced => AHEAD_SYNCED,
+        let is_useful = match pace {
+            // A large batch is written with `pwrite`, which allocates its own pages. Zeroing them in advance on another
+            // thread took up to a third of the total CPU time, which network clients need.
+            WritePattern::Stream => len < WRITE_FROM && self.can_store(self.position),
+            WritePattern::Synced => self.store_unit.is_some(),
         };
-        if self.store_unit.is_none() || self.position + ahead / 2 < self.wanted || self.wanted == self.allocated {
-            return false;
+        if is_useful {
+            self.wanted = (self.position + ahead).min(self.allocated);
+            // Relaxed: a hint.
+            self.segment.wants_zeros.store(pace == WritePattern::Synced, Ordering::Relaxed);
+            // Relaxed: a hint.
+            self.segment.wanted.store(self.wanted, Ordering::Relaxed);
         }
-        self.wanted = (self.position + ahead).min(self.allocated);
-        // Relaxed: a hint.
-        self.segment.is_synced_often.store(pace == WritePattern::Synced, Ordering::Relaxed);
-        // Relaxed: a hint.
-        self.segment.wanted.store(self.wanted, Ordering::Relaxed);
-        true
+        is_useful
     }
 
     /// Returns whether a batch of `len` bytes fits into the segment. Always `false` if recovery could not clear the
@@ -178,23 +169,19 @@ impl SegmentWriter {
 
     /// Returns the byte range that must be [reserved](Self::reserve) before a batch of `len` bytes and a following pad
     /// frame can be written, or `None` if enough is allocated.
-    ///
-    /// Allocations grow with the segment, so a small topic uses little disk space and a busy one rarely allocates.
+    #[inline]
     pub(crate) fn range_to_reserve(&self, len: usize) -> Option<Range<u64>> {
-        const STEP_MIN: u64 = 256 << 10;
-        const STEP_MAX: u64 = 8 << 20;
-        let bytes = self.segment.header.bytes;
-        let needed = (frame::end_of(self.position, len as u64) + HEAD_LEN).min(bytes);
-        let step = self.allocated.clamp(STEP_MIN, STEP_MAX);
-        (needed > self.allocated).then(|| self.allocated..needed.max(self.allocated + step).min(bytes))
+        let needed = (frame::end_of(self.position, len as u64) + HEAD_LEN).min(self.segment.header.bytes);
+        (needed > self.allocated).then_some(self.allocated..needed)
     }
 
     /// Allocates disk blocks for a byte range of the segment file, so that a write through the memory map cannot hit a
     /// full disk.
     pub(crate) fn reserve(&mut self, range: Range<u64>) -> io::Result<()> {
         let end = range.end;
-        self.file.allocate(range)?;
+        self.segment.descriptor()?.file.allocate(range)?;
         self.allocated = self.allocated.max(end);
+        self.segment.grow_to(self.allocated);
         Ok(())
     }
 
@@ -203,34 +190,60 @@ impl SegmentWriter {
     ///
     /// Small streaming batches are stored through the map. A batch that is about to be fsynced uses `write_at`, because
     /// an fsync write-protects mapped pages and the next store would cause a page fault.
+    #[inline]
     pub(crate) fn append(&mut self, batch: &[u8], span: Span, pace: WritePattern) -> io::Result<()> {
         let place = FrameLocation { generation: self.segment.header.generation, position: self.position };
         let len = u32::try_from(batch.len()).expect("a batch fits into its segment, which is smaller than 4 GiB");
         let head = Head::new(place, Kind::Batch, len, batch);
         let end = head.end(self.position);
         assert!(end <= self.allocated, "the frame ends at byte {end}, but only {} are allocated", self.allocated);
-        if pace == WritePattern::Stream && batch.len() < WRITE_FROM && self.can_store(end) {
-            self.map.store(self.position + HEAD_LEN, batch);
-            self.store_head(place, head);
-        } else if batch.len() > WRITE_WHOLE {
-            self.file.write_at(batch, self.position + HEAD_LEN)?;
-            self.write_head(place, head)?;
-        } else {
-            self.scratch.clear();
-            self.scratch.extend_from_slice(&head.encode(place));
-            self.scratch.extend_from_slice(batch);
-            self.file.write_at(&self.scratch, self.position)?;
-        }
-        self.map.commit(end);
-        if let Some(index) = &mut *self.segment.index.write() {
-            index.add_frame(index_frame(self.position, end, span));
+        let is_to_store = pace == WritePattern::Stream && batch.len() < WRITE_FROM && self.can_store(end);
+        let is_stored = is_to_store && self.store(place, head, batch, span)
+            || self.map_if_needed() && is_to_store && self.store(place, head, batch, span);
+        if !is_stored {
+            write_frame(&*self.segment.descriptor()?.file, place, head, batch)?;
+            self.publish(&mut self.segment.appended.write(), end, span);
         }
         self.position = end;
-        // Release: pairs with the Acquire in `Segment::end_offset`.
-        self.segment.end_offset.store(span.end_offset, Ordering::Release);
-        // Release: pairs with the Acquire in `Segment::position_of`.
-        self.segment.last_append.store(span.end_offset << 32 | end, Ordering::Release);
         Ok(())
+    }
+
+    /// Stores a frame through the map and publishes it. Returns `false` if the segment is not mapped.
+    #[inline]
+    fn store(&self, place: FrameLocation, head: Head, batch: &[u8], span: Span) -> bool {
+        let mut appended = self.segment.appended.write();
+        let Some((_, map)) = &mut appended.map else { return false };
+        map.store(place.position + HEAD_LEN, batch);
+        // The CRC follows the payload, and the 8 bytes that make the frame valid come last.
+        map.store(place.position + frame::CRC_AT as u64, &head.tail());
+        map.store_word(place.position, head.word(place));
+        self.publish(&mut appended, head.end(place.position), span);
+        true
+    }
+
+    /// Makes the frame from the writer's position to byte `end` readable.
+    #[inline]
+    fn publish(&self, appended: &mut Appended, end: u64, span: Span) {
+        if let Some((_, map)) = &mut appended.map {
+            map.commit(end);
+        }
+        if let Some(index) = &mut appended.index {
+            index.add_frame(index_frame(self.position, end, span));
+        }
+        self.segment.usage.mark();
+        self.segment.set_end(span.end_offset, end);
+    }
+
+    /// Maps the segment unless it is mapped, and returns whether it is now. A map lets an fsync do without a descriptor,
+    /// and readers will need one. Appends go on without it if the process has no address space left.
+    fn map_if_needed(&mut self) -> bool {
+        if self.segment.appended.read().map.is_some() {
+            return true;
+        }
+        if self.position < self.unmapped_until {
+            return false;
+        }
+        self.segment.map().inspect_err(|_| self.unmapped_until = self.position + UNMAPPED_BYTES).is_ok()
     }
 
     /// Returns whether bytes up to `end` can be written through the memory map without the risk of hitting a full disk.
@@ -250,40 +263,56 @@ impl SegmentWriter {
     /// Zeroes the bytes left by a failed write. This must succeed before anything else is appended.
     pub(crate) fn clear_residue(&mut self) -> io::Result<()> {
         if let Some(end) = self.residue_end {
-            self.file.zero(self.position..end)?;
+            self.segment.descriptor()?.file.zero(self.position..end)?;
             self.residue_end = None;
         }
         Ok(())
     }
 
     /// Seals the segment by covering its unused space with a pad frame. No further appends are possible.
-    pub(crate) fn seal(&mut self) -> io::Result<()> {
+    ///
+    /// `on_disk` is the file's size on disk in bytes. If a noticeable part of that is unused, it is given back to the file
+    /// system, and the smaller size is returned.
+    pub(crate) fn seal(&mut self, on_disk: u64) -> io::Result<u64> {
         let bytes = self.segment.header.bytes;
+        let used = (self.position + HEAD_LEN).next_multiple_of(PAGE);
+        let mut is_trimmed = false;
+        // Relaxed: a hint.
+        self.segment.wanted.store(0, Ordering::Relaxed);
         if let Some(rest) = (bytes - self.position).checked_sub(HEAD_LEN) {
             let place = FrameLocation { generation: self.segment.header.generation, position: self.position };
             let len = u32::try_from(rest).expect("a segment is at most 1 GiB");
-            self.write_head(place, Head::new(place, Kind::Pad, len, &[]))?;
+            let file = self.segment.descriptor()?.file;
+            file.write_at(&Head::new(place, Kind::Pad, len, &[]).encode(place), place.position)?;
+            // The stale bytes of a frozen segment may be the only copy of valid batches.
+            is_trimmed = on_disk > used + used / 8 && !self.is_frozen && file.zero(used..on_disk.min(bytes)).is_ok();
         }
-        self.map.commit(bytes);
+        self.segment.mark_sealed();
         self.position = bytes;
-        Ok(())
-    }
-
-    /// Writes a frame's head to the memory map, after its payload. The CRC is written first, and the 8 bytes that make
-    /// the frame valid are written last.
-    fn store_head(&mut self, place: FrameLocation, head: Head) {
-        self.map.store(place.position + frame::CRC_AT as u64, &head.tail());
-        self.map.store_word(place.position, head.word(place));
-    }
-
-    fn write_head(&mut self, place: FrameLocation, head: Head) -> io::Result<()> {
-        self.file.write_at(&head.encode(place), place.position)
+        Ok(if is_trimmed { used } else { on_disk })
     }
 }
 
-fn store_unit(fs: &dyn Fs, file: &dyn File) -> Option<u64> {
-    let unit = if seeded_bug!("stores_without_reservation") { Some(1) } else { file.mapped_write_unit() };
-    unit.filter(|_| fs.has_unified_cache())
+/// Returns the byte position up to which a segment is allocated once it needs blocks up to byte `needed`. The allocation
+/// doubles, so a small log uses little disk space and a busy one rarely allocates. It ends at a multiple of its step,
+/// because stores through the map need whole [units](File::mapped_write_unit).
+pub(crate) fn allocation_end(needed: u64) -> u64 {
+    needed.next_power_of_two().min(needed.next_multiple_of(STEP_MAX))
+}
+
+fn write_frame(file: &dyn File, place: FrameLocation, head: Head, batch: &[u8]) -> io::Result<()> {
+    if batch.len() > WRITE_WHOLE {
+        file.write_at(batch, place.position + HEAD_LEN)?;
+        return file.write_at(&head.encode(place), place.position);
+    }
+    // The buffer is gone if a producer is dropped while its thread exits.
+    let mut frame = SCRATCH.try_with(Cell::take).unwrap_or_default();
+    frame.clear();
+    frame.extend_from_slice(&head.encode(place));
+    frame.extend_from_slice(batch);
+    let written = file.write_at(&frame, place.position);
+    let _ = SCRATCH.try_with(|scratch| scratch.set(frame));
+    written
 }
 
 /// The current pattern of appends, which determines how batches are written.
