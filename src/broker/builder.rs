@@ -34,8 +34,10 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
 use crate::platform::worker::Worker;
 
-/// Default free space that the broker leaves on the file system, in bytes. It equals the default segment size.
+/// Default free space that the broker leaves on the file system, in bytes.
 const MIN_FREE_DEFAULT: u64 = 64 << 20;
+/// The default free space is at most one in this many bytes of the file system.
+const MIN_FREE_SHARE: u64 = 16;
 /// Default limit on the number of topics.
 const TOPICS_MAX_DEFAULT: usize = 10_000;
 /// Default memory limit for client requests, in bytes. Kafka has no limit by default.
@@ -56,7 +58,7 @@ impl Broker {
             backup_fs: Arc::new(Disk),
             clock: Clock::system(),
             on_damage: OnCorruption::default(),
-            min_free: MIN_FREE_DEFAULT,
+            min_free: None,
             disk_budget: None,
             housekeeping_interval: HOUSEKEEPING_INTERVAL_DEFAULT,
             offsets_retention: OFFSETS_RETENTION_DEFAULT,
@@ -80,7 +82,8 @@ pub struct BrokerBuilder {
     backup_fs: Arc<dyn Fs>,
     clock: Clock,
     on_damage: OnCorruption,
-    min_free: u64,
+    /// The free space to leave, or `None` for a default that suits the file system.
+    min_free: Option<u64>,
     disk_budget: Option<u64>,
     housekeeping_interval: Duration,
     offsets_retention: Duration,
@@ -141,9 +144,9 @@ impl BrokerBuilder {
     }
 
     /// Sets how many bytes must stay free on the file system. An append that would leave less fails with
-    /// [`Error::StorageFull`]. Default: 64 MiB.
+    /// [`Error::StorageFull`]. Default: 64 MiB, or a sixteenth of the file system's size if that is less.
     pub fn min_free_bytes(mut self, bytes: u64) -> Self {
-        self.min_free = bytes;
+        self.min_free = Some(bytes);
         self
     }
 
@@ -156,8 +159,8 @@ impl BrokerBuilder {
     /// [`CleanupPolicy::Compact`](crate::CleanupPolicy::Compact), and never deletes an active segment. A topic that
     /// retains its records forever, or [until they are consumed](crate::Retention::until_consumed), loses none. When
     /// the budget is exhausted and nothing more can be deleted, appends fail with an [`Error::StorageFull`] that names
-    /// the budget. A producer that writes faster than the disk can delete may also get that error, and succeeds on a
-    /// retry.
+    /// the budget. A producer that writes faster than housekeeping deletes waits for the deletion. In a cluster it may get
+    /// that error instead, and succeeds on a retry.
     ///
     /// Offset commits and writes to other internal topics are exempt, so that an exhausted budget can be freed again.
     /// In a cluster, the node that receives a send enforces the budget. Replicas of a topic that is retained until
@@ -314,6 +317,7 @@ impl BrokerBuilder {
     pub fn backup(self, target: impl AsRef<Path>) -> Result<BackupReport> {
         let Self { data_dir, fs, backup_fs, on_damage, min_free, .. } = self;
         let source = absolute_dir(&*fs, data_dir)?;
+        let min_free = min_free.unwrap_or_else(|| default_min_free(backup_fs.total_space(target.as_ref())));
         Backup { from: &fs, to: &backup_fs, on_damage, min_free }.run(&source, target.as_ref())
     }
 
@@ -367,12 +371,15 @@ impl BrokerBuilder {
         make(&dir.join(TOPICS))?;
         data_dir::sync_names(&*fs, &dir)?;
         meta.sync_appended()?;
+        let disk_size = fs.total_space(&dir);
+        let min_free = min_free.unwrap_or_else(|| default_min_free(disk_size));
         let maintenance = Maintenance::new(
             Arc::clone(&fs),
             &dir,
             clock.clone(),
             housekeeping_interval,
             disk_budget,
+            disk_size.map(|size| size.saturating_sub(min_free)),
             compaction_memory,
         );
         let limiter = Arc::new(QuotaManager::new(clock.clone()));
@@ -432,6 +439,11 @@ impl BrokerBuilder {
         broker.resume_housekeeping(is_node);
         Ok(broker)
     }
+}
+
+/// Returns the free space to leave by default on a file system of `size` bytes.
+fn default_min_free(size: Option<u64>) -> u64 {
+    size.map_or(MIN_FREE_DEFAULT, |size| MIN_FREE_DEFAULT.min(size / MIN_FREE_SHARE))
 }
 
 /// Returns the data directory as a path that stays valid when the process changes its working directory.

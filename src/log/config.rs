@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::config::TopicConfig;
+use crate::common::config::{SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MIN, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Timestamp, TopicName};
 use crate::platform::sync::plain::RwLock;
@@ -16,6 +16,44 @@ const NEVER: u64 = u64::MAX;
 /// One hour, Kafka's default for `message.timestamp.after.max.ms`. Retention always uses a record's timestamp if it is
 /// less than this far in the future.
 const TRUSTED_AHEAD_MS: u64 = 3_600_000;
+
+/// Chooses the segment size of the topics that have the default `segment.bytes`, so that it suits a small disk or disk
+/// budget.
+///
+/// Retention deletes whole segments, so a partition exceeds its limit by up to two of them, and may have two more
+/// preallocated. These four take at most half of the space, over all partitions.
+#[derive(Debug)]
+pub(crate) struct SegmentSizer {
+    /// The most disk space that the broker can use, in bytes, if that is known.
+    space: Option<u64>,
+    /// The number of partitions with retention or compaction.
+    partitions: AtomicU64,
+}
+
+impl SegmentSizer {
+    pub(crate) fn new(space: Option<u64>) -> Self {
+        Self { space, partitions: AtomicU64::new(0) }
+    }
+
+    /// Sets the number of partitions with retention or compaction.
+    pub(crate) fn set_partitions(&self, partitions: u64) {
+        // Relaxed: using a stale count once more is harmless.
+        self.partitions.store(partitions, Ordering::Relaxed);
+    }
+
+    /// Returns the number of partitions with retention or compaction.
+    pub(crate) fn partitions(&self) -> u64 {
+        get(&self.partitions)
+    }
+
+    /// Returns the segment size for a topic with or without retention or compaction. It is a power of two, so that it
+    /// seldom changes.
+    fn segment_bytes(&self, has_cleanup: bool) -> u64 {
+        let shares = if has_cleanup { 8 * self.partitions().max(2) } else { 16 };
+        let bytes = self.space.map_or(u64::MAX, |space| space / shares);
+        1 << bytes.clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_DEFAULT).ilog2()
+    }
+}
 
 /// The configuration that all partitions of a topic share. The values that every append needs are copied into atomics,
 /// so reading them takes no lock.
@@ -32,6 +70,9 @@ pub(crate) struct Settings {
     timestamp_after_ms: AtomicU64,
     /// 1 if the topic is compacted, otherwise 0.
     compacts: AtomicU64,
+    /// 1 if the topic has retention or compaction, otherwise 0.
+    has_cleanup: AtomicU64,
+    sizer: Option<Arc<SegmentSizer>>,
 }
 
 impl Settings {
@@ -46,9 +87,16 @@ impl Settings {
             timestamp_before_ms: AtomicU64::new(0),
             timestamp_after_ms: AtomicU64::new(0),
             compacts: AtomicU64::new(0),
+            has_cleanup: AtomicU64::new(0),
+            sizer: None,
         };
         settings.alter(config);
         settings
+    }
+
+    /// Lets `sizer` choose the segment size while the topic has the default.
+    pub(crate) fn sized_by(self, sizer: &Arc<SegmentSizer>) -> Self {
+        Self { sizer: Some(Arc::clone(sizer)), ..self }
     }
 
     /// Returns the current configuration of the topic.
@@ -76,12 +124,16 @@ impl Settings {
         set(&self.timestamp_before_ms, limit(config.timestamp_before_max));
         set(&self.timestamp_after_ms, limit(config.timestamp_after_max));
         set(&self.compacts, u64::from(config.cleanup_policy.compacts()));
+        set(&self.has_cleanup, u64::from(config.has_cleanup()));
         *self.config.write() = config;
     }
 
     /// Returns the file size of the next segment, in bytes.
     pub(crate) fn segment_bytes(&self) -> u64 {
-        get(&self.segment_bytes)
+        match (get(&self.segment_bytes), &self.sizer) {
+            (SEGMENT_BYTES_DEFAULT, Some(sizer)) => sizer.segment_bytes(get(&self.has_cleanup) != 0),
+            (bytes, _) => bytes,
+        }
     }
 
     /// Returns the maximum size of a batch, in bytes.

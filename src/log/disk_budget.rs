@@ -1,11 +1,16 @@
 //! The disk budget: a limit on the space that all topics of a broker use together.
 //!
-//! Allocations are counted immediately, but freed space is noticed only at the next [measurement](Budget::remeasure).
-//! The usage may therefore be overestimated for a while, but is never underestimated.
+//! Allocations are counted immediately, and so are the segments that retention deletes. Other freed space is noticed
+//! only at the next [measurement](Budget::remeasure). The usage may therefore be overestimated for a while.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::common::error::{Error, Result};
+use crate::common::types::{PartitionId, TopicId};
+use crate::log::config::SegmentSizer;
+use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::platform::time::Deadline;
 use crate::platform::worker::Worker;
@@ -30,8 +35,23 @@ pub(crate) struct Budget {
     is_cleanup_requested: AtomicBool,
     /// Whether the last maintenance run deleted all it could and still did not free enough space.
     is_cleanup_exhausted: AtomicBool,
-    /// The maintenance thread, or `None` on a file system without threads.
-    maintenance: Option<Arc<Worker<WakeReason>>>,
+    /// The partitions that have rolled a segment since maintenance last looked. The mutex protects only this field.
+    rolled: Mutex<BTreeSet<(TopicId, PartitionId)>>,
+    sizer: Arc<SegmentSizer>,
+    /// The broker's maintenance, or `None` on a file system without threads, where it runs only when it is called.
+    maintenance: Option<MaintenanceHandle>,
+}
+
+/// The maintenance thread, and the part of maintenance that runs on an appender's thread.
+type MaintenanceHandle = (Arc<Worker<WakeReason>>, Weak<dyn Reclaimer>);
+
+/// Frees disk space for an append that has found none. The appender holds its append lock.
+pub(crate) trait Reclaimer: Send + Sync {
+    /// Deletes what retention and the disk budget allow, for an allocation of `needed` bytes. Returns `false` if nothing
+    /// was freed.
+    fn reclaim(&self, needed: u64) -> bool;
+    /// Records that the append is rejected after all.
+    fn give_up(&self);
 }
 
 /// The reason for waking the maintenance thread.
@@ -41,6 +61,8 @@ pub(crate) enum WakeReason {
     Tick,
     /// Disk space is needed now.
     Now,
+    /// A partition with a size limit has rolled a segment.
+    Rolled,
 }
 
 /// A reservation of bytes from the disk budget. It must be held until the bytes are allocated on disk.
@@ -65,7 +87,7 @@ pub(crate) struct BudgetExceeded {
 }
 
 impl Budget {
-    pub(crate) fn new(limit: Option<u64>, housekeeping: Option<Arc<Worker<WakeReason>>>) -> Self {
+    pub(crate) fn new(limit: Option<u64>, maintenance: Option<MaintenanceHandle>) -> Self {
         Self {
             limit,
             measured: AtomicU64::new(0),
@@ -74,8 +96,19 @@ impl Budget {
             refused: AtomicU64::new(0),
             is_cleanup_requested: AtomicBool::new(false),
             is_cleanup_exhausted: AtomicBool::new(false),
-            maintenance: housekeeping,
+            rolled: Mutex::default(),
+            sizer: Arc::new(SegmentSizer::new(limit)),
+            maintenance,
         }
+    }
+
+    /// Makes segments suit a disk on which the broker can use at most `space` bytes, as well as the budget.
+    pub(crate) fn on_disk(self, space: Option<u64>) -> Self {
+        Self { sizer: Arc::new(SegmentSizer::new(space.into_iter().chain(self.limit).min())), ..self }
+    }
+
+    pub(crate) fn sizer(&self) -> &Arc<SegmentSizer> {
+        &self.sizer
     }
 
     pub(crate) fn limit(&self) -> Option<u64> {
@@ -154,11 +187,53 @@ impl Budget {
         self.used()
     }
 
+    /// Takes `bytes` that were deleted off the usage. The deletion must not overlap with a measurement.
+    pub(crate) fn release(&self, bytes: u64) {
+        // Relaxed: the counter orders no other memory.
+        self.measured.fetch_sub(bytes.min(self.used()), Ordering::Relaxed);
+    }
+
+    /// Handles the `error` of an `attempt` to allocate: if space was short, frees some and repeats the attempt, for as
+    /// long as that makes progress.
+    #[cold]
+    pub(crate) fn retry_with_space(&self, mut error: Error, mut attempt: impl FnMut() -> Result<()>) -> Result<()> {
+        let can_free = self.limit.is_some() || self.sizer.partitions() > 0;
+        let Some(reclaimer) = self.maintenance.as_ref().filter(|_| can_free).and_then(|(_, it)| it.upgrade()) else {
+            return Err(error);
+        };
+        while let Error::StorageFull { needed, .. } = error {
+            // Try once more even if nothing was freed: another thread may have freed space just before.
+            let has_freed = reclaimer.reclaim(needed);
+            let Err(next) = attempt() else { return Ok(()) };
+            error = next;
+            if !has_freed {
+                reclaimer.give_up();
+                break;
+            }
+        }
+        Err(error)
+    }
+
+    /// Asks the maintenance thread to apply retention to a partition that has rolled a segment.
+    pub(crate) fn note_rolled(&self, partition: (TopicId, PartitionId)) {
+        let Some((worker, _)) = &self.maintenance else { return };
+        let mut rolled = self.rolled.lock();
+        // Unless the set is empty, a job is already queued.
+        if !rolled.is_empty() || worker.submit(WakeReason::Rolled).is_ok() {
+            rolled.insert(partition);
+        }
+    }
+
+    /// Returns the partitions that have [rolled](Self::note_rolled) since the last call.
+    pub(crate) fn take_rolled(&self) -> BTreeSet<(TopicId, PartitionId)> {
+        std::mem::take(&mut self.rolled.lock())
+    }
+
     /// Requests a maintenance run to free space. Requests are coalesced until the run
     /// [starts](Self::clear_cleanup_request).
     pub(crate) fn request_cleanup(&self) {
         // Relaxed: if a request is missed, the next periodic run covers it.
-        if let Some(housekeeping) = &self.maintenance
+        if let Some((housekeeping, _)) = &self.maintenance
             && !self.is_cleanup_requested.swap(true, Ordering::Relaxed)
         {
             let asked = match self.pause() {

@@ -31,13 +31,30 @@ pub(crate) struct RetentionCheck {
 impl Log {
     /// Returns the end offset of the last segment that `rule` allows to be deleted, or `None` if all segments are kept.
     pub(crate) fn deletable_end(&self, rule: &RetentionCheck) -> Option<Offset> {
+        self.deletable_end_below(rule, self.flush.flushed())
+    }
+
+    /// Returns whether `rule` would allow more segments to be deleted if they were fsynced.
+    pub(crate) fn has_unflushed_deletable(&self, rule: &RetentionCheck) -> bool {
+        self.deletable_end_below(rule, Offset::MAX).is_some_and(|end| end > self.flush.flushed())
+    }
+
+    /// Has the size limits applied soon, because the log has rolled a segment.
+    pub(super) fn note_rolled(&self) {
+        let config = self.settings().config();
+        let has_limit = config.retention.bytes.or(config.retention.records).is_some();
+        if config.has_retention() && (has_limit || !self.spec.budget.is_below_mark(0)) {
+            self.spec.budget.note_rolled(self.partition_key());
+        }
+    }
+
+    fn deletable_end_below(&self, rule: &RetentionCheck, flushed: Offset) -> Option<Offset> {
         if self.failure().is_some() {
             return None;
         }
-        let durable = self.flush.flushed();
         let pieces = self.segments.entries();
         let sealed = pieces.split_last().map_or(&[][..], |(_, sealed)| sealed);
-        let on_disk = sealed.partition_point(|piece| piece.end <= durable);
+        let on_disk = sealed.partition_point(|piece| piece.end <= flushed);
         let sealed = &sealed[..on_disk];
         let Retention { bytes, age, records, until_consumed } = rule.retention;
         let passed = rule.min_committed.filter(|_| until_consumed).unwrap_or(0);

@@ -110,7 +110,9 @@ impl LogWriter {
         // No producer waits for the fsync of a replica.
         let awaited = if self.log.is_replica() { 0 } else { self.log.flush.syncs_awaited() };
         let pace = self.workload.record(bytes.len() as u64, awaited, now);
-        self.make_room(bytes.len())?;
+        if let Err(error) = self.make_room(bytes.len()) {
+            Arc::clone(&self.log.spec.budget).retry_with_space(error, || self.make_room(bytes.len()))?;
+        }
         let Self { log, current, .. } = self;
         let current = current.as_mut().expect("`make_room` provides an active segment");
         self.records_times = self.records_times || needs_append_time(&log.spec, bytes, max_timestamp, now);
@@ -275,6 +277,9 @@ impl LogWriter {
         self.current = Some(next);
         (self.begun, self.records_times) = (None, false);
         log.segments.want_preallocated(log, spares);
+        if base_offset > 0 {
+            log.note_rolled();
+        }
         Ok(())
     }
 

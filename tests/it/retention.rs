@@ -372,10 +372,11 @@ fn corruption_before_log_start_is_harmless() {
 fn consumer_in_deleted_segment_keeps_batch_and_gets_out_of_range() {
     for dir in [None, Some(directory())] {
         let broker = dir.as_ref().map_or_else(|| Broker::in_memory().expect("a broker"), |dir| open_dir(dir.path()));
-        let topic = small(&broker, "t").retention(Retention::bytes(1)).create().expect("created");
+        let topic = small(&broker, "t").create().expect("created");
         fill(&topic, 5);
         let mut slow = topic.consumer(Start::Earliest).max_poll_records(1).build().expect("a consumer");
         let lent = slow.poll(Duration::ZERO).expect("a poll").expect("a record");
+        topic.alter(|config| config.retention = Retention::bytes(1)).expect("altered");
         assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_deleted, 5);
         let record = lent.iter().next().expect("a record");
         assert_eq!((record.offset(), record.value()), (0, &[b'x'; LARGE][..]), "the borrowed record changed");

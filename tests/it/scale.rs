@@ -1,15 +1,19 @@
-//! Many partitions and many topics. These tests guard against work on one topic that stalls the others, and against costs
-//! that grow faster than the number of partitions or topics.
+//! Many partitions, many topics and small disks. These tests guard against work on one topic that stalls the others,
+//! against costs that grow faster than the number of partitions or topics, and against sends that are rejected although
+//! retention could make room.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::thread;
+use std::time::Duration;
 
-use headwater::fs::simulated::{Fault, FaultKind, OpKind};
+use headwater::fs::simulated::{Allocation, Fault, FaultKind, OpKind};
 use headwater::fs::{Fs, Simulated};
-use headwater::{Broker, Error, Record, Retention};
+use headwater::{Broker, BrokerBuilder, Error, Record, Retention};
 
-use crate::support::{Gate, SMALL, builder_on, close, join_thread, open_on, simulated_fs, wait_until};
+use crate::support::{
+    DATA, Gate, SMALL, builder_on, close, join_thread, open_on, segments, simulated_fs, unsynced_producer, wait_until,
+};
 
 /// One partition more than are recovered before a topic opens.
 const WIDE: u32 = 1025;
@@ -191,4 +195,86 @@ fn golden_topic_list_with_appended_changes_opens() {
     let topics = open_on(&fs).snapshot().expect("a snapshot").topics;
     let listed = topics.iter().map(|it| (it.topic.as_str(), it.config.partitions, it.config.retention.bytes));
     assert_eq!(listed.collect::<Vec<_>>(), [("events", 2, None), ("orders", 4, Some(1000))]);
+}
+
+// ── Small disks ──
+
+const DISK: u64 = 4 << 20;
+const VALUE: [u8; 10_000] = [7; _];
+
+/// Returns a disk of `capacity` bytes, and a builder with default settings whose periodic housekeeping never runs.
+fn small_disk(capacity: u64) -> (Simulated, BrokerBuilder) {
+    let fs = Simulated::memory().with_allocation(Allocation::Sparse);
+    fs.set_capacity(capacity);
+    (fs.clone(), Broker::builder().fs(fs).data_dir(DATA).housekeeping_interval(Duration::from_secs(36_000)))
+}
+
+#[test]
+fn defaults_suit_a_small_disk_and_explicit_settings_stay() {
+    let (fs, builder) = small_disk(DISK);
+    let broker = builder.clone().open().expect("a broker");
+    assert_eq!(broker.snapshot().expect("a snapshot").disk.min_free_bytes, DISK / 16);
+    let retained = broker.topic("retained").partitions(4).retention(Retention::bytes(1));
+    let topics =
+        [(broker.topic("plain"), 128 << 10), (retained, 64 << 10), (broker.topic("set").segment_bytes(DISK), DISK)];
+    for (topic, segment_bytes) in topics {
+        let topic = topic.create().expect("created");
+        unsynced_producer(&topic).send(Record::new(&VALUE).partition(0)).expect("sent");
+        assert_eq!(fs.read_file(&segments(&fs, &topic)[0]).expect("exists").len() as u64, segment_bytes);
+    }
+    let mut producer = unsynced_producer(&broker.topic("plain").open().expect("opened"));
+    let stored = std::iter::from_fn(|| producer.send(Record::new(&VALUE)).ok()).count() * VALUE.len();
+    assert!(stored as u64 > DISK / 3 * 2, "only {stored} bytes were stored");
+    close(broker);
+    let broker = builder.min_free_bytes(64 << 20).open().expect("a broker");
+    assert_eq!(broker.snapshot().expect("a snapshot").disk.min_free_bytes, 64 << 20);
+}
+
+#[test]
+fn size_retention_runs_when_a_segment_rolls() {
+    let broker = small_disk(u64::MAX).1.open().expect("a broker");
+    let topic =
+        broker.topic("t").segment_bytes(SMALL).retention(Retention::bytes(2 * SMALL)).create().expect("created");
+    let mut producer = topic.producer().expect("a producer");
+    (0..60).for_each(|_| _ = producer.send(Record::new(&VALUE)).expect("sent"));
+    wait_until("old segments are deleted", || topic.metrics()[0].segments <= 5);
+    let reported = broker.housekeep().expect("housekeeping succeeds").segments_deleted;
+    assert_eq!(reported, topic.metrics()[0].segments_deleted);
+}
+
+#[test]
+fn sends_make_room_when_housekeeping_is_behind() {
+    let of_disk = Retention::bytes(DISK / 8);
+    for (capacity, budget, retention) in [(DISK, None, of_disk), (u64::MAX, Some(DISK), Retention::bytes(1 << 40))] {
+        let (fs, builder) = small_disk(capacity);
+        let broker = budget.into_iter().fold(builder, BrokerBuilder::disk_budget).open().expect("a broker");
+        let topic = broker.topic("t").partitions(4).retention(retention).create().expect("created");
+        // Block the housekeeping thread in a roll of another topic, where it holds no lock that these sends need.
+        let stuck = broker.topic("stuck").retention(Retention::bytes(1)).segment_age(Duration::from_millis(1));
+        let stuck = stuck.create().expect("created");
+        unsynced_producer(&stuck).send(Record::new("v")).expect("sent");
+        let id = stuck.id().to_string();
+        let gate = Gate::hold(&fs, OpKind::Create, move |path| path.to_string_lossy().contains(&id));
+        let theirs = broker.clone();
+        let housekeeping = thread::spawn(move || while theirs.housekeep().is_ok_and(|it| it.segments_rolled == 0) {});
+        gate.wait_until_blocked();
+        thread::scope(|scope| {
+            for partition in 0..4 {
+                let topic = &topic;
+                scope.spawn(move || {
+                    let mut producer =
+                        topic.producer_builder().build_idempotent(&format!("p{partition}")).expect("a producer");
+                    for number in 1..=DISK / 2 / VALUE.len() as u64 {
+                        producer.send(number, Record::new(&VALUE).partition(partition)).expect("no send is rejected");
+                    }
+                });
+            }
+        });
+        let kept: Vec<u64> =
+            topic.metrics().iter().map(|it| (it.log_end - it.log_start) * VALUE.len() as u64).collect();
+        assert!(budget.is_some() || kept.iter().all(|kept| *kept > DISK / 9), "deleted too early: {kept:?}");
+        assert!(kept.iter().sum::<u64>() > DISK / 3, "deleted too much: {kept:?}");
+        gate.open();
+        join_thread("housekeeping", housekeeping);
+    }
 }

@@ -293,6 +293,12 @@ impl Partition {
         Ok(Freed { segments: after.0 - before.0, bytes: after.1 - before.1 })
     }
 
+    /// Deletes the segments before `offset` like [`trim_to`](Self::trim_to), for a caller that may hold an append lock.
+    /// Keeps the records that no producer snapshot covers, because taking one needs that lock.
+    pub(crate) fn trim_without_append_lock(&self, offset: Offset) -> Result<Freed> {
+        self.log().trim_to(offset.min(self.snapshots.covered_end(self.log().flush().flushed())))
+    }
+
     /// Returns whether this node runs retention for the partition. Two nodes do: the leader of the partition's Raft
     /// group, and the group coordinator, which knows the committed offsets.
     pub(crate) fn decides_on_retention(&self) -> bool {

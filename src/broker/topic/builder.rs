@@ -50,7 +50,8 @@ impl TopicBuilder {
         self
     }
 
-    /// Sets the segment file size in bytes, from 64 KiB to 1 GiB. Default: 64 MiB. This does not limit the batch size.
+    /// Sets the segment file size in bytes, from 64 KiB to 1 GiB. This does not limit the batch size. Default: 64 MiB, or
+    /// [less on a small disk](TopicConfig::segment_bytes).
     #[doc(alias = "segment.bytes")]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.config.segment_bytes = bytes;

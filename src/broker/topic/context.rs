@@ -154,6 +154,13 @@ impl BrokerContext {
         self.dir.join("topics")
     }
 
+    /// Adapts the segment size to the topic list, and wakes the tasks that wait for a change of that list. Call this with
+    /// no lock held, because wakers run user code.
+    pub(crate) fn notify_topics_changed(&self) {
+        self.maintenance.budget().sizer().set_partitions(self.meta.partitions_with_cleanup());
+        self.meta.notify_changed();
+    }
+
     /// Makes the entries of the partitions' directories durable.
     pub(crate) fn sync_topics_dir(&self) -> Result<()> {
         let topics = self.topics_dir();

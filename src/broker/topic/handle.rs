@@ -86,7 +86,7 @@ impl Topic {
     }
 
     fn new(context: &Arc<BrokerContext>, name: TopicName, Entry { id, config }: Entry, stored: PartitionId) -> Self {
-        let settings = Arc::new(Settings::new(config));
+        let settings = Arc::new(Settings::new(config).sized_by(context.maintenance.budget().sizer()));
         let partitions = Arc::new(Partitions::new(context, name.clone(), id, Arc::clone(&settings), stored));
         let (altering, is_deleted, context) = (Mutex::new(()), AtomicBool::new(false), Arc::clone(context));
         let inner = Arc::new(Inner { name, id, settings, altering, is_deleted, partitions, context });
@@ -227,7 +227,7 @@ impl Topic {
             settings.alter(Arc::clone(&after));
         }
         context.maintenance.expect_work(&after);
-        context.meta.notify_changed();
+        context.notify_topics_changed();
         Ok(true)
     }
 

@@ -83,6 +83,7 @@ impl Drop for Claim<'_> {
 impl Registry {
     /// Creates the registry and removes any remaining files of deleted topics.
     pub(crate) fn new(context: Arc<BrokerContext>, policy: Policy) -> Self {
+        context.notify_topics_changed();
         // Ignore errors: leftover files only waste space.
         let _ = context.remove_deleted(context.meta.deleted());
         Self { context, policy, topics: Mutex::default(), released: Condvar::new() }
@@ -245,7 +246,7 @@ impl Registry {
             error
         })?;
         let topic = claim.publish(topic);
-        self.context.meta.notify_changed();
+        self.context.notify_topics_changed();
         Ok(topic)
     }
 
@@ -319,7 +320,7 @@ impl Registry {
             self.context.meta.mirror(listed);
             gone
         };
-        self.context.meta.notify_changed();
+        self.context.notify_topics_changed();
         for topic in gone {
             topic.delete_with(|| Ok(()))?;
             topic.end_deleted();
@@ -392,7 +393,7 @@ impl Registry {
         let (id, deletion) = deleted.inspect_err(|_| self.context.add_leftovers(leftovers.clone()))?;
         self.topics.lock().open.remove(name);
         drop(claim);
-        self.context.meta.notify_changed();
+        self.context.notify_topics_changed();
         if let Some(topic) = &topic {
             topic.end_deleted();
         }

@@ -16,6 +16,10 @@ pub struct TopicConfig {
     pub partitions: u32,
     /// Size of a segment file in bytes. 64 KiB to 1 GiB; default 64 MiB. Files are rounded up to a multiple of 4 KiB,
     /// and a batch that does not fit gets a larger segment of its own.
+    ///
+    /// The default value adapts to a small disk or [disk budget](crate::BrokerBuilder::disk_budget), whichever is less. A
+    /// segment then takes at most a sixteenth of that space. In a topic with retention or compaction, it takes at most
+    /// an eighth divided by the number of such partitions in the broker. Any other value is used as it is.
     #[doc(alias = "segment.bytes")]
     pub segment_bytes: u64,
     /// The maximum encoded size of a record batch, in bytes. The largest record is about 100 bytes smaller. 1 KiB to
@@ -84,7 +88,8 @@ pub struct TopicConfig {
 /// limit, or if they are all consumed and disk space is short.
 ///
 /// The broker's housekeeping applies the limits [periodically](crate::BrokerBuilder::housekeeping_interval) to every
-/// topic, whether or not the application has opened it. Records that are not yet durable are not deleted. A reader of deleted
+/// topic, whether or not the application has opened it. It also applies them to a partition with a size or record limit
+/// whenever a segment rolls, and to all open partitions before a send is rejected for lack of space. Records that are not yet durable are not deleted. A reader of deleted
 /// records keeps the batch that it holds, and then gets [`Error::OffsetOutOfRange`] with the new log start.
 ///
 /// ## Age, timestamps and clocks

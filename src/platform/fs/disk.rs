@@ -89,6 +89,13 @@ impl Fs for Disk {
     }
 
     #[cfg(unix)]
+    fn total_space(&self, path: &Path) -> Option<u64> {
+        let stat = std::path::absolute(path).ok()?.ancestors().find_map(|path| rustix::fs::statvfs(path).ok())?;
+        // A tmpfs without a size limit reports no blocks at all.
+        Some(stat.f_blocks.saturating_mul(stat.f_frsize)).filter(|size| *size > 0)
+    }
+
+    #[cfg(unix)]
     fn allocated(&self, path: &Path) -> io::Result<u64> {
         // `st_blocks` counts 512-byte units, regardless of the file system's block size.
         Ok(std::os::unix::fs::MetadataExt::blocks(&std::fs::metadata(path)?) * 512)

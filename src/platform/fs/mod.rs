@@ -59,6 +59,11 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     fn lock(&self, path: &Path) -> io::Result<Arc<dyn File>>;
     /// Returns the number of free bytes on the file system that contains `path`.
     fn free_space(&self, path: &Path) -> io::Result<u64>;
+    /// Returns the size in bytes of the file system that contains `path`, which need not exist yet. The default returns
+    /// `None`, meaning unknown.
+    fn total_space(&self, _path: &Path) -> Option<u64> {
+        None
+    }
     /// Returns the disk space in bytes that a file uses: its allocated blocks if the platform reports them, or else its
     /// length.
     fn allocated(&self, path: &Path) -> io::Result<u64> {

@@ -15,7 +15,8 @@ pub(crate) struct Storage {
     /// refuse]
     #[arg(long, alias = "on-corruption", value_name = "POLICY", global = true, help_heading = HEADING)]
     on_damage: Option<Policy>,
-    /// Reject writes that would leave less than this many bytes free on the disk; accepts K, M or G [default: 64M]
+    /// Reject writes that would leave less than this many bytes free on the disk; accepts K, M or G [default: 64M,
+    /// or a sixteenth of the disk if that is less]
     #[arg(long, alias = "min-free", value_name = "BYTES", value_parser = parse_size, global = true, help_heading = HEADING)]
     min_free_bytes: Option<u64>,
 }

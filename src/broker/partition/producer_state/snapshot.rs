@@ -204,6 +204,13 @@ impl Snapshots {
         self.kept.lock().offsets.last().is_none_or(|last| *last >= end)
     }
 
+    /// Writes the snapshots that are due at the flushed offset `flushed`, and returns the greatest offset that
+    /// [`covers`](Self::covers) accepts.
+    pub(crate) fn covered_end(&self, flushed: Offset) -> Offset {
+        self.write_due(flushed);
+        self.kept.lock().offsets.last().copied().unwrap_or(Offset::MAX)
+    }
+
     /// Encodes a snapshot of `states` at `offset`, for example for [`write_now`](Self::write_now).
     pub(crate) fn serialize(&self, states: &ProducerStates, offset: Offset) -> Vec<u8> {
         encode(states, offset, self.owner)

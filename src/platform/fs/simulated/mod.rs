@@ -561,6 +561,11 @@ impl Fs for Simulated {
         Ok(self.free_bytes())
     }
 
+    fn total_space(&self, _path: &Path) -> Option<u64> {
+        // A capacity of zero stands for a disk of any size that is full.
+        Some(self.0.capacity.load(RELAXED)).filter(|capacity| (1..u64::MAX).contains(capacity))
+    }
+
     fn allocated(&self, path: &Path) -> io::Result<u64> {
         self.check_power()?;
         let inode = self.0.tree.lock().file(path)?;

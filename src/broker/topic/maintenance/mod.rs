@@ -5,12 +5,12 @@
 //! or the broker alive. A pass takes no lock that readers need. It takes the append lock briefly to roll a segment.
 //!
 //! Compaction can take minutes. It runs on a separate low-priority thread, so that it does not delay retention or the
-//! disk budget.
+//! disk budget. `space` has the work that cannot wait for the next pass.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+mod space;
+
+use std::collections::BTreeMap;
 use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,11 +18,12 @@ use std::time::Duration;
 use crossbeam::channel::{self, Sender};
 
 use crate::broker::partition::Partition;
+use crate::broker::partition::replication::PartitionKey;
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 use crate::log::compaction::{Compacted, Compaction};
-use crate::log::disk_budget::{Budget, WakeReason};
+use crate::log::disk_budget::{Budget, Reclaimer, WakeReason};
 use crate::log::retention::RetentionCheck;
 use crate::log::segments::Freed;
 use crate::platform::fs::Fs;
@@ -31,7 +32,8 @@ use crate::platform::sync::{AtomicBool, Ordering, lower_thread_priority};
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::worker::Worker;
 
-/// Counts of the work done by one housekeeping pass.
+/// Counts of the work done by one housekeeping pass. They include the segments that were deleted since the previous pass
+/// because a segment rolled or space was short.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 #[doc(alias = "Housekept")]
@@ -76,14 +78,30 @@ pub(crate) struct Maintenance {
     /// held while the loader runs, so [`stop_loading`](Self::stop_loading) waits for a running loader.
     loader: Mutex<Option<Weak<dyn Loader>>>,
     /// The broker's open partitions, plus expired weak references to closed ones. The mutex protects only this field.
-    partitions: Mutex<Vec<Weak<Partition>>>,
+    partitions: Mutex<PartitionIndex>,
     /// Additional tasks, such as the expiry of committed offsets, to run in each maintenance pass. Locked while they
     /// run, so a pass holds no reference to a task after [`remove_task`](Self::remove_task) returns.
     tasks: Mutex<Vec<Weak<dyn MaintenanceTask>>>,
     /// Makes sure that only one maintenance pass at a time applies retention and the disk budget. No other code takes
     /// this lock.
     pass_lock: Mutex<()>,
+    /// Held while segments are deleted or the disk usage is measured, so that an append that lacks space can wait for a
+    /// deletion in progress. The appender holds its append lock, so a thread that holds this lock must not take one.
+    space_lock: Mutex<()>,
+    /// The time until which appends do not try to free space, because the last attempt freed none. The mutex protects
+    /// only this field.
+    futile_until: Mutex<Option<Deadline>>,
+    /// The deletions since the last pass, for the next report. The mutex protects only this field.
+    unreported: Mutex<HousekeepingReport>,
     is_ended: AtomicBool,
+}
+
+/// The partitions that are registered for maintenance.
+#[derive(Default)]
+struct PartitionIndex {
+    by_key: BTreeMap<PartitionKey, Weak<Partition>>,
+    /// The size at which closed partitions are next pruned, which bounds it to twice the number of open ones.
+    prune_at: usize,
 }
 
 /// Channel for the result of a compaction, or `None` if no caller is waiting.
@@ -116,17 +134,20 @@ const SPEEDUP_MAX: u32 = 30;
 
 impl Maintenance {
     /// Creates the scheduler for retention, compaction and the disk budget of the data directory `dir`. No thread
-    /// starts until there is work to do.
+    /// starts until there is work to do. `disk_space` is the number of bytes that the broker could use if the disk were
+    /// empty, if that is known.
     pub(crate) fn new(
         fs: Arc<dyn Fs>,
         dir: &Path,
         clock: Clock,
         interval: Duration,
         budget: Option<u64>,
+        disk_space: Option<u64>,
         compaction_memory: usize,
     ) -> Arc<Self> {
         let topics_dir = dir.join("topics");
         let this = Arc::new_cyclic(|this: &Weak<Self>| {
+            let reclaimer: Weak<dyn Reclaimer> = Weak::<Self>::clone(this);
             let (this, compacting) = (Weak::clone(this), Weak::clone(this));
             let come_by = move |call| this.upgrade().iter().for_each(|this| this.run_background_pass(call));
             let compact = move |client| compacting.upgrade().iter().for_each(|this| this.compact_for(&client));
@@ -138,7 +159,9 @@ impl Maintenance {
                 started: clock.now(),
                 clock,
                 interval,
-                budget: Arc::new(Budget::new(budget, worker.clone())),
+                budget: Arc::new(
+                    Budget::new(budget, worker.clone().map(|worker| (worker, reclaimer))).on_disk(disk_space),
+                ),
                 compaction_memory,
                 worker,
                 compactor,
@@ -148,6 +171,9 @@ impl Maintenance {
                 partitions: Mutex::default(),
                 tasks: Mutex::default(),
                 pass_lock: Mutex::new(()),
+                space_lock: Mutex::new(()),
+                futile_until: Mutex::default(),
+                unreported: Mutex::default(),
                 is_ended: AtomicBool::new(false),
             }
         });
@@ -194,12 +220,17 @@ impl Maintenance {
     /// Registers a partition for maintenance for as long as the partition stays open.
     pub(crate) fn register_partition(&self, partition: &Arc<Partition>) {
         partition.log().inherit_before(self.started);
-        let mut wards = self.partitions.lock();
-        if wards.len() == wards.capacity() {
-            // Prune closed partitions before the vector grows, which bounds it to twice the number of open ones.
-            wards.retain(|ward| ward.strong_count() > 0);
+        let PartitionIndex { by_key, prune_at } = &mut *self.partitions.lock();
+        if by_key.len() >= *prune_at {
+            by_key.retain(|_, partition| partition.strong_count() > 0);
+            *prune_at = 2 * by_key.len();
         }
-        wards.push(Arc::downgrade(partition));
+        by_key.insert(partition.log().partition_key(), Arc::downgrade(partition));
+    }
+
+    /// Returns the registered partitions, some of which may be closed.
+    fn registered(&self) -> Vec<Weak<Partition>> {
+        self.partitions.lock().by_key.values().cloned().collect()
     }
 
     /// Schedules a maintenance pass if a newly opened or altered topic with this configuration needs retention,
@@ -251,6 +282,9 @@ impl Maintenance {
     /// Runs one maintenance pass on the background thread and, if the timer triggered it, schedules the next. Errors
     /// are ignored here, because the next pass retries the work and appends report the failure.
     fn run_background_pass(&self, call: WakeReason) {
+        if call == WakeReason::Rolled {
+            return self.trim_rolled();
+        }
         // Skip a tick that was superseded by an earlier one.
         if call == WakeReason::Tick && self.next_tick.lock().is_none_or(|next| next.left().is_some()) {
             return;
@@ -283,7 +317,7 @@ impl Maintenance {
 
     /// Returns the open partitions.
     pub(crate) fn open_partitions(&self) -> Vec<Arc<Partition>> {
-        self.partitions.lock().iter().filter_map(Weak::upgrade).collect()
+        self.partitions.lock().by_key.values().filter_map(Weak::upgrade).collect()
     }
 
     /// Stops maintenance. No new pass starts, and a running pass stops after its current partition.
@@ -333,7 +367,7 @@ impl Maintenance {
             // The usage counter does not include space freed since the last pass, so measure again.
             self.measure();
         }
-        let wards = self.partitions.lock().clone();
+        let wards = self.registered();
         let now = self.clock.now();
         let passed = self.consumed_offsets_if_needed(&wards);
         for ward in &wards {
@@ -346,6 +380,8 @@ impl Maintenance {
             failed = failed.or(done.err());
         }
         let done = self.enforce_budget(&wards, now, kept);
+        let HousekeepingReport { segments_deleted, bytes_deleted, .. } = std::mem::take(&mut *self.unreported.lock());
+        kept.count(Freed { segments: segments_deleted, bytes: bytes_deleted });
         let seen_to = self.run_tasks(kept);
         failed.map_or(Ok(()), Err).and(done).and(seen_to)
     }
@@ -386,7 +422,7 @@ impl Maintenance {
             && let Some(end) =
                 log.deletable_end(&RetentionCheck { retention: config.retention, now, min_committed: passed })
         {
-            kept.count(partition.trim_to(end)?);
+            kept.count(self.trim(partition, end)?);
         }
         rolled.map(drop)
     }
@@ -436,7 +472,7 @@ impl Maintenance {
 
     /// Compacts each partition that is due. A failure in one partition does not stop work on the others.
     fn compact_all(&self) -> Result<HousekeepingReport> {
-        let (wards, now) = (self.partitions.lock().clone(), self.clock.now());
+        let (wards, now) = (self.registered(), self.clock.now());
         let (mut kept, mut failed) = (HousekeepingReport::default(), None);
         for ward in &wards {
             let Some(partition) = ward.upgrade() else { continue };
@@ -477,72 +513,6 @@ impl Maintenance {
         let chores = self.tasks.lock();
         chores.iter().filter_map(Weak::upgrade).flat_map(|task| task.consumed_offsets()).collect()
     }
-
-    /// Frees disk space until the topics use at most seven eighths of the broker's disk budget. `wards` lists the open
-    /// partitions.
-    ///
-    /// Preallocated segments are deleted first, because they hold no records. Then old segments of the topics that
-    /// [yield to the budget](yields_to_budget) are deleted, ordered by lowest priority and then by age.
-    fn enforce_budget(&self, wards: &[Weak<Partition>], now: Timestamp, kept: &mut HousekeepingReport) -> Result<()> {
-        let Some(limit) = self.budget.limit() else { return Ok(()) };
-        let mut used = self.measure();
-        let mark = Budget::mark(limit);
-        if used > mark
-            && wards.iter().filter_map(Weak::upgrade).filter(|open| open.log().delete_preallocated()).count() > 0
-        {
-            used = self.measure();
-        }
-        if used <= mark {
-            self.budget.record_cleanup(false);
-            return Ok(());
-        }
-        let oldest = |at: usize| {
-            let partition = wards[at].upgrade()?;
-            let config = partition.log().settings().config();
-            let log = Some(partition.log()).filter(|log| log.failure().is_none() && yields_to_budget(&config))?;
-            let oldest = log.oldest_sealed(now)?;
-            Some(Reverse((config.disk_priority, oldest, at)))
-        };
-        let mut failed = None;
-        let mut first_to_go: BinaryHeap<_> = (0..wards.len()).filter_map(oldest).collect();
-        while used > mark
-            && !self.is_ended()
-            && let Some(Reverse((_, _, at))) = first_to_go.pop()
-        {
-            let Some(partition) = wards[at].upgrade() else { continue };
-            let Some(end) = partition.log().end_of_oldest() else { continue };
-            let freed = match partition.trim_to(end) {
-                Ok(freed) => freed,
-                Err(error) => {
-                    failed.get_or_insert(error);
-                    continue;
-                }
-            };
-            kept.count(freed);
-            used = used.saturating_sub(freed.bytes);
-            if freed.segments > 0 {
-                first_to_go.extend(oldest(at));
-            }
-        }
-        self.update_budget_backoff();
-        failed.map_or(Ok(()), Err)
-    }
-
-    /// Records whether the topics still use more than seven eighths of the disk budget after a cleanup. If so, further
-    /// requests for a maintenance pass are delayed.
-    fn update_budget_backoff(&self) {
-        let is_spent = |limit| self.measure() > Budget::mark(limit);
-        self.budget.record_cleanup(self.budget.limit().is_some_and(is_spent));
-    }
-
-    /// Measures the disk space of all topics, open or not, records it as the disk budget's current usage, and returns
-    /// it in bytes. Returns 0 if the broker has no disk budget.
-    pub(crate) fn measure(&self) -> u64 {
-        if self.budget.limit().is_none() {
-            return 0;
-        }
-        self.budget.remeasure(|| size_of(&*self.fs, &self.topics_dir).unwrap_or(0))
-    }
 }
 
 impl HousekeepingReport {
@@ -556,25 +526,6 @@ impl HousekeepingReport {
         self.bytes_compacted += compacted.bytes_in.saturating_sub(compacted.bytes_out);
         self.records_compacted += compacted.records_removed;
     }
-}
-
-/// Returns whether the disk budget may delete a topic's records before they reach the topic's retention limits. Topics
-/// with `until_consumed` retention are exempt: retention already deletes their consumed records, and the rest must be
-/// kept.
-fn yields_to_budget(config: &TopicConfig) -> bool {
-    config.has_retention() && (!config.retention.until_consumed || seeded_bug!("retention_budget_deletes_unconsumed"))
-}
-
-/// Returns the disk space allocated to all partition files. A file that disappears during the scan counts as zero.
-fn size_of(fs: &dyn Fs, topics: &Path) -> io::Result<u64> {
-    let mut bytes = 0;
-    for partition in fs.list(topics)? {
-        let dir = topics.join(partition);
-        for file in fs.list(&dir).unwrap_or_default() {
-            bytes += fs.allocated(&dir.join(file)).unwrap_or(0);
-        }
-    }
-    Ok(bytes)
 }
 
 impl fmt::Debug for Maintenance {
@@ -596,7 +547,8 @@ mod tests {
             fs.create_dir(dir).expect("create directory");
         }
         let (clock, interval) = (Clock::manual(Timestamp(0)), Duration::MAX);
-        let maintenance = Maintenance::new(Arc::clone(&fs) as Arc<dyn Fs>, dir, clock, interval, Some(80 << 10), 0);
+        let maintenance =
+            Maintenance::new(Arc::clone(&fs) as Arc<dyn Fs>, dir, clock, interval, Some(80 << 10), None, 0);
         let file = partition.join("0.log");
         fs.create(&file).and_then(|file| file.allocate(0..76 << 10)).expect("allocate file");
         maintenance.pass().expect("maintenance pass");

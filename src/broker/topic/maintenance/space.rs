@@ -1,0 +1,233 @@
+//! Frees disk space: for the disk budget, when a segment rolls, and before an append is rejected.
+//!
+//! A fast producer fills a small disk many times between two periodic passes. Each roll therefore has the maintenance
+//! thread apply the size limits to that partition. If an append still finds no space, its own thread deletes what may
+//! be deleted, and tries again.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crate::broker::partition::Partition;
+use crate::broker::topic::maintenance::{HousekeepingReport, Maintenance};
+use crate::common::config::TopicConfig;
+use crate::common::error::Result;
+use crate::common::types::{Offset, Timestamp};
+use crate::log::disk_budget::{Budget, Reclaimer};
+use crate::log::retention::RetentionCheck;
+use crate::log::segments::Freed;
+use crate::platform::fs::Fs;
+use crate::platform::time::Deadline;
+
+/// The longest time that an append waits for another thread's deletions.
+const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long appends are rejected at once after an attempt to free space has failed. An attempt visits every partition.
+const FUTILE_FOR: Duration = Duration::from_millis(100);
+
+impl Maintenance {
+    /// Deletes the segments of `partition` before `end`. The caller must hold no append lock.
+    pub(super) fn trim(&self, partition: &Partition, end: Offset) -> Result<Freed> {
+        if partition.is_replicated() {
+            // This waits for a quorum, and the state machine deletes the files.
+            return partition.trim_to(end).inspect(|freed| self.budget.release(freed.bytes));
+        }
+        // Do the step that may need the append lock first.
+        partition.log().before_truncation(end)?;
+        let _space = self.space_lock.lock();
+        partition.trim_to(end).inspect(|freed| self.budget.release(freed.bytes))
+    }
+
+    /// Applies retention to the partitions that have rolled a segment. Errors are left to the next pass.
+    pub(super) fn trim_rolled(&self) {
+        let _passing = self.pass_lock.lock();
+        for key in self.budget.take_rolled() {
+            let partition = self.partitions.lock().by_key.get(&key).and_then(Weak::upgrade);
+            let Some(partition) = partition.filter(|it| it.decides_on_retention() && !self.is_ended()) else {
+                continue;
+            };
+            let (log, check) = (partition.log(), retention_check(&partition, self.clock.now()));
+            if let Some(end) = log.deletable_end(&check) {
+                self.unreported_add(self.trim(&partition, end).unwrap_or_default());
+            }
+            // Only fsynced segments are deleted. The next roll finds these.
+            if log.has_unflushed_deletable(&check) || !self.budget.is_below_mark(0) {
+                log.request_flush();
+            }
+        }
+    }
+
+    fn unreported_add(&self, freed: Freed) {
+        self.unreported.lock().count(freed);
+    }
+
+    /// Frees disk space until the topics use at most seven eighths of the broker's disk budget. `partitions` lists the
+    /// open partitions. Preallocated segments are deleted first, because they hold no records.
+    pub(super) fn enforce_budget(
+        &self,
+        partitions: &[Weak<Partition>],
+        now: Timestamp,
+        kept: &mut HousekeepingReport,
+    ) -> Result<()> {
+        let Some(mark) = self.budget.limit().map(Budget::mark) else { return Ok(()) };
+        if self.measure() <= mark || delete_preallocated(partitions) && self.measure() <= mark {
+            self.budget.record_cleanup(false);
+            return Ok(());
+        }
+        let evicted = self.evict(partitions, now, mark, kept, |partition, end| self.trim(partition, end));
+        self.update_budget_backoff();
+        evicted
+    }
+
+    /// Deletes old segments with `trim` until the topics use at most `target` bytes. Only the topics that [yield to the
+    /// budget](yields_to_budget) lose segments, ordered by lowest priority and then by age.
+    fn evict(
+        &self,
+        partitions: &[Weak<Partition>],
+        now: Timestamp,
+        target: u64,
+        kept: &mut HousekeepingReport,
+        trim: impl Fn(&Partition, Offset) -> Result<Freed>,
+    ) -> Result<()> {
+        let oldest = |at: usize| {
+            let partition = partitions[at].upgrade()?;
+            let config = partition.log().settings().config();
+            let log = Some(partition.log()).filter(|log| log.failure().is_none() && yields_to_budget(&config))?;
+            Some(Reverse((config.disk_priority, log.oldest_sealed(now)?, at)))
+        };
+        let mut failed = None;
+        let mut first_to_go: BinaryHeap<_> = (0..partitions.len()).filter_map(oldest).collect();
+        while self.budget.used() > target
+            && !self.is_ended()
+            && let Some(Reverse((_, _, at))) = first_to_go.pop()
+        {
+            let Some(partition) = partitions[at].upgrade() else { continue };
+            let Some(end) = partition.log().end_of_oldest() else { continue };
+            match trim(&partition, end) {
+                Ok(freed) => {
+                    kept.count(freed);
+                    // Another thread may have deleted the segment first.
+                    first_to_go.extend(oldest(at).filter(|_| partition.log().start() >= end));
+                }
+                Err(error) => _ = failed.get_or_insert(error),
+            }
+        }
+        failed.map_or(Ok(()), Err)
+    }
+
+    /// Records whether the topics still use more than seven eighths of the disk budget after a cleanup. If so, further
+    /// requests for a maintenance pass are delayed.
+    pub(super) fn update_budget_backoff(&self) {
+        let is_spent = |limit| self.measure() > Budget::mark(limit);
+        self.budget.record_cleanup(self.budget.limit().is_some_and(is_spent));
+    }
+
+    /// Measures the disk space of all topics, open or not, records it as the disk budget's current usage, and returns
+    /// it in bytes. Returns 0 if the broker has no disk budget.
+    pub(crate) fn measure(&self) -> u64 {
+        let _space = self.budget.limit().map(|_| self.space_lock.lock());
+        self.measure_locked()
+    }
+
+    fn measure_locked(&self) -> u64 {
+        let measure = |_| self.budget.remeasure(|| size_of(&*self.fs, &self.topics_dir).unwrap_or(0));
+        self.budget.limit().map_or(0, measure)
+    }
+
+    /// Frees space for an allocation of `needed` bytes, without taking an append lock. The caller holds `space_lock`.
+    /// Returns whether any was freed.
+    fn reclaim_locked(&self, needed: u64) -> bool {
+        let (now, mut kept, mut open) = (self.clock.now(), HousekeepingReport::default(), self.open_partitions());
+        // The records of a replica are deleted through its Raft group.
+        open.retain(|partition| !partition.is_replicated() && partition.log().failure().is_none());
+        if open.is_empty() {
+            return false;
+        }
+        let trim = |partition: &Partition, end| {
+            let freed = partition.trim_without_append_lock(end)?;
+            self.budget.release(freed.bytes);
+            // A journaling file system makes the blocks available only when it has committed their release.
+            let _ = (freed.segments > 0).then(|| self.fs.sync_dir(partition.log().dir()));
+            Ok(freed)
+        };
+        let used_before = self.budget.used();
+        self.measure_locked();
+        for partition in open.iter().filter(|partition| partition.log().settings().config().has_retention()) {
+            let (log, check) = (partition.log(), retention_check(partition, now));
+            if log.has_unflushed_deletable(&check) || !self.budget.is_below_mark(needed) {
+                let _ = log.flush().sync_sealed(log);
+            }
+            kept.count(log.deletable_end(&check).and_then(|end| trim(partition, end).ok()).unwrap_or_default());
+        }
+        let partitions: Vec<_> = open.iter().map(Arc::downgrade).collect();
+        let had_preallocated = kept.segments_deleted == 0 && delete_preallocated(&partitions);
+        if had_preallocated {
+            self.measure_locked();
+        }
+        // Below the limit, the disk is what is full, and the budget must not delete records early.
+        if let Some(limit) = self.budget.limit().filter(|limit| self.budget.used().saturating_add(needed) > *limit)
+            && needed <= limit
+        {
+            let _ = self.evict(&partitions, now, Budget::mark(limit).min(limit - needed), &mut kept, trim);
+        }
+        self.unreported_add(Freed { segments: kept.segments_deleted, bytes: kept.bytes_deleted });
+        kept.segments_deleted > 0 || had_preallocated || self.budget.used() < used_before
+    }
+}
+
+impl Reclaimer for Maintenance {
+    fn reclaim(&self, needed: u64) -> bool {
+        let is_futile = self.futile_until.lock().is_some_and(|until| until.left().is_some());
+        if is_futile || self.is_ended() {
+            return false;
+        }
+        // Another thread is freeing space. Wait for it, and try the append again before deleting more.
+        let Some(_space) = self.space_lock.try_lock() else {
+            return self.space_lock.try_lock_for(RECLAIM_WAIT_MAX).is_some();
+        };
+        self.reclaim_locked(needed)
+    }
+
+    fn give_up(&self) {
+        let mut futile_until = self.futile_until.lock();
+        if futile_until.is_none_or(|until| until.left().is_none()) {
+            *futile_until = Some(Deadline::after(FUTILE_FOR));
+            drop(futile_until);
+            // A whole pass can do more: it knows what has been consumed, and it can roll segments.
+            self.request_pass();
+        }
+    }
+}
+
+/// Returns the limits of a partition that can be applied without the committed offsets.
+fn retention_check(partition: &Partition, now: Timestamp) -> RetentionCheck {
+    let config = partition.log().settings().config();
+    let retention = if config.has_retention() { config.retention } else { Default::default() };
+    RetentionCheck { retention, now, min_committed: None }
+}
+
+/// Deletes the preallocated segment files of `partitions`, and returns whether there were any.
+fn delete_preallocated(partitions: &[Weak<Partition>]) -> bool {
+    partitions.iter().filter_map(Weak::upgrade).filter(|open| open.log().delete_preallocated()).count() > 0
+}
+
+/// Returns whether the disk budget may delete a topic's records before they reach the topic's retention limits. Topics
+/// with `until_consumed` retention are exempt: retention already deletes their consumed records, and the rest must be
+/// kept.
+fn yields_to_budget(config: &TopicConfig) -> bool {
+    config.has_retention() && (!config.retention.until_consumed || seeded_bug!("retention_budget_deletes_unconsumed"))
+}
+
+/// Returns the disk space allocated to all partition files. A file that disappears during the scan counts as zero.
+fn size_of(fs: &dyn Fs, topics: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    for partition in fs.list(topics)? {
+        let dir = topics.join(partition);
+        for file in fs.list(&dir).unwrap_or_default() {
+            bytes += fs.allocated(&dir.join(file)).unwrap_or(0);
+        }
+    }
+    Ok(bytes)
+}
