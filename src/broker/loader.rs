@@ -4,7 +4,6 @@
 //! first pass therefore opens the offsets, every topic with retention or compaction, every topic with committed
 //! offsets (to monitor consumer lag), and every topic with entries in the shared write-ahead log. They then stay open.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use crate::broker::extensions::BrokerService;
@@ -17,6 +16,7 @@ use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::OpenMode;
 use crate::common::error::{Error, Result};
+use crate::common::types::TopicName;
 use crate::platform::sync::{AtomicBool, Ordering};
 
 /// A service that opens stored topics and committed offsets, so that housekeeping also covers those that the
@@ -50,6 +50,17 @@ impl BrokerLoader {
         // Relaxed: it only shortens the wait in `wait_ended`, whose lock orders everything else.
         self.is_ended.load(Ordering::Relaxed)
     }
+
+    /// Opens a topic and all its partitions, unless the service ends first.
+    fn open(&self, name: &TopicName, entry: &Entry) -> Result<()> {
+        if self.is_ended() {
+            return Ok(());
+        }
+        let topic = self.registry.topic(name, OpenMode::Open, &entry.config)?;
+        let pending: Vec<_> = (0..topic.partition_count()).filter(|number| topic.is_pending(*number)).collect();
+        let recover = |number: &u32| if self.is_ended() { Ok(()) } else { topic.partition(*number).map(drop) };
+        self.registry.context().parallel.for_each(&pending, recover)
+    }
 }
 
 impl Loader for BrokerLoader {
@@ -65,7 +76,7 @@ impl Loader for BrokerLoader {
         if self.is_ended() {
             return Ok(true);
         }
-        let (committed, mut failed) = match self.groups.offsets_if_any() {
+        let (committed, failed) = match self.groups.offsets_if_any() {
             Ok(offsets) => (offsets.map(|offsets| offsets.topics()).unwrap_or_default(), None),
             Err(Error::NotCoordinator { .. }) => Default::default(),
             Err(error) => (Default::default(), Some(error)),
@@ -73,31 +84,14 @@ impl Loader for BrokerLoader {
         let in_wal = context.workers.wal.as_ref().map(|wal| wal.inherited_topics()).unwrap_or_default();
         let is_wanted =
             |entry: &Entry| entry.config.has_cleanup() || committed.contains(&entry.id) || in_wal.contains(&entry.id);
-        // A partition holds two file descriptors. A quarter of the limit is left for segment rolls, connections and the
-        // application.
-        let open = context.maintenance.open_partitions();
-        let mut room =
-            context.fs.descriptor_limit().map_or(u64::MAX, |limit| limit / 8 * 3).saturating_sub(open.len() as u64);
-        let open: BTreeSet<_> = open.into_iter().map(|partition| partition.log().partition_key().0).collect();
-        for (name, entry) in context.meta.topics().into_iter().filter(|(_, it)| is_wanted(it) && !open.contains(&it.id))
-        {
-            if self.is_ended() {
-                return Ok(true);
-            }
-            let Some(left) = room.checked_sub(entry.config.partitions.into()) else {
-                let limit = format!("too low to open topic {name} for housekeeping; raise it with `ulimit -n`");
-                let value = context.fs.descriptor_limit().unwrap_or_default().to_string();
-                failed.get_or_insert(Error::InvalidConfig { setting: "the limit of open files", value, limit });
-                continue;
-            };
-            room = left;
-            match self.registry.topic(&name, OpenMode::Open, &entry.config).and_then(|topic| topic.recover_all()) {
-                // `UnknownTopic` means that the topic was deleted concurrently.
-                Ok(_) | Err(Error::UnknownTopic { .. }) => {}
-                Err(error) => _ = failed.get_or_insert(error),
-            }
-        }
-        failed.map_or(Ok(!self.is_node), Err)
+        let mut wanted = context.meta.topics();
+        wanted.retain(|(_, entry)| is_wanted(entry));
+        let opened = context.parallel.for_each(&wanted, |(name, entry)| match self.open(name, entry) {
+            // The topic was deleted concurrently.
+            Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => Ok(()),
+            opened => opened,
+        });
+        failed.map_or(opened, Err).map(|()| !self.is_node)
     }
 }
 

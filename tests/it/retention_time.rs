@@ -264,7 +264,7 @@ fn append_times_of_compacted_topic_stay_bounded() {
 }
 
 #[test]
-fn housekeeping_leaves_file_descriptors_for_the_application() {
+fn housekeeping_opens_more_partitions_than_there_are_file_descriptors() {
     let (fs, clock) = (simulated_fs(), Clock::manual(START));
     let broker = open(&fs, &clock);
     for number in 0..40 {
@@ -272,9 +272,9 @@ fn housekeeping_leaves_file_descriptors_for_the_application() {
         send_at(&topic.create().expect("created"), START.0);
     }
     close(broker);
-    fs.set_descriptor_limit(64);
+    fs.set_descriptor_limit(32);
+    clock.advance(2 * DAY);
     let broker = open(&fs, &clock);
-    let refused = broker.housekeep().expect_err("40 partitions need 80 descriptors");
-    assert!(refused.to_string().contains("ulimit -n"), "{refused}");
+    assert_eq!(broker.housekeep().expect("housekeeping succeeds").segments_deleted, 40);
     send_at(&broker.topic("new").segment_bytes(SMALL).create().expect("descriptors are left"), START.0);
 }
