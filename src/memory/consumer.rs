@@ -9,7 +9,6 @@ use crate::common::types::TopicName;
 use crate::memory::channel::Channel;
 use crate::memory::error::{Lagged, RecvError, item};
 use crate::memory::topic::Topic;
-use crate::platform::time::Deadline;
 use crate::ring::multicast::{JoinOptions, ReadError, Reader, Start};
 
 /// Maximum number of values that one [`Consumer::poll`] call takes when several consumers share a group.
@@ -173,7 +172,7 @@ impl<T: Sync> Consumer<T> {
     /// - [`RecvError::Closed`] if the topic is closed and the group has read all of its values.
     #[inline(always)]
     pub fn recv_with<R>(&mut self, f: impl FnOnce(&T) -> R) -> Result<R, RecvError> {
-        expect_no_timeout(self.reader.wait(self.prefetch, Deadline::never()))?;
+        expect_no_timeout(self.reader.wait(self.prefetch, Duration::MAX))?;
         Ok(self.reader.read(f))
     }
 
@@ -186,6 +185,7 @@ impl<T: Sync> Consumer<T> {
     ///
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
+    #[inline]
     pub fn poll(&mut self, timeout: Duration, f: impl FnMut(&T)) -> Result<usize, RecvError> {
         if !wait_timeout(&mut self.reader, POLL_MAX, timeout)? {
             return Ok(0);
@@ -298,12 +298,9 @@ impl<T: Clone + Sync> Consumer<T> {
 
 /// Blocks for up to `timeout` until `reader` has a value to read, and returns whether it has one. `max` is the number
 /// of values that the reader may claim from its group at once.
+#[inline(always)]
 pub(super) fn wait_timeout<T>(reader: &mut Reader<T>, max: u64, timeout: Duration) -> Result<bool, RecvError> {
-    // Only read the clock if it is necessary to wait.
-    let answer = match reader.ready(max) {
-        None if !timeout.is_zero() => reader.wait(max, Deadline::after(timeout)),
-        answer => answer,
-    };
+    let answer = reader.wait(max, timeout);
     answer.transpose()?;
     Ok(answer.is_some())
 }
@@ -314,6 +311,7 @@ pub(super) fn expect_no_timeout(answer: Option<Result<(), ReadError>>) -> Result
     answer.expect("a wait without a deadline cannot time out").map_err(RecvError::from)
 }
 
+#[inline]
 pub(super) fn as_usize(count: u64) -> usize {
     usize::try_from(count).expect("a count of values in memory fits in usize")
 }

@@ -178,6 +178,7 @@ impl RecvError {
 }
 
 impl From<ReadError> for RecvError {
+    #[inline]
     fn from(stop: ReadError) -> Self {
         match stop {
             ReadError::Lagged(missed) => Self::Lagged(Lagged { missed }),

@@ -8,7 +8,6 @@ use crate::common::types::TopicName;
 use crate::memory::consumer::{expect_no_timeout, wait_timeout};
 use crate::memory::error::{RecvError, item};
 use crate::memory::queue::Queue;
-use crate::platform::time::Deadline;
 use crate::ring::multicast::{JoinOptions, Reader, Start};
 
 impl<T> Queue<T> {
@@ -53,7 +52,7 @@ impl<T> QueueConsumer<T> {
     ///   values. The next call continues after the gap.
     #[inline]
     pub fn take(&mut self) -> Result<T, RecvError> {
-        expect_no_timeout(self.reader.wait(self.prefetch, Deadline::never()))?;
+        expect_no_timeout(self.reader.wait(self.prefetch, Duration::MAX))?;
         Ok(self.reader.take())
     }
 

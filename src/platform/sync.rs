@@ -90,7 +90,17 @@ impl<T> UnsafeCell<T> {
     }
 }
 
+pub(crate) use std::sync::atomic::compiler_fence;
+
 pub(crate) use imp::*;
+
+/// Runs `count` spin-loop hints, each of which takes 10 to 40 ns. Does nothing in the models.
+#[inline]
+pub(crate) fn spin(count: u32) {
+    if !IS_MODEL {
+        (0..count).for_each(|_| spin_loop());
+    }
+}
 
 /// An asymmetric SeqCst fence. Hot paths call [`light`](Self::light), and slow paths, such as a thread that is about to
 /// sleep, call [`heavy`](Self::heavy).
@@ -115,12 +125,18 @@ impl Barrier {
         Self { is_asymmetric: asymmetric::is_ready() }
     }
 
+    /// Returns whether `light` is only a compiler fence.
+    pub(crate) fn is_asymmetric(self) -> bool {
+        self.is_asymmetric
+    }
+
     #[inline]
     pub(crate) fn light(self) {
         if self.is_asymmetric {
             // SeqCst, for the compiler only: the `membarrier` in `heavy` provides the hardware fence when it is needed.
-            std::sync::atomic::compiler_fence(Ordering::SeqCst);
+            compiler_fence(Ordering::SeqCst);
         } else {
+            std::hint::cold_path();
             // SeqCst: pairs with the fence in `heavy`.
             fence(Ordering::SeqCst);
         }

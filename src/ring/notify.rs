@@ -15,19 +15,23 @@ use std::time::Duration;
 use crossbeam::utils::CachePadded;
 
 use crate::common::config::WaitStrategy;
-use crate::platform::sync::{AtomicUsize, Barrier, IS_MODEL, Mutex, Ordering, spin_loop, thread, yield_now};
+use crate::platform::sync::{AtomicUsize, Barrier, IS_MODEL, Mutex, Ordering, compiler_fence, spin, thread, yield_now};
 use crate::platform::time::Deadline;
 use crate::ring::seeded_bugs::{Bug, is_light_barrier_skipped, is_seeded};
 
 /// An eventcount that wakes all threads and tasks waiting for a condition to change.
 pub(crate) struct Notify {
-    /// Number of registered wakers. It is only stored while `registered` is locked, but notifiers load it without the
-    /// lock.
+    /// Number of registered wakers, plus `NEEDS_FENCE` if the barrier is symmetric. It is only stored while `registered`
+    /// is locked, but notifiers load it without the lock.
     waiting: CachePadded<AtomicUsize>,
     barrier: Barrier,
     /// The waiters' wakers. No waker code runs and no other lock is taken while this lock is held.
     registered: Mutex<WakerSlab>,
 }
+
+/// The bit of `Notify::waiting` that sends every notifier to the slow path, which runs the fence. The fast path therefore
+/// does not have to check the kind of barrier.
+const NEEDS_FENCE: usize = 1 << (usize::BITS - 1);
 
 /// A slab of registered wakers. A notification removes them all and increments the epoch, which invalidates all keys.
 #[derive(Default)]
@@ -48,17 +52,23 @@ struct WakerKey {
 impl Notify {
     /// Creates a `Notify` that is optimized for the case that there are usually no waiters.
     pub(crate) fn new() -> Self {
-        Self {
-            waiting: CachePadded::new(AtomicUsize::new(0)),
-            barrier: Barrier::new(),
-            registered: Mutex::new(WakerSlab::default()),
-        }
+        Self::with_barrier(Barrier::new())
+    }
+
+    fn with_barrier(barrier: Barrier) -> Self {
+        let waiting = CachePadded::new(AtomicUsize::new(Self::waiting_word(barrier, 0)));
+        Self { waiting, barrier, registered: Mutex::new(WakerSlab::default()) }
+    }
+
+    /// Returns the value of `waiting` for `count` registered wakers.
+    fn waiting_word(barrier: Barrier, count: usize) -> usize {
+        if barrier.is_asymmetric() { count } else { count | NEEDS_FENCE }
     }
 
     /// Creates a `Notify` for events that almost always have a waiter. Both sides use an ordinary fence, so waiting
     /// does not interrupt other cores with `membarrier`.
     pub(crate) fn symmetric() -> Self {
-        Self { barrier: Barrier::SYMMETRIC, ..Self::new() }
+        Self::with_barrier(Barrier::SYMMETRIC)
     }
 
     /// Wakes all waiting threads and tasks. Call this after changing the condition that they wait for. Without waiters,
@@ -68,17 +78,41 @@ impl Notify {
     /// did not cause it and the panic hook has already reported it.
     #[inline]
     pub(crate) fn notify_all(&self) {
+        if !self.is_idle() {
+            self.notify_slow();
+        }
+    }
+
+    /// Returns `true` if `notify_all` would do nothing, in which case this call has replaced it, including its light
+    /// barrier. Otherwise the caller must call `notify_all`. A hot path uses this to share one branch among several
+    /// rare events.
+    #[inline(always)]
+    pub(crate) fn is_idle(&self) -> bool {
+        // SeqCst, for the compiler only: this is `Barrier::light` of an asymmetric barrier. With a symmetric one, the
+        // word is never 0.
+        compiler_fence(Ordering::SeqCst);
+        // Relaxed: ordered by the barrier above. The models have symmetric barriers, so they can skip the load.
+        !IS_MODEL && self.waiting.load(Ordering::Relaxed) == 0
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn notify_slow(&self) {
         if !is_light_barrier_skipped() {
             // The notifier changes the condition, runs this light barrier, and checks for waiters. A waiter registers,
             // runs the heavy barrier in `Waiting::arm`, and checks the condition. So at least one sees the other's
             // store.
             self.barrier.light();
         }
-        // Relaxed: ordered by the barrier above.
-        if self.waiting.load(Ordering::Relaxed) == 0 {
-            return;
+        if self.count() > 0 {
+            self.wake_all();
         }
-        self.wake_all();
+    }
+
+    /// Returns the number of registered wakers.
+    fn count(&self) -> usize {
+        // Relaxed: a notifier runs the light barrier first.
+        self.waiting.load(Ordering::Relaxed) & !NEEDS_FENCE
     }
 
     #[cold]
@@ -88,7 +122,7 @@ impl Notify {
             registered.epoch += 1;
             registered.free.clear();
             // Relaxed: stored under the lock. A notifier that sees the old count only takes the lock unnecessarily.
-            self.waiting.store(0, Ordering::Relaxed);
+            self.waiting.store(Self::waiting_word(self.barrier, 0), Ordering::Relaxed);
             std::mem::take(&mut registered.wakers)
         };
         for waker in places.into_iter().flatten() {
@@ -134,6 +168,17 @@ impl Notify {
         wait_with(backoff, &[self], deadline, ready)
     }
 
+    /// Blocks like [`wait_with`](Self::wait_with), for a caller that has already spun without success.
+    pub(crate) fn wait_after_spinning<R>(
+        &self,
+        backoff: &SpinBackoff,
+        deadline: Deadline,
+        mut ready: impl FnMut() -> Option<R>,
+    ) -> Option<R> {
+        deadline.left()?;
+        backoff.poll_after_spinning(deadline, &mut ready).or_else(|| sleep(&[self], deadline, ready))
+    }
+
     /// Registers `waker` to be woken by the next notification. If `key` identifies an earlier registration that is
     /// still valid, replaces its waker instead. Returns the registration's key.
     fn register(&self, key: Option<WakerKey>, waker: &Waker) -> WakerKey {
@@ -143,7 +188,7 @@ impl Notify {
             let mut registered = self.registered.lock();
             let key = registered.insert(key, &mut spare);
             // Relaxed: ordered by the heavy barrier in `Waiting::arm`.
-            self.waiting.store(registered.count(), Ordering::Relaxed);
+            self.waiting.store(Self::waiting_word(self.barrier, registered.count()), Ordering::Relaxed);
             key
         };
         drop(spare);
@@ -156,7 +201,7 @@ impl Notify {
             let mut registered = self.registered.lock();
             let waker = registered.remove(key);
             // Relaxed: a notifier that sees the old count only takes the lock unnecessarily.
-            self.waiting.store(registered.count(), Ordering::Relaxed);
+            self.waiting.store(Self::waiting_word(self.barrier, registered.count()), Ordering::Relaxed);
             waker
         };
         drop(waker);
@@ -165,8 +210,7 @@ impl Notify {
 
 impl fmt::Debug for Notify {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Relaxed: only used for diagnostics.
-        f.debug_struct("Notify").field("waiting", &self.waiting.load(Ordering::Relaxed)).finish_non_exhaustive()
+        f.debug_struct("Notify").field("waiting", &self.count()).finish_non_exhaustive()
     }
 }
 
@@ -301,10 +345,10 @@ fn wait_with<R>(
         return Some(answer);
     }
     deadline.left()?;
-    if let Some(answer) = backoff.poll_before_parking(deadline, &mut ready) {
-        return Some(answer);
-    }
-    sleep(notifies, deadline, ready)
+    backoff
+        .poll_spinning(1, |_| ready())
+        .or_else(|| backoff.poll_after_spinning(deadline, &mut ready))
+        .or_else(|| sleep(notifies, deadline, ready))
 }
 
 fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() -> Option<R>) -> Option<R> {
@@ -350,26 +394,28 @@ impl SpinBackoff {
         Self { strategy, spins: Self::SPINS_MAX }
     }
 
-    /// Polls `ready` without parking. `BusySpin` and `Yield` poll until the deadline. `Park` polls for about as long as
-    /// it would take to wake an idle core.
-    fn poll_before_parking<R>(&mut self, deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
-        if IS_MODEL {
-            // The models test parking and waking. Spinning would only enlarge their state space.
-            return None;
-        }
-        match self.strategy {
-            WaitStrategy::BusySpin => poll_until(deadline, ready, || (0..16).for_each(|_| spin_loop())),
-            WaitStrategy::Yield => self.poll_spinning(ready).or_else(|| poll_until(deadline, ready, yield_now)),
-            WaitStrategy::Park => self.poll_briefly(deadline, ready),
-        }
+    /// Returns whether the strategy allows giving the core to another thread.
+    #[inline]
+    pub(crate) fn may_yield(&self) -> bool {
+        !IS_MODEL && self.strategy != WaitStrategy::BusySpin
     }
 
-    /// Polls `ready` in a spin loop without yielding, at most `spins` times. Doubles `spins` for the next wait if
-    /// `ready` returned a value, and halves it otherwise.
-    fn poll_spinning<R>(&mut self, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
-        for _ in 0..self.spins {
-            spin_loop();
-            if let Some(answer) = ready() {
+    /// Spins `count` times, or less if spinning has recently been in vain.
+    #[inline]
+    pub(crate) fn delay(&self, count: u32) {
+        spin(count.min(self.spins));
+    }
+
+    /// Spins at most `spins` times, and polls `ready` after every `interval` spins. The argument of `ready` says whether
+    /// the poll is the last. Doubles `spins` for the next wait if `ready` returned a value, and halves it otherwise.
+    pub(crate) fn poll_spinning<R>(&mut self, interval: u32, mut ready: impl FnMut(bool) -> Option<R>) -> Option<R> {
+        // The models test parking and waking. Spinning would only enlarge their state space.
+        let mut left = if IS_MODEL { 0 } else { self.spins };
+        while left > 0 {
+            let step = interval.min(left);
+            spin(step);
+            left -= step;
+            if let Some(answer) = ready(left == 0) {
                 self.spins = (self.spins * 2).min(Self::SPINS_MAX);
                 return Some(answer);
             }
@@ -378,10 +424,20 @@ impl SpinBackoff {
         None
     }
 
-    fn poll_briefly<R>(&mut self, deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
-        if let Some(answer) = self.poll_spinning(ready) {
-            return Some(answer);
+    /// Polls `ready` without parking. `BusySpin` and `Yield` poll until the deadline. `Park` polls for about as long as
+    /// it would take to wake an idle core.
+    fn poll_after_spinning<R>(&self, deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
+        if IS_MODEL {
+            return None;
         }
+        match self.strategy {
+            WaitStrategy::BusySpin => poll_until(deadline, ready, || spin(16)),
+            WaitStrategy::Yield => poll_until(deadline, ready, yield_now),
+            WaitStrategy::Park => Self::poll_yielding(deadline, ready),
+        }
+    }
+
+    fn poll_yielding<R>(deadline: Deadline, ready: &mut impl FnMut() -> Option<R>) -> Option<R> {
         let awake = Deadline::after(Self::AWAKE_MAX);
         for _ in 0..Self::YIELDS {
             yield_now();
@@ -447,10 +503,6 @@ mod tests {
         }
     }
 
-    fn waiting_count(notify: &Notify) -> usize {
-        notify.waiting.load(Ordering::Relaxed)
-    }
-
     #[test]
     fn pending_future_is_woken_once_per_registration() {
         let notify = Arc::new(Notify::new());
@@ -461,12 +513,27 @@ mod tests {
         for round in 1..=3 {
             assert!(waiting.poll_ready(&mut cx, || None::<()>).is_pending());
             assert!(waiting.poll_ready(&mut cx, || None::<()>).is_pending(), "the second poll should be pending too");
-            assert_eq!(waiting_count(&notify), 1);
+            assert_eq!(notify.count(), 1);
             notify.notify_all();
             notify.notify_all();
-            assert_eq!((woken.times(), waiting_count(&notify)), (round, 0));
+            assert_eq!((woken.times(), notify.count()), (round, 0));
         }
         assert_eq!(waiting.poll_ready(&mut cx, || Some(7)), Poll::Ready(7));
+    }
+
+    #[test]
+    fn symmetric_notify_never_skips_its_fence() {
+        let notify = Notify::symmetric();
+        let woken = Arc::new(CountingWaker::default());
+        let waker = Waker::from(Arc::clone(&woken));
+        let mut waiting = Waiting::new(&notify);
+        assert!(!notify.is_idle());
+        waiting.arm(&waker);
+        waiting.disarm();
+        assert_eq!((notify.is_idle(), notify.count()), (false, 0));
+        waiting.arm(&waker);
+        notify.notify_all();
+        assert_eq!((notify.is_idle(), notify.count(), woken.times()), (false, 0, 1));
     }
 
     #[test]
@@ -491,14 +558,14 @@ mod tests {
         many.iter_mut().for_each(|waiting| waiting.arm(&waker));
         drop(many.drain(1..4));
         assert_eq!(
-            (waiting_count(&notify), Arc::strong_count(&woken)),
+            (notify.count(), Arc::strong_count(&woken)),
             (2, 4),
             "two registrations, `waker` and `woken` should remain"
         );
         let mut answers = [None, Some(1)].into_iter();
         let mut done = Waiting::new(&notify);
         let polled = done.poll_ready(&mut Context::from_waker(&waker), || answers.next().flatten());
-        assert_eq!((polled, waiting_count(&notify)), (Poll::Ready(1), 2), "the recheck should succeed and deregister");
+        assert_eq!((polled, notify.count()), (Poll::Ready(1), 2), "the recheck should succeed and deregister");
         assert_eq!(notify.registered.lock().wakers.len(), 5, "freed slots should be reused");
         notify.notify_all();
         assert_eq!((woken.times(), Arc::strong_count(&woken)), (2, 2));
@@ -538,7 +605,7 @@ mod tests {
         let start = Instant::now();
         assert_eq!(notify.wait(Deadline::after(Duration::from_millis(20)), || None::<()>), None);
         assert!(start.elapsed() >= Duration::from_millis(20));
-        assert_eq!(waiting_count(&notify), 0, "the waiter should deregister");
+        assert_eq!(notify.count(), 0, "the waiter should deregister");
         let mut asked = 0;
         let never = || {
             asked += 1;
@@ -559,14 +626,14 @@ mod tests {
                     wait_any(&both, Deadline::never(), || is_set.load(Ordering::Relaxed).then_some(()))
                 });
                 // Once registered, the waiter has stopped spinning and is parked or about to park.
-                while notifies.iter().any(|notify| waiting_count(notify) == 0) {
+                while notifies.iter().any(|notify| notify.count() == 0) {
                     yield_now();
                 }
                 is_set.store(true, Ordering::Relaxed);
                 notifies[notified].notify_all();
                 assert_eq!(waiter.join().expect("the waiter should not panic"), Some(()));
             });
-            assert!(notifies.iter().all(|notify| waiting_count(notify) == 0));
+            assert!(notifies.iter().all(|notify| notify.count() == 0));
         }
     }
 
@@ -589,6 +656,6 @@ mod tests {
                 });
             }
         });
-        assert_eq!((turn.load(Ordering::Relaxed), waiting_count(&notify)), (TURNS, 0));
+        assert_eq!((turn.load(Ordering::Relaxed), notify.count()), (TURNS, 0));
     }
 }

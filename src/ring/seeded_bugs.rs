@@ -89,6 +89,7 @@ pub(crate) enum Bug {
 
 /// Returns whether the running model has enabled the given bug. Always `false` outside the loom and shuttle tests.
 #[cfg(not(all(test, any(loom, shuttle))))]
+#[inline(always)]
 pub(crate) const fn is_seeded(_: Bug) -> bool {
     false
 }
@@ -101,8 +102,9 @@ pub(crate) use planting::{is_seeded, plant};
 /// This is true for the bug that omits that fence, and for the bugs that omit a Release ordering. Under loom and
 /// shuttle, the light barrier is a full fence, which would hide a missing Release. In production it can be just a
 /// compiler fence, which would not.
+#[inline(always)]
 pub(crate) fn is_light_barrier_skipped() -> bool {
-    [Bug::NotifyWithoutFence, Bug::RingPublishesRelaxed, Bug::RingMarksRelaxed].into_iter().any(is_seeded)
+    is_seeded(Bug::NotifyWithoutFence) || is_seeded(Bug::RingPublishesRelaxed) || is_seeded(Bug::RingMarksRelaxed)
 }
 
 #[cfg(all(test, any(loom, shuttle)))]

@@ -30,6 +30,9 @@ pub enum MemoryRetention {
 }
 
 /// The way in which a thread waits for a memory topic. Async tasks ignore this setting and never spin.
+///
+/// With every strategy, a blocking receive that follows a burst of values spins for up to about 1 µs before it looks for
+/// more, so that it does not slow the producer down. After a single value it looks almost at once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum WaitStrategy {

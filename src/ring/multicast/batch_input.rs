@@ -73,6 +73,19 @@ impl<T> BatchInput<T> for VecInput<'_, T> {
 
     #[inline]
     unsafe fn fill(&mut self, ring: &Ring<T>, positions: Range<u64>, old: &mut Vec<T>) {
+        if !ring.overwrites(positions.end) {
+            // The cast cannot truncate: the count is at most the number of remaining values.
+            let count = (positions.end - positions.start) as usize;
+            // SAFETY: `taken <= len`, so the pointer is within the buffer or one past its end.
+            let first = unsafe { self.values.as_ptr().add(self.taken) };
+            // SAFETY: the caller guarantees that `count` values remain, and the remaining values are initialized.
+            let values = unsafe { std::slice::from_raw_parts(first, count) };
+            self.taken += count;
+            // SAFETY: the caller guarantees that it owns `positions`, and their slots hold nothing to drop. `taken` is
+            // now past the values, so they are not used again.
+            unsafe { ring.slots.write_all(positions.start, values) };
+            return;
+        }
         for position in positions {
             let value = self.take();
             // SAFETY: the caller guarantees that it owns `position` and has not published it.
@@ -112,7 +125,7 @@ impl<T: Copy> BatchInput<T> for SliceInput<'_, '_, T> {
         // The cast cannot truncate: the count is at most the slice's length.
         let (now, rest) = self.rest.split_at((positions.end - positions.start) as usize);
         // SAFETY: the caller guarantees that it owns `positions`. The old values are `Copy`, so they need no drop.
-        unsafe { ring.slots.write_copies(positions.start, now) };
+        unsafe { ring.slots.write_all(positions.start, now) };
         *self.rest = rest;
     }
 

@@ -109,6 +109,7 @@ impl Group {
         }
     }
 
+    #[inline]
     pub(super) fn position(&self) -> u64 {
         // Acquire: pairs with the Release that moved the head. Every position below the head has either been read, or
         // is protected by a mark that the caller now sees.

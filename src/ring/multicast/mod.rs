@@ -56,9 +56,13 @@
 //! - **A notification wakes all waiters.** A future can therefore be dropped at any time without losing a wake-up.
 //! - **Fences are asymmetric** (`sync::Barrier`). Publishing runs the cheap half, and a thread that is about to sleep
 //!   runs the expensive half.
+//! - **A member looks ahead, but by default does not claim ahead.** It remembers how far values are published, so a claim
+//!   of one value is one compare-exchange and touches nothing that writers store to. Claiming ahead would be faster,
+//!   but idle members would then have to take values back, and would receive them out of order.
 //! - **A queue is a separate drop policy** with one permanent group. Moving values out of any topic that happens to
 //!   have one group would change the meaning of `recv` when a second group joins.
 
+mod cache_hint;
 mod slots;
 mod config;
 mod prefetch;

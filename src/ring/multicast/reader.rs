@@ -1,15 +1,19 @@
 //! The read path of a ring: a group member, and the run of values that it is reading.
 
 use std::fmt;
+use std::hint::cold_path;
+use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use crossbeam::utils::CachePadded;
 
 use crate::common::config::{OnFull, WaitStrategy};
-use crate::platform::sync::{IS_MODEL, Ordering, spin_loop};
+use crate::platform::sync::{Ordering, spin, yield_now};
 use crate::platform::time::Deadline;
+use crate::ring::multicast::cache_hint::Access;
 use crate::ring::multicast::config::DropPolicy;
 use crate::ring::multicast::groups::{Group, Groups, JoinOptions, Start};
 use crate::ring::multicast::prefetch::Prefetch;
@@ -46,29 +50,63 @@ struct Run {
     is_claimed: bool,
     next: u64,
     end: u64,
+    /// A copy of `end` if this reader does not claim values, and otherwise 0. One comparison with it is the whole check
+    /// of a standalone reader.
+    unclaimed_end: u64,
+    /// The position below which `claim_single` may claim values, or 0 if it must not.
+    single_end: u64,
+    /// The value of `Group::members` at the last call of `claim`.
+    members_seen: usize,
+    progress: Progress,
     /// The last value of `Group::recalls` that this member has acted on. A different value means that another thread
     /// has asked for the member's prefetched values.
     recalls_seen: u64,
     /// The value of the counter `Group::drops`, which increases whenever the group skips values, when this reader last
     /// had no skipped values to report. A different value means that it must check again.
     drops_seen: u64,
-    /// Whether this reader found only a few new values when it last looked, which means that it is close behind the
-    /// writers.
-    is_near_tail: bool,
+    /// The end of the positions that this reader has seen published. It only looks for new values when it gets there,
+    /// because looking takes cache lines away from the writers.
+    published: u64,
+    /// Number of spins before a blocking read next looks for new values: one for each value that the last look found.
+    ///
+    /// A reader that stays right behind a fast writer makes both wait for a cache line on every value. If the writer
+    /// sends more than one value per spin, each look finds more than the last, and the delay grows to `DELAY_MAX`. With
+    /// a slower writer, or requests and replies, it shrinks to one spin and adds no latency.
+    delay: u32,
+}
+
+/// The steps that a reader takes after reading a value. They are chosen once, so that the fast paths test one byte.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    /// Store `Group::head`. This is for a reader that does not claim values.
+    Head,
+    /// Update the member's mark.
+    Mark,
+    /// Do one of the above, and then drop the values that every group has read (`DropPolicy::UntilConsumed`).
+    Reclaim,
+}
+
+/// What a member does when it keeps losing claims to another member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnContention {
+    Spin,
+    /// Offer the core to another thread. Members that only contend for the head are slower together than one alone, and
+    /// a writer may be waiting for the core. Only blocking reads do this.
+    Yield,
 }
 
 /// Maximum number of values that a reader prefetches from the ring buffer at once. The one-byte "published" flags of
 /// that many slots occupy only a few cache lines.
 const RUN_MAX: u64 = 256;
-/// A reader that finds fewer than this many new values in the ring buffer is considered to have nearly caught up with
-/// the writers, and pauses briefly before it looks again.
-const SHORT_RUN: u64 = 16;
-/// Number of spin-loop hints for which a reader pauses if it found only a few new values when it last looked. The pause
-/// keeps a cache line from bouncing between reader and writer for every value.
-const SHORT_RUN_SPINS: u32 = 4;
+/// Maximum of `Run::delay`, about a microsecond.
+const DELAY_MAX: u64 = 32;
+/// A reader that finds at least `capacity / BACKLOG_DIVISOR` values is far enough behind the writers to need no delay.
+const BACKLOG_DIVISOR: u64 = 4;
 /// Number of spin-loop hints for which a reader backs off after another reader in its group won the race to claim the
 /// next values.
 const LOST_CLAIM_SPINS: u32 = 8;
+/// Number of claims in a row that a member loses before it yields. A single collision does not show contention.
+const LOSSES_BEFORE_YIELD: u32 = 2;
 /// While `Reader::visit` reads many values in one call, it frees their slots for writers at least once per
 /// `capacity / VISIT_DIVISOR` values.
 const VISIT_DIVISOR: u64 = 8;
@@ -99,7 +137,7 @@ impl<T> Ring<T> {
                 // A queue's only member prefetches long runs. Recall them, so that the new member gets some values.
                 groups.recall(&group, self.barrier);
             }
-            Run::new(group, hold)
+            Run::new(group, hold, self.config.drop_policy)
         };
         // Wake blocked writers. The new group may start past the gate that they are waiting for, and publications may
         // no longer notify them.
@@ -113,26 +151,40 @@ impl<T> Reader<T> {
     /// prefetched values left claims up to `max` new ones. A queue's only member may claim more.
     #[inline(always)]
     pub(crate) fn ready(&mut self, max: u64) -> Option<Result<(), ReadError>> {
-        if self.run.has_next(&self.ring) { Some(Ok(())) } else { self.run.refill(&self.ring, max) }
+        self.wait(max, Duration::ZERO)
     }
 
     /// Blocks until this reader has a value to read, claiming up to `max` values from its group if necessary. Returns
-    /// `None` if the deadline passes first.
+    /// `None` if `timeout` passes first. Reads the clock only if it has to wait.
     #[inline(always)]
-    pub(crate) fn wait(&mut self, max: u64, deadline: Deadline) -> Option<Result<(), ReadError>> {
-        if self.run.has_next(&self.ring) { Some(Ok(())) } else { self.wait_for(max, deadline) }
+    pub(crate) fn wait(&mut self, max: u64, timeout: Duration) -> Option<Result<(), ReadError>> {
+        if self.run.next < self.run.unclaimed_end || self.run.claim_single(&self.ring, max) {
+            return Some(Ok(()));
+        }
+        cold_path();
+        self.wait_slow(max, timeout)
+    }
+
+    /// Resumes a member's prefetched run, without the cost of setting up a wait.
+    #[inline(never)]
+    fn wait_slow(&mut self, max: u64, timeout: Duration) -> Option<Result<(), ReadError>> {
+        if self.run.has_next(&self.ring) { Some(Ok(())) } else { self.refill_within(max, timeout) }
     }
 
     #[inline(never)]
-    fn wait_for(&mut self, max: u64, deadline: Deadline) -> Option<Result<(), ReadError>> {
-        let Self { ring, run, backoff: patience, .. } = self;
-        if run.is_near_tail && !IS_MODEL {
-            (0..SHORT_RUN_SPINS).for_each(|_| spin_loop());
+    fn refill_within(&mut self, max: u64, timeout: Duration) -> Option<Result<(), ReadError>> {
+        let Self { ring, run, backoff, .. } = self;
+        if timeout.is_zero() {
+            return run.refill(ring, max, OnContention::Spin);
         }
-        if let Some(answer) = run.refill(ring, max) {
-            return Some(answer);
+        if !run.is_claimed || run.group.position() >= run.published {
+            backoff.delay(run.delay);
         }
-        ring.readers.wait_with(patience, deadline, || run.refill(ring, max))
+        let on_contention = if backoff.may_yield() { OnContention::Yield } else { OnContention::Spin };
+        run.refill(ring, max, on_contention).or_else(|| {
+            let deadline = if timeout == Duration::MAX { Deadline::never() } else { Deadline::after(timeout) };
+            ring.readers.wait_with(backoff, deadline, || run.refill(ring, max, on_contention))
+        })
     }
 
     /// Waits asynchronously until this reader has a value to read, claiming up to `max` values from its group if
@@ -142,7 +194,7 @@ impl<T> Reader<T> {
         if run.has_next(ring) {
             return Ok(());
         }
-        ring.readers.until(|| run.refill(ring, max)).await
+        ring.readers.until(|| run.refill(ring, max, OnContention::Spin)).await
     }
 
     /// Polls until this reader has a value to read, claiming up to `max` values from its group if necessary. The task's
@@ -153,7 +205,7 @@ impl<T> Reader<T> {
             return Poll::Ready(Ok(()));
         }
         let waiting = polled.get_or_insert_with(|| Waiting::new(ReaderNotify(Arc::clone(ring))));
-        waiting.poll_ready(cx, || run.refill(ring, max))
+        waiting.poll_ready(cx, || run.refill(ring, max, OnContention::Spin))
     }
 
     /// Returns the next position that this reader expects to read. Another member of its group may claim that position
@@ -185,6 +237,12 @@ impl<T> Reader<T> {
         self.run.end - self.run.next
     }
 
+    /// Returns the number of spins before this reader next looks for new values.
+    #[cfg(all(test, not(loom), not(shuttle)))]
+    pub(crate) fn delay(&self) -> u32 {
+        self.run.delay
+    }
+
     /// Moves this reader's next value out of the ring buffer.
     ///
     /// # Panics
@@ -214,11 +272,9 @@ impl<T> Reader<T> {
         let count = (end - start) as usize;
         // Reserve first: nothing may panic between taking the first value and advancing the run.
         values.reserve(count);
-        for position in start..end {
-            // SAFETY: this busy member has exclusive use of the run (RING-5), and the values are published (RING-3).
-            // Each is taken only once, because the run advances next.
-            values.push(unsafe { self.ring.slots.take(position) });
-        }
+        // SAFETY: this busy member has exclusive use of the run (RING-5), and the values are published (RING-3). Each is
+        // taken only once, because the run advances next.
+        values.extend((start..end).map(|position| unsafe { self.ring.slots.take(position) }));
         self.run.advance_taken(&self.ring, end);
         count
     }
@@ -239,7 +295,7 @@ impl<T: Sync> Reader<T> {
         // SAFETY: the value is published (RING-3), and this reader's head or mark protects it until `progress` is
         // dropped (RING-5). That also holds in a queue, where only the member that claimed a value may take it.
         let answer = unsafe { progress.ring.slots.read(position, f) };
-        drop(progress);
+        progress.finish();
         answer
     }
 
@@ -248,6 +304,7 @@ impl<T: Sync> Reader<T> {
     ///
     /// # Panics
     /// In debug builds, if the ring is a queue.
+    #[inline]
     pub(crate) fn visit(&mut self, max: u64, mut f: impl FnMut(&T)) -> u64 {
         debug_assert!(self.ring.config.drop_policy != DropPolicy::UntilTaken, "a queue's values cannot be borrowed");
         let start = self.run.next;
@@ -258,12 +315,14 @@ impl<T: Sync> Reader<T> {
             let from = self.run.next;
             let until = end.min(from + stride);
             let mut progress = AdvanceGuard { ring: &self.ring, next: from, run: &mut self.run };
-            for position in from..until {
-                progress.next = position + 1;
-                // SAFETY: the value is published (RING-3), and this reader's head or mark protects it until `progress`
-                // is dropped (RING-5).
-                unsafe { progress.ring.slots.read(position, &mut f) };
-            }
+            let read = |value: &T| {
+                progress.next += 1;
+                f(value);
+            };
+            // SAFETY: the values are published (RING-3), and this reader's head or mark protects them until `progress`
+            // is dropped (RING-5).
+            unsafe { self.ring.slots.read_all(from..until, read) };
+            progress.finish();
         }
         self.run.next - start
     }
@@ -276,17 +335,27 @@ struct AdvanceGuard<'a, T> {
     next: u64,
 }
 
+impl<T> AdvanceGuard<'_, T> {
+    /// Records the progress after the callback has returned. Unlike a call of the destructor, this is always inlined.
+    #[inline(always)]
+    fn finish(self) {
+        let guard = &mut *ManuallyDrop::new(self);
+        guard.run.advance(guard.ring, guard.next);
+    }
+}
+
 impl<T> Drop for AdvanceGuard<'_, T> {
     #[inline(always)]
     fn drop(&mut self) {
-        self.run.advance(self.ring, self.next);
+        self.run.next = self.next;
+        self.run.advance_slow(self.ring);
     }
 }
 
 impl Run {
     /// Creates the state of a reader that has just joined `group` and has no values to read yet. `hold` is where other
     /// threads see which values it has prefetched. The caller must hold the `Ring::groups` mutex.
-    fn new(group: Arc<Group>, hold: Arc<CachePadded<Prefetch>>) -> Self {
+    fn new(group: Arc<Group>, hold: Arc<CachePadded<Prefetch>>, drop_policy: DropPolicy) -> Self {
         let (position, is_claimed) = (group.position(), group.is_claimed);
         // Relaxed: only stored under the lock.
         let recalls_seen = group.recalls.load(Ordering::Relaxed);
@@ -296,9 +365,18 @@ impl Run {
             is_claimed,
             next: position,
             end: position,
+            unclaimed_end: 0,
+            single_end: 0,
+            members_seen: 0,
+            progress: match (drop_policy, is_claimed) {
+                (DropPolicy::UntilConsumed, _) => Progress::Reclaim,
+                (_, true) => Progress::Mark,
+                (_, false) => Progress::Head,
+            },
             recalls_seen,
             drops_seen: 0,
-            is_near_tail: false,
+            published: position,
+            delay: 0,
         }
     }
 
@@ -310,10 +388,8 @@ impl Run {
     }
 
     /// Marks the member as reading, and returns whether it still has its prefetched values. Another thread may have
-    /// taken them back while it was not reading. This function is cold and not inlined, to keep the fast path of a
-    /// standalone reader short.
-    #[cold]
-    #[inline(never)]
+    /// taken them back while it was not reading.
+    #[inline(always)]
     fn resume<T>(&mut self, ring: &Ring<T>) -> bool {
         self.prefetch.resume(self.next);
         // Order the busy mark before the check for a recall. This pairs with the heavy barrier in `Groups::recall`.
@@ -370,9 +446,9 @@ impl Run {
 
     /// Finds more values for a reader that has read all its prefetched ones. A reader that shares a group claims up to
     /// `max`. Returns `None` if no value is available yet.
-    fn refill<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), ReadError>> {
+    fn refill<T>(&mut self, ring: &Ring<T>, max: u64, on_contention: OnContention) -> Option<Result<(), ReadError>> {
         debug_assert!(self.next == self.end, "run refilled at position {}, before its end {}", self.next, self.end);
-        if self.is_claimed { self.claim(ring, max) } else { self.extend_unclaimed(ring) }
+        if self.is_claimed { self.claim(ring, max, on_contention) } else { self.extend_unclaimed(ring) }
     }
 
     /// Extends the range of readable positions to newly written values, for a reader that is alone in its group and
@@ -383,8 +459,7 @@ impl Run {
         match self.visible_end(ring, self.next, RUN_MAX) {
             Ok(end) if end == self.next => None,
             Ok(end) => {
-                self.is_near_tail = end - self.next < SHORT_RUN;
-                self.end = end;
+                (self.end, self.unclaimed_end) = (end, end);
                 Some(Ok(()))
             }
             Err(stop) => Some(Err(stop)),
@@ -394,53 +469,88 @@ impl Run {
     /// Reserves up to `max` unread values for this reader by advancing `Group::head`, so that no other reader in the
     /// group gets them. Values that other readers gave back unread are taken first. Returns `None` if no value is
     /// available yet.
-    fn claim<T>(&mut self, ring: &Ring<T>, max: u64) -> Option<Result<(), ReadError>> {
+    fn claim<T>(&mut self, ring: &Ring<T>, max: u64, on_contention: OnContention) -> Option<Result<(), ReadError>> {
         // Load this before the member count. Acquire: pairs with the Release in `Groups::recall`, so a member whose
         // join caused a recall is included in that count.
         self.recalls_seen = self.group.recalls.load(Ordering::Acquire);
-        let max = self.claim_limit(ring, max);
+        // Relaxed: a member that joins after `recalls` was loaded recalls the run that this member claims.
+        self.members_seen = self.group.members.load(Ordering::Relaxed);
+        self.single_end = 0;
+        let (members, max) = (self.members_seen.max(1) as u64, self.claim_limit(ring, max));
         // Relaxed: only a hint. The thread that returns values wakes the members that miss it.
         if self.group.has_returned.load(Ordering::Relaxed) && self.take_returned(&mut ring.groups(), max) {
             return Some(Ok(()));
         }
+        let mut losses = 0;
         loop {
             let head = self.group.position();
             // Report gaps before claiming, so that a member that gets `Lagged` holds no values.
             if let Some(missed) = self.take_missed(ring, head) {
                 return Some(Err(ReadError::Lagged(missed)));
             }
-            // Relaxed: only a hint for how many members share the values.
-            let members = self.group.members.load(Ordering::Relaxed).max(1) as u64;
-            let wanted = max.saturating_mul(members).min(RUN_MAX);
+            // A claim of one value does not depend on how many are left for the others.
+            let wanted = if max == 1 { 1 } else { max.saturating_mul(members).min(RUN_MAX) };
             let end = match self.visible_end(ring, head, wanted) {
                 Ok(end) if end == head => return None,
                 Ok(end) => end,
                 Err(_) => return self.claim_leftovers(ring, max),
             };
-            self.is_near_tail = end - head < SHORT_RUN.min(wanted);
             let count = ((end - head) / members).clamp(1, max);
-            self.prefetch.begin(&(head..head + count));
-            // AcqRel: pairs with the Acquire in `Group::position`. Relaxed on failure: the head is loaded again.
-            let claimed = self.group.head.compare_exchange(head, head + count, Ordering::AcqRel, Ordering::Relaxed);
-            if claimed.is_err() {
-                // Release: pairs with the Acquire in `Prefetch::load`. No value of this run was read.
-                self.prefetch.release(Ordering::Release);
-                if !is_seeded(Bug::RingLosesClaimsSilently) {
-                    // A writer may have gone to sleep after seeing this mark, which is below the other members'
-                    // progress.
-                    ring.writers.notify_all();
-                }
-                self.notify_if_closed(ring);
-                if !IS_MODEL {
-                    // Back off. The winner owns the head's cache line, and retrying at once would only take it away
-                    // again.
-                    (0..LOST_CLAIM_SPINS).for_each(|_| spin_loop());
-                }
-                continue;
+            // A lossy group has to check for gaps before every claim.
+            self.single_end = if max == 1 && !self.group.is_lossy { self.published } else { 0 };
+            if self.try_claim(ring, head, count) {
+                return Some(Ok(()));
             }
-            (self.next, self.end) = (head, head + count);
-            return Some(Ok(()));
+            losses += 1;
+            if losses >= LOSSES_BEFORE_YIELD && on_contention == OnContention::Yield {
+                yield_now();
+            }
         }
+    }
+
+    /// The fast path of `claim` for a member that takes one value at a time: claims a value below `single_end`. Returns
+    /// `false` if the member has to take the general path.
+    #[inline(always)]
+    fn claim_single<T>(&mut self, ring: &Ring<T>, max: u64) -> bool {
+        if max != 1 || self.next < self.end || self.single_end == 0 {
+            return false;
+        }
+        let group = &*self.group;
+        let head = group.position();
+        // Relaxed (both): only hints, as in `claim`.
+        head < self.single_end
+            && !group.has_returned.load(Ordering::Relaxed)
+            && group.members.load(Ordering::Relaxed) == self.members_seen
+            && self.try_claim(ring, head, 1)
+    }
+
+    /// Tries to claim `count` published values from `head` on. Returns `false` if the group's head has moved.
+    #[inline(always)]
+    fn try_claim<T>(&mut self, ring: &Ring<T>, head: u64, count: u64) -> bool {
+        let end = head + count;
+        self.prefetch.begin(&(head..end));
+        // AcqRel: pairs with the Acquire in `Group::position`. Relaxed on failure: the head is loaded again.
+        if self.group.head.compare_exchange(head, end, Ordering::AcqRel, Ordering::Relaxed).is_err() {
+            self.lose_claim(ring);
+            return false;
+        }
+        (self.next, self.end) = (head, end);
+        true
+    }
+
+    /// Withdraws the mark of a failed claim, and backs off.
+    #[cold]
+    #[inline(never)]
+    fn lose_claim<T>(&self, ring: &Ring<T>) {
+        // Release: pairs with the Acquire in `Prefetch::load`. No value of this run was read.
+        self.prefetch.release(Ordering::Release);
+        if !is_seeded(Bug::RingLosesClaimsSilently) {
+            // A writer may have gone to sleep after seeing this mark, which is below the other members' progress.
+            ring.writers.notify_all();
+        }
+        self.notify_if_closed(ring);
+        // The winner owns the head's cache line, and retrying at once would only take it away again.
+        spin(LOST_CLAIM_SPINS);
     }
 
     /// Returns the maximum number of values that this member claims at once when the caller asks for `max`.
@@ -451,9 +561,7 @@ impl Run {
         }
         // Only a queue's single member claims a full run. A member that borrows values may stay busy for a long time,
         // during which its run cannot be recalled.
-        // Relaxed: a member that joins after `recalls` was loaded recalls the run that this member claims.
-        let is_alone = self.group.members.load(Ordering::Relaxed) == 1;
-        if is_alone && ring.config.drop_policy == DropPolicy::UntilTaken { RUN_MAX } else { max }
+        if self.members_seen == 1 && ring.config.drop_policy == DropPolicy::UntilTaken { RUN_MAX } else { max }
     }
 
     /// Claims up to `max` values that another member gave back unread. Returns whether there were any.
@@ -492,25 +600,41 @@ impl Run {
     #[inline]
     fn notify_if_closed<T>(&self, ring: &Ring<T>) {
         if ring.is_closed() && !is_seeded(Bug::RingEndsSilently) {
+            cold_path();
             ring.readers.notify_all();
         }
     }
 
     /// Returns the end of the contiguous range of readable values that starts at position `from` and is at most `max`
     /// long. Returns `Closed` if the ring buffer is closed and has no value at or after `from`.
+    ///
+    /// A scan looks further ahead than `max`, and later calls use its result. A position that was published before the
+    /// ring closed stays readable until this reader's group passes it (RING-3, RING-6).
     #[inline]
-    fn visible_end<T>(&self, ring: &Ring<T>, from: u64, max: u64) -> Result<u64, ReadError> {
-        let end = ring.slots.visible_end(&ring.tail, from, from.saturating_add(max));
-        // Order the loads above before the check for closing. This pairs with the heavy barrier in
-        // `Ring::close_locked`.
-        if !is_light_barrier_skipped() {
-            ring.barrier.light();
+    fn visible_end<T>(&mut self, ring: &Ring<T>, from: u64, max: u64) -> Result<u64, ReadError> {
+        let limit = from + max;
+        if self.published < limit {
+            let start = from.max(self.published);
+            // Request the next value now, so that its cache miss overlaps with that of the scan.
+            ring.slots.warm(start..start + 1, Access::Read);
+            let end = ring.slots.visible_end(&ring.tail, start, from + RUN_MAX);
+            // Order the loads above before the check for closing. This pairs with the heavy barrier in
+            // `Ring::close_locked`.
+            if !is_light_barrier_skipped() {
+                ring.barrier.light();
+            }
+            self.published = match ring.end() {
+                Some(closed_at) if from >= closed_at => return Err(ReadError::Closed),
+                Some(closed_at) => end.min(closed_at),
+                None => end,
+            };
+            ring.slots.warm(start + 1..self.published, Access::Read);
+            let found = self.published - from;
+            let is_backlog = found >= RUN_MAX.min(ring.capacity() / BACKLOG_DIVISOR);
+            // The cast cannot truncate: `DELAY_MAX` is small.
+            self.delay = if is_backlog { 0 } else { found.min(DELAY_MAX) as u32 };
         }
-        match ring.end() {
-            Some(closed_at) if from >= closed_at => Err(ReadError::Closed),
-            Some(closed_at) => Ok(end.min(closed_at)),
-            None => Ok(end),
-        }
+        Ok(self.published.min(limit))
     }
 
     /// Returns how many values before `position`, the group's next position to read, were discarded unread and have not
@@ -535,11 +659,30 @@ impl Run {
     #[inline(always)]
     fn advance<T>(&mut self, ring: &Ring<T>, next: u64) {
         self.next = next;
-        if self.is_claimed {
-            self.advance_member_cold(ring);
+        if self.progress == Progress::Head {
+            self.advance_unclaimed(ring);
+        } else if self.progress == Progress::Mark && next == self.end {
+            self.finish_run(ring);
         } else {
-            self.group.head.store(next, Self::progress_ordering());
-            Self::notify_writers(ring);
+            cold_path();
+            self.advance_slow(ring);
+        }
+    }
+
+    #[inline(always)]
+    fn advance_unclaimed<T>(&self, ring: &Ring<T>) {
+        self.group.head.store(self.next, Self::progress_ordering());
+        Self::notify_writers(ring);
+    }
+
+    /// Records the progress of any kind of reader. This is not inlined, to keep the fast path of a standalone reader
+    /// short.
+    #[inline(never)]
+    fn advance_slow<T>(&mut self, ring: &Ring<T>) {
+        if self.is_claimed {
+            self.advance_member(ring)
+        } else {
+            self.advance_unclaimed(ring)
         }
         // Do this last, because a value's destructor may panic. A writer may also reclaim the values first.
         if ring.config.drop_policy == DropPolicy::UntilConsumed {
@@ -555,28 +698,25 @@ impl Run {
         self.advance_member(ring);
     }
 
-    /// Calls `advance_member`, which records the progress of a reader that shares a group. This wrapper is cold and not
-    /// inlined, to keep the fast path of a standalone reader short.
-    #[cold]
-    #[inline(never)]
-    fn advance_member_cold<T>(&mut self, ring: &Ring<T>) {
-        self.advance_member(ring);
-    }
-
     #[inline(always)]
     fn advance_member<T>(&mut self, ring: &Ring<T>) {
-        if self.next < self.end {
-            self.prefetch.pause(self.next, Self::progress_ordering());
-        } else {
-            self.prefetch.release(Self::progress_ordering());
-        }
-        // This also runs the light barrier that orders the checks below after the store of the mark.
-        Self::notify_writers(ring);
         if self.next == self.end {
-            self.notify_if_closed(ring);
-        } else if self.is_recalled() && !is_seeded(Bug::RingRestsUnasked) {
+            return self.finish_run(ring);
+        }
+        self.prefetch.pause(self.next, Self::progress_ordering());
+        // This also runs the light barrier that orders the check below after the store of the mark.
+        Self::notify_writers(ring);
+        if self.is_recalled() && !is_seeded(Bug::RingRestsUnasked) {
             self.return_run(ring);
         }
+    }
+
+    /// Records that a member has read its whole run.
+    #[inline(always)]
+    fn finish_run<T>(&self, ring: &Ring<T>) {
+        self.prefetch.release(Self::progress_ordering());
+        Self::notify_writers(ring);
+        self.notify_if_closed(ring);
     }
 
     /// Returns the memory ordering for a store that publishes this reader's progress.

@@ -9,6 +9,7 @@ use crate::common::config::OnFull;
 use crate::platform::counter::Counter;
 use crate::platform::sync::{AtomicBool, AtomicU64, Barrier, Mutex, MutexGuard, Ordering};
 use crate::ring::first_panic::FirstPanic;
+use crate::ring::multicast::cache_hint::Access;
 use crate::ring::multicast::config::{DropPolicy, RingConfig};
 use crate::ring::multicast::groups::{GroupState, Groups};
 use crate::ring::multicast::slots::Slots;
@@ -101,6 +102,16 @@ impl<T> Ring<T> {
         }
     }
 
+    /// Returns `true` if a writer that has just published a value has nothing left to do: the ring is open, and no thread
+    /// needs a wake-up. Otherwise the writer must call `notify_published` and check `end`.
+    #[inline(always)]
+    pub(super) fn is_undisturbed(&self) -> bool {
+        // Relaxed (both): ordered by the light barrier in `is_idle`.
+        self.readers.is_idle()
+            && self.closed_at.load(Ordering::Relaxed) == OPEN
+            && (!self.may_drop.load(Ordering::Relaxed) || self.writers.is_idle())
+    }
+
     #[inline]
     pub(crate) fn capacity(&self) -> u64 {
         self.slots.capacity()
@@ -148,7 +159,11 @@ impl<T> Ring<T> {
                 Ordering::Acquire,
             );
             match outcome {
-                Ok(_) => return Some(credit),
+                Ok(_) => {
+                    // Credit is not tied to positions, but some writer is about to fill these.
+                    self.slots.warm(granted..granted + credit, Access::Write);
+                    return Some(credit);
+                }
                 Err(moved_to) => granted = moved_to,
             }
         }
@@ -243,6 +258,7 @@ impl<T> Ring<T> {
     }
 
     /// Drops the values that every group has read. Used with `DropPolicy::UntilConsumed`.
+    #[inline(never)]
     pub(super) fn reclaim(&self) {
         let mut removed = Vec::new();
         self.refresh_gate(&mut self.groups(), 0, &mut removed);

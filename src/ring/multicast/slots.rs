@@ -1,8 +1,10 @@
 //! Storage of a multicast ring: one slot for each of the last `capacity` values, and the flags that publish them.
 
 use std::mem::MaybeUninit;
+use std::ops::Range;
 
 use crate::platform::sync::{AtomicU8, AtomicU64, Ordering, UnsafeCell};
+use crate::ring::multicast::cache_hint::{Access, warm};
 use crate::ring::seeded_bugs::{Bug, is_seeded};
 
 /// The memory layout of a ring, which determines how readers detect published values.
@@ -82,6 +84,34 @@ impl<T> Slots<T> {
         (position & self.mask) as usize
     }
 
+    /// Splits `positions` where the ring wraps around. Yields the first position and the slot indexes of each part.
+    ///
+    /// A loop over one part needs no mask and no bounds check, and all of its flags have the same value.
+    #[inline(always)]
+    fn spans(&self, mut positions: Range<u64>) -> impl Iterator<Item = (u64, Range<usize>)> {
+        let mask = self.mask;
+        std::iter::from_fn(move || {
+            let first = positions.start;
+            (first < positions.end).then(|| {
+                positions.start = positions.end.min((first | mask) + 1);
+                // The casts cannot truncate: both values are at most a slice's length.
+                let index = (first & mask) as usize;
+                (first, index..index + (positions.start - first) as usize)
+            })
+        })
+    }
+
+    /// Calls `f` with the cell of each of `positions`, in order.
+    #[inline(always)]
+    fn for_each_cell(&self, positions: Range<u64>, mut f: impl FnMut(&ValueCell<T>)) {
+        for (_, span) in self.spans(positions) {
+            match &self.cells {
+                Cells::Cursor(values) | Cells::Flags { values, .. } => values[span].iter().for_each(&mut f),
+                Cells::Stamped(cells) => cells[span].iter().for_each(|cell| f(&cell.value)),
+            }
+        }
+    }
+
     #[inline]
     fn cell(&self, position: u64) -> &ValueCell<T> {
         let index = self.index(position);
@@ -101,23 +131,33 @@ impl<T> Slots<T> {
         ((position >> self.shift) as u8).wrapping_add(1)
     }
 
-    /// Makes the values at positions `start..end` visible to readers by setting their slots' "ready to read" flags.
-    /// Does nothing in a single-writer ring, which has no such flags.
+    /// Calls `fill`, and then makes the value at `position` visible to readers by setting its slot's "ready to read"
+    /// flag. A single-writer ring has no such flags.
+    #[inline(always)]
+    pub(super) fn publish_after<R>(&self, position: u64, fill: impl FnOnce() -> R) -> R {
+        // Find the flag first. After `fill` has stored a value, the compiler would load the layout again.
+        let (index, lap) = (self.index(position), self.lap(position));
+        let flag = match &self.cells {
+            Cells::Cursor(_) => return fill(),
+            // SAFETY: a masked index is less than the capacity, which is the length of this slice.
+            Cells::Flags { flags, .. } => unsafe { flags.get_unchecked(index) },
+            // SAFETY: a masked index is less than the capacity, which is the length of this slice.
+            Cells::Stamped(cells) => unsafe { &cells.get_unchecked(index).flag },
+        };
+        let filled = fill();
+        set_flag(flag, lap);
+        filled
+    }
+
+    /// Makes the values at `positions` visible to readers, in order. Does nothing in a single-writer ring.
     #[inline]
-    pub(super) fn publish(&self, start: u64, end: u64) {
-        // Release: pairs with the Acquire in `visible_end`, so readers see the value. Relaxed is a seeded bug.
-        let ordering = if is_seeded(Bug::RingPublishesRelaxed) { Ordering::Relaxed } else { Ordering::Release };
-        match &self.cells {
-            Cells::Cursor(_) => {}
-            Cells::Flags { flags: marks, .. } => {
-                for position in start..end {
-                    marks[self.index(position)].store(self.lap(position), ordering);
-                }
-            }
-            Cells::Stamped(cells) => {
-                for position in start..end {
-                    cells[self.index(position)].flag.store(self.lap(position), ordering);
-                }
+    pub(super) fn publish_all(&self, positions: Range<u64>) {
+        for (first, span) in self.spans(positions) {
+            let lap = self.lap(first);
+            match &self.cells {
+                Cells::Cursor(_) => {}
+                Cells::Flags { flags, .. } => flags[span].iter().for_each(|flag| set_flag(flag, lap)),
+                Cells::Stamped(cells) => cells[span].iter().for_each(|cell| set_flag(&cell.flag, lap)),
             }
         }
     }
@@ -128,26 +168,32 @@ impl<T> Slots<T> {
     /// `from` must not be so old that writers may be overwriting its slot.
     #[inline]
     pub(super) fn visible_end(&self, tail: &AtomicU64, from: u64, limit: u64) -> u64 {
-        match &self.cells {
-            Cells::Cursor(_) => {
+        for (first, span) in self.spans(from..limit) {
+            let (lap, len) = (self.lap(first), span.len());
+            let published = match &self.cells {
                 // Acquire: pairs with the Release in `Ring::move_tail`, so the caller sees the values below the tail.
-                tail.load(Ordering::Acquire).min(limit).max(from)
+                Cells::Cursor(_) => return tail.load(Ordering::Acquire).clamp(from, limit),
+                Cells::Flags { flags, .. } => count_published(&flags[span], |flag| flag, lap),
+                Cells::Stamped(cells) => count_published(&cells[span], |cell| &cell.flag, lap),
+            };
+            if published < len {
+                return first + published as u64;
             }
-            Cells::Flags { flags: marks, .. } => {
-                let mut end = from;
-                // Acquire: pairs with the Release in `publish`.
-                while end < limit && marks[self.index(end)].load(Ordering::Acquire) == self.lap(end) {
-                    end += 1;
+        }
+        limit.max(from)
+    }
+
+    /// Asks the CPU to load the values of `positions` into this core's cache. This is only a hint, and accesses no slot.
+    #[inline]
+    pub(super) fn warm(&self, positions: Range<u64>, access: Access) {
+        for (_, span) in self.spans(positions) {
+            match &self.cells {
+                Cells::Flags { values, flags } if access == Access::Write => {
+                    warm(&values[span.clone()], access);
+                    warm(&flags[span], access);
                 }
-                end
-            }
-            Cells::Stamped(cells) => {
-                let mut end = from;
-                // Acquire: pairs with the Release in `publish`.
-                while end < limit && cells[self.index(end)].flag.load(Ordering::Acquire) == self.lap(end) {
-                    end += 1;
-                }
-                end
+                Cells::Cursor(values) | Cells::Flags { values, .. } => warm(&values[span], access),
+                Cells::Stamped(cells) => warm(&cells[span], access),
             }
         }
     }
@@ -163,6 +209,23 @@ impl<T> Slots<T> {
             // SAFETY: the claim gives this thread exclusive access (RING-2). The caller guarantees that the slot holds
             // nothing that needs dropping, so nothing leaks.
             unsafe { place.cast::<T>().write(value) };
+        });
+    }
+
+    /// Copies the bytes of `values` into the slots of the positions from `start` on.
+    ///
+    /// # Safety
+    /// The requirements of [`Slots::write`] must hold for each of these positions. Unless `T` is `Copy`, the ring now
+    /// owns the values, and the caller must not use or drop them.
+    #[inline]
+    pub(super) unsafe fn write_all(&self, start: u64, values: &[T]) {
+        let mut next = values.as_ptr();
+        self.for_each_cell(start..start + values.len() as u64, |cell| {
+            // SAFETY: there is one cell for each value, so `next` points into `values`. The caller gives them up.
+            let value = unsafe { next.read() };
+            next = next.wrapping_add(1);
+            // SAFETY: the claim gives this thread exclusive access (RING-2), and the slot holds nothing to drop.
+            cell.with_mut(|place| unsafe { place.cast::<T>().write(value) });
         });
     }
 
@@ -192,6 +255,38 @@ impl<T> Slots<T> {
             f(unsafe { &*place.cast::<T>() })
         })
     }
+
+    /// Calls `f` with a reference to the value of each of `positions`, in order.
+    ///
+    /// # Safety
+    /// The requirements of [`Slots::read`] must hold for each of these positions.
+    #[inline(always)]
+    pub(super) unsafe fn read_all(&self, positions: Range<u64>, mut f: impl FnMut(&T)) {
+        // SAFETY: the values are published (RING-3), and no writer overwrites them while the gate is held back
+        // (RING-1).
+        self.for_each_cell(positions, |cell| cell.with(|place| f(unsafe { &*place.cast::<T>() })));
+    }
+}
+
+#[inline(always)]
+fn set_flag(flag: &AtomicU8, lap: u8) {
+    // Release: pairs with the Acquire in `count_published`, so readers see the value. Relaxed is a seeded bug.
+    flag.store(lap, if is_seeded(Bug::RingPublishesRelaxed) { Ordering::Relaxed } else { Ordering::Release });
+}
+
+/// Returns the number of leading `slots` whose flag is `lap`.
+#[inline(always)]
+fn count_published<S>(slots: &[S], flag: impl Fn(&S) -> &AtomicU8, lap: u8) -> usize {
+    // Acquire: pairs with the Release in `set_flag`.
+    let first_unpublished = |slots: &[S]| slots.iter().position(|slot| flag(slot).load(Ordering::Acquire) != lap);
+    // The compiler unrolls a loop of a fixed length, which doubles the speed of the scan.
+    let (chunks, rest) = slots.as_chunks::<8>();
+    for (index, chunk) in chunks.iter().enumerate() {
+        if let Some(count) = first_unpublished(chunk) {
+            return index * chunk.len() + count;
+        }
+    }
+    slots.len() - rest.len() + first_unpublished(rest).unwrap_or(rest.len())
 }
 
 /// Allocates a slice of `count` elements built by `make`. Returns `None` if the allocation fails.
@@ -200,18 +295,4 @@ fn try_boxed_slice<P>(count: usize, make: impl FnMut() -> P) -> Option<Box<[P]>>
     row.try_reserve_exact(count).ok()?;
     row.extend(std::iter::repeat_with(make).take(count));
     Some(row.into_boxed_slice())
-}
-
-impl<T: Copy> Slots<T> {
-    /// Copies `values` into the slots of the positions from `start` on.
-    ///
-    /// # Safety
-    /// The requirements of [`Slots::write`] must hold for each of these positions.
-    #[inline]
-    pub(super) unsafe fn write_copies(&self, start: u64, values: &[T]) {
-        for (position, value) in (start..).zip(values) {
-            // SAFETY: the caller guarantees the requirements of `write` for each position.
-            unsafe { self.write(position, *value) };
-        }
-    }
 }

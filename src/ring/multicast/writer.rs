@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::counter::Counter;
-use crate::platform::sync::{IS_MODEL, Ordering, spin_loop};
+use crate::platform::sync::Ordering;
 use crate::platform::time::{Deadline, Stopwatch};
 use crate::ring::multicast::batch_input::BatchInput;
 use crate::ring::multicast::ring::{Ring, drop_all};
@@ -16,11 +16,11 @@ use crate::ring::seeded_bugs::{Bug, is_seeded};
 /// A handle that writes values to a ring.
 pub(crate) struct Writer<T> {
     ring: Arc<Ring<T>>,
-    /// Number of free slots that this writer has reserved. Writing a value uses up one.
-    credit: u64,
-    /// The position (sequence number) of the next value that this writer writes. Only used in a ring with a single
-    /// writer.
+    /// A counter that advances by one for each value that this writer writes. In a ring with a single writer, it is the
+    /// position of the next value.
     next: u64,
+    /// The value of `next` at which this writer has used up its credit, the free slots that it has reserved.
+    credit_end: u64,
     /// Number of free slots that this writer tries to reserve at a time.
     credit_batch: u64,
     backoff: SpinBackoff,
@@ -57,7 +57,7 @@ impl<T> Ring<T> {
         let next = self.tail.load(Ordering::Acquire);
         let share = self.credit_batch(writers);
         let (ring, patience) = (Arc::clone(self), SpinBackoff::new(strategy));
-        Ok(Writer { ring, credit: 0, next, credit_batch: share, backoff: patience, overwritten: Vec::new() })
+        Ok(Writer { ring, next, credit_end: next, credit_batch: share, backoff: patience, overwritten: Vec::new() })
     }
 
     /// Returns how many free slots a new writer should reserve at a time, when the ring has `writers` writers.
@@ -65,7 +65,7 @@ impl<T> Ring<T> {
     /// unused reservations well below the ring's capacity.
     fn credit_batch(&self, writers: u64) -> u64 {
         if self.slots.is_cursor() {
-            return self.capacity();
+            return self.capacity().min(SINGLE_CREDIT_MAX);
         }
         match self.config.on_full {
             OnFull::Reject => 1, // No idle credit, so "full" is exact.
@@ -77,30 +77,37 @@ impl<T> Ring<T> {
 /// All writers together keep at most about `capacity / CREDIT_DIVISOR` slots reserved but unused.
 const CREDIT_DIVISOR: u64 = 16;
 const CREDIT_MAX: u64 = 64;
+/// A single writer could reserve the whole ring. It reserves less because each grant also warms the cache for the slots.
+const SINGLE_CREDIT_MAX: u64 = 256;
 
 impl<T> Writer<T> {
     /// Returns whether this writer has a slot reserved, so that it can write a value immediately.
     #[inline(always)]
     pub(crate) fn has_credit(&self) -> bool {
-        self.credit > 0
+        self.next < self.credit_end
+    }
+
+    #[inline]
+    fn credit(&self) -> u64 {
+        self.credit_end - self.next
     }
 
     /// Reserves a slot for one value, unless this writer already has one. Does not block.
     #[inline]
     pub(crate) fn try_reserve(&mut self) -> Result<(), PushError> {
-        if self.credit > 0 { Ok(()) } else { self.take_credit(1, 1) }
+        if self.has_credit() { Ok(()) } else { self.take_credit(1, 1) }
     }
 
     /// Reserves a slot for one value, unless this writer already has one. Blocks until `deadline` if the ring is full.
     #[inline]
     pub(crate) fn reserve(&mut self, deadline: Deadline) -> Result<(), PushError> {
-        if self.credit > 0 { Ok(()) } else { self.reserve_slow(1, deadline) }
+        if self.has_credit() { Ok(()) } else { self.reserve_slow(1, deadline) }
     }
 
     /// Waits asynchronously until this writer has at least one slot reserved. If it has none, it tries to reserve `ask`
     /// slots and accepts fewer.
     pub(crate) async fn reserve_async(&mut self, ask: u64) -> Result<(), PushError> {
-        if self.credit > 0 {
+        if self.has_credit() {
             return Ok(());
         }
         if let Some(settled) = self.poll_credit(1, ask) {
@@ -119,8 +126,10 @@ impl<T> Writer<T> {
     /// several slots at a time, because it will use the slot later.
     #[inline]
     pub(crate) fn return_unused_credit(&mut self) {
-        if self.credit_batch == 1 && self.credit > 0 {
-            self.ring.return_credit(std::mem::take(&mut self.credit));
+        if self.credit_batch == 1 && self.has_credit() {
+            let unused = self.credit();
+            self.credit_end = self.next;
+            self.ring.return_credit(unused);
         }
     }
 
@@ -130,7 +139,7 @@ impl<T> Writer<T> {
         let ask = ask.max(self.credit_batch);
         match self.ring.grant(need, ask) {
             Some(credit) => {
-                self.credit += credit;
+                self.credit_end += credit;
                 Ok(())
             }
             None if self.ring.is_closed() => Err(PushError::Closed),
@@ -160,14 +169,12 @@ impl<T> Writer<T> {
         // frees. Accept a single slot before parking. Otherwise the writer could sleep although a slot is free, while
         // the readers wait for its next value.
         let preferred = ask.max(self.credit_batch).min(ring.capacity() / PREFERRED_DIVISOR).max(1);
-        let settled = (0..if preferred > 1 { PREFERRED_ATTEMPTS } else { 0 })
-            .find_map(|_| {
-                if !IS_MODEL {
-                    spin_loop();
-                }
-                self.poll_credit(preferred, ask)
-            })
-            .or_else(|| ring.writers.wait_with(&mut backoff, deadline, || self.poll_credit(1, ask)));
+        // Each poll takes a cache line away from the readers, so leave them time to free several slots. The cast cannot
+        // truncate: `POLL_INTERVAL_MAX` is small.
+        let interval = preferred.min(POLL_INTERVAL_MAX) as u32;
+        let settled = backoff
+            .poll_spinning(interval, |is_last| self.poll_credit(if is_last { 1 } else { preferred }, ask))
+            .or_else(|| ring.writers.wait_after_spinning(&backoff, deadline, || self.poll_credit(1, ask)));
         self.backoff = backoff;
         settled.unwrap_or(Err(PushError::Full))
     }
@@ -183,10 +190,35 @@ impl<T> Writer<T> {
     /// not affect the new value.
     #[inline(always)] // The fast path is only a few instructions, so a call would be significant.
     pub(crate) fn put(&mut self, value: T) -> Result<(), T> {
-        assert!(self.credit > 0, "`put` was called without credit; call `reserve` first");
-        self.credit -= 1;
-        let (position, old) =
-            if self.ring.slots.is_cursor() { self.fill_next(value) } else { self.fill_claimed(value) };
+        assert!(self.has_credit(), "`put` was called without credit; call `reserve` first");
+        let next = self.next;
+        self.next = next + 1;
+        let ring = &*self.ring;
+        let (position, old) = if ring.slots.is_cursor() {
+            // SAFETY: this is the only writer, and `next` is its next position (RING-2).
+            let old = unsafe { ring.replace(next, value) };
+            ring.move_tail(next + 1);
+            (next, old)
+        } else {
+            // AcqRel: pairs with the other writers' claims, so this writer sees the gate that they saw when they took
+            // their credit. The parent module explains why a claim can rely on another writer's credit.
+            let position = ring.tail.fetch_add(1, Ordering::AcqRel);
+            // SAFETY: this writer has just claimed `position` (RING-2).
+            (position, ring.slots.publish_after(position, || unsafe { ring.replace(position, value) }))
+        };
+        if !ring.is_undisturbed() {
+            self.finish_put(position)?;
+        }
+        drop(old);
+        Ok(())
+    }
+
+    /// Wakes the threads that wait for the value at `position`, which this writer has just published. Takes the value
+    /// back if the ring was closed first.
+    #[cold]
+    #[inline(never)]
+    fn finish_put(&self, position: u64) -> Result<(), T> {
+        self.ring.notify_published();
         if let Some(end) = self.ring.end()
             && position >= end
             && !is_seeded(Bug::RingKeepsLateValues)
@@ -195,36 +227,7 @@ impl<T> Writer<T> {
             // to the slot, because no writer has credit for the position one lap later.
             return Err(unsafe { self.ring.slots.take(position) });
         }
-        drop(old);
         Ok(())
-    }
-
-    /// Writes and publishes a value in a single-writer ring. Returns its position and the overwritten value to drop, if
-    /// any.
-    #[inline(always)]
-    fn fill_next(&mut self, value: T) -> (u64, Option<T>) {
-        let (ring, position) = (&*self.ring, self.next);
-        self.next = position + 1;
-        // SAFETY: this is the only writer, and `position` is its next position (RING-2).
-        let old = unsafe { ring.replace(position, value) };
-        ring.move_tail(position + 1);
-        ring.readers.notify_all();
-        (position, old)
-    }
-
-    /// Claims a position in a multi-writer ring and publishes a value there. Returns the position and the overwritten
-    /// value to drop, if any.
-    #[inline]
-    fn fill_claimed(&mut self, value: T) -> (u64, Option<T>) {
-        let ring = &*self.ring;
-        // AcqRel: pairs with the other writers' claims, so this writer sees the gate that they saw when they took their
-        // credit. The parent module explains why a claim can rely on another writer's credit.
-        let position = ring.tail.fetch_add(1, Ordering::AcqRel);
-        // SAFETY: this writer has just claimed `position` (RING-2).
-        let old = unsafe { ring.replace(position, value) };
-        ring.slots.publish(position, position + 1);
-        ring.notify_published();
-        (position, old)
     }
 
     /// Writes as many values as this writer has reserved slots for, and returns their number. The rest stay in
@@ -233,7 +236,7 @@ impl<T> Writer<T> {
     /// # Errors
     /// [`PushError::Closed`] if the ring is closed. All unsent values are still in `values`.
     fn put_some(&mut self, values: &mut impl BatchInput<T>) -> Result<usize, PushError> {
-        let count = self.credit.min(values.len() as u64);
+        let count = self.credit().min(values.len() as u64);
         // Reserve before claiming, so that nothing allocates between the claim and the publication. The cast cannot
         // truncate: that many values are in memory.
         self.overwritten.reserve(if self.ring.overwrites(u64::MAX) { count as usize } else { 0 });
@@ -250,7 +253,9 @@ impl<T> Writer<T> {
             // for the positions one lap later.
             unsafe { values.take_back(&self.ring, late) };
         }
-        drop_all(self.overwritten.drain(..));
+        if !self.overwritten.is_empty() {
+            drop_all(self.overwritten.drain(..));
+        }
         if is_closed { Err(PushError::Closed) } else { Ok(sent) }
     }
 
@@ -262,7 +267,7 @@ impl<T> Writer<T> {
     pub(crate) fn try_put_all(&mut self, values: &mut impl BatchInput<T>) -> Result<usize, PushError> {
         let mut sent = 0;
         while values.len() > 0 {
-            if self.credit == 0 {
+            if !self.has_credit() {
                 match self.take_credit(1, values.len() as u64) {
                     Ok(()) => {}
                     Err(PushError::Full) if sent > 0 => break,
@@ -281,7 +286,7 @@ impl<T> Writer<T> {
     /// are still in `values`.
     pub(crate) fn put_all(&mut self, values: &mut impl BatchInput<T>, deadline: Deadline) -> Result<(), PushError> {
         while values.len() > 0 {
-            if self.credit == 0 {
+            if !self.has_credit() {
                 self.reserve_slow(values.len() as u64, deadline)?;
             }
             self.put_some(values)?;
@@ -303,14 +308,13 @@ impl<T> Writer<T> {
     /// least `count` slots.
     #[inline]
     fn claim(&mut self, count: u64) -> (u64, u64) {
-        self.credit -= count;
         let start = if self.ring.slots.is_cursor() {
             self.next
         } else {
-            // AcqRel: pairs with the other writers' claims, as explained in `fill_claimed`.
+            // AcqRel: pairs with the other writers' claims, as explained in `put`.
             self.ring.tail.fetch_add(count, Ordering::AcqRel)
         };
-        self.next = start + count;
+        self.next += count;
         (start, start + count)
     }
 
@@ -330,8 +334,8 @@ impl<T> Writer<T> {
 /// A writer that finds the ring full first spins until several slots are free, instead of taking them one by one. It
 /// waits for at most `capacity / PREFERRED_DIVISOR` slots.
 const PREFERRED_DIVISOR: u64 = 8;
-/// Number of times that a writer tries to reserve several slots at once before it accepts a single slot.
-const PREFERRED_ATTEMPTS: u32 = if IS_MODEL { 1 } else { 24 };
+/// Maximum number of spins between two polls of a writer that waits for several slots.
+const POLL_INTERVAL_MAX: u64 = 16;
 
 impl<T> Ring<T> {
     /// Makes all values at positions below `end` visible to readers, in a ring with a single writer.
@@ -344,7 +348,7 @@ impl<T> Ring<T> {
 
     #[inline]
     fn publish(&self, start: u64, end: u64) {
-        if self.slots.is_cursor() { self.move_tail(end) } else { self.slots.publish(start, end) }
+        if self.slots.is_cursor() { self.move_tail(end) } else { self.slots.publish_all(start..end) }
     }
 }
 
@@ -362,7 +366,7 @@ impl Drop for BlockedTimer<'_> {
 
 impl<T> Drop for Writer<T> {
     fn drop(&mut self) {
-        self.ring.return_credit(self.credit);
+        self.ring.return_credit(self.credit());
         let closes = {
             let mut groups = self.ring.groups();
             groups.writers -= 1;
@@ -378,6 +382,6 @@ impl<T> Drop for Writer<T> {
 
 impl<T> fmt::Debug for Writer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Writer").field("credit", &self.credit).finish_non_exhaustive()
+        f.debug_struct("Writer").field("credit", &self.credit()).finish_non_exhaustive()
     }
 }

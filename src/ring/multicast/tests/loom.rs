@@ -88,7 +88,7 @@ fn take_what_is_there(reader: &mut Reader<u32>, questions: usize) -> Vec<u32> {
 /// Reads `count` values, blocking for each.
 fn read(reader: &mut Reader<u32>, count: usize) -> Vec<u32> {
     let mut next = || {
-        assert_eq!(reader.wait(1, Deadline::never()), Some(Ok(())), "expected a value, not a gap or the end");
+        assert_eq!(reader.wait(1, Duration::MAX), Some(Ok(())), "expected a value, not a gap or the end");
         reader.read(|value| *value)
     };
     (0..count).map(|_| next()).collect()
@@ -97,7 +97,7 @@ fn read(reader: &mut Reader<u32>, count: usize) -> Vec<u32> {
 /// Reads until the ring is closed.
 fn read_to_the_end(reader: &mut Reader<u32>) -> Vec<u32> {
     let mut seen = Vec::new();
-    while reader.wait(1, Deadline::never()) == Some(Ok(())) {
+    while reader.wait(1, Duration::MAX) == Some(Ok(())) {
         reader.read(|value| seen.push(*value));
     }
     seen
@@ -300,7 +300,7 @@ fn member_alone_that_rests_and_another_that_waits() {
     let alone = spawn(move || (take_what_is_there(&mut alone, 1), alone));
     let waiting = spawn(move || {
         let mut waiting = reader(&ring);
-        assert_eq!(waiting.wait(1, Deadline::never()), Some(Ok(())), "one value should remain");
+        assert_eq!(waiting.wait(1, Duration::MAX), Some(Ok(())), "one value should remain");
         waiting.take()
     });
     let (taken, (mut rest, _alone)) = (join(waiting), join(alone));
@@ -528,7 +528,7 @@ fn writer_and_reader_that_wait_for_the_end() {
     let joining = JoinOptions { group: None, start: Start::Latest, is_lossy: false };
     let mut waiting = ring.reader(&joining, WaitStrategy::Park);
     let writing = spawn(move || writer.reserve(Deadline::never()));
-    let reading = spawn(move || waiting.wait(1, Deadline::never()));
+    let reading = spawn(move || waiting.wait(1, Duration::MAX));
     let closing = spawn(move || ring.close());
     join(closing);
     assert_eq!(join(writing), Err(PushError::Closed));
@@ -554,7 +554,7 @@ fn two_members_that_read_and_one_that_waits_for_the_end() {
     let mut waiting = member(&ring);
     ring.close();
     let reading = reading.map(|mut reader| spawn(move || (reader.read(|value| *value), reader)));
-    let waiting = spawn(move || waiting.wait(1, Deadline::never()));
+    let waiting = spawn(move || waiting.wait(1, Duration::MAX));
     let [(first, _one), (second, _other)] = reading.map(join);
     assert_eq!((first, second, join(waiting)), (0, 1, Some(Err(ReadError::Closed))));
 }

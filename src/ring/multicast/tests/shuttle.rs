@@ -11,6 +11,7 @@ use std::pin::pin;
 use std::process::Command;
 use std::sync::Arc;
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use shuttle::Config;
 use shuttle::scheduler::{PctScheduler, RandomScheduler, Scheduler};
@@ -148,7 +149,7 @@ struct Seen {
 fn read_to_the_end(reader: &mut Reader<u64>, keeping: DropPolicy, max: u64) -> Seen {
     let mut seen = Seen::default();
     loop {
-        match reader.wait(max, Deadline::never()).expect("there is no deadline") {
+        match reader.wait(max, Duration::MAX).expect("there is no deadline") {
             Ok(()) => seen.values.push(next(reader, keeping)),
             Err(ReadError::Lagged(missed)) => seen.missed += missed,
             Err(ReadError::Closed) => return seen,
@@ -204,7 +205,7 @@ fn queue_with_short_lived_member(policy: RingConfig) {
     let short_lived = spawn(move || {
         let mut short_lived = member(&ring, "g");
         let mut seen = Seen::default();
-        if short_lived.wait(2, Deadline::never()) == Some(Ok(())) {
+        if short_lived.wait(2, Duration::MAX) == Some(Ok(())) {
             seen.values.push(next(&mut short_lived, policy.drop_policy));
         }
         seen // Dropping the reader returns its unread values.
@@ -222,7 +223,7 @@ fn members_in_turn_at_the_end(policy: RingConfig) {
     let count = writers.len();
     let idling = spawn(move || {
         let mut seen = Seen::default();
-        if idle.wait(2, Deadline::never()) == Some(Ok(())) {
+        if idle.wait(2, Duration::MAX) == Some(Ok(())) {
             seen.values.push(next(&mut idle, policy.drop_policy));
         }
         (seen, idle)

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use crate::common::config::{OnFull, WaitStrategy};
 use crate::platform::time::Deadline;
@@ -72,7 +73,7 @@ fn joining(group: Option<&str>, is_lossy: bool) -> JoinOptions {
 fn read(mut reader: Reader<Value>, keeping: DropPolicy, is_alone: bool) -> ReadTotals {
     let mut seen = ReadTotals { is_alone, ..ReadTotals::default() };
     loop {
-        match reader.wait(1 + seen.values % 5, Deadline::never()).expect("no deadline") {
+        match reader.wait(1 + seen.values % 5, Duration::MAX).expect("no deadline") {
             Ok(()) if keeping == DropPolicy::UntilTaken => seen.record(&reader.take()),
             Ok(()) if seen.values.is_multiple_of(3) => reader.read(|value| seen.record(value)),
             Ok(()) => drop(reader.visit(u64::MAX, |value| seen.record(value))),
