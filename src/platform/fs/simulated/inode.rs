@@ -136,6 +136,10 @@ impl Content {
             self.set_len(end)?;
         }
         copy_in(self.live(), at, bytes);
+        // A write dirties its sectors even if it changes no byte. That matters only after a failed fsync.
+        if !self.clean.shares_pages_with(&self.durable) {
+            self.write_again(at..end);
+        }
         Ok(())
     }
 

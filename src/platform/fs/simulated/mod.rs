@@ -201,10 +201,37 @@ impl Simulated {
     /// # Panics
     /// If the machine was created by [`memory`](Self::memory), which does not simulate crashes.
     pub fn crash(&self, seed: u64) -> Simulated {
+        self.lose_unsynced(seed, self.next_boot_id())
+    }
+
+    /// Loses unsynced changes as [`crash`](Self::crash) does, but keeps the boot ID. This is what a detached volume or
+    /// a restored disk snapshot looks like.
+    ///
+    /// ```
+    /// use headwater::fs::{Fs, Simulated};
+    /// let fs = Simulated::new(7);
+    /// fs.create("/unsynced".as_ref())?;
+    /// let after = fs.crash_without_reboot(0);
+    /// assert!(after.files().is_empty() && after.boot_id()? == fs.boot_id()?);
+    /// # Ok::<(), std::io::Error>(())
+    /// ```
+    ///
+    /// # Panics
+    /// If the machine was created by [`memory`](Self::memory), which does not simulate crashes.
+    pub fn crash_without_reboot(&self, seed: u64) -> Simulated {
+        self.lose_unsynced(seed, self.0.boot_id)
+    }
+
+    fn lose_unsynced(&self, seed: u64, boot_id: u128) -> Simulated {
         let found = self.current_state();
         let tree = found.0.tree.lock();
         let items = found.items(&tree);
-        found.after_crash(&tree, &items, &survivors(seed, &items), seed)
+        found.fork(after_crash(&tree, &items, &survivors(seed, &items)), boot_id, seed)
+    }
+
+    /// Returns the boot ID after a reboot. Boot IDs never repeat: the low 64 bits start at 1 and count the reboots.
+    fn next_boot_id(&self) -> u128 {
+        self.0.boot_id + 1
     }
 
     /// Simulates a power loss as [`crash`](Self::crash) does, but keeps exactly the changes for which `keep` returns
@@ -218,7 +245,7 @@ impl Simulated {
         let items = found.items(&found.0.tree.lock());
         // Call `keep` without holding a lock, because it may query the machine.
         let kept: Vec<bool> = (0..items.len()).map(keep).collect();
-        found.after_crash(&found.0.tree.lock(), &items, &kept, 0)
+        found.fork(after_crash(&found.0.tree.lock(), &items, &kept), self.next_boot_id(), 0)
     }
 
     /// Returns the changes that a crash at this moment may keep or lose. The order is stable until the file system
@@ -356,26 +383,6 @@ impl Simulated {
         items
     }
 
-    fn after_crash(&self, tree: &Tree, items: &[Item], kept: &[bool], seed: u64) -> Simulated {
-        let names = items.partition_point(|item| *item == Item::Name);
-        let content = |inode: &Inode| {
-            let first = items.partition_point(|item| item.file() < Some(inode.id));
-            let own = items[first..].iter().zip(&kept[first..]).take_while(|(item, _)| item.file() == Some(inode.id));
-            let mut keeps_length = false;
-            let mut sectors = Vec::new();
-            for (item, _) in own.filter(|(_, is_kept)| **is_kept) {
-                match item {
-                    Item::Sector(_, sector) => sectors.push(*sector),
-                    Item::Length(_) => keeps_length = true,
-                    Item::Name => {}
-                }
-            }
-            inode.content.lock().after_crash(keeps_length, &sectors)
-        };
-        // Boot IDs never repeat: the low 64 bits start at 1 and count the crashes.
-        self.fork(tree.after_crash(&kept[..names], content), self.0.boot_id + 1, seed)
-    }
-
     /// Returns the simulated file system that exists after a crash or kill. It has this one's settings, the files and
     /// directories in `tree`, and a random sequence derived from `seed`.
     fn fork(&self, tree: Tree, boot_id: u128, seed: u64) -> Simulated {
@@ -478,6 +485,26 @@ impl Simulated {
         self.0.descriptors.fetch_add(1, RELAXED);
         Arc::new(SimulatedFile { fs: self.clone(), inode, path: path.into(), access })
     }
+}
+
+/// Returns the files that a power loss leaves of `tree`. `kept` says which of the unsynced changes `items` survive.
+fn after_crash(tree: &Tree, items: &[Item], kept: &[bool]) -> Tree {
+    let names = items.partition_point(|item| *item == Item::Name);
+    let content = |inode: &Inode| {
+        let first = items.partition_point(|item| item.file() < Some(inode.id));
+        let own = items[first..].iter().zip(&kept[first..]).take_while(|(item, _)| item.file() == Some(inode.id));
+        let mut keeps_length = false;
+        let mut sectors = Vec::new();
+        for (item, _) in own.filter(|(_, is_kept)| **is_kept) {
+            match item {
+                Item::Sector(_, sector) => sectors.push(*sector),
+                Item::Length(_) => keeps_length = true,
+                Item::Name => {}
+            }
+        }
+        inode.content.lock().after_crash(keeps_length, &sectors)
+    };
+    tree.after_crash(&kept[..names], content)
 }
 
 impl fmt::Debug for Simulated {
