@@ -5,6 +5,9 @@
 //! exactly as they were written, and [corruption reports](Item::Damage) that list the lost offsets. The
 //! `headwater dump` and `headwater verify` commands are built on it.
 //!
+//! After a power loss, the newest acknowledged records may be only in the broker's shared write-ahead log. They are read
+//! from there, as part of the segment to which recovery will restore them.
+//!
 //! ```
 //! use headwater::inspect::{Directory, Item};
 //! use headwater::{Broker, Record};
@@ -54,6 +57,7 @@ use crate::storage::recovery::{OFFSETS_MAX, TornTail};
 use crate::storage::scanner::{FrameScanner, has_bytes};
 use crate::storage::segment::header::{Compacted, Header, HeaderError, VERSION_SUPPORTED};
 use crate::storage::segment::{FIRST_FRAME, Span};
+use crate::storage::wal::view::WalView;
 
 // Former names, which keep working.
 #[doc(hidden)]
@@ -65,6 +69,7 @@ pub struct Directory {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     topics: BTreeMap<TopicName, Entry>,
+    wal: WalView,
 }
 
 /// A record or a corrupt range, found while reading a partition with [`Directory::read`].
@@ -115,7 +120,7 @@ impl Directory {
         data_dir::check_used(&*fs, dir)?;
         let meta = MetadataStore::open(Arc::clone(&fs), dir.into())?;
         let meta = if meta.has_file() { meta } else { data_dir::check(&fs, dir)? };
-        Ok(Self { fs, dir: dir.into(), topics: meta.topics().into_iter().collect() })
+        Ok(Self { wal: WalView::open(&*fs, dir)?, fs, dir: dir.into(), topics: meta.topics().into_iter().collect() })
     }
 
     /// Opens a data directory for data recovery, even if its list of topics is missing, corrupt or outdated.
@@ -140,7 +145,7 @@ impl Directory {
             let entry = topics.entry(name).or_insert_with(|| Entry { id, config: Arc::default() });
             Arc::make_mut(&mut entry.config).partitions = partition.saturating_add(1).min(PARTITIONS_MAX);
         }
-        Ok(Self { fs, dir: dir.into(), topics })
+        Ok(Self { wal: WalView::open(&*fs, dir)?, fs, dir: dir.into(), topics })
     }
 
     /// Checks the data directory's metadata files (those that belong to no partition), as a broker does at startup. The
@@ -152,6 +157,23 @@ impl Directory {
     pub fn check(&self) -> Result<()> {
         data_dir::check(&self.fs, &self.dir)?;
         ids::read_file(&*self.fs, &self.dir).map(drop)
+    }
+
+    /// Returns the first corrupt place in each corrupt file of the shared write-ahead log.
+    ///
+    /// If the machine lost power, any partition may lack acknowledged records that only the corrupt part held. Their
+    /// offsets are unknown, so each [`Corruption`] has an empty offset range and the partition `__wal-0`. A broker opens
+    /// such a directory, and raises [`Alert::WalCorrupt`](crate::Alert::WalCorrupt).
+    ///
+    /// ```
+    /// # use headwater::{Broker, inspect::Directory};
+    /// # let dir = tempfile::tempdir().expect("a directory");
+    /// # Broker::open(dir.path())?.topic("orders").create()?;
+    /// assert!(Directory::open(dir.path())?.wal_corruption().is_empty());
+    /// # Ok::<(), headwater::Error>(())
+    /// ```
+    pub fn wal_corruption(&self) -> &[Corruption] {
+        self.wal.corruption()
     }
 
     /// Returns the file system and the path of the directory.
@@ -222,7 +244,7 @@ impl Directory {
         owner: Owner,
         see: &mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
     ) -> Result<PartitionReport> {
-        let mut walk = PartitionScan::new(&*self.fs, dir, partition, owner, see)?;
+        let mut walk = PartitionScan::new(&*self.fs, &self.wal, dir, partition, owner, see)?;
         match walk.run() {
             Ok(()) | Err(ScanAbort::Requested) => Ok(walk.report),
             Err(ScanAbort::Failed(error)) => Err(error),
@@ -233,6 +255,7 @@ impl Directory {
 /// The state of a scan through a partition's segment files.
 struct PartitionScan<'a> {
     fs: &'a dyn Fs,
+    wal: &'a WalView,
     dir: PathBuf,
     owner: Owner,
     control: Option<Control>,
@@ -268,6 +291,7 @@ enum SegmentOutcome {
 impl<'a> PartitionScan<'a> {
     fn new(
         fs: &'a dyn Fs,
+        wal: &'a WalView,
         dir: PathBuf,
         partition: &TopicPartition,
         owner: Owner,
@@ -283,7 +307,7 @@ impl<'a> PartitionScan<'a> {
             torn: None,
             behind_torn: None,
         };
-        Ok(Self { fs, dir, owner, control, callback: see, report })
+        Ok(Self { fs, wal, dir, owner, control, callback: see, report })
     }
 
     fn run(&mut self) -> Result<(), ScanAbort> {
@@ -340,17 +364,18 @@ impl<'a> PartitionScan<'a> {
     }
 
     /// Returns the base offset and path of each segment of the partition, in offset order. These are the segments that
-    /// the broker's log recovery will use at its next start (format rule F-22).
+    /// the broker's log recovery will use at its next start (format rules F-22 and F-38).
     fn segments(&self) -> Result<Vec<(Offset, PathBuf)>> {
-        Ok(data_dir::segments(self.fs, &self.dir, self.owner)?.into_iter().collect())
+        let mut segments = data_dir::segments(self.fs, &self.dir, self.owner)?;
+        self.wal.add_segments(self.fs, &self.dir, self.owner, &mut segments)?;
+        Ok(segments.into_iter().collect())
     }
 
     /// Scans one segment. `next` is the base offset of the following segment.
     fn segment(&mut self, base: Offset, path: &Path, next: Option<Offset>) -> Result<SegmentOutcome, ScanAbort> {
         let failed = |what| move |e| Error::io(what, path, e);
-        let file = match self.fs.open_read(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(SegmentOutcome::Gone),
-            opened => opened.map_err(failed("open"))?,
+        let Some(file) = self.wal.open_segment(self.fs, path, self.owner, base)? else {
+            return Ok(SegmentOutcome::Gone);
         };
         let len = file.len().map_err(failed("measure"))?;
         let header = match Header::read(&*file, base, self.owner).map_err(failed("read"))? {

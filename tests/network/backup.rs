@@ -97,6 +97,40 @@ fn commands_apply_corruption_policy_and_report_skips() {
 }
 
 #[test]
+fn commands_read_the_shared_log_and_report_its_corruption() {
+    let machine = Simulated::new(1);
+    let broker = Broker::builder().fs(machine.clone()).data_dir("/data").open().expect("opened");
+    let mut producer = broker.topic("t").partitions(2).segment_bytes(64 << 10).create().expect("a topic").producer();
+    for value in ["first", "second"] {
+        let records = [0, 1].map(|partition| Record::new(value).partition(partition));
+        producer.as_mut().expect("built").send_batch(&records).expect("sent");
+    }
+    let (crashed, dir) = (machine.crash(0), directory());
+    for path in crashed.files() {
+        let copy = dir.path().join(path.strip_prefix("/").expect("absolute"));
+        fs::create_dir_all(copy.parent().expect("a directory")).expect("created");
+        fs::write(copy, crashed.read_file(path).expect("a file")).expect("written");
+    }
+    let [data, copy, partial] = ["data", "copy", "partial"].map(|name| dir.path().join(name));
+    let (wal, data, copy) = (data.join("wal-1.log"), text(&data), text(&copy));
+    let (code, table, _) = run(&["verify", data]);
+    assert!(code == 0 && table.matches("whole").count() == 2, "{code}: {table}");
+    assert_eq!(run(&["dump", data]).1.lines().count(), 4);
+    assert_eq!(run(&["backup", "--dir", data, copy]).0, 0);
+    assert_eq!(run(&["dump", copy]), run(&["dump", data]));
+
+    let mut bytes = fs::read(&wal).expect("a shared file");
+    bytes[4096 + 100] ^= 1;
+    fs::write(&wal, bytes).expect("written");
+    for command in [&["verify", data][..], &["dump", data], &["backup", "--dir", data, text(&partial)]] {
+        let (code, _, told) = run(command);
+        assert!(code == 5 && told.contains("wal-1.log") && told.contains("byte 4096"), "{command:?}: {code}: {told}");
+    }
+    assert!(run(&["verify", data, "--json"]).1.contains(r#""topic":"__wal""#));
+    assert_eq!(run(&["backup", "--dir", data, text(&partial), "--on-damage", "skip"]).0, 0);
+}
+
+#[test]
 fn verify_exit_code_matches_opening_the_directory() {
     type Harm = fn(&Path);
     let harms: [(&str, i32, Harm); 5] = [

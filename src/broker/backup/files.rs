@@ -5,22 +5,32 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::common::config::OnCorruption;
-use crate::common::error::{Error, Result};
+use crate::common::error::{Corruption, Error, Result};
+use crate::common::types::Offset;
 use crate::platform::fs::{File, Fs};
+use crate::storage::control_file::Owner;
+use crate::storage::wal::view::WalView;
 
 /// The source and target file systems of a backup, with its corruption policy and free-space limit.
 #[derive(Clone, Copy)]
 pub(super) struct Files<'a> {
     pub(super) from: &'a dyn Fs,
+    /// The source's shared write-ahead log. The copy gets its records in the segments, and has no shared log.
+    pub(super) wal: &'a WalView,
     pub(super) to: &'a dyn Fs,
     pub(super) on_damage: OnCorruption,
     pub(super) min_free: u64,
 }
 
 impl Files<'_> {
-    /// Opens a file of the data directory that is being backed up, or returns `None` if it does not exist (any more).
-    pub(super) fn open_source(&self, path: &Path) -> Result<Option<Arc<dyn File>>> {
-        optional(self.from.open_read(path)).map_err(|e| Error::io("open", path, e))
+    /// Opens a segment of the data directory that is being backed up, or returns `None` if it does not exist (any more).
+    pub(super) fn open_segment(&self, path: &Path, owner: Owner, base: Offset) -> Result<Option<Arc<dyn File>>> {
+        self.wal.open_segment(self.from, path, owner, base)
+    }
+
+    /// Applies the backup's corruption policy: returns the corrupt range if it may be skipped, and an error otherwise.
+    pub(super) fn skip(&self, damage: Corruption) -> Result<Corruption> {
+        if self.on_damage == OnCorruption::Refuse { Err(Error::Damaged(Arc::new(damage))) } else { Ok(damage) }
     }
 
     /// Fails if writing `needed` bytes at `path` would leave less than `min_free` bytes free on the backup's file
@@ -58,12 +68,8 @@ impl Files<'_> {
 
 /// Reads a small file, or returns `None` if it does not exist.
 pub(super) fn read_optional(fs: &dyn Fs, path: &Path) -> Result<Option<Vec<u8>>> {
-    optional(fs.read(path)).map_err(|e| Error::io("read", path, e))
-}
-
-fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
+    match fs.read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        other => other.map(Some),
+        read => read.map(Some).map_err(|e| Error::io("read", path, e)),
     }
 }

@@ -33,6 +33,7 @@ use crate::common::types::TopicPartition;
 use crate::platform::fs::Fs;
 use crate::platform::time::Deadline;
 use crate::storage::control_file::Owner;
+use crate::storage::wal::view::WalView;
 
 const TRANSACTION_LOG: &str = "__transaction_state"; // F-23
 /// Time limit for the last phase of a backup, which retries until it finds consistent end offsets for all partitions.
@@ -51,7 +52,8 @@ pub struct BackupReport {
     /// The total size of all segments in the copy, in bytes.
     pub bytes: u64,
     /// Corrupt ranges that were left out under [`OnCorruption::Skip`] or [`OnCorruption::Quarantine`]. A broker that
-    /// opens the copy reports the same offsets as corrupt.
+    /// opens the copy reports the same offsets as corrupt. That does not apply to [corruption of the shared write-ahead
+    /// log](crate::inspect::Directory::wal_corruption), which has no offsets and is listed first.
     pub skipped: Vec<Corruption>,
 }
 
@@ -79,6 +81,10 @@ impl Backup<'_> {
             return Err(unsupported_in_cluster());
         }
         let meta = data_dir::check(self.from, source)?;
+        let wal = &WalView::open(&**self.from, source)?;
+        let files =
+            Files { from: &**self.from, wal, to: &**self.to, on_damage: self.on_damage, min_free: self.min_free };
+        let skipped = wal.corruption().iter().map(|damage| files.skip(damage.clone())).collect::<Result<Vec<_>>>()?;
         let target = &self.to.resolve(target).map_err(|e| Error::io("resolve", target, e))?;
         let marker = target.join(BACKUP_UNFINISHED);
         self.check_outside(source, target)?;
@@ -88,13 +94,12 @@ impl Backup<'_> {
         self.to.create(&marker).map_err(|e| Error::io("create", &marker, e))?;
         self.check_empty(target, BACKUP_UNFINISHED).inspect_err(|_| _ = self.to.remove(&marker))?;
 
-        let files = Files { from: &**self.from, to: &**self.to, on_damage: self.on_damage, min_free: self.min_free };
         let copy = DirectoryCopy { from: self.from, files, source, target, meta, partitions: Vec::new() };
         let copied = data_dir::sync_names(files.to, target).and_then(|()| copy.run());
         let report = copied.inspect_err(|_| _ = self.discard(target))?;
         self.to.remove(&marker).map_err(|e| Error::io("remove", &marker, e))?;
         files.sync_dir(target)?;
-        Ok(report)
+        Ok(BackupReport { skipped: [skipped, report.skipped].concat(), ..report })
     }
 
     fn check_outside(&self, source: &Path, target: &Path) -> Result<()> {

@@ -14,7 +14,6 @@ use crate::broker::backup::files::{Files, read_optional};
 use crate::broker::backup::segment::{BatchKinds, SegmentCopy};
 use crate::broker::partition::producer_state::snapshot;
 use crate::broker::topic::data_dir::{self, TOPICS};
-use crate::common::config::OnCorruption;
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::fs::File;
@@ -274,7 +273,7 @@ impl<'a> PartitionCopy<'a> {
             if *base > self.end {
                 // A listing can miss a file that is created while it runs.
                 let missing = FileName::Segment(self.end).path(&self.source);
-                if !self.segments.contains_key(&self.end) && self.files.open_source(&missing)?.is_some() {
+                if !self.segments.contains_key(&self.end) && self.open(self.end, &missing)?.is_some() {
                     return Ok(false);
                 }
                 if self.end >= durable && control.is_some() {
@@ -355,7 +354,7 @@ impl<'a> PartitionCopy<'a> {
             let from = copy.end.max(self.start);
             if to > from {
                 let damage = Corruption { partition: self.name.clone(), path: path.into(), position, from, to, reason };
-                copy.skipped.push(skip(self.files, damage)?);
+                copy.skipped.push(self.files.skip(damage)?);
             }
             copy.end = to;
             let Some(resume) = resume else {
@@ -373,7 +372,7 @@ impl<'a> PartitionCopy<'a> {
         if to > self.end {
             let damage =
                 Corruption { partition: self.name.clone(), path: path.into(), position: 0, from: self.end, to, reason };
-            self.gaps.push(skip(self.files, damage)?);
+            self.gaps.push(self.files.skip(damage)?);
             self.end = to;
         }
         Ok(())
@@ -390,7 +389,9 @@ impl<'a> PartitionCopy<'a> {
     }
 
     fn list(&self) -> Result<BTreeMap<Offset, PathBuf>> {
-        data_dir::segments(self.files.from, &self.source, self.owner)
+        let mut segments = data_dir::segments(self.files.from, &self.source, self.owner)?;
+        self.files.wal.add_segments(self.files.from, &self.source, self.owner, &mut segments)?;
+        Ok(segments)
     }
 
     /// Lists the segments of the partition that is being backed up with their headers, or returns `None` if one
@@ -418,7 +419,7 @@ impl<'a> PartitionCopy<'a> {
     /// Opens a segment file of the partition that is being backed up and reads its header, or returns `None` if the
     /// file does not exist.
     fn open(&self, base: Offset, path: &Path) -> Result<Option<Opened>> {
-        let Some(file) = self.files.open_source(path)? else { return Ok(None) };
+        let Some(file) = self.files.open_segment(path, self.owner, base)? else { return Ok(None) };
         match Header::read(&*file, base, self.owner).map_err(|e| Error::io("read", path, e))? {
             Ok(header) => Ok(Some((file, Ok(header)))),
             Err(HeaderError::Damaged(reason)) => Ok(Some((file, Err(reason)))),
@@ -479,8 +480,3 @@ impl<'a> PartitionCopy<'a> {
 
 /// An open segment file with its header, or with the reason why the header is invalid.
 type Opened = (Arc<dyn File>, Result<Header, &'static str>);
-
-/// Applies the backup's corruption policy: returns the corrupt range if it may be skipped, and an error otherwise.
-fn skip(files: Files<'_>, damage: Corruption) -> Result<Corruption> {
-    if files.on_damage == OnCorruption::Refuse { Err(Error::Damaged(Arc::new(damage))) } else { Ok(damage) }
-}

@@ -17,6 +17,7 @@ use crate::platform::fs::Fs;
 use crate::storage::control_file::{Control, Owner};
 use crate::storage::file_name::{FileName, partition_dir};
 use crate::storage::segment::header::Header;
+use crate::storage::wal::view::WalView;
 
 /// The name of the file that a broker keeps locked while it has the data directory open (format rule F-2).
 pub(crate) const LOCK: &str = "LOCK";
@@ -171,12 +172,17 @@ pub(crate) fn unlisted(
     let (counts, deleted) = meta.map(|meta| (meta.partition_counts(), meta.deleted())).unwrap_or_default();
     // A node that replays its Raft log may list fewer partitions of a topic than it has had.
     let is_listed = |owner: &Owner| counts.get(&owner.topic).is_some_and(|count| is_node || owner.partition < *count);
+    let candidates: Vec<_> =
+        partitions.iter().filter(|owner| !is_listed(owner) && !deleted.contains(&owner.topic)).collect();
+    // After a power loss, all records of a partition may be in the shared write-ahead log.
+    let wal = if candidates.is_empty() { WalView::default() } else { WalView::open(fs, dir)? };
     let mut unlisted = Vec::new();
-    for owner in partitions.iter().filter(|owner| !is_listed(owner) && !deleted.contains(&owner.topic)) {
+    for owner in candidates {
         let dir = partition_dir(&dir.join(TOPICS), owner.topic, owner.partition);
         let is_segment =
             |name: &String| matches!(FileName::parse(name), Some(FileName::Segment(_) | FileName::Swap(_)));
-        if list(fs, &dir)?.unwrap_or_default().iter().any(is_segment)
+        if wal.has_records(*owner)
+            || list(fs, &dir)?.unwrap_or_default().iter().any(is_segment)
             || Control::read(fs, &dir, *owner)?.is_some_and(|control| control.recovery_point.offset > 0)
         {
             unlisted.push(*owner);

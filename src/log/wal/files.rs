@@ -69,6 +69,8 @@ struct UsedFile {
     is_active: bool,
     /// Whether an earlier run of the broker has left the file.
     is_inherited: bool,
+    /// Whether the file is corrupt. It may be the only copy of acked records, so it is renamed instead of removed.
+    is_corrupt: bool,
     /// The file, if it is full and may be reused. Other files are removed when their last pin goes.
     reusable: Option<WalFile>,
 }
@@ -102,7 +104,7 @@ impl Files {
     /// Takes over the files that an earlier run has left. Entries of partitions for which `exists` is false are ignored.
     pub(super) fn new(spec: WalSpec, inherited: Vec<ScannedFile>, exists: impl Fn(PartitionKey) -> bool) -> Self {
         let mut state = State { next_number: 1, ..State::default() };
-        for ScannedFile { number, sequence, entries, .. } in inherited {
+        for ScannedFile { number, sequence, entries, corrupt_at, .. } in inherited {
             state.next_number = state.next_number.max(number.max(sequence).saturating_add(1));
             let mut pins = BTreeMap::<PartitionKey, Pin>::new();
             for entry in entries {
@@ -110,7 +112,8 @@ impl Files {
                 pins.entry((owner.topic, owner.partition)).or_default().entries.push(entry);
             }
             pins.retain(|partition, _| exists(*partition));
-            state.used.insert(number, UsedFile { pins, is_inherited: true, ..UsedFile::default() });
+            let is_corrupt = corrupt_at.is_some();
+            state.used.insert(number, UsedFile { pins, is_inherited: true, is_corrupt, ..UsedFile::default() });
         }
         Self { spec, state: Mutex::new(state), is_owned: RwLock::new(true), reclaiming: Mutex::new(()) }
     }
@@ -257,11 +260,12 @@ impl Files {
         let _reclaiming = self.reclaiming.lock();
         let is_obsolete = |_: &u64, used: &mut UsedFile| !used.is_active && used.pins.is_empty();
         let obsolete: Vec<_> = self.state.lock().used.extract_if(.., is_obsolete).collect();
-        for (number, UsedFile { reusable, is_inherited, .. }) in obsolete {
+        for (number, UsedFile { reusable, is_inherited, is_corrupt, .. }) in obsolete {
             let is_small = |file: &WalFile| self.capacity().is_ok_and(|capacity| file.len() <= 2 * capacity);
             let reusable = reusable.filter(|file| may_reuse && is_small(file));
             match reusable.and_then(|mut file| self.reset(&mut file).ok().map(|()| file)) {
                 Some(file) => self.state.lock().free.push(file),
+                None if is_corrupt => self.set_aside(number),
                 None => self.remove(number, is_inherited),
             }
         }
@@ -279,6 +283,13 @@ impl Files {
     fn remove(&self, number: u64, is_inherited: bool) {
         let _ = self.change(|| self.spec.fs.remove(&format::path(&self.spec.dir, number)));
         self.state.lock().created -= usize::from(!is_inherited);
+    }
+
+    /// Renames a corrupt file, so that no later run reads it (F-37). The random suffix is needed because numbers recur.
+    fn set_aside(&self, number: u64) {
+        let WalSpec { fs, dir, .. } = &self.spec;
+        let path = format::path(dir, number);
+        let _ = self.change(|| fs.rename(&path, &path.with_extension(format!("log.corrupt.{:x}", fs.random()))));
     }
 
     /// Runs `change` unless the broker has given up its data directory.

@@ -1,4 +1,4 @@
-//! The names, headers and entries of the shared write-ahead log's files.
+//! The names, headers and entries of the shared write-ahead log's files (format rules F-36 and F-37).
 
 use std::path::{Path, PathBuf};
 
@@ -49,9 +49,7 @@ pub(crate) struct FileHeader {
 /// The reason why a file has no usable header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum NoHeader {
-    /// The header was never written, because the broker crashed while it created the file.
-    Unwritten,
-    Corrupt,
+    Invalid,
     Version(u32),
 }
 
@@ -71,7 +69,7 @@ impl FileHeader {
     /// Decodes the start of a file. If a crash has left two different valid copies, returns the newer one.
     pub(super) fn decode(page: &[u8]) -> Result<Self, NoHeader> {
         let copies = HEADER_COPIES.iter().filter_map(|at| page.get(*at..at + HEADER_LEN));
-        let valid = copies.clone().filter_map(|copy| {
+        let valid = copies.filter_map(|copy| {
             let mut fields = ByteReader::new(copy);
             let (magic, version) = (fields.array()?, fields.u32()?);
             let header = Self { generation: fields.u64()?, sequence: fields.u64()? };
@@ -80,8 +78,7 @@ impl FileHeader {
         match valid.max_by_key(|(_, header)| header.sequence) {
             Some((VERSION, header)) => Ok(header),
             Some((version, _)) => Err(NoHeader::Version(version)),
-            None if copies.flatten().all(|byte| *byte == 0) => Err(NoHeader::Unwritten),
-            None => Err(NoHeader::Corrupt),
+            None => Err(NoHeader::Invalid),
         }
     }
 }

@@ -11,3 +11,4 @@ pub(crate) mod format;
 pub(crate) mod writer;
 pub(crate) mod reader;
 pub(crate) mod redo;
+pub(crate) mod view;

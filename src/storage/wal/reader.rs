@@ -79,8 +79,8 @@ fn scan_file(file: Arc<dyn File>, number: u64, path: PathBuf) -> Result<ScannedF
     let mut scanned = ScannedFile { number, path: path.clone(), sequence: 0, entries: Vec::new(), corrupt_at: None };
     let FileHeader { generation, sequence } = match FileHeader::decode(content.up_to(PAGE).map_err(unreadable)?) {
         Ok(header) => header,
-        Err(NoHeader::Unwritten) => return Ok(scanned),
-        Err(NoHeader::Corrupt) => return Ok(ScannedFile { corrupt_at: Some(0), ..scanned }),
+        // A file grows beyond its first page only after its header is fsynced. Until then, a crash can leave anything.
+        Err(NoHeader::Invalid) => return Ok(ScannedFile { corrupt_at: (len > PAGE).then_some(0), ..scanned }),
         Err(NoHeader::Version(found)) => return Err(Error::UnsupportedVersion { path, found, supported: VERSION }),
     };
     scanned.sequence = sequence;

@@ -1,10 +1,10 @@
-//! Replays a partition's entries of the shared write-ahead log into its segment files.
+//! Replays a partition's entries of the shared write-ahead log into its segment files (format rule F-38).
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::common::error::{Error, Result};
+use crate::common::error::{Error, Result, is_full};
 use crate::common::types::Offset;
 use crate::platform::fs::{File, Fs};
 use crate::storage::control_file::RecoveryPoint;
@@ -50,18 +50,46 @@ impl<'a> Redo<'a> {
         })
     }
 
+    /// Returns whether the name, length and header of a segment are known to be fsynced.
+    pub(super) fn was_synced(&self, segment: &Header) -> bool {
+        (segment.base_offset, FIRST_FRAME) < (self.recovery_point.segment, self.recovery_point.position)
+    }
+
+    /// Returns the byte position in a segment before which replay writes no frame. An entry can start before the
+    /// recovery point, and what is fsynced there must never change.
+    pub(super) fn first_position(&self, segment: &Header) -> u64 {
+        let is_clipped = self.was_synced(segment) && !seeded_bug!("wal_stale_entries_replayed");
+        if is_clipped { self.recovery_point.position } else { FIRST_FRAME }
+    }
+
+    /// Returns whether the entries of the segment with this `header` belong in `file`, which has the segment's name.
+    /// `None` stands for a missing file. They do not if the file is another segment, or has a problem that recovery must
+    /// report.
+    pub(super) fn applies_to(&self, header: &Header, file: Option<&dyn File>) -> io::Result<bool> {
+        let Some(file) = file else { return Ok(!self.was_synced(header) && !seeded_bug!("wal_segment_not_created")) };
+        Ok(match Header::read(file, header.base_offset, header.owner)? {
+            Ok(found) if found == *header => true,
+            _ if self.was_synced(header) => false,
+            // A failed roll can leave a header without frames in the file that a later roll uses.
+            Ok(other) => other.compacted.is_none() && FrameScanner::new(file, &other).span(FIRST_FRAME)?.is_err(),
+            Err(reason) => !matches!(reason, HeaderError::Version(_)),
+        })
+    }
+
     /// Writes the entries to the segment files in `dir`, without an fsync. If a power loss has taken a whole segment
     /// file, creates it and adds it to the sorted base offsets `bases`.
     ///
     /// # Errors
-    /// [`Error::Io`].
+    /// [`Error::Io`], or [`Error::StorageFull`] if there is no space for frames that a segment lacks.
     pub(crate) fn apply(&self, fs: &dyn Fs, dir: &Path, bases: &mut Vec<Offset>) -> Result<()> {
         for (header, entries) in self.by_segment() {
             let path = FileName::Segment(header.base_offset).path(dir);
             let replay = || {
                 let Some(file) = self.open_segment(fs, &path, header, bases)? else { return Ok(()) };
                 for entry in entries {
-                    entry.frames()?.map_or(Ok(()), |frames| file.write_at(&frames, entry.target.position))?;
+                    let Some(frames) = entry.frames()? else { continue };
+                    let start = entry.target.position.max(self.first_position(&header));
+                    restore(&*file, &frames[(start - entry.target.position) as usize..], start)?;
                 }
                 Ok(())
             };
@@ -71,7 +99,7 @@ impl<'a> Redo<'a> {
     }
 
     /// Opens the segment with this `header`, and restores its name, length and header if they were never fsynced.
-    /// Returns `None` if the file is another segment, or has a problem that recovery must report.
+    /// Returns `None` if its entries do not [apply](Self::applies_to).
     fn open_segment(
         &self,
         fs: &dyn Fs,
@@ -79,31 +107,37 @@ impl<'a> Redo<'a> {
         header: Header,
         bases: &mut Vec<Offset>,
     ) -> io::Result<Option<Arc<dyn File>>> {
-        let was_synced =
-            (header.base_offset, FIRST_FRAME) < (self.recovery_point.segment, self.recovery_point.position);
-        let file = match bases.binary_search(&header.base_offset) {
-            Ok(_) => fs.open(path)?,
-            Err(_) if was_synced || seeded_bug!("wal_segment_not_created") => return Ok(None),
-            Err(at) => fs.create(path).inspect(|_| bases.insert(at, header.base_offset))?,
-        };
-        let found = Header::read(&*file, header.base_offset, header.owner)?;
-        if was_synced {
-            return Ok((found == Ok(header)).then_some(file));
-        }
-        let is_other = match found {
-            Ok(found) if found == header => false,
-            // A failed roll can leave a header without frames in the file that a later roll uses.
-            Ok(other) => other.compacted.is_some() || FrameScanner::new(&*file, &other).span(FIRST_FRAME)?.is_ok(),
-            Err(reason) => matches!(reason, HeaderError::Version(_)),
-        };
-        if is_other {
+        let listed = bases.binary_search(&header.base_offset);
+        let file = listed.is_ok().then(|| fs.open(path)).transpose()?;
+        if !self.applies_to(&header, file.as_deref())? {
             return Ok(None);
         }
-        if file.len()? < header.bytes {
-            file.set_len(header.bytes)?;
+        let file = file.map_or_else(|| fs.create(path), Ok)?;
+        if let Err(at) = listed {
+            bases.insert(at, header.base_offset);
         }
-        // Written even if it looks right, because it may be only in the page cache after a failed fsync.
-        file.write_at(&header.encode(), 0)?;
+        if !self.was_synced(&header) {
+            if file.len()? < header.bytes {
+                file.set_len(header.bytes)?;
+            }
+            restore(&*file, &header.encode(), 0)?;
+        }
         Ok(Some(file))
+    }
+}
+
+/// Writes `bytes` at byte `at` of a segment.
+///
+/// They are written even if they look right, because they may be only in the page cache after a failed fsync. A full
+/// copy-on-write disk rejects even that write, and then it is enough that the disk has them.
+fn restore(file: &dyn File, bytes: &[u8], at: u64) -> io::Result<()> {
+    match file.write_at(bytes, at) {
+        Err(error) if is_full(&error) => {
+            file.forget_cache()?;
+            let mut found = vec![0; bytes.len()];
+            let read = file.read_at(&mut found, at)?;
+            if found[..read] == *bytes { Ok(()) } else { Err(error) }
+        }
+        written => written,
     }
 }

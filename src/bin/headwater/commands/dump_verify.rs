@@ -63,7 +63,7 @@ pub(crate) fn is_corruption_report(line: &str) -> bool {
         && serde_json::from_str::<BTreeMap<String, IgnoredAny>>(line).is_ok_and(|fields| fields.keys().eq(FIELDS))
 }
 
-/// A corrupt range of a segment file, as printed with `--json`.
+/// A corrupt range of a segment file or of the shared write-ahead log, as printed with `--json`.
 #[derive(Serialize)]
 pub(crate) struct CorruptionReport {
     topic: String,
@@ -97,6 +97,9 @@ impl From<&Corruption> for CorruptionReport {
 impl CorruptionReport {
     pub(crate) fn message(&self) -> String {
         let Self { topic, partition, damage: Range { from, to }, file, position, reason } = self;
+        if from == to {
+            return format!("{file}, byte {position}: {reason}");
+        }
         format!(
             "{topic}-{partition}: offsets {from} to {to} (exclusive) cannot be read: {file}, byte {position}: {reason}"
         )
@@ -105,7 +108,10 @@ impl CorruptionReport {
 
 pub(crate) fn dump(options: &Dump, output: &mut Output) -> Result<(), Failure> {
     let directory = Directory::salvage(&options.files.dir)?;
-    let mut damaged = 0;
+    let mut damaged = directory.wal_corruption().len() as u64;
+    for damage in directory.wal_corruption() {
+        report_corruption(&CorruptionReport::from(damage), options.format, output)?;
+    }
     for place in options.files.partitions(&directory, false)? {
         let mut printer = Printer::new(options.format);
         let mut written = Ok(());
@@ -172,6 +178,21 @@ impl Verified {
             damage,
         }
     }
+
+    /// Returns a row for the shared write-ahead log, if it is corrupt.
+    fn of_wal(corruption: &[Corruption]) -> Option<Self> {
+        let TopicPartition { topic, partition } = &corruption.first()?.partition;
+        Some(Self {
+            topic: topic.to_string(),
+            partition: *partition,
+            first: 0,
+            end: 0,
+            records: 0,
+            segments: 0,
+            state: "damaged",
+            damage: corruption.iter().map(CorruptionReport::from).collect(),
+        })
+    }
 }
 
 impl Row for Verified {
@@ -193,7 +214,7 @@ impl Row for Verified {
 
 pub(crate) fn verify(options: &InspectOptions, output: &mut Output) -> Result<(), Failure> {
     let directory = Directory::open(&options.dir)?;
-    let mut verified = Vec::new();
+    let mut verified = Vec::from_iter(Verified::of_wal(directory.wal_corruption()));
     for place in options.partitions(&directory, true)? {
         let mut damage = Vec::new();
         let report = directory.read(&place, |seen| {
