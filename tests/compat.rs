@@ -22,6 +22,8 @@ mod compacted;
 mod golden;
 #[path = "compat/producers.rs"]
 mod producers;
+#[path = "compat/wal.rs"]
+mod wal;
 
 use bytes::{Control, FIRST_FRAME, Header, Kind, batches, crc32, frames, le16, le32, le64, le128, tag, write_checksum};
 use golden::{COMMITTED, Directory, GROUP, NOW, PARTITIONS, SEGMENT_BYTES, change, contents, name, spares};
@@ -853,5 +855,14 @@ fn bless_offsets() {
 fn bless_compacted() {
     if std::env::var_os("HEADWATER_BLESS").is_some() {
         compacted::bless();
+    }
+}
+
+/// Generates the golden directory with a shared write-ahead log. Needs `HEADWATER_BLESS=1`.
+#[test]
+#[ignore = "generates a golden directory"]
+fn bless_wal() {
+    if std::env::var_os("HEADWATER_BLESS").is_some() {
+        wal::bless();
     }
 }

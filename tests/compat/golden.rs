@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use headwater::fs::Simulated;
 use headwater::time::Clock;
 use headwater::{Broker, Offset, OwnedRecord, Record, Start, Timestamp, TopicName, TopicPartition};
 use tempfile::TempDir;
@@ -78,16 +79,47 @@ impl Directory {
 
     /// Returns a copy of the golden directory of format version 1.
     pub(crate) fn golden() -> Self {
-        let this = Self { what: Self::GOLDEN, temp: tempfile::tempdir().expect("a temporary directory") };
-        let from = golden_home();
-        let sizes = fs::read_to_string(from.join(SIZES)).expect("tests/data/v1 exists");
+        Self::restore("v1")
+    }
+
+    /// Returns a path for the output of the current release. Nothing exists there yet.
+    pub(crate) fn empty() -> Self {
+        Self { what: "the output of this release", temp: tempfile::tempdir().expect("a temporary directory") }
+    }
+
+    /// Returns a copy of the golden directory `tests/data/<golden>`.
+    pub(crate) fn restore(golden: &str) -> Self {
+        let this = Self { what: Self::GOLDEN, ..Self::empty() };
+        let from = golden_home(golden);
+        let sizes = fs::read_to_string(from.join(SIZES)).expect("the golden directory exists");
         for line in sizes.lines() {
             let (size, name) = line.split_once(' ').expect("a size and a name");
-            let to = this.path().join(name);
-            fs::create_dir_all(to.parent().expect("within the directory")).expect("created");
             let mut bytes = fs::read(from.join(name)).expect("a golden file");
             bytes.resize(size.parse().expect("a size"), 0);
-            fs::write(to, bytes).expect("copied");
+            create(&this.path().join(name), &bytes);
+        }
+        this
+    }
+
+    /// Stores this directory as the golden directory `tests/data/<golden>`.
+    pub(crate) fn save(&self, golden: &str) {
+        let to = golden_home(golden);
+        assert!(!to.exists(), "a golden directory is never regenerated, and {} exists", to.display());
+        let mut sizes = String::new();
+        for (path, mut bytes) in files(&self.path()) {
+            let name = path.strip_prefix(self.path()).expect("within").to_str().expect("plain").replace('\\', "/");
+            sizes += &format!("{} {name}\n", bytes.len());
+            bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
+            create(&to.join(name), &bytes);
+        }
+        fs::write(to.join(SIZES), sizes).expect("written");
+    }
+
+    /// Returns a copy of the data directory `dir` of a simulated disk.
+    pub(crate) fn of_simulated(disk: &Simulated, dir: &Path) -> Self {
+        let this = Self::empty();
+        for path in disk.files() {
+            create(&this.path().join(path.strip_prefix(dir).expect("within")), &disk.read_file(&path).expect("a file"));
         }
         this
     }
@@ -107,8 +139,7 @@ impl Directory {
 
     /// Returns a directory with the golden directory's records, written by the current release.
     pub(crate) fn fresh() -> Self {
-        let this =
-            Self { what: "the output of this release", temp: tempfile::tempdir().expect("a temporary directory") };
+        let this = Self::empty();
         write(&this.path());
         this
     }
@@ -146,6 +177,12 @@ impl Directory {
         files.remove(&self.path().join("LOCK"));
         files
     }
+}
+
+/// Writes a file, and creates its directory if necessary.
+fn create(path: &Path, bytes: &[u8]) {
+    fs::create_dir_all(path.parent().expect("within a directory")).expect("created");
+    fs::write(path, bytes).expect("written");
 }
 
 /// Changes a file in place.
@@ -222,12 +259,12 @@ pub(crate) fn name(path: &Path) -> &str {
     path.file_name().and_then(|name| name.to_str()).expect("a plain name")
 }
 
-fn golden_home() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/v1")
+fn golden_home(golden: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(golden)
 }
 
 fn golden_offsets() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/offsets-v2")
+    golden_home("offsets-v2")
 }
 
 /// The metadata of the commit in the version 2 golden offsets. `LATER` is the time of that commit.
@@ -257,17 +294,5 @@ const SIZES: &str = "sizes";
 
 /// Generates `tests/data/v1` from the output of the current release.
 pub(crate) fn bless() {
-    let to = golden_home();
-    assert!(!to.exists(), "a golden directory is never regenerated, and {} exists", to.display());
-    let fresh = Directory::fresh();
-    let mut sizes = String::new();
-    for (path, mut bytes) in files(&fresh.path()) {
-        let name = path.strip_prefix(fresh.path()).expect("within").to_str().expect("plain").replace('\\', "/");
-        sizes += &format!("{} {name}\n", bytes.len());
-        bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
-        let target = to.join(name);
-        fs::create_dir_all(target.parent().expect("within")).expect("created");
-        fs::write(target, bytes).expect("written");
-    }
-    fs::write(to.join(SIZES), sizes).expect("written");
+    Directory::fresh().save("v1");
 }

@@ -1,0 +1,326 @@
+//! The shared write-ahead log (F-36 to F-38), in a directory that a power cut has left.
+//!
+//! Each of the topic's three partitions has three acked records that are only in the shared log. Partitions 0 and 1 have
+//! an earlier record in their segment, and partition 2 has no segment at all.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::ops::{ControlFlow, Range};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use headwater::fs::Simulated;
+use headwater::inspect::{self, Item};
+use headwater::time::Clock;
+use headwater::{Alert, Broker, Error, OnCorruption, Record, ShutdownKind};
+
+use crate::bytes::{FIRST_FRAME, Header, batches, crc32, le16, le32, le64, le128, write_checksum};
+use crate::golden::{Directory, NOW, SEGMENT_BYTES, change, name};
+use crate::{open, read};
+
+const GOLDEN: &str = "wal-v1";
+const PAGE: usize = 4096;
+const COMMITS: usize = 3;
+
+/// The values of each partition.
+type Values = BTreeMap<u32, Vec<String>>;
+
+fn early() -> Values {
+    (0..2).map(|partition| (partition, vec![format!("early {partition}")])).collect()
+}
+
+/// Returns the values that the partitions have after the first `commits` commits.
+fn values(commits: usize) -> Values {
+    let mut values = early();
+    for (commit, partition) in (0..commits).flat_map(|commit| (0..3).map(move |partition| (commit, partition))) {
+        values.entry(partition).or_default().push(format!("commit {commit} of {partition}"));
+    }
+    values
+}
+
+fn fresh() -> Directory {
+    let disk = Simulated::new(1).without_write_back();
+    let open = || Broker::builder().fs(disk.clone()).data_dir("/data").clock(Clock::manual(NOW)).open().expect("opens");
+    let send = |broker: &Broker, values: Values| {
+        let topic = broker.topic("events").partitions(3).segment_bytes(SEGMENT_BYTES).open_or_create();
+        let last = values.iter().map(|(at, values)| Record::new(&values[values.len() - 1]).partition(*at));
+        topic.expect("a topic").producer().expect("a producer").send_batch(&last.collect::<Vec<_>>()).expect("sent");
+    };
+    let broker = open();
+    send(&broker, early());
+    broker.close(Duration::from_secs(60)).expect("closed");
+    let broker = open();
+    (1..=COMMITS).for_each(|commits| send(&broker, values(commits)));
+    Directory::of_simulated(&disk.crash(0), Path::new("/data"))
+}
+
+fn both() -> [Directory; 2] {
+    [Directory::restore(GOLDEN), fresh()]
+}
+
+/// Generates `tests/data/wal-v1` from the output of the current release.
+pub(crate) fn bless() {
+    fresh().save(GOLDEN);
+}
+
+fn wal_files(directory: &Directory) -> Vec<PathBuf> {
+    directory.snapshot().into_keys().filter(|path| name(path).starts_with("wal-")).collect()
+}
+
+fn wal_file(directory: &Directory) -> PathBuf {
+    let [path] = &wal_files(directory)[..] else { panic!("{} must have one shared file", directory.what) };
+    path.clone()
+}
+
+fn text(value: &[u8]) -> String {
+    String::from_utf8_lossy(value).into()
+}
+
+fn recovered(broker: &Broker) -> Values {
+    let texts = |records: Vec<(u64, headwater::OwnedRecord)>| {
+        records.iter().map(|(_, record)| text(record.value.as_deref().expect("a value"))).collect()
+    };
+    read(broker).expect("readable").into_iter().map(|(partition, records)| (partition, texts(records))).collect()
+}
+
+/// Returns the values that inspection finds, and the number of torn partitions. No segment may be corrupt.
+fn inspected(directory: &Directory) -> (Values, usize) {
+    let inspection = inspect::Directory::open(directory.path()).expect("opens");
+    let (mut values, mut torn) = (Values::new(), 0);
+    for partition in inspection.partitions() {
+        let report = inspection.read(&partition, |item| {
+            let Item::Record(record) = item else { panic!("{item:?} in {}", directory.what) };
+            values.entry(partition.partition).or_default().push(text(record.value()));
+            ControlFlow::Continue(())
+        });
+        torn += usize::from(report.expect("readable").torn.is_some());
+    }
+    (values, torn)
+}
+
+/// Returns the file and position of each corruption that inspection finds in the shared log.
+fn corruption(directory: &Directory) -> Vec<(PathBuf, u64)> {
+    let inspection = inspect::Directory::open(directory.path()).expect("opens");
+    inspection.wal_corruption().iter().map(|found| (found.path.clone(), found.position)).collect()
+}
+
+fn wal_alerts(broker: &Broker) -> Vec<(PathBuf, u64)> {
+    let mut alerts = broker.alerts().expect("alerts");
+    let corrupt = |alert| match alert {
+        Alert::WalCorrupt { path, position } => Some((path, position)),
+        _ => None,
+    };
+    std::iter::from_fn(|| alerts.try_recv().expect("an alert or none")).filter_map(corrupt).collect()
+}
+
+/// An entry of a shared file (F-37).
+struct Entry {
+    /// The bytes of the whole entry in its file.
+    place: Range<usize>,
+    topic: u128,
+    partition: u32,
+    generation: u64,
+    base_offset: u64,
+    segment_bytes: u32,
+    position: usize,
+    end_offset: u64,
+    frames: Vec<u8>,
+}
+
+/// Reads an intact shared file, and returns the entries of each commit.
+fn commits(file: &[u8]) -> Vec<Vec<Entry>> {
+    assert_eq!(&file[..8], b"HWWALOG\0", "F-36: magic");
+    assert_eq!((le32(file, 8), le32(file, 28)), (1, crc32(&file[..28])), "F-36: version and checksum");
+    assert_eq!(file[..512], file[512..1024], "F-36: two copies of the header");
+    assert!(file[32..512].iter().chain(&file[1024..PAGE]).all(|byte| *byte == 0), "F-36: zeros");
+    let (mut commits, mut entries, mut start, mut at) = (Vec::new(), Vec::new(), PAGE, PAGE);
+    while at < file.len() && le64(file, at) == le64(file, 12) {
+        let entry = &file[at..at + 72 + le32(file, at + 12) as usize];
+        let covered = [&(at as u64).to_le_bytes(), &entry[12..]].concat();
+        assert_eq!(le32(entry, 8), crc32(&covered), "F-37: checksum");
+        assert_eq!(usize::from(le16(entry, 36)) * PAGE, start, "F-37: position of the commit");
+        assert!(entry.len().is_multiple_of(8) && le16(entry, 38) <= 1, "F-37: length and flags");
+        entries.push(Entry {
+            place: at..at + entry.len(),
+            topic: le128(entry, 16),
+            partition: le32(entry, 32),
+            generation: le64(entry, 40),
+            base_offset: le64(entry, 48),
+            segment_bytes: le32(entry, 56),
+            position: le32(entry, 60) as usize,
+            end_offset: le64(entry, 64),
+            frames: entry[72..].to_vec(),
+        });
+        at += entry.len();
+        if le16(entry, 38) == 1 {
+            start = at.next_multiple_of(PAGE);
+            assert!(file[at..start].iter().all(|byte| *byte == 0), "F-37: padding");
+            commits.push(std::mem::take(&mut entries));
+            at = start;
+        }
+    }
+    assert!(entries.is_empty(), "F-37: the last entry of a commit is flagged");
+    commits
+}
+
+/// Flips a bit in the frames of the entry of partition 1 in one commit. Returns the file and the entry's position.
+fn corrupt_entry(directory: &Directory, commit: usize) -> (PathBuf, u64) {
+    let path = wal_file(directory);
+    let place = commits(&fs::read(&path).expect("a file"))[commit][1].place.clone();
+    change(&path, |bytes| bytes[place.end - 10] ^= 1);
+    (path, place.start as u64)
+}
+
+#[test]
+fn records_that_only_the_shared_log_has_are_recovered() {
+    for directory in both() {
+        let broker = open(&directory);
+        assert_eq!(recovered(&broker), values(COMMITS), "{}", directory.what);
+        for report in broker.topic("events").open().expect("opens").recovery() {
+            assert_eq!((report.ended, &report.torn), (ShutdownKind::MachineDied, &None), "{}", directory.what);
+        }
+        assert_eq!(broker.alerts().expect("alerts").try_recv().expect("open"), None, "{}", directory.what);
+        broker.close(Duration::from_secs(60)).expect("closed");
+        assert_eq!(wal_files(&directory), [] as [PathBuf; 0], "F-36: a clean close of {}", directory.what);
+        assert_eq!(recovered(&open(&directory)), values(COMMITS), "{}", directory.what);
+    }
+    for directory in both() {
+        fs::remove_file(wal_file(&directory)).expect("removed");
+        assert_eq!(recovered(&open(&directory)), early(), "the segments of {} have more", directory.what);
+    }
+}
+
+#[test]
+fn entries_are_copies_of_frames_that_replay_writes_back() {
+    for directory in both() {
+        let commits = commits(&fs::read(wal_file(&directory)).expect("a file"));
+        assert_eq!(commits.iter().map(Vec::len).collect::<Vec<_>>(), [3; COMMITS], "{}", directory.what);
+        assert!(directory.segments("events", 2).is_empty(), "{}", directory.what);
+        recovered(&open(&directory));
+        for entry in commits.iter().flatten() {
+            let (_, segment) = directory.segments("events", entry.partition).remove(0);
+            let header = Header::read(&segment);
+            let expected = (directory.topic_id("events"), header.generation, header.base_offset, header.bytes);
+            let found = (entry.topic, entry.generation, entry.base_offset, u64::from(entry.segment_bytes));
+            assert_eq!(found, expected, "F-37: the segment's header in {}", directory.what);
+            let place = entry.position..entry.position + entry.frames.len();
+            assert!(place.start >= FIRST_FRAME && segment[place.clone()] == entry.frames, "F-38: the frames");
+            // Each batch has one record.
+            let batches = batches(&segment).iter().filter(|(frame, _)| frame.end <= place.end).count();
+            assert_eq!(entry.end_offset, batches as u64, "F-37: end offset in {}", directory.what);
+        }
+    }
+}
+
+#[test]
+fn inspection_and_backup_replay_the_shared_log_and_change_no_file() {
+    for directory in both() {
+        let before = directory.snapshot();
+        assert_eq!(inspected(&directory), (values(COMMITS), 0), "F-38: {}", directory.what);
+        assert_eq!(corruption(&directory), []);
+        let backup = Directory::empty();
+        Broker::builder().data_dir(directory.path()).min_free_bytes(0).backup(backup.path()).expect("a backup");
+        assert!(before == directory.snapshot(), "a file of {} was changed", directory.what);
+        assert_eq!(wal_files(&backup), [] as [PathBuf; 0], "F-4");
+        assert_eq!(recovered(&open(&backup)), values(COMMITS), "the backup of {}", directory.what);
+    }
+}
+
+#[test]
+fn invalid_entry_in_the_last_commit_is_a_torn_write() {
+    let directory = Directory::restore(GOLDEN);
+    corrupt_entry(&directory, COMMITS - 1);
+    let mut expected = values(COMMITS);
+    expected.entry(1).or_default().pop();
+    assert_eq!((inspected(&directory), corruption(&directory)), ((expected.clone(), 0), Vec::new()), "F-37");
+    let broker = open(&directory);
+    assert_eq!((recovered(&broker), wal_alerts(&broker)), (expected, Vec::new()), "F-37");
+}
+
+#[test]
+fn invalid_entry_before_the_last_commit_is_reported_and_its_file_is_kept() {
+    let directory = Directory::restore(GOLDEN);
+    let (path, position) = corrupt_entry(&directory, 1);
+    let bytes = fs::read(&path).expect("a file");
+    let mut expected = values(COMMITS);
+    expected.entry(1).or_default().truncate(2);
+    assert_eq!(corruption(&directory), [(path.clone(), position)], "F-37");
+    assert_eq!(inspected(&directory), (expected.clone(), 1));
+
+    let (builder, backup) = (|| Broker::builder().data_dir(directory.path()).min_free_bytes(0), Directory::empty());
+    let refused = builder().backup(backup.path()).expect_err("the shared log is corrupt");
+    assert!(matches!(&refused, Error::Damaged(found) if found.path == path), "{refused}");
+    let report = builder().on_corruption(OnCorruption::Skip).backup(backup.path()).expect("a backup");
+    assert_eq!(report.skipped.iter().map(|found| found.position).collect::<Vec<_>>(), [position]);
+    assert_eq!(recovered(&open(&backup)), expected);
+
+    let broker = open(&directory);
+    assert_eq!((recovered(&broker), wal_alerts(&broker)), (expected, vec![(path.clone(), position)]), "F-37");
+    broker.close(Duration::from_secs(60)).expect("closed");
+    assert!(name(&wal_file(&directory)).starts_with(&format!("{}.corrupt.", name(&path))), "F-37");
+    assert!(fs::read(wal_file(&directory)).expect("a file") == bytes);
+    assert_eq!((corruption(&directory), wal_alerts(&open(&directory))), (Vec::new(), Vec::new()));
+}
+
+#[test]
+fn one_valid_copy_of_the_header_is_enough_and_none_is_corruption() {
+    for (zeroed, is_corrupt) in [(0..512, false), (512..PAGE, false), (0..PAGE, true)] {
+        let directory = Directory::restore(GOLDEN);
+        let path = wal_file(&directory);
+        change(&path, |bytes| bytes[zeroed.clone()].fill(0));
+        let expected = if is_corrupt { (early(), vec![(path, 0)]) } else { (values(COMMITS), Vec::new()) };
+        assert_eq!((inspected(&directory).0, corruption(&directory)), expected, "F-36: {zeroed:?}");
+        let broker = open(&directory);
+        assert_eq!((recovered(&broker), wal_alerts(&broker)), expected, "F-36: {zeroed:?}");
+    }
+}
+
+#[test]
+fn shared_file_of_a_later_version_is_rejected_and_nothing_changes() {
+    let directory = Directory::restore(GOLDEN);
+    change(&wal_file(&directory), |bytes| {
+        for copy in bytes.chunks_mut(512).take(2) {
+            copy[8] = 2;
+            write_checksum(copy, 28);
+        }
+    });
+    let before = directory.snapshot();
+    let builder = || Broker::builder().data_dir(directory.path());
+    let errors = [
+        builder().open().err(),
+        builder().backup(Directory::empty().path()).err(),
+        inspect::Directory::salvage(directory.path()).err(),
+    ];
+    for error in errors {
+        assert!(matches!(error, Some(Error::UnsupportedVersion { found: 2, supported: 1, .. })), "F-18: {error:?}");
+    }
+    assert!(before == directory.snapshot(), "F-18: a file was changed");
+}
+
+#[test]
+fn meta_that_omits_a_partition_with_records_only_in_the_shared_log_is_outdated() {
+    let directory = Directory::restore(GOLDEN);
+    change(&directory.path().join("meta"), |bytes| {
+        let meta = text(bytes).replace("partitions=3", "partitions=2");
+        let body = &meta[..meta.rfind("crc32 ").expect("a checksum")];
+        *bytes = format!("{body}crc32 {:08x}\n", crc32(body.as_bytes())).into_bytes();
+    });
+    let refused = Broker::open(directory.path()).expect_err("F-4: partition 2 has records");
+    assert!(refused.to_string().contains("is outdated"), "{refused}");
+    assert_eq!(inspect::Directory::salvage(directory.path()).expect("opens").partitions().len(), 3);
+}
+
+#[test]
+fn replay_leaves_everything_before_the_recovery_point_alone() {
+    // An earlier release ignores the shared file, and appends where its entries belong.
+    let directory = Directory::restore(GOLDEN);
+    let (path, aside) = (wal_file(&directory), directory.path().join("aside"));
+    fs::rename(&path, &aside).expect("renamed");
+    let broker = open(&directory);
+    let mut producer = broker.topic("events").open().expect("opens").producer().expect("a producer");
+    producer.send(Record::new("new").partition(0)).expect("sent");
+    broker.close(Duration::from_secs(60)).expect("closed");
+    fs::rename(&aside, &path).expect("renamed");
+    assert_eq!(inspected(&directory).0[&0], ["early 0", "new"], "F-38");
+    assert_eq!(recovered(&open(&directory))[&0], ["early 0", "new"], "F-38");
+}
