@@ -13,6 +13,7 @@
 //! - `HEADWATER_RETENTION_STATES`, `HEADWATER_RETENTION_SEED`: number of states, and the only seed, of row 9.
 //! - `HEADWATER_QUEUE_STATES`, `HEADWATER_QUEUE_SEED`: number of states, and the only seed, of row 11.
 //! - `HEADWATER_COMPACTION_STATES`, `HEADWATER_COMPACTION_SEED`: number of states, and the only seed, of row 13.
+//! - `HEADWATER_MIXED_STATES`, `HEADWATER_MIXED_SEED`: number of states, and the only seed, of rows 16 and 17.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,6 +38,8 @@ mod journal;
 mod keyed;
 #[path = "crash/killed.rs"]
 mod killed;
+#[path = "crash/mixed/mod.rs"]
+mod mixed;
 #[path = "crash/model.rs"]
 mod model;
 #[path = "crash/permissions.rs"]
@@ -57,11 +60,13 @@ mod report;
 mod retention;
 #[path = "crash/session.rs"]
 mod session;
+#[path = "crash/shared_log.rs"]
+mod shared_log;
 
 use report::{Row, setting};
 
 /// Number of rows in the fault table. The summary is printed when this many tests have passed.
-const ROWS: usize = 15;
+const ROWS: usize = 18;
 
 /// Returns the size of a row, multiplied by `HEADWATER_CRASH_TIMES`. A debug build runs half of `debug`, to keep
 /// `cargo test` quick; `.ci/run --full` doubles that again.
@@ -292,4 +297,41 @@ fn recovery_saves_valid_batches_regardless_of_reboot_or_space() {
     row.run(|seed| seed < cases, |seed| format!("case {seed}"), |seed| recovery::case(seed, &row));
     row.count(cases);
     row.end(ROWS);
+}
+
+#[test]
+fn shared_log_keeps_acked_records_across_crashes() {
+    let row = Row::begin(16, "power cut or kill with many partitions", "states");
+    mixed_row(&row, mixed::Disk::Healthy);
+    row.end(ROWS);
+}
+
+#[test]
+fn shared_log_keeps_acked_records_on_failing_disk() {
+    let row = Row::begin(17, "the same with faults, full disk, few fds", "states");
+    mixed_row(&row, mixed::Disk::Failing);
+    row.end(ROWS);
+}
+
+#[test]
+fn shared_log_with_flipped_bit_yields_no_wrong_record() {
+    let row = Row::begin(18, "power cut and a flipped bit in the shared log", "cases");
+    let cases = scaled(5_000, 40);
+    row.run(|seed| seed < cases, |seed| format!("case {seed}"), |seed| shared_log::case(seed, &row));
+    row.count(cases);
+    row.end(ROWS);
+}
+
+fn mixed_row(row: &Row, disk: mixed::Disk) {
+    let tally: Arc<mixed::Tally> = Arc::default();
+    let wanted = setting("HEADWATER_MIXED_STATES").unwrap_or(scaled(10_000, 80));
+    let name = |seed: u64| format!("HEADWATER_MIXED_SEED={seed}");
+    match setting("HEADWATER_MIXED_SEED") {
+        Some(seed) => row.run(|number| number == 0, |_| name(seed), |_| mixed::run_seed(seed, disk, &tally)),
+        None => {
+            row.run(|_| tally.states() < wanted, name, |seed| mixed::run_seed(seed, disk, &tally));
+            row.run(|number| number == 0, |_| "all seeds".into(), |_| tally.check_coverage());
+        }
+    }
+    tally.report(row);
 }

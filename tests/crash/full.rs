@@ -1,8 +1,9 @@
 //! Row 5: a full disk. The capacity grows from the space already used, in steps of 4 KiB.
 //!
 //! An append that does not fit must fail with a storage-full error and leave no trace. Existing records must stay
-//! readable, and the same session must continue once there is space again. Recovery must need no space at all. This
-//! file also tests running out of file descriptors.
+//! readable, and the same session must continue once there is space again. Recovery must need no space at all,
+//! except to replay the shared log after a power cut (see `shared_log`). This file also tests running out of file
+//! descriptors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,6 +102,10 @@ fn recovery_takes_no_space_and_works_on_a_full_disk() {
         let mut synced = topic.producer().expect("a producer");
         let mut unsynced = topic.producer_builder().acks(Acks::Appended).build().expect("a producer");
         for partition in 0..2 {
+            // A partition that is busy alone is fsynced directly, so that recovery has nothing to replay.
+            for _ in 0..40 {
+                synced.send(Record::new("filler").partition(partition)).expect("synced");
+            }
             synced.send(Record::new("acked").partition(partition)).expect("synced");
             unsynced.send(Record::new(&[7; 9000]).partition(partition)).expect("appended");
         }

@@ -224,6 +224,8 @@ fn partition_with_missing_records_fails_to_open() {
     let (topic, other) = (small_topic(&broker, "t"), small_topic(&broker, "other"));
     send_synced(&topic, numbered(0..3));
     send_synced(&other, numbered(0..2));
+    // First the checkpoint of the shared log fsyncs the segments. A second later the control files are fsynced.
+    clock.advance(Duration::from_secs(30));
     clock.advance(Duration::from_secs(1));
     let [ours, theirs] = [&topic, &other].map(|topic| files(&fs, topic, ""));
     let ([segment, control], [other_segment, other_control]) = (&*ours, &*theirs) else { panic!("{ours:?}") };

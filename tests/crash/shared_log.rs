@@ -1,0 +1,190 @@
+//! Row 18, flipped bits in the shared write-ahead log, and tests of what that log costs.
+//!
+//! After a power cut and a flipped bit, no record may be wrong. An acked record may be missing only if the broker raises
+//! an alert, or if the bit was in the last commit of a file, which cannot be told from a torn write. The partitions must
+//! accept new records, and no later replay may touch them.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use headwater::fs::simulated::{Allocation, Fault, FaultKind, OpKind, Unsynced};
+use headwater::fs::{Fs, Simulated};
+use headwater::{Alert, Broker, Error, Record, Start, Topic};
+
+use crate::image::{self, is_shared_file};
+use crate::random::Random;
+use crate::report::Row;
+
+/// The values of each partition, in offset order.
+type Values = Vec<Vec<Vec<u8>>>;
+
+/// An open topic, and the values that it has acked or recovered.
+struct Wide {
+    broker: Broker,
+    topic: Topic,
+    values: Values,
+}
+
+impl Wide {
+    fn open(fs: &Simulated, partitions: u32) -> Result<Self, Error> {
+        Self::of(image::open(fs)?, partitions)
+    }
+
+    fn of(broker: Broker, partitions: u32) -> Result<Self, Error> {
+        let topic = broker.topic("wide").partitions(partitions).segment_bytes(64 << 10).flush_interval(None);
+        let topic = topic.open_or_create()?;
+        let mut values = vec![Vec::new(); partitions as usize];
+        let mut consumer = topic.consumer(Start::Earliest).build()?;
+        while let Some(batch) = consumer.poll(Duration::ZERO)? {
+            batch.iter().for_each(|record| values[record.partition() as usize].push(record.value().to_vec()));
+        }
+        Ok(Self { broker, topic, values })
+    }
+
+    /// Sends one synced batch that has `value` for every partition.
+    fn send(&mut self, value: &[u8]) -> Result<(), Error> {
+        let records: Vec<_> = (0..self.values.len() as u32).map(|at| Record::new(value).partition(at)).collect();
+        self.topic.producer()?.send_batch(&records)?;
+        self.values.iter_mut().for_each(|values| values.push(value.to_vec()));
+        Ok(())
+    }
+}
+
+fn shared_files(fs: &Simulated) -> Vec<PathBuf> {
+    fs.files().into_iter().filter(|path| is_shared_file(path)).collect()
+}
+
+/// Flips one bit in the shared log after a power cut, and checks recovery.
+pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
+    const PARTITIONS: u32 = 3;
+    let text = |error: Error| error.to_string();
+    let mut random = Random::new(seed);
+    let fs = Simulated::new(seed).without_write_back();
+    let mut before = Wide::open(&fs, PARTITIONS).map_err(text)?;
+    let (commits, size) = (1 + random.index(5), random.pick(&[8, 300, 1000]));
+    (1..=commits).try_for_each(|number| before.send(&vec![number as u8; size])).map_err(text)?;
+
+    let fs = fs.crash(random.pick(&[0, 0, seed + 2]));
+    let path = shared_files(&fs).pop().ok_or("there is no shared file")?;
+    let bytes = fs.read_file(&path).map_err(|error| error.to_string())?;
+    let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+    let (at, bit) = (random.pick(&used), 1 << random.below(8));
+    fs.corrupt(&path, |bytes| bytes[at] ^= bit).map_err(|error| error.to_string())?;
+    // The header and each commit take one page.
+    let commit = at / 4096;
+
+    let mut after = Wide::open(&fs, PARTITIONS).map_err(text)?;
+    let mut alerts = after.broker.alerts().map_err(text)?;
+    let mut alerts = std::iter::from_fn(|| alerts.try_recv().ok().flatten());
+    let is_reported = alerts.any(|alert| matches!(alert, Alert::WalCorrupt { path: named, .. } if named == path));
+    if is_reported != (1..commits).contains(&commit) {
+        return Err(format!("byte {at} is in commit {commit} of {commits}, but the alert was raised: {is_reported}"));
+    }
+    let is_intact = |(found, sent): (&Vec<_>, &Vec<_>)| sent.starts_with(found) && found.len() + 1 >= commit;
+    let shortened = after.values.iter().filter(|values| values.len() < commits).count();
+    if !after.values.iter().zip(&before.values).all(is_intact) || shortened > commit.min(1) {
+        return Err(format!("byte {at} is in commit {commit}, but other records are missing or wrong"));
+    }
+    row.detail("reported", u64::from(is_reported));
+    row.detail("without a loss", u64::from(shortened == 0));
+
+    // A power cut can undo the removal of the shared file, so its entries may be replayed again.
+    let mut corrupt = bytes;
+    corrupt[at] ^= bit;
+    after.send(&vec![0xEE; size]).map_err(text)?;
+    let fs = fs.crash(random.pick(&[0, seed + 2]));
+    if fs.read_file(&path).is_err() {
+        let restore = || fs.create(&path)?.write_at(&corrupt, 0);
+        restore().map_err(|error| error.to_string())?;
+    }
+    match Wide::open(&fs, PARTITIONS).map_err(text)?.values == after.values {
+        true => Ok(()),
+        false => Err(format!("byte {at} is in commit {commit}, and a second replay has changed the log")),
+    }
+}
+
+#[test]
+fn synced_batch_over_many_partitions_costs_one_fsync() {
+    let fs = Simulated::new(1).without_write_back();
+    let mut wide = Wide::open(&fs, 16).expect("a topic");
+    wide.send(b"creates the files").expect("sent");
+    let syncs = || (fs.operations_of(OpKind::SyncData), fs.operations_of(OpKind::SyncDir));
+    let before = syncs();
+    (0..5).try_for_each(|number| wide.send(&[number; 100])).expect("sent");
+    assert_eq!(syncs(), (before.0 + 5, before.1));
+    assert!(Wide::open(&fs.crash(0), 16).expect("recovered").values == wide.values);
+}
+
+#[test]
+fn full_shared_files_are_reused_and_a_crash_at_that_moment_loses_nothing() {
+    let fs = Simulated::new(1).without_write_back();
+    // This budget limits a shared file to seven commits.
+    let builder = Broker::builder().fs(fs.clone()).data_dir(image::DIR).min_free_bytes(0).disk_budget(2 << 20);
+    let mut wide = Wide::of(builder.open().expect("a broker"), 2).expect("a topic");
+    let mut names = BTreeSet::new();
+    for number in 0..30 {
+        wide.send(&[number; 100]).expect("sent");
+        names.extend(shared_files(&fs));
+        // The first crash loses every unsynced write. The second keeps those outside a file's header page.
+        let unsynced = fs.unsynced();
+        let is_body = |at| matches!(unsynced[at], Unsynced::Sector { position: 4096.., .. });
+        for after in [fs.crash(0), fs.crash_keeping(is_body)] {
+            let found = Wide::open(&after, 2).expect("recovered");
+            assert!(found.values == wide.values, "after {number} sends");
+            assert_eq!(found.broker.alerts().expect("alerts").try_recv().expect("open"), None, "after {number} sends");
+        }
+    }
+    assert_eq!(names.len(), 2, "30 commits must fill and reuse two files: {names:?}");
+}
+
+#[test]
+fn failed_fsync_of_a_segment_loses_nothing_that_the_shared_log_has_acked() {
+    for seed in 0..4 {
+        let fs = Simulated::new(seed).without_write_back();
+        let mut wide = Wide::open(&fs, 2).expect("a topic");
+        (1..4).try_for_each(|number| wide.send(&[number; 3000])).expect("sent");
+        fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
+        wide.broker.close(Duration::from_secs(60)).expect_err("the segments cannot be fsynced");
+        fs.heal();
+        // The page cache still shows the records, but the disk may have them only in the shared log.
+        assert!(Wide::open(&fs.crash(0), 2).expect("recovered").values == wide.values, "seed {seed}");
+        let killed = fs.kill();
+        let reopened = Wide::open(&killed, 2).expect("recovered");
+        assert!(reopened.values == wide.values, "seed {seed}");
+        reopened.broker.close(Duration::from_secs(60)).expect("closed");
+        assert_eq!(shared_files(&killed), [] as [PathBuf; 0], "seed {seed}");
+        assert!(Wide::open(&killed.crash(0), 2).expect("recovered").values == wide.values, "seed {seed}");
+    }
+}
+
+#[test]
+fn replay_needs_no_space_if_the_segments_have_the_records_and_else_waits_for_it() {
+    for allocation in [Allocation::Dense, Allocation::Sparse, Allocation::CopyOnWrite] {
+        let fs = Simulated::new(1).without_write_back().with_allocation(allocation);
+        let mut wide = Wide::open(&fs, 2).expect("a topic");
+        (1..4).try_for_each(|number| wide.send(&[number; 3000])).expect("sent");
+        // Seed 1 keeps every write.
+        for after in [fs.kill(), fs.crash(1)] {
+            after.set_capacity(0);
+            let found = Wide::open(&after, 2).unwrap_or_else(|error| panic!("{allocation:?}: {error}"));
+            assert!(found.values == wide.values, "{allocation:?}");
+        }
+
+        let after = fs.crash(0);
+        after.set_capacity(0);
+        let broker = image::open(&after).expect("a broker");
+        let error = broker.topic("wide").open().expect_err("the segments are gone, and there is no space for them");
+        assert!(error.is_full() && error.is_retriable(), "{allocation:?}: {error}");
+        let deleting = after.kill();
+        image::open(&deleting).and_then(|broker| broker.delete_topic("wide")).expect("deletion needs no space");
+        assert_eq!(shared_files(&deleting), [] as [PathBuf; 0], "{allocation:?}");
+        let closed = after.kill();
+        image::open(&closed).and_then(|broker| broker.close(Duration::from_secs(60))).expect("closed");
+        for fs in [&after, &closed] {
+            fs.set_capacity(u64::MAX);
+        }
+        assert!(Wide::open(&closed.crash(0), 2).expect("recovered").values == wide.values, "{allocation:?}");
+        assert!(Wide::of(broker, 2).expect("the same broker retries").values == wide.values, "{allocation:?}");
+    }
+}
