@@ -1,19 +1,22 @@
 //! Appends records to the topic `check` and prints each ack. Crash tests kill this program, then check with
 //! `durable_dump` that every acked record survived.
 //!
-//! `durable_writer DIR --acks appended|synced --seed S [--records N] [--segment-bytes N] [--value-bytes N]`
+//! `durable_writer DIR --acks appended|synced --seed S [--records N] [--segment-bytes N] [--value-bytes N] [--partitions N]`
 //!
 //! Prints `ack <offset> <crc32 of value>` after each ack and before the next append, so every printed line stands for
 //! an acked record. On an error it prints `error <kind> <message>` and exits with status 3. Each value is derived from
 //! the seed and the record's number.
+//!
+//! With `--partitions` above 1, each send is a batch with one record for every partition, and an offset is printed as
+//! `<partition>:<offset>`.
 
 use std::io::Write;
 use std::process::ExitCode;
 
 use headwater::{Acks, Broker, Error, Record};
 
-const USAGE: &str =
-    "usage: durable_writer DIR --acks appended|synced --seed S [--records N] [--segment-bytes N] [--value-bytes N]";
+const USAGE: &str = "usage: durable_writer DIR --acks appended|synced --seed S [--records N] [--segment-bytes N] \
+                     [--value-bytes N] [--partitions N]";
 
 struct Options {
     dir: String,
@@ -22,12 +25,13 @@ struct Options {
     records: u64,
     segment_bytes: u64,
     value_bytes: usize,
+    partitions: u32,
 }
 
 impl Options {
     fn parse(mut words: impl Iterator<Item = String>) -> Option<Self> {
         let (mut dir, mut acks, mut seed) = (None, None, None);
-        let (mut records, mut segment_bytes, mut value_bytes) = (100_000, 64 << 20, 100);
+        let (mut records, mut segment_bytes, mut value_bytes, mut partitions) = (100_000, 64 << 20, 100, 1);
         while let Some(word) = words.next() {
             match &*word {
                 "--acks" => {
@@ -41,11 +45,12 @@ impl Options {
                 "--records" => records = words.next()?.parse().ok()?,
                 "--segment-bytes" => segment_bytes = words.next()?.parse().ok()?,
                 "--value-bytes" => value_bytes = words.next()?.parse().ok()?,
+                "--partitions" => partitions = words.next()?.parse().ok()?,
                 word if word.starts_with("--") || dir.is_some() => return None,
                 _ => dir = Some(word),
             }
         }
-        Some(Self { dir: dir?, acks: acks?, seed: seed?, records, segment_bytes, value_bytes })
+        Some(Self { dir: dir?, acks: acks?, seed: seed?, records, segment_bytes, value_bytes, partitions })
     }
 }
 
@@ -65,15 +70,28 @@ fn main() -> ExitCode {
 
 fn write(options: &Options) -> Result<(), Error> {
     let broker = Broker::open(&options.dir)?;
-    let topic = broker.topic("check").segment_bytes(options.segment_bytes).open_or_create()?;
+    let mut topic = broker.topic("check").segment_bytes(options.segment_bytes);
+    if options.partitions != 1 {
+        topic = topic.partitions(options.partitions);
+    }
+    let topic = topic.open_or_create()?;
     let mut producer = topic.producer_builder().acks(options.acks).build()?;
     // Standard output is line-buffered, so each ack is written out before the next append starts.
     let mut stdout = std::io::stdout().lock();
-    let mut value = Vec::new();
-    for number in 0..options.records {
-        fill(&mut value, options, number);
-        let sent = producer.send(Record::new(&value)).map_err(Error::from)?;
-        if writeln!(stdout, "ack {} {:08x}", sent.offset, crc32fast::hash(&value)).is_err() {
+    let mut values = vec![Vec::new(); options.partitions as usize];
+    for first in (0..options.records).step_by(values.len()) {
+        values.truncate((options.records - first).try_into().unwrap_or(usize::MAX));
+        (first..).zip(&mut values).for_each(|(number, value)| fill(value, options, number));
+        let printed = if options.partitions == 1 {
+            let sent = producer.send(Record::new(&values[0])).map_err(Error::from)?;
+            writeln!(stdout, "ack {} {:08x}", sent.offset, crc32fast::hash(&values[0]))
+        } else {
+            let records: Vec<_> = (0..).zip(&values).map(|(at, value)| Record::new(value).partition(at)).collect();
+            producer.send_batch(&records)?.iter().zip(&values).try_for_each(|(sent, value)| {
+                writeln!(stdout, "ack {}:{} {:08x}", sent.partition, sent.offset, crc32fast::hash(value))
+            })
+        };
+        if printed.is_err() {
             break; // Standard output was closed.
         }
     }
