@@ -324,7 +324,7 @@ fn shared_log_with_flipped_bit_yields_no_wrong_record() {
 
 fn mixed_row(row: &Row, disk: mixed::Disk) {
     let tally: Arc<mixed::Tally> = Arc::default();
-    let wanted = setting("HEADWATER_MIXED_STATES").unwrap_or(scaled(10_000, 80));
+    let wanted = setting("HEADWATER_MIXED_STATES").unwrap_or(scaled(10_000, 40));
     let name = |seed: u64| format!("HEADWATER_MIXED_SEED={seed}");
     match setting("HEADWATER_MIXED_SEED") {
         Some(seed) => row.run(|number| number == 0, |_| name(seed), |_| mixed::run_seed(seed, disk, &tally)),

@@ -139,6 +139,40 @@ fn full_shared_files_are_reused_and_a_crash_at_that_moment_loses_nothing() {
 }
 
 #[test]
+fn failed_commit_falls_back_to_the_segments_and_fails_no_partition() {
+    for kind in [OpKind::WriteAt, OpKind::SyncData] {
+        let fs = Simulated::new(1).without_write_back();
+        let mut wide = Wide::open(&fs, 2).expect("a topic");
+        wide.send(b"creates the files").expect("sent");
+        let failed = shared_files(&fs).remove(0);
+        fs.on_operation(move |fs, operation| {
+            if operation.kind == kind && operation.path == failed {
+                fs.fail(Fault::once(FaultKind::Eio).only(kind));
+            }
+        });
+        for number in 1..20 {
+            wide.send(&[number; 1000]).expect("sent");
+            if [1, 19].contains(&number) {
+                assert!(Wide::open(&fs.crash(0), 2).expect("recovered").values == wide.values, "{kind:?}, {number}");
+            }
+        }
+        let syncs = fs.operations_of(OpKind::SyncData);
+        wide.send(b"goes to a new shared file").expect("sent");
+        assert_eq!(fs.operations_of(OpKind::SyncData), syncs + 1, "{kind:?}");
+    }
+}
+
+#[test]
+fn nothing_is_acked_if_the_shared_log_and_the_segments_both_fail() {
+    let fs = Simulated::new(1);
+    let mut wide = Wide::open(&fs, 2).expect("a topic");
+    wide.send(b"creates the files").expect("sent");
+    fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
+    let error = wide.send(b"cannot be fsynced").expect_err("no fsync succeeds");
+    assert!(error.is_partition_failed(), "{error}");
+}
+
+#[test]
 fn failed_fsync_of_a_segment_loses_nothing_that_the_shared_log_has_acked() {
     for seed in 0..4 {
         let fs = Simulated::new(seed).without_write_back();

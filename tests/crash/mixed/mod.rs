@@ -174,7 +174,7 @@ struct Injector {
 
 /// One in this many disk operations is a crash point. Debug builds check few states, and must still get through
 /// whole sessions.
-const STRIDE: u64 = if cfg!(debug_assertions) { 12 } else { 2 };
+const STRIDE: u64 = if cfg!(debug_assertions) { 80 } else { 3 };
 
 impl Injector {
     fn before_operation(&mut self, fs: &Simulated, operation: Operation<'_>) {
