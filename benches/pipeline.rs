@@ -7,13 +7,15 @@
 //! ```
 //! # Rows
 //! - `default`: the consumer has the default settings, and commits after each poll.
-//! - `large`: the same with `max_poll_records` of 100,000 and `max_poll_bytes` of 16 MiB.
+//! - `unsynced`: the same with `commit_acks(Acks::Appended)`. A commit still waits until its records are durable, but not
+//!   for an fsync of its own, so the disk's latency does not limit the consumer to one poll per fsync.
+//! - `large`: like `default`, with `max_poll_records` of 100,000 and `max_poll_bytes` of 16 MiB.
 //! - `alone`: there is no consumer.
 //!
 //! # Method
 //! - One thread sends `--records` values of 100 bytes (default: 5,000,000) with `send_nowait` and `Acks::Synced`, and
 //!   then calls `flush`. Meanwhile a member of a consumer group reads every value and commits. The time ends when both
-//!   have finished, so every record and the last commit are durable.
+//!   have finished, so every record is durable and committed.
 //! - The baseline writes the same values to a new file through a buffer of 64 KiB, the size of a producer's batch, and
 //!   calls `fdatasync` once. Nothing reads that file.
 //! - Each round measures both, one after the other, in new directories under `HEADWATER_BENCH_DIR` or Cargo's target
@@ -43,13 +45,15 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy)]
 enum Reader {
     Default,
+    Unsynced,
     Large,
     None,
 }
 
-const ROWS: [(&str, &str, Reader); 3] = [
+const ROWS: [(&str, &str, Reader); 4] = [
     ("default", "send_nowait, fsync, consume and commit", Reader::Default),
-    ("large", "the same with polls of up to 100,000 records", Reader::Large),
+    ("unsynced", "commits that are not fsynced", Reader::Unsynced),
+    ("large", "synced commits and polls of up to 100,000 records", Reader::Large),
     ("alone", "send_nowait and fsync, without a consumer", Reader::None),
 ];
 
@@ -77,6 +81,7 @@ fn pipeline(value: &[u8], records: u64, partitions: u32, reader: Reader) -> f64 
     let consumer = broker.consumer("bench", Start::Earliest).topics(["log"]);
     let consumer = match reader {
         Reader::Default => Some(consumer),
+        Reader::Unsynced => Some(consumer.commit_acks(Acks::Appended)),
         Reader::Large => Some(consumer.max_poll_records(100_000).max_poll_bytes(16 << 20)),
         Reader::None => None,
     };
