@@ -101,6 +101,7 @@ impl BatchBuilder {
     pub(crate) fn seal(&mut self) -> &mut [u8] {
         assert!(self.count > 0, "a batch of {} records cannot be sealed", self.count);
         let batch = &mut self.buffer[..self.end];
+        assert!(batch.len() >= HEADER_LEN, "a batch is shorter than its header"); // one bounds check for all fields
         put_field(batch, BASE_OFFSET_AT, 0_i64.to_be_bytes());
         put_field(batch, BATCH_LENGTH_AT, as_i32(self.end - LENGTH_EXCLUDES).to_be_bytes());
         put_field(batch, LEADER_EPOCH_AT, 0_i32.to_be_bytes());
@@ -170,7 +171,7 @@ impl BatchBuilder {
 
 /// Returns an upper bound on the length in bytes of a batch that contains only `record`, so that callers can check a
 /// limit before encoding. Subtract [`HEADER_LEN`] to bound the length that the record adds to an existing batch.
-#[inline]
+#[inline(always)]
 pub(crate) fn encoded_len(record: &Record<'_>) -> usize {
     let widest = Deltas { timestamp: i64::MIN, offset: i32::MAX };
     body_len(record, widest).saturating_add(HEADER_LEN + varint::I32_LEN_MAX)
@@ -185,7 +186,7 @@ struct Deltas {
 
 /// Returns the encoded length of a record, excluding its length prefix. The sum saturates, because many headers may
 /// refer to one huge slice.
-#[inline]
+#[inline(always)]
 fn body_len(record: &Record<'_>, deltas: Deltas) -> usize {
     let numbers = ATTRIBUTES_LEN + varint::len(deltas.timestamp) + varint::len(deltas.offset.into());
     let payload = bytes_len(record.key).saturating_add(bytes_len(record.value));
@@ -202,7 +203,7 @@ fn headers_len(headers: &[Header<'_>]) -> usize {
     })
 }
 
-#[inline]
+#[inline(always)]
 fn bytes_len(bytes: Option<&[u8]>) -> usize {
     match bytes {
         None => 1,
@@ -218,7 +219,7 @@ fn count_len(count: usize) -> usize {
 
 /// Encodes `record` into `out` at byte position `at`, and returns the position after it. `body_len` is the record's
 /// encoded length without its length prefix.
-#[inline]
+#[inline(always)]
 fn put_record(out: &mut [u8], at: usize, record: &Record<'_>, deltas: Deltas, body_len: usize) -> usize {
     let body = varint::put(out, at, as_i64(body_len));
     out[body] = 0; // attributes
@@ -235,7 +236,7 @@ fn put_record(out: &mut [u8], at: usize, record: &Record<'_>, deltas: Deltas, bo
     at
 }
 
-#[inline]
+#[inline(always)]
 fn put_bytes(out: &mut [u8], at: usize, bytes: Option<&[u8]>) -> usize {
     let Some(bytes) = bytes else { return varint::put(out, at, -1) };
     let start = varint::put(out, at, as_i64(bytes.len()));

@@ -96,6 +96,7 @@ impl AppendTimes {
 
 /// Returns whether retention must measure a batch's age from its append time, `now`, because a record timestamp is
 /// missing or too far in the future.
+#[inline]
 pub(crate) fn needs_append_time(spec: &LogSpec, batch: &[u8], max_timestamp: Timestamp, now: Timestamp) -> bool {
     // In a compressed batch, only the first timestamp is readable.
     let has_negative = |batch: BatchView<'_>| {

@@ -21,7 +21,7 @@ use crate::log::failure::LogFailure;
 use crate::log::group_commit::{GroupCommit, Turn};
 use crate::log::sync_retry::{self, SyncRetry};
 use crate::platform::sync::plain::Mutex;
-use crate::platform::sync::{AtomicBool, AtomicU64, Ordering, fence};
+use crate::platform::sync::{AtomicBool, AtomicU64, Barrier, Ordering};
 use crate::ring::Notify;
 use crate::storage::control_file::{Control, ControlFile, RecoveryPoint, ShutdownState};
 use crate::storage::file_name::CONTROL;
@@ -58,6 +58,8 @@ pub(crate) struct Flush {
     awaited: AtomicU64,
     /// Whether a background flush is scheduled for the end of the flush interval.
     is_scheduled: AtomicBool,
+    /// The barrier that orders `is_scheduled` with appends. Every append reads the flag, and a flush rarely clears it.
+    schedule_barrier: Barrier,
     /// Whether an immediate background flush has been requested.
     is_requested: AtomicBool,
 }
@@ -163,6 +165,7 @@ impl Flush {
             is_abandoned: AtomicBool::new(false),
             awaited: AtomicU64::new(0),
             is_scheduled: AtomicBool::new(false),
+            schedule_barrier: Barrier::new(),
             is_requested: AtomicBool::new(false),
         }
     }
@@ -219,6 +222,7 @@ impl Flush {
     }
 
     /// Fsyncs the whole log if an earlier fsync failed on a full disk. The writer calls this before each append.
+    #[inline]
     pub(crate) fn resume_after_full_disk(&self, log: &Log) -> Result<()> {
         if self.retry.must_rewrite() {
             self.lead_until(log, |_| self.flushed() >= log.end() && !self.retry.is_failing())?;
@@ -252,29 +256,30 @@ impl Flush {
 
     /// Marks a delayed background flush as scheduled. Returns `true` if none was pending, in which case the caller must
     /// submit the job.
+    #[inline]
     pub(crate) fn schedule(&self) -> bool {
-        raise(&self.is_scheduled)
+        raise(&self.is_scheduled, self.schedule_barrier)
     }
 
     /// Marks an immediate background flush as requested. Returns `true` if none was pending, in which case the caller
     /// must submit the job.
     pub(crate) fn request(&self) -> bool {
-        raise(&self.is_requested)
+        raise(&self.is_requested, Barrier::SYMMETRIC)
     }
 
     /// Marks the background flush that `why` triggered as no longer pending, so that later appends ask for another
     /// flush. Called when that flush starts.
     pub(crate) fn begin_background(&self, why: FlushReason) {
-        let flag = match why {
-            FlushReason::Scheduled => &self.is_scheduled,
-            FlushReason::Requested => &self.is_requested,
+        let (flag, barrier) = match why {
+            FlushReason::Scheduled => (&self.is_scheduled, self.schedule_barrier),
+            FlushReason::Requested => (&self.is_requested, Barrier::SYMMETRIC),
         };
-        // Relaxed: ordered by the fence.
+        // Relaxed: ordered by the barrier.
         flag.store(false, Ordering::Relaxed);
-        // SeqCst: pairs with the fence in `raise`. This thread clears the flag and then reads the log end offset. An
+        // Pairs with the light barrier in `raise`. This thread clears the flag and then reads the log end offset. An
         // appender publishes its batch and then reads the flag. So either the appender sees the cleared flag, or this
         // flush sees the batch.
-        fence(Ordering::SeqCst);
+        barrier.heavy();
     }
 
     /// Blocks until all records below `offset` are fsynced. If no other thread is leading a group commit, the calling
@@ -662,10 +667,11 @@ impl Flush {
 }
 
 /// Sets `flag` and returns whether it was clear before.
-fn raise(flag: &AtomicBool) -> bool {
-    // SeqCst: pairs with the fence in `begin_background`.
-    fence(Ordering::SeqCst);
-    // Relaxed (both): ordered by the fence. The load avoids writing the cache line when the flag is already set, which
+#[inline]
+fn raise(flag: &AtomicBool, barrier: Barrier) -> bool {
+    // Pairs with the heavy barrier in `begin_background`.
+    barrier.light();
+    // Relaxed (both): ordered by the barrier. The load avoids writing the cache line when the flag is already set, which
     // is the common case.
     !flag.load(Ordering::Relaxed) && !flag.swap(true, Ordering::Relaxed)
 }

@@ -133,6 +133,7 @@ impl LogWriter {
     }
 
     /// Durably marks the log as open before the first write, so that recovery detects a crash.
+    #[inline(always)]
     fn mark_open(&mut self) -> Result<()> {
         if !self.is_marked_open {
             self.log.flush.mark_open(&self.log)?;
@@ -204,6 +205,7 @@ impl LogWriter {
     }
 
     /// Ensures that the active segment has capacity and allocated blocks for `len` more bytes, rolling if necessary.
+    #[inline(always)]
     fn make_room(&mut self, len: usize) -> Result<()> {
         if self.current.as_ref().is_none_or(|current| !current.has_room(len)) {
             self.roll(len)?;
@@ -214,6 +216,7 @@ impl LogWriter {
 
     /// Seals the active segment and starts a new one that fits a batch of `len` bytes. No record is fsynced here, and a
     /// failure leaves all records unchanged.
+    #[cold]
     fn roll(&mut self, len: usize) -> Result<()> {
         let log = &self.log;
         if let Some(current) = &mut self.current {
@@ -296,6 +299,7 @@ impl LogWriter {
 
     /// Requests or schedules a background fsync, so that records that no producer waits for also reach the disk in
     /// time.
+    #[inline(always)]
     fn ask_for_flush(&mut self, bytes: u64, records: u32) {
         self.bytes_unflushed += bytes;
         self.records_unflushed += u64::from(records);

@@ -103,6 +103,7 @@ impl Clock {
     }
 
     /// Returns the current time.
+    #[inline]
     pub fn now(&self) -> Timestamp {
         match &self.0 {
             Source::System => system_now(),

@@ -163,6 +163,15 @@ impl MapWriter {
         slot.store(word.to_le(), std::sync::atomic::Ordering::Release);
     }
 
+    /// Asks the processor to load the 256 bytes from position `at`, which are about to be overwritten. This is a hint,
+    /// which has no effect on pages that are not mapped.
+    #[inline]
+    pub(crate) fn prefetch(&self, at: u64) {
+        let first = self.map.base.wrapping_add(at as usize);
+        prefetch_at(first);
+        prefetch_at(first.wrapping_add(128));
+    }
+
     /// Advances the committed position to `end`. The bytes below it become readable and must never change again.
     #[inline]
     pub(crate) fn commit(&mut self, end: u64) {
@@ -187,17 +196,21 @@ impl MapWriter {
 /// which has no effect if that address is not mapped.
 #[inline(always)]
 pub(crate) fn prefetch(byte: &u8, distance: usize) {
+    prefetch_at(ptr::from_ref(byte).wrapping_add(distance));
+}
+
+#[inline(always)]
+fn prefetch_at(first: *const u8) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        let first = ptr::from_ref(byte).wrapping_add(distance);
         // SAFETY: every x86-64 processor has SSE, and a prefetch never faults, whatever the address.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(first.cast()) };
         // SAFETY: as above.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(first.wrapping_add(64).cast()) };
     }
     #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    let _ = (byte, distance);
+    let _ = first;
 }
 
 /// Registers a `pthread_atfork` handler that notifies [`fork`](crate::platform::fs::fork) of every fork. A child

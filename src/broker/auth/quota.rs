@@ -352,15 +352,23 @@ impl Meter {
     /// # Errors
     /// [`Error::Throttled`] instead of waiting if `on_throttle` is `Refuse`, [`Error::NoQuota`] if the quota is zero,
     /// and any error that `check_open` returns during the wait.
+    #[inline]
     pub(crate) fn pass(
         &mut self,
         amount: impl FnOnce() -> usize,
         on_throttle: OnThrottle,
         check_open: impl Fn() -> Result<()>,
     ) -> Result<()> {
-        if !self.limiter.is_on() {
-            return Ok(());
-        }
+        if self.limiter.is_on() { self.wait_and_charge(amount, on_throttle, check_open) } else { Ok(()) }
+    }
+
+    #[inline(never)]
+    fn wait_and_charge(
+        &mut self,
+        amount: impl FnOnce() -> usize,
+        on_throttle: OnThrottle,
+        check_open: impl Fn() -> Result<()>,
+    ) -> Result<()> {
         loop {
             let left = self.throttle_time()?;
             if left.is_zero() {

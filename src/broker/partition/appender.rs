@@ -66,28 +66,38 @@ impl Appender {
     }
 
     /// Appends a batch. If `expected` is given, fails unless the batch would start at that offset.
+    #[inline]
     pub(crate) fn append_at(&mut self, expected: Option<Offset>, appending: EncodedBatch<'_>) -> Result<Offset> {
         match expected {
-            Some(expected) if expected != self.end() => {
-                Err(Error::UnexpectedOffset { partition: self.log.partition().clone(), expected, end: self.end() })
-            }
+            Some(expected) if expected != self.end() => Err(self.unexpected(expected)),
             _ => self.append(appending),
         }
     }
 
+    #[cold]
+    fn unexpected(&self, expected: Offset) -> Error {
+        Error::UnexpectedOffset { partition: self.log.partition().clone(), expected, end: self.end() }
+    }
+
+    #[inline]
     pub(crate) fn append(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
         let appended = match () {
             () if self.is_closed => Err(Error::Closed { what: "the broker" }),
             () if has_producer(appending.bytes) => self.append_idempotent(appending),
             () => self.write(appending),
         };
-        if appended.is_err() {
-            // The append lock makes this the counter's only writer.
-            self.shared.refused.add_exclusive(1);
-        }
-        appended
+        // Unlike `inspect_err`, this copies only the offset on success, and not the whole large `Result`.
+        appended.map_err(|error| self.count_refusal(error))
     }
 
+    #[cold]
+    fn count_refusal(&self, error: Error) -> Error {
+        // The append lock makes this the counter's only writer.
+        self.shared.refused.add_exclusive(1);
+        error
+    }
+
+    #[inline]
     fn write(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
         let (count, len) = (appending.count, appending.bytes.len());
         // After a failed copy, the replay offset can equal the log end, and then the batch has to be written.

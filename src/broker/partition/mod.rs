@@ -31,7 +31,6 @@ use crate::log::failure::LogFailure;
 use crate::log::isolation::index::TransactionIndex;
 use crate::log::proxy::ProxyLog;
 use crate::log::segments::Freed;
-use crate::log::sync_many::request_sync;
 use crate::log::writer::{EncodedBatch, LogWriter};
 use crate::log::{Log, LogSpec, TruncationListener};
 use crate::platform::counter::Counter;
@@ -148,6 +147,7 @@ impl Partition {
 
     /// Returns the log to read from and to wait on for fsyncs. If this node has no up-to-date replica of the partition,
     /// the result is a proxy log, which fetches records from other nodes.
+    #[inline]
     pub(crate) fn log(&self) -> &Arc<Log> {
         self.log.current()
     }
@@ -181,6 +181,7 @@ impl Partition {
     ///
     /// # Errors
     /// The errors of [`LogWriter::append`], or [`Error::Closed`].
+    #[inline]
     pub(crate) fn append(&self, appending: EncodedBatch<'_>) -> Result<Offset> {
         self.append_where(None, appending)
     }
@@ -196,7 +197,11 @@ impl Partition {
     fn append_where(&self, expected: Option<Offset>, appending: EncodedBatch<'_>) -> Result<Offset> {
         let count = appending.count;
         match &self.replicated {
-            None => self.appender.with(|appender| appender.append_at(expected, appending)),
+            None => {
+                // With a boxed error, the result fits into registers on its way out of the combiner.
+                let append = |appender: &mut Appender| appender.append_at(expected, appending).map_err(Box::new);
+                self.appender.with(append).map_err(|error| *error)
+            }
             Some(replicated) => self.wait_until_applied(replicated.append(expected, appending)?, count),
         }
     }
@@ -373,14 +378,6 @@ impl Partition {
         replicated.submit(Some(expected), submission);
     }
 
-    /// Starts a background fsync because a caller is going to wait for durability. Does nothing for a replicated
-    /// partition, whose records are durable once they are appended.
-    pub(crate) fn request_flush(&self) {
-        if self.replicated.is_none() {
-            request_sync([self.log()]);
-        }
-    }
-
     /// Runs `work` under the lock that serializes the partition's appends, and then wakes readers and senders. While
     /// holding the lock, this thread may also append other threads' batches, and those threads rely on being woken. The
     /// caller must hold no lock that a user's waker could need.
@@ -399,7 +396,10 @@ impl Partition {
         if self.snapshots.is_due() {
             self.snapshots.write_due(self.log().flush().durable());
         }
-        while let Some(completion) = self.shared.unnotified.pop() {
+        // Popping from an empty queue would cost a fence.
+        while !self.shared.unnotified.is_empty()
+            && let Some(completion) = self.shared.unnotified.pop()
+        {
             completion.done().notify_all();
         }
     }
@@ -408,6 +408,7 @@ impl Partition {
     ///
     /// # Errors
     /// [`Error::Fenced`] if an fsync failed.
+    #[inline]
     pub(crate) fn wait_for(&self, acks: Acks, end: Offset) -> Result<()> {
         match acks {
             Acks::Appended => Ok(()),

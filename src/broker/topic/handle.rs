@@ -295,6 +295,7 @@ impl Topic {
     }
 
     /// Returns the current number of partitions.
+    #[inline]
     pub(crate) fn partition_count(&self) -> PartitionId {
         self.inner.partitions.count()
     }
@@ -316,6 +317,7 @@ impl Topic {
     ///
     /// The check happens before replication, because replicas cannot reject a committed batch and must wait for space.
     /// A standalone broker checks the budget when it appends instead.
+    #[inline]
     pub(crate) fn check_budget(&self, bytes: impl FnOnce() -> usize) -> Result<()> {
         let context = self.context();
         if context.replication.get().is_none() {
@@ -330,6 +332,7 @@ impl Topic {
 
     /// Checks that a record from an in-process producer fits the disk budget, has a timestamp within the topic's
     /// limits, and has a key if the topic is compacted.
+    #[inline]
     pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_budget(|| encoded_len(record))?;
         if let Some(timestamp) = record.timestamp
@@ -345,11 +348,13 @@ impl Topic {
     }
 
     /// Returns an error if the broker is closed or the topic has been deleted.
+    #[inline]
     pub(crate) fn check_open(&self) -> Result<()> {
         self.inner.context.check_open()?;
         self.check_not_deleted()
     }
 
+    #[inline]
     fn check_not_deleted(&self) -> Result<()> {
         // Acquire: pairs with the Release in `delete_with`.
         if self.inner.is_deleted.load(Ordering::Acquire) {

@@ -115,7 +115,7 @@ pub struct IdempotentProducer {
     name: String,
     identity: ProducerIdAndEpoch,
     acks: Acks,
-    partitioner: Arc<dyn Partitioner>,
+    partitioner: Option<Arc<dyn Partitioner>>,
     builder: BatchBuilder,
     /// The topic's partition count when this producer last checked that no newer producer with the same name had fenced
     /// it. The check is repeated before the producer uses a partition that was added since.
@@ -310,7 +310,7 @@ impl IdempotentProducer {
             return Ok(partition);
         }
         let partitions = self.topic.partition_count();
-        let chosen = call_partitioner(&*self.partitioner, self.topic.name(), record, partitions)?;
+        let chosen = call_partitioner(self.partitioner.as_deref(), self.topic.name(), record, partitions)?;
         Ok(chosen.unwrap_or_else(|| (number % u64::from(partitions)) as PartitionId))
     }
 

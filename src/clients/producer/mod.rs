@@ -70,7 +70,7 @@ pub struct Producer {
     permit: CachedAuthorization,
     meter: Meter,
     on_throttle: OnThrottle,
-    partitioner: Arc<dyn Partitioner>,
+    partitioner: Option<Arc<dyn Partitioner>>,
     collecting: BatchingConfig,
     /// The batches of `send_nowait`, created by its first call.
     accumulator: Option<Arc<Accumulator>>,
@@ -98,7 +98,7 @@ impl Topic {
             acks: Acks::default(),
             linger: Duration::from_millis(5),
             batch_bytes: 64 << 10,
-            partitioner: Arc::new(KeyPartitioner),
+            partitioner: None,
             on_throttle: OnThrottle::default(),
         }
     }
@@ -124,7 +124,7 @@ pub struct ProducerBuilder {
     acks: Acks,
     linger: Duration,
     batch_bytes: u32,
-    partitioner: Arc<dyn Partitioner>,
+    partitioner: Option<Arc<dyn Partitioner>>,
     on_throttle: OnThrottle,
 }
 
@@ -157,7 +157,7 @@ impl ProducerBuilder {
     /// Sets the partitioner for records that do not specify a partition. Default: [`KeyPartitioner`].
     #[doc(alias = "partitioner.class")]
     pub fn partitioner(mut self, partitioner: impl Partitioner) -> Self {
-        self.partitioner = Arc::new(partitioner);
+        self.partitioner = Some(Arc::new(partitioner));
         self
     }
 
@@ -452,7 +452,7 @@ impl Producer {
 
     /// Validates a record and chooses its partition: the record's explicit partition, else the partitioner's choice,
     /// else the sticky partition.
-    #[inline]
+    #[inline(always)]
     fn choose_partition(&self, record: &Record<'_>) -> Result<PartitionId> {
         self.permit.check()?;
         self.topic.check_open()?;
@@ -460,7 +460,8 @@ impl Producer {
         if let Some(partition) = record.partition {
             return Ok(partition);
         }
-        let chosen = call_partitioner(&*self.partitioner, self.topic.name(), record, self.topic.partition_count())?;
+        let chosen =
+            call_partitioner(self.partitioner.as_deref(), self.topic.name(), record, self.topic.partition_count())?;
         Ok(chosen.unwrap_or(self.sticky))
     }
 
@@ -472,6 +473,7 @@ impl Producer {
     }
 
     /// Switches to the next sticky partition for records without a key.
+    #[inline]
     fn advance_sticky_partition(&mut self) {
         let next = self.sticky + 1;
         self.sticky = if next < self.topic.partition_count() { next } else { 0 };
@@ -576,7 +578,7 @@ impl Clone for Producer {
             permit: self.permit.clone(),
             meter: self.meter.clone(),
             on_throttle: self.on_throttle,
-            partitioner: Arc::clone(&self.partitioner),
+            partitioner: self.partitioner.clone(),
             collecting: self.collecting.clone(),
             accumulator: None,
             builder: BatchBuilder::new(),

@@ -47,18 +47,20 @@ pub trait Partitioner: Send + Sync + fmt::Debug + 'static {
     fn partition(&self, topic: &TopicName, record: &Record<'_>, partitions: u32) -> Option<PartitionId>;
 }
 
-/// Calls a partitioner and catches its panics. This is unwind-safe: the partitioner owns its state, and the producer
-/// has not changed anything yet.
+/// Calls a custom partitioner, or [`KeyPartitioner`] if there is none, and catches its panics. This is unwind-safe: the
+/// partitioner owns its state, and the producer has not changed anything yet.
 ///
 /// # Errors
 /// Returns [`Error::Panicked`] if the partitioner panics.
+#[inline]
 pub(crate) fn call_partitioner(
-    partitioner: &dyn Partitioner,
+    partitioner: Option<&dyn Partitioner>,
     topic: &TopicName,
     record: &Record<'_>,
     partitions: u32,
 ) -> Result<Option<PartitionId>> {
     debug_assert!(partitions > 0, "topic {topic} with {partitions} partitions");
+    let Some(partitioner) = partitioner else { return Ok(KeyPartitioner.partition(topic, record, partitions)) };
     let ask = || partitioner.partition(topic, record, partitions);
     catch_unwind(AssertUnwindSafe(ask)).map_err(|_| Error::Panicked { what: "the partitioner" })
 }
@@ -81,6 +83,7 @@ pub(crate) fn call_partitioner(
 pub struct KeyPartitioner;
 
 impl Partitioner for KeyPartitioner {
+    #[inline]
     fn partition(&self, _topic: &TopicName, record: &Record<'_>, partitions: u32) -> Option<PartitionId> {
         debug_assert!(partitions > 0, "a topic with {partitions} partitions");
         // Kafka's `toPositive`: the absolute value would fail for i32::MIN.

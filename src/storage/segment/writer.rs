@@ -24,6 +24,9 @@ const STEP_MAX: u64 = 8 << 20;
 /// The number of bytes that are appended without a memory map after the attempt to create one has failed.
 const UNMAPPED_BYTES: u64 = 1 << 20;
 
+/// How far ahead of an append through the map its memory is loaded into the processor's cache, in bytes.
+const PREFETCH_AHEAD: u64 = 2 << 10;
+
 /// The batch size from which `pwrite` is used instead of the memory map. From this size on, `pwrite` is faster than
 /// faulting in new pages (see `benches/append.rs`).
 const WRITE_FROM: usize = 4 << 10;
@@ -162,6 +165,7 @@ impl SegmentWriter {
 
     /// Returns whether a batch of `len` bytes fits into the segment. Always `false` if recovery could not clear the
     /// segment's torn tail.
+    #[inline]
     pub(crate) fn has_room(&self, len: usize) -> bool {
         let end = frame::end_of(self.position, len as u64);
         end <= self.segment.header.bytes && !self.is_frozen
@@ -213,6 +217,8 @@ impl SegmentWriter {
     fn store(&self, place: FrameLocation, head: Head, batch: &[u8], span: Span) -> bool {
         let mut appended = self.segment.appended.write();
         let Some((_, map)) = &mut appended.map else { return false };
+        // Releasing a lock waits for all earlier stores, so a cache miss in the map would stall the append.
+        map.prefetch(place.position + PREFETCH_AHEAD);
         map.store(place.position + HEAD_LEN, batch);
         // The CRC follows the payload, and the 8 bytes that make the frame valid come last.
         map.store(place.position + frame::CRC_AT as u64, &head.tail());
@@ -248,6 +254,7 @@ impl SegmentWriter {
 
     /// Returns whether bytes up to `end` can be written through the memory map without the risk of hitting a full disk.
     /// Returns `false` in a forked child, which then uses `write_at` and gets an error from the file.
+    #[inline]
     fn can_store(&self, end: u64) -> bool {
         let is_whole = self.allocated == self.segment.header.bytes;
         self.owner.is_current() && self.store_unit.is_some_and(|unit| is_whole || end <= self.allocated & !(unit - 1))
@@ -261,6 +268,7 @@ impl SegmentWriter {
     }
 
     /// Zeroes the bytes left by a failed write. This must succeed before anything else is appended.
+    #[inline]
     pub(crate) fn clear_residue(&mut self) -> io::Result<()> {
         if let Some(end) = self.residue_end {
             self.segment.descriptor()?.file.zero(self.position..end)?;
