@@ -1,7 +1,9 @@
 //! Resolves the topic (by name or ID) and checks the leader epoch that a request specifies.
 
+use crate::batch::{HEADER_LEN, has_producer};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::handle::Topic;
+use crate::broker::topic::partitions::FirstAppend;
 use crate::common::config::Visibility;
 use crate::common::error::Error;
 use crate::common::types::{TopicId, TopicName};
@@ -58,6 +60,27 @@ pub(crate) async fn open_topic(
     let pending: Vec<_> = partitions.into_iter().map(i32::cast_unsigned).filter(|at| topic.is_pending(*at)).collect();
     if !pending.is_empty() {
         let _ = session.blocking(|| topic.recover(&pending)).await;
+    }
+    Ok(topic)
+}
+
+/// Returns the topic of a Produce request like [`open_topic`], ready for `batches`, each with its partition. The first
+/// append to a partition needs fsyncs, which run in parallel here and delay no other request.
+///
+/// # Errors
+/// As [`topic_of`].
+pub(crate) async fn open_for_appends<'a>(
+    session: &RequestContext,
+    name: &str,
+    id: [u8; 16],
+    batches: impl IntoIterator<Item = (i32, &'a [u8])>,
+) -> Result<Topic, i16> {
+    let topic = open_topic(session, Operation::Write, name, id, []).await?;
+    let batches = batches.into_iter().filter(|(_, batch)| batch.len() >= HEADER_LEN);
+    let kind = |batch| if has_producer(batch) { FirstAppend::Idempotent } else { FirstAppend::Plain };
+    let unprepared = topic.unprepared(batches.map(|(index, batch)| (index.cast_unsigned(), kind(batch))));
+    if !unprepared.is_empty() {
+        session.blocking(|| topic.prepare(&unprepared)).await;
     }
     Ok(topic)
 }

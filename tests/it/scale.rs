@@ -116,6 +116,22 @@ fn wide_topic_serves_a_partition_before_the_others_are_recovered() {
     assert_eq!((topic.metrics().len(), fs.list("/data/topics".as_ref()).expect("listed").len()), (WIDE as usize, 0));
 }
 
+#[test]
+fn first_batch_marks_its_partitions_as_open_concurrently() {
+    let fs = Simulated::memory();
+    let broker = open_on(&fs);
+    broker.topic("t").partitions(8).segment_bytes(SMALL).create().expect("created");
+    close(broker);
+    let topic = open_on(&fs).topic("t").open().expect("opened");
+    let (gate, before) =
+        (Gate::hold(&fs, OpKind::SyncData, |path| is_in_partition(path, 0)), fs.operations_of(OpKind::SyncData));
+    let records: Vec<_> = (0..8).map(|partition| Record::new("v").partition(partition)).collect();
+    let sending = thread::spawn(move || unsynced_producer(&topic).send_batch(&records).expect("sent").len());
+    wait_until("the other partitions overtake the first", || fs.operations_of(OpKind::SyncData) >= before + 7);
+    gate.open();
+    assert_eq!(join_thread("the send", sending), 8);
+}
+
 fn with_many_topics(fs: &Simulated) -> Broker {
     let broker = open_on(fs);
     (0..MANY).for_each(|number| drop(broker.topic(&format!("t{number}")).create().expect("created")));

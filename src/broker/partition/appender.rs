@@ -160,7 +160,7 @@ impl Producers {
     /// scans the log for producer state only if a snapshot exists.
     fn ensure_initial_snapshot(&mut self, log: &Log) -> Result<()> {
         if !self.has_first && !seeded_bug!("idempotence_not_marked") {
-            self.snapshots.write_first(log.flush().durable())?;
+            self.snapshots.write_first(|| log.flush().durable())?;
             log.flush().note_producers();
             self.has_first = true;
         }

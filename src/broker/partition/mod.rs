@@ -175,6 +175,12 @@ impl Partition {
         let _ = self.log().flush().mark_open(self.log());
     }
 
+    /// Writes the first producer snapshot ahead of the first idempotent batch, without the append lock. Errors are
+    /// ignored, because that batch will report them.
+    pub(crate) fn expect_producers(&self) {
+        let _ = self.snapshots.write_first(|| self.log().flush().durable());
+    }
+
     /// Appends a batch after all previously submitted batches and returns its base offset.
     ///
     /// The caller must call [`notify_waiters`](Self::notify_waiters) after releasing its own locks.

@@ -12,7 +12,7 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ControlCommand;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::metadata::Entry;
-use crate::broker::topic::partitions::Partitions;
+use crate::broker::topic::partitions::{FirstAppend, Partitions};
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::metrics::PartitionMetrics;
@@ -106,6 +106,26 @@ impl Topic {
     /// Blocks until all partitions are recovered, even if some fail, and returns the first error.
     pub(crate) fn recover_all(&self) -> Result<()> {
         self.recover(&self.inner.partitions.pending())
+    }
+
+    /// Returns those of `appends` that may be the first of their kind in their partition, and would then wait for fsyncs.
+    /// Returns none where [preparing](Self::prepare) them gains nothing: in a cluster, and without threads.
+    pub(crate) fn unprepared(
+        &self,
+        appends: impl IntoIterator<Item = (PartitionId, FirstAppend)>,
+    ) -> Vec<(PartitionId, FirstAppend)> {
+        let Inner { partitions, context, .. } = &*self.inner;
+        if context.replication.get().is_some() || !context.fs.allows_threads() {
+            return Vec::new();
+        }
+        appends.into_iter().filter(|(partition, append)| partitions.is_unprepared(*partition, *append)).collect()
+    }
+
+    /// Runs the fsyncs that `appends` need for all their partitions at once, instead of one after another in the appends.
+    pub(crate) fn prepare(&self, appends: &[(PartitionId, FirstAppend)]) {
+        let _ = self.context().parallel.try_for_each(appends, |(partition, append)| {
+            self.check_open().map(|()| self.inner.partitions.prepare(*partition, *append))
+        });
     }
 
     /// Returns a handle to this topic whose operations are checked against the permissions of `caller`.

@@ -5,7 +5,7 @@ mod meta_format;
 pub(crate) mod metadata;
 pub(crate) mod maintenance;
 pub(crate) mod context;
-mod partitions;
+pub(crate) mod partitions;
 pub(crate) mod handle;
 pub(crate) mod data_dir;
 pub(crate) mod registry;

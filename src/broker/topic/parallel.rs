@@ -55,6 +55,9 @@ impl Parallel {
     }
 
     fn run(&self, count: usize, stops_at_error: bool, work: &(dyn Fn(usize) -> Result<()> + Sync)) -> Result<()> {
+        if count <= 1 {
+            return (0..count).try_for_each(work);
+        }
         let progress = Mutex::new(Progress { next: 0, failed: None });
         let claim = || {
             let mut progress = progress.lock();

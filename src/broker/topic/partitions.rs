@@ -12,6 +12,7 @@ use crate::log::LogSpec;
 use crate::log::config::Settings;
 use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicU8, Ordering};
 use crate::storage::control_file::Owner;
 use crate::storage::file_name::partition_dir;
 use crate::storage::quarantine::Quarantine;
@@ -41,11 +42,23 @@ struct Slot {
     partition: OnceLock<Arc<Partition>>,
     /// Held while the partition is opened, so that it is opened once.
     opening: Mutex<()>,
+    /// The highest [`FirstAppend`] that the partition has been prepared for, or 0.
+    prepared: AtomicU8,
+}
+
+/// A kind of append whose first occurrence in a partition has to wait for fsyncs. The second kind includes the first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FirstAppend {
+    /// The log must be marked as open.
+    Plain = 1,
+    /// The partition must also have a producer snapshot.
+    Idempotent = 2,
 }
 
 impl Slots {
     fn new(numbers: Range<PartitionId>) -> Self {
-        let slot = |number| Slot { number, partition: OnceLock::new(), opening: Mutex::new(()) };
+        let slot =
+            |number| Slot { number, partition: OnceLock::new(), opening: Mutex::new(()), prepared: AtomicU8::new(0) };
         Self { run: numbers.map(slot).collect(), added: OnceLock::new() }
     }
 
@@ -108,6 +121,24 @@ impl Partitions {
     /// Returns whether the partition exists and is not open yet.
     pub(super) fn is_pending(&self, number: PartitionId) -> bool {
         self.slots.get(number).is_some_and(|slot| slot.partition.get().is_none())
+    }
+
+    /// Returns whether the partition exists and has not been [prepared](Self::prepare) for such an append.
+    #[inline]
+    pub(super) fn is_unprepared(&self, number: PartitionId, append: FirstAppend) -> bool {
+        // Relaxed: a hint. The append itself does whatever is missing.
+        self.slots.get(number).is_some_and(|slot| slot.prepared.load(Ordering::Relaxed) < append as u8)
+    }
+
+    /// Opens a partition and runs the fsyncs that its first such append needs. Errors are left for that append to report.
+    pub(super) fn prepare(&self, number: PartitionId, append: FirstAppend) {
+        let (Some(slot), Ok(partition)) = (self.slots.get(number), self.get(number)) else { return };
+        partition.expect_appends();
+        if append == FirstAppend::Idempotent {
+            partition.expect_producers();
+        }
+        // Relaxed: a hint, see `is_unprepared`.
+        slot.prepared.fetch_max(append as u8, Ordering::Relaxed);
     }
 
     /// Returns each partition in order, or `None` in its place if it is not open.

@@ -23,6 +23,7 @@ use crate::broker::auth::resource::Operation;
 use crate::broker::partition::Partition;
 use crate::broker::partition::linger::PendingBatch;
 use crate::broker::topic::handle::Topic;
+use crate::broker::topic::partitions::FirstAppend;
 use crate::clients::producer::accumulator::{Accumulator, BatchingConfig, Collected};
 use crate::clients::producer::append::{Append, batch_bytes_max, check_size, invalid, seal, wait_for_all};
 use crate::clients::producer::partitioner::call_partitioner;
@@ -305,6 +306,11 @@ impl Producer {
         }
         self.charge_quota(records)?;
         self.advance_sticky_partition();
+        if routes.first().map(|route| route.partition) != routes.last().map(|route| route.partition) {
+            let partitions = routes.chunk_by(|one, next| one.partition == next.partition);
+            self.topic
+                .prepare(&self.topic.unprepared(partitions.map(|routes| (routes[0].partition, FirstAppend::Plain))));
+        }
 
         let now = self.collecting.clock.now();
         let mut batches = Batches { records, sent, now, started: Vec::new(), ends: Vec::new() };

@@ -30,7 +30,7 @@ use crate::kafka::protocol::messages::fetch::{
     AbortedTransaction, FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse, PartitionData,
 };
 use crate::kafka::protocol::wire::{Lender, Records};
-use crate::kafka::resolve::{VISIBILITY, check_leader, topic_of};
+use crate::kafka::resolve::{VISIBILITY, check_leader, open_topic};
 use crate::kafka::txn::coordinator::Transactions;
 use crate::log::cursor::Committed;
 use crate::log::{Cursor, Fetched};
@@ -80,8 +80,12 @@ pub(crate) async fn fetch(
     let rejection = rejection.or(settled.err());
     let mut reader =
         Reader { transactions: transactions.clone(), knows_zstd: version >= ZSTD_FROM, named: HashSet::new() };
-    let mut topics: Vec<_> =
-        request.topics.into_iter().map(|topic| RequestedTopic::new(session, topic, &mut reader)).collect();
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for asked in request.topics {
+        let indexes: Vec<_> = asked.partitions.iter().map(|partition| partition.partition).collect();
+        let topic = open_topic(session, Operation::Read, &asked.topic, asked.topic_id, indexes).await;
+        topics.push(RequestedTopic::new(session, asked, topic, &mut reader));
+    }
     if topics.iter().any(|topic| !topic.meter.cached_throttle_time().is_zero()) {
         // As in Kafka, a throttled fetch gets an empty response with the throttle time.
         topics.iter().for_each(|topic| session.throttle(topic.meter.cached_throttle_time()));
@@ -261,8 +265,7 @@ struct Open {
 }
 
 impl RequestedTopic {
-    fn new(session: &RequestContext, asked: FetchTopic<'_>, reader: &mut Reader) -> Self {
-        let topic = topic_of(session, Operation::Read, &asked.topic, asked.topic_id);
+    fn new(session: &RequestContext, asked: FetchTopic<'_>, topic: Result<Topic, i16>, reader: &mut Reader) -> Self {
         let mut meter = session.meter(QuotaType::Fetch, topic.as_ref().ok().map(Topic::name));
         // Report a zero quota with this code, because clients surface it to the application.
         let allowed = meter.throttle_time().map_err(|_| error_code::TOPIC_AUTHORIZATION_FAILED);

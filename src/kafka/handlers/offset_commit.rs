@@ -29,6 +29,7 @@ use crate::kafka::protocol::messages::group_offsets::{
     OffsetFetchRequestTopics, OffsetFetchResponse, OffsetFetchResponseGroup, OffsetFetchResponsePartition,
     OffsetFetchResponsePartitions, OffsetFetchResponseTopic, OffsetFetchResponseTopics,
 };
+use crate::kafka::resolve::open_topic;
 use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 
 /// One partition's validated offset from an OffsetCommit request, with the topic and partition index of its entry in
@@ -66,6 +67,9 @@ pub(crate) async fn offset_commit(
     let mut topics = Vec::with_capacity(request.topics.len());
     let mut wanted = Vec::new();
     for (at, asked) in request.topics.iter().enumerate() {
+        // `find` reports the errors, with the codes of this API.
+        let indexes: Vec<_> = asked.partitions.iter().map(|commit| commit.partition_index).collect();
+        let _ = open_topic(session, Operation::Read, &asked.name, asked.topic_id, indexes).await;
         let topic = find(session, &asked.name, asked.topic_id, version >= 10);
         let mut partitions = Vec::with_capacity(asked.partitions.len());
         for (place, commit) in asked.partitions.iter().enumerate() {

@@ -26,7 +26,7 @@ use crate::kafka::protocol::messages::produce::{
     BatchIndexAndErrorMessage, PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse,
     TopicProduceData, TopicProduceResponse,
 };
-use crate::kafka::resolve::{check_leader, topic_of};
+use crate::kafka::resolve::{check_leader, open_for_appends};
 use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 use crate::kafka::txn::metadata::ProducerIdAndEpoch;
 use crate::log::config::Settings;
@@ -266,7 +266,8 @@ pub(crate) async fn append(session: &RequestContext, request: ProduceRequest<'_>
     let (mut unsynced, mut undecided, mut batch_bytes) = (Vec::new(), Vec::new(), 0);
     let mut responses = Vec::with_capacity(request.topic_data.len());
     for data in request.topic_data {
-        let topic = topic_of(session, Operation::Write, &data.name, data.topic_id);
+        let batches: Vec<_> = data.partition_data.iter().map(|it| (it.index, it.records.unwrap_or_default())).collect();
+        let topic = open_for_appends(session, &data.name, data.topic_id, batches).await;
         let mut meter = session.meter(QuotaType::Produce, topic.as_ref().ok().map(Topic::name));
         let mut answers = Vec::with_capacity(data.partition_data.len());
         for PartitionProduceData { index, records, .. } in data.partition_data {

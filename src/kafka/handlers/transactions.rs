@@ -7,6 +7,7 @@ use crate::batch::txn_marker::Outcome;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::METADATA_BYTES_MAX;
 use crate::broker::partition::Partition;
+use crate::broker::topic::handle::Topic;
 
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
@@ -19,7 +20,7 @@ use crate::kafka::protocol::messages::transactions::{
     EndTxnRequest, EndTxnResponse, TxnOffsetCommitRequest, TxnOffsetCommitRequestTopic, TxnOffsetCommitResponse,
     TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
 };
-use crate::kafka::resolve::topic_of;
+use crate::kafka::resolve::{open_topic, topic_of};
 use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions, failed};
 use crate::kafka::txn::metadata::{PendingCommit, ProducerIdAndEpoch};
 
@@ -86,6 +87,10 @@ async fn add(
     topics: &[AddPartitionsToTxnTopic<'_>],
     version: i16,
 ) -> Vec<AddPartitionsToTxnTopicResult<'static>> {
+    for topic in topics {
+        // `find` reports the errors.
+        let _ = open_topic(session, Operation::Write, &topic.name, [0; 16], topic.partitions.clone()).await;
+    }
     let find = |name: &str, index: i32| -> Result<Arc<Partition>, i16> {
         let topic = topic_of(session, Operation::Write, name, [0; 16])?;
         topic.partition(index.cast_unsigned()).cloned().map_err(|error| error_code::code(&error))
@@ -148,7 +153,12 @@ pub(crate) async fn txn_offset_commit(
     let claim =
         ProducerIdAndEpoch { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
     let mut commits = Vec::new();
-    let mut topics: Vec<_> = request.topics.iter().map(|topic| note(session, topic, &mut commits)).collect();
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for asked in &request.topics {
+        let indexes: Vec<_> = asked.partitions.iter().map(|partition| partition.partition_index).collect();
+        let topic = open_topic(session, Operation::Read, &asked.name, [0; 16], indexes).await;
+        topics.push(note(&topic, asked, &mut commits));
+    }
     let code = match may_commit(session, &request).await {
         Ok(()) => {
             with(session, claim.name, |book| book.commit_later(session.broker(), claim, &request.group_id, commits))
@@ -165,11 +175,10 @@ pub(crate) async fn txn_offset_commit(
 }
 
 fn note(
-    session: &RequestContext,
+    topic: &Result<Topic, i16>,
     asked: &TxnOffsetCommitRequestTopic<'_>,
     commits: &mut Vec<((crate::common::types::TopicId, u32), PendingCommit)>,
 ) -> TxnOffsetCommitResponseTopic<'static> {
-    let topic = topic_of(session, Operation::Read, &asked.name, [0; 16]);
     let mut partitions = Vec::with_capacity(asked.partitions.len());
     for partition in &asked.partitions {
         let metadata = partition.committed_metadata.as_deref().unwrap_or_default();

@@ -152,13 +152,16 @@ impl Snapshots {
     /// Writes an empty producer state snapshot at `durable`, the offset up to which the log is fsynced, unless a
     /// snapshot exists. Must be called before the first idempotent batch is appended.
     ///
+    /// The offset is read under the lock, so that the snapshot [covers](Self::covers) whatever was covered without one.
+    ///
     /// # Errors
     /// Fails if the file cannot be written. The batch must not be appended in that case.
-    pub(crate) fn write_first(&self, durable: Offset) -> Result<()> {
+    pub(crate) fn write_first(&self, durable: impl FnOnce() -> Offset) -> Result<()> {
         let mut kept = self.kept.lock();
         if !kept.offsets.is_empty() {
             return Ok(());
         }
+        let durable = durable();
         self.write(&mut kept, durable, &encode(&ProducerStates::default(), durable, self.owner))
     }
 
@@ -430,7 +433,7 @@ mod tests {
         let fs = directory();
         let (snapshots, loaded) = open(&fs, 0);
         assert!(loaded.from.is_none(), "a log without producers is not scanned");
-        snapshots.write_first(0).expect("written");
+        snapshots.write_first(|| 0).expect("written");
         for offset in [10, 20, 30] {
             snapshots.take(&sample(), offset);
         }
@@ -447,7 +450,7 @@ mod tests {
     fn corrupt_snapshot_falls_back_to_previous_then_log() {
         let fs = directory();
         let (snapshots, _) = open(&fs, 0);
-        snapshots.write_first(0).expect("written");
+        snapshots.write_first(|| 0).expect("written");
         for offset in [10, 20] {
             snapshots.take(&sample(), offset);
         }
@@ -467,7 +470,7 @@ mod tests {
     fn snapshot_past_log_end_is_removed() {
         let fs = directory();
         let (snapshots, _) = open(&fs, 0);
-        snapshots.write_first(0).expect("written");
+        snapshots.write_first(|| 0).expect("written");
         snapshots.take(&sample(), 60);
         snapshots.write_due(60);
         assert_eq!(open(&fs, 59).1.from, Some(0));
