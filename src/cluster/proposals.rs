@@ -15,6 +15,7 @@ use crate::batch::HEADER_LEN;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, Replication};
+use crate::cluster::protocol::node::Request;
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::command::{ApplyResult, Item};
 use crate::cluster::raft::placement::shard_of;
@@ -33,6 +34,9 @@ const REQUEST_BYTES: usize = 1 << 20;
 /// The size of the largest record batch that a cluster accepts. An RPC frame holds 8 MiB, and may carry 1 MiB of other
 /// data besides the batch.
 const BATCH_BYTES_MAX: usize = 6 << 20;
+/// The number of partitions from which the nodes create a new topic's files before the topic is proposed. A smaller topic
+/// takes a few milliseconds, and its creation should not wait for a node that is down.
+const PREPARED_PARTITIONS_MIN: u32 = 32;
 
 /// The queues of writes that a node or cluster client has yet to propose to the Raft leaders, one queue per shard (Raft
 /// group).
@@ -439,6 +443,10 @@ impl Replication for Proposals {
             && let ControlCommand::Create { config, .. } | ControlCommand::Alter { after: config, .. } = &change
         {
             config.check_for_older_nodes()?;
+        }
+        // Nearly every send waits while the metadata shard applies an entry, so keep the slow part out of it.
+        if matches!(&change, ControlCommand::Create { config, .. } if config.partitions >= PREPARED_PARTITIONS_MIN) {
+            self.routes.call_all_blocking(Request::PrepareTopic(change.clone().into()));
         }
         self.propose(shard, change.into()).wait_blocking().map(|changed| changed == 1)
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use crossbeam::channel;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::broker::partition::producer_state::state::ProducerEntry;
@@ -135,6 +136,20 @@ impl Router {
         timeout: Duration,
     ) -> Result<Vec<u8>, CallError> {
         self.peers.call(address, lane, encode(request), timeout).await
+    }
+
+    /// Sends a request that may take long to every known member, and blocks until each has responded or failed.
+    pub(crate) fn call_all_blocking(self: &Arc<Self>, request: Request) {
+        let this = Arc::clone(self);
+        // If the broker is closed, the caller's next step reports that.
+        let _ = self.wait_blocking(async move {
+            let mut calls = JoinSet::new();
+            for address in this.known().members.into_values() {
+                let (this, request) = (Arc::clone(&this), request.clone());
+                calls.spawn(async move { this.call(&address, Lane::LongPoll, &request, this.request_timeout).await });
+            }
+            Ok(calls.join_all().await)
+        });
     }
 
     /// Sends a request to one node. On failure, signals that the cached metadata may be stale and returns `None`, so

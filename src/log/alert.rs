@@ -256,6 +256,8 @@ pub(crate) struct Alerts {
     evicted: Counter,
     /// The number of records that groups and queues have skipped.
     skipped: Counter,
+    /// The number of logs that have failed.
+    fenced: Counter,
 }
 
 #[derive(Debug, Default)]
@@ -268,7 +270,7 @@ struct Listeners {
 
 impl Alerts {
     pub(crate) fn new() -> Self {
-        Self { listeners: Mutex::default(), evicted: Counter::new(), skipped: Counter::new() }
+        Self { listeners: Mutex::default(), evicted: Counter::new(), skipped: Counter::new(), fenced: Counter::new() }
     }
 
     /// Subscribes to the [retained](Self::raise_and_retain) alerts and to all future ones.
@@ -301,6 +303,9 @@ impl Alerts {
         if matches!(alert, Alert::MemberEvicted { .. }) {
             self.evicted.add(1);
         }
+        if matches!(alert, Alert::PartitionFenced { .. }) {
+            self.fenced.add(1);
+        }
         if let Alert::RecordsSkipped { count, .. } = alert {
             self.skipped.add(count);
         }
@@ -322,6 +327,12 @@ impl Alerts {
     /// Returns how many records groups and queues have skipped.
     pub(crate) fn skipped(&self) -> u64 {
         self.skipped.value()
+    }
+
+    /// Returns whether a write or an fsync of any log has failed.
+    #[cfg(feature = "network")]
+    pub(crate) fn has_fenced(&self) -> bool {
+        self.fenced.value() > 0
     }
 
     /// Closes the channel of every current subscriber.

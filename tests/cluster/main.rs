@@ -23,6 +23,7 @@ mod rules;
 mod processes;
 mod transport;
 mod visitors;
+mod wide;
 
 use std::time::{Duration, Instant};
 

@@ -48,6 +48,8 @@ pub(crate) struct Policy {
 struct Topics {
     open: BTreeMap<TopicName, Topic>,
     claimed: BTreeMap<TopicName, Activity>,
+    /// The unlisted topics that [`prepare`](Registry::prepare) has created, each with the clock's uptime at that moment.
+    prepared: BTreeMap<TopicName, (Topic, Duration)>,
     is_closed: bool,
 }
 
@@ -234,7 +236,8 @@ impl Registry {
         let (claim, id) = (self.claim(topics, name, Activity::Creating), entry.id);
         // Create the files before updating the list, so that every listed topic exists on disk.
         let unlisted = |error| MetadataWriteError { error, is_unchanged: true };
-        let opened = Topic::create(&self.context, name.clone(), entry.clone()).map_err(unlisted);
+        let create = || Topic::create(&self.context, name.clone(), entry.clone());
+        let opened = self.take_prepared(name, &entry).map_or_else(create, Ok).map_err(unlisted);
         let made = opened.and_then(|topic| self.context.meta.add(name, entry).map(|()| topic));
         let topic = made.map_err(|MetadataWriteError { error, is_unchanged }| {
             self.context.meta.mark_for_removal(id);
@@ -248,6 +251,59 @@ impl Registry {
         let topic = claim.publish(topic);
         self.context.notify_topics_changed();
         Ok(topic)
+    }
+
+    /// Creates the partitions of a topic whose creation a cluster is about to commit, but does not list the topic.
+    /// [`apply`](Self::apply) then only has to list it, and does not hold up the entries that follow. Does nothing if a
+    /// topic with this name or ID exists.
+    ///
+    /// # Errors
+    /// [`Error::Io`] or [`Error::StorageFull`]. `apply` then creates the partitions itself.
+    #[cfg(feature = "network")]
+    pub(crate) fn prepare(&self, name: &TopicName, entry: Entry) -> Result<()> {
+        let (topics, meta, id) = (self.lock_unclaimed(name), &self.context.meta, entry.id);
+        let is_taken = meta.find(name).is_some() || meta.name_of(id).is_some() || topics.prepared.contains_key(name);
+        if topics.is_closed || is_taken {
+            return Ok(());
+        }
+        let _claim = self.claim(topics, name, Activity::Creating);
+        let topic = Topic::create(&self.context, name.clone(), entry);
+        let topic = topic.inspect_err(|_| drop(self.context.remove_deleted([id])))?;
+        self.topics.lock().prepared.insert(name.clone(), (topic, self.context.clock.uptime()));
+        Ok(())
+    }
+
+    /// Returns the prepared topic for `entry`, if there is one and it is still usable. `name` must be claimed.
+    fn take_prepared(&self, name: &TopicName, entry: &Entry) -> Option<Topic> {
+        let is_it = |(topic, _): &(Topic, Duration)| topic.id() == entry.id;
+        let (topic, _) = self.topics.lock().prepared.extract_if(name..=name, |_, found| is_it(found)).next()?.1;
+        let replication = self.context.replication.get()?;
+        // A shard may have moved to or from this node since its partitions were opened.
+        let is_current = |partition: &Arc<Partition>| {
+            let log = partition.log();
+            replication.replica(partition.name(), log.partition_key()).is_remote == log.remote().is_some()
+        };
+        let are_current = (0..topic.partition_count()).all(|at| topic.partition(at).is_ok_and(is_current));
+        (are_current && topic.config() == entry.config).then_some(topic)
+    }
+
+    /// Returns the names of the topics that were prepared at least `age` ago, and whose creation has not been applied.
+    #[cfg(feature = "network")]
+    pub(crate) fn prepared_before(&self, age: Duration) -> Vec<TopicName> {
+        let (topics, now) = (self.topics.lock(), self.context.clock.uptime());
+        let old = topics.prepared.iter().filter(|(_, (_, since))| now.saturating_sub(*since) >= age);
+        old.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Removes the partitions of the prepared topic `name`, if there is one.
+    #[cfg(feature = "network")]
+    pub(crate) fn discard_prepared(&self, name: &TopicName) {
+        let mut topics = self.lock_unclaimed(name);
+        let Some((topic, _)) = topics.prepared.remove(name) else { return };
+        let (_claim, id) = (self.claim(topics, name, Activity::Deleting), topic.id());
+        drop(topic);
+        // Failures are retried at the next topic deletion.
+        let _ = self.context.remove_deleted([id]);
     }
 
     /// Applies a command that the cluster has committed, such as creating a topic or deleting records. Applying a
@@ -423,6 +479,7 @@ impl Registry {
             let mut topics = self.topics.lock();
             topics.is_closed = true;
             self.released.wait_while(&mut topics, |topics| !topics.claimed.is_empty());
+            topics.prepared.clear();
             std::mem::take(&mut topics.open)
         };
         let partitions: Vec<_> = open.values().flat_map(Topic::begin_close).collect();

@@ -9,7 +9,8 @@ use tokio::time::timeout;
 
 use crate::broker::group::remote::member_messages::CoordinatorError;
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::PartitionKey;
+use crate::broker::partition::replication::{ControlCommand, PartitionKey};
+use crate::broker::topic::metadata::Entry;
 use crate::cluster::node::Node;
 use crate::cluster::node::identity::Identity;
 use crate::cluster::protocol::node::{
@@ -67,6 +68,11 @@ impl Node {
             }
             Request::Fetch { place, from, until, .. } => encode(&blocking(|| self.fetch(place, from, until))),
             Request::Refetch { place, from, until } => encode(&blocking(|| self.refetch(place, from, until))),
+            Request::PrepareTopic(item) => {
+                // After a failure, the partitions are created when the item is applied.
+                let _ = self.run_blocking(|| self.prepare_topic(&item)).await;
+                encode(&())
+            }
             Request::Probe(_) => encode(&self.greeting()),
             Request::Bootstrap { charter, initial_members } => encode(&self.accept_bootstrap(charter, initial_members)),
             Request::Join { name, address, attempt } => encode(&self.admit_node(name, address, attempt).await),
@@ -161,6 +167,16 @@ impl Node {
         let logs = partitions.iter().map(|partition| partition.log()).filter(|log| log.end() > 0);
         let offsets = logs.map(|log| (raw(log.partition_key()), log.start()..log.end()));
         Some(ShardInfo { leader: shard_info.leader.filter(|_| is_in_touch), offsets: offsets.collect(), ..shard_info })
+    }
+
+    fn prepare_topic(&self, item: &Item) -> Result<()> {
+        match item.change()? {
+            Some(ControlCommand::Create { name, id, config }) if !name.is_internal() && !self.rafts().is_empty() => {
+                config.check().and_then(|()| config.check_for_cluster())?;
+                self.registry().prepare(&name, Entry { id, config })
+            }
+            _ => Ok(()),
+        }
     }
 
     fn accept_bootstrap(&self, bootstrap: BootstrapConfig, founders: Vec<(String, String)>) -> Result<(), Fault> {

@@ -380,6 +380,8 @@ impl Node {
     /// Returns the error of a partition whose write or fsync has failed. A background fsync fails outside any Raft entry, so
     /// the replica would not notice before the next append.
     fn failed_partition(&self) -> Option<Error> {
+        // This runs several times per second, so look at the partitions only after a failure.
+        self.registry.context().alerts.has_fenced().then_some(())?;
         self.registry.context().maintenance.open_partitions().iter().find_map(|partition| {
             let fence = partition.log().failure().filter(|fence| matches!(fence, LogFailure::Failed { .. }))?;
             Some(fence.error(partition.name()))

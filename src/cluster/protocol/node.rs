@@ -141,6 +141,9 @@ pub(crate) enum Request {
     /// Asks whether a replica would vote for a candidate whose log ends at this entry. Response:
     /// `Result<PreVoteResponse, Fault>`. Older releases cannot decode the request, and respond with `Fault::Refused`.
     PreVote(Replica, Option<LogId>),
+    /// Asks a node to create the partitions for an `Item::Create` that is about to be proposed. Response: `()`, which
+    /// the caller only waits for. Older releases refuse the request, and create the partitions when they apply the item.
+    PrepareTopic(Item),
 }
 
 impl Request {
@@ -148,6 +151,7 @@ impl Request {
     /// CLIENT-1).
     pub(crate) fn is_allowed_for_clients(&self) -> bool {
         matches!(self, Self::Client(_) | Self::OpenSession { .. } | Self::Heartbeat { .. } | Self::CloseSession(_))
+            || matches!(self, Self::PrepareTopic(_))
     }
 }
 

@@ -350,7 +350,10 @@ impl ShardState {
                 places.iter().filter_map(|at| open.get(at).cloned()).collect()
             };
             // This may fsync, so do it without the lock.
-            partitions.iter().for_each(|partition| partition.expect_appends());
+            let _ = self.registry.context().parallel.for_each(&partitions, |partition| {
+                partition.expect_appends();
+                Ok(())
+            });
         });
         Ok(())
     }

@@ -106,6 +106,10 @@ async fn maintenance_loop(node: &Node) -> Result<Infallible> {
         }
         blocking(|| node.groups().unload_if_term_changed());
         blocking(|| node.sessions().expire());
+        // By now the proposal of such a topic has failed, or this node lags so far that it holds up no send.
+        for name in node.registry().prepared_before(node.config().request_timeout.saturating_mul(2)) {
+            blocking(|| node.registry().discard_prepared(&name));
+        }
         node.update_router();
         for shard in node.shard_ids() {
             node.proposals().queue(shard).set_majority(node.has_quorum(shard));
