@@ -1,7 +1,7 @@
 //! Classifies a log's appends, which decides how they are written and how much of the file is prepared ahead of them.
 
 use crate::common::types::Timestamp;
-use crate::storage::segment::writer::{SegmentWriter, WritePattern};
+use crate::storage::segment::writer::WritePattern;
 
 /// The number of bytes appended without a blocking fsync after which the workload counts as streaming.
 const STREAM_BYTES: u64 = 1 << 20;
@@ -15,12 +15,16 @@ const AHEAD_MS: u64 = 16;
 const AHEAD_MIN: u64 = 256 << 10;
 const AHEAD_MAX: u64 = 4 << 20;
 
-/// The average bytes per fsync below which blocks are written with zeros in advance. The zeros double the data that is
-/// written, and save each fsync a journal commit of about three blocks.
-const ZEROS_BELOW: u64 = 12 << 10;
-/// The limits on the bytes that are written with zeros in advance. A producer's fsync may have to wait for them.
+/// The bytes per [`AHEAD_MS`] from which a log is busy, and the bytes that it must have appended in total.
+const BUSY_RATE: u64 = 32 << 10;
+const BUSY_TOTAL: u64 = 96 << 10;
+
+/// The average bytes per fsync below which blocks are written with zeros in advance. For larger fsyncs, writing
+/// everything twice costs about as much time as it saves.
+const ZEROS_BELOW: u64 = 32 << 10;
+/// The limits on the bytes that are written with zeros in advance. One fsync of a producer writes up to half of them.
 const ZEROS_MIN: u64 = 32 << 10;
-const ZEROS_MAX: u64 = 1 << 20;
+const ZEROS_MAX: u64 = 512 << 10;
 
 /// The recent history of one log's appends.
 #[derive(Debug)]
@@ -61,16 +65,21 @@ impl Workload {
         if self.bytes_since > STREAM_BYTES { WritePattern::Stream } else { WritePattern::Synced }
     }
 
-    /// Returns how many bytes after the end of `current` should be prepared for more appends of this pattern.
+    /// Returns whether the log has kept up a stream of about 2 MB/s or more.
+    pub(super) fn is_busy(&self) -> bool {
+        self.bytes_since > STREAM_BYTES && self.rate >= BUSY_RATE && self.bytes_total >= BUSY_TOTAL
+    }
+
+    /// Returns how many bytes to prefault ahead of streaming appends.
     #[inline]
-    pub(super) fn ahead(&self, pattern: WritePattern, current: &SegmentWriter) -> u64 {
-        let (ahead, min) = match pattern {
-            WritePattern::Stream => (AHEAD_MAX.min(self.rate.max(self.bytes_total - self.period.1)), AHEAD_MIN),
-            WritePattern::Synced => {
-                let pays = current.segment().bytes_per_sync().is_some_and(|bytes| bytes < ZEROS_BELOW);
-                (if pays { ZEROS_MAX.min(self.bytes_total) } else { 0 }, ZEROS_MIN)
-            }
-        };
-        if ahead < min { 0 } else { ahead }
+    pub(super) fn pages_ahead(&self) -> u64 {
+        let ahead = AHEAD_MAX.min(self.rate.max(self.bytes_total - self.period.1));
+        if ahead < AHEAD_MIN { 0 } else { ahead }
+    }
+
+    /// Returns how many zeros to write ahead of synced appends, if the average fsync covers `bytes_per_sync` bytes.
+    pub(super) fn zeros_ahead(&self, bytes_per_sync: Option<u64>) -> u64 {
+        let pays = bytes_per_sync.is_some_and(|bytes| bytes < ZEROS_BELOW) && self.bytes_total >= ZEROS_MIN;
+        if pays { ZEROS_MAX.min(self.bytes_total) } else { 0 }
     }
 }

@@ -17,7 +17,7 @@ use crate::platform::fs::File;
 use crate::storage::frame;
 use crate::storage::scanner::FrameScanner;
 use crate::storage::segment::header::Header;
-use crate::storage::segment::writer::{SegmentWriter, allocation_end};
+use crate::storage::segment::writer::{SegmentWriter, WritePattern, allocation_end};
 use crate::storage::segment::{FIRST_FRAME, Span};
 
 /// The number of appended bytes that triggers a background fsync, regardless of the acks setting. This bounds the stall
@@ -122,8 +122,13 @@ impl LogWriter {
         if let Err(error) = current.append(bytes, span, pace) {
             return Err(write_failed(log, current, bytes.len(), error));
         }
-        if current.wants_pages(pace, bytes.len(), self.workload.ahead(pace, current)) {
-            log.prepare_soon();
+        match pace {
+            WritePattern::Stream if current.wants_pages(bytes.len(), self.workload.pages_ahead()) => log.prepare_soon(),
+            // A deterministic simulation has no use for the zeros, and would only have more operations to explore.
+            WritePattern::Synced if log.spec.fs.allows_threads() => {
+                current.write_zeros(self.workload.zeros_ahead(current.segment().bytes_per_sync()));
+            }
+            _ => {}
         }
         self.begun.get_or_insert(now);
         self.end = span.end_offset;
@@ -211,7 +216,12 @@ impl LogWriter {
             self.roll(len)?;
         }
         let current = self.current.as_mut().expect("`roll` creates an active segment");
-        reserve(&self.log, current, len)
+        current.clear_residue().map_err(|e| self.log.space_error("zero", current.segment().path(), e, len as u64))?;
+        let Some(needed) = current.range_to_reserve(len) else { return Ok(()) };
+        // A store through the map costs a fraction of a `pwrite`, so a busy log does not wait for its allocation to
+        // double that far.
+        let least = if self.workload.is_busy() { current.store_unit() } else { 0 };
+        allocate(&self.log, current, needed, least)
     }
 
     /// Seals the active segment and starts a new one that fits a batch of `len` bytes. No record is fsynced here, and a
@@ -253,6 +263,8 @@ impl LogWriter {
         };
         let file = match spare.open(&cache).and_then(write_header) {
             Ok(file) => file,
+            // The file has vanished while it waited. The next attempt creates another.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(failed(error)),
             Err(error) => {
                 log.segments.return_to_pool(spare);
                 return Err(failed(error));
@@ -338,16 +350,11 @@ fn reserve_seal(log: &Log, current: &mut SegmentWriter) -> Result<()> {
     reserved.map_err(|e| log.space_error("allocate blocks for", current.segment().path(), e, frame::HEAD_LEN))
 }
 
-#[inline]
-fn reserve(log: &Log, current: &mut SegmentWriter, len: usize) -> Result<()> {
-    current.clear_residue().map_err(|e| log.space_error("zero", current.segment().path(), e, len as u64))?;
-    current.range_to_reserve(len).map_or(Ok(()), |needed| allocate(log, current, needed))
-}
-
-/// Allocates the `needed` bytes of the active segment, and more for later appends if there is space to spare.
+/// Allocates the `needed` bytes of the active segment. If there is space to spare, allocates more for later appends: at
+/// least up to byte `least`.
 #[cold]
-fn allocate(log: &Log, current: &mut SegmentWriter, needed: Range<u64>) -> Result<()> {
-    let wanted = allocation_end(needed.end).min(current.segment().header().bytes);
+fn allocate(log: &Log, current: &mut SegmentWriter, needed: Range<u64>, least: u64) -> Result<()> {
+    let wanted = allocation_end(needed.end).max(least).min(current.segment().header().bytes);
     let more = needed.start..log.affordable(needed, wanted);
     let bytes = more.end - more.start;
     let _taken = log.check_space(bytes)?;

@@ -1,5 +1,7 @@
 //! What a partition costs: file descriptors, memory maps, disk space and resident memory.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use headwater::fs::simulated::{Allocation, Fault, FaultKind, OpKind};
@@ -253,6 +255,29 @@ fn only_a_log_that_fills_segments_quickly_preallocates_them() {
     // One thread prepares all logs, in order.
     wait_until("the busy log has its files", || spares(&busy) == 2);
     assert_eq!((segments(&fs, &slow).len(), spares(&slow)), (2, 0));
+}
+
+#[test]
+fn zeros_are_written_only_ahead_of_small_fsyncs() {
+    let pages_of_zeros = |len: usize| {
+        let fs = Simulated::memory();
+        let broker = open_on(&fs);
+        let topic = broker.topic("t").segment_bytes(4 << 20).create().expect("a topic");
+        let writes = Arc::new(AtomicU64::new(0));
+        let counted = Arc::clone(&writes);
+        fs.on_operation(move |_, operation| {
+            let is_segment = operation.path.extension().is_some_and(|extension| extension == "log");
+            counted.fetch_add(u64::from(is_segment && operation.kind == OpKind::WriteAt), Ordering::SeqCst);
+        });
+        let (mut producer, value) = (topic.producer().expect("a producer"), "x".repeat(len));
+        (0..20).for_each(|_| _ = producer.send(Record::new(&value)).expect("synced"));
+        assert!(values(&topic) == vec![value; 20]);
+        // One write for the header, and up to two for each record: the simulator counts the empty rewrite of each fsync.
+        writes.load(Ordering::SeqCst).saturating_sub(41)
+    };
+    assert_eq!([pages_of_zeros(100), pages_of_zeros(40_000)], [0, 0], "an idle log, and large fsyncs");
+    let pages = pages_of_zeros(8192);
+    assert!((20..=80).contains(&pages), "{pages} pages of zeros for 40 pages of records");
 }
 
 /// Tests of the operating system's limits, which apply to a whole process.

@@ -61,10 +61,8 @@ pub(crate) struct SegmentFile {
     synced: Mutex<Synced>,
     /// The moving average of the bytes that one fsync covers, or 0 before the first.
     bytes_per_sync: AtomicU64,
-    /// The byte position up to which [`make_ready`](Self::make_ready) should prepare the file.
+    /// The byte position up to which [`make_ready`](Self::make_ready) should prefault pages.
     pub(super) wanted: AtomicU64,
-    /// Whether [`make_ready`](Self::make_ready) should write zeros, as opposed to prefaulting pages.
-    pub(super) wants_zeros: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -126,7 +124,6 @@ impl SegmentFile {
             synced: Mutex::default(),
             bytes_per_sync: AtomicU64::new(0),
             wanted: AtomicU64::new(0),
-            wants_zeros: AtomicBool::new(false),
         }
     }
 
@@ -330,7 +327,10 @@ impl SegmentFile {
         let (current, stand_in) = {
             let mapping = self.mapping.lock();
             let stand_in = mapping.stand_in.as_ref().filter(|(_, since)| *since <= synced.end);
-            (mapping.current.upgrade(), stand_in.and_then(|(raw, _)| raw.upgrade()))
+            (
+                mapping.current.upgrade(),
+                stand_in.and_then(|(raw, _)| raw.upgrade()).filter(|raw| raw.len() as u64 >= written),
+            )
         };
         current.iter().for_each(|segment| segment.release_behind());
         let open = writable.file.get_if_open();
@@ -378,30 +378,18 @@ impl SegmentFile {
         self.synced.lock().end = self.written();
     }
 
-    /// Prepares the part of the file that the appender will reach next. Errors are ignored; the appender reports them.
-    ///
-    /// For streaming appends, this prefaults the pages, because a page fault costs as much as ten small appends. For
-    /// small appends between fsyncs, it writes the blocks in advance. A block that was never written forces each fsync
-    /// to commit the file system journal, which adds about 50% to its cost.
+    /// Prefaults the pages that a stream of appends will reach next, because a page fault costs as much as ten small
+    /// appends.
     pub(crate) fn make_ready(&self) {
-        let (Some(segment), Some(writable)) = (self.mapping.lock().current.upgrade(), &self.writable) else { return };
-        // Relaxed, here and below: these values are only hints, and a single thread runs this method.
+        let Some(segment) = self.mapping.lock().current.upgrade() else { return };
+        // Relaxed, here and below: these positions are only hints, and a single thread runs this method.
         let wanted = self.wanted.load(Ordering::Relaxed).min(segment.map.len()) / PAGE * PAGE;
         let start = segment.populated.load(Ordering::Relaxed).max(segment.committed()).next_multiple_of(PAGE);
-        if start >= wanted {
-            return;
+        if start < wanted {
+            segment.map.populate(start..wanted);
+            // Relaxed: only this thread uses `populated`.
+            segment.populated.store(wanted, Ordering::Relaxed);
         }
-        segment.map.populate(start..wanted);
-        // Relaxed: a hint.
-        if self.wants_zeros.load(Ordering::Relaxed) {
-            // The pages stay dirty in the page cache. For a mapped page, the fsync would have to write-protect it, which
-            // interrupts every other core.
-            segment.map.release(start..wanted);
-            // A separate open file, so that this fsync does not consume a write error that the producers must get.
-            let _ = writable.cache.fs().open(&self.path).and_then(|file| file.sync_data());
-        }
-        // Relaxed: only this thread uses `populated`.
-        segment.populated.store(wanted, Ordering::Relaxed);
     }
 
     /// Closes the file, unmaps the pages and writes the index of a sealed and fsynced segment. Errors are ignored,

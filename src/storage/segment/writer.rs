@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::common::types::Offset;
 use crate::platform::fs::File;
-use crate::platform::fs::cache::FileCache;
+use crate::platform::fs::cache::{Descriptor, FileCache};
 use crate::platform::fs::fork::Process;
 use crate::platform::sync::Ordering;
 use crate::storage::file_name::FileName;
@@ -55,8 +55,8 @@ pub(crate) struct SegmentWriter {
     /// The number of bytes at the start of the segment file that have allocated disk blocks. A write through the memory
     /// map below this position cannot hit a full disk.
     allocated: u64,
-    /// The byte position up to which prefaulting has been requested.
-    wanted: u64,
+    /// The byte position up to which prefaulting has been requested, or zeros have been written.
+    prepared: u64,
     /// The byte position before which no new attempt is made to map the segment.
     unmapped_until: u64,
     /// Whether recovery could not clear the stale bytes after the last frame, so that the segment accepts no more
@@ -118,7 +118,7 @@ impl SegmentWriter {
             residue_end: None,
             position,
             allocated,
-            wanted: 0,
+            prepared: 0,
             unmapped_until: 0,
             is_frozen: false,
         }
@@ -139,28 +139,48 @@ impl SegmentWriter {
         self.allocated
     }
 
-    /// Returns whether a background thread should [prepare](SegmentFile::make_ready) the next `ahead` bytes of the
+    /// Returns whether a background thread should [prefault](SegmentFile::make_ready) the next `ahead` bytes of the
     /// segment after a batch of `len` bytes, and if so, records that request. Returns `true` about once every `ahead` / 2
     /// bytes.
     #[inline]
-    pub(crate) fn wants_pages(&mut self, pace: WritePattern, len: usize, ahead: u64) -> bool {
-        if ahead == 0 || self.position + ahead / 2 < self.wanted || self.wanted == self.allocated {
+    pub(crate) fn wants_pages(&mut self, len: usize, ahead: u64) -> bool {
+        // A large batch is written with `pwrite`, which allocates its own pages. Zeroing them in advance on another
+        // thread took up to a third of the total CPU time, which network clients need.
+        if self.is_prepared(ahead) || len >= WRITE_FROM || !self.can_store(self.position) {
             return false;
         }
-        let is_useful = match pace {
-            // A large batch is written with `pwrite`, which allocates its own pages. Zeroing them in advance on another
-            // thread took up to a third of the total CPU time, which network clients need.
-            WritePattern::Stream => len < WRITE_FROM && self.can_store(self.position),
-            WritePattern::Synced => self.store_unit.is_some(),
-        };
-        if is_useful {
-            self.wanted = (self.position + ahead).min(self.allocated);
-            // Relaxed: a hint.
-            self.segment.wants_zeros.store(pace == WritePattern::Synced, Ordering::Relaxed);
-            // Relaxed: a hint.
-            self.segment.wanted.store(self.wanted, Ordering::Relaxed);
+        self.prepared = (self.position + ahead).min(self.allocated);
+        // Relaxed: a hint.
+        self.segment.wanted.store(self.prepared, Ordering::Relaxed);
+        true
+    }
+
+    /// Writes zeros to the next `ahead` bytes of the segment, about once every `ahead` / 2 bytes. The fsync of a block
+    /// that was never written has to update the file system's metadata too, which doubles the time of a small fsync.
+    /// Errors are ignored, because the appends will report them.
+    pub(crate) fn write_zeros(&mut self, ahead: u64) {
+        // A copy-on-write file system would not reuse the blocks.
+        if self.is_prepared(ahead) || self.store_unit.is_none() {
+            return;
         }
-        is_useful
+        let start = self.prepared.max(self.position).next_multiple_of(PAGE);
+        self.prepared = self.prepared.max((self.position + ahead).min(self.allocated));
+        let Ok(Descriptor { file, .. }) = self.segment.descriptor() else { return };
+        // One page at a time. A large write or a fault in the map creates a large folio, and each later small write
+        // would dirty all of it.
+        let _ = (start / PAGE..self.prepared.div_ceil(PAGE))
+            .map(|page| page * PAGE..self.allocated.min((page + 1) * PAGE))
+            .try_for_each(|page| file.write_at(&[0; PAGE as usize][..(page.end - page.start) as usize], page.start));
+    }
+
+    #[inline]
+    fn is_prepared(&self, ahead: u64) -> bool {
+        ahead == 0 || self.position + ahead / 2 < self.prepared || self.prepared == self.allocated
+    }
+
+    /// Returns the allocation from which small batches can be stored through the map, or 0 if that does not depend on it.
+    pub(crate) fn store_unit(&self) -> u64 {
+        self.store_unit.unwrap_or(0)
     }
 
     /// Returns whether a batch of `len` bytes fits into the segment. Always `false` if recovery could not clear the
