@@ -108,10 +108,11 @@ impl<'a> FrameScanner<'a> {
                 break; // the file is shorter than its header says
             }
             // The unused part of a segment is usually a large run of zeros. Skip it instead of searching word by word.
-            let is_blank = position.is_multiple_of(PAGE) && rest.get(..PAGE as usize).is_some_and(is_zeros);
+            let page_end = (position + 1).next_multiple_of(PAGE);
+            let is_blank = rest.get(..(page_end - position) as usize).is_some_and(is_zeros);
             position += frame::ALIGN;
             if is_blank {
-                let Some(data) = first_data(self.file, position..self.header.bytes)? else { break };
+                let Some(data) = first_data(self.file, page_end..self.header.bytes)? else { break };
                 position = data.next_multiple_of(frame::ALIGN);
             }
         }
@@ -129,7 +130,8 @@ impl<'a> FrameScanner<'a> {
         if have.contains(&position) && end <= have.end {
             return Ok(());
         }
-        let wanted = len.max(self.piece).min(self.header.bytes - position);
+        // End at a page boundary. Reading into a hole makes the kernel's readahead fill the page cache with zeros.
+        let wanted = len.max(self.piece - position % PAGE).min(self.header.bytes - position);
         self.piece = Self::PIECE_MAX.min(8 * self.piece);
         match wanted as usize {
             // Not `resize`: in an unoptimised build it writes byte by byte, which dominates the crash tests.
@@ -192,7 +194,7 @@ fn for_each_data_page(
         if buffer.len() < 256 << 10 {
             buffer = vec![0; (PAGE as usize).max(8 * buffer.len())];
         }
-        let wanted = (end - position).min(buffer.len() as u64) as usize;
+        let wanted = (end - position).min(buffer.len() as u64 - position % PAGE) as usize;
         let read = file.read_at(&mut buffer[..wanted], position)?;
         if read == 0 {
             break;
