@@ -89,8 +89,9 @@ pub struct TopicConfig {
 ///
 /// The broker's housekeeping applies the limits [periodically](crate::BrokerBuilder::housekeeping_interval) to every
 /// topic, whether or not the application has opened it. It also applies them to a partition with a size or record limit
-/// whenever a segment rolls, and to all open partitions before a send is rejected for lack of space. Records that are not yet durable are not deleted. A reader of deleted
-/// records keeps the batch that it holds, and then gets [`Error::OffsetOutOfRange`] with the new log start.
+/// whenever a segment rolls, and to all open partitions before a send is rejected for lack of space. Records that are not
+/// yet durable are not deleted. A reader of deleted records keeps the batch that it holds, and then gets
+/// [`Error::OffsetOutOfRange`] with the new log start.
 ///
 /// ## Age, timestamps and clocks
 /// Age compares a segment's latest timestamp, which a producer may have chosen, with the broker's clock. Two kinds of
