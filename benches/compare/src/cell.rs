@@ -20,8 +20,8 @@ use crate::queue;
 pub(crate) enum Cell {
     /// Workloads A and B: producers append for `run_ms`, or until they have appended `bytes_max` bytes.
     Append { level: Level, record_bytes: usize, producers: usize, batch: usize, run_ms: u64, bytes_max: u64 },
-    /// First step of workloads C and D: writes `records` records, then kills the process with SIGKILL.
-    Fill { record_bytes: usize, records: u64 },
+    /// First step of workloads C and D: writes `records` records, `batch` per call, then kills the process with SIGKILL.
+    Fill { record_bytes: usize, records: u64, batch: usize },
     /// Second step of workloads C and D: opens the log that `Fill` left, appends one record and reads everything.
     Reopen { record_bytes: usize, records: u64 },
     /// Workload E: one consumer follows one producer that appends `per_second` records per second.
@@ -48,9 +48,6 @@ pub(crate) const P999: &str = "p99.9_s";
 
 /// Time that producers and workers run before the measurement starts.
 pub(crate) const WARM_UP: Duration = Duration::from_millis(100);
-/// Records per append call while filling a log. The batch is large enough for a peer that fsyncs every call, and stays
-/// below commitlog's message limit of 1,000,000 B.
-const FILL_BATCH: usize = 500;
 /// Time after the producer's scheduled end at which a following consumer gives up.
 const TAIL_PATIENCE: Duration = Duration::from_secs(30);
 
@@ -64,8 +61,9 @@ pub(crate) fn run<P: Peer>(peer: &P, cell: &Cell, dir: &Path) -> Result<Figures>
             let work = Work { level, record_bytes, batch, run: Duration::from_millis(run_ms), quota };
             append(&log, producers, &work)
         }
-        Cell::Fill { record_bytes, records } => {
-            fill(&peer.open(dir, Level::Appended, Calls::Batch)?, record_bytes, records)
+        Cell::Fill { record_bytes, records, batch } => {
+            let calls = if batch == 1 { Calls::Single } else { Calls::Batch };
+            fill(&peer.open(dir, Level::Appended, calls)?, record_bytes, records, batch)
         }
         Cell::Reopen { record_bytes, records } => reopen(peer, dir, record_bytes, records),
         Cell::Tail { record_bytes, per_second, run_ms } => {
@@ -171,11 +169,15 @@ fn pump<P: Producer>(producer: &mut P, source: &mut Source, work: &Work, run: Du
     producer.finish()
 }
 
-fn fill<L: Log>(log: &L, record_bytes: usize, records: u64) -> Result<Figures> {
+fn fill<L: Log>(log: &L, record_bytes: usize, records: u64, batch: usize) -> Result<Figures> {
     let mut producer = log.producer()?;
     let mut source = Source::new(0, record_bytes);
     while source.taken() < records {
-        producer.send_batch(source.batch(FILL_BATCH))?;
+        if batch == 1 {
+            producer.send(source.record())?;
+        } else {
+            producer.send_batch(source.batch(batch))?;
+        }
     }
     producer.finish()?;
     log.settle()?;
@@ -192,17 +194,12 @@ fn reopen<P: Peer>(peer: &P, dir: &Path, record_bytes: usize, records: u64) -> R
     log.settle()?;
     let ready = opening.elapsed();
 
-    let mut expected = Source::expected(0, record_bytes, filled(records));
+    let mut expected = Source::expected(0, record_bytes, records);
     expected.merge(Source::expected(1, record_bytes, 1));
     let reading = Instant::now();
     check_contents(&log, expected)?;
     let rate = expected.records as f64 / reading.elapsed().as_secs_f64();
     Ok(vec![(READY, ready.as_secs_f64()), (RATE, rate)])
-}
-
-/// Returns the number of records that `Fill` really writes, which is rounded up to a whole batch.
-fn filled(records: u64) -> u64 {
-    records.next_multiple_of(FILL_BATCH as u64)
 }
 
 fn tail<L: Log>(log: &L, record_bytes: usize, per_second: u64, run: Duration) -> Result<Figures> {
@@ -258,7 +255,7 @@ impl fmt::Display for Cell {
             Cell::Append { level, record_bytes, producers, batch, run_ms, bytes_max } => {
                 write!(f, "append {level} {record_bytes} {producers} {batch} {run_ms} {bytes_max}")
             }
-            Cell::Fill { record_bytes, records } => write!(f, "fill {record_bytes} {records}"),
+            Cell::Fill { record_bytes, records, batch } => write!(f, "fill {record_bytes} {records} {batch}"),
             Cell::Reopen { record_bytes, records } => write!(f, "reopen {record_bytes} {records}"),
             Cell::Tail { record_bytes, per_second, run_ms } => write!(f, "tail {record_bytes} {per_second} {run_ms}"),
             Cell::Memory(cell) => write!(f, "memory {cell}"),
@@ -281,8 +278,8 @@ impl FromStr for Cell {
                 run_ms: run_ms.parse()?,
                 bytes_max: bytes_max.parse()?,
             },
-            ["fill", record_bytes, records] => {
-                Cell::Fill { record_bytes: record_bytes.parse()?, records: records.parse()? }
+            ["fill", record_bytes, records, batch] => {
+                Cell::Fill { record_bytes: record_bytes.parse()?, records: records.parse()?, batch: batch.parse()? }
             }
             ["reopen", record_bytes, records] => {
                 Cell::Reopen { record_bytes: record_bytes.parse()?, records: records.parse()? }
@@ -417,7 +414,7 @@ mod tests {
                 run_ms: 500,
                 bytes_max: 1 << 32,
             },
-            Cell::Fill { record_bytes: 1024, records: 7 },
+            Cell::Fill { record_bytes: 1024, records: 7, batch: 1 },
             Cell::Reopen { record_bytes: 1024, records: 7 },
             Cell::Tail { record_bytes: 100, per_second: 20_000, run_ms: 500 },
             Cell::Memory(memory::Cell::Stream(Stream {

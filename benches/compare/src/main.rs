@@ -26,9 +26,10 @@ use crate::plan::{Scale, Task};
 use crate::run::Runner;
 
 const USAGE: &str =
-    "usage: headwater-compare [--quick] [--only A,B,…] [--rows TEXT] [--peers NAME,…] [--rounds N] [--dir DIR]
+    "usage: headwater-compare [--quick] [--headline] [--only A,B,…] [--rows TEXT] [--peers NAME,…] [--rounds N] [--dir DIR]
 
   --quick     Use short runs, which are less accurate
+  --headline  Run only what the headline ratios of the logs need
   --only      Workloads to run (default: all). A to E are logs, F to N channels and rings in
               memory, O work queues
   --rows      Run only the tables whose title contains TEXT, ignoring case
@@ -59,6 +60,8 @@ fn main() -> ExitCode {
 struct Options {
     scale: Scale,
     workloads: BTreeSet<char>,
+    /// Whether to run only the tasks that yield a headline ratio.
+    is_headline: bool,
     /// Lower-case text that a table's title must contain. Empty selects all tables.
     rows: String,
     /// Names of the peers to run. Empty selects all peers.
@@ -75,6 +78,7 @@ impl Options {
         let mut options = Options {
             scale: Scale::FULL,
             workloads: plan::WORKLOADS.chars().collect(),
+            is_headline: false,
             rows: String::new(),
             peers: Vec::new(),
             rounds: ROUNDS,
@@ -85,6 +89,7 @@ impl Options {
             let mut value = || words.next().ok_or_else(|| format!("{word} needs a value\n\n{USAGE}"));
             match word.as_str() {
                 "--quick" => options.scale = Scale::QUICK,
+                "--headline" => options.is_headline = true,
                 "--only" => options.workloads = parse_workloads(&value()?)?,
                 "--rows" => options.rows = value()?.to_lowercase(),
                 "--peers" => options.peers = value()?.split(',').map(str::to_owned).collect(),
@@ -99,6 +104,10 @@ impl Options {
         }
         if options.rounds == 0 {
             return Err("--rounds must be at least 1".into());
+        }
+        if options.is_headline && options.peers.is_empty() {
+            let peers = options.tasks().into_iter().filter_map(|task| Some(task.headline()?.1));
+            options.peers = peers.chain([contender::HEADWATER]).map(str::to_owned).collect();
         }
         Ok(Some(options))
     }
@@ -127,6 +136,7 @@ impl Options {
     fn tasks(&self) -> Vec<Task> {
         let mut tasks = plan::tasks(&self.scale, &self.workloads);
         tasks.retain(|task| task.title.to_lowercase().contains(&self.rows));
+        tasks.retain(|task| !self.is_headline || task.headline().is_some());
         tasks
     }
 
@@ -157,6 +167,7 @@ impl Options {
             out.flush()?;
             done.push((task, outcomes));
         }
+        write!(out, "{}", report::headlines(&done, contenders))?;
         write!(out, "{}{}", report::summary(&done, contenders), report::notes(&done, contenders))?;
         Ok(())
     }

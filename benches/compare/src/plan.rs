@@ -15,6 +15,20 @@ pub(crate) struct Task {
     pub(crate) columns: Vec<Column>,
 }
 
+impl Task {
+    /// Returns the name of the work and the peer to compare with, if this task yields a headline ratio.
+    pub(crate) fn headline(&self) -> Option<(&'static str, &'static str)> {
+        match self.cells.first()? {
+            Cell::Append { level: Level::Appended, record_bytes: SMALL, producers: 1, batch: 1, .. } => {
+                Some(("single appends", "khata-rs"))
+            }
+            Cell::Fill { record_bytes: SMALL, batch: 1, .. } => Some(("replay of single sends", "rewal")),
+            Cell::Fill { record_bytes: SMALL, .. } => Some(("replay", "rewal")),
+            _ => None,
+        }
+    }
+}
+
 /// The kind of contender that a task applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Topic {
@@ -80,6 +94,9 @@ const TAIL_PER_SECOND: u64 = 20_000;
 const SMALL: usize = 100;
 const LARGE: usize = 1024;
 const BATCH: usize = 100;
+/// Records per append call while filling a log in batches. The batch is large enough for a peer that fsyncs every call,
+/// and stays below commitlog's message limit of 1,000,000 B.
+const FILL_BATCH: usize = 500;
 
 /// Returns the tasks that have at least one column in the `wanted` workloads.
 pub(crate) fn tasks(scale: &Scale, wanted: &BTreeSet<char>) -> Vec<Task> {
@@ -94,18 +111,17 @@ pub(crate) fn tasks(scale: &Scale, wanted: &BTreeSet<char>) -> Vec<Task> {
     for (producers, batch) in [(1, 1), (4, 1), (16, 1), (1, BATCH)] {
         tasks.push(append(scale, Level::Synced, Shape { record_bytes: SMALL, producers, batch }));
     }
-    for record_bytes in [LARGE, SMALL] {
-        let records = scale.fill_bytes / record_bytes as u64;
-        let title = format!("{} MiB in records of {}", scale.fill_bytes >> 20, bytes(record_bytes));
-        tasks.push(Task {
-            topic: Topic::Log,
-            title: format!("C, D · {title}"),
-            cells: vec![Cell::Fill { record_bytes, records }, Cell::Reopen { record_bytes, records }],
-            columns: vec![
-                Column { workload: 'C', title: "C: read back, records/s", figure: RATE, unit: Unit::Rate },
-                Column { workload: 'D', title: "D: ready after SIGKILL", figure: READY, unit: Unit::Time },
-            ],
-        });
+    for (record_bytes, batch) in [(LARGE, FILL_BATCH), (SMALL, FILL_BATCH), (SMALL, 1)] {
+        let records = (scale.fill_bytes / record_bytes as u64).next_multiple_of(batch as u64);
+        let size = format!("{} MiB in records of {}", scale.fill_bytes >> 20, bytes(record_bytes));
+        let read = Column { workload: 'C', title: "C: read back, records/s", figure: RATE, unit: Unit::Rate };
+        let ready = Column { workload: 'D', title: "D: ready after SIGKILL", figure: READY, unit: Unit::Time };
+        let (title, columns) = match batch {
+            1 => (format!("C · {size}, appended one by one"), vec![read]),
+            _ => (format!("C, D · {size}"), vec![read, ready]),
+        };
+        let cells = vec![Cell::Fill { record_bytes, records, batch }, Cell::Reopen { record_bytes, records }];
+        tasks.push(Task { topic: Topic::Log, title, cells, columns });
     }
     tasks.push(Task {
         topic: Topic::Log,

@@ -3,6 +3,7 @@
 use std::fmt::Write;
 use std::path::Path;
 
+use crate::cell::RATE;
 use crate::contender::{Contender, Fit, HEADWATER, Label};
 use crate::machine;
 use crate::memory;
@@ -148,6 +149,26 @@ pub(crate) fn summary(done: &[(Task, Vec<Outcome>)], contenders: &[Box<dyn Conte
     )
 }
 
+/// Formats the headline ratios among the tasks and peers that were run.
+pub(crate) fn headlines(done: &[(Task, Vec<Outcome>)], contenders: &[Box<dyn Contender>]) -> String {
+    let mut lines = String::new();
+    for (task, outcomes) in done {
+        let Some((work, peer)) = task.headline() else { continue };
+        let rows = rows(task, contenders, outcomes);
+        let outcome = |name| rows.iter().find(|row| row.label.name == name).map(|row| row.outcome);
+        if let Some(ratio) = outcome(HEADWATER).zip(outcome(peer)).and_then(|(own, peer)| own.ratio(peer, RATE)) {
+            let [median, min, max] = [ratio.median, ratio.min, ratio.max].map(show_ratio);
+            let _ = writeln!(lines, "| {work} ÷ {peer} | **{median}** ({min}–{max}) |");
+        }
+    }
+    if lines.is_empty() {
+        return lines;
+    }
+    format!(
+        "\n## Logs: headline ratios\n\nRecords of 100 B, divided round by round.\n\n| work | × |\n|---|--:|\n{lines}"
+    )
+}
+
 /// Returns the fastest row for which `is_wanted` is true. Rows that lost values are excluded.
 fn best(rows: &[Row<'_>], column: &Column, is_wanted: impl Fn(&Row<'_>) -> bool) -> Option<(&'static str, Spread)> {
     rows.iter()
@@ -248,7 +269,7 @@ mod tests {
     #[test]
     fn best_excludes_peers_that_lost_values() {
         let outcome = |rate: f64, lost: f64| {
-            let figure = |value| Spread { median: value, min: value, max: value };
+            let figure = |value| vec![value];
             Outcome::Measured(BTreeMap::from([(RATE.to_owned(), figure(rate)), (LOST.to_owned(), figure(lost))]))
         };
         let outcomes = [("slow", outcome(1.0, 0.0)), ("fast", outcome(2.0, 0.0)), ("lossy", outcome(9.0, 0.01))];

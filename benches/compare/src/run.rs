@@ -23,14 +23,24 @@ pub(crate) enum Outcome {
     /// The contender did not run the task. Its `Fit` gives the reason.
     NotRun,
     Failed(String),
-    /// The median, minimum and maximum of each measurement over all rounds, by name.
-    Measured(BTreeMap<String, Spread>),
+    /// The value of each measurement in each round, by name.
+    Measured(BTreeMap<String, Vec<f64>>),
 }
 
 impl Outcome {
     pub(crate) fn figure(&self, name: &str) -> Option<Spread> {
+        self.rounds(name).map(|rounds| Spread::of(rounds.to_vec()))
+    }
+
+    /// Divides this outcome's measurement by `other`'s, round by round.
+    pub(crate) fn ratio(&self, other: &Outcome, name: &str) -> Option<Spread> {
+        let rounds = self.rounds(name)?.iter().zip(other.rounds(name)?);
+        Some(Spread::of(rounds.map(|(own, other)| own / other).collect()))
+    }
+
+    fn rounds(&self, name: &str) -> Option<&[f64]> {
         match self {
-            Outcome::Measured(figures) => figures.get(name).copied(),
+            Outcome::Measured(figures) => figures.get(name).map(Vec::as_slice),
             Outcome::NotRun | Outcome::Failed(_) => None,
         }
     }
@@ -91,9 +101,7 @@ impl Runner {
             .map(|((fit, figures), failure)| match failure {
                 _ if !fit.is_run() => Outcome::NotRun,
                 Some(failure) => Outcome::Failed(failure),
-                None => {
-                    Outcome::Measured(figures.into_iter().map(|(name, values)| (name, Spread::of(values))).collect())
-                }
+                None => Outcome::Measured(figures),
             })
             .collect()
     }
@@ -203,12 +211,19 @@ impl Drop for Scratch {
 
 #[cfg(test)]
 mod tests {
-    use super::{Spread, parse_figures};
+    use super::{Outcome, Spread, parse_figures};
 
     #[test]
     fn parse_figures_ignores_other_output_lines() {
         let figures = parse_figures("[walrus] new\nfigure rate 12.5\nblock 7 sealed\n").expect("one figure");
         assert_eq!(figures, [("rate".to_owned(), 12.5)]);
+    }
+
+    #[test]
+    fn ratio_pairs_the_values_of_each_round() {
+        let outcome = |rounds: [f64; 3]| Outcome::Measured([("rate".to_owned(), rounds.to_vec())].into());
+        let ratio = outcome([2.0, 9.0, 4.0]).ratio(&outcome([2.0, 3.0, 1.0]), "rate").expect("both were measured");
+        assert_eq!((ratio.min, ratio.median, ratio.max), (1.0, 3.0, 4.0));
     }
 
     #[test]

@@ -57,7 +57,9 @@ fn has_place(task: &Task, card: &Card) -> bool {
 /// Returns the reason why the peer cannot run the task, if there is one.
 fn excuse(task: &Task, card: &Card) -> Option<&'static str> {
     match (task.cells.first()?, &card.synced) {
-        (Cell::Append { level: Level::Appended, .. }, _) if card.appended.is_none() => Some("every append is synced"),
+        (Cell::Append { level: Level::Appended, .. } | Cell::Fill { batch: 1, .. }, _) if card.appended.is_none() => {
+            Some("every append is synced")
+        }
         (Cell::Append { level: Level::Synced, .. }, Synced::Never(why)) => Some(why),
         (Cell::Tail { .. }, _) if !card.follows => Some("cannot read a growing log"),
         _ => None,
