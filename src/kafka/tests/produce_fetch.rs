@@ -48,6 +48,7 @@ use crate::kafka::protocol::messages::produce::{
 use crate::kafka::protocol::messages::producers::InitProducerIdRequest;
 use crate::kafka::protocol::wire::{Message, Writer};
 use crate::log::cursor::Committed;
+use crate::log::writer::EncodedBatch;
 use crate::net::security::auth_state::AuthState;
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
@@ -594,6 +595,27 @@ fn fetch_waits_for_min_bytes_without_duplicates() {
     let answer = waiting(&broker, some, &[&|| send(0, "b"), &|| send(1, "c"), &|| send(0, "d")]);
     let batches: Vec<_> = answer.responses[0].partitions.iter().map(|one| one.records.iter().count()).collect();
     assert_eq!(batches, [2, 1]);
+}
+
+#[test]
+fn wide_fetch_is_woken_by_any_partition_and_reads_only_near_it() {
+    let broker = Broker::in_memory().expect("opens");
+    let topic = broker.topic("t").partitions(300).create().expect("created");
+    let send = |partition| {
+        topic.producer().expect("a producer").send(Record::new("a").partition(partition)).map(drop).expect("sent");
+    };
+    // Nothing notifies the fetch of this append, so it could be found only by reading every partition again.
+    let append_silently = || {
+        let appending = EncodedBatch { bytes: &mut batch(&["a"]), count: 1, max_timestamp: Timestamp(1000) };
+        topic.partition(150).expect("there").append(appending).expect("appended");
+        send(0);
+    };
+    let all: Vec<_> = (0..300).map(|partition| (partition, 0)).collect();
+    let request = FetchRequest { min_bytes: 250, ..fetch_from("t", &all) };
+    let answer = waiting(&broker, request, &[&|| send(299), &append_silently, &|| send(299), &|| send(127)]);
+    let with_records = answer.responses[0].partitions.iter().filter(|one| !one.records.is_empty());
+    let ends: Vec<_> = with_records.map(|one| (one.partition_index, one.high_watermark)).collect();
+    assert_eq!(ends, [(0, 1), (127, 1), (299, 2)]);
 }
 
 #[test]

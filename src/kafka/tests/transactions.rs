@@ -419,7 +419,7 @@ fn transaction_stays_open_after_crash_shortens_log() {
         builder.open().expect("opens")
     };
     let first = open(&machine);
-    first.topic("t").create().expect("created");
+    let id = first.topic("t").create().expect("created").id();
     let session = RequestContext::for_test(&first);
     for _ in 0..3 {
         let records = batch_by(ProducerStamp::NONE, &["not on the disk"]);
@@ -432,8 +432,19 @@ fn transaction_stays_open_after_crash_shortens_log() {
     let mut loader = Loader::begin(&session);
     assert_eq!(loader.add(&session), 0);
 
-    let second = open(&machine.crash(0));
+    let machine = machine.crash(0);
+    let second = open(&machine);
     let session = RequestContext::for_test(&second);
+    // While the partition cannot be opened, neither its end nor the transaction's pending offsets are known.
+    machine.on_operation(move |machine, operation| {
+        if operation.path.to_string_lossy().contains(&format!("{id}-0")) {
+            machine.fail(Fault::once(FaultKind::Emfile).only(operation.kind));
+        }
+    });
+    let request = OffsetFetchRequest { group_id: "g".into(), require_stable: true, ..Default::default() };
+    assert_eq!(run(offset_fetch(&session, request, 7)).expect("an answer").error_code, error_code::NOT_COORDINATOR);
+    machine.on_operation(|_, _| {});
+    machine.heal();
     assert_eq!(read(&session, ALL), [""; 0], "the cut took nothing");
     assert_eq!(loader.send(&session, &["no"]), 0, "it goes on");
     assert_eq!(read(&session, COMMITTED), [""; 0], "it is not committed yet");
