@@ -33,7 +33,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
 use crate::kafka::cluster_view::{ClusterView, FIRST_SHARD, NODE_ID, Node};
 use crate::kafka::context::connection_state::ConnectionState;
-use crate::kafka::context::server_state::{Names, ServerState, cluster_id};
+use crate::kafka::context::server_state::{ServerState, cluster_id};
 use crate::kafka::context::settings::{Limits, ListenerSettings};
 use crate::kafka::leader_view::Leaders;
 use crate::net::security::auth_state::AuthState;
@@ -118,14 +118,8 @@ impl RequestContext {
     /// # Errors
     /// [`Error::UnknownTopic`].
     pub(crate) fn name_of(&self, id: TopicId) -> Result<TopicName> {
-        let version = self.registry().version();
-        let mut names = self.served.names.lock();
-        // Rebuild the cache only when the registry has changed, not on every miss: a request may have many unknown IDs.
-        if names.version != Some(version) {
-            let by_id = self.registry().names_with_ids().into_iter().map(|(name, id)| (id, name)).collect();
-            *names = Names { version: Some(version), by_id };
-        }
-        names.by_id.get(&id).cloned().ok_or_else(|| Error::UnknownTopic { topic: id.to_string() })
+        let name = self.registry().context().meta.name_of(id);
+        name.ok_or_else(|| Error::UnknownTopic { topic: id.to_string() })
     }
 
     /// Returns the request's `client.id`, which is empty if the client sent none.

@@ -1,7 +1,6 @@
 //! The state that all listeners of a broker share.
 
 use std::any::Any;
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
@@ -10,11 +9,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use crate::broker::Broker;
 use crate::broker::extensions::Extensions;
-use crate::common::types::{TopicId, TopicName};
 use crate::kafka::cluster_view::{ClusterView, Membership};
 use crate::kafka::context::executor::Executor;
 use crate::kafka::leader_view::Leaders;
-use crate::platform::sync::plain::Mutex;
 use crate::platform::time::ClockObserver;
 use crate::ring::Notify;
 
@@ -26,7 +23,6 @@ pub(crate) struct ServerState {
     /// The cluster ID that a standalone broker reports.
     pub(super) cluster_id: String,
     pub(super) host: Box<dyn Executor>,
-    pub(super) names: Mutex<Names>,
     extensions: Extensions,
     pub(super) moves: Arc<Moves>,
     pub(crate) leaders: Leaders,
@@ -42,13 +38,6 @@ impl ClockObserver for Moves {
     }
 }
 
-/// Cache of topic names by topic ID. It is valid until the broker's topic registry changes.
-#[derive(Default)]
-pub(super) struct Names {
-    pub(super) version: Option<u64>,
-    pub(super) by_id: HashMap<TopicId, TopicName>,
-}
-
 impl ServerState {
     /// Creates the state that a broker's listeners share. It holds a [detached](Broker::detached) broker handle, so the
     /// listeners still stop when the application drops its last handle.
@@ -62,9 +51,9 @@ impl ServerState {
         let moves = Arc::new(Moves(Notify::new()));
         let watcher: Weak<Moves> = Arc::downgrade(&moves);
         context.clock.watch(watcher);
-        let (names, extensions) = Default::default();
+        let extensions = Extensions::default();
         let leaders = Leaders::new(nodes.clone());
-        Self { broker, nodes, cluster_id, host, names, extensions, moves, leaders }
+        Self { broker, nodes, cluster_id, host, extensions, moves, leaders }
     }
 
     /// Returns the broker that the listeners serve. Its methods do not check ACLs, so the caller must authorize a
