@@ -433,14 +433,14 @@ fn transaction_stays_open_after_crash_shortens_log() {
     assert_eq!(loader.add(&session), 0);
 
     let machine = machine.crash(0);
-    let second = open(&machine);
-    let session = RequestContext::for_test(&second);
     // While the partition cannot be opened, neither its end nor the transaction's pending offsets are known.
     machine.on_operation(move |machine, operation| {
         if operation.path.to_string_lossy().contains(&format!("{id}-0")) {
             machine.fail(Fault::once(FaultKind::Emfile).only(operation.kind));
         }
     });
+    let second = open(&machine);
+    let session = RequestContext::for_test(&second);
     let request = OffsetFetchRequest { group_id: "g".into(), require_stable: true, ..Default::default() };
     assert_eq!(run(offset_fetch(&session, request, 7)).expect("an answer").error_code, error_code::NOT_COORDINATOR);
     machine.on_operation(|_, _| {});
