@@ -166,9 +166,10 @@ impl BrokerBuilder {
     /// In a cluster, the node that receives a send enforces the budget. Replicas of a topic that is retained until
     /// consumed may exceed their budget for batches that are already committed. Give all nodes the same budget.
     ///
-    /// The budget counts allocated blocks, not file lengths. That includes preallocated segments, about two for each
-    /// partition that is being written. To measure usage, the broker stats every file when it opens and in each
-    /// housekeeping pass, which takes a few microseconds per file.
+    /// The budget counts allocated blocks, not file lengths. That includes preallocated segments, up to two for a
+    /// partition that fills segments quickly. The shared write-ahead log comes on top, and takes at most a sixteenth of
+    /// the budget. To measure usage, the broker stats every file when it opens and in each housekeeping pass, which
+    /// takes a few microseconds per file.
     ///
     /// ```
     /// use headwater::{Broker, Record, Retention, fs::Simulated};

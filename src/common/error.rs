@@ -178,7 +178,7 @@ pub enum Error {
     Fenced {
         /// The partition that rejects appends.
         partition: TopicPartition,
-        /// The flushed offset: all records before it are known to be on disk.
+        /// The durable offset: all records before it are known to be on disk.
         durable_end: Offset,
         /// The I/O error that made the partition fail.
         source: Arc<io::Error>,

@@ -35,7 +35,7 @@ pub struct PartitionMetrics {
     pub log_start: u64,
     /// The log end offset: the offset after the last record.
     pub log_end: u64,
-    /// The flushed offset: the offset after the last fsynced record.
+    /// The durable offset: the offset after the last fsynced record.
     pub durable_end: u64,
 }
 

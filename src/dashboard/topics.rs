@@ -114,7 +114,7 @@ struct Partition {
     partition: PartitionId,
     start: Offset,
     end: Offset,
-    /// The flushed offset: all earlier records have been synced to disk.
+    /// The durable offset: all earlier records have been synced to disk.
     durable_end: Offset,
     bytes: u64,
     segments: u64,
