@@ -113,6 +113,17 @@ impl Progress {
     }
 }
 
+/// The records of a batch to locate.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Wanted {
+    /// The offset of the first record.
+    pub(crate) from: Offset,
+    /// The maximum number of records.
+    pub(crate) max: usize,
+    /// The position of the batch in the buffer to which the locations refer.
+    pub(crate) shift: usize,
+}
+
 /// Iterator over the records of one batch.
 #[derive(Clone, Debug)]
 pub(crate) struct Records<'a> {
@@ -324,7 +335,6 @@ mod tests {
         ATTRIBUTES_AT, BASE_OFFSET_AT, BASE_TIMESTAMP_AT, BATCH_LENGTH_AT, CRC_AT, LAST_OFFSET_DELTA_AT,
         LEADER_EPOCH_AT, MAGIC_AT, MAX_TIMESTAMP_AT, RECORDS_COUNT_AT, patch, put_field,
     };
-    use crate::batch::locate::Wanted;
     use crate::common::record::Record;
     use proptest::collection::vec;
     use proptest::prelude::*;

@@ -5,7 +5,7 @@
 //! fast path reports no errors: it leaves every other record, valid or not, to the general decoder in `decode.rs`.
 
 use crate::batch::BatchError;
-use crate::batch::decode::{BatchView, Progress, are_headers_valid};
+use crate::batch::decode::{BatchView, Progress, Wanted, are_headers_valid};
 use crate::batch::header::{Compression, TimestampType};
 use crate::batch::varint::unzigzag;
 use crate::common::record::RecordView;
@@ -50,17 +50,6 @@ impl RecordLocation {
             headers: get(self.value.end, self.end).unwrap_or_default(),
         }
     }
-}
-
-/// The records of a batch to locate.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Wanted {
-    /// The offset of the first record.
-    pub(crate) from: Offset,
-    /// The maximum number of records.
-    pub(crate) max: usize,
-    /// The position of the batch in the buffer to which the locations refer.
-    pub(crate) shift: usize,
 }
 
 impl BatchView<'_> {

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::batch::decode::Progress;
+use crate::batch::decode::{Progress, Wanted};
 use crate::batch::header::BatchHeader;
-use crate::batch::locate::{RecordLocation, Wanted};
+use crate::batch::locate::RecordLocation;
 use crate::broker::auth::quota::{Meter, QuotaManager, QuotaType};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;

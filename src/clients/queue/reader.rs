@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::batch::decode::Progress;
-use crate::batch::locate::{RecordLocation, Wanted};
+use crate::batch::decode::{Progress, Wanted};
+use crate::batch::locate::RecordLocation;
 use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
 use crate::common::error::{Error, Result};
