@@ -10,7 +10,7 @@ use crate::common::types::{Offset, TopicPartition};
 /// The reason why a log permanently rejects writes.
 #[derive(Clone, Debug)]
 pub(crate) enum LogFailure {
-    /// A write or fsync failed. Holds the first error and the flushed offset at that time.
+    /// A write or fsync failed. Holds the first error and the durable offset at that time.
     Failed { durable_end: Offset, source: Arc<io::Error> },
     /// The topic was deleted.
     Deleted,

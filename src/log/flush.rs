@@ -385,7 +385,9 @@ impl Flush {
         }
         segments.iter().for_each(|segment| segment.rewrite_on_next_sync());
         sync(log, segments, has_new_name)?;
-        segments.iter().try_for_each(|segment| sync_retry::verify(&*segment.map()?, self.flushed()))
+        // Retention may have deleted a segment, or a larger one may have replaced it.
+        let mut open = segments.iter().filter(|segment| !segment.is_closed());
+        open.try_for_each(|segment| sync_retry::verify(&*segment.map()?, self.flushed()))
     }
 
     /// Handles a failed fsync of `segments`: marks the log as failed unless the error is retriable. `has_new_name`

@@ -562,8 +562,11 @@ impl Log {
         self.segments.ahead_ms()
     }
 
+    /// Returns whether readers skip corrupt records. Those of a failed log are not skipped while the shared log has
+    /// records that the segments may lack, because reopening restores them.
     fn skips_corruption(&self) -> bool {
-        self.spec.on_damage != OnCorruption::Refuse
+        let awaits_replay = || self.failure().is_some() && self.flush.flushed() < self.flush.durable();
+        self.spec.on_damage != OnCorruption::Refuse && !awaits_replay()
     }
 
     /// Queues the segment that contains `offset` for repair if this log is a replica. Returns the queue entry if the

@@ -257,6 +257,8 @@ impl LogWriter {
         // An empty segment that is too small for the batch has the new one's name, so it is replaced and not sealed. The
         // recovery point may already be in it: the new header must be durable before the rename.
         let replaces = self.segment() == Some(base_offset);
+        // Keep the replaced file open, because a concurrent fsync could not reopen it after the rename.
+        let _replaced = self.current.as_ref().filter(|_| replaces).map(|old| old.segment().descriptor());
         let write_header = |file: Arc<dyn File>| {
             file.write_at(&header.encode(), 0)?;
             if replaces { file.sync_data().map(|()| file) } else { Ok(file) }

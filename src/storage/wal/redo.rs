@@ -76,7 +76,7 @@ impl<'a> Redo<'a> {
         })
     }
 
-    /// Writes the entries to the segment files in `dir`, without an fsync. If a power loss has taken a whole segment
+    /// Writes the entries to the segment files in `dir`, and fsyncs them. If a power loss has taken a whole segment
     /// file, creates it and adds it to the sorted base offsets `bases`.
     ///
     /// # Errors
@@ -91,7 +91,8 @@ impl<'a> Redo<'a> {
                     let start = entry.target.position.max(self.first_position(&header));
                     restore(&*file, &frames[(start - entry.target.position) as usize..], start)?;
                 }
-                Ok(())
+                // Only this descriptor is certain to report an error of these writes.
+                file.sync_data()
             };
             replay().map_err(|e| Error::io("replay the write-ahead log into", &path, e))?;
         }
