@@ -54,6 +54,8 @@ pub mod timers {}
 pub mod performance {}
 
 #[doc = include_str!("format.md")]
+#[doc = ""]
+#[doc = include_str!("format_versions.md")]
 pub mod format {}
 
 #[doc = include_str!("glossary.md")]
