@@ -415,7 +415,11 @@ impl Maintenance {
         let unneeded = Some(log.end()).filter(|end| consumed.max(log.start()) >= *end && log.is_short_of_space());
         let expired = age.and_then(|age| log.end_if_expired(now, age)).or(unneeded);
         let rolled = partition.roll_if_old(now, expired);
-        kept.segments_rolled += u64::from(matches!(rolled, Ok(true)));
+        if matches!(rolled, Ok(true)) {
+            kept.segments_rolled += 1;
+            // A sender that lacks space can delete the sealed segment only once a producer snapshot covers it.
+            let _ = log.before_truncation(log.end());
+        }
         kept.count(log.delete_segments_before_start()?);
         if config.has_retention()
             && partition.decides_on_retention()

@@ -152,7 +152,6 @@ impl Maintenance {
             let _ = (freed.segments > 0).then(|| self.fs.sync_dir(partition.log().dir()));
             Ok(freed)
         };
-        let used_before = self.budget.used();
         self.measure_locked();
         for partition in open.iter().filter(|partition| partition.log().settings().config().has_retention()) {
             let (log, check) = (partition.log(), retention_check(partition, now));
@@ -169,11 +168,13 @@ impl Maintenance {
         // Below the limit, the disk is what is full, and the budget must not delete records early.
         if let Some(limit) = self.budget.limit().filter(|limit| self.budget.used().saturating_add(needed) > *limit)
             && needed <= limit
+            // A topic of lower priority may not have been opened yet.
+            && self.loader.try_lock().is_some_and(|loader| loader.is_none())
         {
             let _ = self.evict(&partitions, now, Budget::mark(limit).min(limit - needed), &mut kept, trim);
         }
         self.unreported_add(Freed { segments: kept.segments_deleted, bytes: kept.bytes_deleted });
-        kept.segments_deleted > 0 || had_preallocated || self.budget.used() < used_before
+        kept.segments_deleted > 0 || had_preallocated
     }
 }
 
