@@ -67,6 +67,7 @@ impl Broker {
             policy: Policy { topics_max: TOPICS_MAX_DEFAULT, on_demand: None },
             guard: AccessControlConfig::default(),
             is_node: false,
+            is_in_memory: false,
         }
     }
 }
@@ -93,6 +94,7 @@ pub struct BrokerBuilder {
     guard: AccessControlConfig,
     /// Whether the broker will run as a cluster node.
     is_node: bool,
+    is_in_memory: bool,
 }
 
 impl BrokerBuilder {
@@ -114,7 +116,7 @@ impl BrokerBuilder {
     /// # }
     /// ```
     pub fn in_memory(self) -> Self {
-        Self { fs: Arc::new(Simulated::memory()), ..self }.data_dir("/memory").min_free_bytes(0)
+        Self { fs: Arc::new(Simulated::memory()), is_in_memory: true, ..self }.data_dir("/memory").min_free_bytes(0)
     }
 
     /// Replaces the real disk with another file system, such as a simulated one that tests can crash.
@@ -342,6 +344,7 @@ impl BrokerBuilder {
             policy,
             guard,
             is_node,
+            is_in_memory,
         } = self;
         let dir = absolute_dir(&*fs, data_dir)?;
         if offsets_retention < 16 * housekeeping_interval {
@@ -407,7 +410,7 @@ impl BrokerBuilder {
             request_memory,
             guard: Arc::new(AccessControl::new(guard)),
             limiter,
-            workers: Workers::with_wal(wal, is_node),
+            workers: Workers::with_wal(wal, !is_node && !is_in_memory),
             linger_timer: Arc::new(partition::linger::linger_timer()),
             closer: Worker::new("headwater-close", |close: Box<dyn FnOnce() + Send>| close()),
             opener: Worker::new("headwater-open", |open: Box<dyn FnOnce() + Send>| open()),

@@ -101,6 +101,8 @@ pub(crate) struct LogSpec {
     pub(crate) remote: Option<Arc<ProxyLog>>,
 }
 
+type FlushWorker = Worker<(Weak<Log>, FlushReason)>;
+
 /// The background threads that all logs of a broker share. Each thread starts with its first job.
 #[derive(Clone, Debug)]
 pub(crate) struct Workers {
@@ -109,12 +111,13 @@ pub(crate) struct Workers {
     /// The thread that maps and unmaps pages for consumers that replay a backlog.
     read_ahead: Arc<Worker<ReadAheadJob>>,
     /// The thread that runs the fsyncs that no caller waits for.
-    pub(crate) flush: Arc<Worker<(Weak<Log>, FlushReason)>>,
+    pub(crate) flush: Arc<FlushWorker>,
     /// The threads that run the fsyncs that are needed at once. Each log always uses the same one.
-    sync: Arc<[Worker<(Weak<Log>, FlushReason)>; SYNC_THREADS]>,
+    sync: Arc<[FlushWorker; SYNC_THREADS]>,
     /// The shared write-ahead log, from which logs are recovered.
     pub(crate) wal: Option<Arc<Wal>>,
-    /// Whether new syncs may use the shared write-ahead log. On a cluster node the Raft log has that job.
+    /// Whether new syncs may use the shared write-ahead log. On a cluster node the Raft log has that job, and in memory
+    /// an fsync costs nothing.
     commits_to_wal: bool,
     /// The thread that fsyncs control files. It is separate from the flush thread, so that a long fsync of a segment
     /// does not delay it.
@@ -146,8 +149,8 @@ impl Workers {
     }
 
     /// Creates the workers of a broker, which has a shared write-ahead log.
-    pub(crate) fn with_wal(wal: Arc<Wal>, is_node: bool) -> Self {
-        Self { wal: Some(wal), commits_to_wal: !is_node, ..Self::new() }
+    pub(crate) fn with_wal(wal: Arc<Wal>, commits_to_wal: bool) -> Self {
+        Self { wal: Some(wal), commits_to_wal, ..Self::new() }
     }
 
     fn wal_for_commits(&self) -> Option<&Wal> {

@@ -37,6 +37,7 @@ struct State {
 impl SyncQueue {
     /// Queues `request`, and returns a channel on which it comes back after its fsync. `threads` has a permit for each
     /// free thread. If the queue needs one and there is none, the request is returned in `Err`.
+    #[expect(clippy::result_large_err, reason = "the error gives the request back")]
     pub(super) fn submit(
         self: &Arc<Self>,
         request: PendingProduce,

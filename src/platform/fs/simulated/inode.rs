@@ -101,6 +101,12 @@ impl Content {
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, "the length of a mapped file cannot change"));
         }
         let words = usize::try_from(len.div_ceil(WORD_BYTES)).map_err(|_| io::ErrorKind::OutOfMemory)?;
+        if len > self.len && self.live.as_ref().is_some_and(|live| live.len() >= words) {
+            self.len = len;
+            return Ok(());
+        }
+        // A file that grows in small steps gets spare words, all zero, so that it is not copied at every step.
+        let words = if len > self.len { words.max((self.len / WORD_BYTES / 4 * 5) as usize) } else { words };
         let grown: Box<[AtomicU64]> =
             bytemuck::allocation::try_zeroed_slice_box(words).map_err(|()| io::ErrorKind::OutOfMemory)?;
         let kept = len.min(self.len);

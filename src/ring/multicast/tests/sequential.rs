@@ -564,7 +564,7 @@ fn batches_of_every_length_wrap_around_at_every_slot() {
         for length in (0..32).flat_map(|_| (1..=32).chain([1])) {
             let sent: Vec<i32> = (next..next + length).collect();
             next += length;
-            assert_eq!(send(&mut writer, sent.clone()), []);
+            assert_eq!(send(&mut writer, sent.clone()), [0; 0]);
             assert_eq!(reader.ready(1), Some(Ok(())));
             let mut seen = Vec::new();
             reader.visit(u64::MAX, |value| seen.push(*value));
@@ -578,7 +578,7 @@ fn member_that_has_scanned_ahead_holds_nothing_and_reads_returned_values_first()
     for layout in LAYOUTS {
         let ring = new_ring(RingConfig { capacity: 16, layout, ..BLOCKING });
         let [mut single, mut other, mut leaving] = [(); 3].map(|()| new_reader(&ring, &of_group("g")));
-        assert_eq!(send(&mut new_writer(&ring), 0..12), []);
+        assert_eq!(send(&mut new_writer(&ring), 0..12), [0; 0]);
         let next = |reader: &mut Reader<i32>| reader.ready(1).map(|_| reader.read(|value| *value));
         assert_eq!([next(&mut single), next(&mut other), next(&mut single)], [0, 1, 2].map(Some));
         assert_eq!((leaving.ready(2), leaving.run_len()), (Some(Ok(())), 2));
@@ -593,7 +593,7 @@ fn member_that_has_scanned_ahead_holds_nothing_and_reads_returned_values_first()
 fn queue_member_that_has_scanned_ahead_prefetches_once_it_is_alone() {
     let ring = new_ring(RingConfig { capacity: 16, drop_policy: DropPolicy::UntilTaken, ..BLOCKING });
     let [mut staying, leaving] = [(); 2].map(|()| new_reader(&ring, &alone()));
-    assert_eq!(send(&mut new_writer(&ring), 0..8), []);
+    assert_eq!(send(&mut new_writer(&ring), 0..8), [0; 0]);
     assert_eq!((staying.ready(1), staying.run_len(), staying.take()), (Some(Ok(())), 1, 0));
     drop(leaving);
     assert_eq!((staying.ready(1), staying.run_len()), (Some(Ok(())), 7));
@@ -604,7 +604,7 @@ fn delay_follows_the_number_of_new_values_and_ends_with_a_backlog() {
     let ring = new_ring(RingConfig { capacity: 1024, layout: Layout::Cursor, ..BLOCKING });
     let (mut writer, mut reader) = (new_writer(&ring), new_reader(&ring, &alone()));
     for (count, delay) in [(1, 1), (20, 20), (200, 32), (256, 0), (1, 1)] {
-        assert_eq!(send(&mut writer, 0..count), []);
+        assert_eq!(send(&mut writer, 0..count), [0; 0]);
         assert_eq!((reader.ready(1), reader.delay()), (Some(Ok(())), delay), "after {count} values");
         assert_eq!(read(&mut reader), oks(0..count));
     }
