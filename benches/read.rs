@@ -12,6 +12,7 @@
 //!   hold it in large folios, which are the cheapest to map.
 //! - In each round a new consumer reads from `Start::Earliest`, and the plain file is mapped anew. Both sides verify every
 //!   checksum and sum all value bytes, as a real consumer would touch them. The benchmark checks the count and the sum.
+#![allow(clippy::print_stdout)]
 
 use std::fs::File;
 use std::io::{BufWriter, Write};

@@ -30,8 +30,8 @@ impl Stalled {
     fn start() -> (Self, Client) {
         let machine = Simulated::memory();
         let broker = open_on(&machine);
-        let topic = broker.topic("t").create().unwrap();
-        let listener = broker.listen("127.0.0.1:0").unwrap();
+        let topic = broker.topic("t").create().expect("a topic");
+        let listener = broker.listen("127.0.0.1:0").expect("a listener");
         let mut client = Client::connect(listener.addr());
         produce(&mut client, 0, ALL);
         assert_eq!(response(&mut client), (0, Ok(0)));
@@ -40,7 +40,7 @@ impl Stalled {
     }
 
     fn wait_for_log_end(&self, end: u64) {
-        wait_until("the requests to be appended", || self.topic.offsets(0).unwrap().end >= end);
+        wait_until("the requests to be appended", || self.topic.offsets(0).expect("the partition exists").end >= end);
         self.gate.wait_until_blocked();
     }
 }
@@ -61,8 +61,11 @@ fn produce(client: &mut Client, sequence: i32, acks: i16) {
 /// Reads a Produce response. Returns its correlation ID, and the base offset or the error code.
 fn response(client: &mut Client) -> (i32, Result<i64, i16>) {
     let (correlation_id, body) = client.receive();
-    let code = i16::from_be_bytes(body[15..17].try_into().unwrap());
-    (correlation_id, if code == 0 { Ok(i64::from_be_bytes(body[17..25].try_into().unwrap())) } else { Err(code) })
+    let code = i16::from_be_bytes(body[15..17].try_into().expect("2 bytes"));
+    (
+        correlation_id,
+        if code == 0 { Ok(i64::from_be_bytes(body[17..25].try_into().expect("8 bytes"))) } else { Err(code) },
+    )
 }
 
 fn expect_acks(client: &mut Client, sequences: impl IntoIterator<Item = i32>) {
@@ -70,9 +73,9 @@ fn expect_acks(client: &mut Client, sequences: impl IntoIterator<Item = i32>) {
 }
 
 fn assert_unanswered(client: &Client) {
-    client.0.set_nonblocking(true).unwrap();
+    client.0.set_nonblocking(true).expect("a socket option");
     assert_eq!(client.0.peek(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
-    client.0.set_nonblocking(false).unwrap();
+    client.0.set_nonblocking(false).expect("a socket option");
 }
 
 #[test]
