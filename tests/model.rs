@@ -268,11 +268,11 @@ fn send_nowait(session: &mut Session, model: &mut Model, random: &mut Random, se
     session.tickets.push_back(PendingSend { ticket, partition, batch: model.holding[partition], index });
 }
 
-/// Waits for the oldest pending send. This sends its batch if the batch is lingering, but no other batch.
+/// Waits for the oldest pending send. If its batch is lingering, this sends all lingering batches of the producer.
 fn wait(session: &mut Session, model: &mut Model, what: &str) {
     let Some(taken) = session.tickets.pop_front() else { return };
     if !model.bases.contains_key(&taken.batch) {
-        model.submit(taken.partition);
+        model.submit_all();
     }
     model.check(taken, what);
 }
