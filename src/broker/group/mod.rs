@@ -210,19 +210,24 @@ impl GroupCoordinator {
     /// # Errors
     /// The error from reading the offsets topic.
     pub(crate) fn read_only_offsets(&self) -> Result<Option<Arc<Offsets>>> {
+        self.read_only_offsets_within(Duration::ZERO)
+    }
+
+    fn read_only_offsets_within(&self, repair_timeout: Duration) -> Result<Option<Arc<Offsets>>> {
         match self.offsets_if_any() {
-            Err(Error::NotCoordinator { .. }) => Offsets::follow(&self.registry).map(|offsets| Some(Arc::new(offsets))),
+            Err(Error::NotCoordinator { .. }) => Ok(Some(Arc::new(Offsets::follow(&self.registry, repair_timeout)?))),
             known => known,
         }
     }
 
     /// Returns where `group` should resume in partitions that have no committed offset, for example because the offset
-    /// expired. Includes only the positions that this broker knows.
+    /// expired. Includes only the positions that this broker knows. If a node's copy of the offsets topic is corrupt,
+    /// waits up to `repair_timeout` for its repair.
     ///
     /// # Errors
     /// The error from reading the offsets topic. A caller that ignored it would take a returning group for a new one.
-    pub(crate) fn resume_points(&self, group: &str) -> Result<ResumePoints> {
-        match self.read_only_offsets() {
+    pub(crate) fn resume_points(&self, group: &str, repair_timeout: Duration) -> Result<ResumePoints> {
+        match self.read_only_offsets_within(repair_timeout) {
             Ok(Some(offsets)) => Ok(offsets.resume_points(group)),
             // There is no offsets topic yet, or this is a cluster client, which has no copy of it.
             Ok(None) | Err(Error::UnknownTopic { .. } | Error::Unsupported { .. }) => Ok(ResumePoints::default()),

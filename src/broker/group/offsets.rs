@@ -100,8 +100,8 @@ impl Offsets {
     ///
     /// # Errors
     /// The errors of [`Changelog::follow`].
-    pub(crate) fn follow(registry: &Registry) -> Result<Self> {
-        Self::read(registry, |each| Changelog::follow(registry, OFFSETS_TOPIC, each))
+    pub(crate) fn follow(registry: &Registry, repair_timeout: Duration) -> Result<Self> {
+        Self::read(registry, |each| Changelog::follow(registry, OFFSETS_TOPIC, repair_timeout, each))
     }
 
     fn read(

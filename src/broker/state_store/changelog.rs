@@ -163,7 +163,7 @@ impl Changelog {
         name: &str,
         each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
-        Self::load(registry, Self::ensure_topic(registry, name)?, true, each)
+        Self::load(registry, Self::ensure_topic(registry, name)?, true, REPAIR_WAIT, each)
     }
 
     /// Opens the changelog topic, creating it if it does not exist.
@@ -183,16 +183,20 @@ impl Changelog {
     /// Opens the changelog as a follower and replays the records that this node has. A follower can write only with
     /// [`append_at`](Self::append_at).
     ///
+    /// `repair_timeout` is how long to wait for the repair of corrupt records. A caller in an async task passes zero, and
+    /// retries later.
+    ///
     /// # Errors
     /// The errors of [`open`](Self::open), and [`Error::UnknownTopic`] if the topic does not exist.
     pub(crate) fn follow(
         registry: &Registry,
         name: &str,
+        repair_timeout: Duration,
         each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
         registry.context().check_not_cluster_client()?;
         let topic = registry.topic(&TopicName::new(name)?, OpenMode::Open, &TopicConfig::default())?;
-        Self::load(registry, topic, false, each)
+        Self::load(registry, topic, false, repair_timeout, each)
     }
 
     /// Opens a changelog on `topic` and calls `each` with every key and value. `is_writer` selects whether this node
@@ -201,13 +205,12 @@ impl Changelog {
         registry: &Registry,
         topic: Topic,
         is_writer: bool,
+        repair_timeout: Duration,
         mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
         let partition = Arc::clone(topic.partition(0)?);
         // Fence earlier writers before reading, so that the replay misses none of their records.
         let claim = (is_writer && partition.is_replicated()).then(|| WriterFence::new(&partition)).transpose()?;
-        // A follower does not wait for repair: it may run in an async task, and it retries later.
-        let repair_timeout = if is_writer { REPAIR_WAIT } else { Duration::ZERO };
         let (records, end) = read(partition.log(), partition.log().start(), repair_timeout, &mut each)?;
         let role = match claim {
             Some(claim) => Role::Writer(claim),
@@ -504,7 +507,7 @@ impl Drop for Rewriting<'_> {
 }
 
 /// How long the writer of a changelog waits for corrupt data in its log to be repaired.
-const REPAIR_WAIT: Duration = Duration::from_secs(30);
+pub(crate) const REPAIR_WAIT: Duration = Duration::from_secs(30);
 
 /// Calls `each` for every record from offset `from`, and returns the record count and the end offset. On a replica,
 /// waits up to `repair_timeout` for corrupt data to be repaired.

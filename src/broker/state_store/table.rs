@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError, Replay};
 use crate::broker::topic::registry::Registry;
@@ -178,7 +179,7 @@ impl<T: Table> StateStore<T> {
                 changelog
             }
             None if !Changelog::exists(&self.registry, T::TOPIC) => return Ok(()),
-            none => none.insert(Arc::new(Changelog::follow(&self.registry, T::TOPIC, each)?)),
+            none => none.insert(Arc::new(Changelog::follow(&self.registry, T::TOPIC, Duration::ZERO, each)?)),
         };
         if caught_up == Replay::Full {
             let held = self.table.entries();

@@ -545,8 +545,8 @@ impl Consumer {
                 (None, Start::Offset(offset)) if log.check_offset(offset).is_err() => offset,
                 (None, _) => {
                     let begin = || {
-                        let resume = match resume_points.get_or_init(|| joined.groups.resume_points(&joined.spec.name))
-                        {
+                        let read = || joined.groups.resume_points(&joined.spec.name, Duration::ZERO);
+                        let resume = match resume_points.get_or_init(read) {
                             Ok(points) => points.of(place),
                             // Starting at the end could skip records that a returning group has not read.
                             Err(error) if self.start == Start::Latest => return Err(error.clone()),

@@ -27,7 +27,7 @@ fn group_does_not_start_at_the_end_while_its_earlier_positions_are_unreadable() 
     for kind in [OpKind::Open, OpKind::OpenRead] {
         fs.fail(Fault::forever(FaultKind::Eio).only(kind));
     }
-    assert!(matches!(unreadable.all_groups().resume_points("g"), Err(Error::Io { .. })));
+    assert!(matches!(unreadable.all_groups().resume_points("g", Duration::ZERO), Err(Error::Io { .. })));
 
     let broker = Broker::in_memory().expect("a broker");
     let (topic, mut consumer) = consume(&broker);

@@ -9,6 +9,7 @@ use crate::broker::Broker;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::Commit;
+use crate::broker::state_store::changelog::REPAIR_WAIT;
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue::backoff::Backoff;
 use crate::clients::queue::dead_letter::DeadLetters;
@@ -291,7 +292,7 @@ impl QueueBuilder {
         let committed = membership.committed().into_iter();
         let committed: BTreeMap<_, _> =
             committed.map(|(place, offset, metadata)| (place, (offset, metadata))).collect();
-        let resume_points = LazyCell::new(|| self.broker.all_groups().resume_points(&self.name));
+        let resume_points = LazyCell::new(|| self.broker.all_groups().resume_points(&self.name, REPAIR_WAIT));
         let mut taken_over = Vec::new();
         let mut lines = Vec::new();
         for topic in &sources {

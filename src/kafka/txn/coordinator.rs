@@ -303,7 +303,7 @@ impl TransactionCoordinator {
     /// Loads a read-only copy of the transaction state, on a node that is not the coordinator.
     fn follow(registry: &Registry) -> Result<Arc<Self>> {
         let mut table = Table::default();
-        let changelog = Changelog::follow(registry, TOPIC, |key, value| {
+        let changelog = Changelog::follow(registry, TOPIC, Duration::ZERO, |key, value| {
             table.apply(TxnRecord::decode(key, value)?);
             Ok(())
         })?;
