@@ -161,6 +161,8 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     control.recovery_point = past_dropped(&control, &bases, ended);
     let is_replayed = ended != ShutdownKind::New && !seeded_bug!("wal_not_replayed");
     let redo = Redo::after(if is_replayed { site.wal_entries } else { &[] }, control.recovery_point);
+    // Entries after the recorded end of a closed log show that the control file is an outdated version.
+    let ended = if ended == ShutdownKind::Closed && redo.end_offset() > 0 { ShutdownKind::MachineDied } else { ended };
     if ended != ShutdownKind::ProcessDied {
         redo.apply(fs, dir, &mut bases)?;
     }

@@ -210,6 +210,34 @@ fn compaction_resumes_after_kill_without_new_append() {
     assert!(values(&topic).len() < 20);
 }
 
+#[test]
+fn gap_before_entries_of_the_shared_log_is_reported_despite_a_clean_control_file() {
+    let fs = simulated_fs();
+    let broker = open_on(&fs);
+    let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).create().expect("a topic");
+    let first = Record::new("v").partition(0);
+    topic.producer().expect("a producer").send(first).expect("sent");
+    let paths = files(&fs, &topic, "");
+    drop(topic);
+    close(broker);
+    let outdated: Vec<_> = paths.iter().map(|path| fs.read_file(path).expect("the file exists")).collect();
+
+    let broker = open_on(&fs);
+    let mut producer = broker.topic("t").open().expect("the topic").producer().expect("a producer");
+    // Offset 1 is fsynced in its segment, and offset 2 in the shared log.
+    producer.send(Record::new("v").partition(0)).expect("sent");
+    producer.send_batch(&[Record::new("v").partition(0), Record::new("v").partition(1)]).expect("sent");
+    let after = fs.kill();
+    for (path, bytes) in paths.iter().zip(outdated) {
+        after.corrupt(path, |now| *now = bytes).expect("the file exists");
+    }
+
+    let topic = open_on(&after).topic("t").open().expect("the topic");
+    let report = topic.recovery().next().expect("a partition");
+    let saved: Vec<_> = report.quarantined.iter().map(|tail| tail.offsets.clone()).collect();
+    assert_eq!((report.end_offset, saved), (1, vec![Some(2..3)]));
+}
+
 /// Exchanges the content of two files.
 fn swap(fs: &Simulated, one: &Path, other: &Path) {
     let mut bytes = fs.read_file(one).expect("the file exists");
