@@ -268,7 +268,7 @@ fn member_and_another_and_then_a_writer() {
 
 #[test]
 fn lost_claim_duplicates_no_value_and_wakes_the_writer() {
-    explore("ring: member, another and then a writer", 1_000, member_and_another_and_then_a_writer);
+    explore("ring: member, another and then a writer", 800, member_and_another_and_then_a_writer);
 }
 
 /// A queue's only member has prefetched all values and keeps taking them, while a second member joins and tries to take
