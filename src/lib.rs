@@ -446,6 +446,7 @@ pub(crate) mod kafka;
 pub(crate) mod server;
 #[cfg(feature = "network")]
 pub(crate) mod cluster;
+pub mod connect;
 #[cfg(feature = "dashboard")]
 pub(crate) mod dashboard;
 pub mod docs;
@@ -482,7 +483,7 @@ pub use net::security::tls::{ClientAuth, Tls};
 // Used by the CLI. Not a stable API.
 pub use clients::inspect;
 pub use common::{codec, config};
-#[cfg(feature = "cli")]
+#[cfg(feature = "kafka")]
 #[doc(hidden)]
 pub use kafka::client;
 pub use platform::{fs, time};

@@ -60,7 +60,7 @@ pub(crate) fn deflate(_plain: &[u8], codec: Compression) -> Result<Vec<u8>, Batc
 }
 
 #[cfg(feature = "compression")]
-mod codecs {
+pub(crate) mod codecs {
     use std::io::{self, Read, Write};
 
     use crate::batch::BatchError;
@@ -103,7 +103,7 @@ mod codecs {
     }
 
     /// Compresses the records of an uncompressed batch, in the framing that Kafka's Java client writes and reads.
-    pub(super) fn deflate(plain: &[u8], codec: Compression) -> io::Result<Vec<u8>> {
+    pub(crate) fn deflate(plain: &[u8], codec: Compression) -> io::Result<Vec<u8>> {
         let (head, records) = plain.split_at(HEADER_LEN);
         let mut out = head.to_vec();
         match codec {

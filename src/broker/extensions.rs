@@ -4,9 +4,13 @@ use std::any::Any;
 use std::sync::Arc;
 
 use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Deadline;
 
 /// A background service that stops with the broker.
 pub(crate) trait BrokerService: Any + Send + Sync {
+    /// Lets the service finish its work while the broker is still open, and blocks until then or until `deadline`.
+    /// Called before a blocking close.
+    fn drain(&self, _deadline: Deadline) {}
     /// Signals the service to stop. Called when the broker starts to close, and when its last clone is dropped. It must
     /// not block.
     fn end(&self);

@@ -10,6 +10,7 @@ pub(crate) mod extensions;
 pub(crate) mod listener_stats;
 pub(crate) mod cluster_hooks;
 mod handle;
+pub(crate) mod pipeline_status;
 mod shutdown;
 mod loader;
 mod builder;

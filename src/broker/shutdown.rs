@@ -11,9 +11,14 @@ use crate::platform::sync::Ordering;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
+/// The longest time that a close gives pipelines to commit and stop.
+const DRAIN_MAX: Duration = Duration::from_secs(10);
+
 impl Broker {
     /// Closes the broker and every handle created from it, blocking for at most `timeout`. Producers' pending batches
     /// are appended and all partitions are fsynced, so the next open needs no recovery.
+    ///
+    /// [Pipelines](crate::connect) first get half of `timeout`, and at most 10 s, to commit and stop.
     ///
     /// As soon as closing starts, every send and poll fails with [`Error::Closed`]. A timeout or disk failure loses no
     /// acknowledged record: the effect is that of the process exiting at that point.
@@ -24,8 +29,10 @@ impl Broker {
     /// - [`Error::Denied`] if this handle's principal lacks `Alter` on the cluster. The broker then stays open.
     pub fn close(self, timeout: Duration) -> Result<()> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
+        let (deadline, drained_by) = (Deadline::after(timeout), Deadline::after((timeout / 2).min(DRAIN_MAX)));
+        self.services.services().iter().for_each(|service| service.drain(drained_by));
         let closing = self.begin_close();
-        let closed = closing.done.wait(Deadline::after(timeout), || closing.outcome.get().cloned());
+        let closed = closing.done.wait(deadline, || closing.outcome.get().cloned());
         closed.unwrap_or_else(|| {
             let way_out = "acknowledged records are safe, and closing continues in the background";
             Err(Error::Timeout { what: "closing the broker", after: timeout, way_out })
@@ -33,7 +40,7 @@ impl Broker {
     }
 
     /// Async variant of [`close`](Self::close). It has no timeout, so use your runtime's. If the future is dropped,
-    /// closing continues in the background.
+    /// closing continues in the background. It does not wait for pipelines to commit.
     ///
     /// # Errors
     /// Returns the errors of [`close`](Self::close), except for the timeout.

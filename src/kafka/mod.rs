@@ -16,5 +16,5 @@ pub mod fault;
 #[cfg(test)]
 mod tests;
 pub(crate) mod framing;
-#[cfg(feature = "cli")]
+#[cfg(feature = "kafka")]
 pub mod client;

@@ -140,6 +140,33 @@ pub enum Alert {
         /// The byte position of the first corrupt data in the file.
         position: u64,
     },
+    /// A [pipeline](crate::connect) has stopped because of an error that the operator must correct.
+    PipelineFailed {
+        /// The pipeline's name.
+        pipeline: String,
+        /// What failed, and what to do.
+        reason: String,
+    },
+    /// A pipeline cannot make progress and keeps trying. This is raised once per outage.
+    PipelineRetrying {
+        /// The pipeline's name.
+        pipeline: String,
+        /// The first error of the outage.
+        reason: String,
+    },
+    /// A pipeline that was retrying has made progress.
+    PipelineRecovered {
+        /// The pipeline's name.
+        pipeline: String,
+    },
+    /// Another system keeps more data for a source than the pipeline's threshold, and may run out of space. For
+    /// PostgreSQL this is the WAL of the replication slot.
+    SourceRetainsData {
+        /// The pipeline's name.
+        pipeline: String,
+        /// The amount of data, in bytes.
+        bytes: u64,
+    },
 }
 
 impl fmt::Display for Alert {
@@ -199,6 +226,12 @@ impl fmt::Display for Alert {
             Self::WalCorrupt { path, position } => {
                 let risk = "acknowledged records may be lost if the machine lost power";
                 write!(f, "the write-ahead log {} is corrupt at byte {position}; {risk}", path.display())
+            }
+            Self::PipelineFailed { pipeline, reason } => write!(f, "pipeline {pipeline:?} has failed: {reason}"),
+            Self::PipelineRetrying { pipeline, reason } => write!(f, "pipeline {pipeline:?} is retrying: {reason}"),
+            Self::PipelineRecovered { pipeline } => write!(f, "pipeline {pipeline:?} has recovered"),
+            Self::SourceRetainsData { pipeline, bytes } => {
+                write!(f, "the source of pipeline {pipeline:?} keeps {bytes} bytes for it, and may run out of space")
             }
         }
     }

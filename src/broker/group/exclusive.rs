@@ -1,4 +1,4 @@
-//! Exclusive use of a group by one reader, without partition assignment. Work queues store their offsets this way.
+//! Exclusive use of a group by one reader, without partition assignment. Work queues and pipelines use it.
 
 use std::sync::Arc;
 
@@ -27,6 +27,17 @@ impl ExclusiveGroup {
         match self {
             Self::Local(reserved) => &reserved.group,
             Self::Remote(away) => away.group(),
+        }
+    }
+
+    /// Checks that the group is still reserved, as far as this node knows.
+    ///
+    /// # Errors
+    /// [`Error::Evicted`](crate::Error::Evicted) if the coordinator has ended the reservation.
+    pub(crate) fn check(&self) -> Result<()> {
+        match self {
+            Self::Local(_) => Ok(()),
+            Self::Remote(away) => away.sync().map(drop),
         }
     }
 

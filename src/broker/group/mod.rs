@@ -50,6 +50,9 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, check_name};
 use crate::platform::sync::plain::Mutex;
 
+/// The start of the name of a pipeline's group. Its offsets never expire, so a stopped sink keeps its hold on retention.
+pub(crate) const PIPELINE_GROUP_PREFIX: &str = "__pipeline.";
+
 /// The coordinator of all consumer groups of one broker.
 #[derive(Debug)]
 pub(crate) struct GroupCoordinator {
@@ -491,7 +494,8 @@ impl MaintenanceTask for OffsetExpiry {
             let now = self.registry.context().clock.now();
             let has_members = |group: &str| state.live.get(group).is_some_and(|live| live.strong_count() > 0);
             let is_live = |group: &str| has_members(group) || state.reserved.contains_key(group);
-            kept.offsets_expired += offsets.expire(now, self.retention, is_live)? as u64;
+            let is_kept = |group: &str| is_live(group) || group.starts_with(PIPELINE_GROUP_PREFIX);
+            kept.offsets_expired += offsets.expire(now, self.retention, is_kept)? as u64;
         }
         offsets.rewrite_if_due();
         self.expire_stored(&known)

@@ -150,6 +150,15 @@ impl<T: Table> StateStore<T> {
         }
     }
 
+    /// Compacts the changelog now. A table with large rows calls this, because the usual trigger counts only records.
+    ///
+    /// # Errors
+    /// See [`Changelog::rewrite`].
+    pub(crate) fn compact(&self) -> Result<()> {
+        let Some(changelog) = self.changelog.lock().clone() else { return Ok(()) };
+        if changelog.follows() { self.rewrite_replicated(&changelog) } else { self.rewrite(&changelog) }
+    }
+
     fn rewrite_replicated(&self, changelog: &Changelog) -> Result<()> {
         changelog.rewrite(|| {
             let (read_to, entries) = {

@@ -292,6 +292,34 @@ impl IdempotentProducer {
         wait_for_all(self.acks, ends).into_iter().collect::<Result<()>>().map(|()| lowest)
     }
 
+    /// Appends batches that the caller has encoded, at most one per partition, without waiting for an fsync. Each comes
+    /// with its partition and the number in its last record, and is skipped if the partition already has that number.
+    ///
+    /// # Errors
+    /// The first append error. The batches of other partitions may have been appended.
+    pub(crate) fn append_encoded<'b>(
+        &mut self,
+        batches: impl IntoIterator<Item = (PartitionId, u64, &'b mut BatchBuilder)>,
+    ) -> Result<()> {
+        self.topic.check_open()?;
+        let mut started = Vec::new();
+        let all_started = batches.into_iter().try_for_each(|(id, number, builder)| {
+            self.meter.pass(|| builder.len(), self.on_throttle, || self.topic.check_open())?;
+            if id >= self.partitions {
+                self.check_epoch_for_new_partitions()?;
+            }
+            let partition = Arc::clone(self.topic.partition(id)?);
+            let ProducerEntry { next: base_sequence, last_number, .. } = partition.producer_entry(&self.identity)?;
+            if last_number.is_none_or(|last| last < number) {
+                builder.stamp(ProducerStamp { id: self.identity.id(), epoch: self.identity.epoch, base_sequence });
+                started.push((Append::start(&partition, builder)?, partition));
+            }
+            Ok(())
+        });
+        let finished = started.into_iter().map(|(append, partition)| append.finish(&partition).map(drop));
+        finished.fold(all_started, Result::and)
+    }
+
     /// Returns the producer's name.
     pub fn name(&self) -> &str {
         &self.name

@@ -120,7 +120,7 @@ pub(crate) fn read(creation: &AclCreation<'_>) -> Result<Acl, ApiError> {
 }
 
 /// Converts an ACL to its wire form.
-#[cfg(feature = "cli")]
+#[cfg(feature = "kafka")]
 pub(crate) fn creation(acl: &Acl) -> AclCreation<'static> {
     let AclDescription { principal, host, operation, permission_type, .. } = described(acl);
     AclCreation {

@@ -183,7 +183,7 @@ impl Identity {
 ///
 /// # Errors
 /// As [`Tls::pem`].
-#[cfg(feature = "cli")]
+#[cfg(feature = "kafka")]
 pub(crate) fn anonymous_client_config(authorities: &Path) -> Result<Arc<ClientConfig>> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let builder = builder.expect("ring supports the default TLS versions");

@@ -1,0 +1,3 @@
+//! A benchmark.
+
+pub(crate) fn run() {}

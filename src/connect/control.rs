@@ -1,0 +1,220 @@
+//! The state that a pipeline's thread shares with its handle: the status, the request to stop, and alerts.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crate::broker::pipeline_status::{PipelineState, PipelineStatus, ReportsStatus};
+use crate::broker::topic::context::BrokerContext;
+use crate::broker::topic::handle::Topic;
+use crate::connect::error::ConnectorError;
+use crate::log::alert::Alert;
+use crate::platform::sync::plain::{Condvar, Mutex};
+use crate::platform::time::Deadline;
+
+/// The state that a pipeline's thread shares with its handle.
+pub(super) struct Control {
+    name: String,
+    broker: Weak<BrokerContext>,
+    /// The size above which the data that a source retains raises an alert.
+    retained_bytes_max: u64,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+struct State {
+    status: PipelineStatus,
+    is_stopping: bool,
+    has_ended: bool,
+    /// The number of calls of `wait_until_caught_up` so far.
+    asked: u64,
+    /// The number of those calls that are answered.
+    answered: u64,
+    /// A sink's topics, each with the sum of its committed offsets. The lag is computed from them on request, because
+    /// the thread may be blocked while it grows.
+    delivered: Option<Vec<(Topic, u64)>>,
+    /// A problem that does not keep the pipeline from running. The status shows it if there is no error.
+    notice: Option<String>,
+}
+
+impl Control {
+    pub(super) fn new(status: PipelineStatus, broker: &Arc<BrokerContext>, retained_bytes_max: u64) -> Self {
+        let name = status.name.clone();
+        let (is_stopping, has_ended, asked, answered, delivered, notice) = Default::default();
+        let state = State { status, is_stopping, has_ended, asked, answered, delivered, notice };
+        let (state, changed) = (Mutex::new(state), Condvar::new());
+        Self { name, broker: Arc::downgrade(broker), retained_bytes_max, state, changed }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(super) fn update(&self, change: impl FnOnce(&mut PipelineStatus)) {
+        change(&mut self.state.lock().status);
+    }
+
+    pub(super) fn set_delivered(&self, delivered: Vec<(Topic, u64)>) {
+        let _previous = self.state.lock().delivered.replace(delivered);
+    }
+
+    pub(super) fn set_notice(&self, notice: Option<String>) {
+        self.state.lock().notice = notice;
+    }
+
+    pub(super) fn set_retained_bytes(&self, bytes: u64) {
+        let before = self.state.lock().status.retained_bytes.replace(bytes).unwrap_or(0);
+        if before <= self.retained_bytes_max && bytes > self.retained_bytes_max {
+            self.alert(Alert::SourceRetainsData { pipeline: self.name.clone(), bytes });
+        }
+    }
+
+    /// Records that the connector is open. An outage goes on until the pipeline also makes progress.
+    pub(super) fn opened(&self) {
+        self.update(|status| {
+            if status.state != PipelineState::Retrying {
+                status.state = PipelineState::Running;
+            }
+        });
+    }
+
+    /// Records that the pipeline has committed `records`, or has nothing to do. That ends an outage.
+    pub(super) fn progressed(&self, records: u64, bytes: u64) {
+        let mut state = self.state.lock();
+        let status = &mut state.status;
+        (status.records, status.bytes, status.error) = (status.records + records, status.bytes + bytes, None);
+        if std::mem::replace(&mut status.state, PipelineState::Running) == PipelineState::Retrying {
+            drop(state);
+            self.alert(Alert::PipelineRecovered { pipeline: self.name.clone() });
+        }
+    }
+
+    /// Records a failed attempt. Returns whether it is the first since the pipeline last made progress.
+    pub(super) fn retrying(&self, reason: &str) -> bool {
+        let mut state = self.state.lock();
+        let status = &mut state.status;
+        (status.errors, status.error) = (status.errors + 1, Some(reason.into()));
+        let is_first = std::mem::replace(&mut status.state, PipelineState::Retrying) != PipelineState::Retrying;
+        drop(state);
+        if is_first {
+            self.alert(Alert::PipelineRetrying { pipeline: self.name.clone(), reason: reason.into() });
+        }
+        is_first
+    }
+
+    /// Records that another node runs the pipeline.
+    pub(super) fn standing_by(&self) {
+        let _delivered = self.state.lock().delivered.take();
+        self.set_notice(None);
+        self.update(|status| {
+            (status.state, status.error, status.lag) = (PipelineState::Standby, None, None);
+            (status.retained_bytes, status.snapshot) = (None, None);
+        });
+    }
+
+    /// Records that the thread has ended and holds nothing any more, with the error if it has failed.
+    pub(super) fn ended(&self, failure: Option<String>) {
+        if let Some(reason) = &failure {
+            self.alert(Alert::PipelineFailed { pipeline: self.name.clone(), reason: reason.clone() });
+        }
+        let mut state = self.state.lock();
+        let status = &mut state.status;
+        status.state = if failure.is_some() { PipelineState::Failed } else { PipelineState::Stopped };
+        (status.errors, status.error, status.snapshot) = (status.errors + u64::from(failure.is_some()), failure, None);
+        state.has_ended = true;
+        self.changed.notify_all();
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.state.lock().has_ended
+    }
+
+    pub(super) fn request_stop(&self) {
+        self.state.lock().is_stopping = true;
+        self.changed.notify_all();
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.state.lock().is_stopping
+    }
+
+    /// Blocks for `duration`. Returns `false` as soon as the pipeline is asked to stop.
+    pub(super) fn wait(&self, duration: Duration) -> bool {
+        !self.wait_until(Deadline::after(duration), |state| state.is_stopping)
+    }
+
+    /// Blocks until the thread has ended. Returns `false` on timeout.
+    pub(super) fn wait_ended(&self, deadline: Deadline) -> bool {
+        self.wait_until(deadline, |state| state.has_ended)
+    }
+
+    /// Returns the latest request to catch up, if it is not answered yet. The thread calls this before it looks for
+    /// records, and [answers](Self::caught_up) if it finds none.
+    pub(super) fn catch_up_request(&self) -> Option<u64> {
+        let state = self.state.lock();
+        Some(state.asked).filter(|asked| *asked > state.answered)
+    }
+
+    pub(super) fn caught_up(&self, request: u64) {
+        self.state.lock().answered = request;
+        self.changed.notify_all();
+    }
+
+    /// Blocks until the thread has found nothing more to do and has committed.
+    ///
+    /// # Errors
+    /// [`ConnectorError::Fatal`] if the pipeline has ended, and [`ConnectorError::Retry`] on timeout.
+    pub(super) fn wait_until_caught_up(&self, timeout: Duration) -> Result<(), ConnectorError> {
+        let request = {
+            let mut state = self.state.lock();
+            state.asked += 1;
+            state.asked
+        };
+        self.wait_until(Deadline::after(timeout), |state| state.answered >= request || state.has_ended);
+        let state = self.state.lock();
+        let (name, now) = (&self.name, state.status.state.as_str());
+        let cause = state.status.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+        match state.has_ended {
+            _ if state.answered >= request => Ok(()),
+            true => Err(ConnectorError::fatal(format!("pipeline {name:?} has {now}{cause}"))),
+            false => Err(ConnectorError::retry(format!(
+                "pipeline {name:?} has not caught up within {timeout:?} ({now}){cause}"
+            ))),
+        }
+    }
+
+    fn wait_until(&self, deadline: Deadline, is_done: impl Fn(&State) -> bool) -> bool {
+        let mut state = self.state.lock();
+        while !is_done(&state) {
+            let Some(left) = deadline.left() else { return false };
+            self.changed.wait_for(&mut state, left);
+        }
+        true
+    }
+
+    fn alert(&self, alert: Alert) {
+        // A pipeline can fail before the application has subscribed.
+        match (self.broker.upgrade(), &alert) {
+            (Some(broker), Alert::PipelineFailed { .. }) => broker.alerts.raise_and_retain(alert),
+            (Some(broker), _) => broker.alerts.raise(alert),
+            (None, _) => {}
+        }
+    }
+}
+
+impl ReportsStatus for Control {
+    fn status(&self) -> PipelineStatus {
+        let (mut status, delivered) = {
+            let state = self.state.lock();
+            let error = state.status.error.clone().or(state.notice.clone().filter(|_| !state.has_ended));
+            (PipelineStatus { error, ..state.status.clone() }, state.delivered.clone())
+        };
+        if let Some(delivered) = delivered {
+            let lag = |(topic, delivered): &(Topic, u64)| {
+                let partitions = (0..topic.partition_count()).filter_map(|id| topic.partition(id).ok());
+                partitions.map(|partition| partition.log().end()).sum::<u64>().saturating_sub(*delivered)
+            };
+            status.lag = Some(delivered.iter().map(lag).sum());
+        }
+        status
+    }
+}

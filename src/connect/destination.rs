@@ -1,0 +1,200 @@
+//! One topic that a source writes to: its producer, and the batches that are not appended yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::batch::numbering::SEQUENCE_HEADER;
+use crate::batch::{BatchBuilder, HEADER_LEN, encoded_len};
+use crate::broker::topic::handle::Topic;
+use crate::clients::producer::{IdempotentProducer, KeyPartitioner, Partitioner};
+use crate::common::config::Acks;
+use crate::common::error::{Error, Result};
+use crate::common::record::{OwnedRecord, Record};
+use crate::common::types::{Offset, PartitionId, Timestamp};
+use crate::connect::position::{CONTINUES_HEADER, SourcePosition};
+use crate::connect::state::{Mark, Marks, PlannedBatch};
+use crate::log::sync_many::sync_all;
+
+/// The size at which a batch ends, unless the topic's limit is lower.
+const BATCH_BYTES: usize = 512 << 10;
+/// The most bytes that the runtime's headers and a record's deltas add to its encoded size.
+const OVERHEAD_BYTES: usize = 48;
+
+/// One topic that a source writes to.
+pub(super) struct Destination {
+    producer: IdempotentProducer,
+    /// The partition count by which records are routed.
+    partitions: u32,
+    /// The sequence number of the next record. It is above every number that the topic has from this pipeline.
+    next_number: u64,
+    /// The batches that are not appended yet, by partition.
+    batches: BTreeMap<PartitionId, Vec<PendingBatch>>,
+    /// The latest record of the open source transaction in each partition. Only the next one shows whether it is the last.
+    held: BTreeMap<PartitionId, (Option<SourcePosition>, OwnedRecord)>,
+    /// The partitions with appended batches that may not be durable.
+    unsynced: BTreeSet<PartitionId>,
+}
+
+struct PendingBatch {
+    builder: BatchBuilder,
+    last_number: u64,
+    /// The position of the last record of each stream.
+    positions: BTreeMap<u64, u128>,
+}
+
+impl Destination {
+    /// Opens the pipeline's producer on `topic`, which fences that of an earlier instance.
+    ///
+    /// # Errors
+    /// Those of [`build_idempotent`](crate::ProducerBuilder::build_idempotent).
+    pub(super) fn open(topic: &Topic, producer: &str) -> Result<Self> {
+        let producer = topic.producer_builder().acks(Acks::Appended).build_idempotent(producer)?;
+        let partitions = topic.partition_count();
+        let highest =
+            (0..partitions).try_fold(None, |highest, id| Ok::<_, Error>(producer.last_sequence(id)?.max(highest)))?;
+        let (batches, held, unsynced) = Default::default();
+        Ok(Self { producer, partitions, next_number: highest.map_or(0, |last| last + 1), batches, held, unsynced })
+    }
+
+    pub(super) fn topic(&self) -> &Topic {
+        self.producer.topic()
+    }
+
+    /// Returns whether an earlier instance has stored `batch`. If so, the next [`sync`](Self::sync) makes it durable.
+    ///
+    /// # Errors
+    /// Those of [`IdempotentProducer::last_sequence`].
+    pub(super) fn has(&mut self, batch: &PlannedBatch) -> Result<bool> {
+        self.unsynced.insert(batch.place.1);
+        Ok(self.producer.last_sequence(batch.place.1)? >= Some(batch.number))
+    }
+
+    /// Chooses the partition count for routing. While records may still be repeated, it stays what it was for them.
+    pub(super) fn update_routing(&mut self, marks: &Marks) {
+        let id = self.topic().id();
+        let mark = marks.range((id, 0, 0)..=(id, u64::MAX, PartitionId::MAX)).next();
+        if !self.holds_records() {
+            self.partitions = mark.map_or(self.topic().partition_count(), |(_, mark)| mark.partitions);
+        }
+    }
+
+    /// Checks that the topic accepts `record`, and returns its partition.
+    ///
+    /// # Errors
+    /// An error that [is invalid input](Error::is_invalid_input) if the record is at fault.
+    pub(super) fn route(&self, position: Option<SourcePosition>, record: &Record<'_>) -> Result<PartitionId> {
+        let topic = self.topic();
+        topic.check_record(record)?;
+        let by_key = || KeyPartitioner.partition(topic.name(), record, self.partitions);
+        let by_stream = || position.map_or(0, |position| (position.stream % u64::from(self.partitions)) as PartitionId);
+        let partition = record.partition.or_else(by_key).unwrap_or_else(by_stream);
+        let limit = topic.partition(partition)?.log().settings().max_message_bytes();
+        let size = encoded_len(record) + OVERHEAD_BYTES;
+        if size > limit {
+            return Err(Error::RecordTooLarge { topic: topic.name().to_string(), size, limit });
+        }
+        Ok(partition)
+    }
+
+    /// Adds a [routed](Self::route) record to the batches of its partition.
+    ///
+    /// # Errors
+    /// [`Error::InvalidRecord`] if it cannot be encoded.
+    pub(super) fn push(
+        &mut self,
+        partition: PartitionId,
+        position: Option<SourcePosition>,
+        record: Record<'_>,
+        now: Timestamp,
+    ) -> Result<()> {
+        let limit = self.topic().partition(partition)?.log().settings().max_message_bytes().min(BATCH_BYTES);
+        let number = self.next_number.to_be_bytes();
+        let size = encoded_len(&record) - HEADER_LEN + OVERHEAD_BYTES;
+        let batches = self.batches.entry(partition).or_default();
+        if batches.last().is_none_or(|batch| batch.builder.len() + size > limit) {
+            // A batch that follows a full one will probably fill too.
+            let buffer = Vec::with_capacity(if batches.is_empty() { 0 } else { limit });
+            let builder = BatchBuilder::with_buffer(buffer);
+            batches.push(PendingBatch { builder, last_number: 0, positions: BTreeMap::new() });
+        }
+        let batch = batches.last_mut().expect("the partition has a batch with room");
+        let pushed = batch.builder.push(&record.header(SEQUENCE_HEADER, &number), now);
+        pushed.map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
+        batch.positions.extend(position.map(|position| (position.stream, position.at)));
+        batch.last_number = self.next_number;
+        self.next_number += 1;
+        Ok(())
+    }
+
+    /// Adds a routed record of the open source transaction.
+    ///
+    /// # Errors
+    /// Those of [`push`](Self::push).
+    pub(super) fn hold(
+        &mut self,
+        partition: PartitionId,
+        position: Option<SourcePosition>,
+        record: OwnedRecord,
+    ) -> Result<()> {
+        let Some((position, record)) = self.held.insert(partition, (position, record)) else { return Ok(()) };
+        self.push(partition, position, record.as_record().header(CONTINUES_HEADER, ""), record.timestamp)
+    }
+
+    pub(super) fn holds_records(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Adds the last records of the source transaction, which has ended.
+    ///
+    /// # Errors
+    /// Those of [`push`](Self::push).
+    pub(super) fn release_held(&mut self) -> Result<()> {
+        std::mem::take(&mut self.held).into_iter().try_for_each(|(partition, (position, record))| {
+            self.push(partition, position, record.as_record(), record.timestamp)
+        })
+    }
+
+    /// Describes the pending batches, in order within each partition.
+    pub(super) fn plan(&self) -> impl Iterator<Item = PlannedBatch> {
+        let (topic, partitions) = (self.topic().id(), self.partitions);
+        self.batches.iter().flat_map(move |(partition, batches)| {
+            batches.iter().map(move |batch| {
+                let mark = |(stream, at): (&u64, &u128)| ((topic, *stream, *partition), Mark { at: *at, partitions });
+                let marks = batch.positions.iter().map(mark).collect();
+                PlannedBatch { place: (topic, *partition), number: batch.last_number, marks }
+            })
+        })
+    }
+
+    /// Appends the pending batches. After an error the call can be repeated, and skips those that are stored.
+    ///
+    /// # Errors
+    /// An append error.
+    pub(super) fn append(&mut self) -> Result<()> {
+        self.unsynced.extend(self.batches.keys());
+        for round in 0..self.batches.values().map(Vec::len).max().unwrap_or(0) {
+            let batches = self.batches.iter_mut().filter_map(|(partition, batches)| {
+                batches.get_mut(round).map(|batch| (*partition, batch.last_number, &mut batch.builder))
+            });
+            self.producer.append_encoded(batches)?;
+        }
+        self.batches.clear();
+        Ok(())
+    }
+
+    /// Blocks until everything appended to `destinations` is durable. They share the wait.
+    ///
+    /// # Errors
+    /// An fsync error.
+    pub(super) fn sync(destinations: &mut [Self]) -> Result<()> {
+        let mut ends: Vec<(_, Offset)> = Vec::new();
+        for destination in &*destinations {
+            for partition in &destination.unsynced {
+                let log = destination.topic().partition(*partition)?.log();
+                ends.push((log, log.end()));
+            }
+        }
+        sync_all(&ends).into_iter().collect::<Result<()>>()?;
+        destinations.iter_mut().for_each(|destination| destination.unsynced.clear());
+        Ok(())
+    }
+}

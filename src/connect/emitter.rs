@@ -1,0 +1,119 @@
+//! The handle through which a source writes records.
+
+use std::fmt::{self, Display};
+
+use crate::common::record::Record;
+use crate::connect::context::Context;
+use crate::connect::error::ConnectorError;
+use crate::connect::output::Output;
+use crate::connect::position::{Checkpoint, SourcePosition};
+
+/// The buffer for a source's records. The runtime writes it to the log between two polls.
+///
+/// A topic that does not exist is created with the default settings. A record goes to its explicit partition, else to
+/// that of its key, else to one chosen by its stream. It must go to the same topic and partition when it is repeated.
+pub struct Emitter<'a>(pub(super) &'a mut Output);
+
+impl Emitter<'_> {
+    /// Returns the pipeline's context.
+    pub fn context(&self) -> &Context {
+        self.0.context()
+    }
+
+    /// Returns the name of the pipeline's topic.
+    pub fn topic(&self) -> &str {
+        self.0.default_topic()
+    }
+
+    /// Emits a record to the pipeline's topic.
+    ///
+    /// A record without a position is never recognised as a repeat. Use that for data that cannot be read twice in the
+    /// same order, such as a snapshot. A record that is too large for the topic, or that a transform fails on, is
+    /// [rejected](Self::reject).
+    ///
+    /// # Errors
+    /// An error of the log or of `reject`. The source must return it.
+    #[inline]
+    pub fn emit(
+        &mut self,
+        position: impl Into<Option<SourcePosition>>,
+        record: Record<'_>,
+    ) -> Result<(), ConnectorError> {
+        self.0.emit(None, position.into(), record)
+    }
+
+    /// Emits a record to `topic`. See [`emit`](Self::emit).
+    ///
+    /// # Errors
+    /// Those of `emit`, and [`ConnectorError::Fatal`] if the name is invalid.
+    #[inline]
+    pub fn emit_to(
+        &mut self,
+        topic: &str,
+        position: impl Into<Option<SourcePosition>>,
+        record: Record<'_>,
+    ) -> Result<(), ConnectorError> {
+        self.0.emit(Some(topic), position.into(), record)
+    }
+
+    /// Reports a record that cannot be stored as it is. If the pipeline has a dead-letter topic, the record goes there
+    /// and the source continues. `reason` should say where the record is in the source.
+    ///
+    /// # Errors
+    /// [`ConnectorError::BadRecord`] if the pipeline has no dead-letter topic. The source must return it.
+    pub fn reject(
+        &mut self,
+        position: impl Into<Option<SourcePosition>>,
+        record: Record<'_>,
+        reason: impl Display,
+    ) -> Result<(), ConnectorError> {
+        self.0.reject(position.into(), record, &reason.to_string())
+    }
+
+    /// Creates `topic` with `partitions` partitions, or adds partitions until it has that many.
+    ///
+    /// # Errors
+    /// An error of the log. The source must return it.
+    pub fn ensure_topic(&mut self, topic: &str, partitions: u32) -> Result<(), ConnectorError> {
+        self.0.ensure_topic(topic, partitions)
+    }
+
+    /// Starts a source transaction, which may span many polls and be larger than memory. In each partition, all its
+    /// records but the last get the header [`CONTINUES_HEADER`](crate::connect::CONTINUES_HEADER), so that a sink can
+    /// commit them together. The source must return no checkpoint before the transaction ends.
+    pub fn begin_transaction(&mut self) {
+        self.0.begin_transaction();
+    }
+
+    /// Ends the source transaction.
+    ///
+    /// # Errors
+    /// An error of the log. The source must return it.
+    pub fn end_transaction(&mut self) -> Result<(), ConnectorError> {
+        self.0.end_transaction()
+    }
+
+    /// Returns whether the buffer has reached its 4 MiB. The poll should then return, so that the source can
+    /// [keep its connection alive](crate::connect::Source::keep_alive) if the log has no space. If it goes on to 16 MiB,
+    /// `emit` writes the buffer itself.
+    #[inline]
+    pub fn is_full(&self) -> bool {
+        self.0.is_full()
+    }
+
+    /// Makes the emitted records and `checkpoint` durable before it returns. Use it where a restart must know of a step
+    /// that the source is about to take, such as creating a replication slot or reading a new stream.
+    ///
+    /// # Errors
+    /// An error of the log. The source must return it.
+    pub fn commit(&mut self, checkpoint: Checkpoint) -> Result<(), ConnectorError> {
+        self.0.set_checkpoint(checkpoint)?;
+        self.0.flush(&mut || Ok(()))
+    }
+}
+
+impl fmt::Debug for Emitter<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Emitter").field("topic", &self.topic()).finish_non_exhaustive()
+    }
+}

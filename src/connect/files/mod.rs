@@ -1,0 +1,1 @@
+//! A sink that writes files to a directory or to S3.

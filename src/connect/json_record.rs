@@ -1,0 +1,1 @@
+//! A record as a line of JSON.

@@ -1,0 +1,1 @@
+//! Kafka: a sink that forwards topics, and a source that mirrors them.

@@ -1,0 +1,404 @@
+//! Writes a source's records to the log exactly once.
+//!
+//! A flush has three steps. It stores a *plan* in the pipeline's row: the sequence number of each batch, the source
+//! positions in it, and the checkpoint that holds once all batches are stored. It appends the batches through an
+//! idempotent producer. Then it fsyncs them, and the checkpoint can be confirmed to the source.
+//!
+//! After a crash, each partition's last sequence number shows which batches of the plan it has, because a batch is
+//! appended atomically. If all are there, the source resumes at the new checkpoint. Otherwise it resumes at the old one,
+//! and the stored batches become *marks*: the source's repeats up to a mark are dropped. Recovery reads no records, so
+//! retention and compaction cannot mislead it.
+//!
+//! - OUTPUT-1: a batch with source positions is appended only after its plan is durable.
+//! - OUTPUT-2: a plan is stored only after all earlier batches are durable, because it replaces their plan.
+//! - OUTPUT-3: a mark is kept until a durable checkpoint covers it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::batch::encoded_len;
+use crate::common::error::{Error, Result};
+use crate::common::record::{OwnedRecord, Record};
+use crate::common::types::{Timestamp, TopicId};
+use crate::connect::context::Context;
+use crate::connect::dead_letter::{OnBadRecord, dead_letter, make_room, shorten};
+use crate::connect::destination::Destination;
+use crate::connect::error::ConnectorError;
+use crate::connect::ownership::group_of;
+use crate::connect::position::{Checkpoint, SourcePosition};
+use crate::connect::reader::open_by_id;
+use crate::connect::state::{BLOB_BYTES_MAX, Progress, SourceState};
+use crate::connect::transform::Transforms;
+
+/// The size of the buffered records at which a source should end its poll.
+const FULL_BYTES: usize = 4 << 20;
+/// The size at which an emit flushes, because the source has not ended its poll.
+const FORCED_BYTES: usize = 4 * FULL_BYTES;
+/// The pause before an append is tried again on a full disk.
+const SPACE_PAUSE: Duration = Duration::from_secs(1);
+
+/// A function that is called regularly while a flush waits for space.
+pub(super) type KeepAlive<'a> = &'a mut dyn FnMut() -> Result<(), ConnectorError>;
+
+/// The records of a source on their way into the log.
+pub(super) struct Output {
+    context: Context,
+    default_topic: String,
+    pub(super) transforms: Transforms,
+    destinations: Vec<Destination>,
+    /// The index of each topic in `destinations`.
+    indexes: BTreeMap<String, usize>,
+    /// The durable checkpoint and marks.
+    durable: Progress,
+    /// The latest checkpoint, if it is not durable.
+    checkpoint: Option<Checkpoint>,
+    /// The last position of each stream that `checkpoint` covers.
+    covered: BTreeMap<u64, u128>,
+    /// The last position of each stream since the latest checkpoint.
+    uncovered: BTreeMap<u64, u128>,
+    is_in_transaction: bool,
+    buffered: Buffered,
+    /// The number of records that the source has emitted or rejected, including repeats.
+    emitted: u64,
+    /// The error of a flush that did not complete. Only recovery can tell what it has stored.
+    failure: Option<ConnectorError>,
+}
+
+/// The size of what was buffered since the last flush.
+#[derive(Default)]
+struct Buffered {
+    records: u64,
+    /// The size of the keys and values.
+    bytes: u64,
+    /// An estimate of the memory in use. It is not zero if there is a batch to append.
+    memory: usize,
+}
+
+impl Output {
+    /// Creates the output of a source, without reading its state. Call [`recover`](Self::recover) next.
+    pub(super) fn new(context: &Context, default_topic: &str, transforms: Transforms) -> Self {
+        Self {
+            context: context.clone(),
+            default_topic: default_topic.into(),
+            transforms,
+            destinations: Vec::new(),
+            indexes: BTreeMap::new(),
+            durable: Progress::default(),
+            checkpoint: None,
+            covered: BTreeMap::new(),
+            uncovered: BTreeMap::new(),
+            is_in_transaction: false,
+            buffered: Buffered::default(),
+            emitted: 0,
+            failure: None,
+        }
+    }
+
+    /// Finds out how far the last flush got.
+    ///
+    /// # Errors
+    /// An error of the log.
+    pub(super) fn recover(&mut self) -> Result<()> {
+        let stored = self.context.ownership.state();
+        let SourceState { mut before, batches, after } = stored.source;
+        let mut is_complete = true;
+        for (name, id) in &stored.topics {
+            let mut planned = batches.iter().filter(|batch| batch.place.0 == *id).peekable();
+            if planned.peek().is_none() {
+                continue;
+            }
+            match open_by_id(self.context.ownership.broker(), name, *id) {
+                // The batches would have been deleted with the topic.
+                Err(Error::TopicDeleted { .. }) => continue,
+                opened => opened?,
+            };
+            let index = self.destination(name, 1)?;
+            for batch in planned {
+                match self.destinations[index].has(batch)? {
+                    true => before.marks.extend(&batch.marks),
+                    false => is_complete = false,
+                }
+            }
+        }
+        // The source may discard what is before the checkpoint, but a process crash can leave the batches unsynced.
+        Destination::sync(&mut self.destinations)?;
+        self.durable = if is_complete { after } else { before };
+        self.destinations.iter_mut().for_each(|destination| destination.update_routing(&self.durable.marks));
+        Ok(())
+    }
+
+    pub(super) fn context(&self) -> &Context {
+        &self.context
+    }
+
+    pub(super) fn default_topic(&self) -> &str {
+        &self.default_topic
+    }
+
+    pub(super) fn durable_checkpoint(&self) -> Option<&Checkpoint> {
+        self.durable.checkpoint.as_ref()
+    }
+
+    pub(super) fn emitted(&self) -> u64 {
+        self.emitted
+    }
+
+    pub(super) fn has_records(&self) -> bool {
+        self.buffered.memory > 0
+    }
+
+    pub(super) fn has_checkpoint(&self) -> bool {
+        self.checkpoint.is_some()
+    }
+
+    pub(super) fn is_in_transaction(&self) -> bool {
+        self.is_in_transaction
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.buffered.memory >= FULL_BYTES
+    }
+
+    /// Returns the index of the destination for `name`. A missing topic is created with `partitions` partitions.
+    fn destination(&mut self, name: &str, partitions: u32) -> Result<usize> {
+        if let Some(index) = self.indexes.get(name) {
+            return Ok(*index);
+        }
+        let broker = self.context.ownership.broker();
+        let topic = match broker.topic(name).open() {
+            Err(Error::UnknownTopic { .. }) => broker.topic(name).partitions(partitions).open_or_create()?,
+            opened => opened?,
+        };
+        let mut destination = Destination::open(&topic, &group_of(self.context.pipeline()))?;
+        destination.update_routing(&self.durable.marks);
+        self.indexes.insert(name.into(), self.destinations.len());
+        self.destinations.push(destination);
+        Ok(self.destinations.len() - 1)
+    }
+
+    pub(super) fn ensure_topic(&mut self, name: &str, partitions: u32) -> Result<(), ConnectorError> {
+        let index = self.destination(name, partitions)?;
+        let topic = self.destinations[index].topic();
+        if topic.partition_count() < partitions {
+            topic.alter(|config| config.partitions = config.partitions.max(partitions))?;
+        }
+        Ok(())
+    }
+
+    /// Buffers a record for `topic`, or for the pipeline's topic.
+    pub(super) fn emit(
+        &mut self,
+        topic: Option<&str>,
+        position: Option<SourcePosition>,
+        record: Record<'_>,
+    ) -> Result<(), ConnectorError> {
+        self.advance(position)?;
+        let index = match self.indexes.get(topic.unwrap_or(&self.default_topic)) {
+            Some(index) => *index,
+            None => self.destination(&topic.unwrap_or(&self.default_topic).to_owned(), 1)?,
+        };
+        if self.transforms.is_empty() {
+            return self.store(index, position, record);
+        }
+        let (name, owned) = (self.destinations[index].topic().name(), to_owned(&record, self.context.now()));
+        match self.transforms.apply(name.as_str(), owned) {
+            Ok(Some(changed)) => {
+                self.store(index, position, Record { partition: record.partition, ..changed.as_record() })
+            }
+            Ok(None) => Ok(()),
+            Err(reason) => self.store_dead_letter(position, &record, &reason),
+        }
+    }
+
+    pub(super) fn reject(
+        &mut self,
+        position: Option<SourcePosition>,
+        record: Record<'_>,
+        reason: &str,
+    ) -> Result<(), ConnectorError> {
+        self.advance(position)?;
+        self.store_dead_letter(position, &record, reason)
+    }
+
+    /// Notes the source's new position, and makes room for its record.
+    fn advance(&mut self, position: Option<SourcePosition>) -> Result<(), ConnectorError> {
+        if self.buffered.memory >= FORCED_BYTES || self.failure.is_some() {
+            self.flush(&mut || Ok(()))?;
+        }
+        self.emitted += 1;
+        let Some(SourcePosition { stream, at }) = position else { return Ok(()) };
+        match self.uncovered.insert(stream, at).or_else(|| self.covered.get(&stream).copied()) {
+            Some(last) if last >= at => Err(ConnectorError::fatal(format!(
+                "the source emitted position {at} after {last} in stream {stream}, but positions must rise"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    fn store(
+        &mut self,
+        index: usize,
+        position: Option<SourcePosition>,
+        record: Record<'_>,
+    ) -> Result<(), ConnectorError> {
+        match self.destinations[index].route(position, &record) {
+            Ok(partition) => Ok(self.buffer(index, partition, position, record, self.is_in_transaction).map(drop)?),
+            Err(error) if error.is_invalid_input() => self.store_dead_letter(position, &record, &error.to_string()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Buffers a routed record. Returns `false` if it is a repeat of one that the log has.
+    fn buffer(
+        &mut self,
+        index: usize,
+        partition: u32,
+        position: Option<SourcePosition>,
+        record: Record<'_>,
+        is_in_transaction: bool,
+    ) -> Result<bool> {
+        let destination = &mut self.destinations[index];
+        if let Some(SourcePosition { stream, at }) = position
+            && self.durable.marks.get(&(destination.topic().id(), stream, partition)).is_some_and(|mark| mark.at >= at)
+        {
+            return Ok(false);
+        }
+        let size = record.key.map_or(0, <[u8]>::len) + record.value.map_or(0, <[u8]>::len);
+        let Buffered { records, bytes, memory } = &mut self.buffered;
+        (*records, *bytes, *memory) = (*records + 1, *bytes + size as u64, *memory + encoded_len(&record));
+        let now = record.timestamp.unwrap_or_else(|| self.context.now());
+        match is_in_transaction {
+            true => destination.hold(partition, position, to_owned(&record, now))?,
+            false => destination.push(partition, position, record, now)?,
+        }
+        Ok(true)
+    }
+
+    fn store_dead_letter(
+        &mut self,
+        position: Option<SourcePosition>,
+        record: &Record<'_>,
+        reason: &str,
+    ) -> Result<(), ConnectorError> {
+        let reason = shorten(reason);
+        let OnBadRecord::DeadLetter(topic) = self.context.rejects.policy().clone() else {
+            return Err(ConnectorError::BadRecord(format!(
+                "cannot store a record: {reason}; correct the cause, or give the pipeline a dead-letter topic, and start it again"
+            )));
+        };
+        let (index, now) = (self.destination(&topic, 1)?, self.context.now());
+        let letter = dead_letter(to_owned(record, now), self.context.pipeline(), reason, now);
+        let letter = letter.as_record().partition(0);
+        make_room(self.destinations[index].topic(), &letter)?;
+        self.destinations[index].route(position, &letter).map_err(|error| match error.is_invalid_input() {
+            true => ConnectorError::fatal(format!("cannot store a record ({reason}), nor its dead letter: {error}")),
+            false => error.into(),
+        })?;
+        if self.buffer(index, 0, position, letter, false)? {
+            self.context.control.update(|status| status.dead_letters += 1);
+        }
+        Ok(())
+    }
+
+    pub(super) fn begin_transaction(&mut self) {
+        self.is_in_transaction = true;
+    }
+
+    pub(super) fn end_transaction(&mut self) -> Result<(), ConnectorError> {
+        self.is_in_transaction = false;
+        let released = self.destinations.iter().any(Destination::holds_records);
+        self.destinations.iter_mut().try_for_each(Destination::release_held)?;
+        // The held records were counted when they were emitted, which may have been before the last flush.
+        self.buffered.memory += usize::from(released);
+        Ok(())
+    }
+
+    /// Sets the checkpoint that covers all records so far.
+    pub(super) fn set_checkpoint(&mut self, checkpoint: Checkpoint) -> Result<(), ConnectorError> {
+        if self.is_in_transaction {
+            return Err(ConnectorError::fatal("the source returned a checkpoint in the middle of a transaction"));
+        }
+        if checkpoint.0.len() > BLOB_BYTES_MAX {
+            let size = checkpoint.0.len();
+            return Err(ConnectorError::fatal(format!(
+                "the checkpoint has {size} bytes; the limit is {BLOB_BYTES_MAX}"
+            )));
+        }
+        let is_new =
+            self.has_checkpoint() || !self.uncovered.is_empty() || self.durable_checkpoint() != Some(&checkpoint);
+        self.covered.extend(std::mem::take(&mut self.uncovered));
+        self.checkpoint = is_new.then_some(checkpoint);
+        Ok(())
+    }
+
+    /// Appends the buffered records. If there is a new checkpoint, blocks until it and the records are durable. Waits
+    /// for as long as the disk is full.
+    ///
+    /// # Errors
+    /// An error of the log or of `keep_alive`. Every later call fails too.
+    pub(super) fn flush(&mut self, keep_alive: KeepAlive<'_>) -> Result<(), ConnectorError> {
+        if self.failure.is_none() {
+            self.failure = self.try_flush(keep_alive).err();
+        }
+        self.failure.clone().map_or(Ok(()), Err)
+    }
+
+    fn try_flush(&mut self, keep_alive: KeepAlive<'_>) -> Result<(), ConnectorError> {
+        let Self { context, destinations, durable, .. } = self;
+        let batches: Vec<_> = destinations.iter().flat_map(Destination::plan).collect();
+        let mut after = durable.clone();
+        batches.iter().for_each(|batch| after.marks.extend(&batch.marks));
+        let covered = std::mem::take(&mut self.covered);
+        after.marks.retain(|(_, stream, _), mark| covered.get(stream).is_none_or(|at| *at < mark.at)); // OUTPUT-3
+        let has_checkpoint = self.checkpoint.is_some();
+        after.checkpoint = self.checkpoint.take().or(after.checkpoint);
+
+        if has_checkpoint || after.marks != durable.marks {
+            with_space(context, keep_alive, || Destination::sync(destinations))?; // OUTPUT-2
+            let before = if batches.is_empty() { Progress::default() } else { durable.clone() };
+            let plan = SourceState { before, batches, after: after.clone() };
+            let topics: BTreeMap<String, TopicId> =
+                destinations.iter().map(|it| (it.topic().name().to_string(), it.topic().id())).collect();
+            let store = || context.ownership.update(|row| (row.source, row.topics) = (plan.clone(), topics.clone()));
+            with_space(context, keep_alive, store)?; // OUTPUT-1
+        }
+        with_space(context, keep_alive, || destinations.iter_mut().try_for_each(Destination::append))?;
+        if has_checkpoint {
+            with_space(context, keep_alive, || Destination::sync(destinations))?;
+        }
+        *durable = after;
+        destinations.iter_mut().for_each(|destination| destination.update_routing(&durable.marks));
+        let Buffered { records, bytes, .. } = std::mem::take(&mut self.buffered);
+        if records > 0 {
+            context.control.progressed(records, bytes);
+        }
+        Ok(())
+    }
+}
+
+/// Runs `step`, and repeats it for as long as it fails for lack of space.
+fn with_space(
+    context: &Context,
+    keep_alive: KeepAlive<'_>,
+    mut step: impl FnMut() -> Result<()>,
+) -> Result<(), ConnectorError> {
+    loop {
+        match step() {
+            Err(error) if error.is_full() && !context.is_stopping() => {
+                context.control.retrying(&error.to_string());
+                keep_alive()?;
+                context.wait(SPACE_PAUSE);
+            }
+            done => return Ok(done?),
+        }
+    }
+}
+
+fn to_owned(record: &Record<'_>, now: Timestamp) -> OwnedRecord {
+    OwnedRecord {
+        key: record.key.map(Vec::from),
+        value: record.value.map(Vec::from),
+        headers: record.headers.iter().map(|header| (header.name.into(), header.value.map(Vec::from))).collect(),
+        timestamp: record.timestamp.unwrap_or(now),
+    }
+}

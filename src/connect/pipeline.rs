@@ -1,0 +1,158 @@
+//! The handle of a running pipeline, and the service that stops pipelines with their broker.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::extensions::BrokerService;
+use crate::broker::pipeline_status::{PipelineState, PipelineStatus, PipelineStatuses, ReportsStatus};
+use crate::common::error::{Error, Result};
+use crate::common::types::TopicName;
+use crate::connect::control::Control;
+use crate::connect::dead_letter::OnBadRecord;
+use crate::connect::error::ConnectorError;
+use crate::connect::ownership::check_name;
+use crate::connect::state::PipelineStore;
+use crate::connect::supervisor::{Supervisor, Task};
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Deadline;
+
+/// How long a broker that was dropped or has closed waits for the threads of its pipelines.
+const END_WAIT: Duration = Duration::from_secs(5);
+
+/// A handle to a running source or sink.
+///
+/// The pipeline runs on its own thread until it is [stopped](Self::stop), fails, or its broker is closed or dropped.
+/// Dropping the handle does not stop it. The handle keeps the broker open, like a clone of the [`Broker`].
+#[derive(Clone)]
+pub struct Pipeline {
+    control: Arc<Control>,
+    _broker: Broker,
+}
+
+impl Pipeline {
+    /// Starts the thread of a pipeline.
+    ///
+    /// # Errors
+    /// See [`SourceBuilder::start`](crate::connect::SourceBuilder::start).
+    pub(super) fn start<T: Task>(
+        broker: Broker,
+        name: &str,
+        on_bad_record: OnBadRecord,
+        retained_bytes_max: u64,
+        mut task: T,
+    ) -> Result<Self> {
+        let own = authorize(&broker, name)?;
+        if let OnBadRecord::DeadLetter(topic) = &on_bad_record {
+            TopicName::new_for_users(topic)?;
+        }
+        let context = own.registry().context();
+        let status = PipelineStatus::new(name, T::KIND, task.connector(), PipelineState::Starting);
+        let control = Arc::new(Control::new(status, context, retained_bytes_max));
+        let running = broker.service(Running::default);
+        running.add(&control)?;
+        // On a cluster node this could wait for a quorum, so it is left to the thread.
+        let taken = context.replication.get().is_none().then(|| task.take_over(&own, name));
+        let ownership = match taken.transpose() {
+            Err(error) if error.is_full() => Ok(None),
+            taken => taken.map(|taken| taken.map(Arc::new)),
+        };
+        let started = ownership.and_then(|ownership| {
+            let supervisor = Supervisor { broker: own, control: Arc::clone(&control), on_bad_record, task, ownership };
+            let spawned = std::thread::Builder::new().name("headwater-pipeline".into()).spawn(|| supervisor.run());
+            let path = broker.data_dir().into();
+            spawned.map_err(|error| Error::Io { what: "start a pipeline's thread for", path, source: Arc::new(error) })
+        });
+        started.inspect_err(|_| control.ended(None))?;
+        broker.extension(PipelineStatuses::default).0.lock().insert(name.into(), Arc::clone(&control) as _);
+        Ok(Self { control, _broker: broker })
+    }
+
+    /// Returns the pipeline's name.
+    pub fn name(&self) -> &str {
+        self.control.name()
+    }
+
+    /// Returns the pipeline's state and counters.
+    pub fn status(&self) -> PipelineStatus {
+        self.control.status()
+    }
+
+    /// Blocks until the pipeline has nothing to do and has committed. For a sink, that includes every record that was in
+    /// its topics at the call. A source counts as caught up once it has had nothing to emit for 100 ms.
+    ///
+    /// # Errors
+    /// [`ConnectorError::Fatal`] if the pipeline has failed or stopped, and [`ConnectorError::Retry`] on timeout. Both
+    /// include the pipeline's own error.
+    pub fn wait_until_caught_up(&self, timeout: Duration) -> Result<(), ConnectorError> {
+        self.control.wait_until_caught_up(timeout)
+    }
+
+    /// Stops the pipeline, and blocks until it has committed what it had read. Starting a pipeline of the same name
+    /// continues from there.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] if a call of the connector is still blocked. The pipeline stops when that call returns.
+    pub fn stop(&self, timeout: Duration) -> Result<()> {
+        self.control.request_stop();
+        if self.control.wait_ended(Deadline::after(timeout)) {
+            return Ok(());
+        }
+        let way_out = "nothing is lost, and it stops when its connector returns";
+        Err(Error::Timeout { what: "stopping the pipeline", after: timeout, way_out })
+    }
+}
+
+impl fmt::Debug for Pipeline {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pipeline").field("name", &self.name()).finish_non_exhaustive()
+    }
+}
+
+/// Checks that the caller may manage the pipeline `name`, and returns the handle with which the runtime acts.
+///
+/// # Errors
+/// [`Error::Denied`], an invalid name, or the error from loading the state of pipelines.
+pub(super) fn authorize(broker: &Broker, name: &str) -> Result<Broker> {
+    broker.caller().check(Operation::Alter, &Resource::CLUSTER)?;
+    check_name(name)?;
+    PipelineStore::of(broker)?;
+    Ok(broker.detached())
+}
+
+/// The pipelines of a broker whose threads may be running.
+#[derive(Default)]
+struct Running(Mutex<Vec<Arc<Control>>>);
+
+impl Running {
+    fn add(&self, control: &Arc<Control>) -> Result<()> {
+        let mut all = self.0.lock();
+        all.retain(|other| !other.has_ended());
+        if all.iter().any(|other| other.name() == control.name()) {
+            let limit = "a pipeline of this name is running; stop it first, or use another name".into();
+            return Err(Error::InvalidConfig { setting: "pipeline name", value: control.name().into(), limit });
+        }
+        all.push(Arc::clone(control));
+        Ok(())
+    }
+}
+
+impl BrokerService for Running {
+    fn drain(&self, deadline: Deadline) {
+        self.end();
+        let all = self.0.lock().clone();
+        all.iter().for_each(|control| _ = control.wait_ended(deadline));
+    }
+
+    fn end(&self) {
+        self.0.lock().iter().for_each(|control| control.request_stop());
+    }
+
+    fn wait_ended(&self) {
+        self.drain(Deadline::after(END_WAIT));
+        // A thread that is still blocked has had its time, and is not waited for again when the broker is dropped.
+        self.0.lock().clear();
+    }
+}

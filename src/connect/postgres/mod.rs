@@ -1,0 +1,1 @@
+//! PostgreSQL: change capture, and a sink.

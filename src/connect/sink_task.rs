@@ -1,0 +1,345 @@
+//! The loop of a sink pipeline: read, fsync, transform, write, commit.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::broker::partition::Partition;
+use crate::broker::pipeline_status::PipelineKind;
+use crate::broker::topic::handle::Topic;
+use crate::clients::consumer::fetcher::Fetcher;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, TopicPartition};
+use crate::connect::context::Context;
+use crate::connect::error::ConnectorError;
+use crate::connect::ownership::Ownership;
+use crate::connect::position::{CONTINUES_HEADER, SinkOffset};
+use crate::connect::reader::{fetched, wait_for_records};
+use crate::connect::sink::{Sink, SinkRecord, Uncommitted};
+use crate::connect::state::Place;
+use crate::connect::subscription::{Subscription, new_fetcher, places};
+use crate::connect::supervisor::Task;
+use crate::connect::transform::Transforms;
+use crate::log::sync_many::sync_all;
+use crate::platform::time::{Deadline, Stopwatch};
+
+/// The longest wait for records, and so the time that an idle sink needs to notice a stop or a new topic.
+const IDLE_WAIT: Duration = Duration::from_millis(100);
+/// The same, while the rest of a source transaction is expected.
+const TRANSACTION_WAIT: Duration = Duration::from_millis(5);
+
+/// A sink with its settings.
+pub(super) struct SinkTask {
+    pub(super) sink: Box<dyn Sink>,
+    pub(super) subscription: Subscription,
+    pub(super) transforms: Transforms,
+}
+
+/// The first bad record of each partition, with its message, for a pipeline that stops at bad records.
+type BadRecords = BTreeMap<Place, (Offset, String)>;
+
+impl Task for SinkTask {
+    const KIND: PipelineKind = PipelineKind::Sink;
+
+    fn connector(&self) -> &'static str {
+        self.sink.connector()
+    }
+
+    fn take_over(&mut self, broker: &Broker, name: &str) -> Result<Ownership> {
+        self.subscription.release_former_topics(broker, name)?;
+        let ownership = Ownership::take(broker, name, Self::KIND, self.connector())?;
+        self.subscription.register(&ownership, &self.subscription.open(broker)?)?;
+        Ok(ownership)
+    }
+
+    fn run(&mut self, context: &Context) -> Result<(), ConnectorError> {
+        let mut bad = BadRecords::new();
+        loop {
+            let outcome = self.run_session(context, &bad);
+            // The sink has discarded its uncommitted records. Deliver them again, this time only up to the bad one.
+            let Some((at, message)) = context.rejects.take_stopped_by().filter(|_| outcome.is_err()) else {
+                return outcome;
+            };
+            let earlier = bad.insert((at.topic_id, at.partition), (at.offset, message));
+            if earlier.is_some_and(|(earlier, _)| earlier <= at.offset) {
+                return outcome;
+            }
+        }
+    }
+}
+
+impl SinkTask {
+    fn run_session(&mut self, context: &Context, bad: &BadRecords) -> Result<(), ConnectorError> {
+        let (ownership, broker) = (&context.ownership, context.ownership.broker());
+        let topics_version = broker.registry().version();
+        let topics = self.subscription.open(broker)?;
+        self.subscription.register(ownership, &topics)?;
+        let missing: Vec<_> = self.subscription.missing(&topics).collect();
+        let notice = format!("waiting for topics that do not exist: {}", missing.join(", "));
+        context.control.set_notice((!missing.is_empty()).then_some(notice));
+        let mut session = Session {
+            task: self,
+            context,
+            bad,
+            fetcher: new_fetcher(broker),
+            committed: ownership.committed(),
+            topics,
+            topics_version,
+            partitions: BTreeMap::new(),
+            stores_offsets: false,
+            uncommitted: None,
+            open_transaction: None,
+            unfinished: Vec::new(),
+        };
+        session.publish_offsets();
+        let outcome = session.open().and_then(|()| session.pump());
+        self.sink.close();
+        outcome
+    }
+}
+
+/// A sink between `open` and `close`.
+struct Session<'a> {
+    task: &'a mut SinkTask,
+    context: &'a Context,
+    bad: &'a BadRecords,
+    topics: Vec<Topic>,
+    /// The version of the broker's topic list from which `topics` was taken.
+    topics_version: u64,
+    partitions: BTreeMap<TopicPartition, (Place, Arc<Partition>)>,
+    fetcher: Fetcher,
+    /// The offsets of the last commit.
+    committed: BTreeMap<Place, Offset>,
+    /// Whether the target has the offsets, so that the group's are only a copy.
+    stores_offsets: bool,
+    /// What was read since the last commit, and since when.
+    uncommitted: Option<(Uncommitted, Stopwatch)>,
+    /// The partition of a source transaction that is partly written. All others are paused until it ends.
+    open_transaction: Option<TopicPartition>,
+    /// The partitions that end in the middle of a source transaction, each paused until its log passes the offset.
+    unfinished: Vec<(TopicPartition, Offset)>,
+}
+
+/// What the records of one partition in a read allow.
+struct Cut {
+    partition: TopicPartition,
+    /// The offset of the first record that is not written now, if any.
+    rest: Option<Offset>,
+    /// Whether a source transaction ends among the records, or the sink does not care.
+    has_end: bool,
+}
+
+impl Session<'_> {
+    /// Opens the sink, and positions the reader where the sink continues.
+    fn open(&mut self) -> Result<(), ConnectorError> {
+        let stored = self.task.sink.open(self.context)?;
+        self.stores_offsets = stored.is_some();
+        let in_group = self.context.ownership.committed();
+        let stored = stored.map(|all| all.iter().map(|it| ((it.topic_id, it.partition), it.offset)).collect());
+        let (stored, state) = (stored.unwrap_or_else(|| in_group.clone()), self.context.ownership.state().sink);
+        self.committed.clear();
+        for (topic, place) in places(&self.topics) {
+            let offset = stored.get(&place).copied().filter(|_| !state.resets.contains(&place));
+            let offset = offset.unwrap_or(state.start_of(place));
+            let partition = topic.partition(place.1)?;
+            self.fetcher.resume(topic, place.1, offset)?;
+            self.partitions.insert(partition.name().clone(), (place, Arc::clone(partition)));
+            // A reset partition counts as changed, so the first commit overwrites the target's offset.
+            self.committed.extend((!state.resets.contains(&place)).then_some((place, offset)));
+        }
+        let differing = self.committed.iter().filter(|(place, offset)| in_group.get(place) != Some(offset));
+        self.context.ownership.commit(&differing.map(|(place, offset)| (*place, *offset)).collect(), false)?;
+        if !state.resets.is_empty() {
+            self.commit()?;
+            self.context.ownership.update(|row| row.sink.resets.clear())?;
+        }
+        self.publish_offsets();
+        self.context.control.opened();
+        Ok(())
+    }
+
+    fn pump(&mut self) -> Result<(), ConnectorError> {
+        let Context { control, ownership, .. } = self.context;
+        loop {
+            ownership.group()?;
+            let request = control.catch_up_request();
+            let is_ending = control.is_stopping() || self.open_transaction.is_none() && self.have_topics_changed()?;
+            let is_caught_up = is_ending || !self.deliver()?;
+            if self.open_transaction.is_none() {
+                let is_due = self.uncommitted.map_or(is_caught_up, |(uncommitted, since)| {
+                    let age = Duration::from_nanos(since.elapsed_ns());
+                    self.task.sink.wants_commit(&Uncommitted { age, is_caught_up, ..uncommitted })
+                });
+                let request = request.filter(|_| is_caught_up && !is_ending);
+                if is_due || is_ending || request.is_some() {
+                    self.commit()?;
+                }
+                request.into_iter().for_each(|request| control.caught_up(request));
+            }
+            if is_ending {
+                return Ok(());
+            }
+            if is_caught_up {
+                let wait = if self.unfinished.is_empty() { IDLE_WAIT } else { TRANSACTION_WAIT };
+                wait_for_records(&self.fetcher, Deadline::after(wait));
+            }
+        }
+    }
+
+    /// Returns whether a subscribed topic was created, deleted or given more partitions.
+    fn have_topics_changed(&mut self) -> Result<bool> {
+        let broker = self.context.ownership.broker();
+        let version = broker.registry().version();
+        if std::mem::replace(&mut self.topics_version, version) == version {
+            return Ok(false);
+        }
+        let topics = self.task.subscription.open(broker)?;
+        let is_same = topics.iter().map(Topic::id).eq(self.topics.iter().map(Topic::id));
+        Ok(!is_same || places(&topics).count() != self.partitions.len())
+    }
+
+    /// Reads the next records and writes them to the sink. Returns whether there were any.
+    fn deliver(&mut self) -> Result<bool, ConnectorError> {
+        if self.open_transaction.is_none() {
+            let has_grown = |(name, end): &mut (TopicPartition, Offset)| self.partitions[name].1.log().end() > *end;
+            for (partition, _) in self.unfinished.extract_if(.., has_grown) {
+                self.fetcher.pause(&partition, false)?;
+            }
+        }
+        if !self.fetcher.fetch().map_err(explain)? {
+            return Ok(false);
+        }
+        // A power loss must not take back what the target has seen.
+        let ends = self.fetcher.fetched_offsets();
+        let synced = sync_all(&ends.iter().map(|end| (end.partition.log(), end.offset)).collect::<Vec<_>>());
+        synced.into_iter().collect::<Result<()>>()?;
+
+        let (cuts, stop) = self.write_fetched()?;
+        let mut too_large = None;
+        for Cut { partition, rest, has_end } in cuts {
+            let end = self.fetcher.position(&partition).unwrap_or_default();
+            rest.into_iter().for_each(|rest| self.fetcher.rewind_to(&partition, rest));
+            match self.open_transaction {
+                Some(_) if has_end => self.set_open_transaction(None)?,
+                None if !has_end && end < self.partitions[&partition].1.log().end() => too_large = Some(partition),
+                // Do not hold the target's locks while the source may be away.
+                None if !has_end => {
+                    self.fetcher.pause(&partition, true)?;
+                    self.unfinished.push((partition, end));
+                }
+                _ => {}
+            }
+        }
+        // The complete transactions must not wait for a large one, nor be discarded because of a bad record.
+        if self.open_transaction.is_none() && (too_large.is_some() || stop.is_some()) {
+            self.commit()?;
+            self.set_open_transaction(too_large)?;
+        }
+        stop.map_or(Ok(true), |message| Err(ConnectorError::BadRecord(message)))
+    }
+
+    /// Writes the fetched records, in each partition up to a bad record and then to the end of the last source
+    /// transaction. Returns where each partition was cut, and the message if a bad record was reached.
+    fn write_fetched(&mut self) -> Result<(Vec<Cut>, Option<String>), ConnectorError> {
+        let mut all = Vec::with_capacity(self.fetcher.len());
+        all.extend(fetched(&self.fetcher).map(|(run, stored)| {
+            let TopicPartition { topic, partition } = run.partition.name();
+            SinkRecord { topic, topic_id: run.topic.id(), partition: *partition, stored, transformed: None }
+        }));
+        let keeps_transactions = self.task.sink.keeps_transactions();
+        let is_end = |record: &SinkRecord<'_>| !keeps_transactions || record.header(CONTINUES_HEADER).is_none();
+        let (mut taken, mut cuts, mut stop) = (Vec::with_capacity(all.len()), Vec::new(), None);
+        for records in all.chunk_by(|one, next| (one.topic_id, one.partition) == (next.topic_id, next.partition)) {
+            let SinkRecord { topic, topic_id, partition, .. } = records[0];
+            let bad = self.bad.get(&(topic_id, partition));
+            let good = bad.map_or(records.len(), |(bad, _)| records.partition_point(|it| it.offset() < *bad));
+            stop = stop.or(bad.filter(|_| good < records.len()).map(|(_, message)| message.clone()));
+            let end = records[..good].iter().rposition(is_end).map(|last| last + 1);
+            let count = end.unwrap_or(if self.open_transaction.is_some() { good } else { 0 });
+            taken.extend_from_slice(&records[..count]);
+            let (partition, rest) = (TopicPartition { topic: topic.clone(), partition }, records.get(count));
+            cuts.push(Cut { partition, rest: rest.map(SinkRecord::offset), has_end: end.is_some() });
+        }
+        if taken.is_empty() {
+            return Ok((cuts, stop));
+        }
+
+        let (uncommitted, _) = self.uncommitted.get_or_insert_with(|| (Uncommitted::default(), Stopwatch::start()));
+        let size = |record: &SinkRecord<'_>| (record.key().map_or(0, <[u8]>::len) + record.stored.value().len()) as u64;
+        uncommitted.records += taken.len() as u64;
+        uncommitted.bytes += taken.iter().map(size).sum::<u64>();
+        let SinkTask { sink, transforms, .. } = &mut *self.task;
+        let mut transformed = Vec::new();
+        if !transforms.is_empty() {
+            for record in std::mem::take(&mut taken) {
+                match transforms.apply(record.topic.as_str(), record.stored.to_owned_record()) {
+                    Ok(changed) => transformed.extend(changed.map(|changed| (record, changed))),
+                    Err(reason) => self.context.reject(&record.position(), reason)?,
+                }
+            }
+            taken.extend(transformed.iter().map(|(record, it)| SinkRecord { transformed: Some(it), ..*record }));
+        }
+        if !taken.is_empty() {
+            sink.write(&taken)?;
+        }
+        Ok((cuts, stop))
+    }
+
+    /// Reads only `partition` from now on, or with `None` all partitions again.
+    fn set_open_transaction(&mut self, partition: Option<TopicPartition>) -> Result<()> {
+        for name in self.partitions.keys() {
+            self.fetcher.pause(name, partition.as_ref().is_some_and(|open| open != name))?;
+        }
+        self.unfinished.clear();
+        self.open_transaction = partition;
+        Ok(())
+    }
+
+    /// Commits the reader's positions to the sink and then to the group, if any has changed.
+    fn commit(&mut self) -> Result<(), ConnectorError> {
+        let (mut next, mut changed, mut ends) = (Vec::new(), BTreeMap::new(), Vec::new());
+        for (name, offset) in self.fetcher.positions() {
+            let (place, partition) = &self.partitions[&name];
+            if self.committed.get(place) != Some(&offset) {
+                changed.insert(*place, offset);
+                ends.push((partition.log(), offset));
+                next.push(SinkOffset { topic: name.topic, topic_id: place.0, partition: place.1, offset });
+            }
+        }
+        if !next.is_empty() {
+            // A position can be past the last record that was read: after transaction markers and aborted records.
+            sync_all(&ends).into_iter().collect::<Result<()>>()?;
+            self.task.sink.commit(&next)?;
+            // Retention acts on the group's offsets. If they are the only ones, they must not go back in a power loss.
+            self.context.ownership.commit(&changed, !self.stores_offsets)?;
+            self.committed.extend(changed);
+            self.publish_offsets();
+        }
+        let Uncommitted { records, bytes, .. } = self.uncommitted.take().map(|(it, _)| it).unwrap_or_default();
+        self.context.control.progressed(records, bytes);
+        Ok(())
+    }
+
+    /// Gives the status the committed offsets, from which it computes the lag.
+    fn publish_offsets(&self) {
+        let sum =
+            |topic: &Topic| self.committed.range((topic.id(), 0)..=(topic.id(), u32::MAX)).map(|(_, at)| at).sum();
+        self.context.control.set_delivered(self.topics.iter().map(|topic| (topic.clone(), sum(topic))).collect());
+    }
+}
+
+/// Converts an error of the reader. A position outside the log is a gap, which only the operator may accept.
+fn explain(error: Error) -> ConnectorError {
+    match error {
+        Error::OffsetOutOfRange { partition, offset, first, .. } if offset < first => ConnectorError::fatal(format!(
+            "offsets {offset}..{first} of {partition} were deleted before the sink had delivered them; to accept the gap, \
+             reset the pipeline to offset {first} of that partition; `until_consumed` retention without other limits prevents it"
+        )),
+        Error::OffsetOutOfRange { partition, offset, end, .. } => ConnectorError::fatal(format!(
+            "the sink has delivered {partition} up to offset {offset}, but the log ends at {end}, perhaps because it was \
+             restored from a backup; reset the pipeline to choose where it continues"
+        )),
+        error => error.into(),
+    }
+}

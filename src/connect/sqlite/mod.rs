@@ -1,0 +1,1 @@
+//! SQLite: a sink, and a source that reads an outbox table.

@@ -1,0 +1,114 @@
+//! A pipeline's thread: takes the ownership, runs the task, and starts it again after errors.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::broker::pipeline_status::PipelineKind;
+use crate::common::error::{Error, Result};
+use crate::connect::context::Context;
+use crate::connect::control::Control;
+use crate::connect::dead_letter::{OnBadRecord, Rejects};
+use crate::connect::error::ConnectorError;
+use crate::connect::ownership::Ownership;
+
+/// The pause after the first failure. It doubles with each further one, until the pipeline makes progress.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// The longest pause that the other system can ask for.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
+/// The interval at which a node in standby tries to take over.
+const STANDBY_PAUSE: Duration = Duration::from_millis(500);
+/// The longest error text that is stored and shown, in bytes.
+const ERROR_BYTES_MAX: usize = 8192;
+
+/// The work of a source or sink.
+pub(super) trait Task: Send + 'static {
+    const KIND: PipelineKind;
+
+    /// Returns the connector's type.
+    fn connector(&self) -> &'static str;
+
+    /// Takes the ownership, and does what must not wait for the connector.
+    ///
+    /// # Errors
+    /// Those of [`Ownership::take`], or an error of the log.
+    fn take_over(&mut self, broker: &Broker, name: &str) -> Result<Ownership>;
+
+    /// Opens the connector, moves records, and closes it. Returns `Ok` if the pipeline is stopping or should start again
+    /// at once.
+    ///
+    /// # Errors
+    /// The error that ended the attempt.
+    fn run(&mut self, context: &Context) -> Result<(), ConnectorError>;
+}
+
+/// Runs a task until it is stopped or fails.
+pub(super) struct Supervisor<T> {
+    pub(super) broker: Broker,
+    pub(super) control: Arc<Control>,
+    pub(super) on_bad_record: OnBadRecord,
+    pub(super) task: T,
+    pub(super) ownership: Option<Arc<Ownership>>,
+}
+
+impl<T: Task> Supervisor<T> {
+    pub(super) fn run(mut self) {
+        let outcome = catch_unwind(AssertUnwindSafe(|| self.run_attempts())).unwrap_or_else(|panic| {
+            let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+            Err(format!("the connector or a transform panicked: {}", text.unwrap_or("no message")))
+        });
+        let failure = outcome.err().map(|reason| shorten(&reason).to_owned());
+        if let Some(ownership) = &self.ownership {
+            // The status has the failure in any case. The stored copy is for a look at a closed directory.
+            let _ = failure.as_ref().map(|reason| ownership.update(|row| row.failure = reason.clone()));
+            ownership.release();
+        }
+        // Whoever waits for the end may reopen the directory next, so nothing of the broker may be held by then.
+        let control = Arc::clone(&self.control);
+        let _ = catch_unwind(AssertUnwindSafe(|| drop(self)));
+        control.ended(failure);
+    }
+
+    fn run_attempts(&mut self) -> Result<(), String> {
+        let (broker, mut backoff) = (Arc::clone(self.broker.registry().context()), BACKOFF_MIN);
+        let is_ending = |control: &Control| control.is_stopping() || broker.check_open().is_err();
+        while !is_ending(&self.control) {
+            match self.attempt() {
+                Ok(()) => {}
+                Err(ConnectorError::Retry { .. }) if is_ending(&self.control) => {}
+                Err(ConnectorError::Retry { after, reason }) => {
+                    let is_first = self.control.retrying(shorten(&reason));
+                    backoff = if is_first { BACKOFF_MIN } else { (2 * backoff).min(BACKOFF_MAX) };
+                    // The jitter keeps many gateways from returning to their hub at the same moment.
+                    let pause = backoff - backoff / 1024 * (broker.fs.random() % 256) as u32;
+                    self.control.wait(pause.max(after.unwrap_or_default().min(RETRY_AFTER_MAX)));
+                }
+                Err(ConnectorError::Fatal(reason) | ConnectorError::BadRecord(reason)) => return Err(reason),
+            }
+        }
+        Ok(())
+    }
+
+    fn attempt(&mut self) -> Result<(), ConnectorError> {
+        self.ownership.take_if(|ownership| ownership.is_in_doubt()).iter().for_each(|lost| lost.release());
+        let ownership = match &self.ownership {
+            Some(ownership) => ownership,
+            None => match self.task.take_over(&self.broker, self.control.name()) {
+                Err(Error::GroupInUse { .. }) => {
+                    self.control.standing_by();
+                    self.control.wait(STANDBY_PAUSE);
+                    return Ok(());
+                }
+                taken => self.ownership.insert(Arc::new(taken?)),
+            },
+        };
+        let rejects = Arc::new(Rejects::new(&self.broker, &self.control, &self.on_bad_record));
+        self.task.run(&Context { control: Arc::clone(&self.control), ownership: Arc::clone(ownership), rejects })
+    }
+}
+
+fn shorten(reason: &str) -> &str {
+    &reason[..reason.floor_char_boundary(ERROR_BYTES_MAX)]
+}

@@ -1,0 +1,1 @@
+//! A source that follows text files.

@@ -1,0 +1,21 @@
+//! Pipelines and connectors, through the public API. Tests that need an installed server are ignored; `tests/connect/run`
+//! installs the servers and runs them.
+
+mod support;
+mod runtime;
+#[cfg(feature = "sqlite")]
+mod sqlite;
+#[cfg(feature = "postgres")]
+mod postgres_server;
+#[cfg(feature = "postgres")]
+mod postgres_source;
+#[cfg(feature = "postgres")]
+mod postgres_sink;
+#[cfg(feature = "kafka")]
+mod kafka;
+#[cfg(feature = "http")]
+mod http;
+#[cfg(feature = "files")]
+mod tail;
+#[cfg(feature = "files")]
+mod files;
