@@ -1,1 +1,11 @@
-//! A sink that posts records to a URL.
+//! A sink that posts records to a URL. Needs the feature `http`, and `client-tls` for HTTPS.
+
+pub(in crate::connect) mod client;
+mod options;
+mod endpoint;
+mod progress;
+mod delivery;
+mod sink;
+
+pub use options::HttpBody;
+pub use sink::HttpSink;

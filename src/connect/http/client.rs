@@ -1,0 +1,190 @@
+//! The HTTP client of the HTTP sink and the S3 store: `ureq` on our own sockets.
+//!
+//! With its own sockets, `ureq` could not give up a request when the pipeline stops, and would miss the response of a
+//! server that refuses a request before it has read the body.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::time::Duration;
+
+use ureq::http::{Request, Response};
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport};
+use ureq::{Agent, Error};
+
+use crate::connect::context::Context;
+use crate::connect::error::ConnectorError;
+use crate::connect::tls::{self, Stream, TlsClient, TlsConfig, Verify};
+use crate::platform::time::Deadline;
+
+/// The longest wait for a TCP connection, and for each step of the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a socket must be silent before a stopping pipeline gives its request up.
+const STOP_INTERVAL: Duration = Duration::from_secs(2);
+/// How much of a response's body is read.
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
+
+/// A client that keeps its connections open. It follows no redirects and uses no proxy.
+#[derive(Clone, Debug)]
+pub(in crate::connect) struct HttpClient(Agent);
+
+impl HttpClient {
+    /// Creates a client whose requests take at most `timeout`. It needs `tls` for HTTPS.
+    pub(in crate::connect) fn new(
+        tls: Option<&TlsConfig>,
+        timeout: Duration,
+        context: Option<&Context>,
+    ) -> Result<Self, ConnectorError> {
+        let config = Agent::config_builder()
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .proxy(None)
+            .user_agent(concat!("headwater/", env!("CARGO_PKG_VERSION")))
+            // `ureq` adds the timeout to an `Instant`, which must not overflow.
+            .timeout_global(Some(timeout.min(Duration::from_secs(u32::MAX.into()))))
+            .build();
+        let tls = tls.map(|tls| tls.client(Verify::Full)).transpose()?;
+        Ok(Self(Agent::with_parts(config, Dialer { tls, context: context.cloned() }, DefaultResolver::default())))
+    }
+
+    /// Sends a request, and returns the response whatever its status.
+    pub(in crate::connect) fn send(&self, request: Request<&[u8]>) -> Result<Response<Vec<u8>>, ConnectorError> {
+        let (head, body) = self.0.run(request).map_err(transport_error)?.into_parts();
+        let mut bytes = Vec::new();
+        match body.into_reader().take(RESPONSE_BYTES_MAX).read_to_end(&mut bytes) {
+            // A server that refuses a request may reset the connection before its explanation has arrived.
+            Err(error) if head.status.is_success() => Err(transport_error(error.into())),
+            _ => Ok(Response::from_parts(head, bytes)),
+        }
+    }
+
+    #[cfg(feature = "s3")]
+    #[allow(dead_code)]
+    pub(in crate::connect) fn agent(&self) -> &Agent {
+        &self.0
+    }
+}
+
+/// Classifies an error. The message never has the URL, which may contain a token.
+pub(in crate::connect) fn transport_error(error: Error) -> ConnectorError {
+    match error {
+        Error::Other(other) => other.downcast().map_or_else(ConnectorError::retry, |ours| *ours),
+        Error::BadUri(_) | Error::Http(_) | Error::RequireHttpsOnly(_) => {
+            ConnectorError::fatal("the URL or a header is not valid")
+        }
+        Error::Timeout(_) => ConnectorError::retry("the request has timed out"),
+        Error::Io(error) => ConnectorError::retry(error),
+        error => ConnectorError::retry(error),
+    }
+}
+
+#[derive(Debug)]
+struct Dialer {
+    tls: Option<TlsClient>,
+    context: Option<Context>,
+}
+
+impl Connector for Dialer {
+    type Out = Connection;
+
+    fn connect(&self, details: &ConnectionDetails<'_>, _: Option<()>) -> Result<Option<Connection>, Error> {
+        let timeout = CONNECT_TIMEOUT.min(*details.timeout.after);
+        let mut tcp = Err(ConnectorError::retry("the host has no address"));
+        for address in &details.addrs {
+            tcp = tcp.or_else(|_| tls::connect(&address.ip().to_string(), address.port(), timeout));
+        }
+        let stream = match self.tls.as_ref().filter(|_| details.needs_tls()) {
+            Some(tls) => tcp.and_then(|tcp| tls.wrap(details.uri.host().unwrap_or_default(), tcp)),
+            None => tcp.map(Stream::Plain),
+        };
+        Ok(Some(Connection {
+            socket: Socket { stream: stream.map_err(|error| Error::Other(error.into()))?, context: self.context.clone() },
+            buffers: LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size()),
+            is_closed_by_server: false,
+        }))
+    }
+}
+
+#[derive(Debug)]
+struct Socket {
+    stream: Stream,
+    context: Option<Context>,
+}
+
+impl Socket {
+    /// Repeats `operation` until it makes progress, the time is up or the pipeline stops.
+    fn wait_for<T>(
+        &mut self,
+        deadline: Deadline,
+        mut operation: impl FnMut(&mut Stream) -> io::Result<T>,
+    ) -> Result<T, Error> {
+        while let Some(left) = deadline.left() {
+            // macOS refuses to set options on a socket that was reset. The operation then reports the reset.
+            let _ = self.stream.tcp().set_read_timeout(Some(left.min(STOP_INTERVAL)));
+            let _ = self.stream.tcp().set_write_timeout(Some(left.min(STOP_INTERVAL)));
+            match operation(&mut self.stream) {
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+                    if self.context.as_ref().is_some_and(Context::is_stopping) {
+                        return Err(Error::Other("the pipeline is stopping".into()));
+                    }
+                }
+                result => return Ok(result?),
+            }
+        }
+        Err(Error::Timeout(ureq::Timeout::Global))
+    }
+
+    fn send(&mut self, mut bytes: &[u8], deadline: Deadline) -> Result<(), Error> {
+        while !bytes.is_empty() {
+            match self.wait_for(deadline, |stream| stream.write(bytes))? {
+                0 => return Err(Error::Io(ErrorKind::WriteZero.into())),
+                count => bytes = &bytes[count..],
+            }
+        }
+        self.wait_for(deadline, Stream::flush)
+    }
+}
+
+#[derive(Debug)]
+struct Connection {
+    socket: Socket,
+    buffers: LazyBuffers,
+    /// Whether a write has failed. The rest of the request is then dropped, so that `ureq` reads the response: a server
+    /// that answers 413 or 401 often closes the connection without reading the body.
+    is_closed_by_server: bool,
+}
+
+impl Transport for Connection {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        &mut self.buffers
+    }
+
+    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
+        if !self.is_closed_by_server {
+            match self.socket.send(&self.buffers.output()[..amount], Deadline::after(*timeout.after)) {
+                Err(Error::Io(_)) => self.is_closed_by_server = true,
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
+        let input = self.buffers.input_append_buf();
+        let count = self.socket.wait_for(Deadline::after(*timeout.after), |stream| stream.read(input))?;
+        self.buffers.input_appended(count);
+        Ok(count > 0)
+    }
+
+    fn is_open(&mut self) -> bool {
+        let tcp = self.socket.stream.tcp();
+        !self.is_closed_by_server
+            && tcp.set_nonblocking(true).is_ok()
+            && tcp.peek(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+            && tcp.set_nonblocking(false).is_ok()
+    }
+
+    fn is_tls(&self) -> bool {
+        !matches!(self.socket.stream, Stream::Plain(_))
+    }
+}

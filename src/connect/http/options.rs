@@ -1,0 +1,113 @@
+//! The settings of the HTTP sink.
+
+use std::time::Duration;
+
+use ureq::http::{HeaderName, HeaderValue};
+
+use crate::connect::error::ConnectorError;
+use crate::connect::json_record::JsonFormat;
+use crate::connect::secret::Secret;
+use crate::connect::tls::TlsConfig;
+
+/// How an [`HttpSink`](crate::connect::http::HttpSink) puts records into the body of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum HttpBody {
+    /// One line of JSON for each record, as `application/x-ndjson`.
+    #[default]
+    JsonLines,
+    /// A JSON array with an element for each record, as `application/json`.
+    JsonArray,
+    /// One request for each record, with its value as `application/octet-stream`. A tombstone has an empty body.
+    Raw,
+}
+
+impl HttpBody {
+    pub(super) fn content_type(self) -> &'static str {
+        match self {
+            Self::JsonLines => "application/x-ndjson",
+            Self::JsonArray => "application/json",
+            Self::Raw => "application/octet-stream",
+        }
+    }
+}
+
+/// The value of the `Authorization` header.
+#[derive(Clone, Debug)]
+pub(super) enum Authorization {
+    Bearer(Secret),
+    Basic(String, Secret),
+}
+
+/// The settings. The URL and all header values are secrets, because any of them may hold a token.
+#[derive(Clone, Debug)]
+pub(super) struct Options {
+    pub(super) url: Secret,
+    pub(super) body: HttpBody,
+    pub(super) format: JsonFormat,
+    pub(super) headers: Vec<(String, Secret)>,
+    pub(super) authorization: Option<Authorization>,
+    pub(super) tls: Option<TlsConfig>,
+    pub(super) batch_records: usize,
+    pub(super) batch_bytes: usize,
+    pub(super) timeout: Duration,
+    pub(super) bad_record_statuses: Vec<u16>,
+}
+
+impl Options {
+    pub(super) fn new(url: Secret) -> Self {
+        Self {
+            url,
+            body: HttpBody::default(),
+            format: JsonFormat::default(),
+            headers: Vec::new(),
+            authorization: None,
+            tls: None,
+            batch_records: 1000,
+            batch_bytes: 1_000_000,
+            timeout: Duration::from_secs(30),
+            bad_record_statuses: vec![400, 422],
+        }
+    }
+
+    /// Checks everything but the secrets.
+    pub(super) fn validate(&self) -> Result<(), ConnectorError> {
+        self.headers.iter().try_for_each(|(name, _)| header_name(name).map(drop))?;
+        let has_header = self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("authorization"));
+        let problem = if self.batch_records == 0 || self.batch_bytes == 0 || self.timeout.is_zero() {
+            "batch_records, batch_bytes and timeout must be greater than zero"
+        } else if self.bad_record_statuses.iter().any(|status| !(400..600).contains(status)) {
+            "bad_record_statuses must be between 400 and 599"
+        } else if self.body == HttpBody::Raw && self.format != JsonFormat::Value {
+            "a raw body cannot have the envelope format; choose JSON Lines or a JSON array"
+        } else if matches!(&self.authorization, Some(Authorization::Basic(user, _)) if user.contains(':')) {
+            "the user name of basic authentication cannot contain a colon"
+        } else if has_header && self.authorization.is_some() {
+            "an Authorization header and bearer or basic authentication are both set; remove one"
+        } else {
+            return Ok(());
+        };
+        Err(ConnectorError::fatal(problem))
+    }
+}
+
+pub(super) fn header_name(name: &str) -> Result<HeaderName, ConnectorError> {
+    let Ok(parsed) = HeaderName::try_from(name) else {
+        // The rest may be a token, as in "Authorization: Bearer …".
+        let start = name.split([':', ' ', '=']).next().unwrap_or_default();
+        return Err(ConnectorError::fatal(format!("the header name that starts with {start:?} is not valid in HTTP")));
+    };
+    let is_ours = matches!(parsed.as_str(), "content-length" | "transfer-encoding" | "idempotency-key");
+    if is_ours || parsed.as_str().starts_with("headwater-") {
+        return Err(ConnectorError::fatal(format!("the sink sets the header {name} itself; remove it")));
+    }
+    Ok(parsed)
+}
+
+pub(super) fn header_value(name: &str, value: &str) -> Result<HeaderValue, ConnectorError> {
+    let mut value = HeaderValue::try_from(value).map_err(|_| {
+        ConnectorError::fatal(format!("the value of the header {name:?} has a line break or control character"))
+    })?;
+    value.set_sensitive(true);
+    Ok(value)
+}
