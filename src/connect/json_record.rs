@@ -33,9 +33,8 @@ impl JsonFormat {
     /// Appends `record` to `out`, without a line end. If it is a bad record, returns the reason and appends nothing.
     pub(super) fn write(self, record: &SinkRecord<'_>, out: &mut Vec<u8>) -> Result<(), String> {
         match self {
-            Self::Value => write_value(record.value().unwrap_or(b"null"), out).map_err(|error| {
-                format!("its value is not JSON ({error}); the envelope format can write any record")
-            }),
+            Self::Value => write_value(record.value().unwrap_or(b"null"), out)
+                .map_err(|error| format!("its value is not JSON ({error}); the envelope format can write any record")),
             Self::Envelope => {
                 write_envelope(record, out);
                 Ok(())

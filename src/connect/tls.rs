@@ -199,7 +199,10 @@ mod client {
                 });
             }
 
-            #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but the alternative takes minutes to compile")]
+            #[allow(
+                deprecated,
+                reason = "ring lacks post-quantum key exchange, but the alternative takes minutes to compile"
+            )]
             let provider = Arc::new(rustls::crypto::ring::default_provider());
             let verifier = Verifier { verify, roots, trusted, algorithms: provider.signature_verification_algorithms };
             let builder = ClientConfig::builder_with_provider(provider)

@@ -97,7 +97,10 @@ impl Connector for Dialer {
             None => tcp.map(Stream::Plain),
         };
         Ok(Some(Connection {
-            socket: Socket { stream: stream.map_err(|error| Error::Other(error.into()))?, context: self.context.clone() },
+            socket: Socket {
+                stream: stream.map_err(|error| Error::Other(error.into()))?,
+                context: self.context.clone(),
+            },
             buffers: LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size()),
             is_closed_by_server: false,
         }))

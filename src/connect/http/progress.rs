@@ -44,6 +44,10 @@ impl Progress {
     /// Decodes the progress. Ignoring what cannot be decoded is safe: it only repeats requests.
     pub(super) fn decode(bytes: &[u8]) -> Self {
         let rows: Vec<(_, _, _)> = serde_json::from_slice(bytes).unwrap_or_default();
-        Self(rows.into_iter().map(|(partition, next, last_attempted)| (partition, Sent { next, last_attempted })).collect())
+        Self(
+            rows.into_iter()
+                .map(|(partition, next, last_attempted)| (partition, Sent { next, last_attempted }))
+                .collect(),
+        )
     }
 }

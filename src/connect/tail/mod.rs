@@ -1,1 +1,18 @@
-//! A source that follows text files.
+//! A source that follows text files, like `tail -F`. Needs the feature `files`.
+
+#![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "the files are not in the data directory")]
+
+mod options;
+mod file;
+mod names;
+mod patterns;
+mod followed;
+mod checkpoint;
+mod lines;
+mod view;
+mod search;
+mod follower;
+mod source;
+
+pub use options::TailStart;
+pub use source::TailSource;

@@ -1,0 +1,329 @@
+//! The set of followed files: keeps it in step with the file system, and reads the files in order.
+//!
+//! Each poll starts with a scan. Reading happens in rounds, which can span many polls. A round reads each file up to
+//! the size that it had at the round's start, oldest file first. A rotated file is thus read before its successor, and
+//! a busy file cannot starve the others.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::connect::context::Context;
+use crate::connect::emitter::Emitter;
+use crate::connect::error::ConnectorError;
+use crate::connect::position::Checkpoint;
+use crate::connect::tail::file::{self, FileKey, Interruption, Stat, at};
+use crate::connect::tail::followed::{Expecting, Followed, Place, bytes_before};
+use crate::connect::tail::names::{age_order, may_be_rotated};
+use crate::connect::tail::options::{Options, TailStart};
+use crate::connect::tail::patterns::Patterns;
+use crate::connect::tail::search::{self, Fate, Sighting};
+use crate::connect::tail::view::View;
+use crate::connect::tail::{checkpoint, lines};
+use crate::platform::time::Deadline;
+
+/// The longest pause between scans.
+const SCAN_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause before a scan is repeated because files were changing.
+const SETTLE: Duration = Duration::from_millis(20);
+/// How long a rotated file is still watched after its last write, when its successor is in use. Some processes of the
+/// writer may not have reopened the file yet.
+const LINGER: Duration = Duration::from_secs(300);
+/// The assumed speed of the fsync between a copy and the truncation of its original, in bytes per second.
+const SYNC_RATE: u64 = 5 << 20;
+
+/// An open tail source.
+pub(super) struct Follower {
+    patterns: Patterns,
+    files: Files,
+    /// The checkpoint that the runtime has.
+    reported: Option<Checkpoint>,
+}
+
+struct Files {
+    options: Options,
+    /// The files in the order in which they are read.
+    list: Vec<Followed>,
+    next_stream: u64,
+    /// Whether a stream or a head is not durable yet. No record of it may be stored before it is, or else a crash could
+    /// let other content take the same positions.
+    needs_commit: bool,
+    /// The streams whose files the previous scan has missed. A scan can miss a file that is being renamed, so only the
+    /// second miss counts.
+    missed: Vec<u64>,
+    /// The new files that may be copies of a file that is about to be truncated, with their size and the end of the wait.
+    held: HashMap<FileKey, (u64, Deadline)>,
+}
+
+impl Follower {
+    pub(super) fn open(
+        options: &Options,
+        context: &Context,
+        from: Option<&Checkpoint>,
+    ) -> Result<Self, ConnectorError> {
+        let patterns = Patterns::new(options)?;
+        patterns.check_kinds()?;
+        let (next_stream, list) = from.map(checkpoint::decode).transpose()?.unwrap_or_default();
+        let (options, needs_commit) = (options.clone(), from.is_none());
+        let mut files = Files { options, list, next_stream, needs_commit, missed: Vec::new(), held: HashMap::new() };
+        while from.is_none() && files.options.start == TailStart::End {
+            match files.start_at_end(&patterns) {
+                Ok(()) => break,
+                Err(Interruption::Changed) if context.wait(SETTLE) => files.list.clear(),
+                Err(Interruption::Changed) => return Err(ConnectorError::retry("the pipeline is stopping")),
+                Err(Interruption::Failed(error)) => return Err(error),
+            }
+        }
+        Ok(Self { patterns, files, reported: from.cloned() })
+    }
+
+    pub(super) fn poll(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, ConnectorError> {
+        // A poll that returns nothing tells the runtime that the source has caught up, so a changing file is awaited.
+        let unreadable = loop {
+            match self.scan_and_read(out) {
+                Ok(unreadable) => break unreadable,
+                Err(Interruption::Changed) if !out.is_full() && out.context().wait(SETTLE) => {}
+                Err(Interruption::Changed) => break None,
+                Err(Interruption::Failed(error)) => return Err(error),
+            }
+        };
+        let checkpoint = self.files.checkpoint()?;
+        if let Some(error) = unreadable.filter(|_| !self.files.is_in_round()) {
+            // The other files are read first, and again at each retry.
+            if self.reported.as_ref() != Some(&checkpoint) {
+                out.commit(checkpoint)?;
+            }
+            return Err(error);
+        }
+        if self.reported.as_ref() == Some(&checkpoint) {
+            out.context().wait(wait.min(SCAN_INTERVAL));
+            return Ok(None);
+        }
+        self.reported = Some(checkpoint.clone());
+        Ok(Some(checkpoint))
+    }
+
+    pub(super) fn is_behind(&self) -> bool {
+        let has_more =
+            |file: &Followed| file.place != Place::Offline && file.searched.max(file.fingerprint.offset) < file.size;
+        !self.files.held.is_empty() || self.files.list.iter().any(has_more)
+    }
+
+    /// Returns the error of a new file that cannot be read, if there is one.
+    fn scan_and_read(&mut self, out: &mut Emitter<'_>) -> Result<Option<ConnectorError>, Interruption> {
+        let mut view = View::new(&self.patterns);
+        self.files.scan(&mut view)?;
+        for file in &mut self.files.list {
+            if file.place == Place::Gone {
+                let half_line = std::mem::take(&mut file.half_line);
+                lines::emit(file, &half_line, true, self.files.options.max_line_bytes, out)?;
+            }
+        }
+        self.files.list.retain(|file| file.place != Place::Gone);
+        if std::mem::take(&mut self.files.needs_commit) {
+            out.commit(self.files.checkpoint()?)?;
+        }
+        self.files.read(out)?;
+        Ok(view.error)
+    }
+}
+
+impl Files {
+    fn checkpoint(&self) -> Result<Checkpoint, ConnectorError> {
+        checkpoint::encode(self.next_stream, &self.list)
+    }
+
+    fn start_at_end(&mut self, patterns: &Patterns) -> Result<(), Interruption> {
+        let mut view = View::new(patterns);
+        self.scan(&mut view)?;
+        view.error.map_or(Ok(()), Err)?;
+        let max_line_bytes = self.options.max_line_bytes;
+        self.list.iter_mut().try_for_each(|file| lines::skip_to_end(file, max_line_bytes).map_err(at(&file.path)))
+    }
+
+    /// Brings the list up to date. If it fails, the list is unchanged.
+    fn scan(&mut self, view: &mut View<'_>) -> Result<(), Interruption> {
+        let found = self.list.iter().map(|file| search::locate(file, view)).collect::<Result<Vec<_>, _>>()?;
+        let is_missed = |(file, found): (&Followed, &Option<Sighting>)| {
+            let is_new = |place| place != file.place && place == Place::Unlinked;
+            found.as_ref().map_or(file.place != Place::Offline, |found| is_new(found.place)).then_some(file.stream)
+        };
+        let missed = self.list.iter().zip(&found).filter_map(is_missed).collect();
+        let earlier = std::mem::replace(&mut self.missed, missed);
+        if self.missed.iter().any(|stream| !earlier.contains(stream)) {
+            return Err(Interruption::Changed);
+        }
+        let fates = self.list.iter().zip(found).map(|(file, found)| search::resolve(file, found, view));
+        let fates = fates.collect::<Result<Vec<_>, _>>()?;
+        let new = self.find_new(&fates, view)?;
+
+        for (file, fate) in self.list.iter_mut().zip(fates) {
+            let sighting = match fate {
+                Fate::Found(sighting) => sighting,
+                Fate::Copied(sighting) => {
+                    file.handle = None;
+                    sighting
+                }
+                Fate::Offline | Fate::Gone { .. } => {
+                    file.place = if matches!(fate, Fate::Offline) { Place::Offline } else { Place::Gone };
+                    (file.handle, file.head) = (None, None);
+                    continue;
+                }
+            };
+            let Sighting { stat, place, head } = sighting;
+            // A file that has only got another name is still being written.
+            if stat.path != file.path && place == Place::Matched && !may_be_rotated(&stat.path, &file.origin) {
+                file.origin = if file.origin.exists() { file.origin.clone() } else { stat.path.clone() };
+            }
+            self.needs_commit |= file.update(stat, place, head);
+        }
+        for file in new {
+            self.list.push(Followed { stream: self.next_stream, ..file });
+            (self.next_stream, self.needs_commit) = (self.next_stream + 1, true);
+        }
+        Ok(())
+    }
+
+    /// Returns the files to follow from now on, oldest first and still without a stream. Fails if data is lost.
+    fn find_new(&mut self, fates: &[Fate], view: &mut View<'_>) -> Result<Vec<Followed>, Interruption> {
+        let mut new = Vec::new();
+        for (file, fate) in self.list.iter().zip(fates) {
+            let sighting = match fate {
+                Fate::Found(sighting) | Fate::Copied(sighting) => Some(sighting),
+                Fate::Gone { loss: Some(loss), .. } if !self.options.skip_lost_data => {
+                    let message = format!("{loss}, or set `skip_lost_data` to continue without those lines");
+                    return Err(ConnectorError::fatal(message).into());
+                }
+                Fate::Gone { short_copy: Some(copy), .. } => {
+                    new.push(rest_of_short_copy(file, copy)?);
+                    Some(copy)
+                }
+                Fate::Gone { .. } | Fate::Offline => None,
+            };
+            let has_left = sighting.is_none_or(|now| now.stat.path != file.path || now.place == Place::Unlinked);
+            if has_left && !file.is_rotated() {
+                view.add_siblings(file)?;
+                for stat in search::unseen_generations(file, sighting.map(|now| &now.stat), view) {
+                    view.claim(&stat);
+                    new.push(follow(file.origin.clone(), stat, view)?);
+                }
+            }
+        }
+
+        let mut matched = view.unclaimed(|stat| view.place(stat) == Place::Matched);
+        matched.sort_by_cached_key(|stat| (stat.modified, age_order(&stat.path)));
+        let earlier = std::mem::take(&mut self.held);
+        for stat in matched {
+            if !view.claim(&stat) {
+                continue;
+            }
+            if self.may_be_copy(&stat, fates) {
+                let wait = self.options.rotation_wait.saturating_add(Duration::from_secs(stat.size / SYNC_RATE));
+                let unchanged = earlier.get(&stat.key).filter(|(size, _)| *size == stat.size);
+                let hold = unchanged.copied().unwrap_or((stat.size, Deadline::after(wait)));
+                if hold.1.left().is_some() {
+                    self.held.insert(stat.key, hold);
+                    continue;
+                }
+            }
+            match follow(stat.path.clone(), stat, view) {
+                Ok(file) => new.push(file),
+                Err(Interruption::Failed(error)) => view.error = view.error.take().or(Some(error)),
+                Err(changed) => return Err(changed),
+            }
+        }
+        Ok(new)
+    }
+
+    /// Returns whether `stat` has the name and the content of a copy that `copytruncate` is making.
+    fn may_be_copy(&self, stat: &Stat, fates: &[Fate]) -> bool {
+        self.list.iter().zip(fates).any(|(file, fate)| {
+            let is_copy = |original: &_| {
+                // The original may have been truncated since this scan has located it.
+                Ok(search::is_prefix(&stat.open()?, stat.size, original)? || file.verify(original)?.is_none())
+            };
+            matches!(fate, Fate::Found(found) if found.stat.path == file.origin)
+                && may_be_rotated(&stat.path, &file.origin)
+                && file.with_file(is_copy).unwrap_or(true)
+        })
+    }
+
+    fn is_in_round(&self) -> bool {
+        self.list
+            .iter()
+            .any(|file| file.place != Place::Offline && file.searched.max(file.fingerprint.offset) < file.goal)
+    }
+
+    fn read(&mut self, out: &mut Emitter<'_>) -> Result<(), Interruption> {
+        if !self.is_in_round() {
+            self.list.iter_mut().for_each(|file| file.goal = file.size);
+        }
+        self.keep_open();
+        let wait = self.options.rotation_wait;
+        let successors = self.successors();
+        for (file, successor) in self.list.iter_mut().zip(&successors) {
+            // Lines in the successor show that the writer has moved on.
+            let is_finished = file.is_rotated()
+                && file.goal == file.size
+                && (successor.is_some_and(|goal| goal > 0) || file.is_idle_for(wait));
+            if file.place != Place::Offline && !out.context().is_stopping() {
+                lines::read(file, is_finished, self.options.max_line_bytes, out)?;
+            }
+        }
+
+        let mut successors = successors.into_iter();
+        self.list.retain(|file| {
+            let linger = match (file.place, successors.next().flatten()) {
+                // The patterns have changed.
+                (Place::Unmatched, _) if !file.is_rotated() => return false,
+                (Place::Matched | Place::Offline, _) | (Place::Unmatched, Some(0)) => return true,
+                (Place::Unmatched, Some(_)) => wait.max(LINGER),
+                _ => wait,
+            };
+            file.fingerprint.offset < file.size || !file.is_idle_for(linger)
+        });
+        Ok(())
+    }
+
+    /// Returns for each file the greatest goal of the later files with its origin, if there are any.
+    fn successors(&self) -> Vec<Option<u64>> {
+        let mut goals = HashMap::<&Path, u64>::new();
+        let mut successors = vec![None; self.list.len()];
+        for (file, successor) in self.list.iter().zip(&mut successors).rev() {
+            *successor = goals.get(&*file.origin).copied();
+            goals.insert(&file.origin, successor.unwrap_or(0).max(file.goal));
+        }
+        successors
+    }
+
+    /// Keeps the most recently written files open, so that they can be finished if they are deleted.
+    fn keep_open(&mut self) {
+        // On Windows, an open file can keep the writer from rotating it, and a handle does not show which file it is.
+        let limit = if cfg!(unix) { self.options.max_open_files } else { 0 };
+        let mut files: Vec<_> = self.list.iter_mut().filter(|file| file.place != Place::Offline).collect();
+        files.sort_by_key(|file| (file.place != Place::Unlinked, std::cmp::Reverse(file.modified)));
+        files.iter_mut().skip(limit).for_each(|file| file.handle = None);
+        for file in files.into_iter().take(limit).filter(|file| file.handle.is_none()) {
+            // If this fails, so does reading, which reports it.
+            file.handle = file::open(&file.path, file.id).ok();
+        }
+    }
+}
+
+fn follow(origin: PathBuf, stat: Stat, view: &mut View<'_>) -> Result<Followed, Interruption> {
+    let (head, place) = (view.head(&stat)?, view.place(&stat));
+    let mut file = Followed::new(0, origin, stat.path.clone(), stat.id);
+    file.update(stat, place, Some(head));
+    Ok(file)
+}
+
+/// Follows a copy from where its original was read, so that it is not taken for a new file.
+fn rest_of_short_copy(original: &Followed, copy: &Sighting) -> Result<Followed, Interruption> {
+    let mut file = Followed::new(0, original.origin.clone(), copy.stat.path.clone(), copy.stat.id);
+    file.update(copy.stat.clone(), copy.place, copy.head.clone());
+    let offset = copy.stat.size.min(original.fingerprint.offset + original.half_line.len() as u64);
+    let tail = file.with_file(|handle| bytes_before(handle, offset)).map_err(at(&file.path))?;
+    (file.fingerprint.offset, file.fingerprint.tail_hash) = (offset, crc32fast::hash(&tail));
+    file.expecting = if offset == 0 { Expecting::FirstLine } else { original.expecting };
+    Ok(file)
+}

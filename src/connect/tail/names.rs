@@ -1,0 +1,37 @@
+//! The names that rotation gives to files.
+
+use std::borrow::Cow;
+use std::path::Path;
+
+pub(super) fn name(path: &Path) -> Cow<'_, str> {
+    path.file_name().unwrap_or_default().to_string_lossy()
+}
+
+/// Returns whether `path` could be a rotated `origin`, as `app.log.1`, `app.log.old` and `app-2030.log` could be of
+/// `app.log`. This is only a hint: the content decides.
+pub(super) fn may_be_rotated(path: &Path, origin: &Path) -> bool {
+    let (name, stem) = (name(path), origin.file_stem().unwrap_or_default().to_string_lossy());
+    path != origin && name.strip_prefix(&*stem).is_some_and(|rest| rest.starts_with(['.', '-', '_', '~']))
+}
+
+/// Returns whether `path` is certainly a rotated `origin`: it has that name with a number or date after it, or differs
+/// only in digits from `rotated`, which is known to be one.
+pub(super) fn is_rotated(path: &Path, origin: &Path, rotated: Option<&Path>) -> bool {
+    let is_digit = |character: char| character.is_ascii_digit();
+    let is_suffix = |suffix: &str| {
+        suffix.starts_with(['.', '-', '_'])
+            && suffix.ends_with(is_digit)
+            && suffix.chars().all(|character| is_digit(character) || ".-_:T".contains(character))
+    };
+    let shape = |path| name(path).replace(is_digit, "");
+    (path.parent() == origin.parent() && name(path).strip_prefix(&*name(origin)).is_some_and(is_suffix))
+        || rotated.is_some_and(|rotated| {
+            path.parent() == rotated.parent() && shape(path) == shape(rotated) && shape(path) != shape(origin)
+        })
+}
+
+/// Returns a key that sorts files with the same time of modification from old to new: `app.log.2`, `app.log.1`, `app.log`.
+pub(super) fn age_order(path: &Path) -> impl Ord + use<> {
+    let generation = path.extension().and_then(|number| number.to_str()?.parse::<u16>().ok());
+    (std::cmp::Reverse(generation), path.to_owned())
+}

@@ -1,0 +1,27 @@
+//! The settings of the tail source.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Where a [`TailSource`](crate::connect::tail::TailSource) starts in the files that exist at its pipeline's first
+/// start. Files that appear later are always read from the beginning.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum TailStart {
+    /// At the first line.
+    #[default]
+    Beginning,
+    /// After the last complete line.
+    End,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Options {
+    pub(super) paths: Vec<PathBuf>,
+    pub(super) exclude: Vec<String>,
+    pub(super) start: TailStart,
+    pub(super) max_line_bytes: usize,
+    pub(super) max_open_files: usize,
+    pub(super) rotation_wait: Duration,
+    pub(super) skip_lost_data: bool,
+}

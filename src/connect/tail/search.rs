@@ -1,0 +1,210 @@
+//! Finds out what has become of a followed file.
+//!
+//! The search has two steps, and changes nothing. [`locate`] looks for the file itself. When all files that still exist
+//! are claimed, [`resolve`] looks among the others for copies, and for rotated files that were never seen.
+
+use std::fs::File;
+use std::io;
+
+use crate::connect::tail::file::{Interruption, Stat, at, read_at};
+use crate::connect::tail::followed::{Followed, Place, WINDOW, bytes_before};
+use crate::connect::tail::names::{age_order, is_rotated, may_be_rotated};
+use crate::connect::tail::view::View;
+
+/// A file that has the content of a followed file.
+pub(super) struct Sighting {
+    pub(super) stat: Stat,
+    pub(super) place: Place,
+    /// The head, unless the file is unchanged.
+    pub(super) head: Option<Vec<u8>>,
+}
+
+pub(super) enum Fate {
+    /// The file itself still exists.
+    Found(Sighting),
+    /// The file was truncated or replaced, and another has all that it had.
+    Copied(Sighting),
+    /// See [`Place::Offline`].
+    Offline,
+    /// The file was truncated or deleted.
+    Gone {
+        /// A copy that was made before the last writes.
+        short_copy: Option<Sighting>,
+        /// What is known to be lost, and how to get it back.
+        loss: Option<String>,
+    },
+}
+
+/// Looks for the file by its identity, and claims it.
+pub(super) fn locate(file: &Followed, view: &mut View<'_>) -> Result<Option<Sighting>, Interruption> {
+    // The patterns are the cheapest place to look, and the whole directory is the dearest.
+    for step in 0..3 {
+        match step {
+            0 => {}
+            1 => view.add_path(&file.path)?,
+            _ => view.add_siblings(file)?,
+        }
+        let mut candidates = view.with_id(file.id);
+        candidates.sort_by_key(|stat| stat.path != file.path);
+        for stat in candidates {
+            if let Some(sighting) = verify(file, view.place(&stat), stat)? {
+                view.claim(&sighting.stat);
+                return Ok(Some(sighting));
+            }
+        }
+    }
+    let Some(handle) = &file.handle else { return Ok(None) };
+    verify(file, Place::Unlinked, Stat::of_file(&file.path, handle).map_err(at(&file.path))?)
+}
+
+/// Checks that a file with the right identity has the right content.
+fn verify(file: &Followed, place: Place, stat: Stat) -> Result<Option<Sighting>, Interruption> {
+    if file.head.is_some() && (stat.size, stat.modified, &stat.path) == (file.size, file.modified, &file.path) {
+        return Ok(Some(Sighting { stat, place, head: None }));
+    }
+    // A writer may remove its own half line after a crash. Otherwise, a file that shrinks has started again.
+    if stat.size < file.size && !(file.fingerprint.is_distinctive() && file.unread() == 0) {
+        return Ok(None);
+    }
+    let head = match &file.handle {
+        Some(handle) => file.verify(handle),
+        None => stat.open().and_then(|handle| file.verify(&handle)),
+    };
+    let head = head.map_err(at(&stat.path))?.filter(|_| stat.size >= file.fingerprint.offset);
+    Ok(head.map(|head| Sighting { stat, place, head: Some(head) }))
+}
+
+/// Decides the fate of `file`, given what [`locate`] has found.
+pub(super) fn resolve(file: &Followed, found: Option<Sighting>, view: &mut View<'_>) -> Result<Fate, Interruption> {
+    let Some(found) = found else { return resolve_missing(file, view) };
+    let copy = if found.place == Place::Unlinked && file.place != Place::Unlinked {
+        // Editors and `rsync` replace a file with a longer copy.
+        find_copy(file, view)?.filter(|copy| copy.stat.size >= found.stat.size)
+    } else if found.head.is_some() && !file.is_rotated() && found.stat.path == file.path {
+        find_hidden_copy(file, &found.stat, view)?
+    } else {
+        None
+    };
+    let Some(copy) = copy else { return Ok(Fate::Found(found)) };
+    view.claim(&copy.stat);
+    Ok(Fate::Copied(copy))
+}
+
+fn resolve_missing(file: &Followed, view: &mut View<'_>) -> Result<Fate, Interruption> {
+    let copy = find_copy(file, view)?;
+    if let Some(copy) = &copy {
+        view.claim(&copy.stat);
+    }
+    let short_copy = match copy {
+        Some(copy) if copy.stat.size >= file.size => return Ok(Fate::Copied(copy)),
+        copy => copy,
+    };
+    let (path, offset) = (file.path.display(), file.fingerprint.offset);
+    let loss = if let Some(archive) = find_unread_archive(file, view).filter(|_| short_copy.is_none()) {
+        let archive = archive.path.display();
+        Some(format!(
+            "{path} was rotated and compressed before it was read to its end; decompress {archive} and any archive of \
+             it that was made since the last record (and let logrotate `delaycompress`)"
+        ))
+    } else if file.unread() > 0 {
+        Some(format!(
+            "{path} was deleted, truncated or moved to another directory, and its bytes {offset} to {} were not read; \
+             put it back as {path}.1",
+            file.size
+        ))
+    } else if view.patterns.missing_directories().any(|directory| file.path.starts_with(directory))
+        && file.half_line.is_empty()
+    {
+        return Ok(Fate::Offline);
+    } else {
+        None
+    };
+    Ok(Fate::Gone { short_copy, loss })
+}
+
+/// Looks for another file with the content of `file`. The oldest complete copy is best, else the longest incomplete one.
+fn find_copy(file: &Followed, view: &mut View<'_>) -> Result<Option<Sighting>, Interruption> {
+    let fingerprint = file.fingerprint;
+    // Unread bytes in the head count too: a file that has them is better than reporting their loss.
+    let is_distinctive = fingerprint.is_distinctive() || file.unread() > 0;
+    let mut candidates = view.unclaimed(|stat| {
+        if may_be_rotated(&stat.path, &file.origin) {
+            // An older generation can start with the same header.
+            stat.size > 0 && (stat.modified >= file.modified || is_distinctive || stat.size <= file.size)
+        } else {
+            is_distinctive && stat.size >= file.size && view.place(stat) == Place::Matched
+        }
+    });
+    candidates.sort_by_cached_key(|stat| {
+        (file.size.saturating_sub(stat.size), stat.modified < file.modified, stat.modified, age_order(&stat.path))
+    });
+    for stat in candidates.into_iter().filter(|_| fingerprint.head_len > 0) {
+        let head = view.head(&stat)?;
+        let is_match = (fingerprint.matches_head(&head)
+            || file.head.as_ref().is_some_and(|own| own.starts_with(&head)))
+            && (stat.size < fingerprint.offset
+                || stat.open().and_then(|handle| fingerprint.matches_tail(&handle)).map_err(at(&stat.path))?);
+        if is_match {
+            return Ok(Some(Sighting { place: view.place(&stat), stat, head: Some(head) }));
+        }
+    }
+    Ok(None)
+}
+
+/// Looks for a truncation that the fingerprint cannot show, because the file was empty or had only the header that it
+/// now has again. The sign is a new rotated file that continues what was read, and differs from the present file.
+fn find_hidden_copy(file: &Followed, present: &Stat, view: &mut View<'_>) -> Result<Option<Sighting>, Interruption> {
+    if (file.fingerprint.is_distinctive() && file.head.is_some()) || present.modified == file.modified {
+        return Ok(None);
+    }
+    view.add_siblings(file)?;
+    for stat in unseen_generations(file, None, view).into_iter().filter(|stat| stat.size > file.size) {
+        let copy = stat.open().map_err(at(&stat.path))?;
+        let Some(head) = file.verify(&copy).map_err(at(&stat.path))? else { continue };
+        if !file.with_file(|original| is_prefix(&copy, stat.size, original)).map_err(at(&file.path))? {
+            view.release(present);
+            return Ok(Some(Sighting { place: view.place(&stat), stat, head: Some(head) }));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns, oldest first, the rotated files that were written at the origin of `file` since it was last seen there.
+/// `rotated` is what has become of `file` itself.
+pub(super) fn unseen_generations(file: &Followed, rotated: Option<&Stat>, view: &View<'_>) -> Vec<Stat> {
+    let rotated = rotated.map(|stat| &*stat.path).filter(|path| may_be_rotated(path, &file.origin));
+    let mut unseen = view.unclaimed(|stat| {
+        stat.modified > file.modified
+            && is_rotated(&stat.path, &file.origin, rotated)
+            && !view.patterns.is_excluded(&stat.path)
+    });
+    unseen.sort_by_cached_key(|stat| (stat.modified, age_order(&stat.path)));
+    unseen
+}
+
+/// Returns a gzip archive that has lines of `file`, or of a later generation, that were not read. An archive's last
+/// four bytes are the size of its content, modulo 2^32.
+fn find_unread_archive(file: &Followed, view: &View<'_>) -> Option<Stat> {
+    let mut archives = view.unclaimed(|stat| {
+        stat.path.extension().is_some_and(|extension| extension == "gz")
+            && is_rotated(&stat.path.with_extension(""), &file.origin, None)
+            && stat.modified >= file.modified
+            && !file.is_rotated()
+    });
+    archives.sort_by_key(|stat| stat.modified);
+    let content_size = |stat: &Stat| {
+        let trailer = read_at(&stat.open().ok()?, stat.size.checked_sub(4)?, 4).ok()?;
+        Some(u32::from_le_bytes(trailer.try_into().ok()?))
+    };
+    let mut archives = archives.into_iter().filter_map(|stat| Some((content_size(&stat)?, stat)));
+    // The oldest is the file itself. A copy of it can lack the last lines.
+    let own = archives.next().filter(|(size, _)| size.wrapping_sub(file.size as u32).cast_signed() > 0);
+    own.or_else(|| archives.find(|(size, _)| *size > 0)).map(|(_, stat)| stat)
+}
+
+/// Returns whether `original` starts with the `size` bytes of `copy`, judging by the first and last of them.
+pub(super) fn is_prefix(copy: &File, size: u64, original: &File) -> io::Result<bool> {
+    let head = size.min(WINDOW);
+    Ok(read_at(copy, 0, head)? == read_at(original, 0, head)?
+        && bytes_before(copy, size)? == bytes_before(original, size)?)
+}

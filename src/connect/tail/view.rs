@@ -1,0 +1,106 @@
+//! The files that one scan has seen.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
+
+use crate::connect::error::ConnectorError;
+use crate::connect::tail::file::{self, FileId, FileKey, Interruption, Stat, at, read_at};
+use crate::connect::tail::followed::{Followed, Place, WINDOW};
+use crate::connect::tail::patterns::Patterns;
+
+/// The files that match the patterns, and the others in the directories where a file was searched for.
+pub(super) struct View<'a> {
+    pub(super) patterns: &'a Patterns,
+    files: Vec<Stat>,
+    /// How many files, at the start of `files`, match the patterns.
+    matched: usize,
+    /// The first problem with a file or directory that is not followed yet. It does not hold up the others.
+    pub(super) error: Option<ConnectorError>,
+    by_id: HashMap<FileId, Vec<usize>>,
+    listed: HashSet<PathBuf>,
+    /// The files that belong to a stream. Links to one file have the same key.
+    claimed: HashSet<FileKey>,
+    heads: HashMap<FileKey, Vec<u8>>,
+}
+
+impl<'a> View<'a> {
+    pub(super) fn new(patterns: &'a Patterns) -> Self {
+        let matches = patterns.find();
+        let mut view = Self {
+            patterns,
+            files: Vec::new(),
+            matched: matches.files.len(),
+            error: matches.error,
+            by_id: HashMap::new(),
+            listed: HashSet::new(),
+            claimed: HashSet::new(),
+            heads: HashMap::new(),
+        };
+        matches.files.into_iter().for_each(|stat| view.add(stat));
+        view
+    }
+
+    fn add(&mut self, stat: Stat) {
+        let same = self.by_id.entry(stat.id).or_default();
+        if self.files.len() < self.matched || same.iter().all(|index| self.files[*index].path != stat.path) {
+            same.push(self.files.len());
+            self.files.push(stat);
+        }
+    }
+
+    /// Adds the file at `path`, if there is one.
+    pub(super) fn add_path(&mut self, path: &Path) -> Result<(), Interruption> {
+        Stat::of_path(path).map_err(at(path))?.into_iter().for_each(|stat| self.add(stat));
+        Ok(())
+    }
+
+    /// Adds the files next to `file`, its origin, and the target of its origin if that is a link.
+    pub(super) fn add_siblings(&mut self, file: &Followed) -> Result<(), Interruption> {
+        let target = file.origin.is_symlink().then(|| file.origin.canonicalize().ok()).flatten();
+        for directory in [&file.path, &file.origin].into_iter().chain(&target).filter_map(|path| path.parent()) {
+            if self.listed.insert(directory.into()) {
+                for (path, _) in file::list(directory).map_err(at(directory))? {
+                    // Unrelated files, such as a cycle of links, must not stop the pipeline.
+                    let _ = self.add_path(&path);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn place(&self, stat: &Stat) -> Place {
+        let mut same = self.by_id.get(&stat.id).into_iter().flatten();
+        let is_matched = same.any(|index| *index < self.matched && self.files[*index].key == stat.key);
+        if is_matched { Place::Matched } else { Place::Unmatched }
+    }
+
+    /// Returns the unclaimed files with this identity.
+    pub(super) fn with_id(&self, id: FileId) -> Vec<Stat> {
+        let same = self.by_id.get(&id).into_iter().flatten().map(|index| &self.files[*index]);
+        same.filter(|stat| !self.claimed.contains(&stat.key)).cloned().collect()
+    }
+
+    /// Returns the unclaimed files for which `filter` is true.
+    pub(super) fn unclaimed(&self, filter: impl Fn(&Stat) -> bool) -> Vec<Stat> {
+        self.files.iter().filter(|stat| !self.claimed.contains(&stat.key) && filter(stat)).cloned().collect()
+    }
+
+    /// Returns `false` if the file was already claimed.
+    pub(super) fn claim(&mut self, stat: &Stat) -> bool {
+        self.claimed.insert(stat.key)
+    }
+
+    pub(super) fn release(&mut self, stat: &Stat) {
+        self.claimed.remove(&stat.key);
+    }
+
+    pub(super) fn head(&mut self, stat: &Stat) -> Result<Vec<u8>, Interruption> {
+        Ok(match self.heads.entry(stat.key) {
+            Entry::Occupied(entry) => entry.get().clone(),
+            Entry::Vacant(entry) => {
+                entry.insert(stat.open().and_then(|file| read_at(&file, 0, WINDOW)).map_err(at(&stat.path))?).clone()
+            }
+        })
+    }
+}
