@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
-use postcard::ser_flavors::Size;
+use postcard::ser_flavors::{Flavor, Size};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -21,7 +21,29 @@ thread_local! {
 pub(crate) fn encode_into(message: &impl Serialize, mut buffer: Vec<u8>) -> postcard::Result<Vec<u8>> {
     buffer.clear();
     buffer.reserve_exact(postcard::serialize_with_flavor(message, Size::default())?);
-    postcard::to_extend(message, buffer)
+    postcard::serialize_with_flavor(message, Appender(buffer))
+}
+
+/// A postcard output that appends to an existing buffer, and copies a batch with one `memcpy`. `postcard::to_extend` copies
+/// byte by byte unless it is optimized, and a leader sends no heartbeats while it encodes.
+struct Appender(Vec<u8>);
+
+impl Flavor for Appender {
+    type Output = Vec<u8>;
+
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<Vec<u8>> {
+        Ok(self.0)
+    }
 }
 
 /// Decodes a message whose large batches keep pointing into `message`. Returns `None` if it is not a valid `T`.
