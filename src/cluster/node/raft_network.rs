@@ -18,7 +18,7 @@ use crate::cluster::proposals::Proposals;
 use crate::cluster::protocol::node::{BULK_TIMEOUT, Installed, Replica, Request, decode, encode};
 use crate::cluster::protocol::snapshot_chunk::chunks;
 use crate::cluster::raft::state_machine::ShardState;
-use crate::cluster::raft::wal::Wal;
+use crate::cluster::raft::wal::{Wal, weight};
 use crate::cluster::raft::{LogId, NodeId, ShardId, Types, Vote};
 use crate::cluster::rpc::{Lane, RpcClient};
 use crate::net::task::first;
@@ -32,6 +32,8 @@ const COMMIT_LINGER: Duration = Duration::from_millis(1);
 /// The maximum age of a follower's last acknowledgement for the leader to skip waiting on it. Within this time, an
 /// AppendEntries request that only advances the commit index is reported to openraft as successful at once.
 const ANSWER_AGE_MAX: Duration = Duration::from_millis(20);
+/// The size from which an AppendEntries request may take a whole heartbeat interval on the slowest supported link.
+const SLOW_REQUEST_BYTES: usize = 64 << 10;
 /// The time allowed for a replica to install a snapshot, including fetching the records that it lacks.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -161,6 +163,13 @@ impl ReplicaConnection {
         request.entries.is_empty() && self.confirmed.is_some_and(is_fresh)
     }
 
+    /// Returns whether a heartbeat should accompany `request`. openraft holds back its own heartbeats until it gives up on
+    /// the request, although one may be overdue already: the leader sends none while it appends large entries.
+    fn needs_heartbeat(&self, request: &AppendEntriesRequest<Types>) -> bool {
+        request.entries.iter().map(weight).sum::<usize>() >= SLOW_REQUEST_BYTES
+            && self.links.answered_at.lock().get(&self.target).is_none_or(|at| at.elapsed() >= ANSWER_AGE_MAX)
+    }
+
     /// Sends an AppendEntries request without entries in the background after a short delay, unless a newer request
     /// replaces it. Without this, openraft would follow each entry with a separate commit notification, and the next
     /// entry would wait for the response.
@@ -188,6 +197,9 @@ impl ReplicaConnection {
                 flight
             }
             None => {
+                if self.needs_heartbeat(&request) {
+                    self.send_delayed(AppendEntriesRequest { entries: Vec::new(), ..request });
+                }
                 let mut answer = JoinSet::new();
                 answer.spawn(Arc::clone(&self.links).append(self.address(), self.replica(), request));
                 InFlightAppend { prev_log_id: behind, last, answer }

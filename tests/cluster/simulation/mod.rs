@@ -12,6 +12,7 @@ pub(crate) mod history;
 mod host;
 mod life;
 mod failover;
+mod slow_link;
 #[path = "../../../src/cluster/rpc/turmoil.rs"]
 mod turmoil;
 
