@@ -31,20 +31,21 @@ fn linked(count: usize) -> (Arc<Links>, Vec<Broker>) {
 }
 
 /// The batch must not be resent from the start at each heartbeat, which would block all later commits.
+///
+/// A busy machine can pause the leader for longer than the election timeout, so this test allows elections.
+/// `simulation::slow_link` checks in simulated time that the batch causes none, and that it is proposed and sent once.
 #[test]
 fn batch_slower_than_election_timeout_is_replicated() {
     let (links, nodes) = linked(3);
     let orders = nodes[1].topic("orders").max_message_bytes(5 << 20).create().expect("created");
     // The delay applies to each 64 KiB, which makes three seconds in total.
     [2, 3].into_iter().for_each(|to| links.inject(1, to, LinkFault::Slow(Duration::from_millis(50))));
-    let before = status(&nodes[0]).shards.remove(0);
-    orders.producer().expect("a producer").send(Record::new(&vec![7; 4 << 20])).expect("sent");
-    let after = status(&nodes[0]).shards.remove(0);
-    assert_eq!(
-        (after.term, after.last),
-        (before.term, before.last + 1),
-        "there was an election, or the batch was proposed again"
-    );
+    let mut producer = orders.producer().expect("a producer");
+    let offsets = [&vec![7; 4 << 20][..], b"next"].map(|value| producer.send(Record::new(value)).expect("sent").offset);
+    assert_eq!(offsets, [0, 1], "the batch is stored once");
+    for node in &nodes {
+        until("the records", || node.topic("orders").open().is_ok_and(|its| its.metrics()[0].log_end == 2));
+    }
 }
 
 /// Heartbeats from a leader without a quorum must not count as contact with a quorum.
