@@ -1,1 +1,18 @@
-//! PostgreSQL: change capture, and a sink.
+//! Change capture from PostgreSQL, and a sink that writes to PostgreSQL.
+//!
+//! Both connect as a [`PostgresConfig`] says.
+
+mod quote;
+mod error;
+mod url;
+mod config;
+mod socket;
+mod wire;
+#[cfg(feature = "client-tls")]
+mod encryption;
+mod login;
+mod connection;
+mod source;
+
+pub use config::PostgresConfig;
+pub use source::*;

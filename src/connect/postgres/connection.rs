@@ -1,0 +1,289 @@
+//! A blocking connection to PostgreSQL: queries, pipelined statements and `COPY`.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, BytesMut};
+use postgres_protocol::message::frontend;
+
+use crate::connect::context::Context;
+use crate::connect::error::ConnectorError;
+use crate::connect::postgres::config::PostgresConfig;
+use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::login::log_in;
+use crate::connect::postgres::wire::{Message, Wire};
+
+/// Overrides the settings of the server, database and role that change the text form of values or end long statements.
+/// Keepalive lets the server release the locks and the slot of a client that has vanished. Reading `pg_settings` skips
+/// the settings that this version does not have. `lc_monetary` stays as it is, because it gives stored amounts their scale.
+const PIN_SETTINGS: &str = "\
+    SELECT pg_catalog.set_config(name, pinned.value, false) FROM pg_catalog.pg_settings JOIN (VALUES \
+    ('DateStyle', 'ISO, MDY'), ('IntervalStyle', 'iso_8601'), ('TimeZone', 'UTC'), ('extra_float_digits', '3'), \
+    ('bytea_output', 'hex'), ('standard_conforming_strings', 'on'), ('array_nulls', 'on'), \
+    ('xmloption', 'content'), ('client_min_messages', 'error'), ('statement_timeout', '0'), ('lock_timeout', '0'), \
+    ('idle_in_transaction_session_timeout', '0'), ('idle_session_timeout', '0'), ('transaction_timeout', '0'), \
+    ('tcp_keepalives_idle', '15'), ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '9') \
+    ) AS pinned (name, value) USING (name)";
+
+/// The values of a result row, in text form.
+pub(super) type Row = Vec<Option<String>>;
+
+/// The kind of a session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Mode {
+    Sql,
+    /// Logical replication. The session accepts replication commands and SQL, but no bound parameters.
+    Replication,
+}
+
+/// The result of [`Connection::read_copy`].
+#[derive(Debug)]
+pub(super) enum CopyRead<'a> {
+    /// One row of a `COPY`, or one replication message.
+    Data(&'a [u8]),
+    Timeout,
+    /// The server has ended the copy, and is ready for the next query.
+    Done,
+}
+
+/// An authenticated session.
+pub(super) struct Connection {
+    wire: Wire,
+    database: String,
+    server_version: u32,
+    /// The `CancelRequest` for this session.
+    cancel_request: BytesMut,
+    /// Whether the server may be executing a statement.
+    is_busy: bool,
+    /// Whether the server expects a `CopyDone` at the end of the current copy.
+    is_copy_both: bool,
+}
+
+impl Connection {
+    /// Connects and authenticates. With a `context`, waits end soon after a stop request, and otherwise after a minute.
+    pub(super) fn open(config: &PostgresConfig, mode: Mode, context: Option<&Context>) -> Result<Self, PostgresError> {
+        let (wire, database) = (log_in(config, mode == Mode::Replication, context)?, config.url()?.database.clone());
+        let cancel_request = BytesMut::new();
+        let mut this = Self { wire, database, server_version: 0, cancel_request, is_busy: false, is_copy_both: false };
+        this.read_rows()?;
+        this.query(PIN_SETTINGS)?;
+        this.wire.end_login();
+        Ok(this)
+    }
+
+    /// Returns the server's major version, such as 15.
+    pub(super) fn server_version(&self) -> u32 {
+        self.server_version
+    }
+
+    pub(super) fn database(&self) -> &str {
+        &self.database
+    }
+
+    /// Sets the longest time for which a later call waits for a silent server. By default there is no limit.
+    pub(super) fn set_timeout(&mut self, timeout: Option<Duration>) {
+        self.wire.set_timeout(timeout);
+    }
+
+    /// Runs one or more statements, and returns the rows of all.
+    pub(super) fn query(&mut self, sql: &str) -> Result<Vec<Row>, PostgresError> {
+        frontend::query(sql, &mut self.wire.output).map_err(unsendable)?;
+        self.flush()?;
+        self.read_rows()
+    }
+
+    /// Runs one statement with the values of `$1`, `$2` and so on.
+    pub(super) fn query_with(&mut self, sql: &str, parameters: &[&str]) -> Result<Vec<Row>, PostgresError> {
+        self.queue_prepare("", sql, &[])?;
+        self.queue_execute("", parameters.iter().map(Some));
+        self.sync()?;
+        self.read_rows()
+    }
+
+    /// Queues the preparation of a statement whose parameters have the types `type_oids`.
+    pub(super) fn queue_prepare(&mut self, name: &str, sql: &str, type_oids: &[u32]) -> Result<(), PostgresError> {
+        frontend::parse(name, sql, type_oids.iter().copied(), &mut self.wire.output).map_err(unsendable)
+    }
+
+    /// Queues the execution of a prepared statement, with parameters in text form.
+    pub(super) fn queue_execute(&mut self, name: &str, parameters: impl Iterator<Item = Option<impl AsRef<[u8]>>>) {
+        self.queue(b'B', |body| {
+            body.put_u8(0);
+            body.put_slice(name.as_bytes());
+            body.put_bytes(0, 5);
+            let (count_at, mut count) = (body.len() - 2, 0_u16);
+            for parameter in parameters {
+                let value = parameter.as_ref().map(AsRef::as_ref);
+                body.put_i32(value.map_or(-1, |value| value.len() as i32));
+                body.put_slice(value.unwrap_or_default());
+                count += 1;
+            }
+            body[count_at..count_at + 2].copy_from_slice(&count.to_be_bytes());
+            body.put_u16(0);
+        });
+        self.queue(b'E', |body| body.put_bytes(0, 5));
+    }
+
+    /// Queues the rows for a `COPY … FROM STDIN` whose execution has just been queued, and ends the copy.
+    pub(super) fn queue_copy_rows(&mut self, rows: &[u8]) {
+        // The server starts on a message only when all of it has arrived.
+        rows.chunks(64 << 10).for_each(|chunk| self.queue(b'd', |body| body.put_slice(chunk)));
+        frontend::copy_done(&mut self.wire.output);
+    }
+
+    fn queue(&mut self, tag: u8, write_body: impl FnOnce(&mut BytesMut)) {
+        let output = &mut self.wire.output;
+        output.put_u8(tag);
+        let start = output.len();
+        output.put_u32(0);
+        write_body(output);
+        let length = (output.len() - start) as u32;
+        output[start..start + 4].copy_from_slice(&length.to_be_bytes());
+    }
+
+    /// Ends a group of queued statements, and sends them. After an error the server skips the rest of the group. Each
+    /// group needs one call of [`read_results`](Self::read_results).
+    pub(super) fn sync(&mut self) -> Result<(), PostgresError> {
+        frontend::sync(&mut self.wire.output);
+        self.flush()
+    }
+
+    /// Sends what is queued.
+    pub(super) fn flush(&mut self) -> Result<(), PostgresError> {
+        self.is_busy = true;
+        self.wire.flush()
+    }
+
+    /// Reads until the server is ready for the next query, and passes the tag and body of each row (`D`) and of each
+    /// completed statement (`C`) to `visit`.
+    pub(super) fn read_results(
+        &mut self,
+        mut visit: impl FnMut(u8, &[u8]) -> Result<(), PostgresError>,
+    ) -> Result<(), PostgresError> {
+        loop {
+            let message = self.wire.receive()?;
+            let body = self.wire.body(&message);
+            match message.tag {
+                b'D' | b'C' => visit(message.tag, body)?,
+                b'E' => return Err(self.recover(&message)),
+                b'Z' => {
+                    self.is_busy = false;
+                    return Ok(());
+                }
+                b'K' => {
+                    if let Some((mut process, mut key)) = body.split_at_checked(4).filter(|(_, key)| key.len() == 4) {
+                        frontend::cancel_request(process.get_i32(), key.get_i32(), &mut self.cancel_request);
+                    }
+                }
+                b'S' => {
+                    if let Some(version) = body.strip_prefix(b"server_version\0") {
+                        let digits = version.iter().take(4).take_while(|byte| byte.is_ascii_digit());
+                        self.server_version = digits.fold(0, |number, digit| number * 10 + u32::from(digit - b'0'));
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn read_rows(&mut self) -> Result<Vec<Row>, PostgresError> {
+        let mut rows = Vec::new();
+        self.read_results(|tag, body| {
+            if tag == b'D' {
+                rows.push(parse_row(body).ok_or_else(|| PostgresError::protocol("a malformed row"))?);
+            }
+            Ok(())
+        })?;
+        Ok(rows)
+    }
+
+    /// Returns the error in `response`, once the server is ready for the next query or has closed the connection.
+    fn recover(&mut self, response: &Message) -> PostgresError {
+        let error = PostgresError::from_response(self.wire.body(response));
+        loop {
+            match self.wire.receive() {
+                Ok(message) if message.tag != b'Z' => {}
+                Ok(_) => {
+                    self.is_busy = false;
+                    return error;
+                }
+                Err(_) => return ConnectorError::from(error).into(),
+            }
+        }
+    }
+
+    /// Runs `COPY … TO STDOUT` or `START_REPLICATION`, and blocks until the server has started to copy.
+    pub(super) fn start_copy(&mut self, sql: &str) -> Result<(), PostgresError> {
+        frontend::query(sql, &mut self.wire.output).map_err(unsendable)?;
+        self.flush()?;
+        loop {
+            let message = self.wire.receive()?;
+            match message.tag {
+                b'H' | b'W' => {
+                    self.is_copy_both = message.tag == b'W';
+                    return Ok(());
+                }
+                b'E' => return Err(self.recover(&message)),
+                b'Z' => return Err(PostgresError::protocol("no data for a copy")),
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns the next piece of a copy. It makes no system call if the piece is buffered, and does not block if
+    /// `timeout` is zero.
+    #[inline]
+    pub(super) fn read_copy(&mut self, timeout: Duration) -> Result<CopyRead<'_>, PostgresError> {
+        loop {
+            let Some(message) = self.wire.receive_within(timeout)? else { return Ok(CopyRead::Timeout) };
+            match message.tag {
+                b'd' => return Ok(CopyRead::Data(self.wire.body(&message))),
+                b'E' => return Err(self.recover(&message)),
+                b'c' if self.is_copy_both => return self.finish_copy().map(|()| CopyRead::Done),
+                // A server that shuts down ends replication with `CommandComplete` alone.
+                b'c' | b'C' => return self.read_rows().map(|_| CopyRead::Done),
+                _ => {}
+            }
+        }
+    }
+
+    /// Sends one message to a replication stream.
+    pub(super) fn write_copy(&mut self, data: &[u8]) -> Result<(), PostgresError> {
+        self.queue(b'd', |body| body.put_slice(data));
+        self.flush()
+    }
+
+    /// Ends a replication stream, and discards what the server still sends.
+    pub(super) fn finish_copy(&mut self) -> Result<(), PostgresError> {
+        frontend::copy_done(&mut self.wire.output);
+        self.flush()?;
+        self.read_rows().map(drop)
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        // A statement that waits for a lock does not notice a closed socket, and would keep its own locks. A replication
+        // stream does notice, and must first read the last status message.
+        if self.is_busy && !self.is_copy_both {
+            let _ = self.wire.socket.send_out_of_band(&self.cancel_request);
+        } else {
+            let _ = self.wire.socket.write(&mut &b"X\0\0\0\x04"[..]);
+        }
+    }
+}
+
+/// Returns the error for a statement that the protocol cannot carry, such as one with a NUL character.
+fn unsendable(error: io::Error) -> PostgresError {
+    ConnectorError::fatal(format!("cannot send a statement to PostgreSQL: {error}")).into()
+}
+
+/// Parses the body of a `DataRow`.
+fn parse_row(mut body: &[u8]) -> Option<Row> {
+    let columns = 0..body.try_get_u16().ok()?;
+    let values = columns.map(|_| match usize::try_from(body.try_get_i32().ok()?) {
+        Ok(length) => Some(Some(String::from_utf8_lossy(body.split_off(..length)?).into_owned())),
+        Err(_) => Some(None),
+    });
+    values.collect()
+}

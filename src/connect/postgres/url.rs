@@ -1,0 +1,236 @@
+//! The parser of libpq's connection URLs.
+//!
+//! A password with an unescaped `/`, `?` or `&` ends up in other parts of the URL, so errors do not quote the URL.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use percent_encoding::percent_decode_str;
+
+use crate::connect::secret::Secret;
+
+const PARAMETERS: &str = "host, port, user, password, dbname, sslmode, sslrootcert, sslcert, sslkey, channel_binding, \
+                          connect_timeout, application_name and options";
+const ESCAPE_ADVICE: &str = "percent-encode characters such as @ / ? & % in names and passwords";
+
+/// libpq's `sslmode`, from the weakest to the strongest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum SslMode {
+    Disable,
+    Allow,
+    Prefer,
+    Require,
+    VerifyCa,
+    VerifyFull,
+}
+
+/// libpq's `channel_binding`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) enum ChannelBinding {
+    Disable,
+    #[default]
+    Prefer,
+    Require,
+}
+
+/// The parts of a connection URL.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Url {
+    /// A host name, an IP address, or the directory of a Unix socket.
+    pub(super) host: String,
+    pub(super) port: u16,
+    pub(super) user: String,
+    pub(super) password: Option<Secret>,
+    pub(super) database: String,
+    pub(super) ssl_mode: Option<SslMode>,
+    /// The file of trusted certificate authorities. `None` stands for those of the operating system.
+    pub(super) root_certificate: Option<PathBuf>,
+    pub(super) certificate: Option<PathBuf>,
+    pub(super) key: Option<PathBuf>,
+    pub(super) channel_binding: ChannelBinding,
+    pub(super) connect_timeout: Duration,
+    pub(super) application_name: String,
+    pub(super) options: String,
+}
+
+impl Url {
+    /// Parses `postgres://user:password@host:port/database?name=value&…`. The error completes "the URL …".
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let rest = ["postgres://", "postgresql://"].iter().find_map(|scheme| text.trim().strip_prefix(scheme));
+        let rest = rest.ok_or("must have the form postgres://USER@HOST:PORT/DATABASE")?;
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (authority, database) = rest.split_once('/').unwrap_or((rest, ""));
+        if database.contains('@') {
+            return Err(format!("has an @ after the host; {ESCAPE_ADVICE}"));
+        }
+        let (credentials, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+        let (host, port) = match address.strip_prefix('[') {
+            Some(address) => address.split_once(']').ok_or("has an IPv6 address without its closing ]")?,
+            None => address.split_at(address.find(':').unwrap_or(address.len())),
+        };
+
+        let connect_timeout = Duration::from_secs(10);
+        let mut url = Self { port: 5432, connect_timeout, application_name: "headwater".into(), ..Self::default() };
+        let port = port.strip_prefix(':').unwrap_or(port);
+        for (name, value) in
+            [("user", user), ("password", password), ("host", host), ("port", port), ("dbname", database)]
+        {
+            if !value.is_empty() {
+                url.set(name, decode(value)?)?;
+            }
+        }
+        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+            let (name, value) =
+                parameter.split_once('=').ok_or(format!("has a parameter without =; {ESCAPE_ADVICE}"))?;
+            if !url.set(&decode(name)?, decode(value)?)? {
+                let may_be_password = query.contains('@') || query.contains("password=");
+                let name = if may_be_password { String::new() } else { format!(" {name:?}") };
+                return Err(format!("has an unknown parameter{name}; the parameters are {PARAMETERS}"));
+            }
+        }
+        url.complete()
+    }
+
+    /// Sets a parameter. Returns `false` if there is none of that name.
+    fn set(&mut self, name: &str, value: String) -> Result<bool, String> {
+        match name {
+            "host" | "port" if value.contains(',') => return Err("names several hosts; name one".into()),
+            "host" => self.host = value,
+            "port" => {
+                let port = value.parse().ok().filter(|&port| port > 0);
+                self.port = port.ok_or(format!("has a port that is not a number from 1 to 65535; {ESCAPE_ADVICE}"))?;
+            }
+            "user" => self.user = value,
+            "password" => self.password = Some(Secret::new(value)),
+            "dbname" => self.database = value,
+            "sslmode" => {
+                self.ssl_mode = Some(match value.as_str() {
+                    "disable" => SslMode::Disable,
+                    "allow" => SslMode::Allow,
+                    "prefer" => SslMode::Prefer,
+                    "require" => SslMode::Require,
+                    "verify-ca" => SslMode::VerifyCa,
+                    "verify-full" => SslMode::VerifyFull,
+                    _ => {
+                        return Err(
+                            "needs an sslmode of disable, allow, prefer, require, verify-ca or verify-full".into()
+                        );
+                    }
+                });
+            }
+            "sslrootcert" => self.root_certificate = Some(value.into()),
+            "sslcert" => self.certificate = Some(value.into()),
+            "sslkey" => self.key = Some(value.into()),
+            "channel_binding" => {
+                self.channel_binding = match value.as_str() {
+                    "disable" => ChannelBinding::Disable,
+                    "prefer" => ChannelBinding::Prefer,
+                    "require" => ChannelBinding::Require,
+                    _ => return Err("needs a channel_binding of disable, prefer or require".into()),
+                };
+            }
+            "connect_timeout" => {
+                let seconds = value.parse().ok().filter(|seconds| (1..=3600).contains(seconds));
+                self.connect_timeout =
+                    Duration::from_secs(seconds.ok_or("needs a connect_timeout of 1 to 3600 seconds")?);
+            }
+            "application_name" => self.application_name = value,
+            "options" => self.options = value,
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// Checks the parameters together, and fills in the defaults that depend on others.
+    fn complete(mut self) -> Result<Self, String> {
+        if self.host.is_empty() {
+            return Err("names no host; for a Unix socket, add ?host=DIRECTORY".into());
+        }
+        if self.user.is_empty() {
+            return Err("names no user; write postgres://USER@HOST/DATABASE".into());
+        }
+        if self.certificate.is_some() != self.key.is_some() {
+            return Err("needs both sslcert and sslkey, or neither".into());
+        }
+        if self.root_certificate.take_if(|path| path.as_os_str() == "system").is_some()
+            && *self.ssl_mode.get_or_insert(SslMode::VerifyFull) != SslMode::VerifyFull
+        {
+            return Err("has sslrootcert=system, which needs sslmode=verify-full".into());
+        }
+        if self.database.is_empty() {
+            self.database = self.user.clone();
+        }
+        Ok(self)
+    }
+
+    /// Returns whether the host is the directory of a Unix socket.
+    pub(super) fn is_unix_socket(&self) -> bool {
+        self.host.starts_with('/')
+    }
+}
+
+impl fmt::Display for Url {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { host, port, database, .. } = self;
+        if host.contains(':') { write!(f, "[{host}]:{port}/{database}") } else { write!(f, "{host}:{port}/{database}") }
+    }
+}
+
+/// Decodes percent escapes. As in libpq, `+` is not a space, and a malformed escape or `%00` is an error.
+fn decode(text: &str) -> Result<String, String> {
+    let is_escape =
+        |rest: &str| rest.as_bytes().get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+    match percent_decode_str(text).decode_utf8() {
+        Ok(decoded) if text.split('%').skip(1).all(is_escape) && !decoded.contains('\0') => Ok(decoded.into_owned()),
+        _ => Err(format!("has an invalid percent escape; {ESCAPE_ADVICE}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The first five URLs are from "Connection URIs" in libpq's manual, with a user added.
+    #[test]
+    fn urls_mean_what_they_mean_to_libpq() {
+        for (text, user, place) in [
+            ("postgresql://user@localhost", "user", "localhost:5432/user"),
+            (
+                "postgresql://other@localhost/otherdb?connect_timeout=10&application_name=myapp",
+                "other",
+                "localhost:5432/otherdb",
+            ),
+            ("postgresql:///mydb?host=localhost&port=5433&user=u", "u", "localhost:5433/mydb"),
+            ("postgresql://u@[2001:db8::1234]/database", "u", "[2001:db8::1234]:5432/database"),
+            ("postgresql://u@%2Fvar%2Flib%2Fpostgresql/dbname", "u", "/var/lib/postgresql:5432/dbname"),
+            ("postgres://a%40b+c:p%2Fw@[::1]:6000/caf%C3%A9", "a@b+c", "[::1]:6000/café"),
+        ] {
+            let url = Url::parse(text).unwrap();
+            assert_eq!((url.user.as_str(), url.to_string().as_str()), (user, place));
+        }
+        assert_eq!(Url::parse("postgres://u:p%2Fw:@x@h").unwrap().password.unwrap().reveal().unwrap(), "p/w:@x");
+    }
+
+    #[test]
+    fn bad_urls_are_refused_without_showing_the_password() {
+        for (text, cause) in [
+            ("host=h password=hunter2", "must have the form"),
+            ("postgres://u:hunter2/x@h/db", "@ after the host"),
+            ("postgres://u:hunter2?x@h/db", "port"),
+            ("postgres://u:x@y?hunter2=1@h/db", "unknown parameter;"),
+            ("postgres://u@h/db?password=x&hunter2=1", "unknown parameter;"),
+            ("postgres://u:hunter2@h/db?sslmod=require", "unknown parameter \"sslmod\""),
+            ("postgres://u:hunter2%@h/db", "percent escape"),
+            ("postgres://u:hunter2@h/db%00", "percent escape"),
+            ("postgres://u:hunter2@a:1,b:2/db", "several hosts"),
+            ("postgres://u:hunter2@/db", "no host"),
+            ("postgres://u:hunter2@h?sslmode=yes", "sslmode"),
+            ("postgres://u:hunter2@h?sslmode=require&sslrootcert=system", "verify-full"),
+        ] {
+            let error = Url::parse(text).unwrap_err();
+            assert!(error.contains(cause) && !error.contains("hunter2"), "{text}: {error}");
+        }
+    }
+}
