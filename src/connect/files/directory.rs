@@ -1,0 +1,184 @@
+//! A directory as the file sink's target.
+//!
+//! A file is staged as `.PIPELINE@BATCH-INDEX.tmp` in the root, and published by a rename. If a planned file is under
+//! neither name after a crash, either it was renamed and a reader has taken it, or the staged file was lost: someone
+//! deleted it, or it is on another node's disk. The empty marker `.PIPELINE@BATCH.tmp` tells the two cases apart,
+//! because it is lost together with the staged files.
+
+#![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "the files are the user's, not the log's")]
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+use crate::connect::error::ConnectorError;
+use crate::connect::files::state::PlannedFile;
+use crate::connect::files::target::Target;
+
+/// The length of a batch's ID in a name.
+const BATCH_DIGITS: usize = 16;
+
+pub(super) struct Directory {
+    root: PathBuf,
+    /// The start of the names of the pipeline's temporary files. No pipeline's name has an `@`.
+    prefix: String,
+}
+
+impl Directory {
+    pub(super) fn new(root: &Path, pipeline: &str) -> Result<Self, ConnectorError> {
+        let root = std::path::absolute(root).map_err(|error| {
+            ConnectorError::fatal(format!("cannot use {root:?} as the file sink's directory: {error}"))
+        })?;
+        Ok(Self { root, prefix: format!(".{pipeline}@") })
+    }
+
+    /// Checks, without writing, that the directory is writable or can be created.
+    pub(super) fn check(&self) -> Result<(), ConnectorError> {
+        let check = |path: &Path| {
+            if !fs::metadata(path)?.is_dir() {
+                return Err(ErrorKind::NotADirectory.into());
+            }
+            #[cfg(unix)]
+            rustix::fs::access(path, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK)?;
+            io::Result::Ok(())
+        };
+        let mut results = self.root.ancestors().map(check);
+        let nearest = results.find(|result| !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound));
+        nearest.unwrap_or(Ok(())).map_err(|error| failed(&self.root, &error))
+    }
+
+    fn staged(&self, file: &PlannedFile) -> PathBuf {
+        self.root.join(format!("{}{:0BATCH_DIGITS$x}-{}.tmp", self.prefix, file.batch, file.index))
+    }
+
+    fn marker(&self, batch: u64) -> PathBuf {
+        self.root.join(format!("{}{batch:0BATCH_DIGITS$x}.tmp", self.prefix))
+    }
+
+    /// Deletes a marker durably. One that outlived a lost file would say that the file was published.
+    fn remove_marker(&self, batch: u64) -> io::Result<()> {
+        if unless_missing(fs::remove_file(self.marker(batch)))? { sync_directory(&self.root) } else { Ok(()) }
+    }
+
+    /// Deletes the temporary files of all batches.
+    fn clean_all(&self) -> io::Result<()> {
+        for entry in fs::read_dir(&self.root)? {
+            let name = entry?.file_name();
+            let rest = name.to_str().and_then(|name| name.strip_prefix(&self.prefix)?.strip_suffix(".tmp"));
+            let Some(batch) = rest.and_then(|rest| u64::from_str_radix(rest.get(..BATCH_DIGITS)?, 16).ok()) else {
+                continue;
+            };
+            // The batch may be another instance's.
+            self.remove_marker(batch)?;
+            unless_missing(fs::remove_file(self.root.join(name)))?;
+        }
+        Ok(())
+    }
+}
+
+impl Target for Directory {
+    fn begin(&self, batch: u64) -> Result<(), ConnectorError> {
+        let create = create_directory(&self.root).and_then(|()| File::create_new(self.marker(batch)));
+        create.map(drop).map_err(|error| failed(&self.root, &error))
+    }
+
+    fn stage(&self, file: &PlannedFile, content: &[u8]) -> Result<(), ConnectorError> {
+        let write = || {
+            let mut staged = File::create_new(self.staged(file))?;
+            staged.write_all(content)?;
+            staged.sync_all()
+        };
+        write().map_err(|error| failed(&self.root, &error))
+    }
+
+    fn seal(&self) -> Result<(), ConnectorError> {
+        sync_directory(&self.root).map_err(|error| failed(&self.root, &error))
+    }
+
+    fn publish(&self, topic: &str, file: &PlannedFile, _: &[u8]) -> Result<(), ConnectorError> {
+        let directory = self.root.join(topic);
+        let rename = || {
+            create_directory(&directory)?;
+            if let Err(error) = fs::rename(self.staged(file), directory.join(&file.name)) {
+                if !fs::exists(self.staged(file))? {
+                    self.remove_marker(file.batch)?;
+                }
+                return Err(error);
+            }
+            sync_directory(&directory)
+        };
+        rename().map_err(|error| failed(&directory, &error))
+    }
+
+    fn recover(&self, topic: &str, file: &PlannedFile) -> Result<bool, ConnectorError> {
+        let exists = |path: PathBuf| fs::exists(&path).map_err(|error| failed(&path, &error));
+        if exists(self.staged(file))? {
+            return self.publish(topic, file, &[]).map(|()| true);
+        }
+        let directory = self.root.join(topic);
+        let is_published = exists(self.marker(file.batch))? || exists(directory.join(&file.name))?;
+        // The process may have ended between the rename and its fsync.
+        unless_missing(sync_directory(&directory)).map_err(|error| failed(&directory, &error))?;
+        Ok(is_published)
+    }
+
+    fn clean(&self, batch: Option<u64>) {
+        let _ = batch.map_or_else(|| self.clean_all(), |batch| fs::remove_file(self.marker(batch)));
+    }
+}
+
+/// Returns whether an operation succeeded, or `false` if its file does not exist.
+fn unless_missing(result: io::Result<()>) -> io::Result<bool> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
+/// Creates a directory and its parents, durably.
+fn create_directory(path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent().filter(|_| !path.is_dir()) else { return Ok(()) };
+    create_directory(parent)?;
+    match fs::create_dir(path) {
+        Err(error) if !path.is_dir() => Err(error),
+        _ => sync_directory(parent),
+    }
+}
+
+fn sync_directory(path: &Path) -> io::Result<()> {
+    // Windows cannot open a directory as a file.
+    if cfg!(unix) { File::open(path)?.sync_all() } else { Ok(()) }
+}
+
+fn failed(path: &Path, error: &io::Error) -> ConnectorError {
+    let message = format!("cannot write to {}: {error}", path.display());
+    let advice = match error.kind() {
+        ErrorKind::PermissionDenied => "give the broker's user write access, or choose another directory",
+        ErrorKind::NotADirectory | ErrorKind::AlreadyExists => {
+            "a file is in the way; move it, or choose another directory"
+        }
+        ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidFilename | ErrorKind::InvalidInput => {
+            "choose another directory"
+        }
+        ErrorKind::CrossesDevices => "keep the topics' directories on the file system of the sink's directory",
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+            return ConnectorError::retry(format!("{message}; the sink continues when there is space"));
+        }
+        _ => return ConnectorError::retry(message),
+    };
+    ConnectorError::fatal(format!("{message}; {advice}"))
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_disk_is_retried() {
+        let error = failed(Path::new("lake"), &fs::write("/dev/full", "x").unwrap_err());
+        assert!(
+            matches!(&error, ConnectorError::Retry { reason, .. } if reason.contains("when there is space")),
+            "{error:?}"
+        );
+    }
+}

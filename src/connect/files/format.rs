@@ -1,0 +1,101 @@
+//! The formats of the file sink.
+
+use crate::common::types::PartitionId;
+use crate::connect::error::ConnectorError;
+#[cfg(feature = "parquet")]
+use crate::connect::files::parquet::{self, Layout};
+use crate::connect::files::state::TopicState;
+use crate::connect::json_record::JsonFormat;
+use crate::connect::sink::SinkRecord;
+
+/// The format of a [`FileSink`](crate::connect::files::FileSink)'s files.
+///
+/// Parquet needs the feature `parquet`. Its files are compressed with Snappy, and have these columns in every variant:
+///
+/// | Column | Type | Content |
+/// |---|---|---|
+/// | `_hw_topic`, `_hw_partition`, `_hw_offset` | string, int32, int64 | The record's position |
+/// | `_hw_timestamp` | timestamp (ms, UTC) | One outside the years 1 to 9999 is null here, and a number in `_hw_extra` |
+/// | `_hw_key` | string, or binary if raw | In the other variants, a key that is not UTF-8 is in `_hw_key_bytes` |
+/// | `_hw_headers` | string | `[{"name":…,"value":…}]`, with `value_base64` for a value that is not UTF-8 |
+/// | `_hw_extra` | string | A JSON object with the fields that have no column |
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum FileFormat {
+    /// One line of JSON per record, in files that end in `.jsonl`.
+    JsonLines(JsonFormat),
+    /// Parquet with a column for each field of the value, which must be a JSON object. A tombstone is a row of nulls
+    /// in which `_hw_tombstone` is true.
+    ///
+    /// A column is boolean, int64, decimal(38, 0), double or string: the first that holds all values which the field
+    /// has had in the topic. Objects and arrays are JSON text, and so are numbers and booleans in a string column. A
+    /// fraction with more than 17 significant digits needs a string, and so does a mix of fractions and integers above
+    /// 2<sup>53</sup>. Later files can have more columns and wider types, so read them with `union_by_name` in
+    /// DuckDB, or with the schema of the file that was written last in pyarrow.
+    ///
+    /// The first 1,000 fields of a topic get columns. The others go to `_hw_extra`, as does a field whose name is
+    /// empty, is longer than 255 bytes, has a control character, starts with `_hw_`, differs from an earlier one only
+    /// in case, or is repeated in its object.
+    #[cfg(feature = "parquet")]
+    Parquet,
+    /// Like [`Parquet`](Self::Parquet), for change events in Debezium's envelope. The columns are those of the row:
+    /// `after`, or `before` for a delete. `_hw_op` has the operation, and `_hw_change` the rest of the event as JSON,
+    /// including `unchanged`, which lists the columns that are null only because the event omits them. Give each table
+    /// a topic of its own, or columns of the same name are shared.
+    #[cfg(feature = "parquet")]
+    ParquetChanges,
+    /// Parquet with the value in the binary column `_hw_value`, which is null for a tombstone. It takes any record.
+    #[cfg(feature = "parquet")]
+    ParquetRaw,
+}
+
+impl Default for FileFormat {
+    fn default() -> Self {
+        Self::JsonLines(JsonFormat::default())
+    }
+}
+
+#[cfg_attr(not(feature = "parquet"), expect(unused_variables, reason = "only Parquet has a schema"))]
+impl FileFormat {
+    pub(super) fn extension(self) -> &'static str {
+        if matches!(self, Self::JsonLines(_)) { ".jsonl" } else { ".parquet" }
+    }
+
+    #[cfg(feature = "parquet")]
+    fn layout(self) -> Layout {
+        match self {
+            Self::ParquetChanges => Layout::Changes,
+            Self::ParquetRaw => Layout::Raw,
+            _ => Layout::Fields,
+        }
+    }
+
+    /// Appends a record to `buffer`, or returns the reason why it is bad.
+    pub(super) fn append(
+        self,
+        record: &SinkRecord<'_>,
+        topic: &mut TopicState,
+        buffer: &mut Vec<u8>,
+    ) -> Result<(), String> {
+        match self {
+            Self::JsonLines(format) => format.write(record, buffer).map(|()| buffer.push(b'\n')),
+            #[cfg(feature = "parquet")]
+            _ => parquet::append(self.layout(), record, &mut topic.schema, buffer),
+        }
+    }
+
+    /// Turns the buffered records of a partition into the content of a file.
+    pub(super) fn encode(
+        self,
+        partition: (&str, PartitionId),
+        topic: &TopicState,
+        buffer: Vec<u8>,
+    ) -> Result<Vec<u8>, ConnectorError> {
+        match self {
+            Self::JsonLines(_) => Ok(buffer),
+            #[cfg(feature = "parquet")]
+            _ => parquet::encode(self.layout(), &topic.schema, partition, &buffer)
+                .map_err(|error| ConnectorError::fatal(format!("cannot encode {} as Parquet: {error}", partition.0))),
+        }
+    }
+}

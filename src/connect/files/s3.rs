@@ -1,0 +1,271 @@
+//! An S3 bucket as the file sink's target. Each file is one `PUT`, which S3 applies whole or not at all.
+
+use std::fmt;
+use std::time::Duration;
+
+use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
+use ureq::http::{Method, Request, Response};
+
+use crate::connect::context::Context;
+use crate::connect::error::ConnectorError;
+use crate::connect::files::state::PlannedFile;
+use crate::connect::files::target::Target;
+use crate::connect::http::client::HttpClient;
+use crate::connect::secret::Secret;
+use crate::connect::tls::TlsConfig;
+
+/// How long a request's signature is valid. S3 allows the same difference between its clock and the client's.
+const SIGNATURE_LIFETIME: Duration = Duration::from_secs(15 * 60);
+/// The longest wait for a request without a body.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest prefix. An object's name has at most 1,024 bytes, including the topic's name and the file's.
+const PREFIX_BYTES_MAX: usize = 512;
+/// The object that is read to test the keys and the bucket. It does not have to exist.
+const PROBE: &str = ".headwater-check";
+
+/// A bucket of Amazon S3 or a compatible server, for [`FileSink::s3`](crate::connect::files::FileSink::s3).
+///
+/// The sink uses only the keys that it is given, and reads them again for each request. It needs `s3:PutObject`. With
+/// `s3:GetObject` too, it does not repeat an upload that succeeded just before a crash. A check cannot test the right
+/// to write, because it writes nothing.
+///
+/// ```
+/// use headwater::connect::Secret;
+/// use headwater::connect::files::{FileSink, S3Bucket};
+///
+/// let (access_key, secret_key) = (Secret::env("LAKE_ACCESS_KEY"), Secret::file("secrets/lake"));
+/// let bucket = S3Bucket::new("https://s3.eu-west-1.amazonaws.com", "lake", access_key, secret_key);
+/// let sink = FileSink::s3(bucket.region("eu-west-1").prefix("raw").virtual_host(true));
+/// ```
+#[derive(Clone)]
+pub struct S3Bucket {
+    endpoint: String,
+    name: String,
+    region: String,
+    prefix: String,
+    is_virtual_host: bool,
+    access_key: Secret,
+    secret_key: Secret,
+    session_token: Option<Secret>,
+    tls: Option<TlsConfig>,
+    timeout: Duration,
+}
+
+impl S3Bucket {
+    /// Describes the bucket `name` at `endpoint`, which is a URL without the bucket. An `https` URL needs the feature
+    /// `client-tls`.
+    pub fn new(endpoint: impl Into<String>, name: impl Into<String>, access_key: Secret, secret_key: Secret) -> Self {
+        Self {
+            endpoint: endpoint.into(),
+            name: name.into(),
+            region: "us-east-1".into(),
+            prefix: String::new(),
+            is_virtual_host: false,
+            access_key,
+            secret_key,
+            session_token: None,
+            tls: None,
+            timeout: Duration::from_secs(300),
+        }
+    }
+
+    /// Sets the region for which requests are signed. Default: `us-east-1`.
+    #[must_use]
+    pub fn region(mut self, region: impl Into<String>) -> Self {
+        self.region = region.into();
+        self
+    }
+
+    /// Puts the objects below `prefix/`. It can have up to 512 bytes. Default: none.
+    #[must_use]
+    pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.prefix = prefix.into();
+        self
+    }
+
+    /// Sets whether the bucket's name goes in front of the endpoint's host name. Default: `false`, in the path.
+    #[must_use]
+    pub fn virtual_host(mut self, is_virtual_host: bool) -> Self {
+        self.is_virtual_host = is_virtual_host;
+        self
+    }
+
+    /// Sets the session token of temporary keys. When it has expired, the sink retries until it reads a new one.
+    #[must_use]
+    pub fn session_token(mut self, token: Secret) -> Self {
+        self.session_token = Some(token);
+        self
+    }
+
+    /// Sets the certificates for an `https` endpoint. Default: trust those that the operating system trusts.
+    #[must_use]
+    pub fn tls(mut self, tls: TlsConfig) -> Self {
+        self.tls = Some(tls);
+        self
+    }
+
+    /// Sets how long one upload may take. Default: 5 minutes.
+    #[must_use]
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Validates the settings.
+    pub(super) fn parse(&self) -> Result<Bucket, ConnectorError> {
+        let Self { endpoint, name, region, prefix, .. } = self;
+        let is_word = |text: &str| {
+            text.starts_with(|first: char| first.is_ascii_alphanumeric())
+                && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+        };
+        // A URL parser removes `.` and `..` from a path.
+        let is_odd = |part| matches!(part, "" | "." | "..");
+        let trimmed = prefix.trim_matches('/');
+        let problem = if endpoint.contains(['@', '?', '#']) {
+            "endpoint has a user, a query or a fragment; remove it, and pass the keys as secrets".into()
+        } else if !is_word(name) {
+            format!("bucket {name:?} is not a bucket's name; pass the name alone, and a path as the prefix")
+        } else if !is_word(region) {
+            format!("region {region:?} is not a name such as us-east-1")
+        } else if prefix.len() > PREFIX_BYTES_MAX || !trimmed.is_empty() && trimmed.split('/').any(is_odd) {
+            format!(
+                "prefix {prefix:?} must have at most {PREFIX_BYTES_MAX} bytes, and no part that is empty, `.` or `..`"
+            )
+        } else if self.timeout.is_zero() {
+            "timeout must be above zero".into()
+        } else {
+            let style = if self.is_virtual_host { UrlStyle::VirtualHost } else { UrlStyle::Path };
+            let parse = |style| Bucket::new(endpoint.parse().ok()?, style, name.clone(), region.clone()).ok();
+            match parse(style) {
+                Some(bucket) if self.tls.is_none() || bucket.base_url().scheme() == "https" => return Ok(bucket),
+                Some(_) => format!("endpoint {endpoint:?} has TLS settings, so it must start with https://"),
+                None if parse(UrlStyle::Path).is_some() => {
+                    format!(
+                        "bucket {name:?} and the endpoint {endpoint:?} do not form a host name; turn virtual_host off"
+                    )
+                }
+                None => format!("endpoint {endpoint:?} is not a URL such as https://s3.us-east-1.amazonaws.com"),
+            }
+        };
+        Err(ConnectorError::fatal(format!("the S3 {problem}")))
+    }
+
+    fn credentials(&self) -> Result<Credentials, ConnectorError> {
+        let (key, secret) = (self.access_key.reveal()?, self.secret_key.reveal()?);
+        if key.is_empty() || secret.is_empty() {
+            return Err(ConnectorError::fatal("the S3 access key or secret key is empty; set both"));
+        }
+        Ok(match &self.session_token {
+            Some(token) => Credentials::new_with_token(key, secret, token.reveal()?),
+            None => Credentials::new(key, secret),
+        })
+    }
+}
+
+impl fmt::Debug for S3Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // An invalid endpoint may contain a password.
+        let url = self.parse().map_or("(invalid settings)".into(), |bucket| bucket.base_url().to_string());
+        let mut fields = f.debug_struct("S3Bucket");
+        fields.field("url", &url).field("region", &self.region).field("prefix", &self.prefix).finish_non_exhaustive()
+    }
+}
+
+pub(super) struct S3Client {
+    settings: S3Bucket,
+    bucket: Bucket,
+    uploads: HttpClient,
+    lookups: HttpClient,
+}
+
+impl S3Client {
+    /// Checks the settings, the keys and that the bucket exists.
+    pub(super) fn connect(settings: &S3Bucket, context: Option<&Context>) -> Result<Self, ConnectorError> {
+        let bucket = settings.parse()?;
+        let tls = (bucket.base_url().scheme() == "https").then(|| settings.tls.clone().unwrap_or_default());
+        let this = Self {
+            uploads: HttpClient::new(tls.as_ref(), settings.timeout, context)?,
+            lookups: HttpClient::new(tls.as_ref(), settings.timeout.min(LOOKUP_TIMEOUT), context)?,
+            settings: settings.clone(),
+            bucket,
+        };
+        // The answer to a `HEAD` has no body, so it would not name the error.
+        let response = this.send(Method::GET, PROBE, &[])?;
+        // Keys that may only write get `AccessDenied`.
+        if response.status().is_success() || matches!(element(&response, "Code"), Some("NoSuchKey" | "AccessDenied")) {
+            return Ok(this);
+        }
+        Err(this.refused(&response))
+    }
+
+    /// Sends a signed request for the object `name` below the prefix.
+    fn send(&self, method: Method, name: &str, body: &[u8]) -> Result<Response<Vec<u8>>, ConnectorError> {
+        let (credentials, bucket) = (self.settings.credentials()?, &self.bucket);
+        let object = format!("{}/{name}", self.settings.prefix.trim_matches('/'));
+        let (keys, object) = (Some(&credentials), object.trim_start_matches('/'));
+        let (client, url) = match method {
+            Method::PUT => (&self.uploads, bucket.put_object(keys, object).sign(SIGNATURE_LIFETIME)),
+            Method::HEAD => (&self.lookups, bucket.head_object(keys, object).sign(SIGNATURE_LIFETIME)),
+            _ => (&self.lookups, bucket.get_object(keys, object).sign(SIGNATURE_LIFETIME)),
+        };
+        let failed = |reason: &dyn fmt::Display| format!("the request to {} failed: {reason}", bucket.base_url());
+        let request = Request::builder().method(method).uri(url.as_str()).body(body);
+        client.send(request.map_err(|error| ConnectorError::fatal(failed(&error)))?).map_err(|error| match error {
+            ConnectorError::Retry { reason, .. } => ConnectorError::retry(failed(&reason)),
+            error => ConnectorError::fatal(failed(&error)),
+        })
+    }
+
+    /// Explains an error response. Its message is left out, because that can quote the access key and the signature.
+    fn refused(&self, response: &Response<Vec<u8>>) -> ConnectorError {
+        let (status, code) = (response.status().as_u16(), element(response, "Code"));
+        let header = response.headers().get("x-amz-bucket-region").and_then(|region| word(region.to_str().ok()?));
+        let region = element(response, "Region").or(header).filter(|region| *region != self.settings.region);
+        let set_region = region.map(|region| format!("set the region to {region}, and use that region's endpoint"));
+        let (is_fatal, advice) = match (status, code.unwrap_or_default()) {
+            (_, "ExpiredToken" | "TokenRefreshRequired") => (false, "renew the keys and the session token"),
+            (_, "RequestTimeTooSkewed") => (false, "correct this machine's clock"),
+            (_, "XMinioAdminBucketQuotaExceeded" | "QuotaExceeded") | (507, _) => (false, "make room in the bucket"),
+            (_, "RequestTimeout" | "IncompleteBody") | (408 | 409 | 429 | 500 | 502.., _) => {
+                (false, "the sink retries")
+            }
+            (_, "NoSuchBucket") => (true, "create the bucket, or correct its name"),
+            (_, "InvalidAccessKeyId") => (true, "correct the access key; temporary keys also need their session token"),
+            (_, "SignatureDoesNotMatch") => (true, "correct the secret key"),
+            (_, "InvalidToken" | "InvalidTokenId") => (true, "correct the session token"),
+            (_, "AccessDenied") => (true, "allow s3:PutObject for these keys, and check this machine's clock"),
+            (413, _) | (_, "EntityTooLarge") => (true, "lower max_file_bytes"),
+            _ => (true, set_region.as_deref().unwrap_or("check the endpoint, the region, the bucket and the keys")),
+        };
+        let code = code.map(|code| format!(" ({code})")).unwrap_or_default();
+        let message = format!("{} answered with status {status}{code}; {advice}", self.bucket.base_url());
+        if is_fatal { ConnectorError::fatal(message) } else { ConnectorError::retry(message) }
+    }
+}
+
+impl Target for S3Client {
+    fn publish(&self, topic: &str, file: &PlannedFile, content: &[u8]) -> Result<(), ConnectorError> {
+        let response = self.send(Method::PUT, &format!("{topic}/{}", file.name), content)?;
+        if response.status().is_success() { Ok(()) } else { Err(self.refused(&response)) }
+    }
+
+    fn recover(&self, topic: &str, file: &PlannedFile) -> Result<bool, ConnectorError> {
+        let response = self.send(Method::HEAD, &format!("{topic}/{}", file.name), &[])?;
+        match response.status().as_u16() {
+            200 => Ok(true),
+            403 | 404 => Ok(false),
+            _ => Err(self.refused(&response)),
+        }
+    }
+}
+
+/// Returns the text of the first XML element called `name` in an error response, if it is one word.
+fn element<'a>(response: &'a Response<Vec<u8>>, name: &str) -> Option<&'a str> {
+    let (_, rest) = str::from_utf8(response.body()).ok()?.split_once(&format!("<{name}>"))?;
+    word(rest.split_once('<')?.0)
+}
+
+fn word(text: &str) -> Option<&str> {
+    let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    (is_word && (1..=48).contains(&text.len())).then_some(text)
+}

@@ -1,0 +1,90 @@
+//! What the file sink stores in the broker: its offsets, and the files that it is about to publish.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::common::types::{Offset, PartitionId};
+use crate::connect::context::Context;
+use crate::connect::error::ConnectorError;
+#[cfg(feature = "parquet")]
+use crate::connect::files::schema::Schema;
+use crate::connect::state::BLOB_BYTES_MAX;
+
+const VERSION: u32 = 1;
+
+/// The sink's state. It is stored as JSON.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct State {
+    version: u32,
+    /// The topics by name. A re-created topic replaces the earlier one.
+    pub(super) topics: BTreeMap<String, TopicState>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct TopicState {
+    pub(super) id: u128,
+    /// The start of the names of the topic's files. Within a series, no offset is in two files.
+    pub(super) series: String,
+    /// The offset in each partition below which all records are in published files.
+    pub(super) next: BTreeMap<PartitionId, Offset>,
+    /// The file that starts at `next`, if it may have been published.
+    pub(super) planned: BTreeMap<PartitionId, PlannedFile>,
+    #[cfg(feature = "parquet")]
+    #[serde(default)]
+    pub(super) schema: Schema,
+}
+
+/// A file whose name and offset range are fixed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct PlannedFile {
+    /// The name, without the topic's directory.
+    pub(super) name: String,
+    /// The offset of the last record.
+    pub(super) last: Offset,
+    /// The random ID of the files that were planned together.
+    pub(super) batch: u64,
+    /// The file's index in that batch.
+    pub(super) index: usize,
+}
+
+impl State {
+    pub(super) fn load(context: &Context) -> Result<Self, ConnectorError> {
+        let saved = context.saved_state();
+        if saved.is_empty() {
+            return Ok(Self { version: VERSION, topics: BTreeMap::new() });
+        }
+        let Ok(mut state @ Self { version: VERSION, .. }) = serde_json::from_slice(&saved) else {
+            let message = "a newer version of Headwater wrote the file sink's state; upgrade, or drop the pipeline";
+            return Err(ConnectorError::fatal(message));
+        };
+        // A topic that the pipeline no longer reads may come back, so it is forgotten only when space is short.
+        if saved.len() > BLOB_BYTES_MAX / 2 {
+            let subscribed = context.ownership.state().topics;
+            state.topics.retain(|name, _| subscribed.contains_key(name));
+        }
+        Ok(state)
+    }
+
+    /// Stores the state, and blocks until it is durable.
+    pub(super) fn save(&self, context: &Context) -> Result<(), ConnectorError> {
+        let bytes = serde_json::to_vec(self).map_err(ConnectorError::fatal)?;
+        // Without the schemas, the files after a restart are still correct, but their columns can be narrower.
+        #[cfg(feature = "parquet")]
+        if bytes.len() > BLOB_BYTES_MAX {
+            let mut smaller = self.clone();
+            smaller.topics.values_mut().for_each(|topic| topic.schema = Schema::default());
+            return context.save_state(&serde_json::to_vec(&smaller).map_err(ConnectorError::fatal)?);
+        }
+        context.save_state(&bytes)
+    }
+}
+
+impl TopicState {
+    /// Records that the partition's planned file is published.
+    pub(super) fn complete(&mut self, partition: PartitionId) {
+        if let Some(file) = self.planned.remove(&partition) {
+            self.next.insert(partition, file.last + 1);
+        }
+    }
+}
