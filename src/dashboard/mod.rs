@@ -57,7 +57,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 impl Broker {
     /// Starts the web UI on `address`. The read-only page shows topics and their records, consumer groups and their
-    /// lag, rates, alerts and the cluster, and refreshes itself. Requires the `dashboard` feature; see
+    /// lag, rates, pipelines, alerts and the cluster, and refreshes itself. Requires the `dashboard` feature; see
     /// [`docs::operations`](crate::docs::operations).
     ///
     /// Because the page shows records, this method rejects non-loopback addresses. To serve other machines, configure

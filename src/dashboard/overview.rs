@@ -1,4 +1,4 @@
-//! The API endpoint for the overview page: totals, rates, alerts, listeners and cluster status.
+//! The API endpoint for the overview page: totals, rates, alerts, pipelines, listeners and cluster status.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::broker::Broker;
 use crate::broker::listener_stats::ClientSnapshot;
+use crate::broker::pipeline_status::PipelineStatus;
 use crate::cluster::{ClusterStatus, MemberStatus, ShardStatus};
 use crate::common::error::Result;
 use crate::common::metrics::ListenerMetrics;
@@ -48,6 +49,8 @@ pub(super) struct Overview {
     client_count: usize,
     queues: Vec<QueueSnapshot>,
     memory_topics: Vec<MemoryTopicSnapshot>,
+    /// All pipelines. Each has a thread, which bounds their number.
+    pipelines: Vec<PipelineStatus>,
     /// The cluster status, or `None` for a standalone broker.
     cluster: Option<ClusterOverview>,
 }
@@ -118,6 +121,7 @@ impl Dashboard {
             client_count: clients().count(),
             queues: snapshot.queues.iter().take(ROWS_MAX).cloned().collect(),
             memory_topics: snapshot.memory_topics.iter().take(ROWS_MAX).cloned().collect(),
+            pipelines: snapshot.pipelines.clone(),
             cluster: self.cluster().map(ClusterOverview::from),
         })
     }

@@ -4,6 +4,7 @@
 //! with `headwater_`. Names include the unit. Counters end in `_total`, and restart at 0 when the measured object is
 //! reopened.
 
+use crate::broker::pipeline_status::{PipelineKind, PipelineState, PipelineStatus, SnapshotProgress};
 use crate::clients::queue::metrics::QueueMetrics;
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
 use crate::memory;
@@ -20,8 +21,8 @@ pub(super) struct MetricFamily {
 /// The Prometheus metric type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
-    /// A value that only increases. It restarts at 0 when the broker, topic, queue or listener that it describes is
-    /// reopened.
+    /// A value that only increases. It restarts at 0 when the broker, topic, queue, pipeline or listener that it
+    /// describes is reopened.
     Counter,
     Gauge,
 }
@@ -39,10 +40,26 @@ enum Sample {
     /// A metric for each named consumer group of a memory topic. Anonymous groups are omitted because no label could
     /// tell them apart.
     MemoryGroup(fn(&memory::GroupMetrics) -> u64),
+    Pipeline(fn(&PipelineStatus) -> Option<u64>),
+    /// A sample for each pipeline and each possible state. The states that a pipeline is not in are reported as 0,
+    /// because a recorder keeps the last value of a series that disappears.
+    PipelineStates,
     Port(fn(&ListenerMetrics) -> u64),
 }
 
-use Sample::{Broker, Group, GroupPartition as InPartition, MemoryGroup, MemoryTopic, Partition, Port, Queue, Topic};
+const PIPELINE_STATES: [PipelineState; 6] = [
+    PipelineState::Starting,
+    PipelineState::Running,
+    PipelineState::Retrying,
+    PipelineState::Standby,
+    PipelineState::Failed,
+    PipelineState::Stopped,
+];
+
+use Sample::{
+    Broker, Group, GroupPartition as InPartition, MemoryGroup, MemoryTopic, Partition, Pipeline, PipelineStates, Port,
+    Queue, Topic,
+};
 
 pub(super) const FAMILIES: &[MetricFamily] = &[
     gauge(
@@ -150,6 +167,35 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
     ),
     gauge("headwater_memory_group_lag", "Values that no member has read", MemoryGroup(|it| it.lag)),
     counter("headwater_memory_group_missed_total", "Values that the group missed", MemoryGroup(|it| it.dropped)),
+    gauge("headwater_pipeline_state", "1 for the state that the pipeline is in, otherwise 0", PipelineStates),
+    counter(
+        "headwater_pipeline_records_total",
+        "Records stored by a source or committed by a sink",
+        Pipeline(|it| Some(it.records)),
+    ),
+    counter("headwater_pipeline_bytes_total", "Bytes of those records' keys and values", Pipeline(|it| Some(it.bytes))),
+    counter("headwater_pipeline_errors_total", "Failed attempts", Pipeline(|it| Some(it.errors))),
+    counter("headwater_pipeline_dead_letters_total", "Dead letters written", Pipeline(|it| Some(it.dead_letters))),
+    gauge(
+        "headwater_pipeline_lag",
+        "Records that a sink has not committed, or a source has not read",
+        Pipeline(|it| it.lag),
+    ),
+    gauge(
+        "headwater_pipeline_retained_bytes",
+        "Bytes that the other system keeps for a source, such as the WAL of a replication slot",
+        Pipeline(|it| it.retained_bytes),
+    ),
+    gauge(
+        "headwater_pipeline_snapshot_rows",
+        "Rows that the source's running snapshot has read, or 0 if there is none",
+        Pipeline(|it| of_snapshot(it, |snapshot| snapshot.rows)),
+    ),
+    gauge(
+        "headwater_pipeline_snapshot_estimated_rows",
+        "Estimated rows of the source's running snapshot, or 0 without an estimate",
+        Pipeline(|it| of_snapshot(it, |snapshot| snapshot.estimated_rows.unwrap_or(0))),
+    ),
     gauge("kafka_server_socket_server_metrics_connection_count", "Open connections", Port(|it| it.connections as u64)),
     counter(
         "kafka_server_socket_server_metrics_connection_creation_total",
@@ -182,6 +228,15 @@ const fn gauge(name: &'static str, help: &'static str, figure: Sample) -> Metric
 
 const fn counter(name: &'static str, help: &'static str, figure: Sample) -> MetricFamily {
     MetricFamily { name, kind: Kind::Counter, help, sample: figure }
+}
+
+/// Returns a value of a source's running snapshot, 0 if there is no snapshot, and `None` for a sink.
+fn of_snapshot(pipeline: &PipelineStatus, value: fn(&SnapshotProgress) -> u64) -> Option<u64> {
+    (pipeline.kind == PipelineKind::Source).then(|| pipeline.snapshot.as_ref().map_or(0, value))
+}
+
+fn pipeline_labels(pipeline: &PipelineStatus) -> [(&'static str, &str); 3] {
+    [("pipeline", &pipeline.name), ("kind", pipeline.kind.as_str()), ("connector", &pipeline.connector)]
 }
 
 /// Converts an integer to the `f64` that Prometheus samples use. The conversion is exact up to 2^53.
@@ -242,6 +297,20 @@ impl MetricFamily {
                     for group in &it.metrics.groups {
                         let Some(name) = &group.name else { continue };
                         tell(&[("topic", it.topic.as_str()), ("group", name)], float(figure(group)));
+                    }
+                }
+            }
+            Pipeline(figure) => {
+                for it in &snapshot.pipelines {
+                    figure(it).into_iter().for_each(|value| tell(&pipeline_labels(it), float(value)));
+                }
+            }
+            PipelineStates => {
+                for it in &snapshot.pipelines {
+                    let [name, kind, connector] = pipeline_labels(it);
+                    for state in PIPELINE_STATES {
+                        let value = f64::from(u8::from(state == it.state));
+                        tell(&[name, kind, connector, ("state", state.as_str())], value);
                     }
                 }
             }

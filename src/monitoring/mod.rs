@@ -17,11 +17,13 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::group::PIPELINE_GROUP_PREFIX;
 use crate::broker::group::active::GroupView;
 use crate::broker::group::state_machine::GroupState;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::listener_stats::{ClientSnapshot, ListenerStats};
 use crate::broker::partition::Partition;
+use crate::broker::pipeline_status::{PipelineKind, PipelineStatus};
 use crate::broker::topic::metadata::Entry;
 use crate::clients::admin::GroupMember;
 use crate::clients::queue::builder;
@@ -50,13 +52,15 @@ pub struct MetricsSnapshot {
     /// All topics, sorted by name. Includes the internal topics, whose names start with two underscores.
     pub topics: Vec<TopicSnapshot>,
     /// All consumer groups that have members, or committed offsets for an existing topic, sorted by name. Each work
-    /// queue also appears as a group.
+    /// queue also appears as a group, and so does each sink, as `__pipeline.NAME`.
     pub groups: Vec<GroupSnapshot>,
     /// The open work queues, sorted by name.
     pub queues: Vec<QueueSnapshot>,
     /// The open memory topics and memory queues, which pass values between threads without a log on disk. Sorted by
     /// name.
     pub memory_topics: Vec<MemoryTopicSnapshot>,
+    /// The [pipelines](crate::connect) that were started since the broker was opened, sorted by name.
+    pub pipelines: Vec<PipelineStatus>,
     /// The open Kafka listeners.
     pub ports: Vec<ListenerSnapshot>,
     /// Number of consumer group members that were removed after a timeout since the broker was opened.
@@ -234,8 +238,8 @@ pub struct ListenerSnapshot {
 type Open = BTreeMap<TopicIdPartition, Arc<Partition>>;
 
 impl Broker {
-    /// Returns the current metrics of the broker: topics, partitions, groups and their lag, queues, memory topics and
-    /// listeners.
+    /// Returns the current metrics of the broker: topics, partitions, groups and their lag, queues, memory topics,
+    /// pipelines and listeners.
     ///
     /// The call opens no topic, and holds each lock only long enough to copy the data. It costs about a microsecond per
     /// partition, committed offset and connection, and reads one batch per partition in which a group lags. In a
@@ -305,17 +309,21 @@ impl Broker {
         let listed = context.meta.topics();
         let names: BTreeMap<TopicId, TopicName> = listed.iter().map(|(name, entry)| (entry.id, name.clone())).collect();
         let disk = self.disk();
+        let pipelines = self.pipelines();
+        let mut groups = self.group_snapshots(&names, &open);
+        groups.retain(|group| !belongs_to_source(&group.group, &pipelines));
         MetricsSnapshot {
             at: context.clock.now(),
             unready: self.unready_of(open.values(), &disk),
             disk,
             topics: listed.into_iter().map(|listed| TopicSnapshot::new(listed, &open)).collect(),
-            groups: self.group_snapshots(&names, &open),
+            groups,
             queues: builder::metrics(self)
                 .into_iter()
                 .map(|(queue, metrics)| QueueSnapshot { queue, metrics })
                 .collect(),
             memory_topics: self.memory_metrics(),
+            pipelines,
             ports: self.ports().into_iter().filter_map(ListenerSnapshot::new).collect(),
             members_evicted: context.alerts.evicted(),
             records_skipped: context.alerts.skipped(),
@@ -435,6 +443,12 @@ impl TopicSnapshot {
 #[cfg(feature = "json")]
 fn settings<S: serde::Serializer>(config: &TopicConfig, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_map(config.entries())
+}
+
+/// Returns whether `group` is the one that a source reserves to keep other instances out. Such a group reads nothing.
+fn belongs_to_source(group: &str, pipelines: &[PipelineStatus]) -> bool {
+    let is_source = |name| pipelines.iter().any(|it| it.kind == PipelineKind::Source && it.name == name);
+    group.strip_prefix(PIPELINE_GROUP_PREFIX).is_some_and(is_source)
 }
 
 fn is_fenced(partition: &Partition) -> bool {

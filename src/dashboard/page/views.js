@@ -16,6 +16,7 @@ export const overview = {
   show: (_path, _question, [all, busiest, slowest]) => [
     h("h1", { tabindex: "-1" }, "Overview"),
     notices(all),
+    failedPipelines(all.pipelines.filter(({ state }) => state === "failed")),
     figures(
       ["Topics", brief(all.topics), plural(all.partitions, "partition")],
       ["Records", brief(all.size.records), all.closed ? `excluding ${plural(all.closed, "topic")} not opened yet` : null],
@@ -27,6 +28,7 @@ export const overview = {
       graph("Bytes in", all.rates.bytes_in, all.looks, byteRate(all.rates.bytes_in_now), byteRate),
       graph("Bytes out", all.rates.bytes_out, all.looks, byteRate(all.rates.bytes_out_now), byteRate)),
     all.cluster && clusterMap(all.cluster),
+    all.pipelines.length > 0 && section("Pipelines", pipelineTable(all.pipelines)),
     section("Busiest topics", topicTable(busiest, null, "There are no topics yet.")),
     section("Groups with the highest lag", groupTable(slowest, null, "There are no consumer groups yet.")),
     all.alerts.length > 0 && section("Alerts", happened(all.alerts)),
@@ -45,6 +47,45 @@ const happened = (alerts) =>
   h("ol", { class: "events" }, alerts.map(({ at, text, is_good }) => h("li", { class: is_good ? "good" : "bad" }, when(at), " ", text)));
 
 const when = (ms) => h("time", {}, time(ms));
+
+const failedPipelines = (failed) =>
+  failed.length > 0 &&
+  h("div", { class: "notice bad", role: "alert" },
+    h("strong", {}, failed.length === 1 ? "A pipeline has failed" : `${count(failed.length)} pipelines have failed`),
+    h("ul", {}, failed.map(({ name, error }) => h("li", {}, `${name}: ${error}`))));
+
+const pipelineTable = (pipelines) =>
+  table("Pipelines", [
+    { head: "Pipeline", is: "name", cell: ({ name, kind, connector }) => [name, h("small", { class: "detail" }, `${connector} ${kind}`)] },
+    { head: "State", is: "name", cell: pipelineState },
+    { head: "Records", is: "number", cell: ({ records }) => count(records) },
+    { head: "Bytes", is: "number minor", cell: (pipeline) => bytes(pipeline.bytes) },
+    { head: "Lag", is: "number", cell: pipelineLag },
+    { head: "Retained at source", is: "number minor", cell: ({ retained_bytes }) => (retained_bytes === null ? "" : bytes(retained_bytes)) },
+    { head: "Errors", is: "number minor", cell: ({ errors }) => count(errors) },
+    { head: "Dead letters", is: "number minor", cell: ({ dead_letters }) => count(dead_letters) },
+  ], pipelines, "");
+
+/** The state, with the error or the progress of a snapshot. The reason for a failure is in the notice above the table. */
+const pipelineState = ({ state, error, snapshot }) => [
+  error === null ? state : warning(state),
+  error !== null && state !== "failed" && h("small", { class: "detail" }, error),
+  snapshot && snapshotProgress(snapshot),
+];
+
+/** The estimate comes from the database's statistics, so a snapshot can have more rows. */
+function snapshotProgress({ table: name, rows, estimated_rows }) {
+  const hasEstimate = estimated_rows > rows;
+  return h("small", { class: "detail" },
+    hasEstimate && h("progress", { value: rows, max: estimated_rows, "aria-label": "Snapshot progress" }),
+    `snapshot of ${name}: ${hasEstimate ? `${count(rows)} of about ${count(estimated_rows)} rows` : plural(rows, "row")}`);
+}
+
+/** A sink's lag links to its group, which has the lag of each partition. */
+function pipelineLag({ name, kind, lag }) {
+  if (lag === null) return "";
+  return kind === "sink" ? link(to(["group", `__pipeline.${name}`]), count(lag)) : count(lag);
+}
 
 const queueTable = (queues) =>
   table("Queues", [

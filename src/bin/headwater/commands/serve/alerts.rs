@@ -40,6 +40,10 @@ struct AlertJson {
     group: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lag: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pipeline: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bytes: Option<u64>,
 }
 
 impl AlertJson {
@@ -49,6 +53,10 @@ impl AlertJson {
 
     fn of_partition(alert: &'static str, TopicPartition { topic, partition }: &TopicPartition) -> Self {
         Self { topic: Some(topic.to_string()), partition: Some(*partition), ..Self::new(alert) }
+    }
+
+    fn of_pipeline(alert: &'static str, pipeline: String) -> Self {
+        Self { pipeline: Some(pipeline), ..Self::new(alert) }
     }
 }
 
@@ -73,6 +81,12 @@ impl From<Alert> for AlertJson {
             Alert::OffsetsExpired { group, .. } => Self { group: Some(group), ..Self::new("offsets_expired") },
             Alert::WalCorrupt { .. } => Self::new("wal_corrupt"),
             Alert::DiskBudgetShort { .. } => Self::new("disk_budget_short"),
+            Alert::PipelineFailed { pipeline, .. } => Self::of_pipeline("pipeline_failed", pipeline),
+            Alert::PipelineRetrying { pipeline, .. } => Self::of_pipeline("pipeline_retrying", pipeline),
+            Alert::PipelineRecovered { pipeline } => Self::of_pipeline("pipeline_recovered", pipeline),
+            Alert::SourceRetainsData { pipeline, bytes } => {
+                Self { bytes: Some(bytes), ..Self::of_pipeline("source_retains_data", pipeline) }
+            }
             _ => Self::new("other"),
         };
         Self { message, ..told }
