@@ -28,10 +28,10 @@ pub enum FileFormat {
     /// in which `_hw_tombstone` is true.
     ///
     /// A column is boolean, int64, decimal(38, 0), double or string: the first that holds all values which the field
-    /// has had in the topic. Objects and arrays are JSON text, and so are numbers and booleans in a string column. A
-    /// fraction with more than 17 significant digits needs a string, and so does a mix of fractions and integers above
-    /// 2<sup>53</sup>. Later files can have more columns and wider types, so read them with `union_by_name` in
-    /// DuckDB, or with the schema of the file that was written last in pyarrow.
+    /// has had in the topic since the last reset. Objects and arrays are JSON text, and so are numbers and booleans in
+    /// a string column. A fraction with more than 17 significant digits needs a string, and so does a mix of fractions
+    /// and integers above 2<sup>53</sup>. Later files can have more columns and wider types, so read them with
+    /// `union_by_name` in DuckDB, or with the schema of the file that was written last in pyarrow.
     ///
     /// The first 1,000 fields of a topic get columns. The others go to `_hw_extra`, as does a field whose name is
     /// empty, is longer than 255 bytes, has a control character, starts with `_hw_`, differs from an earlier one only

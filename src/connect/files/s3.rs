@@ -191,6 +191,15 @@ impl S3Client {
         };
         // The answer to a `HEAD` has no body, so it would not name the error.
         let response = this.send(Method::GET, PROBE, &[])?;
+        // A web console answers any path with its page, and might answer an upload with 200 too.
+        let is_page =
+            response.headers().get("content-type").is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"));
+        if response.status().is_success() && is_page {
+            let url = this.bucket.base_url();
+            return Err(ConnectorError::fatal(format!(
+                "{url} answered with a web page; use the endpoint of the S3 API"
+            )));
+        }
         // Keys that may only write get `AccessDenied`.
         if response.status().is_success() || matches!(element(&response, "Code"), Some("NoSuchKey" | "AccessDenied")) {
             return Ok(this);

@@ -12,7 +12,7 @@ use crate::connect::files::format::FileFormat;
 #[cfg(feature = "s3")]
 use crate::connect::files::s3::{S3Bucket, S3Client};
 use crate::connect::files::target::Target;
-use crate::connect::files::writer::{Options, Writer};
+use crate::connect::files::writer::{FILE_BYTES_DEFAULT, Options, Writer};
 use crate::connect::position::SinkOffset;
 use crate::connect::sink::{Sink, SinkRecord, Uncommitted};
 
@@ -80,7 +80,8 @@ impl FileSink {
     }
 
     fn new(location: Location) -> Self {
-        let options = Options { format: FileFormat::default(), max_file_bytes: 64 << 20, max_buffer_bytes: 128 << 20 };
+        let options =
+            Options { format: FileFormat::default(), max_file_bytes: FILE_BYTES_DEFAULT, max_buffer_bytes: None };
         Self { location, options, flush_interval: Duration::from_secs(60), writer: None }
     }
 
@@ -108,10 +109,11 @@ impl FileSink {
     }
 
     /// Sets how much all partitions together may buffer in memory. Above it, the largest buffers are written before
-    /// they are full. At most 8 files are open at a time, however many partitions there are. Default: 128 MiB.
+    /// they are full. At most 8 files are open at a time, however many partitions there are. Default: 128 MiB, or
+    /// twice `max_file_bytes` if that is more.
     #[must_use]
     pub fn max_buffer_bytes(mut self, bytes: u64) -> Self {
-        self.options.max_buffer_bytes = bytes;
+        self.options.max_buffer_bytes = Some(bytes);
         self
     }
 
@@ -125,7 +127,7 @@ impl FileSink {
             let message = format!("max_file_bytes is {max_file_bytes}; it must be from 1 to {FILE_BYTES_MAX} (1 GiB)");
             return Err(ConnectorError::fatal(message));
         }
-        if max_buffer_bytes == 0 {
+        if max_buffer_bytes == Some(0) {
             return Err(ConnectorError::fatal("max_buffer_bytes is 0; it must be at least 1"));
         }
         match &self.location {

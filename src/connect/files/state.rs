@@ -68,14 +68,20 @@ impl State {
 
     /// Stores the state, and blocks until it is durable.
     pub(super) fn save(&self, context: &Context) -> Result<(), ConnectorError> {
-        let bytes = serde_json::to_vec(self).map_err(ConnectorError::fatal)?;
+        let encode = |state: &Self| serde_json::to_vec(state).ok().filter(|bytes| bytes.len() <= BLOB_BYTES_MAX);
+        let bytes = encode(self);
         // Without the schemas, the files after a restart are still correct, but their columns can be narrower.
         #[cfg(feature = "parquet")]
-        if bytes.len() > BLOB_BYTES_MAX {
+        let bytes = bytes.or_else(|| {
             let mut smaller = self.clone();
             smaller.topics.values_mut().for_each(|topic| topic.schema = Schema::default());
-            return context.save_state(&serde_json::to_vec(&smaller).map_err(ConnectorError::fatal)?);
-        }
+            encode(&smaller)
+        });
+        let bytes = bytes.ok_or_else(|| {
+            ConnectorError::fatal(
+                "the file sink has too many partitions for its state; divide the topics among several pipelines",
+            )
+        })?;
         context.save_state(&bytes)
     }
 }
@@ -86,5 +92,21 @@ impl TopicState {
         if let Some(file) = self.planned.remove(&partition) {
             self.next.insert(partition, file.last + 1);
         }
+    }
+}
+
+#[cfg(all(test, feature = "parquet"))]
+mod tests {
+    use super::*;
+
+    /// Pipelines that are running have this in their data directories.
+    #[test]
+    fn version_1_keeps_its_layout() {
+        let saved = concat!(
+            r#"{"version":1,"topics":{"orders":{"id":340282366920938463463374607431768211455,"series":"1-a","next":{"0":5},"#,
+            r#""planned":{"0":{"name":"n.parquet","last":9,"batch":7,"index":0}},"schema":[["a","Null"],["b","Boolean"],"#,
+            r#"["c","Integer"],["d","Long"],["e","Decimal"],["f","Double"],["g","Text"]]}}}"#,
+        );
+        assert_eq!(serde_json::to_string(&serde_json::from_str::<State>(saved).unwrap()).unwrap(), saved);
     }
 }

@@ -22,6 +22,7 @@ use crate::connect::position::SinkOffset;
 use crate::connect::sink::SinkRecord;
 use crate::platform::sync::plain::Mutex;
 
+pub(super) const FILE_BYTES_DEFAULT: u64 = 64 << 20;
 /// The most files that are planned together. Their plans must fit in the saved state.
 const BATCH_FILES_MAX: usize = 256;
 /// The most files that are open or being uploaded at one time.
@@ -34,7 +35,13 @@ type Partition = (TopicName, PartitionId);
 pub(super) struct Options {
     pub(super) format: FileFormat,
     pub(super) max_file_bytes: u64,
-    pub(super) max_buffer_bytes: u64,
+    pub(super) max_buffer_bytes: Option<u64>,
+}
+
+impl Options {
+    fn buffer_limit(&self) -> u64 {
+        self.max_buffer_bytes.unwrap_or(self.max_file_bytes.max(FILE_BYTES_DEFAULT) * 2)
+    }
 }
 
 /// The records of a partition's next file. There is at least one.
@@ -129,7 +136,7 @@ impl Writer {
         } else {
             self.buffers.insert(partition.clone(), Buffer { first: offset, last: offset, bytes: self.row.clone() });
         }
-        if self.buffered > self.options.max_buffer_bytes { self.publish_largest() } else { Ok(()) }
+        if self.buffered > self.options.buffer_limit() { self.publish_largest() } else { Ok(()) }
     }
 
     /// Publishes the largest buffers, until half of the allowed memory is free.
@@ -140,7 +147,7 @@ impl Writer {
         let mut complete: Vec<_> = self.buffers.iter().filter(|(at, buffer)| is_complete(at, buffer)).collect();
         complete.sort_by_key(|(_, buffer)| buffer.bytes.len());
         let (mut left, mut chosen) = (self.buffered, Vec::new());
-        while left > self.options.max_buffer_bytes / 2
+        while left > self.options.buffer_limit() / 2
             && let Some((partition, buffer)) = complete.pop()
         {
             left -= buffer.bytes.len() as u64;

@@ -1,0 +1,258 @@
+//! S3 on bad days, against a scripted server. The error codes are those of the S3 API reference.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use headwater::Broker;
+use headwater::connect::files::{FileSink, S3Bucket};
+use headwater::connect::{ConnectorError, PipelineState, Secret, Sink};
+
+use super::{NEVER, assert_each_once, drain, send, start};
+use crate::support::{LONG, failure, until};
+
+/// What the server does with a `PUT`.
+#[derive(Clone, Copy)]
+enum Fault {
+    None,
+    /// Stores the object, and closes the connection without an answer.
+    LostAnswer,
+    /// Keeps the object aside, and never answers.
+    Late,
+    Error(u16, &'static str),
+}
+
+#[derive(Default)]
+struct Store {
+    objects: BTreeMap<String, String>,
+    late: BTreeMap<String, String>,
+    faults: VecDeque<Fault>,
+    is_write_only: bool,
+    /// The URL of each `PUT`.
+    uploads: Vec<String>,
+}
+
+struct Server {
+    endpoint: String,
+    store: Arc<Mutex<Store>>,
+}
+
+impl Server {
+    fn start(faults: impl IntoIterator<Item = Fault>) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let store = Arc::new(Mutex::new(Store { faults: faults.into_iter().collect(), ..Store::default() }));
+        let this = Self { endpoint: format!("http://{}", listener.local_addr().unwrap()), store: Arc::clone(&store) };
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let store = Arc::clone(&store);
+                std::thread::spawn(move || serve(&stream, &store));
+            }
+        });
+        this
+    }
+
+    fn store(&self) -> MutexGuard<'_, Store> {
+        self.store.lock().unwrap()
+    }
+
+    fn bucket(&self) -> S3Bucket {
+        bucket(&self.endpoint, "lake")
+    }
+
+    fn sink(&self) -> FileSink {
+        FileSink::s3(self.bucket()).flush_interval(Duration::ZERO)
+    }
+}
+
+fn bucket(endpoint: &str, name: &str) -> S3Bucket {
+    S3Bucket::new(endpoint, name, Secret::new("PRIVATEKEY"), Secret::new("PRIVATESECRET"))
+}
+
+/// Answers one request.
+fn serve(mut stream: &TcpStream, store: &Mutex<Store>) -> Option<()> {
+    let mut reader = BufReader::new(stream);
+    let head: Vec<_> = reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+    let length = head.iter().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
+    let mut body = vec![0; length.unwrap_or(0)];
+    reader.read_exact(&mut body).ok()?;
+    let (method, url) = head.first()?.split_once(' ')?;
+    let (name, body) = (url.split_once('?')?.0.to_string(), String::from_utf8(body).ok()?);
+    let mut store = store.lock().unwrap();
+    let (status, code) = if method == "PUT" {
+        store.uploads.push(url.into());
+        match store.faults.pop_front() {
+            Some(Fault::Error(status, code)) => (status, code),
+            Some(Fault::Late) => {
+                store.late.insert(name, body);
+                drop(store);
+                return reader.read(&mut [0]).ok().map(drop);
+            }
+            fault => {
+                store.objects.insert(name, body);
+                matches!(fault, None | Some(Fault::None)).then_some((200, ""))?
+            }
+        }
+    } else if store.is_write_only {
+        (403, "AccessDenied")
+    } else if store.objects.contains_key(&name) {
+        (200, "")
+    } else {
+        (404, "NoSuchKey")
+    };
+    let error = format!("<Error><Code>{code}</Code><Message>{url}</Message><Region>eu-west-1</Region></Error>");
+    let body = if status == 200 || method == "HEAD" { "" } else { &error };
+    write!(stream, "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len()).ok()
+}
+
+fn broker_with(partitions: u32, records: u64) -> Broker {
+    let broker = Broker::in_memory().unwrap();
+    send(&broker, partitions, 0..records);
+    broker
+}
+
+/// Fault 14: an upload that completes after the sink has given up on it must not duplicate records.
+#[test]
+fn fault_14_late_upload_has_the_same_name_and_records() {
+    let (server, broker) = (Server::start([Fault::Late]), broker_with(1, 10));
+    let pipeline = start(&broker, server.sink());
+    until("the upload", || !server.store().late.is_empty());
+    pipeline.stop(LONG).unwrap();
+    send(&broker, 1, 10..30);
+    drain(&broker, server.sink().max_file_bytes(50));
+    let mut store = server.store();
+    assert_each_once(&store.objects, 0..30);
+    let (name, text) = store.late.pop_first().unwrap();
+    assert_eq!(store.objects.get(&name), Some(&text));
+}
+
+/// Fault 14: an upload whose answer is lost must not duplicate records, whether or not the sink may look for it.
+#[test]
+fn fault_14_upload_with_unknown_outcome_is_stored_once() {
+    for (is_write_only, uploads) in [(false, 1), (true, 2)] {
+        let (server, broker) = (Server::start([Fault::LostAnswer]), broker_with(1, 10));
+        server.store().is_write_only = is_write_only;
+        drain(&broker, server.sink());
+        assert_each_once(&server.store().objects, 0..10);
+        assert_eq!(server.store().uploads.len(), uploads);
+    }
+}
+
+#[test]
+fn objects_that_were_moved_away_are_not_uploaded_again() {
+    let faults = [Fault::None, Fault::None, Fault::Error(403, "AccessDenied")];
+    let (server, broker) = (Server::start(faults), broker_with(4, 40));
+    let pipeline = start(&broker, server.sink());
+    failure(&pipeline);
+    pipeline.stop(LONG).unwrap();
+    let mut moved = std::mem::take(&mut server.store().objects);
+    assert!(moved.len() >= 2);
+    send(&broker, 4, 40..80);
+    drain(&broker, server.sink());
+    for (name, text) in &server.store().objects {
+        assert!(moved.insert(name.clone(), text.clone()).is_none(), "{name} was uploaded twice");
+    }
+    assert_each_once(&moved, 0..80);
+}
+
+#[test]
+fn outage_and_timeout_are_retried() {
+    let faults = [Fault::Error(503, "SlowDown"), Fault::Late, Fault::Error(400, "RequestTimeout")];
+    let (server, broker) = (Server::start(faults), broker_with(1, 10));
+    drain(&broker, FileSink::s3(server.bucket().timeout(Duration::from_secs(1))));
+    assert!(server.store().faults.is_empty());
+    assert_each_once(&server.store().objects, 0..10);
+}
+
+#[test]
+fn stop_uploads_what_is_buffered() {
+    let (server, broker) = (Server::start([]), broker_with(1, 10));
+    let pipeline = start(&broker, server.sink().flush_interval(NEVER).max_file_bytes(80));
+    until("the full file", || server.store().objects.len() == 1);
+    pipeline.stop(LONG).unwrap();
+    assert_each_once(&server.store().objects, 0..10);
+}
+
+#[test]
+fn expired_session_token_is_read_again() {
+    let (server, broker) = (Server::start([Fault::Error(400, "ExpiredToken"); 100]), broker_with(1, 10));
+    let token = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&token, "PRIVATEOLD\n").unwrap();
+    let sink = FileSink::s3(server.bucket().session_token(Secret::file(token.path()))).flush_interval(Duration::ZERO);
+    let pipeline = start(&broker, sink);
+    until("a retry", || pipeline.status().error.is_some_and(|error| error.contains("renew the keys")));
+    assert_ne!(pipeline.status().state, PipelineState::Failed);
+    std::fs::write(&token, "PRIVATENEW\n").unwrap();
+    until("the new token", || {
+        server.store().uploads.iter().any(|url| url.contains("X-Amz-Security-Token=PRIVATENEW&"))
+    });
+    server.store().faults.clear();
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_each_once(&server.store().objects, 0..10);
+}
+
+#[test]
+fn refusals_say_what_to_do_and_quote_no_key() {
+    for (fault, advice) in [
+        (Fault::Error(403, "AccessDenied"), "allow s3:PutObject"),
+        (Fault::Error(301, "PermanentRedirect"), "set the region to eu-west-1"),
+        (Fault::Error(400, "EntityTooLarge"), "lower max_file_bytes"),
+    ] {
+        let message = failure(&start(&broker_with(1, 1), Server::start([fault]).sink()));
+        assert!(message.contains(advice) && !message.contains("PRIVATE") && !message.contains("X-Amz"), "{message}");
+    }
+}
+
+#[test]
+#[cfg(feature = "parquet")]
+fn unfinished_file_keeps_its_format() {
+    let (server, broker) = (Server::start([Fault::Error(403, "AccessDenied")]), broker_with(1, 10));
+    for sink in [server.sink(), server.sink().format(headwater::connect::files::FileFormat::Parquet)] {
+        let pipeline = start(&broker, sink);
+        failure(&pipeline);
+        pipeline.stop(LONG).unwrap();
+    }
+    assert_eq!(server.store().uploads.len(), 1);
+    drain(&broker, server.sink());
+    assert_each_once(&server.store().objects, 0..10);
+}
+
+#[test]
+fn wrong_settings_are_refused_before_any_request() {
+    let server = Server::start([]);
+    let address = server.endpoint.trim_start_matches("http://");
+    for (bucket, expected) in [
+        (bucket(address, "lake"), "is not a URL"),
+        (bucket(&format!("http://user:PRIVATE@{address}"), "lake"), "has a user"),
+        (bucket(&server.endpoint, "lake/raw"), "not a bucket's name"),
+        (bucket(&server.endpoint, ".."), "not a bucket's name"),
+        (server.bucket().region(""), "region"),
+        (server.bucket().prefix("a/../b"), "prefix"),
+        (server.bucket().virtual_host(true), "turn virtual_host off"),
+        (server.bucket().tls(Default::default()), "https://"),
+        (S3Bucket::new(&server.endpoint, "lake", Secret::new(""), Secret::new("")), "is empty"),
+    ] {
+        let mut sink = FileSink::s3(bucket);
+        let error = sink.check("lake").unwrap_err();
+        assert!(matches!(&error, ConnectorError::Fatal(text) if text.contains(expected)), "{error:?}");
+        assert!(!format!("{error} {sink:?}").contains("PRIVATE"), "{error} {sink:?}");
+    }
+}
+
+#[test]
+fn virtual_host_style_puts_the_bucket_in_the_host_name() {
+    let described = format!("{:?}", bucket("https://s3.example.com", "lake").virtual_host(true));
+    assert!(described.contains("\"https://lake.s3.example.com/\""), "{described}");
+}
+
+#[test]
+fn web_console_is_not_taken_for_s3() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut sink = FileSink::s3(bucket(&format!("http://{}", listener.local_addr().unwrap()), "lake"));
+    let check = std::thread::spawn(move || sink.check("lake"));
+    let (mut stream, _) = listener.accept().unwrap();
+    BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+    stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 0\r\n\r\n").unwrap();
+    assert!(check.join().unwrap().unwrap_err().to_string().contains("use the endpoint of the S3 API"));
+}
