@@ -1,0 +1,179 @@
+//! [`PostgresSource`] and its options.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::connect::context::Context;
+use crate::connect::emitter::Emitter;
+use crate::connect::error::ConnectorError;
+use crate::connect::position::Checkpoint;
+use crate::connect::postgres::config::PostgresConfig;
+use crate::connect::postgres::source::checkpoint::Progress;
+use crate::connect::postgres::source::options::{Options, Snapshot};
+use crate::connect::postgres::source::session::Session;
+use crate::connect::postgres::source::setup::{self, Setup};
+use crate::connect::source::Source;
+
+/// A source that captures the rows and changes of PostgreSQL tables, as JSON events with Debezium's field names.
+///
+/// It creates a publication and a replication slot, copies the tables as they were when the slot began, and then reads
+/// the slot. Each change is stored exactly once, in commit order, in partition 0. A snapshot starts with a truncate event
+/// for each table, so one that is interrupted and starts again still leaves an exact copy.
+///
+/// The server needs version 13 or later and `wal_level = logical`. Each table needs a primary key, or a unique index as
+/// its replica identity. The role needs the `REPLICATION` attribute and `SELECT` on the tables. It must also own them
+/// and have `CREATE` on the database, unless an administrator has created the [publication](Self::publication).
+///
+/// The server keeps WAL for the slot while the pipeline is stopped. [Drop](crate::connect::SourceBuilder::drop_pipeline)
+/// a pipeline that you no longer need.
+///
+/// PostgreSQL does not publish DDL. New columns appear with the next change, but the values that `ALTER TABLE` gives to
+/// existing rows do not. Nor does it publish generated columns, or the rows that come and go when a single partition is
+/// attached, detached or truncated.
+///
+/// ```no_run
+/// use headwater::connect::Secret;
+/// use headwater::connect::postgres::{PostgresConfig, PostgresSource};
+///
+/// let broker = headwater::Broker::open("data")?;
+/// let config = PostgresConfig::new("postgres://cdc@127.0.0.1/shop").password(Secret::env("CDC_PASSWORD"));
+/// let source = PostgresSource::new(config).tables(["public.orders", "public.customers"]);
+/// let pipeline = broker.source("shop", source).start()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct PostgresSource {
+    options: Options,
+    /// The result of `open`, until the first poll, which can store checkpoints.
+    setup: Option<Setup>,
+    session: Option<Session>,
+}
+
+impl PostgresSource {
+    /// Creates a source for the database in `config`. It needs [`tables`](Self::tables).
+    pub fn new(config: PostgresConfig) -> Self {
+        let options = Options {
+            config,
+            tables: Vec::new(),
+            snapshot: Snapshot::default(),
+            topic_per_table: false,
+            slot: None,
+            publication: None,
+            timeout: Duration::from_secs(60),
+        };
+        Self { options, setup: None, session: None }
+    }
+
+    /// Adds tables to capture. The names are written as in SQL, such as `sales."Orders"`; the default schema is `public`.
+    ///
+    /// A partitioned table includes its partitions, under its own name. A table does not include those that inherit from
+    /// it. A table gets a new snapshot if it is added to an existing pipeline, or if another table takes its name.
+    #[must_use]
+    pub fn tables(mut self, tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.options.tables.extend(tables.into_iter().map(Into::into));
+        self
+    }
+
+    /// Sets whether existing rows are copied. The default is [`Snapshot::Initial`].
+    #[must_use]
+    pub fn snapshot(mut self, snapshot: Snapshot) -> Self {
+        self.options.snapshot = snapshot;
+        self
+    }
+
+    /// Writes each table to its own topic, `TOPIC.schema.table`, where `TOPIC` is the pipeline's topic. Changes of
+    /// different tables then have no order. Characters that a topic's name cannot have become `_`, and a checksum is
+    /// appended.
+    #[must_use]
+    pub fn topic_per_table(mut self, is_enabled: bool) -> Self {
+        self.options.topic_per_table = is_enabled;
+        self
+    }
+
+    /// Names the replication slot. The default is `headwater_` and the pipeline's name, with a checksum if that has to be
+    /// changed to fit.
+    ///
+    /// The source refuses a slot that it has not created. The exception is a slot named here together with
+    /// [`Snapshot::Never`] and an existing publication: the source reads it from its position, and never drops it.
+    #[must_use]
+    pub fn slot(mut self, name: impl Into<String>) -> Self {
+        self.options.slot = Some(name.into());
+        self
+    }
+
+    /// Names the publication. The default is the slot's name.
+    ///
+    /// The source never changes or drops a publication that it has not created. That one must publish all four operations
+    /// for all [`tables`](Self::tables). Its column lists and row filters apply to the snapshot too.
+    #[must_use]
+    pub fn publication(mut self, name: impl Into<String>) -> Self {
+        self.options.publication = Some(name.into());
+        self
+    }
+
+    /// Sets how long the source and the server wait for each other before they take the connection for dead. It ranges
+    /// from a second to a day, and is one minute by default. It replaces the server's `wal_sender_timeout`.
+    #[must_use]
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.timeout = timeout;
+        self
+    }
+
+    /// Checks the options without any I/O.
+    ///
+    /// # Errors
+    /// [`ConnectorError::Fatal`] if there are no tables, or if the URL, a name or the timeout is invalid.
+    pub fn validate(&self) -> Result<(), ConnectorError> {
+        self.options.validate()
+    }
+}
+
+impl Source for PostgresSource {
+    fn connector(&self) -> &'static str {
+        "postgres"
+    }
+
+    fn open(&mut self, context: &Context, from: Option<&Checkpoint>) -> Result<(), ConnectorError> {
+        self.setup = Some(Setup::inspect(&self.options, context.pipeline(), Some(context), Progress::decode(from)?)?);
+        Ok(())
+    }
+
+    fn poll(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, ConnectorError> {
+        if let Some(setup) = self.setup.take() {
+            self.session = Some(Session::start(&self.options, setup, out)?);
+        }
+        self.session.as_mut().ok_or_else(|| ConnectorError::retry("the source is not open"))?.poll(out, wait)
+    }
+
+    fn is_behind(&self) -> bool {
+        self.session.as_ref().is_none_or(Session::is_behind)
+    }
+
+    fn confirm(&mut self, durable: &Checkpoint) -> Result<(), ConnectorError> {
+        match (&mut self.session, Progress::decode(Some(durable))?) {
+            (Some(session), Some(durable)) => session.confirm(durable.lsn),
+            _ => Ok(()),
+        }
+    }
+
+    fn keep_alive(&mut self) -> Result<(), ConnectorError> {
+        self.session.as_mut().map_or(Ok(()), |session| session.monitor(false))
+    }
+
+    fn close(&mut self) {
+        (self.setup, self.session) = (None, None);
+    }
+
+    fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {
+        Setup::inspect(&self.options, pipeline, None, None).map(drop)
+    }
+
+    fn remove(&mut self, pipeline: &str, last: Option<&Checkpoint>) -> Result<(), ConnectorError> {
+        setup::remove(&self.options, pipeline, Progress::decode(last)?.as_ref())
+    }
+}
+
+impl fmt::Debug for PostgresSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PostgresSource").field("options", &self.options).finish_non_exhaustive()
+    }
+}

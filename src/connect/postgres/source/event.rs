@@ -1,0 +1,328 @@
+//! Encodes change events.
+//!
+//! Everything that depends only on the table is encoded once, in a [`Layout`]. The buffers are reused, and the key is
+//! copied from the encoded row.
+
+use std::ops::Range;
+
+use crate::common::record::Record;
+use crate::connect::emitter::Emitter;
+use crate::connect::error::ConnectorError;
+use crate::connect::position::SourcePosition;
+use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::source::names::TableName;
+use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, RelationColumn, Tuple};
+use crate::connect::postgres::source::row::{Fields, single, unexpected};
+use crate::connect::postgres::source::types::Types;
+use crate::connect::postgres::source::value::{ColumnType, write_string};
+
+/// The header that lists a table's key and columns.
+const COLUMNS_HEADER: &str = "hw-columns";
+
+/// The encoded parts of one table's events, for one set of columns.
+#[derive(Debug)]
+pub(super) struct Layout {
+    pub(super) table: TableName,
+    /// The table's own topic, if it has one.
+    topic: Option<String>,
+    columns: Vec<Column>,
+    /// The indexes of the key's columns.
+    key: Vec<usize>,
+    /// The fields of `source` from `db` up to the name of `txId`.
+    source: Vec<u8>,
+    header: Vec<u8>,
+}
+
+#[derive(Debug)]
+struct Column {
+    /// `"name":`
+    prefix: Vec<u8>,
+    kind: ColumnType,
+}
+
+/// When and where a change happened.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Origin {
+    pub(super) lsn: Lsn,
+    /// The transaction's ID. A snapshot has none.
+    pub(super) xid: Option<u32>,
+    /// The time of the commit or of the snapshot.
+    pub(super) time_ms: i64,
+    /// The time at which the source read the change.
+    pub(super) read_ms: i64,
+}
+
+/// The encoder of a pipeline's events. It holds one event at a time.
+#[derive(Debug)]
+pub(super) struct Encoder {
+    types: Types,
+    /// The prefix of the tables' topics, if each has its own.
+    topic_prefix: Option<String>,
+    /// The fields of `source` up to the name of `ts_ms`.
+    source: Vec<u8>,
+    /// Whether the database stores bytes of any encoding (`SQL_ASCII`), so that the events must be checked.
+    is_unchecked: bool,
+    key: Vec<u8>,
+    value: Vec<u8>,
+    /// The place in `value` of each column of the last row, with its name.
+    spans: Vec<Range<usize>>,
+    /// The names of the unchanged columns, each followed by a comma.
+    unchanged: Vec<u8>,
+    scratch: Vec<u8>,
+}
+
+impl Encoder {
+    pub(super) fn new(
+        sql: &mut Connection,
+        pipeline: &str,
+        topic_prefix: Option<&str>,
+    ) -> Result<Self, ConnectorError> {
+        Ok(Self {
+            types: Types::default(),
+            topic_prefix: topic_prefix.map(Into::into),
+            source: format!(r#","source":{{"connector":"postgresql","name":{},"ts_ms":"#, json(pipeline)).into(),
+            is_unchecked: single(sql.query("SHOW server_encoding")?).text(0) == "SQL_ASCII",
+            key: Vec::new(),
+            value: Vec::new(),
+            spans: Vec::new(),
+            unchanged: Vec::new(),
+            scratch: Vec::new(),
+        })
+    }
+
+    /// Prepares a connection that delivers rows. The server would end it at the first value that is not UTF-8, and again
+    /// after each restart. With the check on this side, such a row is a bad record.
+    pub(super) fn prepare(&self, connection: &mut Connection) -> Result<(), ConnectorError> {
+        if self.is_unchecked {
+            connection.query("SET client_encoding = 'SQL_ASCII'")?;
+        }
+        Ok(())
+    }
+
+    /// Returns the layout of a table whose key consists of the columns with the indexes in `key`.
+    pub(super) fn layout(
+        &mut self,
+        sql: &mut Connection,
+        table: &TableName,
+        columns: &[RelationColumn],
+        key: Vec<usize>,
+    ) -> Result<Layout, ConnectorError> {
+        let (mut encoded, mut described) = (Vec::new(), Vec::new());
+        for column in columns {
+            let (name, kind) = (json(&column.name), self.types.get(sql, column.type_oid, column.type_modifier)?);
+            described.push(format!("[{name},{}]", json(&kind.name)));
+            encoded.push(Column { prefix: format!("{name}:").into(), kind });
+        }
+        let key_names: Vec<_> = key.iter().map(|&index| json(&columns[index].name)).collect();
+        let [database, schema, name] = [sql.database(), &table.schema, &table.table].map(json);
+        Ok(Layout {
+            table: table.clone(),
+            topic: self.topic_prefix.as_deref().map(|prefix| table.topic(prefix)),
+            columns: encoded,
+            key,
+            source: format!(r#","db":{database},"schema":{schema},"table":{name},"txId":"#).into(),
+            header: format!(r#"{{"key":[{}],"columns":[{}]}}"#, key_names.join(","), described.join(",")).into(),
+        })
+    }
+
+    /// Encodes a truncation.
+    pub(super) fn truncate(&mut self, layout: &Layout, origin: Origin) {
+        self.start(br#"{"before":null,"after":null"#);
+        self.key.extend_from_slice(b"{}");
+        self.finish(layout, origin, b't');
+    }
+
+    /// Returns the end of a snapshot's events, from `source` on, which all rows of a poll share.
+    pub(super) fn snapshot_suffix(&mut self, layout: &Layout, origin: Origin) -> Vec<u8> {
+        self.start(b"");
+        self.finish(layout, origin, b'r');
+        self.value.clone()
+    }
+
+    /// Encodes a snapshot's row, which is a line of `COPY`'s text format. `unescaped` is a buffer.
+    pub(super) fn snapshot_row(
+        &mut self,
+        layout: &Layout,
+        mut line: &[u8],
+        suffix: &[u8],
+        unescaped: &mut Vec<u8>,
+    ) -> Result<(), ConnectorError> {
+        self.start(br#"{"before":null,"after":{"#);
+        for column in &layout.columns {
+            let cell = next_field(&mut line, unescaped).ok_or_else(|| unexpected("an incomplete row"))?;
+            self.write_cell(column, cell);
+        }
+        self.end_row(layout);
+        self.value.extend_from_slice(suffix);
+        Ok(())
+    }
+
+    /// Encodes an insert, update or delete.
+    pub(super) fn change(&mut self, layout: &Layout, change: Change<'_>, origin: Origin) -> Result<(), ConnectorError> {
+        let Change { operation, old, is_old_whole, new } = change;
+        if [&old, &new].into_iter().flatten().any(|tuple| tuple.columns != layout.columns.len()) {
+            return Err(unexpected(format_args!("a row that does not fit the columns of {}", layout.table)));
+        }
+        self.start(br#"{"before":"#);
+        // The server also sends the old key if it is TOASTed, or if only a partition has REPLICA IDENTITY FULL.
+        let keeps_key = |old: &Tuple<'_>, new: &Tuple<'_>| {
+            let mut pairs = old.clone().zip(new.clone()).enumerate();
+            pairs.all(|(index, (old, new))| old == new || new == Cell::Unchanged || !layout.key.contains(&index))
+        };
+        match old.clone().filter(|old| is_old_whole || new.as_ref().is_none_or(|new| !keeps_key(old, new))) {
+            Some(old) => {
+                self.value.push(b'{');
+                for (index, (column, cell)) in layout.columns.iter().zip(old).enumerate() {
+                    let is_known = is_old_whole || layout.key.contains(&index);
+                    self.write_cell(column, if is_known { cell } else { Cell::Unchanged });
+                }
+                self.end_row(layout);
+            }
+            None => self.value.extend_from_slice(b"null"),
+        }
+        self.value.extend_from_slice(br#","after":"#);
+        match new {
+            Some(new) => {
+                self.value.push(b'{');
+                let mut old = old.unwrap_or_default();
+                for (column, cell) in layout.columns.iter().zip(new) {
+                    let cell = match (cell, old.next()) {
+                        (Cell::Unchanged, Some(known @ Cell::Text(_))) => known,
+                        _ => cell,
+                    };
+                    if cell == Cell::Unchanged {
+                        self.unchanged.extend_from_slice(&column.prefix[..column.prefix.len() - 1]);
+                        self.unchanged.push(b',');
+                    }
+                    self.write_cell(column, cell);
+                }
+                self.end_row(layout);
+            }
+            None => self.value.extend_from_slice(b"null"),
+        }
+        self.finish(layout, origin, operation);
+        Ok(())
+    }
+
+    /// Emits the event that was encoded last.
+    #[inline]
+    pub(super) fn emit(
+        &self,
+        out: &mut Emitter<'_>,
+        layout: &Layout,
+        position: Option<SourcePosition>,
+        with_columns: bool,
+    ) -> Result<(), ConnectorError> {
+        let mut record = Record::new(&self.value).key(&self.key).partition(0);
+        if with_columns {
+            record = record.header(COLUMNS_HEADER, &layout.header);
+        }
+        if self.is_unchecked && std::str::from_utf8(&self.value).is_err() {
+            let (key, table) = (String::from_utf8_lossy(&self.key), &layout.table);
+            return out.reject(position, record, format_args!("the row {key} of {table} has text that is not UTF-8"));
+        }
+        match &layout.topic {
+            Some(topic) => out.emit_to(topic, position, record),
+            None => out.emit(position, record),
+        }
+    }
+
+    fn start(&mut self, opening: &[u8]) {
+        self.key.clear();
+        self.unchanged.clear();
+        self.spans.clear();
+        self.value.clear();
+        self.value.extend_from_slice(opening);
+    }
+
+    /// Appends `"name":value,`, or nothing for an unchanged value.
+    #[inline]
+    fn write_cell(&mut self, column: &Column, cell: Cell<'_>) {
+        let start = self.value.len();
+        if cell != Cell::Unchanged {
+            self.value.extend_from_slice(&column.prefix);
+            match cell {
+                Cell::Text(text) => column.kind.write(&mut self.value, text, &mut self.scratch),
+                _ => self.value.extend_from_slice(b"null"),
+            }
+            self.value.push(b',');
+        }
+        self.spans.push(start..self.value.len());
+    }
+
+    /// Closes a row, and makes its key the record's key.
+    #[inline]
+    fn end_row(&mut self, layout: &Layout) {
+        self.key.clear();
+        self.key.push(b'{');
+        for &index in &layout.key {
+            self.key.extend_from_slice(&self.value[self.spans[index].clone()]);
+        }
+        self.spans.clear();
+        for object in [&mut self.key, &mut self.value] {
+            object.pop_if(|last| *last == b',');
+            object.push(b'}');
+        }
+    }
+
+    /// Appends the fields from `source` on.
+    fn finish(&mut self, layout: &Layout, origin: Origin, operation: u8) {
+        let (out, mut digits) = (&mut self.value, itoa::Buffer::new());
+        out.extend_from_slice(&self.source);
+        out.extend_from_slice(digits.format(origin.time_ms).as_bytes());
+        out.extend_from_slice(if origin.xid.is_some() { br#","snapshot":"false""# } else { br#","snapshot":"true""# });
+        out.extend_from_slice(&layout.source);
+        out.extend_from_slice(origin.xid.map_or("null", |xid| digits.format(xid)).as_bytes());
+        out.extend_from_slice(br#","lsn":"#);
+        out.extend_from_slice(digits.format(origin.lsn.0).as_bytes());
+        out.extend_from_slice(br#"},"op":""#);
+        out.push(operation);
+        out.extend_from_slice(br#"","ts_ms":"#);
+        out.extend_from_slice(digits.format(origin.read_ms).as_bytes());
+        if let Some((_comma, names)) = self.unchanged.split_last() {
+            out.extend_from_slice(br#","unchanged":["#);
+            out.extend_from_slice(names);
+            out.push(b']');
+        }
+        out.push(b'}');
+    }
+}
+
+/// Takes the next field from a line of `COPY`'s text format. Returns `None` if the line has ended.
+#[inline]
+fn next_field<'a: 'b, 'b>(line: &mut &'a [u8], unescaped: &'b mut Vec<u8>) -> Option<Cell<'b>> {
+    unescaped.clear();
+    loop {
+        let (plain, rest) = line.split_at(memchr::memchr3(b'\t', b'\n', b'\\', line)?);
+        if rest[0] != b'\\' {
+            *line = &rest[1..];
+            if unescaped.is_empty() {
+                return Some(Cell::Text(plain));
+            }
+            unescaped.extend_from_slice(plain);
+            return Some(Cell::Text(unescaped));
+        }
+        let byte = match *rest.get(1)? {
+            b'N' => {
+                *line = rest.get(3..)?;
+                return Some(Cell::Null);
+            }
+            b'b' => 8,
+            b't' => b'\t',
+            b'n' => b'\n',
+            b'v' => 11,
+            b'f' => 12,
+            b'r' => b'\r',
+            other => other,
+        };
+        unescaped.extend_from_slice(plain);
+        unescaped.push(byte);
+        *line = &rest[2..];
+    }
+}
+
+fn json(text: &str) -> String {
+    let mut encoded = Vec::new();
+    write_string(&mut encoded, text.as_bytes());
+    String::from_utf8_lossy(&encoded).into_owned()
+}

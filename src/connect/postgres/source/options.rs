@@ -1,0 +1,74 @@
+//! The settings of a source.
+
+use std::time::Duration;
+
+use crate::connect::context::Context;
+use crate::connect::error::ConnectorError;
+use crate::connect::postgres::config::PostgresConfig;
+use crate::connect::postgres::connection::{Connection, Mode};
+use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::source::names::{NAME_BYTES_MAX, TableName, default_slot, is_plain};
+
+/// Whether a [`PostgresSource`](crate::connect::postgres::PostgresSource) copies the rows that a table already has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum Snapshot {
+    /// Copy each table once, before its changes. This includes a table that is added to the pipeline later.
+    #[default]
+    Initial,
+    /// Capture only changes.
+    Never,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Options {
+    pub(super) config: PostgresConfig,
+    pub(super) tables: Vec<String>,
+    pub(super) snapshot: Snapshot,
+    pub(super) topic_per_table: bool,
+    pub(super) slot: Option<String>,
+    pub(super) publication: Option<String>,
+    pub(super) timeout: Duration,
+}
+
+impl Options {
+    pub(super) fn validate(&self) -> Result<(), ConnectorError> {
+        self.config.validate()?;
+        self.tables.iter().try_for_each(|table| TableName::parse(table).map(drop))?;
+        let is_valid = |name: &str| (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains('\0');
+        Err(ConnectorError::fatal(match (&self.slot, &self.publication) {
+            _ if self.tables.is_empty() => "the source has no tables; list them in `tables`".into(),
+            (Some(slot), _) if !is_valid(slot) || !slot.chars().all(is_plain) => format!(
+                "{slot:?} is not the name of a slot; use 1 to {NAME_BYTES_MAX} lower-case letters, digits and underscores"
+            ),
+            (_, Some(name)) if !is_valid(name) => {
+                format!("{name:?} is not the name of a publication; use 1 to {NAME_BYTES_MAX} bytes")
+            }
+            _ if !(Duration::from_secs(1)..=Duration::from_hours(24)).contains(&self.timeout) => {
+                format!("the timeout is {:?}; use one from a second to a day", self.timeout)
+            }
+            _ => return Ok(()),
+        }))
+    }
+
+    pub(super) fn slot(&self, pipeline: &str) -> String {
+        self.slot.clone().unwrap_or_else(|| default_slot(pipeline))
+    }
+
+    pub(super) fn publication(&self, pipeline: &str) -> String {
+        self.publication.clone().unwrap_or_else(|| self.slot(pipeline))
+    }
+
+    /// Opens a connection whose results do not depend on the settings of the role or the database.
+    pub(super) fn connect(&self, mode: Mode, context: Option<&Context>) -> Result<Connection, PostgresError> {
+        let mut connection = Connection::open(&self.config, mode, context)?;
+        connection.set_timeout(Some(self.timeout));
+        // With `row_security` off, a policy that would hide rows raises an error.
+        connection.query(&format!(
+            "SET search_path = pg_catalog; SET row_security = off; SET jit = off; \
+             SET default_transaction_isolation = 'read committed'; SET wal_sender_timeout = {}",
+            self.timeout.as_millis()
+        ))?;
+        Ok(connection)
+    }
+}

@@ -1,0 +1,225 @@
+//! The content of change events: the envelope, values, keys and names.
+
+use headwater::connect::OnBadRecord;
+use serde_json::{Value, json};
+
+use super::{ITEMS, Shop};
+use crate::support::{LONG, header, records, values};
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn envelope_has_the_fields_of_debezium_in_order() {
+    let shop = Shop::new(&format!("{ITEMS}; INSERT INTO items VALUES (1, 'a')"));
+    shop.broker.topic("shop").partitions(8).create().unwrap();
+    let pipeline = shop.start(shop.source(&["items"]));
+    let now = "SELECT floor(extract(epoch FROM now()) * 1000)";
+    let (before, start) = (shop.sql(now), shop.sql("SELECT pg_current_wal_insert_lsn() - '0/0'"));
+    let xid = shop.sql("WITH row AS (DELETE FROM items) SELECT txid_current()");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+
+    let (events, texts) = (shop.events(), values(&shop.broker, "shop"));
+    let envelope = |index: usize, rows: &str, snapshot: bool, xid: &str, op: char| {
+        let (event, source) = (&events[index], &events[index]["source"]);
+        format!(
+            r#"{{{rows},"source":{{"connector":"postgresql","name":"shop","ts_ms":{},"snapshot":"{snapshot}","db":"postgres","schema":"public","table":"items","txId":{xid},"lsn":{}}},"op":"{op}","ts_ms":{}}}"#,
+            source["ts_ms"], source["lsn"], event["ts_ms"]
+        )
+    };
+    assert_eq!(texts[0], envelope(0, r#""before":null,"after":null"#, true, "null", 't'));
+    assert_eq!(texts[1], envelope(1, r#""before":null,"after":{"id":1,"name":"a"}"#, true, "null", 'r'));
+    assert_eq!(texts[2], envelope(2, r#""before":{"id":1},"after":null"#, false, &xid, 'd'));
+    let source = &events[2]["source"];
+    assert!((before.parse().unwrap()..=shop.sql(now).parse().unwrap()).contains(&source["ts_ms"].as_i64().unwrap()));
+    assert!(source["lsn"].as_u64().unwrap() >= start.parse::<u64>().unwrap());
+    assert_eq!(shop.end_offset(), 3, "all events are in partition 0");
+}
+
+/// The database's settings would change each text form, if the source did not override them.
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn values_are_the_same_in_snapshot_and_stream_and_read_back_exactly() {
+    let long: Vec<u8> = (0..=255).collect();
+    let hex: String = long.iter().map(|byte| format!("{byte:02x}")).collect();
+    let text = "tab\t line\n\r quote\" back\\slash \\N \u{1}\u{8}\u{b}\u{c}\u{7f} é🦀";
+    let (hex, quoted) = (format!("\\x{hex}"), text.to_owned());
+    let shop = Shop::new(
+        "CREATE TYPE mood AS ENUM ('so so'); CREATE TYPE pair AS (a int, b text);
+         CREATE DOMAIN price AS numeric(5,2); CREATE DOMAIN net AS price; CREATE DOMAIN counts AS int[]",
+    );
+    let base64 = shop.sql(&format!("SELECT translate(encode('{hex}', 'base64'), E'\\n', '')"));
+    // The column's type, the input, the type in the header if it differs, and the JSON.
+    let cases: Vec<(&str, &str, &str, Value)> = vec![
+        ("boolean", "t", "", json!(true)),
+        ("smallint", "-32768", "", json!(-32768)),
+        ("bigint", "9223372036854775807", "", json!(i64::MAX)),
+        ("real", "1.2345679", "", json!(1.234_567_9)),
+        ("double precision", "0.30000000000000004", "", json!(0.1 + 0.2)),
+        ("double precision", "1e-7", "", json!(1e-7)),
+        ("real", "Infinity", "", json!("Infinity")),
+        ("numeric", "NaN", "", json!("NaN")),
+        ("numeric(10,2)", "-1.5", "", json!("-1.50")),
+        ("money", "-1234.5", "", json!("-1234.50")),
+        ("text", &quoted, "", json!(text)),
+        ("text", "", "", json!("")),
+        ("text", "\\N", "", json!("\\N")),
+        ("character(3)", "a", "", json!("a  ")),
+        ("bytea", &hex, "", json!(base64)),
+        ("bytea", "", "", json!("")),
+        ("date", "2024-02-29", "", json!("2024-02-29")),
+        ("time without time zone", "24:00", "", json!("24:00:00")),
+        ("time with time zone", "12:00+05:30", "", json!("12:00:00+05:30")),
+        ("timestamp(3) without time zone", "2024-02-29 12:00:00.12", "", json!("2024-02-29T12:00:00.12")),
+        ("timestamp with time zone", "2024-03-01 01:00:00.000001+02", "", json!("2024-02-29T23:00:00.000001Z")),
+        ("timestamp with time zone", "0044-03-15 12:00+00 BC", "", json!("0044-03-15T12:00:00Z BC")),
+        ("timestamp without time zone", "12024-01-01", "", json!("12024-01-01T00:00:00")),
+        ("timestamp with time zone", "-infinity", "", json!("-infinity")),
+        ("interval", "1 year -2 days 3.5 s", "", json!("P1Y-2DT3.5S")),
+        ("uuid", "A0EEBC999C0B4EF8BB6D6BB9BD380A11", "", json!("a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11")),
+        ("json", "{\"a\": 1.10, \"a\":null}", "", json!("{\"a\": 1.10, \"a\":null}")),
+        ("jsonb", "null", "", json!("null")),
+        ("inet", "10.0.0.1/8", "", json!("10.0.0.1/8")),
+        ("bit varying(5)", "101", "", json!("101")),
+        ("int2vector", "1 2", "", json!("1 2")),
+        ("point", "(1,2)", "", json!("(1,2)")),
+        ("int4range", "[1,5]", "", json!("[1,6)")),
+        ("mood", "so so", "text", json!("so so")),
+        ("pair", "(1,\"a b\")", "text", json!("(1,\"a b\")")),
+        ("net", "1", "numeric(5,2)", json!("1.00")),
+        ("counts", "{1}", "integer[]", json!([1])),
+        ("net[]", "{1}", "numeric(5,2)[]", json!(["1.00"])),
+        ("counts[]", "{\"{1,2}\",\"{3}\"}", "text[]", json!(["{1,2}", "{3}"])),
+        ("mood[]", "{so so}", "text[]", json!(["so so"])),
+        ("integer[]", "{{1,NULL},{3,4}}", "", json!([[1, null], [3, 4]])),
+        ("integer[]", "{}", "", json!([])),
+        ("integer[]", "[0:1]={7,8}", "", json!("[0:1]={7,8}")),
+        ("character varying(9)[]", r#"{"NULL",NULL,"","a,\"}\\",b}"#, "", json!(["NULL", null, "", "a,\"}\\", "b"])),
+        ("double precision[]", "{1.5,NaN}", "", json!([1.5, "NaN"])),
+        ("boolean[]", "{t,f}", "", json!([true, false])),
+        ("bytea[]", r#"{"\\x6869"}"#, "", json!(["aGk="])),
+        ("timestamp with time zone[]", "{2024-01-01 00:00Z}", "", json!(["2024-01-01T00:00:00Z"])),
+        ("box[]", "{(1,1),(0,0);(2,2),(0,0)}", "", json!(["(1,1),(0,0)", "(2,2),(0,0)"])),
+    ];
+    let columns: String = cases.iter().enumerate().map(|(index, case)| format!(", c{index} {}", case.0)).collect();
+    let inputs: String = cases.iter().map(|case| format!(", '{}'", case.1)).collect();
+    shop.sql(&format!(
+        "CREATE TABLE t (id int PRIMARY KEY {columns}); INSERT INTO t VALUES (1 {inputs}); INSERT INTO t VALUES (2)"
+    ));
+    for setting in [
+        "DateStyle = 'German'",
+        "TimeZone = 'Asia/Kolkata'",
+        "IntervalStyle = 'sql_standard'",
+        "extra_float_digits = -5",
+        "bytea_output = 'escape'",
+    ] {
+        shop.sql(&format!("ALTER DATABASE postgres SET {setting}"));
+    }
+    let pipeline = shop.start(shop.source(&["t"]));
+    shop.sql("UPDATE t SET id = id");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+
+    let (events, records) = (shop.events(), records(&shop.broker, "shop"));
+    assert_eq!([&events[1]["after"], &events[2]["after"]], [&events[3]["after"], &events[4]["after"]]);
+    assert_eq!(header(&records[1], "hw-columns"), header(&records[3], "hw-columns"));
+    let described: Value = serde_json::from_str(&header(&records[0], "hw-columns").unwrap()).unwrap();
+    let mut read_back = String::from("SELECT true");
+    for (index, (declared, _, shown, expected)) in cases.iter().enumerate() {
+        let name = format!("c{index}");
+        assert_eq!(
+            (&events[1]["after"][&name], events[2]["after"].get(&name)),
+            (expected, Some(&Value::Null)),
+            "{declared}"
+        );
+        assert_eq!(described["columns"][index + 1], json!([name, if shown.is_empty() { declared } else { shown }]));
+        if let Some(text) = expected.as_str().filter(|_| *declared != "bytea") {
+            read_back += &format!(" AND {name}::text = '{text}'::{declared}::text");
+        }
+    }
+    assert_eq!(shop.sql(&format!("{read_back} FROM t WHERE id = 1")), "t");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn key_is_the_replica_identity_or_with_full_identity_the_primary_key() {
+    let shop = Shop::new(
+        "CREATE TABLE pairs (a int, b int, note text, PRIMARY KEY (b, a) INCLUDE (note));
+         CREATE TABLE coded (id int PRIMARY KEY, code int NOT NULL UNIQUE);
+         ALTER TABLE coded REPLICA IDENTITY USING INDEX coded_code_key;
+         CREATE TABLE whole (note text, id int PRIMARY KEY); ALTER TABLE whole REPLICA IDENTITY FULL;
+         INSERT INTO pairs VALUES (1, 2); INSERT INTO coded VALUES (1, 7); INSERT INTO whole VALUES ('a', 1)",
+    );
+    shop.run(shop.source(&["pairs", "coded", "whole"]));
+    shop.sql("UPDATE pairs SET a = 3; DELETE FROM coded; DELETE FROM whole; ALTER TABLE whole RENAME id TO number");
+    shop.run(shop.source(&["pairs", "coded", "whole"]));
+    let keys =
+        records(&shop.broker, "shop").into_iter().skip(3).map(|record| String::from_utf8(record.key.unwrap()).unwrap());
+    assert_eq!(
+        Vec::from_iter(keys),
+        [r#"{"b":2,"a":1}"#, r#"{"code":7}"#, r#"{"id":1}"#, r#"{"b":2,"a":3}"#, r#"{"code":7}"#, r#"{"id":1}"#]
+    );
+    let before = Vec::from_iter(shop.events()[6..].iter().map(|event| event["before"].clone()));
+    assert_eq!(before, [json!({"a": 1, "b": 2}), json!({"code": 7}), json!({"note": "a", "id": 1})]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn partitions_appear_as_their_table_without_generated_and_dropped_columns() {
+    let shop = Shop::new(&format!(
+        "CREATE TABLE sales (gone int, id int PRIMARY KEY, n int, twice int GENERATED ALWAYS AS (2 * n) STORED)
+             PARTITION BY RANGE (id);
+         ALTER TABLE sales DROP gone; CREATE TABLE low PARTITION OF sales FOR VALUES FROM (0) TO (10);
+         ALTER TABLE low REPLICA IDENTITY FULL; INSERT INTO sales VALUES (1, 5); {ITEMS}"
+    ));
+    shop.assert_refused(shop.source(&["sales", "low"]), "public.low is a partition of public.sales");
+    let pipeline = shop.start(shop.source(&["sales", "items"]));
+    shop.sql("CREATE TABLE high PARTITION OF sales DEFAULT; UPDATE sales SET n = 6; UPDATE sales SET id = 11");
+    shop.sql("TRUNCATE sales, items");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_eq!(shop.summary()[2..], ["r sales 1", "u sales 1", "d sales 1", "c sales 11", "t sales", "t items"]);
+    assert_eq!(
+        Vec::from_iter(shop.events()[2..5].iter().map(|event| json!([event["before"], event["after"]]))),
+        [json!([null, {"id": 1, "n": 5}]), json!([null, {"id": 1, "n": 6}]), json!([{"id": 1}, null])]
+    );
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn odd_names_in_a_latin1_database_get_their_own_topics() {
+    let mut shop = Shop::new("CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0");
+    shop.database = "latin";
+    let (odd, similar) = (r#""Lä.den"."it'""s; \--""#, r#""Lä.den"."it'""s; \é-""#);
+    shop.sql(&format!(
+        r#"SET client_encoding = 'UTF8'; CREATE SCHEMA "Lä.den"; CREATE TABLE {odd} ("Größe ""\" text PRIMARY KEY);
+           CREATE TABLE {similar} (id int PRIMARY KEY); {ITEMS}; INSERT INTO {odd} VALUES ('é')"#
+    ));
+    let pipeline = shop.start(shop.source(&[odd, similar, "Items"]).topic_per_table(true).publication(r#"Pü'b",\"#));
+    shop.sql(&format!("SET client_encoding = 'UTF8'; INSERT INTO {odd} VALUES ('ß')"));
+    pipeline.wait_until_caught_up(LONG).unwrap();
+
+    assert_eq!(records(&shop.broker, "shop.public.items").len(), 1);
+    let names = shop.broker.topics().into_iter().map(|topic| topic.to_string());
+    let mut topics =
+        Vec::from_iter(names.filter(|name| name.starts_with("shop.L_")).map(|name| values(&shop.broker, &name)));
+    topics.sort_by_key(Vec::len);
+    assert_eq!(Vec::from_iter(topics.iter().map(Vec::len)), [1, 3]);
+    for (text, value) in topics[1][1..].iter().zip(["é", "ß"]) {
+        let event: Value = serde_json::from_str(text).unwrap();
+        assert_eq!(event["after"], json!({"Größe \"\\": value}));
+        assert_eq!([&event["source"]["schema"], &event["source"]["table"]], ["Lä.den", "it'\"s; \\--"]);
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn bytes_that_are_not_utf8_make_a_bad_record() {
+    let mut shop = Shop::new("CREATE DATABASE raw ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0");
+    shop.database = "raw";
+    shop.sql(&format!(r"{ITEMS}; INSERT INTO items VALUES (1, E'\xe9'), (2, 'é')"));
+    shop.assert_refused(shop.source(&["items"]), r#"the row {"id":1} of public.items has text that is not UTF-8"#);
+    let builder = shop.broker.source("shop", shop.source(&["items"]));
+    let pipeline = builder.on_bad_record(OnBadRecord::DeadLetter("dead".into())).start().unwrap();
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    shop.sql(r"INSERT INTO items VALUES (3, E'\xe9'), (4, 'é')");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert!(shop.summary().ends_with(&["t items", "r items 2", "c items 4"].map(String::from)));
+    assert_eq!(records(&shop.broker, "dead").len(), 2);
+}

@@ -1,0 +1,180 @@
+//! The PostgreSQL source, against a real server.
+
+mod events;
+mod faults;
+mod setup;
+mod snapshots;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use headwater::Broker;
+use headwater::connect::postgres::{PostgresConfig, PostgresSource};
+use headwater::connect::{Checkpoint, ConnectorError, Context, Emitter, Pipeline, Source};
+use serde_json::Value;
+
+use crate::postgres_server::Server;
+use crate::support::{LONG, failure, records, until};
+
+const ITEMS: &str = "CREATE TABLE items (id int PRIMARY KEY, name text)";
+
+/// A database, and a broker whose pipeline and topic are called `shop`.
+#[derive(Clone)]
+struct Shop {
+    broker: Broker,
+    server: Arc<Mutex<Server>>,
+    database: &'static str,
+}
+
+impl Shop {
+    fn new(schema: &str) -> Self {
+        Self::on(Server::start(), schema)
+    }
+
+    fn on(server: Server, schema: &str) -> Self {
+        server.sql("postgres", schema);
+        Self { broker: Broker::in_memory().unwrap(), server: Arc::new(server.into()), database: "postgres" }
+    }
+
+    fn server(&self) -> MutexGuard<'_, Server> {
+        self.server.lock().unwrap()
+    }
+
+    #[track_caller]
+    fn sql(&self, sql: &str) -> String {
+        self.server().sql(self.database, sql)
+    }
+
+    #[track_caller]
+    fn until_true(&self, query: &str) {
+        until(query, || self.sql(query) == "t");
+    }
+
+    fn source(&self, tables: &[&str]) -> PostgresSource {
+        self.source_as("postgres", tables)
+    }
+
+    fn source_as(&self, role: &str, tables: &[&str]) -> PostgresSource {
+        PostgresSource::new(PostgresConfig::new(self.server().url_as(role, self.database)))
+            .tables(tables.iter().copied())
+    }
+
+    fn spawn(&self, source: impl Source + 'static) -> Pipeline {
+        self.broker.source("shop", source).start().unwrap()
+    }
+
+    /// Starts the pipeline, and waits until it has stored everything that the database has.
+    #[track_caller]
+    fn start(&self, source: impl Source + 'static) -> Pipeline {
+        let pipeline = self.spawn(source);
+        pipeline.wait_until_caught_up(LONG).unwrap();
+        pipeline
+    }
+
+    /// Stores everything that the database has, and stops the pipeline.
+    #[track_caller]
+    fn run(&self, source: impl Source + 'static) {
+        self.start(source).stop(LONG).unwrap();
+        self.until_true("SELECT count(*) = 0 FROM pg_replication_slots WHERE active");
+    }
+
+    /// Asserts that the pipeline fails with a message that contains `expected`.
+    #[track_caller]
+    fn assert_refused(&self, source: PostgresSource, expected: &str) {
+        let error = failure(&self.spawn(source));
+        assert!(error.contains(expected), "{error}");
+    }
+
+    fn events(&self) -> Vec<Value> {
+        records(&self.broker, "shop").iter().map(|record| json(record.value.as_deref())).collect()
+    }
+
+    /// Returns each event as its operation, table and key, such as `c items 1`.
+    fn summary(&self) -> Vec<String> {
+        let describe = |record: &headwater::OwnedRecord| {
+            let (key, event) = (json(record.key.as_deref()), json(record.value.as_deref()));
+            let names = [&event["op"], &event["source"]["table"]].map(|name| name.as_str().unwrap().to_owned());
+            names
+                .into_iter()
+                .chain(key.as_object().unwrap().values().map(Value::to_string))
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        records(&self.broker, "shop").iter().map(describe).collect()
+    }
+
+    /// Applies the events of a table with the key `id`, and compares the result with the table. Each event must fit the
+    /// state before it, so a repeat fails too.
+    #[track_caller]
+    fn assert_copy_is_exact(&self, table: &str) {
+        let mut rows = BTreeMap::new();
+        for event in self.events().iter().filter(|event| event["source"]["table"] == table) {
+            let (operation, after) = (event["op"].as_str().unwrap(), &event["after"]);
+            if operation == "t" {
+                rows.clear();
+            } else if operation == "u" || operation == "d" {
+                let id = event["before"]["id"].as_i64().or(after["id"].as_i64());
+                assert!(rows.remove(&id).is_some(), "no row for {event}");
+            }
+            assert!(after.is_null() || rows.insert(after["id"].as_i64(), after.clone()).is_none(), "repeated {event}");
+        }
+        let expected = self.sql(&format!("SELECT coalesce(json_agg(t ORDER BY id), '[]') FROM {table} t"));
+        let (copy, expected) = (Vec::from_iter(rows.into_values()), json(Some(expected.as_bytes())));
+        assert_eq!(copy.len(), expected.as_array().unwrap().len());
+        assert!(Value::from(copy) == expected, "the copy of {table} has other values");
+    }
+
+    /// Wraps a source so that `action` runs once between two polls, when the topic has grown by more than ten records.
+    fn midway<F>(&self, source: PostgresSource, action: F) -> Midway<F> {
+        Midway { source, shop: self.clone(), start: self.end_offset(), action: Some(action) }
+    }
+
+    fn end_offset(&self) -> u64 {
+        self.broker.topic("shop").open().map_or(0, |topic| topic.offsets(0).unwrap().end)
+    }
+}
+
+fn json(bytes: Option<&[u8]>) -> Value {
+    serde_json::from_slice(bytes.unwrap()).unwrap()
+}
+
+fn interrupt(_: &Shop) -> Result<(), ConnectorError> {
+    Err(ConnectorError::retry("interrupted"))
+}
+
+struct Midway<F> {
+    source: PostgresSource,
+    shop: Shop,
+    start: u64,
+    action: Option<F>,
+}
+
+impl<F: FnOnce(&Shop) -> Result<(), ConnectorError> + Send> Source for Midway<F> {
+    fn connector(&self) -> &'static str {
+        self.source.connector()
+    }
+
+    fn open(&mut self, context: &Context, from: Option<&Checkpoint>) -> Result<(), ConnectorError> {
+        self.source.open(context, from)
+    }
+
+    fn poll(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, ConnectorError> {
+        if let Some(action) = self.action.take_if(|_| self.shop.end_offset() > self.start + 10) {
+            action(&self.shop)?;
+        }
+        self.source.poll(out, wait)
+    }
+
+    fn is_behind(&self) -> bool {
+        self.source.is_behind()
+    }
+
+    fn confirm(&mut self, durable: &Checkpoint) -> Result<(), ConnectorError> {
+        self.source.confirm(durable)
+    }
+
+    fn close(&mut self) {
+        self.source.close();
+    }
+}

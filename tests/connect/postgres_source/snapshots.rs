@@ -1,0 +1,141 @@
+//! Snapshots: their order, their interruption, and tables that need one later.
+
+use headwater::connect::CONTINUES_HEADER;
+use headwater::connect::postgres::Snapshot;
+
+use super::{ITEMS, Shop, interrupt};
+use crate::postgres_server::Session;
+use crate::support::{LONG, failure, header, records, until};
+
+const FILL: &str = "INSERT INTO items SELECT n, repeat('x', 200) FROM generate_series(1, 30000) n; ANALYZE items";
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn truncations_come_first_in_one_transaction_and_parents_precede_children() {
+    let shop = Shop::new(
+        "CREATE TABLE customers (id int PRIMARY KEY, boss int REFERENCES customers); INSERT INTO customers VALUES (1);
+         CREATE TABLE orders (id int PRIMARY KEY REFERENCES customers); INSERT INTO orders VALUES (1);
+         CREATE TABLE lines (id int PRIMARY KEY REFERENCES orders); INSERT INTO lines VALUES (1);
+         CREATE TABLE empty (id int PRIMARY KEY)",
+    );
+    shop.run(shop.source(&["lines", "customers", "orders", "empty", "public.lines"]));
+    assert_eq!(
+        shop.summary(),
+        ["t empty", "t lines", "t orders", "t customers", "r customers 1", "r orders 1", "r lines 1"]
+    );
+    let continues = records(&shop.broker, "shop").into_iter().map(|record| header(&record, CONTINUES_HEADER).is_some());
+    assert_eq!(Vec::from_iter(continues), [true, true, true, false, false, false, false]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn interrupted_snapshot_reports_progress_and_starts_again() {
+    let shop = Shop::new(&format!("{ITEMS}; {FILL}"));
+    let pipeline = shop.start(shop.midway(shop.source(&["items"]), |shop: &Shop| {
+        let progress = shop.broker.pipelines()[0].snapshot.clone().unwrap();
+        assert_eq!((progress.table.as_str(), progress.estimated_rows), ("public.items", Some(30_000)));
+        assert!((10..30_000).contains(&progress.rows), "{progress:?}");
+        shop.sql("DELETE FROM items WHERE id < 5");
+        interrupt(shop)
+    }));
+    assert_eq!(pipeline.status().snapshot, None);
+    assert_eq!(shop.summary().iter().filter(|event| *event == "t items").count(), 2);
+    shop.assert_copy_is_exact("items");
+    assert_eq!(shop.sql("SELECT slot_name FROM pg_replication_slots"), "headwater_shop");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn added_table_gets_its_snapshot_in_commit_order_even_if_interrupted() {
+    let shop = Shop::new(&format!("{ITEMS}; {FILL}; CREATE TABLE first (id int PRIMARY KEY)"));
+    shop.run(shop.source(&["first"]));
+    shop.sql("INSERT INTO first VALUES (1)");
+    shop.run(shop.midway(shop.source(&["first", "items"]), |shop: &Shop| {
+        shop.sql("INSERT INTO first VALUES (2); DELETE FROM items WHERE id > 1");
+        interrupt(shop)
+    }));
+    let summary = shop.summary();
+    assert_eq!(summary[..4], ["t first", "c first 1", "t items", "r items 1"]);
+    assert_eq!(summary[summary.len() - 3..], ["c first 2", "t items", "r items 1"]);
+    assert_eq!(shop.sql("SELECT slot_name FROM pg_replication_slots"), "headwater_shop");
+
+    // A table that leaves and returns has missed changes.
+    shop.run(shop.source(&["items"]));
+    assert_eq!(shop.sql("SELECT tablename FROM pg_publication_tables"), "items");
+    shop.sql("DELETE FROM first WHERE id = 1");
+    shop.run(shop.source(&["first", "items"]));
+    assert_eq!(shop.summary()[summary.len()..], ["t first", "r first 2"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_that_is_replaced_or_unpublished_while_running_gets_a_new_snapshot() {
+    let shop = Shop::new(ITEMS);
+    let pipeline = shop.start(shop.source(&["items"]));
+    shop.sql(&format!("ALTER TABLE items RENAME TO old; {ITEMS}; INSERT INTO items VALUES (1)"));
+    until("the new table", || shop.summary() == ["t items", "t items", "r items 1"]);
+    shop.sql("ALTER PUBLICATION headwater_shop DROP TABLE items; INSERT INTO items VALUES (2)");
+    until("the missed row", || shop.summary()[3..] == ["t items", "r items 1", "r items 2"]);
+    shop.sql("DROP TABLE items");
+    assert!(failure(&pipeline).contains("public.items does not exist"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn without_a_snapshot_only_changes_arrive_and_a_gap_is_refused() {
+    let shop = Shop::new(&format!("{ITEMS}; INSERT INTO items VALUES (1)"));
+    let source = || shop.source(&["items"]).snapshot(Snapshot::Never);
+    shop.run(source());
+    shop.sql("INSERT INTO items VALUES (2)");
+    shop.run(source());
+    assert_eq!(shop.summary(), ["c items 2"]);
+    shop.sql("ALTER PUBLICATION headwater_shop DROP TABLE items");
+    shop.assert_refused(source(), "changes of public.items are missing");
+}
+
+/// Opens a transaction, which a new slot must wait for. Returns its session, and a query that tells whether a slot does.
+fn open_transaction(shop: &Shop) -> (Session, String) {
+    let mut session = shop.server().session("postgres");
+    session.sql("BEGIN");
+    let xid = session.sql("SELECT txid_current()");
+    (session, format!("SELECT count(*) = 1 FROM pg_locks WHERE transactionid = '{xid}' AND NOT granted"))
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn slot_that_was_created_just_before_a_kill_is_recognised() {
+    let shop = Shop::new(&format!("{ITEMS}; INSERT INTO items VALUES (1)"));
+    let (mut writer, is_awaited) = open_transaction(&shop);
+    let pipeline = shop.spawn(shop.source(&["items"]));
+    shop.until_true(&is_awaited);
+    pipeline.stop(LONG).unwrap();
+    shop.until_true("SELECT count(*) = 0 FROM pg_replication_slots");
+    writer.sql("COMMIT");
+    // A killed process cancels nothing, so the server would have completed the slot.
+    shop.sql("SELECT pg_create_logical_replication_slot('headwater_shop', 'pgoutput')");
+    shop.run(shop.source(&["items"]));
+    assert_eq!(shop.summary(), ["t items", "r items 1"]);
+}
+
+/// To a snapshot from before `ALTER TABLE`, a rewritten table looks empty.
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_that_is_rewritten_as_the_snapshot_begins_loses_no_rows() {
+    let shop = Shop::new(&format!("{ITEMS}; INSERT INTO items VALUES (1)"));
+    let (mut writer, mut is_awaited) = open_transaction(&shop);
+    let pipeline = shop.spawn(shop.source(&["items"]));
+    // A new slot waits for two generations of transactions. The third commits after its snapshot.
+    for generation in 2..=3 {
+        shop.until_true(&is_awaited);
+        let mut previous = writer;
+        (writer, is_awaited) = open_transaction(&shop);
+        if generation == 3 {
+            writer.sql("ALTER TABLE items ALTER id TYPE bigint");
+        }
+        previous.sql("COMMIT");
+    }
+    shop.until_true("SELECT count(*) = 1 FROM pg_locks WHERE relation = 'items'::regclass AND NOT granted");
+    writer.sql("COMMIT");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_eq!(shop.summary(), ["t items", "r items 1"]);
+}
