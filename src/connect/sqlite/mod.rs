@@ -1,1 +1,20 @@
-//! SQLite: a sink, and a source that reads an outbox table.
+//! SQLite: [`SqliteSink`] writes records to tables, and [`SqliteSource`] reads an outbox table or captures changes.
+//!
+//! Both deliver exactly once. Needs the feature `sqlite`, which compiles SQLite into the program.
+
+mod database;
+mod value;
+mod table;
+mod apply;
+mod replica;
+mod offsets;
+mod sink;
+mod outbox;
+mod message;
+mod layout;
+mod triggers;
+mod capture;
+mod source;
+
+pub use sink::SqliteSink;
+pub use source::SqliteSource;

@@ -1,0 +1,202 @@
+//! The statements that apply one record to a table.
+//!
+//! Each change is applied by itself, in the order of the log. A row is written with `UPDATE` and, if there was none,
+//! `INSERT`. Unlike an upsert, that needs no unique constraint on the key and no value for an unchanged column.
+
+use rusqlite::ErrorCode;
+
+use crate::connect::sql::event::{ChangeEvent, Op};
+use crate::connect::sql::row::Row;
+use crate::connect::sqlite::database::{Database, Failure};
+use crate::connect::sqlite::table::{Assignments, Table};
+use crate::connect::sqlite::value::Cell;
+
+/// Applies `event`. `key` has the names of the key columns, and `record_key` is the record's key.
+pub(super) fn apply(
+    database: &Database,
+    table: &Table,
+    event: &ChangeEvent<'_>,
+    key: &[&str],
+    record_key: &Row<'_>,
+) -> Result<(), Failure> {
+    match event.op {
+        Op::Truncate => Sql::new(table, "DELETE FROM ").run(database).map(drop),
+        _ if key.is_empty() => apply_without_key(database, table, event),
+        Op::Delete => {
+            let old = key_values(table, key, &[&event.before, record_key])?;
+            Sql::new(table, "DELETE FROM ").matching(" WHERE ", &old).run(database).map(drop)
+        }
+        Op::Insert | Op::Update => {
+            let values = table.assignments(&event.after)?;
+            let new = key_values(table, key, &[&event.after, record_key, &event.before])?;
+            if event.op == Op::Update && key.iter().any(|name| event.before.get(name).is_some()) {
+                let old = key_values(table, key, &[&event.before, &event.after, record_key])?;
+                let is_changed = old.iter().zip(&new).any(|((_, old), (_, new))| old != new);
+                if is_changed && atomically(database, || change_key(database, table, &old, &new, &values))? {
+                    return Ok(());
+                }
+            }
+            if Sql::update(table, &values, &new).matching(" WHERE ", &new).run(database)? == 0 {
+                insert_missing(database, table, event, values, new)?;
+            }
+            Ok(())
+        }
+    }
+}
+
+/// Moves the row at `old` to `new`, which keeps its unchanged values. Returns `false` if there is no such row.
+fn change_key(
+    database: &Database,
+    table: &Table,
+    old: &Assignments<'_>,
+    new: &Assignments<'_>,
+    values: &Assignments<'_>,
+) -> Result<bool, Failure> {
+    // The source has no other row at the new key, but the target can: `UPDATE OR REPLACE` sends no event for it.
+    let mut displace = Sql::new(table, "DELETE FROM ").matching(" WHERE ", new).matching(" AND NOT ", old);
+    displace.text.extend([" AND EXISTS (SELECT 1 FROM ", &table.quoted]);
+    displace.matching(" WHERE ", old).then(")").run(database)?;
+    Ok(Sql::update(table, values, new).matching(" WHERE ", old).run(database)? > 0)
+}
+
+/// Inserts the row of an insert, or of an update whose row the table lacks.
+fn insert_missing<'a>(
+    database: &Database,
+    table: &'a Table,
+    event: &'a ChangeEvent<'_>,
+    mut values: Assignments<'a>,
+    mut rest: Assignments<'a>,
+) -> Result<(), Failure> {
+    for name in &event.unchanged {
+        let Some(value) = event.before.get(name) else {
+            return Err(Failure::Record(format!(
+                "the update keeps the value of column {name:?}, but the table {:?} does not have the row; \
+                 copy the table again with a snapshot",
+                table.name
+            )));
+        };
+        rest.push(table.convert(name, value)?);
+    }
+    for (column, cell) in rest {
+        if !column.is_generated && !values.iter().any(|(other, _)| std::ptr::eq(*other, column)) {
+            values.push((column, cell));
+        }
+    }
+    insert(database, table, &values)
+}
+
+/// Applies a change to a table without a key, where an update or a delete affects one of the rows that equal `before`.
+fn apply_without_key(database: &Database, table: &Table, event: &ChangeEvent<'_>) -> Result<(), Failure> {
+    let values = table.assignments(&event.after)?;
+    if event.op == Op::Insert {
+        return insert(database, table, &values);
+    }
+    let bad = |cause| Failure::Record(format!("the source of the table {:?} has no key, and {cause}", table.name));
+    let old = table.assignments(&event.before)?;
+    if old.is_empty() {
+        return Err(bad("the event has no old row; give the source table a key or REPLICA IDENTITY FULL"));
+    }
+    let row_id = ["rowid", "_rowid_", "oid"].into_iter().find(|name| table.column(name).is_none());
+    let row_id = row_id.ok_or_else(|| bad("its columns hide all three names of the row ID; give it a key"))?;
+    let mut sql =
+        if event.op == Op::Delete { Sql::new(table, "DELETE FROM ") } else { Sql::update(table, &values, &old) };
+    sql.text.extend([" WHERE ", row_id, " = (SELECT ", row_id, " FROM ", &table.quoted]);
+    match sql.matching(" WHERE ", &old).then(" LIMIT 1)").run(database)? {
+        0 => Err(bad("no row equals the event's old row; copy the table again with a snapshot")),
+        _ => Ok(()),
+    }
+}
+
+/// Inserts a row.
+pub(super) fn insert(database: &Database, table: &Table, values: &Assignments<'_>) -> Result<(), Failure> {
+    let sql = Sql::new(table, "INSERT INTO ");
+    let sql = if values.is_empty() { sql.then(" DEFAULT VALUES") } else { sql.lists(values, " VALUES ") };
+    sql.run(database).map(drop)
+}
+
+/// Returns the value of each key column, from the first of `rows` that has it.
+fn key_values<'a>(table: &'a Table, key: &[&str], rows: &[&'a Row<'_>]) -> Result<Assignments<'a>, Failure> {
+    let convert = |name: &&str| match rows
+        .iter()
+        .find_map(|row| row.get(name))
+        .map(|value| table.convert(name, value))
+        .transpose()?
+    {
+        None | Some((_, Cell::Null)) => Err(Failure::Record(format!(
+            "the key column {name:?} of the table {:?} is missing or null in the event",
+            table.name
+        ))),
+        Some(assignment) => Ok(assignment),
+    };
+    key.iter().map(convert).collect()
+}
+
+/// Runs `steps` so that a bad record leaves nothing behind.
+pub(super) fn atomically<T>(database: &Database, steps: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
+    database.run("SAVEPOINT record")?;
+    let result = steps();
+    match result {
+        Ok(_) => {}
+        Err(Failure::Record(_)) => database.run("ROLLBACK TO record")?,
+        // The pipeline closes the connection.
+        Err(_) => return result,
+    }
+    database.run("RELEASE record")?;
+    result
+}
+
+/// A statement and the values that are bound to it.
+struct Sql<'a> {
+    table: &'a Table,
+    text: String,
+    cells: Vec<&'a Cell<'a>>,
+}
+
+impl<'a> Sql<'a> {
+    fn new(table: &'a Table, verb: &str) -> Self {
+        Self { table, text: String::with_capacity(256), cells: Vec::with_capacity(16) }.then(verb).then(&table.quoted)
+    }
+
+    /// Starts an update that sets `values`. If there are none it sets `same`, which the row already has.
+    fn update(table: &'a Table, values: &'a Assignments<'a>, same: &'a Assignments<'a>) -> Self {
+        Self::new(table, "UPDATE ").then(" SET ").lists(if values.is_empty() { same } else { values }, " = ")
+    }
+
+    fn then(mut self, text: &str) -> Self {
+        self.text.push_str(text);
+        self
+    }
+
+    fn matching(self, keyword: &str, values: &'a Assignments<'a>) -> Self {
+        self.then(keyword).lists(values, " IS ")
+    }
+
+    /// Appends `(a, b) operator (?, ?)`.
+    fn lists(mut self, values: &'a Assignments<'a>, operator: &str) -> Self {
+        let separator = |at| if at == 0 { "(" } else { ", " };
+        self.text.extend(values.iter().enumerate().flat_map(|(at, (column, _))| [separator(at), &column.quoted]));
+        self.text.extend([")", operator]);
+        self.text.extend((0..values.len()).flat_map(|at| [separator(at), "?"]));
+        self.cells.extend(values.iter().map(|(_, cell)| cell));
+        self.then(")")
+    }
+
+    /// Runs the statement, and returns the number of rows that it changed.
+    fn run(self, database: &Database) -> Result<usize, Failure> {
+        let mut statement = database.connection.prepare_cached(&self.text)?;
+        statement.execute(rusqlite::params_from_iter(self.cells)).map_err(|error| {
+            // The statement has compiled, so a generic error comes from an expression that failed on these values.
+            let of_record = [ErrorCode::ConstraintViolation, ErrorCode::TypeMismatch, ErrorCode::TooBig, ErrorCode::Unknown];
+            if !error.sqlite_error_code().is_some_and(|code| of_record.contains(&code)) {
+                return Failure::Sqlite(error);
+            }
+            let cause = format!("the table {:?} refuses the row: {error}", self.table.name);
+            if database.connection.is_autocommit() {
+                return Failure::Setup(format!(
+                    "{cause}; it also rolled back the rows before it, so change ROLLBACK to ABORT in its constraint or trigger"
+                ));
+            }
+            Failure::Record(cause)
+        })
+    }
+}

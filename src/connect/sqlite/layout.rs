@@ -1,0 +1,179 @@
+//! The definition of a captured table, and the change events of its rows.
+
+use std::fmt::Write;
+
+use rusqlite::OptionalExtension;
+
+use crate::connect::sql::columns::COLUMNS_HEADER;
+use crate::connect::sql::identifier::Quoted;
+use crate::connect::sqlite::database::{COLUMNS_MAX, Database, Failure, is_reserved};
+use crate::connect::sqlite::message::Message;
+use crate::connect::sqlite::value::{Affinity, Kind, json_string, write_json};
+
+/// The columns of the table of changes before the values: the row ID, the layout's ID, the operation and the time.
+pub(super) const FIXED_COLUMNS: usize = 4;
+
+/// The columns of a unique index, each with its collation.
+pub(super) type Index = Vec<(String, String)>;
+
+/// A table's definition at the time when its triggers were created. It is stored in the database as JSON.
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+pub(super) struct Layout {
+    pub(super) table: String,
+    /// Each column's name, and a declared type with its affinity.
+    pub(super) columns: Vec<(String, String)>,
+    pub(super) key: Index,
+    /// The indexes through which `OR REPLACE` can delete a row that has another key.
+    pub(super) unique: Vec<Index>,
+}
+
+impl Layout {
+    /// Reads the definition of the table `name`. Returns `None` if there is no such table.
+    pub(super) fn read(database: &Database, name: &str) -> Result<Option<Self>, Failure> {
+        let connection = &database.connection;
+        let sql = "SELECT name, type, strict FROM pragma_table_list(?) WHERE schema = 'main'";
+        let found = connection.query_row(sql, [name], |row| <(String, String, bool)>::try_from(row)).optional()?;
+        let Some((table, kind, is_strict)) = found else { return Ok(None) };
+        let refuse = |cause| Err(Failure::Setup(format!("cannot capture {name:?}: {cause}")));
+        if kind != "table" || is_reserved(&table) {
+            return refuse("it is a view, a virtual table or an internal table; remove it from `tables`");
+        }
+
+        let (mut key, mut unique) = (Index::new(), Vec::new());
+        let sql =
+            r#"SELECT name, origin = 'pk' FROM pragma_index_list(?) WHERE "unique" AND NOT partial ORDER BY name"#;
+        for row in connection.prepare(sql)?.query_map([name], |row| <(String, bool)>::try_from(row))? {
+            let (index, is_key) = row?;
+            let mut query =
+                connection.prepare("SELECT name, coll FROM pragma_index_xinfo(?) WHERE key ORDER BY seqno")?;
+            let parts = query.query_map([index], |row| Ok(row.get::<_, Option<String>>(0)?.zip(row.get(1)?)))?;
+            // An expression has no name.
+            let Some(parts) = parts.collect::<rusqlite::Result<Option<Index>>>()? else { continue };
+            if is_key {
+                key.clone_from(&parts);
+            }
+            if !is_key || parts.iter().any(|(_, collation)| !collation.eq_ignore_ascii_case("BINARY")) {
+                unique.push(parts);
+            }
+        }
+
+        let mut columns = Vec::new();
+        let sql = "SELECT name, type, pk FROM pragma_table_xinfo(?)";
+        for row in connection.prepare(sql)?.query_map([name], |row| <(String, String, bool)>::try_from(row))? {
+            let (column, declared, is_key) = row?;
+            let declared = match Affinity::of(&declared, is_strict) {
+                Affinity::Integer if is_key && !key.is_empty() => "INT",
+                affinity => affinity.declaration(),
+            };
+            // Only a key that is the row ID has no index.
+            if is_key && key.is_empty() {
+                key.push((column.clone(), "BINARY".into()));
+            }
+            columns.push((column, declared.into()));
+        }
+        let layout = Self { table, columns, key, unique };
+        if layout.key.is_empty() {
+            return refuse("it has no primary key, and VACUUM can change its row IDs; give it a primary key");
+        }
+        if FIXED_COLUMNS + layout.width() > COLUMNS_MAX {
+            return refuse("it has more than 1,996 columns, if those of the key are counted twice");
+        }
+        Ok(Some(layout))
+    }
+
+    /// Checks that each row has a key. For historical reasons, SQLite allows NULL in most primary keys.
+    pub(super) fn check_keys(&self, database: &Database) -> Result<(), Failure> {
+        for (column, _) in &self.key {
+            let sql = format!("SELECT 1 FROM {} WHERE {} IS NULL", Quoted(&self.table), Quoted(column));
+            if database.connection.prepare(&sql)?.exists([])? {
+                return Err(Failure::Setup(format!(
+                    "cannot capture {:?}: its key column {column:?} is NULL in a row; give each row a key",
+                    self.table
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number of values in a change: the old key, and then the new row.
+    pub(super) fn width(&self) -> usize {
+        self.key.len() + self.columns.len()
+    }
+
+    /// Returns whether this is `old` with columns added.
+    pub(super) fn extends(&self, old: &Self) -> bool {
+        self.columns.starts_with(&old.columns) && (&self.key, &self.unique) == (&old.key, &old.unique)
+    }
+}
+
+/// A field of an event: its name as JSON, its kind, and the column of the table of changes that has its value.
+type Field = (String, Kind, usize);
+
+/// The parts that all events of one layout share.
+#[derive(Debug)]
+pub(super) struct EventWriter {
+    old_key: Vec<Field>,
+    new_key: Vec<Field>,
+    row: Vec<Field>,
+    header: String,
+    pipeline: String,
+    /// The fields `db`, `schema` and `table`.
+    origin: String,
+}
+
+impl EventWriter {
+    pub(super) fn new(layout: &Layout, pipeline: &str, db: &str) -> Self {
+        let type_of = |declared: &str| match Affinity::of(declared, false) {
+            Affinity::Integer => "bigint",
+            Affinity::Real => "double precision",
+            Affinity::Blob => "bytea",
+            Affinity::Text | Affinity::Numeric | Affinity::Any => "text",
+        };
+        let columns = layout.columns.iter().zip(FIXED_COLUMNS + layout.key.len()..);
+        let row: Vec<Field> =
+            columns.map(|((name, declared), at)| (json_string(name), Kind::of(type_of(declared)), at)).collect();
+        let field_of = |name: &str| row.iter().find(|field| field.0 == json_string(name)).cloned();
+        let new_key: Vec<Field> = layout.key.iter().filter_map(|(name, _)| field_of(name)).collect();
+        let old_key =
+            new_key.iter().zip(FIXED_COLUMNS..).map(|((name, kind, _), at)| (name.clone(), *kind, at)).collect();
+        let header = serde_json::json!({
+            "key": layout.key.iter().map(|(name, _)| name).collect::<Vec<_>>(),
+            "columns": layout.columns.iter().map(|(name, declared)| (name, type_of(declared))).collect::<Vec<_>>(),
+            "affinities": layout.columns.iter().map(|(_, declared)| declared).collect::<Vec<_>>(),
+        });
+        let origin = format!(r#""db":{},"schema":"main","table":{}"#, json_string(db), json_string(&layout.table));
+        Self { old_key, new_key, row, header: header.to_string(), pipeline: json_string(pipeline), origin }
+    }
+
+    /// Converts a row of the table of changes. `now` is the time in milliseconds.
+    pub(super) fn message(&self, change: &rusqlite::Row<'_>, now: i64) -> rusqlite::Result<Message> {
+        let object = |fields: &[Field]| -> rusqlite::Result<String> {
+            let mut json = String::with_capacity(32 * fields.len());
+            for (name, kind, at) in fields {
+                json.extend([if json.is_empty() { "{" } else { "," }, name, ":"]);
+                write_json(&mut json, change.get_ref(*at)?, *kind);
+            }
+            Ok(json + "}")
+        };
+        let (id, op, time): (i64, String, i64) = (change.get(0)?, change.get(2)?, change.get(3)?);
+        let (key, before, after) = match &*op {
+            "t" => ("{}".into(), None, None),
+            "d" => (object(&self.old_key)?, Some(object(&self.old_key)?), None),
+            _ => {
+                let (old, new) = (object(&self.old_key)?, object(&self.new_key)?);
+                let before = (old != new).then_some(old);
+                (new, before, Some(object(&self.row)?))
+            }
+        };
+        let [before, after] = [&before, &after].map(|row| row.as_deref().unwrap_or("null"));
+        let (Self { pipeline, origin, .. }, is_snapshot) = (self, op == "r" || op == "t");
+        let mut value = String::with_capacity(after.len() + 256);
+        // Writing to a string cannot fail.
+        let _ =
+            write!(value, r#"{{"before":{before},"after":{after},"source":{{"connector":"sqlite","name":{pipeline},"#);
+        let _ = write!(value, r#""ts_ms":{time},"snapshot":"{is_snapshot}",{origin},"txId":null,"lsn":{id}}},"#);
+        let _ = write!(value, r#""op":"{op}","ts_ms":{now}}}"#);
+        let headers = vec![(COLUMNS_HEADER.into(), self.header.clone().into())];
+        Ok(Message { id, key: Some(key.into()), headers, value: Some(value.into()), ..Message::default() })
+    }
+}
