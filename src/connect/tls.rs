@@ -110,6 +110,14 @@ impl Stream {
             Self::Tls(stream) => &stream.sock,
         }
     }
+
+    /// Drops what TLS has not sent yet. After a failed write, each read would try to send it first, and fail too.
+    pub(super) fn discard_output(&mut self) {
+        #[cfg(feature = "client-tls")]
+        if let Self::Tls(stream) = self {
+            while stream.conn.wants_write() && stream.conn.write_tls(&mut io::sink()).is_ok() {}
+        }
+    }
 }
 
 impl Read for Stream {

@@ -56,16 +56,10 @@ impl HttpClient {
             _ => Ok(Response::from_parts(head, bytes)),
         }
     }
-
-    #[cfg(feature = "s3")]
-    #[allow(dead_code)]
-    pub(in crate::connect) fn agent(&self) -> &Agent {
-        &self.0
-    }
 }
 
 /// Classifies an error. The message never has the URL, which may contain a token.
-pub(in crate::connect) fn transport_error(error: Error) -> ConnectorError {
+fn transport_error(error: Error) -> ConnectorError {
     match error {
         Error::Other(other) => other.downcast().map_or_else(ConnectorError::retry, |ours| *ours),
         Error::BadUri(_) | Error::Http(_) | Error::RequireHttpsOnly(_) => {
@@ -165,7 +159,10 @@ impl Transport for Connection {
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
         if !self.is_closed_by_server {
             match self.socket.send(&self.buffers.output()[..amount], Deadline::after(*timeout.after)) {
-                Err(Error::Io(_)) => self.is_closed_by_server = true,
+                Err(Error::Io(_)) => {
+                    self.socket.stream.discard_output();
+                    self.is_closed_by_server = true;
+                }
                 result => result?,
             }
         }

@@ -105,8 +105,8 @@ pub(super) fn header_name(name: &str) -> Result<HeaderName, ConnectorError> {
 }
 
 pub(super) fn header_value(name: &str, value: &str) -> Result<HeaderValue, ConnectorError> {
-    let mut value = HeaderValue::try_from(value).map_err(|_| {
-        ConnectorError::fatal(format!("the value of the header {name:?} has a line break or control character"))
+    let mut value = HeaderValue::try_from(value).ok().filter(|_| value.is_ascii()).ok_or_else(|| {
+        ConnectorError::fatal(format!("the value of the header {name:?} must be printable ASCII without a line break"))
     })?;
     value.set_sensitive(true);
     Ok(value)

@@ -82,7 +82,7 @@ impl HttpSink {
         self
     }
 
-    /// Adds a header to every request. It can replace `Content-Type`, `Accept` and `User-Agent`.
+    /// Adds a header with an ASCII value to every request. It can replace `Content-Type`, `Accept` and `User-Agent`.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         let (name, value) = (name.into(), value.into());
         self.header_error = self.header_error.or(header_value(&name, &value).err());
@@ -181,7 +181,9 @@ impl Sink for HttpSink {
     fn check(&mut self, _: &str) -> Result<(), ConnectorError> {
         let Endpoint { url, tls, .. } = Endpoint::new(&self.options)?;
         let client = tls.map(|tls| tls.client(Verify::Full)).transpose()?;
-        let tcp = tls::connect(&url.host, url.port, self.options.timeout)?;
+        let address = format!("{}:{}", url.host, url.port);
+        let tcp = tls::connect(&url.host, url.port, self.options.timeout)
+            .map_err(|error| ConnectorError::retry(error.to_string().replace(&address, &url.origin())))?;
         client.map_or(Ok(()), |client| client.wrap(&url.host, tcp).map(drop))
     }
 }
