@@ -153,10 +153,12 @@ fn first_error(pipeline: &Pipeline) -> String {
 
 #[test]
 fn posts_json_lines_with_key_and_positions() {
-    let broker = broker_with(["\u{feff}{\r\n \"a\": 1.10\r\n}\r\n", "skip", "[\"\\n\"]", "123456789012345678901234567890"]);
+    let broker =
+        broker_with(["\u{feff}{\r\n \"a\": 1.10\r\n}\r\n", "skip", "[\"\\n\"]", "123456789012345678901234567890"]);
     broker.topic("events").open().unwrap().producer().unwrap().send(Record::tombstone("k")).unwrap();
     let server = Server::start(|_, _| status(204));
-    let keep = |_: &str, record: headwater::OwnedRecord| Ok((record.value.as_deref() != Some(b"skip")).then_some(record));
+    let keep =
+        |_: &str, record: headwater::OwnedRecord| Ok((record.value.as_deref() != Some(b"skip")).then_some(record));
     run(pipeline(&broker, server.sink()).transform(keep));
 
     let [request] = &server.requests()[..] else { panic!("{:?}", server.requests()) };
@@ -165,7 +167,8 @@ fn posts_json_lines_with_key_and_positions() {
     assert_eq!(request.header("request"), "POST /in HTTP/1.1");
     assert_eq!(request.header("content-type"), "application/x-ndjson");
     assert_eq!(request.header("idempotency-key"), format!("{id}-0-0-4"));
-    let position = ["topic", "topic-id", "partition", "offsets"].map(|name| request.header(&format!("headwater-{name}")));
+    let position =
+        ["topic", "topic-id", "partition", "offsets"].map(|name| request.header(&format!("headwater-{name}")));
     assert_eq!(position, ["events", &id, "0", "0-0,2-4"]);
 }
 
@@ -218,7 +221,8 @@ fn envelope_keeps_every_byte() {
     producer.send(Record::tombstone(b"\xff").header("n\"", "1").header("b", b"\xfe").timestamp(Timestamp(5))).unwrap();
     run(pipeline(&broker, server.sink().format(JsonFormat::Envelope)));
 
-    let tombstone = r#""key_base64":"/w==","headers":[{"name":"n\"","value":"1"},{"name":"b","value_base64":"/g=="}],"value":null"#;
+    let tombstone =
+        r#""key_base64":"/w==","headers":[{"name":"n\"","value":"1"},{"name":"b","value_base64":"/g=="}],"value":null"#;
     let ends = cases.iter().map(|(_, value)| format!(r#""key":null,"headers":[],{value}"#)).chain([tombstone.into()]);
     let line = |(offset, end)| format!(r#"{{"topic":"events","partition":0,"offset":{offset},"timestamp":5,{end}}}"#);
     assert_eq!(server.accepted().concat().lines().collect::<Vec<_>>(), ends.enumerate().map(line).collect::<Vec<_>>());
@@ -344,7 +348,8 @@ fn only_the_unanswered_request_is_repeated_and_keeps_its_key() {
 
 #[test]
 fn reset_after_a_failure_posts_everything_again() {
-    let (broker, broken) = (broker_with(numbers(2)), Server::start(|count, _| status(if count == 0 { 200 } else { 500 })));
+    let (broker, broken) =
+        (broker_with(numbers(2)), Server::start(|count, _| status(if count == 0 { 200 } else { 500 })));
     let first = pipeline(&broker, broken.sink().batch_records(1)).start().unwrap();
     first_error(&first);
     first.stop(LONG).unwrap();
@@ -373,7 +378,8 @@ fn authenticates_and_reads_a_replaced_token() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("token");
     std::fs::write(&path, "old\n").unwrap();
-    let server = Server::start(|_, request| status(if request.header("authorization") == "Bearer old" { 401 } else { 200 }));
+    let server =
+        Server::start(|_, request| status(if request.header("authorization") == "Bearer old" { 401 } else { 200 }));
     let sink = server.sink().bearer(Secret::file(&path)).secret_header("X-Key", Secret::new("k"));
     let running = pipeline(&broker_with(["1"]), sink).start().unwrap();
     assert!(first_error(&running).contains("401"));
@@ -404,7 +410,8 @@ fn secrets_reach_no_message() {
     assert!(messages[1].contains(&format!("http://127.0.0.1:{} answered 404", server.port)), "{messages:?}");
     assert!(messages[1].contains("Cannot POST"), "{messages:?}");
 
-    let wrong = ["http://me:hunter/2@127.0.0.1/", "me:hunter2@127.0.0.1", "http://127.0.0.1/hunter 2"].map(HttpSink::new);
+    let wrong =
+        ["http://me:hunter/2@127.0.0.1/", "me:hunter2@127.0.0.1", "http://127.0.0.1/hunter 2"].map(HttpSink::new);
     let headers = [server.sink().header("X-Key: hunter2", ""), server.sink().bearer(Secret::new("hunter2\nX: 1"))];
     messages.extend(wrong.into_iter().chain(headers).map(|mut sink| sink.check("post").unwrap_err().to_string()));
     // This is "me:hunter1" in base64.

@@ -106,7 +106,7 @@ pub(super) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 /// Why the source cannot go on at present.
 pub(super) enum Interruption {
     /// A file was renamed, deleted or truncated while it was examined. The next scan finds out which.
-    Changed,
+    Changed(PathBuf),
     Failed(ConnectorError),
 }
 
@@ -119,7 +119,7 @@ impl From<ConnectorError> for Interruption {
 /// Returns a function that adds `path` to an I/O error.
 pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> Interruption {
     move |error| match error.kind() {
-        ErrorKind::NotFound => Interruption::Changed,
+        ErrorKind::NotFound => Interruption::Changed(path.into()),
         _ => Interruption::Failed(unreadable(path, &error)),
     }
 }

@@ -68,7 +68,7 @@ pub(super) enum Place {
     Unlinked,
     /// In a directory that is missing, perhaps because it is not mounted yet.
     Offline,
-    /// Gone. Only its half line remains.
+    /// Gone, or no longer wanted. Only its half line remains.
     Gone,
 }
 
@@ -159,6 +159,11 @@ impl Followed {
 
     pub(super) fn is_rotated(&self) -> bool {
         self.path != self.origin || self.place == Place::Unlinked
+    }
+
+    /// Returns whether the file may have a complete line between the offset and `end`.
+    pub(super) fn has_lines_before(&self, end: u64) -> bool {
+        self.place != Place::Offline && self.searched.max(self.fingerprint.offset) < end
     }
 
     /// Returns how many bytes of the file are neither in a record nor in memory.

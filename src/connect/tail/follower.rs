@@ -4,7 +4,7 @@
 //! the size that it had at the round's start, oldest file first. A rotated file is thus read before its successor, and
 //! a busy file cannot starve the others.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::connect::error::ConnectorError;
 use crate::connect::position::Checkpoint;
 use crate::connect::tail::file::{self, FileKey, Interruption, Stat, at};
 use crate::connect::tail::followed::{Expecting, Followed, Place, bytes_before};
-use crate::connect::tail::names::{age_order, may_be_rotated};
+use crate::connect::tail::names::{age_order, is_rotated, may_be_rotated};
 use crate::connect::tail::options::{Options, TailStart};
 use crate::connect::tail::patterns::Patterns;
 use crate::connect::tail::search::{self, Fate, Sighting};
@@ -22,10 +22,12 @@ use crate::connect::tail::view::View;
 use crate::connect::tail::{checkpoint, lines};
 use crate::platform::time::Deadline;
 
-/// The longest pause between scans.
-const SCAN_INTERVAL: Duration = Duration::from_millis(250);
+/// The number of files for which the pause between idle scans grows by one poll's wait.
+const FILES_PER_WAIT: usize = 500;
 /// The pause before a scan is repeated because files were changing.
 const SETTLE: Duration = Duration::from_millis(20);
+/// How often a scan is repeated before that counts as a failure.
+const ATTEMPTS: u32 = 500;
 /// How long a rotated file is still watched after its last write, when its successor is in use. Some processes of the
 /// writer may not have reopened the file yet.
 const LINGER: Duration = Duration::from_secs(300);
@@ -50,7 +52,7 @@ struct Files {
     needs_commit: bool,
     /// The streams whose files the previous scan has missed. A scan can miss a file that is being renamed, so only the
     /// second miss counts.
-    missed: Vec<u64>,
+    missed: HashSet<u64>,
     /// The new files that may be copies of a file that is about to be truncated, with their size and the end of the wait.
     held: HashMap<FileKey, (u64, Deadline)>,
 }
@@ -65,28 +67,16 @@ impl Follower {
         patterns.check_kinds()?;
         let (next_stream, list) = from.map(checkpoint::decode).transpose()?.unwrap_or_default();
         let (options, needs_commit) = (options.clone(), from.is_none());
-        let mut files = Files { options, list, next_stream, needs_commit, missed: Vec::new(), held: HashMap::new() };
-        while from.is_none() && files.options.start == TailStart::End {
-            match files.start_at_end(&patterns) {
-                Ok(()) => break,
-                Err(Interruption::Changed) if context.wait(SETTLE) => files.list.clear(),
-                Err(Interruption::Changed) => return Err(ConnectorError::retry("the pipeline is stopping")),
-                Err(Interruption::Failed(error)) => return Err(error),
-            }
+        let mut files =
+            Files { options, list, next_stream, needs_commit, missed: HashSet::new(), held: HashMap::new() };
+        if from.is_none() && files.options.start == TailStart::End {
+            settle(context, || files.start_at_end(&patterns))?;
         }
         Ok(Self { patterns, files, reported: from.cloned() })
     }
 
     pub(super) fn poll(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, ConnectorError> {
-        // A poll that returns nothing tells the runtime that the source has caught up, so a changing file is awaited.
-        let unreadable = loop {
-            match self.scan_and_read(out) {
-                Ok(unreadable) => break unreadable,
-                Err(Interruption::Changed) if !out.is_full() && out.context().wait(SETTLE) => {}
-                Err(Interruption::Changed) => break None,
-                Err(Interruption::Failed(error)) => return Err(error),
-            }
-        };
+        let unreadable = settle(&out.context().clone(), || self.scan_and_read(out))?;
         let checkpoint = self.files.checkpoint()?;
         if let Some(error) = unreadable.filter(|_| !self.files.is_in_round()) {
             // The other files are read first, and again at each retry.
@@ -96,7 +86,7 @@ impl Follower {
             return Err(error);
         }
         if self.reported.as_ref() == Some(&checkpoint) {
-            out.context().wait(wait.min(SCAN_INTERVAL));
+            out.context().wait(wait.saturating_mul((1 + self.files.list.len() / FILES_PER_WAIT) as u32));
             return Ok(None);
         }
         self.reported = Some(checkpoint.clone());
@@ -104,9 +94,7 @@ impl Follower {
     }
 
     pub(super) fn is_behind(&self) -> bool {
-        let has_more =
-            |file: &Followed| file.place != Place::Offline && file.searched.max(file.fingerprint.offset) < file.size;
-        !self.files.held.is_empty() || self.files.list.iter().any(has_more)
+        !self.files.held.is_empty() || self.files.list.iter().any(|file| file.has_lines_before(file.size))
     }
 
     /// Returns the error of a new file that cannot be read, if there is one.
@@ -134,6 +122,7 @@ impl Files {
     }
 
     fn start_at_end(&mut self, patterns: &Patterns) -> Result<(), Interruption> {
+        self.list.clear();
         let mut view = View::new(patterns);
         self.scan(&mut view)?;
         view.error.map_or(Ok(()), Err)?;
@@ -150,8 +139,9 @@ impl Files {
         };
         let missed = self.list.iter().zip(&found).filter_map(is_missed).collect();
         let earlier = std::mem::replace(&mut self.missed, missed);
-        if self.missed.iter().any(|stream| !earlier.contains(stream)) {
-            return Err(Interruption::Changed);
+        let is_first_miss = |file: &&Followed| self.missed.contains(&file.stream) && !earlier.contains(&file.stream);
+        if let Some(file) = self.list.iter().find(is_first_miss) {
+            return Err(Interruption::Changed(file.path.clone()));
         }
         let fates = self.list.iter().zip(found).map(|(file, found)| search::resolve(file, found, view));
         let fates = fates.collect::<Result<Vec<_>, _>>()?;
@@ -170,7 +160,11 @@ impl Files {
                     continue;
                 }
             };
-            let Sighting { stat, place, head } = sighting;
+            let Sighting { stat, mut place, head } = sighting;
+            if place == Place::Unmatched && stat.path == file.origin {
+                // At the first scan, the patterns have changed, unless a directory could not be listed.
+                place = if view.error.is_some() || file.head.is_some() { Place::Matched } else { Place::Gone };
+            }
             // A file that has only got another name is still being written.
             if stat.path != file.path && place == Place::Matched && !may_be_rotated(&stat.path, &file.origin) {
                 file.origin = if file.origin.exists() { file.origin.clone() } else { stat.path.clone() };
@@ -187,21 +181,26 @@ impl Files {
     /// Returns the files to follow from now on, oldest first and still without a stream. Fails if data is lost.
     fn find_new(&mut self, fates: &[Fate], view: &mut View<'_>) -> Result<Vec<Followed>, Interruption> {
         let mut new = Vec::new();
-        for (file, fate) in self.list.iter().zip(fates) {
-            let sighting = match fate {
-                Fate::Found(sighting) | Fate::Copied(sighting) => Some(sighting),
-                Fate::Gone { loss: Some(loss), .. } if !self.options.skip_lost_data => {
+        for ((file, fate), successor) in self.list.iter().zip(fates).zip(self.successors()) {
+            if let Fate::Gone { loss: Some(loss), .. } = fate {
+                if !self.options.skip_lost_data {
                     let message = format!("{loss}, or set `skip_lost_data` to continue without those lines");
                     return Err(ConnectorError::fatal(message).into());
                 }
+                event!(target: "headwater::connect", WARN, "skipping lost lines", reason = loss);
+            }
+            let sighting = match fate {
+                Fate::Found(sighting) | Fate::Copied(sighting) => Some(sighting),
                 Fate::Gone { short_copy: Some(copy), .. } => {
                     new.push(rest_of_short_copy(file, copy)?);
                     Some(copy)
                 }
                 Fate::Gone { .. } | Fate::Offline => None,
             };
-            let has_left = sighting.is_none_or(|now| now.stat.path != file.path || now.place == Place::Unlinked);
-            if has_left && !file.is_rotated() {
+            let is_unlinked = |now: &Sighting| now.place == Place::Unlinked && file.place != Place::Unlinked;
+            let has_left = sighting.is_none_or(|now| now.stat.path != file.path || is_unlinked(now));
+            // A rotated file need not move again when its successor is rotated during a downtime.
+            if successor.is_none() && (has_left || (file.is_rotated() && file.head.is_none())) {
                 view.add_siblings(file)?;
                 for stat in search::unseen_generations(file, sighting.map(|now| &now.stat), view) {
                     view.claim(&stat);
@@ -249,9 +248,7 @@ impl Files {
     }
 
     fn is_in_round(&self) -> bool {
-        self.list
-            .iter()
-            .any(|file| file.place != Place::Offline && file.searched.max(file.fingerprint.offset) < file.goal)
+        self.list.iter().any(|file| file.has_lines_before(file.goal))
     }
 
     fn read(&mut self, out: &mut Emitter<'_>) -> Result<(), Interruption> {
@@ -274,9 +271,9 @@ impl Files {
         let mut successors = successors.into_iter();
         self.list.retain(|file| {
             let linger = match (file.place, successors.next().flatten()) {
-                // The patterns have changed.
-                (Place::Unmatched, _) if !file.is_rotated() => return false,
                 (Place::Matched | Place::Offline, _) | (Place::Unmatched, Some(0)) => return true,
+                // Until there is a successor, only this file shows which later generations were not read.
+                (Place::Unmatched, None) if is_rotated(&file.path, &file.origin, None) => return true,
                 (Place::Unmatched, Some(_)) => wait.max(LINGER),
                 _ => wait,
             };
@@ -306,6 +303,24 @@ impl Files {
         for file in files.into_iter().take(limit).filter(|file| file.handle.is_none()) {
             // If this fails, so does reading, which reports it.
             file.handle = file::open(&file.path, file.id).ok();
+        }
+    }
+}
+
+/// Repeats `step` while files change under it.
+fn settle<T>(context: &Context, mut step: impl FnMut() -> Result<T, Interruption>) -> Result<T, ConnectorError> {
+    let mut attempts = 0..ATTEMPTS;
+    loop {
+        match step() {
+            Ok(result) => return Ok(result),
+            Err(Interruption::Failed(error)) => return Err(error),
+            Err(Interruption::Changed(_)) if attempts.next().is_some() && context.wait(SETTLE) => {}
+            Err(Interruption::Changed(path)) => {
+                let path = path.display();
+                return Err(ConnectorError::retry(format!(
+                    "{path} is replaced or shrinks whenever it is read; add it to `exclude` if it is not a log"
+                )));
+            }
         }
     }
 }

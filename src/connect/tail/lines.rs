@@ -44,7 +44,7 @@ pub(super) fn read(
         // Verifying after the read catches a truncation at any time before it.
         if head.is_none() || bytes.len() as u64 != back + end - offset {
             file.head = None;
-            return Err(Interruption::Changed);
+            return Err(Interruption::Changed(file.path.clone()));
         }
 
         let (back, is_last) = (back as usize, end == file.goal);
@@ -90,7 +90,7 @@ pub(super) fn emit(
         // A writer without `O_APPEND` keeps its offset when its file is truncated, and so leaves a hole.
         used = bytes.iter().take_while(|byte| **byte == 0).count();
     }
-    while used < bytes.len() && !out.is_full() {
+    while used < bytes.len() {
         let rest = &bytes[used..];
         let newline = memchr(b'\n', rest);
         let end = newline.map_or(bytes.len(), |newline| used + newline + 1);
@@ -114,6 +114,9 @@ pub(super) fn emit(
         }
         file.expecting = if newline.is_some() || is_file_end { Expecting::Line } else { Expecting::LineEnd };
         used = end;
+        if out.is_full() {
+            break;
+        }
     }
     Ok(used)
 }

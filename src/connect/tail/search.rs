@@ -127,12 +127,16 @@ fn find_copy(file: &Followed, view: &mut View<'_>) -> Result<Option<Sighting>, I
     let fingerprint = file.fingerprint;
     // Unread bytes in the head count too: a file that has them is better than reporting their loss.
     let is_distinctive = fingerprint.is_distinctive() || file.unread() > 0;
+    let is_truncated = !view.with_id(file.id).is_empty();
     let mut candidates = view.unclaimed(|stat| {
-        if may_be_rotated(&stat.path, &file.origin) {
-            // An older generation can start with the same header.
-            stat.size > 0 && (stat.modified >= file.modified || is_distinctive || stat.size <= file.size)
-        } else {
+        if !may_be_rotated(&stat.path, &file.origin) {
             is_distinctive && stat.size >= file.size && view.place(stat) == Place::Matched
+        } else if stat.size >= file.size {
+            // An older generation can start with the same header.
+            is_distinctive || stat.modified >= file.modified || stat.size == file.size
+        } else {
+            // A generation that was written during a downtime can have the same head, and be shorter.
+            is_truncated && stat.size > 0 && (file.head.is_some() || stat.modified <= file.modified)
         }
     });
     candidates.sort_by_cached_key(|stat| {
@@ -198,7 +202,8 @@ fn find_unread_archive(file: &Followed, view: &View<'_>) -> Option<Stat> {
     };
     let mut archives = archives.into_iter().filter_map(|stat| Some((content_size(&stat)?, stat)));
     // The oldest is the file itself. A copy of it can lack the last lines.
-    let own = archives.next().filter(|(size, _)| size.wrapping_sub(file.size as u32).cast_signed() > 0);
+    let read = (file.size - file.unread()) as u32;
+    let own = archives.next().filter(|(size, _)| size.wrapping_sub(read).cast_signed() > 0);
     own.or_else(|| archives.find(|(size, _)| *size > 0)).map(|(_, stat)| stat)
 }
 

@@ -1,7 +1,7 @@
 //! The files that one scan has seen.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use crate::connect::error::ConnectorError;
@@ -21,6 +21,8 @@ pub(super) struct View<'a> {
     listed: HashSet<PathBuf>,
     /// The files that belong to a stream. Links to one file have the same key.
     claimed: HashSet<FileKey>,
+    /// The indexes of the other files, which are usually few.
+    unclaimed: BTreeSet<usize>,
     heads: HashMap<FileKey, Vec<u8>>,
 }
 
@@ -35,6 +37,7 @@ impl<'a> View<'a> {
             by_id: HashMap::new(),
             listed: HashSet::new(),
             claimed: HashSet::new(),
+            unclaimed: BTreeSet::new(),
             heads: HashMap::new(),
         };
         matches.files.into_iter().for_each(|stat| view.add(stat));
@@ -45,6 +48,7 @@ impl<'a> View<'a> {
         let same = self.by_id.entry(stat.id).or_default();
         if self.files.len() < self.matched || same.iter().all(|index| self.files[*index].path != stat.path) {
             same.push(self.files.len());
+            self.unclaimed.extend((!self.claimed.contains(&stat.key)).then_some(self.files.len()));
             self.files.push(stat);
         }
     }
@@ -69,10 +73,13 @@ impl<'a> View<'a> {
         Ok(())
     }
 
+    /// Returns the indexes of all names of a file.
+    fn names(&self, stat: &Stat) -> impl Iterator<Item = usize> {
+        self.by_id.get(&stat.id).into_iter().flatten().copied().filter(|index| self.files[*index].key == stat.key)
+    }
+
     pub(super) fn place(&self, stat: &Stat) -> Place {
-        let mut same = self.by_id.get(&stat.id).into_iter().flatten();
-        let is_matched = same.any(|index| *index < self.matched && self.files[*index].key == stat.key);
-        if is_matched { Place::Matched } else { Place::Unmatched }
+        if self.names(stat).any(|index| index < self.matched) { Place::Matched } else { Place::Unmatched }
     }
 
     /// Returns the unclaimed files with this identity.
@@ -83,15 +90,19 @@ impl<'a> View<'a> {
 
     /// Returns the unclaimed files for which `filter` is true.
     pub(super) fn unclaimed(&self, filter: impl Fn(&Stat) -> bool) -> Vec<Stat> {
-        self.files.iter().filter(|stat| !self.claimed.contains(&stat.key) && filter(stat)).cloned().collect()
+        self.unclaimed.iter().map(|index| &self.files[*index]).filter(|stat| filter(stat)).cloned().collect()
     }
 
     /// Returns `false` if the file was already claimed.
     pub(super) fn claim(&mut self, stat: &Stat) -> bool {
+        for index in self.names(stat).collect::<Vec<_>>() {
+            self.unclaimed.remove(&index);
+        }
         self.claimed.insert(stat.key)
     }
 
     pub(super) fn release(&mut self, stat: &Stat) {
+        self.unclaimed.extend(self.names(stat).collect::<Vec<_>>());
         self.claimed.remove(&stat.key);
     }
 
