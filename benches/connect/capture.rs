@@ -14,10 +14,11 @@ use crate::postgres_server::{Server, bin};
 use crate::rounds::{compare, setting};
 
 /// The name, the columns, and the values of row `n`.
-type Shape = (&'static str, &'static str, &'static str);
+pub(crate) type Shape = (&'static str, &'static str, &'static str);
 
-const NARROW: Shape = ("narrow", "id bigint PRIMARY KEY, amount int, name text", "n, n % 1000, 'customer ' || n");
-const TYPICAL: Shape = (
+pub(crate) const NARROW: Shape =
+    ("narrow", "id bigint PRIMARY KEY, amount int, name text", "n, n % 1000, 'customer ' || n");
+pub(crate) const TYPICAL: Shape = (
     "typical",
     "id bigint PRIMARY KEY, customer bigint, store int, quantity smallint, price numeric(10,2), tax numeric(10,2),
      weight float8, is_paid boolean, is_gift boolean, created timestamptz, updated timestamptz, due date, token uuid,
@@ -75,7 +76,7 @@ pub(crate) fn run() {
 }
 
 /// Creates a table and the slot `start`, and then inserts `rows` rows in transactions of `batch`. Returns the WAL's size.
-fn fill(server: &Server, (table, columns, values): Shape, rows: u64, batch: u64) -> String {
+pub(crate) fn fill(server: &Server, (table, columns, values): Shape, rows: u64, batch: u64) -> String {
     let sql = |sql: &str| server.sql("postgres", sql);
     ["start", "round"].into_iter().for_each(|slot| drop_slot(server, slot));
     sql(&format!(
@@ -101,7 +102,7 @@ fn drop_slot(server: &Server, name: &str) {
 }
 
 /// Makes the slot `round` a copy of `start`, so that every round reads the same WAL.
-fn copy_slot(server: &Server) {
+pub(crate) fn copy_slot(server: &Server) {
     drop_slot(server, "round");
     server.sql("postgres", "SELECT pg_copy_logical_replication_slot('start', 'round')");
 }
@@ -110,13 +111,13 @@ fn source(server: &Server, table: &str) -> PostgresSource {
     PostgresSource::new(PostgresConfig::new(server.url("postgres"))).tables([table]).slot("round").publication("bench")
 }
 
-fn changes(server: &Server, table: &str) -> PostgresSource {
+pub(crate) fn changes(server: &Server, table: &str) -> PostgresSource {
     copy_slot(server);
     source(server, table).snapshot(Snapshot::Never)
 }
 
 /// Stores `events` events on disk. Returns the time, and the most anonymous memory of the process in kB.
-fn measure(source: PostgresSource, events: u64) -> (Duration, u64) {
+pub(crate) fn measure(source: PostgresSource, events: u64) -> (Duration, u64) {
     let directory = tempfile::tempdir().expect("a directory");
     let broker = Broker::open(directory.path()).expect("a broker");
     let (start, mut peak) = (Instant::now(), 0);

@@ -32,12 +32,12 @@ fn fault_01_slot_advances_while_captured_tables_are_idle() {
 }
 
 /// Starts a pipeline whose log is too small for the transaction that follows, and waits until it is blocked.
-fn blocked() -> (Shop, Pipeline) {
+fn blocked(timeout_seconds: u64) -> (Shop, Pipeline) {
     let mut shop = Shop::new(ITEMS);
     shop.broker = Broker::builder().in_memory().disk_budget(24 << 20).open().unwrap();
     let topic = shop.broker.topic("shop").segment_bytes(4 << 20).retention(Retention::forever().until_consumed());
     topic.create().unwrap();
-    let pipeline = shop.start(shop.source(&["items"]).timeout(Duration::from_secs(8)));
+    let pipeline = shop.start(shop.source(&["items"]).timeout(Duration::from_secs(timeout_seconds)));
     shop.sql("INSERT INTO items SELECT n, repeat('x', 1000) FROM generate_series(1, 60000) n");
     until("the log to fill", || shop.end_offset() > 1 && pipeline.status().state == PipelineState::Retrying);
     (shop, pipeline)
@@ -47,7 +47,7 @@ fn blocked() -> (Shop, Pipeline) {
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn fault_02_slot_keeps_a_transaction_until_all_of_it_is_stored() {
-    let (shop, pipeline) = blocked();
+    let (shop, pipeline) = blocked(60);
     let blocked_at = shop.sql("SELECT now()");
     shop.until_true(&format!("SELECT reply_time > '{blocked_at}' FROM pg_stat_replication"));
     let _ = pipeline.stop(LONG);
@@ -160,7 +160,7 @@ fn fault_06_advanced_or_lost_slot_stops_the_pipeline() {
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn fault_07_connection_survives_a_full_log_inside_a_huge_transaction() {
-    let (shop, pipeline) = blocked();
+    let (shop, pipeline) = blocked(8);
     let (process, blocked_at) = (shop.sql("SELECT active_pid FROM pg_replication_slots"), shop.sql("SELECT now()"));
     let retained = pipeline.status().retained_bytes;
     shop.sql(OTHER);
@@ -246,13 +246,18 @@ fn slot_that_a_crash_takes_back_repeats_nothing() {
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn fast_shutdown_does_not_wait_for_an_idle_or_blocked_pipeline() {
-    let (shop, _pipeline) = blocked();
-    shop.server().stop();
+    let shut_down = |shop: Shop| {
+        let stopping = std::thread::spawn(move || shop.server().stop());
+        until("the shutdown", || stopping.is_finished());
+    };
+    let (shop, _pipeline) = blocked(3600);
+    shut_down(shop);
 
     let shop = Shop::new(ITEMS);
     let pipeline = shop.start(shop.source(&["items"]).timeout(Duration::from_secs(3600)));
     shop.sql(OTHER);
-    shop.server().restart();
+    shut_down(shop.clone());
+    shop.server().start_again();
     shop.sql("INSERT INTO items VALUES (1)");
     pipeline.wait_until_caught_up(LONG).unwrap();
     assert_eq!(shop.summary(), ["t items", "c items 1"]);

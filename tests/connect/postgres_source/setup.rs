@@ -152,6 +152,9 @@ fn unsuitable_tables_and_servers_are_refused_with_advice() {
     );
     shop.assert_refused(shop.source(&["nothing"]), "public.nothing does not exist in the database postgres");
     shop.assert_refused(shop.source(&["Orders"]), r#"if you mean public."Orders""#);
+    // The server would cut the name off, and then find the table.
+    shop.sql(&format!("CREATE TABLE {} (id int PRIMARY KEY)", "x".repeat(63)));
+    shop.assert_refused(shop.source(&[&"x".repeat(64)]), "does not exist");
     shop.assert_refused(shop.source(&["seen"]), "not an ordinary table");
     shop.assert_refused(shop.source(&["fleeting"]), "SET LOGGED");
     shop.assert_refused(shop.source(&["derived"]), "it is generated");

@@ -117,6 +117,18 @@ fn slot_that_was_created_just_before_a_kill_is_recognised() {
     assert_eq!(shop.summary(), ["t items", "r items 1"]);
 }
 
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn snapshot_has_a_column_that_was_added_while_the_slot_waited() {
+    let shop = Shop::new(&format!("{ITEMS}; INSERT INTO items VALUES (1)"));
+    let (mut writer, is_awaited) = open_transaction(&shop);
+    let pipeline = shop.spawn(shop.source(&["items"]));
+    shop.until_true(&is_awaited);
+    writer.sql("ALTER TABLE items ADD price int DEFAULT 7; COMMIT");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    shop.assert_copy_is_exact("items");
+}
+
 /// To a snapshot from before `ALTER TABLE`, a rewritten table looks empty.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]

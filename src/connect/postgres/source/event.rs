@@ -217,14 +217,20 @@ impl Encoder {
         if with_columns {
             record = record.header(COLUMNS_HEADER, &layout.header);
         }
-        if self.is_unchecked && std::str::from_utf8(&self.value).is_err() {
-            let (key, table) = (String::from_utf8_lossy(&self.key), &layout.table);
-            return out.reject(position, record, format_args!("the row {key} of {table} has text that is not UTF-8"));
-        }
-        match &layout.topic {
+        let emitted = match &layout.topic {
+            _ if self.is_unchecked && std::str::from_utf8(&self.value).is_err() => {
+                out.reject(position, record, "it has text that is not UTF-8")
+            }
             Some(topic) => out.emit_to(topic, position, record),
             None => out.emit(position, record),
-        }
+        };
+        emitted.map_err(|error| match error {
+            ConnectorError::BadRecord(reason) => {
+                let key = String::from_utf8_lossy(&self.key);
+                ConnectorError::BadRecord(format!("the row {key:.200} of {}: {reason}", layout.table))
+            }
+            error => error,
+        })
     }
 
     fn start(&mut self, opening: &[u8]) {

@@ -6,7 +6,6 @@ use crate::connect::context::Context;
 use crate::connect::error::ConnectorError;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::connection::{Connection, Mode};
-use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::source::names::{NAME_BYTES_MAX, TableName, default_slot, is_plain};
 
 /// Whether a [`PostgresSource`](crate::connect::postgres::PostgresSource) copies the rows that a table already has.
@@ -60,7 +59,7 @@ impl Options {
     }
 
     /// Opens a connection whose results do not depend on the settings of the role or the database.
-    pub(super) fn connect(&self, mode: Mode, context: Option<&Context>) -> Result<Connection, PostgresError> {
+    pub(super) fn connect(&self, mode: Mode, context: Option<&Context>) -> Result<Connection, ConnectorError> {
         let mut connection = Connection::open(&self.config, mode, context)?;
         connection.set_timeout(Some(self.timeout));
         // With `row_security` off, a policy that would hide rows raises an error.

@@ -15,6 +15,7 @@ use crate::connect::postgres::source::table::Table;
 #[derive(Debug)]
 pub(super) struct Publication {
     name: String,
+    slot: String,
     pub(super) oid: u32,
     is_ours: bool,
     /// The membership's OID, the columns and the row filter of each table, by the table's OID.
@@ -47,7 +48,16 @@ impl Publication {
         );
         let tables = sql.query_with(&query, &[name])?.into_iter().map(|row| Ok((row.parse(0)?, row)));
         let tables = tables.collect::<Result<_, ConnectorError>>()?;
-        Ok(Some(Self { name: name.into(), oid, is_ours: row.text(5) == comment(slot), tables }))
+        Ok(Some(Self { name: name.into(), slot: slot.into(), oid, is_ours: row.text(5) == comment(slot), tables }))
+    }
+
+    /// Reads a publication that existed a moment ago.
+    pub(super) fn read_existing(sql: &mut Connection, name: &str, slot: &str) -> Result<Self, ConnectorError> {
+        Self::read(sql, name, slot)?.ok_or_else(|| ConnectorError::retry(format!("the publication {name} was dropped")))
+    }
+
+    pub(super) fn read_again(&self, sql: &mut Connection) -> Result<Self, ConnectorError> {
+        Self::read_existing(sql, &self.name, &self.slot)
     }
 
     /// Narrows `table` to what the publication sends of it.

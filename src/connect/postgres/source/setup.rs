@@ -43,16 +43,8 @@ impl Setup {
         let (slot_name, publication_name) = (options.slot(pipeline), options.publication(pipeline));
         let mut sql = options.connect(Mode::Sql, context)?;
         slot::check_server(&mut sql)?;
-        let mut replication = match options.connect(Mode::Replication, context) {
-            Err(error) if error.code() == "42501" => {
-                let role = single(sql.query("SELECT quote_ident(session_user)")?);
-                return Err(ConnectorError::fatal(format!(
-                    "PostgreSQL: {error}; run ALTER ROLE {} REPLICATION",
-                    role.text(0)
-                )));
-            }
-            connected => connected?,
-        };
+        let mut replication =
+            options.connect(Mode::Replication, context).map_err(|error| explain_refusal(&mut sql, error))?;
         let (server, end) = slot::identify(&mut replication)?;
         let (slot, existing) =
             (Slot::read(&mut sql, &slot_name)?, Publication::read(&mut sql, &publication_name, &slot_name)?);
@@ -68,6 +60,9 @@ impl Setup {
         }
         let owns_slot = slot.as_ref().zip(stored.as_ref()).is_some_and(|(slot, stored)| slot.was_created_by(stored));
         let resumed = stored.filter(|stored| !stored.tables.is_empty());
+        if let Some((context, slot)) = context.zip(slot.as_ref().filter(|_| owns_slot)) {
+            context.set_retained_bytes(slot.retained_bytes);
+        }
         if let Some(resumed) = &resumed {
             Slot::read_intact(&mut sql, resumed)?.check_idle()?;
             // The server decodes each change with the catalog of its time, in which another publication does not exist.
@@ -104,10 +99,7 @@ impl Setup {
         self.sql.set_timeout(None);
         self.sql.query(&self.publish)?;
         self.sql.set_timeout(Some(options.timeout));
-        let publication =
-            Publication::read(&mut self.sql, &self.publication_name, &self.slot_name)?.ok_or_else(|| {
-                ConnectorError::retry(format!("the publication {} has just been dropped", self.publication_name))
-            })?;
+        let publication = Publication::read_existing(&mut self.sql, &self.publication_name, &self.slot_name)?;
         self.tables.iter_mut().try_for_each(|table| publication.apply(&self.sql, table))?;
         Ok(publication)
     }
@@ -182,6 +174,18 @@ impl Setup {
                 Err(error.into())
             }
         }
+    }
+}
+
+/// Adds the remedy to the error of a replication connection, if the role lacks the attribute. It is not checked first,
+/// because hosted servers grant the right in other ways.
+fn explain_refusal(sql: &mut Connection, error: ConnectorError) -> ConnectorError {
+    let query = "SELECT oid::regrole FROM pg_roles WHERE rolname = session_user AND NOT (rolreplication OR rolsuper)";
+    match (error, sql.query(query).unwrap_or_default().pop()) {
+        (ConnectorError::Fatal(text), Some(role)) => {
+            ConnectorError::fatal(format!("{text}: run ALTER ROLE {} REPLICATION", role.text(0)))
+        }
+        (error, _) => error,
     }
 }
 

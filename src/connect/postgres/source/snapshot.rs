@@ -49,9 +49,9 @@ impl SnapshotReader {
             // Unlike LOCK TABLE, this needs no privilege on columns that are not published.
             sql.query(&format!("SELECT FROM {} LIMIT 0", rows_of(table))).map_err(retry_after_ddl)?;
         }
-        let mut current = Vec::new();
+        // The slot may have waited for a transaction that changed the columns.
+        let (publication, mut current) = (publication.read_again(sql)?, Vec::new());
         for planned in tables {
-            // The slot may have waited for a transaction that changed the columns.
             let mut table = Table::read(sql, planned.name.clone())?;
             publication.apply(sql, &mut table)?;
             if table.id != planned.id || has_changed_since_snapshot(sql, &table)? {

@@ -116,7 +116,10 @@ impl Stream {
                 CopyRead::Data(data) => data,
                 CopyRead::Timeout if self.reply_due.is_none_or(|due| due.left().is_some()) => break,
                 CopyRead::Timeout => {
-                    return Err(ConnectorError::retry(format!("PostgreSQL has not answered for {:?}", self.timeout)));
+                    return Err(ConnectorError::retry(format!(
+                        "PostgreSQL has not answered for {:?}; if it is only busy, raise `timeout`",
+                        self.timeout
+                    )));
                 }
                 CopyRead::Done => return Err(ConnectorError::retry("PostgreSQL has ended the replication stream")),
             };

@@ -55,7 +55,7 @@ impl Table {
         let members = sql.query_with(
             "WITH RECURSIVE tree(oid, depth) AS (
                  SELECT c.oid, 0 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-                 WHERE nspname = $1 AND relname = $2
+                 WHERE nspname = $1::text AND relname = $2::text
                  UNION ALL
                  SELECT c.oid, depth + 1 FROM tree JOIN pg_inherits ON inhparent = tree.oid
                  JOIN pg_class c ON c.oid = inhrelid AND relispartition)
