@@ -90,9 +90,8 @@ impl Capture {
         Ok(self.schema_version != Some(database.integer("PRAGMA schema_version")?))
     }
 
-    /// Gives each table the triggers for its present definition, and drops all others. A table that gets new triggers
-    /// also gets a snapshot, because the old ones have missed something. Call it in a write transaction.
-    pub(super) fn install(&mut self, database: &Database) -> Result<(), Failure> {
+    /// Reads all layouts, and returns those that should have triggers.
+    pub(super) fn load(&mut self, database: &Database) -> Result<BTreeMap<i64, Layout>, Failure> {
         let (connection, layouts) = (&database.connection, self.layouts());
         let mut current = BTreeMap::new();
         let mut query = connection.prepare(&format!("SELECT id, layout, is_current FROM {layouts}"))?;
@@ -104,7 +103,13 @@ impl Capture {
             self.writers.insert(id, EventWriter::new(&layout, &self.pipeline, &self.db));
             current.extend(is_current.then_some((id, layout)));
         }
+        Ok(current)
+    }
 
+    /// Gives each table the triggers for its present definition, and drops all others. A table that gets new triggers
+    /// also gets a snapshot, because the old ones have missed something. Call it in a write transaction.
+    pub(super) fn install(&mut self, database: &Database) -> Result<(), Failure> {
+        let (current, connection, layouts) = (self.load(database)?, &database.connection, self.layouts());
         let mut wanted = BTreeMap::new();
         for name in &self.tables {
             let old = current.iter().find(|(_, old)| old.table.eq_ignore_ascii_case(name));

@@ -77,6 +77,7 @@ pub(super) struct Database {
     pub(super) connection: Connection,
     path: PathBuf,
     file: Option<(u64, u64)>,
+    wal: Option<(u64, u64)>,
 }
 
 impl Database {
@@ -91,8 +92,8 @@ impl Database {
     /// Opens or creates a database, and puts it in WAL mode, so that readers and the writer do not block each other.
     pub(super) fn create(path: &Path) -> Result<Self, Failure> {
         let database = Self::connect(path, OpenFlags::SQLITE_OPEN_CREATE)?;
-        database.connection.execute_batch("PRAGMA journal_mode = WAL")?;
-        Ok(database)
+        database.connection.execute_batch("PRAGMA journal_mode = WAL; SELECT count(*) FROM sqlite_schema")?;
+        Ok(Self { wal: database.wal_id(), ..database })
     }
 
     fn connect(path: &Path, flags: OpenFlags) -> Result<Self, Failure> {
@@ -114,7 +115,7 @@ impl Database {
         if connection.is_readonly("main")? {
             return Err(Failure::Setup("the database is read-only; make the file and its directory writable".into()));
         }
-        Ok(Self { connection, path, file })
+        Ok(Self { connection, path, file, wal: None })
     }
 
     /// Fails if the path no longer names the open file. SQLite would go on using a file that nobody else can see.
@@ -127,6 +128,19 @@ impl Database {
              if they are left, and start the pipeline again"
                 .into(),
         ))
+    }
+
+    /// Empties the WAL of a file that was replaced. SQLite leaves it beside the new file, and would apply it to that.
+    pub(super) fn discard_orphaned_wal(&self) {
+        if self.check_same_file().is_err() && self.wal.is_some() && self.wal == self.wal_id() {
+            // The pipeline's error already tells the operator to delete the file.
+            let _ = self.run("ROLLBACK");
+            let _ = self.connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)");
+        }
+    }
+
+    fn wal_id(&self) -> Option<(u64, u64)> {
+        file_id(format!("{}-wal", self.connection.path()?).as_ref())
     }
 
     /// Runs a statement without parameters, and keeps it prepared.

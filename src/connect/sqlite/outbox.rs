@@ -108,7 +108,7 @@ impl Outbox {
         database.connection.execute("DELETE FROM headwater_sources WHERE outbox = ?", [&self.name]).map(drop)
     }
 
-    /// Returns the state, and checks that the outbox is the one that was read up to `read`. Call it in a transaction.
+    /// Returns the state, and checks that the outbox is the one that was read up to `read`.
     pub(super) fn state(&self, database: &Database, read: Progress) -> Result<State, Failure> {
         let stop = |cause: &str| Failure::Setup(format!("the table {:?} {cause}; {START_AGAIN}", self.name));
         let replaced = || {
@@ -154,7 +154,7 @@ impl Outbox {
     fn reused(&self) -> Failure {
         Failure::Setup(format!(
             "the row IDs of the table {:?} no longer rise: a row was inserted with an ID of its own, or the table or \
-             sqlite_sequence was reset; let SQLite choose the IDs, and give the row a new one or {START_AGAIN}",
+             sqlite_sequence was reset; let SQLite choose the IDs, and {START_AGAIN}",
             self.name
         ))
     }

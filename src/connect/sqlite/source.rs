@@ -98,6 +98,8 @@ impl SqliteSource {
     /// - a row that `OR REPLACE` deletes through a partial index, an index on an expression, or a row ID that is not the
     ///   key, unless the connection has `PRAGMA recursive_triggers = ON`.
     ///
+    /// An event must fit into a record of the topic, with its BLOBs in base64.
+    ///
     /// SQLite refuses to drop a column that a trigger uses. Drop the table's `headwater:…` triggers in the same
     /// transaction, and the source creates new ones.
     #[must_use]
@@ -259,18 +261,18 @@ impl Reader {
     fn new(
         database: Database,
         outbox: Outbox,
-        capture: Option<Capture>,
+        mut capture: Option<Capture>,
         read: Progress,
         is_known: bool,
     ) -> Result<Self, Failure> {
         let state = outbox.state(&database, read)?;
-        let columns = if capture.is_some() { "*".into() } else { Message::columns(&database, &outbox)? };
+        let columns = match &mut capture {
+            Some(capture) => capture.load(&database).map(|_| "*".into())?,
+            None => Message::columns(&database, &outbox)?,
+        };
         let select = format!("SELECT {columns} FROM {} WHERE id > ? AND id <= ? ORDER BY id", outbox.quoted);
         let (durable, resting_until) = (read, Deadline::after(Duration::ZERO));
-        let mut reader =
-            Self { database, outbox, capture, select, state, read, durable, is_known, has_news: true, resting_until };
-        reader.write(true)?;
-        Ok(reader)
+        Ok(Self { database, outbox, capture, select, state, read, durable, is_known, has_news: true, resting_until })
     }
 
     fn poll(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, Failure> {
@@ -286,7 +288,9 @@ impl Reader {
                 self.look()?;
             }
             let claims = is_between_claims && self.has_news;
-            if (claims || self.state.deleted.id < self.durable.id) && self.resting_until.left().is_none() {
+            // A sink on the same database may hold the write lock until the source transaction ends.
+            let deletes = self.state.deleted.id < self.durable.id && (is_between_claims || self.capture.is_none());
+            if (claims || deletes) && self.resting_until.left().is_none() {
                 self.write(claims)?;
                 out.context().set_snapshot(self.capture.as_ref().and_then(Capture::snapshot));
             }

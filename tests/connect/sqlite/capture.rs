@@ -1,0 +1,294 @@
+//! `SqliteSource::tables` into `SqliteSink`. The source database is the oracle for the copy.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use headwater::Start;
+use headwater::connect::sqlite::{SqliteSink, SqliteSource};
+use headwater::connect::{CONTINUES_HEADER, Pipeline, SourceBuilder};
+use rusqlite::Connection;
+
+use super::{Site, catch_up, connect, finish, query, run, until_retrying};
+use crate::support::{LONG, failure, header, records, until, values};
+
+impl Site {
+    fn capture(&self, tables: &[&str]) -> SourceBuilder {
+        self.broker.source("app", SqliteSource::new(self.path("app")).tables(tables.iter().copied())).topic("in")
+    }
+
+    fn apply(&self) -> Pipeline {
+        self.broker
+            .sink("copy", Start::Earliest, SqliteSink::new(self.path("copy")))
+            .topics(["in"])
+            .start()
+            .expect("started")
+    }
+
+    /// Brings the copy up to date, and checks that `sql` returns the same rows from it as from the source.
+    #[track_caller]
+    fn assert_equal(&self, source: &Pipeline, sql: &str) {
+        catch_up(source);
+        finish(self.apply());
+        let [expected, mut found] = ["app", "copy"].map(|name| query(&connect(&self.path(name)), sql));
+        assert!(!expected.is_empty());
+        found.extend((found.len() < expected.len()).then(|| "no more rows".into()));
+        assert_eq!(expected.iter().zip(&found).find(|(expected, found)| expected != found), None);
+        assert_eq!(expected.len(), found.len());
+    }
+}
+
+/// A generator of random numbers, by xorshift.
+struct Random(u64);
+
+impl Random {
+    fn new() -> Self {
+        let seed = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_nanos() as u64 | 1;
+        println!("seed {seed}");
+        Self(seed)
+    }
+
+    fn below(&mut self, end: u64) -> u64 {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        self.0 % end
+    }
+}
+
+fn fill(app: &Connection, rows: u32, insert: &str) {
+    run(
+        app,
+        &format!("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {rows}) {insert} FROM n"),
+    );
+}
+
+#[test]
+fn every_value_keeps_its_type_in_every_kind_of_column() {
+    let site = Site::new();
+    let app = site.database("app", "CREATE TABLE t (k INT PRIMARY KEY, i INT, r REAL, t TEXT, b BLOB, n DECIMAL, a)");
+    let literals = [
+        "NULL",
+        "0",
+        "-9223372036854775808",
+        "9223372036854775807",
+        "1.0",
+        "-0.0",
+        "0.1 + 0.2",
+        "1e300",
+        "5e-324",
+        "9e999",
+        "-9e999",
+        "''",
+        "'007'",
+        "'1e5'",
+        "'NaN'",
+        "'Infinity'",
+        "'AA=='",
+        r#"'{"blob":"AA=="}'"#,
+        "'é\"\\' || char(0, 10)",
+        "CAST(x'ff' AS TEXT)",
+        "x''",
+        "x'00ff'",
+    ];
+    let mut random = Random::new();
+    let mut write = |tag: &str| {
+        for (at, value) in literals.iter().enumerate() {
+            run(&app, &format!("INSERT INTO t SELECT '{tag}{at}', v, v, v, v, v, v FROM (SELECT {value} AS v)"));
+        }
+        for _ in 0..1000 {
+            let real = f64::from_bits(random.below(u64::MAX));
+            app.execute("INSERT INTO t VALUES (randomblob(9), ?1, ?1, ?1, ?1, ?1, ?1)", [real]).unwrap();
+        }
+    };
+    run(&app, "PRAGMA journal_mode = WAL");
+    write("snapshot");
+    let source = site.capture(&["t"]).start().unwrap();
+    catch_up(&source);
+    write("trigger");
+    run(&app, "UPDATE t SET k = 1.5 WHERE k = 'trigger3'; DELETE FROM t WHERE k > x'f0'");
+    site.assert_equal(&source, "SELECT * FROM t ORDER BY k");
+}
+
+#[test]
+fn events_have_debeziums_shape() {
+    let site = Site::new();
+    let app =
+        site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY, b BLOB); INSERT INTO t VALUES (1, x'00ff')");
+    let source = site.capture(&["t"]).start().unwrap();
+    catch_up(&source);
+    run(
+        &app,
+        "BEGIN IMMEDIATE; UPDATE t SET b = NULL; UPDATE t SET id = 2; DELETE FROM t; INSERT INTO t (id) VALUES (3); COMMIT",
+    );
+    finish(source);
+    let found = records(&site.broker, "in").into_iter().map(|record| {
+        let event: serde_json::Value = serde_json::from_slice(record.value.as_ref().unwrap()).unwrap();
+        let more = header(&record, CONTINUES_HEADER).map_or("end", |_| "more");
+        let [op, before, after] = ["op", "before", "after"].map(|field| event[field].clone());
+        let key = String::from_utf8(record.key.unwrap()).unwrap();
+        format!("{op} {key} {before} {} {} {} {more}", after["id"], after["b"], event["source"]["snapshot"])
+    });
+    assert_eq!(
+        found.collect::<Vec<_>>(),
+        [
+            r#""t" {} null null null "true" more"#,
+            r#""r" {"id":1} null 1 "AP8=" "true" end"#,
+            r#""u" {"id":1} null 1 null "false" more"#,
+            r#""u" {"id":2} {"id":1} 2 null "false" more"#,
+            r#""d" {"id":2} {"id":2} null null "false" more"#,
+            r#""c" {"id":3} null 3 null "false" end"#,
+        ]
+    );
+}
+
+#[test]
+fn rows_that_replace_deletes_are_deleted_in_the_copy() {
+    for recursive in ["OFF", "ON"] {
+        let site = Site::new();
+        let app = site.database("app", "CREATE TABLE t (k TEXT COLLATE NOCASE PRIMARY KEY, mail UNIQUE, n)");
+        run(
+            &app,
+            "INSERT INTO t VALUES ('a', 1, 0), ('b', 2, 0), ('c', 3, 0), ('d', 4, 0), ('e', 5, 0), ('f', 6, 0), ('g', 7, 0)",
+        );
+        let source = site.capture(&["t"]).start().unwrap();
+        catch_up(&source);
+        run(&app, &format!("PRAGMA recursive_triggers = {recursive}"));
+        run(
+            &app,
+            "INSERT OR REPLACE INTO t VALUES ('A', 2, 1); INSERT OR IGNORE INTO t VALUES ('x', 3, 1);
+             UPDATE OR REPLACE t SET mail = 4 WHERE k = 'c'; UPDATE OR REPLACE t SET k = 'f' WHERE k = 'e';
+             INSERT INTO t VALUES ('y', 7, 1) ON CONFLICT (mail) DO UPDATE SET n = 2, k = 'G'",
+        );
+        site.assert_equal(&source, "SELECT * FROM t ORDER BY mail");
+    }
+}
+
+#[test]
+fn applications_own_triggers_and_cascades_are_captured() {
+    let site = Site::new();
+    let app = site.database(
+        "app",
+        r#"CREATE TABLE "new" (id INTEGER PRIMARY KEY, n, version DEFAULT 0);
+           CREATE TABLE "a ""b'" ("x""y" INTEGER PRIMARY KEY, parent REFERENCES "new" ON DELETE CASCADE, twice AS ("x""y" * 2))"#,
+    );
+    let source = site.capture(&["new", "a \"b'", "NEW"]).start().unwrap();
+    catch_up(&source);
+    // SQLite runs the newest trigger first.
+    run(
+        &app,
+        r#"CREATE TRIGGER bump AFTER UPDATE OF n ON "new" BEGIN UPDATE "new" SET version = version + 1 WHERE n = 5; END;
+           INSERT INTO "new" (id) VALUES (1), (2); INSERT INTO "a ""b'" VALUES (1, 1), (2, 2);
+           UPDATE "new" SET n = 5 WHERE id = 1; DELETE FROM "new" WHERE id = 2"#,
+    );
+    site.assert_equal(&source, r#"SELECT * FROM "new", "a ""b'""#);
+}
+
+#[test]
+fn migrations_are_followed() {
+    let site = Site::new();
+    let app =
+        site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY, a); INSERT INTO t VALUES (1, 1), (2, 2), (3, 3)");
+    finish(site.capture(&["t"]).start().unwrap());
+    run(&app, "UPDATE t SET a = 0; ALTER TABLE t ADD b DEFAULT 'old'; INSERT INTO t VALUES (4, 4, 'new'); VACUUM");
+    let source = site.capture(&["t"]).start().unwrap();
+    site.assert_equal(&source, "SELECT * FROM t");
+    let truncates = || values(&site.broker, "in").iter().filter(|event| event.contains(r#""op":"t""#)).count();
+    assert_eq!(truncates(), 1);
+
+    run(&app, "ALTER TABLE t RENAME a TO c; UPDATE t SET c = 9 WHERE id = 1");
+    site.assert_equal(&source, "SELECT id, b, c FROM t");
+
+    run(
+        &app,
+        "CREATE TABLE u (id INTEGER PRIMARY KEY, c, b); INSERT INTO u SELECT * FROM t WHERE id > 1; DROP TABLE t",
+    );
+    until_retrying(&source, "no table \"t\"");
+    run(&app, "ALTER TABLE u RENAME TO t");
+    site.assert_equal(&source, "SELECT id, b, c FROM t");
+    assert_eq!(truncates(), 3);
+
+    run(&app, "BEGIN IMMEDIATE");
+    for name in query(&app, "SELECT name FROM sqlite_schema WHERE type = 'trigger'") {
+        run(&app, &format!("DROP TRIGGER {name}"));
+    }
+    run(&app, "ALTER TABLE t DROP b; DELETE FROM t WHERE id = 2; COMMIT");
+    site.assert_equal(&source, "SELECT id, c FROM t");
+}
+
+#[test]
+fn triggers_go_with_their_table_or_their_pipeline() {
+    let site = Site::new();
+    let app = site
+        .database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY, u UNIQUE); CREATE TABLE u (id INTEGER PRIMARY KEY)");
+    finish(site.capture(&["t", "u"]).start().unwrap());
+    finish(site.capture(&["t"]).start().unwrap());
+    assert_eq!(query(&app, "SELECT DISTINCT tbl_name FROM sqlite_schema WHERE type = 'trigger'"), ["'t'"]);
+    site.capture(&["t"]).drop_pipeline().unwrap();
+    let left =
+        "SELECT name FROM sqlite_schema WHERE name LIKE 'headwater:%' UNION ALL SELECT outbox FROM headwater_sources";
+    assert_eq!(query(&app, left), [""; 0]);
+}
+
+#[test]
+fn snapshot_lets_the_application_write_and_resumes_after_a_stop() {
+    let site = Site::new();
+    let app = site.database("app", "CREATE TABLE t (a TEXT, b INT, PRIMARY KEY (a COLLATE NOCASE, b)) WITHOUT ROWID");
+    fill(&app, 30_000, "INSERT INTO t SELECT char(65 + i % 26 + i % 3 % 2 * 32), i");
+    let (writer, (sender, written)) = (site.database("app", "PRAGMA busy_timeout = 0"), std::sync::mpsc::channel());
+    // The transform runs between two steps of the snapshot, so this write fails if the source keeps any lock.
+    let mut is_first = true;
+    let builder = site.capture(&["t"]).map(move |record| {
+        if std::mem::take(&mut is_first) {
+            sender.send(writer.execute("DELETE FROM t WHERE b = 25", [])).unwrap();
+        }
+        record
+    });
+    let source = builder.start().unwrap();
+    assert_eq!(written.recv_timeout(LONG).unwrap(), Ok(1));
+    source.stop(LONG).unwrap();
+    site.assert_equal(&site.capture(&["t"]).start().unwrap(), "SELECT * FROM t ORDER BY b");
+    assert_eq!(values(&site.broker, "in").iter().filter(|event| event.contains(r#""op":"r""#)).count(), 29_999);
+}
+
+#[test]
+fn claimed_changes_are_read_without_the_write_lock() {
+    let site = Site::new();
+    let app = site.database("app", "PRAGMA journal_mode = WAL; CREATE TABLE t (id INTEGER PRIMARY KEY)");
+    finish(site.capture(&["t"]).start().unwrap());
+    fill(&app, 5000, "INSERT INTO t SELECT i");
+    let failing = site.capture(&["t"]).transform(|_, _| Err("stop after the claim".into()));
+    failure(&failing.start().unwrap());
+    // A sink on the same database does this until it has the end of the transaction.
+    run(&app, "BEGIN IMMEDIATE");
+    let source = site.capture(&["t"]).start().unwrap();
+    until("the transaction", || source.status().records == 5000);
+    run(&app, "COMMIT");
+}
+
+#[test]
+fn copy_is_exact_after_random_writes_and_restarts() {
+    let (site, mut random) = (Site::new(), Random::new());
+    let app = site.database("app", "PRAGMA journal_mode = WAL; CREATE TABLE t (id INTEGER PRIMARY KEY, u UNIQUE, n)");
+    fill(&app, 10_000, "INSERT INTO t SELECT i, i, 0");
+    for round in 0..12 {
+        let pipelines = [site.capture(&["t"]).start().unwrap(), site.apply()];
+        for step in 0..random.below(600) {
+            let [one, other] = [(); 2].map(|()| random.below(12_000));
+            run(
+                &app,
+                &match random.below(5) {
+                    0 => format!("INSERT OR REPLACE INTO t (id, u, n) VALUES ({one}, {other}, {step})"),
+                    1 => format!("UPDATE OR REPLACE t SET id = {other} WHERE id = {one}"),
+                    2 => format!("UPDATE OR REPLACE t SET u = {other} WHERE id = {one}"),
+                    3 => format!("UPDATE t SET n = n + 1 WHERE id BETWEEN {one} AND {one} + 5"),
+                    _ => format!("DELETE FROM t WHERE id = {one}"),
+                },
+            );
+        }
+        if round == 6 {
+            run(&app, "ALTER TABLE t ADD added DEFAULT 1");
+        }
+        pipelines.iter().for_each(|pipeline| pipeline.stop(LONG).unwrap());
+    }
+    site.assert_equal(&site.capture(&["t"]).start().unwrap(), "SELECT * FROM t ORDER BY id");
+    until("the changes to be deleted", || query(&app, r#"SELECT count(*) FROM "headwater:app:changes""#) == ["0"]);
+}
