@@ -65,8 +65,8 @@ impl Pipeline {
             let path = broker.data_dir().into();
             spawned.map_err(|error| Error::Io { what: "start a pipeline's thread for", path, source: Arc::new(error) })
         });
-        started.inspect_err(|_| control.ended(None))?;
         broker.extension(PipelineStatuses::default).0.lock().insert(name.into(), Arc::clone(&control) as _);
+        started.inspect_err(|error| control.ended(Some(error.to_string())))?;
         Ok(Self { control, _broker: broker })
     }
 

@@ -72,9 +72,6 @@ impl SourceTask {
 
             let is_quiet = output.emitted() == emitted && !output.is_in_transaction();
             let is_idle = is_quiet && has_waited && !self.source.is_behind();
-            if !is_quiet {
-                idle_at = Deadline::after(POLL_WAIT);
-            }
             if output.has_records() {
                 flush_at = flush_at.earlier(Deadline::after(self.linger));
             } else if output.has_checkpoint() {
@@ -85,7 +82,9 @@ impl SourceTask {
                 flush_at = Deadline::never();
             }
             self.confirm(output, &mut confirmed)?;
-            if is_idle {
+            if !is_quiet {
+                idle_at = Deadline::after(POLL_WAIT);
+            } else if is_idle {
                 control.progressed(0, 0);
                 request.into_iter().for_each(|request| control.caught_up(request));
             }

@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use crate::broker::Broker;
 use crate::broker::pipeline_status::PipelineKind;
-use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_version};
+use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError, after_version};
 use crate::broker::state_store::table::{ReplicatedStore, StateStore, Table};
+use crate::broker::topic::registry::Registry;
 use crate::common::byte_reader::ByteReader;
-use crate::common::error::Result;
+use crate::common::config::TopicConfig;
+use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::connect::position::Checkpoint;
 use crate::platform::sync::plain::Mutex;
@@ -17,6 +19,8 @@ use crate::platform::sync::plain::Mutex;
 pub(super) const BLOB_BYTES_MAX: usize = 256 << 10;
 /// The bytes of obsolete rows at which the changelog is compacted, unless the current rows are larger.
 const OBSOLETE_BYTES_MAX: usize = 1 << 20;
+/// The largest row. A source's row has two checkpoints, and about 100 bytes for each stream and partition in a flush.
+const ROW_BYTES_MAX: usize = 8 << 20;
 const VERSION: u16 = 1; // F-39
 
 /// A partition of a topic.
@@ -141,6 +145,7 @@ impl Table for PipelineTable {
 /// The broker's store of pipeline rows.
 #[derive(Debug)]
 pub(super) struct PipelineStore {
+    registry: Arc<Registry>,
     store: StateStore<PipelineTable>,
     /// The bytes that may be written before the next compaction.
     allowance: Mutex<usize>,
@@ -150,7 +155,7 @@ impl PipelineStore {
     /// Returns the broker's store, opening it on first use. Its topic is created by the first change.
     ///
     /// # Errors
-    /// Those of [`StateStore::open`], and [`Error::Unsupported`](crate::Error::Unsupported) for a cluster client.
+    /// Those of [`StateStore::open`], and [`Error::Unsupported`] for a cluster client.
     pub(super) fn of(broker: &Broker) -> Result<Arc<Self>> {
         broker.registry().context().check_open()?;
         broker.registry().context().check_not_cluster_client()?;
@@ -159,9 +164,10 @@ impl PipelineStore {
         if let Some(this) = &*opened {
             return Ok(Arc::clone(this));
         }
-        let store = StateStore::open(Arc::clone(broker.registry()), PipelineTable::default())?;
+        let registry = Arc::clone(broker.registry());
+        let store = StateStore::open(Arc::clone(&registry), PipelineTable::default())?;
         // The first change compacts, so that a process that restarts often does not let the changelog grow.
-        Ok(Arc::clone(opened.insert(Arc::new(Self { store, allowance: Mutex::new(0) }))))
+        Ok(Arc::clone(opened.insert(Arc::new(Self { registry, store, allowance: Mutex::new(0) }))))
     }
 
     /// Returns all rows that this node knows of.
@@ -185,11 +191,19 @@ impl PipelineStore {
     ) -> Result<()> {
         let size = |row: &Option<StoredPipeline>| row.as_ref().map_or(0, |row| encode_row(row).len()) + 128;
         let mut written = 0;
-        self.store.change(|table| {
-            let row = change(table.get(name))?;
-            written = size(&row);
-            Ok(vec![(name.into(), row)])
-        })?;
+        let mut write = || {
+            self.store.change(|table| {
+                let row = change(table.get(name))?;
+                written = size(&row);
+                Ok(vec![(name.into(), row)])
+            })
+        };
+        match write() {
+            Err(Error::RecordTooLarge { size, .. }) if size <= ROW_BYTES_MAX => {
+                self.make_room(size).and_then(|()| write())
+            }
+            outcome => outcome,
+        }?;
         let mut allowance = self.allowance.lock();
         *allowance = allowance.saturating_sub(written);
         if *allowance == 0 {
@@ -200,6 +214,14 @@ impl PipelineStore {
             let _ = self.store.compact();
         }
         Ok(())
+    }
+
+    /// Lets the changelog take a row of `size` bytes. Its segments start small, because most brokers never need this.
+    fn make_room(&self, size: usize) -> Result<()> {
+        Changelog::ensure_topic(&self.registry, PipelineTable::TOPIC)?.alter(|config| {
+            config.segment_bytes = config.segment_bytes.max((5 * size as u64).next_power_of_two());
+            config.max_message_bytes = TopicConfig::batch_bytes_limit(config.segment_bytes);
+        })
     }
 }
 

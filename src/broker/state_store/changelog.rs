@@ -338,7 +338,7 @@ impl Changelog {
     }
 
     fn check_len(&self, size: usize) -> Result<()> {
-        let limit = TopicConfig::batch_bytes_limit(SEGMENT_BYTES) as usize;
+        let limit = self.log().settings().max_message_bytes();
         if size <= limit {
             return Ok(());
         }

@@ -1,0 +1,7 @@
+//! The runtime, with a source and a sink whose other systems are in memory.
+
+mod fakes;
+mod sources;
+mod sinks;
+#[cfg(feature = "network")]
+mod takeover;

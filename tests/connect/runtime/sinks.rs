@@ -1,0 +1,247 @@
+//! Sinks: offsets, source transactions, bad records, retention, changing topics and resets.
+
+use std::time::Duration;
+
+use headwater::connect::{CONTINUES_HEADER, OnBadRecord, Pipeline, PipelineState, SinkBuilder};
+use headwater::fs::Simulated;
+use headwater::time::Clock;
+use headwater::{Acks, Broker, Record, Retention, Start, Timestamp, TopicName, TopicPartition};
+
+use super::fakes::{FakeSink, send};
+use super::sources::open;
+use crate::support::{LONG, failure, header, records, until, values};
+
+fn broker() -> Broker {
+    Broker::in_memory().expect("a broker")
+}
+
+fn builder(broker: &Broker, sink: &FakeSink) -> SinkBuilder {
+    broker.sink("out", Start::Earliest, sink.clone()).topics(["t"])
+}
+
+#[track_caller]
+fn run(builder: SinkBuilder) -> Pipeline {
+    let pipeline = builder.start().expect("started");
+    pipeline.wait_until_caught_up(LONG).expect("caught up");
+    pipeline
+}
+
+#[track_caller]
+fn run_and_stop(builder: SinkBuilder) {
+    run(builder).stop(LONG).expect("stopped");
+}
+
+/// Sends part of a source transaction that is not over.
+fn send_unfinished(broker: &Broker, topic: &str, values: &[&str]) {
+    let records: Vec<_> = values.iter().map(|value| Record::new(value).header(CONTINUES_HEADER, "")).collect();
+    broker
+        .topic(topic)
+        .open_or_create()
+        .expect("a topic")
+        .producer()
+        .expect("a producer")
+        .send_batch(&records)
+        .expect("sent");
+}
+
+fn partition_of_t() -> TopicPartition {
+    TopicPartition { topic: TopicName::new("t").expect("a name"), partition: 0 }
+}
+
+#[test]
+fn offsets_in_the_target_decide_where_a_sink_continues() {
+    let (broker, sink) = (broker(), FakeSink::default());
+    send(&broker, "t", &["before the start"]);
+    let builder = || broker.sink("out", Start::Latest, sink.clone()).topics(["t"]);
+    sink.target().is_down = true;
+    builder().start().expect("started").stop(LONG).expect("stopped");
+    send(&broker, "t", &["a"]);
+    *sink.target() = super::fakes::Target { lost_replies: 1, ..Default::default() };
+    run_and_stop(builder());
+    let backup = sink.target().clone();
+    send(&broker, "t", &["b"]);
+    run_and_stop(builder());
+    assert_eq!(sink.values(), ["a", "b"]);
+    for restored in [backup, Default::default()] {
+        *sink.target() = restored;
+        run_and_stop(builder());
+        assert_eq!(sink.values(), ["a", "b"]);
+    }
+}
+
+#[test]
+fn sink_without_offsets_continues_at_its_group_after_a_close() {
+    let (dir, sink) = (tempfile::tempdir().expect("a directory"), FakeSink::at_least_once());
+    for (round, value) in ["a", "b"].into_iter().enumerate() {
+        let broker = Broker::open(dir.path()).expect("a broker");
+        send(&broker, "t", &[value]);
+        let upper = |mut record: headwater::OwnedRecord| {
+            record.value.iter_mut().for_each(|value| value.make_ascii_uppercase());
+            record
+        };
+        builder(&broker, &sink).map(upper).start().expect("started");
+        until("the write", || sink.target().written > round);
+        broker.close(LONG).expect("closed");
+    }
+    assert_eq!(sink.values(), ["A", "B"]);
+}
+
+#[test]
+fn delivered_records_survive_a_power_cut() {
+    let (fs, sink) = (Simulated::new(3), FakeSink::default());
+    let broker = open(&fs);
+    let topic = broker.topic("t").flush_interval(None).create().expect("created");
+    let (crashed, disk) = std::sync::mpsc::channel();
+    let cut = fs.clone();
+    let builder = builder(&broker, &sink).map(move |record| {
+        crashed.send(cut.crash_keeping(|_| false)).expect("sent");
+        record
+    });
+    builder.start().expect("started");
+    topic.producer_builder().acks(Acks::Appended).build().expect("a producer").send(Record::new("a")).expect("sent");
+    assert_eq!(values(&open(&disk.recv_timeout(LONG).expect("delivered")), "t"), ["a"]);
+}
+
+#[test]
+fn commits_end_where_source_transactions_end() {
+    let (broker, sink) = (broker(), FakeSink::default());
+    send(&broker, "t", &["a"]);
+    send_unfinished(&broker, "t", &["b", "c"]);
+    send(&broker, "u", &["other"]);
+    let pipeline = run(builder(&broker, &sink).topics(["u"]));
+    assert_eq!((sink.values(), sink.target().written), (vec!["a".into(), "other".into()], 2));
+
+    // The transaction grows beyond one read, so the sink gets it in parts.
+    (0..2).for_each(|_| send_unfinished(&broker, "t", &["x"; 20_000]));
+    until("the transaction to be written", || sink.target().written == 40_004);
+    send(&broker, "u", &["later"]);
+    send(&broker, "t", &["end"]);
+    pipeline.wait_until_caught_up(LONG).expect("caught up");
+    let commits = sink.target().commits.clone();
+    let transaction = commits.iter().find(|commit| commit[0] == "b").expect("committed");
+    assert_eq!(transaction.iter().position(|value| value == "end"), Some(40_002));
+    assert_eq!((sink.values().len(), pipeline.status().lag), (40_006, Some(0)));
+}
+
+#[test]
+fn bad_record_stops_the_sink_after_the_transactions_before_it() {
+    let (broker, sink) = (broker(), FakeSink::default());
+    send(&broker, "t", &["a", "b"]);
+    send_unfinished(&broker, "t", &["with the bad one"]);
+    send(&broker, "t", &["bad", "c"]);
+    let pipeline = builder(&broker, &sink).start().expect("started");
+    assert!(failure(&pipeline).starts_with("cannot deliver offset 3 of t-0: it is bad;"), "{:?}", pipeline.status());
+    assert_eq!((sink.values(), pipeline.status().lag), (vec!["a".into(), "b".into()], Some(3)));
+
+    builder(&broker, &sink).reset_partition(&partition_of_t(), Start::Offset(4)).expect("reset");
+    run(builder(&broker, &sink));
+    assert_eq!(sink.values(), ["a", "b", "c"]);
+}
+
+#[test]
+fn dead_letter_is_the_stored_record_and_is_written_once() {
+    let (broker, sink) = (broker(), FakeSink::default());
+    send(&broker, "t", &["a", "bad", "fails", "b"]);
+    let builder = || {
+        let builder = broker.sink("out", Start::Earliest, sink.clone()).topics_matching("*");
+        builder.on_bad_record(OnBadRecord::DeadLetter("dead".into())).transform(|_, mut record| {
+            let value = record.value.get_or_insert_default();
+            value.push(b'!');
+            if value == b"fails!" { Err("no good".into()) } else { Ok(Some(record)) }
+        })
+    };
+    for _ in 0..2 {
+        *sink.target() = Default::default();
+        run_and_stop(builder());
+        assert_eq!(sink.values(), ["a!", "b!"]);
+    }
+    assert_eq!(values(&broker, "dead"), ["fails", "bad"]);
+    let (letters, id) = (records(&broker, "dead"), broker.topic("t").open().expect("opened").id());
+    assert_eq!(header(&letters[0], "hw-error").as_deref(), Some("the transform failed: no good"));
+    assert_eq!(header(&letters[1], "hw-origin"), Some(format!("t/{id}/0/1")));
+}
+
+/// Fault 15: a forwarder stalls on a re-created topic.
+#[test]
+fn fault_15_sink_follows_new_partitions_and_new_and_recreated_topics() {
+    for sink in [FakeSink::default(), FakeSink::at_least_once()] {
+        let broker = broker();
+        let pipeline = run(broker.sink("out", Start::Latest, sink.clone()).topics(["t"]).topics_matching("u*"));
+        assert_eq!(pipeline.status().error.as_deref(), Some("waiting for topics that do not exist: t"));
+        let expect = |values: &[&str]| {
+            pipeline.wait_until_caught_up(LONG).expect("caught up");
+            assert_eq!(std::mem::take(&mut sink.target().commits).concat(), values);
+        };
+        send(&broker, "t", &["a", "b"]);
+        expect(&["a", "b"]);
+        broker.delete_topic("t").expect("deleted");
+        send(&broker, "t", &["again"]);
+        expect(&["again"]);
+        send(&broker, "u1", &["matched"]);
+        expect(&["matched"]);
+        let topic = broker.topic("t").open().expect("opened");
+        topic.alter(|config| config.partitions = 2).expect("altered");
+        topic.producer().expect("a producer").send(Record::new("wider").partition(1)).expect("sent");
+        expect(&["wider"]);
+        assert_eq!(pipeline.status().error, None);
+    }
+}
+
+/// Fault 15: a gap is an error.
+#[test]
+fn fault_15_deleted_records_stop_the_sink_until_it_is_reset() {
+    for sink in [FakeSink::default(), FakeSink::at_least_once()] {
+        let broker = broker();
+        send(&broker, "t", &["a"]);
+        run_and_stop(builder(&broker, &sink));
+        send(&broker, "t", &["lost", "b"]);
+        broker.topic("t").open().expect("opened").delete_records_before(0, 2).expect("deleted");
+        let error = failure(&builder(&broker, &sink).start().expect("started"));
+        assert!(error.starts_with("offsets 1..2 of t-0 were deleted"), "{error}");
+        assert_eq!(builder(&broker, &sink).reset(Start::Earliest).expect("reset"), [(partition_of_t(), 2)]);
+        run_and_stop(builder(&broker, &sink));
+        run_and_stop(builder(&broker, &sink));
+        assert_eq!(sink.values(), ["a", "b"]);
+    }
+}
+
+#[test]
+fn target_that_is_ahead_of_the_log_stops_the_sink() {
+    let (broker, sink) = (broker(), FakeSink::default());
+    send(&broker, "t", &["a"]);
+    run_and_stop(builder(&broker, &sink));
+    sink.target().offsets.values_mut().for_each(|stored| stored.offset = 5);
+    let error = failure(&builder(&broker, &sink).start().expect("started"));
+    assert!(error.contains("up to offset 5, but the log ends at 1"), "{error}");
+}
+
+#[test]
+fn sink_holds_retention_while_it_is_down_and_until_it_no_longer_reads_the_topic() {
+    let clock = Clock::manual(Timestamp(1_000_000));
+    let broker = Broker::builder().in_memory().clock(clock.clone()).open().expect("a broker");
+    let sink = FakeSink::default();
+    let start_after_a_month = |name: &str| {
+        clock.advance(Duration::from_secs(30 * 86_400));
+        broker.group("fast").reset(Start::Latest, ["t", "u"]).expect("reset");
+        (0..2).for_each(|_| _ = broker.housekeep().expect("a pass"));
+        broker.topic(name).open().expect("opened").offsets(0).expect("read").start
+    };
+    for name in ["t", "u"] {
+        let topic = broker.topic(name).segment_bytes(64 << 10).max_message_bytes(8 << 10);
+        topic.retention(Retention::forever().until_consumed()).create().expect("created");
+        send(&broker, name, &[&*"x".repeat(4000); 50]);
+    }
+    sink.target().is_down = true;
+    let pipeline = builder(&broker, &sink).topics(["u"]).start().expect("started");
+    until("the outage", || pipeline.status().state == PipelineState::Retrying);
+    send(&broker, "t", &["during the outage"]);
+    assert_eq!(pipeline.status().lag, Some(101));
+    pipeline.stop(LONG).expect("stopped");
+    assert_eq!([start_after_a_month("t"), start_after_a_month("u")], [0, 0]);
+
+    builder(&broker, &sink).start().expect("started").stop(LONG).expect("stopped");
+    assert!(start_after_a_month("t") == 0 && start_after_a_month("u") > 0);
+    builder(&broker, &sink).drop_pipeline().expect("dropped");
+    assert!(start_after_a_month("t") > 0);
+    assert!(!broker.forget_pipeline("out").expect("looked up"));
+}
