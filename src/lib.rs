@@ -263,6 +263,12 @@
 //! # }
 //! ```
 //!
+//! ## Pipelines
+//!
+//! A [pipeline](connect) moves data between topics and PostgreSQL, SQLite, Kafka, files, S3 or HTTP, on a thread of its
+//! own. [`Broker::source`] starts one that writes to topics, and [`Broker::sink`] one that reads them.
+//! [`docs::connectors`] has examples.
+//!
 //! ## Retention and compaction
 //!
 //! Records are kept for ever by default. [`Retention`] deletes them by size, by age, by count, or once all groups have
@@ -402,8 +408,10 @@
 //! | `tracing` | Diagnostic events and spans | `tracing` |
 //! | `network` | The Kafka listener (`Broker::listen`), Prometheus metrics (`Broker::serve_metrics`) and clusters (`ClusterConfig`). Enables `compression` | `tokio`, `openraft`, hashes for SCRAM |
 //! | `dashboard` | A web dashboard (`Broker::dashboard`). Enables `network` and `json` | `form_urlencoded` |
-//! | `tls` | TLS for listeners and clusters (`Tls`). Enables `network` | `tokio-rustls`, `ring` |
-//! | `cli` | The `headwater` command. Enables `dashboard` | `clap` and others that only the command uses |
+//! | `tls` | TLS for listeners and clusters (`Tls`). Enables `network` and `client-tls` | `tokio-rustls`, `ring` |
+//! | `postgres`, `sqlite`, `kafka`, `http`, `files`, `parquet`, `s3` | One [connector](docs::connectors) each. `connectors` enables them all, and `tls` | `postgres-protocol`, `rusqlite`, `ureq`, `parquet`, `rusty-s3` |
+//! | `client-tls` | TLS for connectors, without tokio | `rustls`, `ring` |
+//! | `cli` | The `headwater` command. Enables `dashboard`, `postgres`, `kafka`, `http` and `files` | `clap` and others that only the command uses |
 //!
 //! With `network`, the first listener or cluster node starts a tokio runtime on its own threads. Only `tls` needs a C
 //! compiler, for `ring`.

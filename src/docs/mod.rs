@@ -3,6 +3,7 @@
 //! | Page | Contents |
 //! |---|---|
 //! | [`consuming`] | Groups, offsets, retention, compaction, work queues, exactly once |
+//! | [`connectors`] | Pipelines from and to databases, files, HTTP and Kafka |
 //! | [`guarantees`] | Durability, ordering and delivery, with their conditions and tests |
 //! | [`operations`] | ACLs, backup and salvage, quotas, metrics, alerts |
 //! | `security` (feature `network`) | TLS, SASL and users |
@@ -24,6 +25,9 @@ pub mod life_of_a_record {}
 
 #[doc = include_str!("consuming.md")]
 pub mod consuming {}
+
+#[doc = include_str!("connectors.md")]
+pub mod connectors {}
 
 #[doc = include_str!("operations.md")]
 pub mod operations {}
