@@ -12,7 +12,9 @@ mod wire;
 mod encryption;
 mod login;
 mod connection;
+mod sink;
 mod source;
 
 pub use config::PostgresConfig;
+pub use sink::PostgresSink;
 pub use source::*;

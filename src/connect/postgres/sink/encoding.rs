@@ -1,0 +1,147 @@
+//! JSON values as fields in the text format of `COPY`.
+//!
+//! Every change is buffered in this format. A change that is sent as a statement is split into parameters again.
+
+use std::borrow::Cow;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::value::RawValue;
+
+use crate::connect::sql::row::Value;
+
+/// PostgreSQL's limit on the dimensions of an array.
+const DIMENSIONS_MAX: usize = 6;
+
+/// How a JSON value becomes the input of a type.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Scalar {
+    /// The server reads the value's text.
+    Text,
+    /// A string is base64.
+    Bytes,
+    /// A string is a JSON string, and not JSON text as it is in a change event.
+    PlainJson,
+    /// The server expects the decimal point of its `lc_monetary`.
+    Money { decimal_point: char },
+}
+
+/// How a JSON value becomes the input of a column.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Encoding {
+    /// The encoding of the column's values, or of their elements.
+    pub(super) scalar: Scalar,
+    /// The delimiter of the elements, if the column is an array.
+    pub(super) delimiter: Option<char>,
+}
+
+impl Encoding {
+    /// Appends a value and a tab. The error completes "the value of the column …".
+    #[inline]
+    pub(super) fn write(self, value: &Value<'_>, out: &mut Vec<u8>) -> Result<(), &'static str> {
+        match (value, self.delimiter) {
+            (Value::Null, _) => out.extend_from_slice(b"\\N"),
+            (Value::Number(digits), None) if self.scalar == Scalar::Text => out.extend_from_slice(digits.as_bytes()),
+            (Value::Json(array), Some(delimiter)) if array.starts_with('[') => {
+                let mut literal = String::new();
+                self.scalar.write_array(array, delimiter, 1, &mut literal)?;
+                escape(&literal, out)?;
+            }
+            // An array with other bounds than the default arrives in PostgreSQL's text form.
+            (_, Some(_)) => escape(&Scalar::Text.input(value)?, out)?,
+            (_, None) => escape(&self.scalar.input(value)?, out)?,
+        }
+        out.push(b'\t');
+        Ok(())
+    }
+}
+
+impl Scalar {
+    /// Returns the text that the type's input function reads.
+    #[inline]
+    fn input<'a>(self, value: &'a Value<'_>) -> Result<Cow<'a, str>, &'static str> {
+        let text = match value {
+            Value::Null => "null",
+            Value::Bool(true) => "true",
+            Value::Bool(false) => "false",
+            Value::Number(text) | Value::Json(text) => text,
+            Value::Text(text) => &**text,
+        };
+        Ok(match (self, value) {
+            (Self::Bytes, Value::Text(_)) => {
+                let bytes = STANDARD.decode(text).map_err(|_| "is not base64, which a bytea column needs")?;
+                let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+                "\\x".chars().chain(digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))).collect()
+            }
+            (Self::PlainJson, Value::Text(_)) => serde_json::Value::from(text).to_string().into(),
+            (Self::Money { decimal_point }, _) => text.replace('.', decimal_point.encode_utf8(&mut [0; 4])).into(),
+            _ => text.into(),
+        })
+    }
+
+    /// Appends a JSON array as an array literal.
+    fn write_array(self, array: &str, delimiter: char, depth: usize, out: &mut String) -> Result<(), &'static str> {
+        if depth > DIMENSIONS_MAX {
+            return Err("has more than the 6 dimensions that an array can have");
+        }
+        let elements: Vec<&RawValue> = serde_json::from_str(array).map_err(|_| "is not a JSON array")?;
+        out.push('{');
+        for (index, element) in elements.into_iter().enumerate() {
+            out.extend((index > 0).then_some(delimiter));
+            match Value::from_raw(element).map_err(|_| "is not valid Unicode")? {
+                Value::Null => out.push_str("NULL"),
+                Value::Json(inner) if inner.starts_with('[') => self.write_array(inner, delimiter, depth + 1, out)?,
+                value => {
+                    out.push('"');
+                    for character in self.input(&value)?.chars() {
+                        out.extend(matches!(character, '"' | '\\').then_some('\\'));
+                        out.push(character);
+                    }
+                    out.push('"');
+                }
+            }
+        }
+        out.push('}');
+        Ok(())
+    }
+}
+
+#[inline]
+fn escape(text: &str, out: &mut Vec<u8>) -> Result<(), &'static str> {
+    // Without an early exit, the compiler vectorises this loop.
+    if !text.bytes().fold(false, |found, byte| found | (byte <= b'\r') | (byte == b'\\')) {
+        out.extend_from_slice(text.as_bytes());
+        return Ok(());
+    }
+    for byte in text.bytes() {
+        match byte {
+            0 => return Err("contains a NUL character, which PostgreSQL cannot store"),
+            b'\\' => out.extend_from_slice(b"\\\\"),
+            b'\t' => out.extend_from_slice(b"\\t"),
+            b'\n' => out.extend_from_slice(b"\\n"),
+            b'\r' => out.extend_from_slice(b"\\r"),
+            _ => out.push(byte),
+        }
+    }
+    Ok(())
+}
+
+/// Returns the values of a line, which ends with a line break. A line without fields is empty.
+pub(super) fn fields(line: &[u8]) -> impl Iterator<Item = Option<Cow<'_, [u8]>>> {
+    line.split_inclusive(|&byte| byte == b'\t').map(|field| match &field[..field.len() - 1] {
+        b"\\N" => None,
+        field if !field.contains(&b'\\') => Some(field.into()),
+        field => {
+            let (mut bytes, mut value) = (field.iter().copied(), Vec::with_capacity(field.len()));
+            while let Some(byte) = bytes.next() {
+                value.push(match (byte == b'\\').then(|| bytes.next()).flatten() {
+                    Some(b't') => b'\t',
+                    Some(b'n') => b'\n',
+                    Some(b'r') => b'\r',
+                    _ => byte,
+                });
+            }
+            Some(value.into())
+        }
+    })
+}

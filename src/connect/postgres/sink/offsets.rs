@@ -1,0 +1,119 @@
+//! The table `headwater_offsets`, in which the sink commits its position together with the rows.
+//!
+//! Every transaction of a pipeline first takes the same advisory lock, and then reads the offsets. So a new connection
+//! waits for a `COMMIT` that an earlier one has sent, and an instance that has been overtaken notices that before it
+//! writes a row.
+
+use std::collections::HashMap;
+
+use crate::common::types::{PartitionId, TopicId, TopicName};
+use crate::connect::error::ConnectorError;
+use crate::connect::position::SinkOffset;
+use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::quote::literal;
+use crate::connect::postgres::sink::statement::join;
+use crate::connect::postgres::sink::table::{TableName, texts};
+
+pub(super) const OFFSETS_TABLE: &str = "headwater_offsets";
+pub(super) const OFFSETS_COLUMNS: &str = "pipeline text, topic_id text, partition integer, topic text NOT NULL, \
+                                          next_offset bigint NOT NULL, PRIMARY KEY (pipeline, topic_id, partition)";
+
+/// The first half of the advisory lock's key: "hwtr" in ASCII. The second half is a hash of the pipeline's name.
+const LOCK_CLASS: i32 = 0x6877_7472;
+
+type Positions = HashMap<(TopicId, PartitionId), SinkOffset>;
+
+/// The offsets of one pipeline.
+pub(super) struct Offsets {
+    table: TableName,
+    pipeline: String,
+    /// The offsets from which this instance continues.
+    committed: Positions,
+    /// The offsets in the table when the transaction began.
+    stored: Positions,
+}
+
+impl Offsets {
+    pub(super) fn new(table: TableName, pipeline: &str) -> Self {
+        Self { table, pipeline: pipeline.into(), committed: Positions::new(), stored: Positions::new() }
+    }
+
+    /// Reads the offsets, once every earlier transaction of the pipeline has ended.
+    pub(super) fn load(&mut self, connection: &mut Connection) -> Result<Vec<SinkOffset>, ConnectorError> {
+        self.begin(connection, "")?;
+        connection.query("ROLLBACK")?;
+        self.committed.clone_from(&self.stored);
+        Ok(self.committed.values().cloned().collect())
+    }
+
+    /// Begins a transaction, with the statement `setup`, and takes the pipeline's lock.
+    pub(super) fn begin(&mut self, connection: &mut Connection, setup: &str) -> Result<(), ConnectorError> {
+        let Self { table, pipeline, .. } = self;
+        let lock = crc32fast::hash(format!("{table} {pipeline}").as_bytes()) >> 1;
+        let rows = connection.query(&format!(
+            "BEGIN ISOLATION LEVEL READ COMMITTED; {setup}; SET LOCAL lock_timeout = '30s'; \
+             SELECT pg_advisory_xact_lock({LOCK_CLASS}, {lock}); SET LOCAL lock_timeout = 0; \
+             SELECT topic, topic_id, partition, next_offset FROM {table} WHERE pipeline = {}",
+            literal(pipeline)
+        ));
+        let rows = rows.map_err(|error| match error.code() {
+            "55P03" => ConnectorError::retry(format!(
+                "another session of the pipeline has an open transaction; if it is stuck, find the advisory lock with objid \
+                 {lock} in pg_locks, and end its session"
+            )),
+            _ => error.into(),
+        })?;
+        let parse = |[topic, id, partition, offset]: [String; 4]| {
+            let (topic, topic_id) = (TopicName::new(&topic).ok()?, TopicId(u128::from_str_radix(&id, 16).ok()?));
+            let (partition, offset) = (partition.parse().ok()?, offset.parse().ok()?);
+            Some(((topic_id, partition), SinkOffset { topic, topic_id, partition, offset }))
+        };
+        self.stored = rows.into_iter().skip(1).map(texts).map(parse).collect::<Option<_>>().ok_or_else(|| {
+            ConnectorError::fatal(format!("{table} has an invalid row for the pipeline {pipeline}; correct or delete it"))
+        })?;
+        Ok(())
+    }
+
+    /// Fails if the stored offset of a partition is not the one from which this instance has read.
+    pub(super) fn check(&self, at: &SinkOffset) -> Result<(), ConnectorError> {
+        let place = (at.topic_id, at.partition);
+        if self.stored.get(&place) == self.committed.get(&place) {
+            return Ok(());
+        }
+        let (table, SinkOffset { topic, partition, .. }) = (&self.table, at);
+        Err(ConnectorError::retry(format!("another instance of the pipeline has moved the offset of {topic}-{partition} in {table}")))
+    }
+
+    /// Stores the offsets, and commits the transaction.
+    pub(super) fn commit(&mut self, connection: &mut Connection, next: &[SinkOffset]) -> Result<(), ConnectorError> {
+        next.iter().try_for_each(|at| self.check(at))?;
+        let array = |text: fn(&SinkOffset) -> String| format!("{{{}}}", join(next.iter().map(|at| format!("\"{}\"", text(at))), ","));
+        let sql = format!(
+            "INSERT INTO {} (pipeline, topic_id, partition, topic, next_offset) \
+             SELECT $1, * FROM unnest($2::text[], $3::integer[], $4::text[], $5::bigint[]) \
+             ON CONFLICT (pipeline, topic_id, partition) DO UPDATE SET topic = excluded.topic, next_offset = excluded.next_offset",
+            self.table
+        );
+        let (ids, partitions) = (array(|at| at.topic_id.to_string()), array(|at| at.partition.to_string()));
+        let (topics, offsets) = (array(|at| at.topic.to_string()), array(|at| at.offset.to_string()));
+        connection.query_with(&sql, &[&self.pipeline, &ids, &partitions, &topics, &offsets])?;
+        connection.query("COMMIT").map_err(|error| match error.is_caused_by_row() {
+            true => ConnectorError::fatal(format!(
+                "a deferred constraint of the target refuses the changes: {error}; correct the target's rows, or set the \
+                 sink's `replica_role`"
+            )),
+            false => error.into(),
+        })?;
+        self.committed.extend(next.iter().map(|at| ((at.topic_id, at.partition), at.clone())));
+        Ok(())
+    }
+
+    /// Deletes the offsets of `topics`. Other rows may belong to a pipeline of the same name in another broker.
+    pub(super) fn remove(&mut self, connection: &mut Connection, topics: &[TopicId]) -> Result<(), ConnectorError> {
+        self.begin(connection, "")?;
+        let ids = format!("{{{}}}", join(topics.iter().map(TopicId::to_string), ","));
+        let sql = format!("DELETE FROM {} WHERE pipeline = $1 AND topic_id = ANY($2)", self.table);
+        connection.query_with(&sql, &[&self.pipeline, &ids])?;
+        Ok(connection.query("COMMIT").map(drop)?)
+    }
+}

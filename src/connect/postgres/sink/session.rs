@@ -1,0 +1,299 @@
+//! [`PostgresSink`]: its options, its connection and its transactions.
+
+use std::fmt;
+
+use crate::common::types::TopicId;
+use crate::connect::context::Context;
+use crate::connect::error::ConnectorError;
+use crate::connect::position::SinkOffset;
+use crate::connect::postgres::config::PostgresConfig;
+use crate::connect::postgres::connection::{Connection, Mode};
+use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::quote::identifier;
+use crate::connect::postgres::sink::changes::{Changes, Naming, TABLES_COLUMNS, TABLES_TABLE};
+use crate::connect::postgres::sink::encoding::Scalar;
+use crate::connect::postgres::sink::offsets::{OFFSETS_COLUMNS, OFFSETS_TABLE, Offsets};
+use crate::connect::postgres::sink::table::{TableName, texts};
+use crate::connect::postgres::sink::target::{Problem, Target, create_table, is_race};
+use crate::connect::postgres::sink::writer::Writer;
+use crate::connect::sink::{Sink, SinkRecord};
+use crate::connect::sql::event::parse_plain;
+
+/// The first version with generated columns, which the catalog queries ask about.
+const SERVER_VERSION_MIN: u32 = 12;
+
+/// A commit must be durable before the broker may delete its records. A plan is made while a table may still be small,
+/// and is kept while it grows, so it must use the index anyway; the cost of a scan that remains would trigger the JIT.
+const SETTINGS: &str = "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'; \
+                        SET enable_seqscan = off; SET jit = off";
+
+/// A sink that applies change events to PostgreSQL 12 or later, or appends JSON objects to a table, exactly once.
+///
+/// It creates missing schemas, tables and columns. It commits the rows together with its offsets, and only where a
+/// source transaction ends. It keeps the offsets in the table `headwater_offsets`, and the source of each target table
+/// in `headwater_tables`.
+///
+/// ```no_run
+/// use headwater::connect::Secret;
+/// use headwater::connect::postgres::{PostgresConfig, PostgresSink};
+/// use headwater::{Broker, Start};
+///
+/// let broker = Broker::open("data")?;
+/// let config = PostgresConfig::new("postgres://loader@127.0.0.1/warehouse").password(Secret::env("LOADER_PASSWORD"));
+/// let sink = PostgresSink::new(config).schema("shop");
+/// let pipeline = broker.sink("warehouse", Start::Earliest, sink).topics(["shop"]).start()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// # Types
+/// A new column has the source's type if that is built in, and otherwise `text` or `text[]`. It follows a later change
+/// of that type if `ALTER TABLE` can convert it without `USING`. No column is ever dropped.
+///
+/// If the source's type is unknown, the first value other than null decides: `boolean`, `bigint`, `numeric`, `text`, or
+/// `jsonb` for arrays and objects. Such a `bigint` becomes `numeric` when a value needs it. A string for a `bytea`
+/// column is base64.
+///
+/// # Existing tables
+/// Changes are applied in their order, so constraints see what they saw in the source. An insert replaces the row with
+/// the same key, an update adds a missing row if it has all values, and deleting a missing row does nothing. Triggers
+/// and foreign keys are in force unless you set [`replica_role`](Self::replica_role). Generated columns are left to the
+/// server. Identity columns take the source's values, and their sequences do not advance. Without a key, each update or
+/// delete scans the table, and it is a bad record if no row matches.
+///
+/// # Failures
+/// A value that the column cannot hold, a violated constraint, a trigger's `RAISE EXCEPTION`, a NUL character and a name
+/// of more than 63 bytes make a bad record. A lost connection, a deadlock, and a full or read-only database are retried.
+/// Anything else, such as a missing privilege, stops the pipeline.
+pub struct PostgresSink {
+    config: PostgresConfig,
+    naming: Naming,
+    append_to: Option<String>,
+    is_replica: bool,
+    session: Option<Session>,
+}
+
+impl PostgresSink {
+    /// Returns a sink that applies change events to the database of a URL or [`PostgresConfig`]. Each goes to the table
+    /// that has the schema and name of its source table. Tombstones are skipped, and any other record is a bad record.
+    pub fn new(config: impl Into<PostgresConfig>) -> Self {
+        Self { config: config.into(), naming: Naming::default(), append_to: None, is_replica: false, session: None }
+    }
+
+    /// Appends each record's value, a JSON object, as a row of `table`, which is `table` or `schema.table` without
+    /// quotes. Each field goes to the column with exactly its name, and other columns get their defaults. Change
+    /// events, tombstones and other values are bad records.
+    #[must_use]
+    pub fn append_to(mut self, table: impl Into<String>) -> Self {
+        self.append_to = Some(table.into());
+        self
+    }
+
+    /// Puts all tables in this schema, the sink's own too. By default those are in the first schema of the user's
+    /// `search_path`. The offsets do not move: with another schema, the pipeline begins again at its start.
+    #[must_use]
+    pub fn schema(mut self, schema: impl Into<String>) -> Self {
+        self.naming.schema = Some(schema.into());
+        self
+    }
+
+    /// Applies the changes of the source table `from` to the table `to`. Each is `table` or `schema.table`, and `from`
+    /// can also be `database.schema.table`. Two source tables never share a target: the pipeline stops until one is
+    /// renamed.
+    #[must_use]
+    pub fn rename_table(mut self, from: impl Into<String>, to: impl Into<String>) -> Self {
+        self.naming.renames.push((from.into(), to.into()));
+        self
+    }
+
+    /// Sets `session_replication_role` to `replica`, as PostgreSQL's own subscribers do: the target's triggers do not
+    /// run, and its foreign keys are not checked. The user needs the privilege to set it. Default: `false`.
+    #[must_use]
+    pub fn replica_role(mut self, is_replica: bool) -> Self {
+        self.is_replica = is_replica;
+        self
+    }
+
+    /// Connects, and finds the names of the offsets table and of the table that the options imply.
+    fn connect(&self, context: Option<&Context>) -> Result<(Connection, TableName, TableName), ConnectorError> {
+        if self.append_to.is_some() && !self.naming.renames.is_empty() {
+            return Err(ConnectorError::fatal("`rename_table` is for change events; remove it or `append_to`"));
+        }
+        let mut connection = Connection::open(&self.config, Mode::Sql, context)?;
+        if connection.server_version() < SERVER_VERSION_MIN {
+            let version = connection.server_version();
+            return Err(ConnectorError::fatal(format!("the sink needs PostgreSQL {SERVER_VERSION_MIN} or later, not {version}")));
+        }
+        connection.query(SETTINGS)?;
+        if self.is_replica {
+            connection.query("SET session_replication_role = replica")?;
+        }
+        // A table that exists is found wherever it is in the search path, even if an earlier schema has appeared since.
+        let mut schema_of = |table: &str| -> Result<String, ConnectorError> {
+            if let Some(schema) = &self.naming.schema {
+                return Ok(schema.clone());
+            }
+            let sql = "SELECT coalesce((SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace \
+                       WHERE pg_class.oid = to_regclass($1)), current_schema())";
+            let schema = connection.query_with(sql, &[&identifier(table)])?.pop().and_then(|mut row| row.pop()?);
+            schema.ok_or_else(|| ConnectorError::fatal("the user's search_path has no usable schema; set the sink's `schema`"))
+        };
+        let offsets = TableName::new(&schema_of(OFFSETS_TABLE)?, OFFSETS_TABLE).map_err(ConnectorError::fatal)?;
+        let other = match &self.append_to {
+            Some(name) => Naming::parse(name, &schema_of(&Naming::parse(name, &offsets.schema).map_err(ConnectorError::fatal)?.table)?),
+            None => TableName::new(&offsets.schema, TABLES_TABLE),
+        };
+        for (_, to) in &self.naming.renames {
+            Naming::parse(to, &offsets.schema).map_err(ConnectorError::fatal)?;
+        }
+        Ok((connection, offsets, other.map_err(ConnectorError::fatal)?))
+    }
+
+    fn session(&mut self) -> Result<&mut Session, ConnectorError> {
+        self.session.as_mut().ok_or_else(|| ConnectorError::fatal("the PostgreSQL sink is not open"))
+    }
+}
+
+impl Sink for PostgresSink {
+    fn connector(&self) -> &'static str {
+        "postgres"
+    }
+
+    fn open(&mut self, context: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {
+        let (mut connection, offsets_table, other_table) = self.connect(Some(context))?;
+        ensure_table(&mut connection, &offsets_table, OFFSETS_COLUMNS)?;
+        if self.append_to.is_none() {
+            ensure_table(&mut connection, &other_table, TABLES_COLUMNS)?;
+        }
+        let mut offsets = Offsets::new(offsets_table, context.pipeline());
+        let stored = offsets.load(&mut connection)?;
+        let mut writer = Writer::new(connection, context.clone(), self.append_to.is_none());
+        let input = match self.append_to {
+            Some(_) => Input::Plain(Box::new(Target::open(&mut writer, other_table, Scalar::PlainJson)?)),
+            None => Input::Changes(Box::new(Changes::new(self.naming.clone(), other_table, self.is_replica))),
+        };
+        self.session = Some(Session { writer, offsets, input, is_in_transaction: false });
+        Ok(Some(stored))
+    }
+
+    fn write(&mut self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
+        let Session { writer, offsets, input, .. } = self.session()?.begin()?;
+        for records in records.chunk_by(|one, next| (one.topic_id(), one.partition()) == (next.topic_id(), next.partition())) {
+            offsets.check(&records[0].position())?;
+            for record in records {
+                let result = match input {
+                    Input::Changes(changes) => changes.apply(writer, record),
+                    Input::Plain(target) => {
+                        parse_plain(record).map_err(Problem::from).and_then(|row| target.append(writer, &row, record.position()))
+                    }
+                };
+                match result {
+                    Ok(()) => {}
+                    Err(Problem::BadRecord(reason)) => writer.reject(&record.position(), &reason)?,
+                    Err(Problem::Failed(error)) => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self, next: &[SinkOffset]) -> Result<(), ConnectorError> {
+        let Session { writer, offsets, input, is_in_transaction } = self.session()?.begin()?;
+        if let Input::Changes(changes) = input {
+            changes.truncate(writer)?;
+        }
+        *is_in_transaction = false;
+        offsets.commit(writer.finish()?, next)
+    }
+
+    fn keeps_transactions(&self) -> bool {
+        true
+    }
+
+    fn close(&mut self) {
+        self.session = None;
+    }
+
+    fn check(&mut self, _: &str) -> Result<(), ConnectorError> {
+        let (mut connection, offsets_table, other_table) = self.connect(None)?;
+        if connection.query("SHOW transaction_read_only")?.into_iter().map(texts).any(|[value]| value == "on") {
+            return Err(ConnectorError::retry(format!("{} is read-only; check that the URL names the primary", self.config)));
+        }
+        let own = ["SELECT", "INSERT", "UPDATE"];
+        check_privileges(&mut connection, &offsets_table, &own)?;
+        check_privileges(&mut connection, &other_table, if self.append_to.is_some() { &["INSERT"] } else { &own })
+    }
+
+    fn remove(&mut self, pipeline: &str, topics: &[TopicId]) -> Result<(), ConnectorError> {
+        let (mut connection, table, _) = self.connect(None)?;
+        if exists(&mut connection, &table)? { Offsets::new(table, pipeline).remove(&mut connection, topics) } else { Ok(()) }
+    }
+}
+
+impl fmt::Debug for PostgresSink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PostgresSink")
+            .field("config", &self.config)
+            .field("schema", &self.naming.schema)
+            .field("renames", &self.naming.renames)
+            .field("append_to", &self.append_to)
+            .field("replica_role", &self.is_replica)
+            .finish_non_exhaustive()
+    }
+}
+
+/// What the records are.
+enum Input {
+    Changes(Box<Changes>),
+    Plain(Box<Target>),
+}
+
+/// The state of an open sink. It is dropped after any error, so nothing in it has to survive a rollback.
+struct Session {
+    writer: Writer,
+    offsets: Offsets,
+    input: Input,
+    is_in_transaction: bool,
+}
+
+impl Session {
+    /// Begins a transaction unless one is open.
+    fn begin(&mut self) -> Result<&mut Self, ConnectorError> {
+        if !std::mem::replace(&mut self.is_in_transaction, true) {
+            let constraint_mode = self.writer.constraint_mode();
+            self.offsets.begin(self.writer.drain()?, constraint_mode)?;
+        }
+        Ok(self)
+    }
+}
+
+fn exists(connection: &mut Connection, name: &TableName) -> Result<bool, PostgresError> {
+    Ok(!connection.query(&format!("SELECT WHERE {} IS NOT NULL", name.oid()))?.is_empty())
+}
+
+/// Creates one of the sink's own tables if it is missing.
+fn ensure_table(connection: &mut Connection, name: &TableName, columns: &str) -> Result<(), PostgresError> {
+    // Another sink can win the race for the schema, and then the one for the table.
+    let mut races = 0;
+    while !exists(connection, name)? {
+        match create_table(connection, name, columns).and_then(|sql| connection.query(&sql)) {
+            Err(error) if is_race(&error) && races < 2 => races += 1,
+            result => return result.map(drop),
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the user has `privileges` on a table, or may create it.
+fn check_privileges(connection: &mut Connection, name: &TableName, privileges: &[&str]) -> Result<(), ConnectorError> {
+    let sql = "SELECT grant_text FROM to_regclass($1) t, to_regnamespace($2) s, unnest(string_to_array($3, ' ')) p, LATERAL (SELECT CASE \
+                   WHEN t IS NOT NULL THEN CASE WHEN NOT has_any_column_privilege(t, p) THEN p || ' ON ' || $1 END \
+                   WHEN s IS NOT NULL THEN CASE WHEN NOT has_schema_privilege(s, 'CREATE') THEN 'CREATE ON SCHEMA ' || $2 END \
+                   WHEN NOT has_database_privilege(current_database(), 'CREATE') \
+                   THEN 'CREATE ON DATABASE ' || quote_ident(current_database()) END) AS missing (privilege), \
+               format('GRANT %s TO %I', privilege, current_user) grant_text WHERE privilege IS NOT NULL";
+    let missing = connection.query_with(sql, &[&name.to_string(), &identifier(&name.schema), &privileges.join(" ")])?;
+    match missing.into_iter().map(texts).next() {
+        Some([grant]) => Err(ConnectorError::fatal(format!("the user lacks a privilege that the sink needs for {name}; run {grant}"))),
+        None => Ok(()),
+    }
+}

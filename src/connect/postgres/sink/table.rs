@@ -1,0 +1,196 @@
+//! A target table, as the server's catalog describes it.
+
+use std::collections::HashMap;
+use std::fmt;
+
+use crate::connect::error::ConnectorError;
+use crate::connect::postgres::connection::{Connection, Row};
+use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::quote::{identifier, literal};
+use crate::connect::postgres::sink::encoding::{Encoding, Scalar};
+use crate::connect::sql::row::Value;
+
+/// The length at which PostgreSQL cuts a name off, so that two long names could become one.
+const NAME_BYTES_MAX: usize = 63;
+
+/// The comment that marks a column whose type is the sink's guess, and not a user's choice.
+pub(super) const WIDENS_COMMENT: &str = "Headwater changes the type to numeric if a value needs it.";
+
+/// Lists the columns of the table `$1`. `chain` leads from a column's type through domains and array elements.
+const COLUMNS: &str = "\
+    SELECT attname, attnum, format_type(atttypid, atttypmod), base.oid, leaf.oid, CASE WHEN leaf.is_element THEN leaf.typdelim END, \
+        attgenerated <> '', attidentity = 'a', atthasdef OR attidentity <> '' OR own.typdefault IS NOT NULL, \
+        col_description(attrelid, attnum) \
+    FROM pg_attribute JOIN pg_type own ON own.oid = atttypid, LATERAL ( \
+        WITH RECURSIVE chain (oid, depth, is_element) AS (SELECT atttypid, 0, false UNION ALL \
+            SELECT CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END, depth + 1, is_element OR typtype <> 'd' \
+            FROM chain JOIN pg_type USING (oid) WHERE typtype = 'd' OR typlen = -1 AND typelem <> 0) \
+        SELECT (array_agg(oid ORDER BY depth DESC) FILTER (WHERE NOT is_element))[1] AS oid, \
+            (array_agg(oid ORDER BY depth DESC))[1] AS leaf, bool_or(is_element) AS is_element FROM chain) base, \
+        LATERAL (SELECT oid, typdelim, base.is_element FROM pg_type WHERE oid = base.leaf) leaf \
+    WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
+
+/// Lists the unique indexes of the table `$1` that `ON CONFLICT` can use.
+const UNIQUE_KEYS: &str = "\
+    SELECT indisprimary, array_to_string((indkey::int2[])[:indnkeyatts - 1], ' ') FROM pg_index WHERE indrelid = to_regclass($1) \
+    AND indisunique AND indimmediate AND indisvalid AND indpred IS NULL AND indexprs IS NULL";
+
+/// Checks that PostgreSQL can store `name` unchanged. `kind` is `schema`, `table` or `column`.
+pub(super) fn check_name(kind: &str, name: &str) -> Result<(), String> {
+    crate::connect::sql::identifier::check_name(kind, name)?;
+    if name.len() > NAME_BYTES_MAX {
+        let start = &name[..name.floor_char_boundary(NAME_BYTES_MAX)];
+        return Err(format!("the name of the {kind} {start:?}… is longer than PostgreSQL's limit of {NAME_BYTES_MAX} bytes"));
+    }
+    Ok(())
+}
+
+/// The name of a table with its schema. It is displayed quoted.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(super) struct TableName {
+    pub(super) schema: String,
+    pub(super) table: String,
+}
+
+impl TableName {
+    pub(super) fn new(schema: &str, table: &str) -> Result<Self, String> {
+        check_name("schema", schema)?;
+        check_name("table", table)?;
+        if schema.starts_with("pg_") || schema == "information_schema" {
+            return Err(format!("the schema {schema:?} belongs to PostgreSQL; set the sink's `schema`"));
+        }
+        Ok(Self { schema: schema.into(), table: table.into() })
+    }
+
+    /// Returns an SQL expression for the table's OID, which is NULL if there is no such table.
+    pub(super) fn oid(&self) -> String {
+        format!("to_regclass({})", literal(&self.to_string()))
+    }
+
+    /// Returns an SQL expression for the table's version: a text that describes its columns. A new column extends the
+    /// text, and any other change of the columns changes it.
+    pub(super) fn version(&self) -> String {
+        let column = "concat_ws(' ', attrelid, attname, atttypid, atttypmod, attgenerated, attidentity, atthasdef, ';')";
+        format!("(SELECT string_agg({column}, '' ORDER BY attnum) FROM pg_attribute WHERE attrelid = {} AND attnum >= -1)", self.oid())
+    }
+
+    /// Fails if someone else has altered or dropped the table. The next connection reads the catalog again.
+    pub(super) fn check_version(&self, known: &str, current: &str) -> Result<(), ConnectorError> {
+        match current.starts_with(known) {
+            true => Ok(()),
+            false => Err(ConnectorError::retry(format!("the table {self} was altered or dropped while the sink used it"))),
+        }
+    }
+}
+
+impl fmt::Display for TableName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", identifier(&self.schema), identifier(&self.table))
+    }
+}
+
+/// A column of a target table.
+#[derive(Debug)]
+pub(super) struct Column {
+    pub(super) name: String,
+    /// The type with its modifiers, as SQL.
+    pub(super) type_name: String,
+    /// The type of a parameter for this column: its own type, or for a domain the base type.
+    pub(super) type_oid: u32,
+    pub(super) encoding: Encoding,
+    /// Whether the server computes the values, so that none can be written.
+    pub(super) is_generated: bool,
+    /// Whether the column is `GENERATED ALWAYS AS IDENTITY`: a value can be inserted, but not updated.
+    pub(super) is_fixed: bool,
+    /// Whether leaving the column out of an insert differs from writing NULL.
+    pub(super) has_default: bool,
+    /// Whether the sink has guessed the type `bigint` from one value.
+    pub(super) widens: bool,
+}
+
+impl Column {
+    /// Returns whether the column should become `numeric` for `value`.
+    #[inline]
+    pub(super) fn is_too_narrow_for(&self, value: &Value<'_>) -> bool {
+        self.widens && matches!(value, Value::Number(digits) if digits.parse::<i64>().is_err())
+    }
+
+    /// Appends a value and a tab.
+    #[inline]
+    pub(super) fn write(&self, value: &Value<'_>, out: &mut Vec<u8>) -> Result<(), String> {
+        self.encoding.write(value, out).map_err(|cause| format!("the value of the column {:?} {cause}", self.name))
+    }
+}
+
+/// A table, view or foreign table that the sink writes to. Columns are referred to by their index.
+#[derive(Debug)]
+pub(super) struct Table {
+    pub(super) name: TableName,
+    /// The name for `UPDATE`, `DELETE` and `TRUNCATE`, which must spare the tables that inherit from this one.
+    pub(super) only: String,
+    /// The value of [`TableName::version`] before the columns were read.
+    pub(super) version: String,
+    pub(super) columns: Vec<Column>,
+    pub(super) primary_key: Vec<usize>,
+    pub(super) unique_keys: Vec<Vec<usize>>,
+    indexes: HashMap<String, usize>,
+}
+
+impl Table {
+    /// Reads a table's description. Returns `None` if the table does not exist. `json` is the encoding of JSON columns.
+    pub(super) fn load(connection: &mut Connection, name: &TableName, json: Scalar) -> Result<Option<Self>, PostgresError> {
+        let sql = format!("SELECT relkind, {}, 1.5::money FROM pg_class WHERE oid = {}", name.version(), name.oid());
+        let Some([kind, version, amount]) = connection.query(&sql)?.pop().map(texts) else { return Ok(None) };
+        let decimal_point = amount.split_once('1').and_then(|(_, rest)| rest.chars().next()).unwrap_or('.');
+        let only = if kind == "r" { format!("ONLY {name}") } else { name.to_string() };
+
+        let (mut columns, mut numbers) = (Vec::new(), Vec::new());
+        for row in connection.query_with(COLUMNS, &[&name.to_string()])? {
+            let [name, number, type_name, oid, leaf, delimiter, generated, fixed, default, comment] = texts(row);
+            let scalar = match leaf.as_str() {
+                "17" => Scalar::Bytes,
+                "114" | "3802" => json,
+                "790" => Scalar::Money { decimal_point },
+                _ => Scalar::Text,
+            };
+            numbers.push(number);
+            columns.push(Column {
+                widens: type_name == "bigint" && comment == WIDENS_COMMENT,
+                name,
+                type_name,
+                type_oid: oid.parse().unwrap_or(0),
+                encoding: Encoding { scalar, delimiter: delimiter.chars().next() },
+                is_generated: generated == "t",
+                is_fixed: fixed == "t",
+                // The defaults of a view or a foreign table are elsewhere.
+                has_default: default == "t" || !matches!(kind.as_str(), "r" | "p"),
+            });
+        }
+
+        let (mut primary_key, mut unique_keys) = (Vec::new(), Vec::new());
+        for [is_primary, key] in connection.query_with(UNIQUE_KEYS, &[&name.to_string()])?.into_iter().map(texts) {
+            let key: Vec<_> = key.split(' ').filter_map(|number| numbers.iter().position(|known| known == number)).collect();
+            if is_primary == "t" {
+                primary_key.clone_from(&key);
+            }
+            unique_keys.push(key);
+        }
+        let indexes = columns.iter().enumerate().map(|(index, column)| (column.name.clone(), index)).collect();
+        Ok(Some(Self { name: name.clone(), only, version, columns, primary_key, unique_keys, indexes }))
+    }
+
+    /// Returns the index of the column `name`. It is fastest if that is `guess`.
+    #[inline]
+    pub(super) fn find(&self, name: &str, guess: usize) -> Option<usize> {
+        match self.columns.get(guess) {
+            Some(column) if column.name == name => Some(guess),
+            _ => self.indexes.get(name).copied(),
+        }
+    }
+}
+
+/// Returns the first values of a row, with an empty string for NULL.
+pub(super) fn texts<const N: usize>(row: Row) -> [String; N] {
+    let mut values = row.into_iter();
+    std::array::from_fn(|_| values.next().flatten().unwrap_or_default())
+}

@@ -1,0 +1,335 @@
+//! A table that the sink writes to: how it is created and extended, and how a row becomes a change of it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use crate::connect::error::ConnectorError;
+use crate::connect::position::SinkOffset;
+use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::quote::{identifier, literal};
+use crate::connect::postgres::sink::encoding::Scalar;
+use crate::connect::postgres::sink::statement::{Action, Shape, Statement, join};
+use crate::connect::postgres::sink::table::{Table, TableName, WIDENS_COMMENT, check_name};
+use crate::connect::postgres::sink::types::checked_type;
+use crate::connect::postgres::sink::writer::Writer;
+use crate::connect::sql::columns::Columns;
+use crate::connect::sql::event::{ChangeEvent, Op};
+use crate::connect::sql::row::{Row, Value};
+
+/// The number of statements for one table above which they are forgotten.
+const STATEMENTS_MAX: usize = 256;
+
+/// The reason why a record was not written.
+pub(super) enum Problem {
+    BadRecord(String),
+    Failed(ConnectorError),
+}
+
+impl From<String> for Problem {
+    fn from(reason: String) -> Self {
+        Self::BadRecord(reason)
+    }
+}
+
+impl From<ConnectorError> for Problem {
+    fn from(error: ConnectorError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl From<PostgresError> for Problem {
+    fn from(error: PostgresError) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+/// Returns the statements that create a table, and its schema if necessary.
+pub(super) fn create_table(connection: &mut Connection, name: &TableName, columns: &str) -> Result<String, PostgresError> {
+    // Even with IF NOT EXISTS, creating a schema needs a privilege.
+    let has_schema = !connection.query_with("SELECT FROM pg_namespace WHERE nspname = $1", &[&name.schema])?.is_empty();
+    let schema = if has_schema { String::new() } else { format!("CREATE SCHEMA {}; ", identifier(&name.schema)) };
+    Ok(format!("{schema}CREATE TABLE {name} ({columns})"))
+}
+
+/// Returns whether a definition has failed because another session has just made the same one.
+pub(super) fn is_race(error: &PostgresError) -> bool {
+    matches!(error.code(), "23505" | "42P06" | "42P07" | "42701" | "42710")
+}
+
+/// A column that a table must have.
+struct Wanted<'a> {
+    name: &'a str,
+    type_name: &'a str,
+    /// Whether the type is a guess from one value.
+    is_inferred: bool,
+}
+
+/// A table that may not exist yet.
+pub(super) struct Target {
+    pub(super) name: TableName,
+    pub(super) table: Option<Table>,
+    json: Scalar,
+    /// The last transaction in which the writer was told about the table.
+    transaction: Option<u64>,
+    statements: HashMap<Shape, Arc<Statement>>,
+    last_statement: Option<Arc<Statement>>,
+    /// The column of each field of the current row. A NULL needs no column.
+    places: Vec<Option<usize>>,
+    /// The shape and the encoded values of the current change.
+    shape: Shape,
+    values: Vec<u8>,
+}
+
+impl Target {
+    /// Looks a table up. `json` is the encoding of its JSON columns.
+    pub(super) fn open(writer: &mut Writer, name: TableName, json: Scalar) -> Result<Self, ConnectorError> {
+        let (table, transaction, statements, last_statement, places, shape, values) = Default::default();
+        let mut target = Self { name, table, json, transaction, statements, last_statement, places, shape, values };
+        target.reload(writer)?;
+        Ok(target)
+    }
+
+    fn reload(&mut self, writer: &mut Writer) -> Result<(), ConnectorError> {
+        let table = Table::load(writer.drain()?, &self.name, self.json)?;
+        if let Some(known) = &self.table {
+            self.name.check_version(&known.version, table.as_ref().map_or("", |table| &table.version))?;
+        }
+        self.table = table;
+        (self.transaction, self.last_statement) = (None, None);
+        self.statements.clear();
+        Ok(())
+    }
+
+    /// Runs statements that create or alter the table. Returns the server's refusal, unless it is transient.
+    fn define(&mut self, writer: &mut Writer, sql: &str) -> Result<Result<(), PostgresError>, ConnectorError> {
+        // A table cannot be altered while the check of a deferred constraint is pending.
+        let sql = format!("SET CONSTRAINTS ALL IMMEDIATE; {sql}; {}", writer.constraint_mode());
+        match writer.attempt(&sql)? {
+            Ok(()) => {
+                self.table = None;
+                self.reload(writer)?;
+                self.table.iter().for_each(|table| writer.rely_on(table));
+                Ok(Ok(()))
+            }
+            Err(error) if error.is_transient() => Err(error.into()),
+            Err(error) => Ok(Err(error)),
+        }
+    }
+
+    /// Creates the table, or adds the columns that it lacks.
+    fn extend(&mut self, writer: &mut Writer, wanted: &[Wanted<'_>], key: &[impl AsRef<str>]) -> Result<(), Problem> {
+        let is_missing = |table: &Option<Table>, name| table.as_ref().is_none_or(|table| table.find(name, 0).is_none());
+        if self.table.is_some() && !wanted.iter().any(|column| is_missing(&self.table, column.name)) {
+            return Ok(());
+        }
+        wanted.iter().try_for_each(|column| check_name("column", column.name))?;
+        let mut races = 0;
+        loop {
+            self.reload(writer)?;
+            let (name, missing) = (&self.name, wanted.iter().filter(|column| is_missing(&self.table, column.name)));
+            let definitions = missing.clone().map(|column| format!("{} {}", identifier(column.name), column.type_name));
+            let mut sql = if self.table.is_none() {
+                let key = join(key.iter().map(|name| identifier(name.as_ref())), ", ");
+                let key = (!key.is_empty()).then(|| format!("PRIMARY KEY ({key})"));
+                create_table(writer.drain()?, name, &join(definitions.chain(key), ", "))?
+            } else if missing.clone().next().is_some() {
+                format!("ALTER TABLE {name} {}", join(definitions.map(|column| format!("ADD {column}")), ", "))
+            } else {
+                return Ok(());
+            };
+            for column in missing.filter(|column| column.is_inferred && column.type_name == "bigint") {
+                sql += &format!("; COMMENT ON COLUMN {name}.{} IS {}", identifier(column.name), literal(WIDENS_COMMENT));
+            }
+            let Err(error) = self.define(writer, &sql)? else { return Ok(()) };
+            // One race each is possible for the schema, the table and the columns.
+            if is_race(&error) && races < 3 {
+                races += 1;
+                continue;
+            }
+            let name = &self.name;
+            // An invalid modifier, too many columns, a reserved or repeated name, and a key that is missing or has no order.
+            return Err(match error.code() {
+                "22023" | "42601" | "54011" | "42701" | "42703" | "42704" => format!("cannot define {name}: {error}").into(),
+                _ => ConnectorError::fatal(format!("cannot define {name}: {}", ConnectorError::from(error))).into(),
+            });
+        }
+    }
+
+    /// Changes a column's type as `ALTER TABLE` does without `USING`. If there is no such conversion, the column stays
+    /// as it is, and values that do not fit it are bad records.
+    fn retype(&mut self, writer: &mut Writer, column: &str, type_name: &str) -> Result<(), ConnectorError> {
+        self.reload(writer)?;
+        let sql = format!("ALTER TABLE {} ALTER {} TYPE {type_name}", self.name, identifier(column));
+        match self.define(writer, &sql)? {
+            Err(error) if error.code() != "42804" && !error.code().starts_with("22") => Err(ConnectorError::fatal(format!(
+                "the column {column:?} of {} must become {type_name}: {error}; change its type yourself",
+                self.name
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Follows the source's description of the table. A column that had the source's `previous` type gets the new one.
+    pub(super) fn follow(&mut self, writer: &mut Writer, source: &Columns, previous: Option<&Columns>) -> Result<(), Problem> {
+        let columns = source.columns.iter();
+        let wanted: Vec<_> = columns.map(|(name, kind)| Wanted { name, type_name: checked_type(kind), is_inferred: false }).collect();
+        self.extend(writer, &wanted, &source.key)?;
+        for Wanted { name, type_name, .. } in wanted {
+            let old = previous.and_then(|previous| previous.type_of(name)).map(checked_type).filter(|&old| old != type_name);
+            let current = self.table.as_ref().and_then(|table| Some(&*table.columns[table.find(name, 0)?].type_name));
+            if old.is_some() && old == current {
+                self.retype(writer, name, type_name)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the column of each field. Returns `false` if the table must be created or altered first.
+    #[inline]
+    fn place(&mut self, row: &Row<'_>) -> bool {
+        let Some(table) = &self.table else { return false };
+        self.places.clear();
+        let mut guess = 0;
+        row.fields.iter().all(|field| {
+            let place = table.find(&field.name, guess);
+            guess = place.map_or(guess, |index| index + 1);
+            self.places.push(place);
+            place.map_or(field.value == Value::Null, |index| !table.columns[index].is_too_narrow_for(&field.value))
+        })
+    }
+
+    /// Makes the table fit `row`, and finds the column of each field.
+    fn prepare(&mut self, writer: &mut Writer, row: &Row<'_>, key: &[impl AsRef<str>]) -> Result<(), Problem> {
+        if self.place(row) {
+            return Ok(());
+        }
+        let typed = row.fields.iter().filter_map(|field| Some((&*field.name, field.value.inferred_type()?)));
+        let wanted: Vec<_> = typed.map(|(name, type_name)| Wanted { name, type_name, is_inferred: true }).collect();
+        self.extend(writer, &wanted, key)?;
+        for field in &row.fields {
+            let column = self.table.as_ref().and_then(|table| Some(&table.columns[table.find(&field.name, 0)?]));
+            if column.is_some_and(|column| column.is_too_narrow_for(&field.value)) {
+                self.retype(writer, &field.name, "numeric")?;
+            }
+        }
+        match self.place(row) {
+            true => Ok(()),
+            false => Err(format!("a number does not fit its bigint column in {}, which cannot be made numeric", self.name).into()),
+        }
+    }
+
+    /// Appends a plain record.
+    pub(super) fn append(&mut self, writer: &mut Writer, row: &Row<'_>, position: SinkOffset) -> Result<(), Problem> {
+        self.prepare(writer, row, &[""; 0])?;
+        let Self { table: Some(table), places, shape, values, .. } = self else { return Ok(()) };
+        shape.written.clear();
+        values.clear();
+        // Records with different fields get the same shape where possible, so that one `COPY` takes them all.
+        let mut guess = 0;
+        for (index, column) in table.columns.iter().enumerate().filter(|(_, column)| !column.is_generated) {
+            let is_here = |place: &Option<usize>| *place == Some(index);
+            let field = if places.get(guess).is_some_and(is_here) { Some(guess) } else { places.iter().position(is_here) };
+            guess = field.map_or(guess, |field| field + 1);
+            if field.is_some() || !column.has_default {
+                column.write(field.map_or(&Value::Null, |field| &row.fields[field].value), values)?;
+                shape.written.push(index);
+            }
+        }
+        self.push(writer, position)
+    }
+
+    /// Applies an insert, an update or a delete. `key` has the names of the source's key columns, and `record_key` returns
+    /// their values if the event lacks them.
+    pub(super) fn apply<'a>(
+        &mut self,
+        writer: &mut Writer,
+        event: &ChangeEvent<'a>,
+        key: &[impl AsRef<str>],
+        record_key: impl FnOnce() -> Result<Row<'a>, String>,
+        position: SinkOffset,
+    ) -> Result<(), Problem> {
+        let ChangeEvent { op, before, after, unchanged, .. } = event;
+        if *op != Op::Delete {
+            self.prepare(writer, after, key)?;
+        } else if self.table.is_none() {
+            self.reload(writer)?;
+        }
+        let Self { table: Some(table), places, shape, values, name, .. } = self else { return Ok(()) };
+        shape.written.clear();
+        shape.key.clear();
+        values.clear();
+        for (field, place) in after.fields.iter().zip(places) {
+            if let Some(index) = place.filter(|&index| !table.columns[index].is_generated) {
+                table.columns[index].write(&field.value, values)?;
+                shape.written.push(index);
+            }
+        }
+        for column in key.iter().map(AsRef::as_ref) {
+            shape.key.push(table.find(column, 0).ok_or_else(|| format!("{name} lacks the key column {column:?}"))?);
+        }
+        if key.is_empty() {
+            shape.key.extend(&table.primary_key);
+        }
+        shape.is_keyless = shape.key.is_empty() && *op != Op::Insert;
+
+        let mut changes_key = false;
+        if shape.is_keyless {
+            for (index, value) in before.fields.iter().filter_map(|field| Some((table.find(&field.name, 0)?, &field.value))) {
+                table.columns[index].write(value, values)?;
+                shape.key.push(index);
+            }
+            if shape.key.is_empty() {
+                return Err(format!("the change of {name} has neither a key nor `before`; set REPLICA IDENTITY FULL in the source").into());
+            }
+        } else if *op != Op::Insert {
+            let columns = || shape.key.iter().map(|&index| &table.columns[index]);
+            let is_complete = columns().all(|column| key_value(&[before, after], &column.name).is_some());
+            let record_key = if is_complete { Row::default() } else { record_key()? };
+            let mut new_key = Vec::new();
+            for column in columns() {
+                let old = key_value(&[before, after, &record_key], &column.name);
+                let old = old.ok_or_else(|| format!("the change of {name} has no value for the key column {:?}", column.name))?;
+                let new = after.get(&column.name).unwrap_or(old);
+                if new != old && column.is_fixed {
+                    return Err(format!("cannot change {:?} of {name}; make it GENERATED BY DEFAULT", column.name).into());
+                }
+                changes_key |= new != old;
+                column.write(old, values)?;
+                new_key.push((column, new));
+            }
+            new_key.into_iter().filter(|_| changes_key).try_for_each(|(column, new)| column.write(new, values))?;
+        }
+        shape.action = match op {
+            Op::Insert => Action::Insert,
+            Op::Update => Action::Update { changes_key, is_partial: !unchanged.is_empty() },
+            Op::Delete | Op::Truncate => Action::Delete,
+        };
+        self.push(writer, position)
+    }
+
+    /// Passes the current change to the writer.
+    #[inline]
+    fn push(&mut self, writer: &mut Writer, position: SinkOffset) -> Result<(), Problem> {
+        let Self { table: Some(table), shape, statements, .. } = self else { return Ok(()) };
+        if self.transaction.replace(writer.transaction()) != Some(writer.transaction()) {
+            writer.rely_on(table);
+        }
+        let statement = match &self.last_statement {
+            Some(last) if last.shape == *shape => last,
+            _ => {
+                if statements.len() > STATEMENTS_MAX {
+                    statements.clear();
+                }
+                let statement = statements.entry(shape.clone()).or_insert_with(|| Arc::new(Statement::new(table, shape.clone())));
+                self.last_statement.insert(statement.clone())
+            }
+        };
+        Ok(writer.push(statement.clone(), &self.values, position)?)
+    }
+}
+
+/// Returns the first value of a key column in `rows`. Debezium writes NULL for the old values that it does not know.
+fn key_value<'r, 'a>(rows: &[&'r Row<'a>], name: &str) -> Option<&'r Value<'a>> {
+    rows.iter().filter_map(|row| row.get(name)).find(|value| **value != Value::Null)
+}

@@ -1,0 +1,263 @@
+//! Sends changes to the server in batches, in their order, and finds the bad ones.
+//!
+//! A batch is one pipelined group of statements inside a savepoint, in which a run of inserts is one `COPY`. The sink
+//! fills the next batch while the server executes the last one. If a batch fails, it is rolled back and sent again with
+//! one statement per change. The number of statements that complete then tells which change is bad.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::connect::context::Context;
+use crate::connect::error::ConnectorError;
+use crate::connect::position::SinkOffset;
+use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::sink::encoding::fields;
+use crate::connect::postgres::sink::statement::{Statement, join};
+use crate::connect::postgres::sink::table::{Table, TableName, texts};
+
+// A batch is sent when it has reached either size. The answers to all of its statements fit in a socket's buffer.
+const BATCH_BYTES: usize = 512 << 10;
+const BATCH_CHANGES: usize = 4096;
+
+/// The shortest run of inserts for which `COPY` is faster than statements.
+const COPY_ROWS_MIN: usize = 8;
+
+/// The number of prepared statements above which all are deallocated.
+const PREPARED_MAX: usize = 1024;
+
+const ROLL_BACK: &str = "ROLLBACK TO headwater; RELEASE headwater";
+
+/// Advice for a change that the source has accepted and a foreign key of the target refuses.
+const FOREIGN_KEY_ADVICE: &str = "; make the foreign key DEFERRABLE, or set the sink's `replica_role`";
+
+struct Change {
+    statement: Arc<Statement>,
+    /// The place of the change's values in [`Batch::lines`].
+    line: Range<usize>,
+    position: SinkOffset,
+}
+
+#[derive(Default)]
+struct Batch {
+    lines: Vec<u8>,
+    changes: Vec<Change>,
+}
+
+/// A connection with a batch that is being filled and one that is being executed.
+pub(super) struct Writer {
+    connection: Connection,
+    context: Context,
+    filling: Batch,
+    executing: Batch,
+    /// The changes of each statement that has been sent and not answered.
+    steps: Vec<Range<usize>>,
+    /// The name of each prepared statement, by its address. Holding the statement keeps the address unique.
+    prepared: HashMap<usize, (String, Arc<Statement>)>,
+    /// The version of each table that the transaction has used.
+    versions: HashMap<TableName, String>,
+    transaction: u64,
+    defers_constraints: bool,
+}
+
+impl Writer {
+    pub(super) fn new(connection: Connection, context: Context, defers_constraints: bool) -> Self {
+        let (filling, executing, steps, prepared, versions) = Default::default();
+        Self { connection, context, filling, executing, steps, prepared, versions, transaction: 0, defers_constraints }
+    }
+
+    /// Returns a number that changes with each transaction.
+    pub(super) fn transaction(&self) -> u64 {
+        self.transaction
+    }
+
+    /// Returns the statement that sets when constraints are checked. A source transaction may have deferred them. For
+    /// independent records, an immediate check shows which one is bad.
+    pub(super) fn constraint_mode(&self) -> &'static str {
+        if self.defers_constraints { "SET CONSTRAINTS ALL DEFERRED" } else { "SET CONSTRAINTS ALL IMMEDIATE" }
+    }
+
+    /// Adds a change. `values` has its fields, each followed by a tab.
+    #[inline]
+    pub(super) fn push(&mut self, statement: Arc<Statement>, values: &[u8], position: SinkOffset) -> Result<(), ConnectorError> {
+        let Batch { lines, changes } = &mut self.filling;
+        let start = lines.len();
+        if let Some((_, fields)) = values.split_last() {
+            lines.extend_from_slice(fields);
+            lines.push(b'\n');
+        }
+        changes.push(Change { statement, line: start..lines.len(), position });
+        if lines.len() >= BATCH_BYTES || changes.len() >= BATCH_CHANGES { self.dispatch() } else { Ok(()) }
+    }
+
+    /// Blocks until every change is applied or rejected, and returns the connection for other statements.
+    pub(super) fn drain(&mut self) -> Result<&mut Connection, ConnectorError> {
+        self.dispatch()?;
+        self.settle()?;
+        Ok(&mut self.connection)
+    }
+
+    /// Runs statements after all changes so far. If the server refuses one, they are rolled back and the transaction
+    /// continues.
+    pub(super) fn attempt(&mut self, sql: &str) -> Result<Result<(), PostgresError>, ConnectorError> {
+        // A syntax error would keep a savepoint in the same query from being set.
+        self.drain()?.query("SAVEPOINT headwater")?;
+        match self.connection.query(&format!("{sql}; RELEASE headwater")) {
+            Err(error @ PostgresError::Server { .. }) => {
+                self.connection.query(ROLL_BACK)?;
+                Ok(Err(error))
+            }
+            result => Ok(result.map(drop).map(Ok)?),
+        }
+    }
+
+    /// Rejects a record, after any earlier one that the server refuses.
+    pub(super) fn reject(&mut self, position: &SinkOffset, reason: &str) -> Result<(), ConnectorError> {
+        self.drain()?;
+        self.check_versions()?;
+        self.context.reject(position, reason)
+    }
+
+    /// Notes that the transaction relies on this description of a table.
+    pub(super) fn rely_on(&mut self, table: &Table) {
+        self.versions.insert(table.name.clone(), table.version.clone());
+    }
+
+    /// Applies all changes, and checks that they were encoded for the tables as they are.
+    pub(super) fn finish(&mut self) -> Result<&mut Connection, ConnectorError> {
+        self.drain()?;
+        self.check_versions()?;
+        self.versions.clear();
+        self.transaction += 1;
+        Ok(&mut self.connection)
+    }
+
+    /// Fails if someone else has altered or dropped a table that the transaction uses.
+    pub(super) fn check_versions(&mut self) -> Result<(), ConnectorError> {
+        let sql = join(self.versions.keys().map(|name| format!("SELECT {}", name.version())), "; ");
+        for ((name, known), [version]) in self.versions.iter().zip(self.connection.query(&sql)?.into_iter().map(texts)) {
+            name.check_version(known, &version)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the executing batch, and sends the filled one.
+    fn dispatch(&mut self) -> Result<(), ConnectorError> {
+        self.settle()?;
+        if !self.filling.changes.is_empty() {
+            if self.prepared.len() > PREPARED_MAX {
+                self.deallocate()?;
+            }
+            std::mem::swap(&mut self.filling, &mut self.executing);
+            self.send(0..self.executing.changes.len(), true)?;
+        }
+        Ok(())
+    }
+
+    fn deallocate(&mut self) -> Result<(), PostgresError> {
+        self.prepared.clear();
+        self.connection.query("DEALLOCATE ALL").map(drop)
+    }
+
+    /// Sends some changes of the executing batch in a savepoint.
+    fn send(&mut self, range: Range<usize>, may_copy: bool) -> Result<(), PostgresError> {
+        let Self { connection, executing: Batch { lines, changes }, steps, prepared, .. } = self;
+        let queue = |connection: &mut Connection, sql: &str| {
+            connection.queue_prepare("", sql, &[]).map(|()| connection.queue_execute("", fields(b"")))
+        };
+        queue(connection, "SAVEPOINT headwater")?;
+        steps.clear();
+        let mut next = range.start;
+        for run in changes[range].chunk_by(|one, other| Arc::ptr_eq(&one.statement, &other.statement)) {
+            let (statement, indexes) = (&run[0].statement, next..next + run.len());
+            next = indexes.end;
+            if let Some(copy) = statement.copy.as_ref().filter(|_| may_copy && run.len() >= COPY_ROWS_MIN) {
+                queue(connection, copy)?;
+                connection.queue_copy_rows(&lines[run[0].line.start..run[run.len() - 1].line.end]);
+                steps.push(indexes);
+                continue;
+            }
+            let address = Arc::as_ptr(statement).addr();
+            if !prepared.contains_key(&address) {
+                let name = format!("s{}", prepared.len());
+                connection.queue_prepare(&name, &statement.sql, &statement.parameter_types)?;
+                prepared.insert(address, (name, statement.clone()));
+            }
+            let (name, _) = &prepared[&address];
+            run.iter().for_each(|change| connection.queue_execute(name, fields(&lines[change.line.clone()])));
+            steps.extend(indexes.map(|index| index..index + 1));
+        }
+        queue(connection, "RELEASE headwater")?;
+        connection.sync()
+    }
+
+    /// Blocks until every change of the executing batch is applied or rejected.
+    fn settle(&mut self) -> Result<(), ConnectorError> {
+        let total = self.executing.changes.len();
+        let mut sent = 0..total;
+        while !sent.is_empty() {
+            // The first statement that completes is the savepoint.
+            let (mut completed, mut without_row) = (0_usize, Vec::new());
+            let result = self.connection.read_results(|tag, body| {
+                if tag == b'C' {
+                    without_row.extend(body.ends_with(b" 0\0").then_some(completed).and_then(|count| count.checked_sub(1)));
+                    completed += 1;
+                }
+                Ok(())
+            });
+            let failed = completed.checked_sub(1).and_then(|step| self.steps.get(step)).cloned();
+            sent = match (result, failed) {
+                (Ok(()), _) => {
+                    self.reject_missing(&without_row)?;
+                    sent.end..total.min(sent.end + 2 * sent.len())
+                }
+                (Err(error @ PostgresError::Server { .. }), Some(failed)) if !error.is_transient() => {
+                    self.connection.query(ROLL_BACK)?;
+                    // It is unknown which of the statements the server has prepared.
+                    self.deallocate()?;
+                    if failed.start > sent.start {
+                        sent.start..failed.start
+                    } else if failed.len() > 1 {
+                        sent
+                    } else {
+                        self.refuse(failed.start, error)?;
+                        // Bad records often come together, so the groups start small again.
+                        failed.end..total.min(failed.end + 32)
+                    }
+                }
+                (Err(error), _) => return Err(error.into()),
+            };
+            if !sent.is_empty() {
+                self.send(sent.clone(), false)?;
+            }
+        }
+        self.executing.changes.clear();
+        self.executing.lines.clear();
+        self.executing.lines.shrink_to(2 * BATCH_BYTES);
+        Ok(())
+    }
+
+    /// Rejects the changes among `steps` that needed a row. Their statements have changed nothing.
+    fn reject_missing(&self, steps: &[usize]) -> Result<(), ConnectorError> {
+        for step in steps.iter().filter_map(|&step| self.steps.get(step)) {
+            let Change { statement, position, .. } = &self.executing.changes[step.start];
+            if let Some(reason) = statement.if_missing {
+                self.context.reject(position, format_args!("cannot write to {}: {reason}", statement.table))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles the server's refusal of one change.
+    fn refuse(&mut self, index: usize, error: PostgresError) -> Result<(), ConnectorError> {
+        self.check_versions()?;
+        let Change { statement, position, .. } = &self.executing.changes[index];
+        let table = &statement.table;
+        if !error.is_caused_by_row() {
+            return Err(ConnectorError::fatal(format!("cannot write to {table}: {}", ConnectorError::from(error))));
+        }
+        let advice = if error.code() == "23503" && !statement.shape.key.is_empty() { FOREIGN_KEY_ADVICE } else { "" };
+        self.context.reject(position, format_args!("cannot write to {table}: {error}{advice}"))
+    }
+}
