@@ -20,13 +20,16 @@ const TRANSACTION_ROWS: u64 = 100;
 
 /// Returns the values of a row other than its ID.
 fn row(id: u64) -> (u64, String, bool, String, String) {
-    let (total, placed) = (format!("{}.{:02}", id % 9973, id % 100), format!("2024-02-29T12:{:02}:{:02}Z", id / 60 % 60, id % 60));
+    let (total, placed) =
+        (format!("{}.{:02}", id % 9973, id % 100), format!("2024-02-29T12:{:02}:{:02}Z", id / 60 % 60, id % 60));
     (id % 10_007, total, id.is_multiple_of(2), placed, format!("order {id}, to be left at the door"))
 }
 
 fn json(id: u64) -> String {
     let (customer, total, paid, placed, note) = row(id);
-    format!(r#"{{"id":{id},"customer":{customer},"total":"{total}","paid":{paid},"placed":"{placed}","note":"{note}"}}"#)
+    format!(
+        r#"{{"id":{id},"customer":{customer},"total":"{total}","paid":{paid},"placed":"{placed}","note":"{note}"}}"#
+    )
 }
 
 struct Bench {
@@ -81,7 +84,8 @@ impl Bench {
         let mut round = 0;
         let ours = || {
             round += 1;
-            let sink = if topic == "plain" { PostgresSink::new(&*url).append_to("orders") } else { PostgresSink::new(&*url) };
+            let sink =
+                if topic == "plain" { PostgresSink::new(&*url).append_to("orders") } else { PostgresSink::new(&*url) };
             let builder = self.broker.sink(&format!("{topic}-{round}"), Start::Earliest, sink).topics([topic]);
             let mut pipeline = None;
             let took = self.measure(setup, rows, || {

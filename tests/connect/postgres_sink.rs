@@ -85,7 +85,8 @@ impl Rig {
     /// Blocks until `count` of the sinks' sessions wait for a lock.
     #[track_caller]
     fn until_blocked(&self, count: usize) {
-        let sql = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'headwater' AND wait_event_type = 'Lock'";
+        let sql =
+            "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'headwater' AND wait_event_type = 'Lock'";
         until("sessions that wait for a lock", || self.sql(sql) == count.to_string());
     }
 }
@@ -188,12 +189,16 @@ fn fatal(result: Result<(), ConnectorError>) -> String {
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn every_password_method_logs_in_and_no_message_shows_the_password() {
     let mut server = Server::start_scram("p@ss/wörd");
-    let with = |server: &Server, password: &str| PostgresConfig::new(server.url("postgres")).password(Secret::new(password));
+    let with =
+        |server: &Server, password: &str| PostgresConfig::new(server.url("postgres")).password(Secret::new(password));
     assert_eq!(check(server.url_as("postgres:p%40ss%2Fw%C3%B6rd", "postgres")), Ok(()));
     assert_contains(&fatal(check(server.url("postgres"))), "asks for the password");
     let wrong = PostgresSink::new(server.url_as("postgres:hunter2", "postgres"));
     assert!(!format!("{wrong:?}").contains("hunter2"));
-    assert_eq!(check(format!("postgres:///?user=postgres&host={}&port={}", server.directory().display(), server.port())), Ok(()));
+    assert_eq!(
+        check(format!("postgres:///?user=postgres&host={}&port={}", server.directory().display(), server.port())),
+        Ok(())
+    );
 
     server.sql("postgres", "SET password_encryption = md5; ALTER ROLE postgres PASSWORD 'old'");
     for method in ["md5", "password"] {
@@ -211,8 +216,12 @@ fn every_password_method_logs_in_and_no_message_shows_the_password() {
 fn ssl_modes_mean_what_they_mean_to_libpq() {
     let mut server = Server::start_tls("secret");
     let (port, directory) = (server.port(), server.directory().display().to_string());
-    let url = |host: &str, query: &str| format!("postgres://postgres:secret@{host}:{port}/postgres?{}", query.replace('~', &directory));
-    for query in ["", "sslmode=allow", "sslmode=require&channel_binding=require", "sslmode=verify-full&sslrootcert=~/ca.crt"] {
+    let url = |host: &str, query: &str| {
+        format!("postgres://postgres:secret@{host}:{port}/postgres?{}", query.replace('~', &directory))
+    };
+    for query in
+        ["", "sslmode=allow", "sslmode=require&channel_binding=require", "sslmode=verify-full&sslrootcert=~/ca.crt"]
+    {
         assert_eq!(check(url("127.0.0.1", query)), Ok(()), "{query}");
     }
     assert_eq!(check(url("localhost", "sslmode=verify-ca&sslrootcert=~/ca.crt")), Ok(()));
@@ -330,11 +339,15 @@ fn fault_09_added_columns_and_special_values_arrive() {
     // The inserts take the path through COPY, and the update the one through parameters.
     let (narrow, wide) = (source("t", r#"{"key":["id"],"columns":[["id","integer"]]}"#), source("t", &columns));
     let inserts = (1..20).map(|id| wide.insert(&row(id)));
-    rig.deliver(rig.sink(), [narrow.insert(r#"{"id":0}"#)].into_iter().chain(inserts).chain([wide.update("null", &row(0))]));
+    rig.deliver(
+        rig.sink(),
+        [narrow.insert(r#"{"id":0}"#)].into_iter().chain(inserts).chain([wide.update("null", &row(0))]),
+    );
 
     assert_eq!(rig.types("t"), format!("id integer{}", each(&|index, (kind, ..)| format!(", c{index} {kind}"))));
     rig.sql("ALTER DATABASE postgres RESET ALL");
-    let expected = rig.sql(&format!("SELECT 20{}", each(&|_, (kind, _, literal)| format!(", '{literal}'::{kind}::text"))));
+    let expected =
+        rig.sql(&format!("SELECT 20{}", each(&|_, (kind, _, literal)| format!(", '{literal}'::{kind}::text"))));
     let columns = each(&|index, _| format!(", c{index}::text"));
     assert_eq!(rig.sql(&format!("SELECT count(*){columns} FROM t GROUP BY (){columns}")), expected);
 }
@@ -359,7 +372,10 @@ fn fault_10_changes_of_one_key_keep_their_order() {
         items.update("null", r#"{"id":-1,"name":"was missing"}"#),
     ];
     rig.deliver(rig.sink(), twice.chain(changes));
-    assert_eq!(rig.sql("SELECT * FROM items WHERE id < 6 ORDER BY id"), "-1|was missing\n0|n20\n1|back\n3|n24\n4|n23\n5|n25");
+    assert_eq!(
+        rig.sql("SELECT * FROM items WHERE id < 6 ORDER BY id"),
+        "-1|was missing\n0|n20\n1|back\n3|n24\n4|n23\n5|n25"
+    );
 }
 
 /// Fault 11, first half: one bad row stops everything.
@@ -371,8 +387,14 @@ fn fault_11_only_the_bad_rows_of_a_large_batch_become_dead_letters() {
     let name = |id| bad.iter().find(|(at, _)| *at == id).map_or("good", |(_, name)| name);
     let reasons = rig.dead_letters(rig.sink(), (0..10_000).map(|id| item(id, name(id))));
     assert_eq!(reasons.len(), 5);
-    reasons.iter().zip(["23514", "22001", "23514", "NUL", "23514"]).for_each(|(reason, cause)| assert_contains(reason, cause));
-    assert_eq!(rig.sql("SELECT generate_series(0, 9999) EXCEPT SELECT id FROM items ORDER BY 1"), "0\n4095\n4096\n5000\n9999");
+    reasons
+        .iter()
+        .zip(["23514", "22001", "23514", "NUL", "23514"])
+        .for_each(|(reason, cause)| assert_contains(reason, cause));
+    assert_eq!(
+        rig.sql("SELECT generate_series(0, 9999) EXCEPT SELECT id FROM items ORDER BY 1"),
+        "0\n4095\n4096\n5000\n9999"
+    );
 }
 
 /// Fault 11, second half: a full disk dead-letters everything. A trigger raises the server's error for a full disk.
@@ -421,7 +443,13 @@ fn keyless_table_changes_one_of_equal_rows() {
     let bag = source("bag", r#"{"key":[],"columns":[["n","numeric"],["j","json"]]}"#);
     let (one, other, null) = (r#"{"n":"1.0","j":"{}"}"#, r#"{"n":"1.00","j":"{}"}"#, r#"{"n":null,"j":null}"#);
     let inserts = [other, one, one, one, null].map(|row| bag.insert(row));
-    let changes = [bag.delete(one), bag.update(one, r#"{"n":"2","j":"[]"}"#), bag.delete(null), bag.delete(null), bag.delete("null")];
+    let changes = [
+        bag.delete(one),
+        bag.update(one, r#"{"n":"2","j":"[]"}"#),
+        bag.delete(null),
+        bag.delete(null),
+        bag.delete("null"),
+    ];
     let reasons = rig.dead_letters(rig.sink(), inserts.into_iter().chain(changes));
     assert_eq!(rig.sql("SELECT * FROM bag ORDER BY n::text"), "1.0|{}\n1.00|{}\n2|[]");
     assert_eq!(reasons.len(), 2);
@@ -438,12 +466,19 @@ fn existing_table_keeps_its_identity_generated_default_and_custom_columns() {
          own text NOT NULL DEFAULT 'own', mood mood NOT NULL, blobs blobs) PARTITION BY HASH (id); \
          CREATE TABLE part PARTITION OF t FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
     );
-    let t = source("t", r#"{"key":["id"],"columns":[["id","integer"],["twice","integer"],["mood","text"],["blobs","bytea[]"]]}"#);
+    let t = source(
+        "t",
+        r#"{"key":["id"],"columns":[["id","integer"],["twice","integer"],["mood","text"],["blobs","bytea[]"]]}"#,
+    );
     let row = |id, mood| format!(r#"{{"id":{id},"twice":0,"mood":"{mood}","blobs":["AQ=="]}}"#);
     let inserts = (10..30).map(|id| t.insert(&row(id, "sad")));
-    let changes = [t.update("null", &row(10, "glad")), t.insert(&row(9, "glad")), t.update(r#"{"id":11}"#, &row(1, "sad"))];
+    let changes =
+        [t.update("null", &row(10, "glad")), t.insert(&row(9, "glad")), t.update(r#"{"id":11}"#, &row(1, "sad"))];
     let reasons = rig.dead_letters(rig.sink(), inserts.chain(changes));
-    assert_eq!(rig.sql("SELECT id, twice, own, mood, blobs[1] FROM t WHERE id < 12 ORDER BY id"), "9|18|own|glad|\\x01\n10|20|own|glad|\\x01\n11|22|own|sad|\\x01");
+    assert_eq!(
+        rig.sql("SELECT id, twice, own, mood, blobs[1] FROM t WHERE id < 12 ORDER BY id"),
+        "9|18|own|glad|\\x01\n10|20|own|glad|\\x01\n11|22|own|sad|\\x01"
+    );
     assert_eq!(reasons.len(), 1);
     assert_contains(&reasons[0], "GENERATED BY DEFAULT");
 }
@@ -455,7 +490,10 @@ fn foreign_keys_allow_cascades_deferred_checks_and_truncation() {
         "CREATE TABLE items (id int PRIMARY KEY, name text); \
          CREATE TABLE parts (item int REFERENCES items ON UPDATE CASCADE ON DELETE CASCADE DEFERRABLE, n int, PRIMARY KEY (item, n))",
     );
-    let (items, parts) = (source("items", ITEMS), source("parts", r#"{"key":["item","n"],"columns":[["item","integer"],["n","integer"]]}"#));
+    let (items, parts) = (
+        source("items", ITEMS),
+        source("parts", r#"{"key":["item","n"],"columns":[["item","integer"],["n","integer"]]}"#),
+    );
     let part = |item| format!(r#"{{"item":{item},"n":1}}"#);
     let both = "SELECT id FROM items; SELECT item FROM parts";
     let moved = [items.update(r#"{"id":1}"#, r#"{"id":2,"name":"a"}"#), parts.update(&part(1), &part(2))];
@@ -543,7 +581,8 @@ fn two_source_tables_never_share_a_target() {
 fn debezium_events_take_their_key_from_the_record() {
     let rig = Rig::new("");
     let event = |op, id, before: &str, after: &str| {
-        let inner = Source { schema: "public", table: "t", columns: None }.event(op, before, after).value.expect("a value");
+        let inner =
+            Source { schema: "public", table: "t", columns: None }.event(op, before, after).value.expect("a value");
         let mut record = plain([br#"{"schema":{},"payload":"#, &inner[..], b"}"].concat());
         record.key = Some(format!(r#"{{"schema":{{}},"payload":{{"id":{id}}}}}"#).into());
         record
@@ -558,7 +597,10 @@ fn debezium_events_take_their_key_from_the_record() {
         tombstone,
     ];
     rig.deliver(rig.sink(), events);
-    assert_eq!((rig.types("t").as_str(), rig.sql("TABLE t").as_str()), ("id bigint, body text, n numeric", "1|long|1.5"));
+    assert_eq!(
+        (rig.types("t").as_str(), rig.sql("TABLE t").as_str()),
+        ("id bigint, body text, n numeric", "1|long|1.5")
+    );
 }
 
 // ── Plain records ──
@@ -567,8 +609,15 @@ fn debezium_events_take_their_key_from_the_record() {
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn plain_records_create_extend_and_widen_their_table() {
     let rig = Rig::new("");
-    let values = ["{}", r#"{"n":1,"later":null}"#, r#"{"doc":{"a":[1]},"n":2.5,"later":true}"#, r#"{"doc":"1"}"#, r#"{"n":"x"}"#];
-    let reasons = rig.dead_letters(rig.sink().append_to("new.log"), values.map(plain).into_iter().chain([item(1, "a")]));
+    let values = [
+        "{}",
+        r#"{"n":1,"later":null}"#,
+        r#"{"doc":{"a":[1]},"n":2.5,"later":true}"#,
+        r#"{"doc":"1"}"#,
+        r#"{"n":"x"}"#,
+    ];
+    let reasons =
+        rig.dead_letters(rig.sink().append_to("new.log"), values.map(plain).into_iter().chain([item(1, "a")]));
     assert_eq!(rig.types("new.log"), "n numeric, doc jsonb, later boolean");
     assert_eq!(rig.sql("SELECT * FROM new.log ORDER BY n, doc"), "1||\n2.5|{\"a\": [1]}|t\n|\"1\"|\n||");
     assert_eq!(reasons.len(), 2);
@@ -579,7 +628,9 @@ fn plain_records_create_extend_and_widen_their_table() {
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn plain_records_leave_defaults_and_types_of_an_existing_table() {
-    let rig = Rig::new("CREATE TABLE log (row serial, id bigint UNIQUE DEFERRABLE INITIALLY DEFERRED, tag text DEFAULT 'none')");
+    let rig = Rig::new(
+        "CREATE TABLE log (row serial, id bigint UNIQUE DEFERRABLE INITIALLY DEFERRED, tag text DEFAULT 'none')",
+    );
     let values = [r#"{"id":1}"#, r#"{"tag":null,"id":2}"#, r#"{"id":1}"#, r#"{"id":1.5}"#];
     assert_eq!(rig.dead_letters(rig.sink().append_to("log"), values.map(plain)).len(), 2);
     assert_eq!(rig.sql("SELECT id, tag FROM log ORDER BY row"), "1|none\n2|");
@@ -642,7 +693,10 @@ fn overtaken_instance_writes_and_rejects_nothing() {
     rig.sql("INSERT INTO log VALUES (1), (2); UPDATE headwater_offsets SET next_offset = 3");
     rig.send(numbered(1..4).chain([plain("bad")]));
     assert_eq!(pipeline.wait_until_caught_up(LONG), Ok(()));
-    assert_eq!((rig.sql("SELECT id FROM log ORDER BY id").as_str(), records(&rig.broker, "dead").len()), ("0\n1\n2\n3", 1));
+    assert_eq!(
+        (rig.sql("SELECT id FROM log ORDER BY id").as_str(), records(&rig.broker, "dead").len()),
+        ("0\n1\n2\n3", 1)
+    );
 }
 
 #[test]
@@ -688,5 +742,8 @@ fn dropping_a_pipeline_deletes_only_its_own_offsets() {
     send(&other, numbered(0..3));
     finish(&other.sink("copy", Start::Earliest, rig.sink().append_to("log")).topics(["in"]).start().expect("started"));
     assert_eq!(rig.pipeline(rig.sink()).drop_pipeline(), Ok(()));
-    assert_eq!(rig.sql("SELECT pipeline, topic, partition, next_offset FROM headwater_offsets; SELECT count(*) FROM log"), "copy|in|0|3\n5");
+    assert_eq!(
+        rig.sql("SELECT pipeline, topic, partition, next_offset FROM headwater_offsets; SELECT count(*) FROM log"),
+        "copy|in|0|3\n5"
+    );
 }

@@ -90,7 +90,7 @@ fn end_point_hash(certificate: &[u8]) -> Option<Vec<u8>> {
 /// Returns the content of the first DER element, and the bytes after it.
 fn split_der(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     match *bytes {
-        [_, length @ ..0x80, ref rest @ ..] | [_, 0x81, length, ref rest @ ..] => rest.split_at_checked(length.into()),
+        [_, length @ ..=0x7f, ref rest @ ..] | [_, 0x81, length, ref rest @ ..] => rest.split_at_checked(length.into()),
         [_, 0x82, high, low, ref rest @ ..] => rest.split_at_checked(u16::from_be_bytes([high, low]).into()),
         _ => None,
     }

@@ -1,8 +1,10 @@
 //! Quoting of names and text for SQL statements.
 
+use crate::connect::sql::identifier::Quoted;
+
 /// Quotes the name of a schema, table or column.
 pub(super) fn identifier(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
+    Quoted(name).to_string()
 }
 
 /// Quotes a string. The session has `standard_conforming_strings` on, so a backslash is an ordinary character.

@@ -118,7 +118,8 @@ impl Changes {
             self.last_route = match self.indexes.get(&source) {
                 Some(&index) => index,
                 None => {
-                    let route = self.claim(writer, source.clone(), self.naming.target_of(event, &self.registry.schema)?)?;
+                    let route =
+                        self.claim(writer, source.clone(), self.naming.target_of(event, &self.registry.schema)?)?;
                     self.indexes.insert(source, self.routes.len());
                     self.routes.push(route);
                     self.routes.len() - 1
@@ -130,7 +131,9 @@ impl Changes {
 
     /// Records that the table `name` copies `source`. An earlier claim ends when its table is dropped.
     fn claim(&self, writer: &mut Writer, source: [String; 3], name: TableName) -> Result<Route, ConnectorError> {
-        let label = |source: &[String; 3]| join(source.iter().filter(|part| !part.is_empty()).map(|part| format!("{part:?}")), ".");
+        let label = |source: &[String; 3]| {
+            join(source.iter().filter(|part| !part.is_empty()).map(|part| format!("{part:?}")), ".")
+        };
         let (registry, wanted, target) = (&self.registry, label(&source), name.to_string());
         let sql = format!(
             "INSERT INTO {registry} AS old (target, source) VALUES ($1, $2) ON CONFLICT (target) DO UPDATE SET \
@@ -138,7 +141,8 @@ impl Changes {
              columns = CASE WHEN to_regclass($1) IS NOT NULL THEN old.columns END RETURNING source, columns"
         );
         let [owner, header] = texts(writer.drain()?.query_with(&sql, &[&target, &wanted])?.pop().unwrap_or_default());
-        let owner = self.routes.iter().find(|route| route.target.name == name).map_or(owner, |route| label(&route.source));
+        let owner =
+            self.routes.iter().find(|route| route.target.name == name).map_or(owner, |route| label(&route.source));
         if owner != wanted {
             return Err(ConnectorError::fatal(format!(
                 "the table {name} copies {owner}, so it cannot also copy {wanted}; give that one another target with the \
@@ -155,7 +159,8 @@ impl Changes {
         if self.truncated.is_empty() {
             return Ok(());
         }
-        let tables: Vec<_> = self.truncated.drain(..).filter_map(|index| self.routes[index].target.table.as_ref()).collect();
+        let tables: Vec<_> =
+            self.truncated.drain(..).filter_map(|index| self.routes[index].target.table.as_ref()).collect();
         tables.iter().for_each(|table| writer.rely_on(table));
         let names = join(tables.iter().map(|table| table.only.clone()), ", ");
         if tables.is_empty() || writer.attempt(&format!("TRUNCATE {names}"))?.is_ok() {
@@ -166,7 +171,9 @@ impl Changes {
         writer.check_versions()?;
         let refused = |cause: &dyn std::fmt::Display| {
             let names = join(tables.iter().map(|table| table.name.to_string()), ", ");
-            ConnectorError::fatal(format!("cannot empty {names}: {cause}; empty the referring table, or set the sink's `replica_role`"))
+            ConnectorError::fatal(format!(
+                "cannot empty {names}: {cause}; empty the referring table, or set the sink's `replica_role`"
+            ))
         };
         let (connection, oids) = (writer.drain()?, join(tables.iter().map(|table| table.name.oid()), ", "));
         let cascades = format!(
@@ -179,7 +186,8 @@ impl Changes {
                 return Err(refused(&format_args!("a foreign key would delete or change rows of {child}")));
             }
         }
-        let deletes = tables.iter().enumerate().map(|(index, table)| format!("t{index} AS (DELETE FROM {})", table.only));
+        let deletes =
+            tables.iter().enumerate().map(|(index, table)| format!("t{index} AS (DELETE FROM {})", table.only));
         match connection.query(&format!("WITH {} SELECT", join(deletes, ", "))) {
             Err(error) if error.code() == "23503" => Err(refused(&error)),
             result => Ok(result.map(drop)?),

@@ -69,7 +69,9 @@ impl Offsets {
             Some(((topic_id, partition), SinkOffset { topic, topic_id, partition, offset }))
         };
         self.stored = rows.into_iter().skip(1).map(texts).map(parse).collect::<Option<_>>().ok_or_else(|| {
-            ConnectorError::fatal(format!("{table} has an invalid row for the pipeline {pipeline}; correct or delete it"))
+            ConnectorError::fatal(format!(
+                "{table} has an invalid row for the pipeline {pipeline}; correct or delete it"
+            ))
         })?;
         Ok(())
     }
@@ -81,13 +83,17 @@ impl Offsets {
             return Ok(());
         }
         let (table, SinkOffset { topic, partition, .. }) = (&self.table, at);
-        Err(ConnectorError::retry(format!("another instance of the pipeline has moved the offset of {topic}-{partition} in {table}")))
+        Err(ConnectorError::retry(format!(
+            "another instance of the pipeline has moved the offset of {topic}-{partition} in {table}"
+        )))
     }
 
     /// Stores the offsets, and commits the transaction.
     pub(super) fn commit(&mut self, connection: &mut Connection, next: &[SinkOffset]) -> Result<(), ConnectorError> {
         next.iter().try_for_each(|at| self.check(at))?;
-        let array = |text: fn(&SinkOffset) -> String| format!("{{{}}}", join(next.iter().map(|at| format!("\"{}\"", text(at))), ","));
+        let array = |text: fn(&SinkOffset) -> String| {
+            format!("{{{}}}", join(next.iter().map(|at| format!("\"{}\"", text(at))), ","))
+        };
         let sql = format!(
             "INSERT INTO {} (pipeline, topic_id, partition, topic, next_offset) \
              SELECT $1, * FROM unnest($2::text[], $3::integer[], $4::text[], $5::bigint[]) \

@@ -121,7 +121,9 @@ impl PostgresSink {
         let mut connection = Connection::open(&self.config, Mode::Sql, context)?;
         if connection.server_version() < SERVER_VERSION_MIN {
             let version = connection.server_version();
-            return Err(ConnectorError::fatal(format!("the sink needs PostgreSQL {SERVER_VERSION_MIN} or later, not {version}")));
+            return Err(ConnectorError::fatal(format!(
+                "the sink needs PostgreSQL {SERVER_VERSION_MIN} or later, not {version}"
+            )));
         }
         connection.query(SETTINGS)?;
         if self.is_replica {
@@ -135,11 +137,16 @@ impl PostgresSink {
             let sql = "SELECT coalesce((SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace \
                        WHERE pg_class.oid = to_regclass($1)), current_schema())";
             let schema = connection.query_with(sql, &[&identifier(table)])?.pop().and_then(|mut row| row.pop()?);
-            schema.ok_or_else(|| ConnectorError::fatal("the user's search_path has no usable schema; set the sink's `schema`"))
+            schema.ok_or_else(|| {
+                ConnectorError::fatal("the user's search_path has no usable schema; set the sink's `schema`")
+            })
         };
         let offsets = TableName::new(&schema_of(OFFSETS_TABLE)?, OFFSETS_TABLE).map_err(ConnectorError::fatal)?;
         let other = match &self.append_to {
-            Some(name) => Naming::parse(name, &schema_of(&Naming::parse(name, &offsets.schema).map_err(ConnectorError::fatal)?.table)?),
+            Some(name) => Naming::parse(
+                name,
+                &schema_of(&Naming::parse(name, &offsets.schema).map_err(ConnectorError::fatal)?.table)?,
+            ),
             None => TableName::new(&offsets.schema, TABLES_TABLE),
         };
         for (_, to) in &self.naming.renames {
@@ -177,14 +184,16 @@ impl Sink for PostgresSink {
 
     fn write(&mut self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
         let Session { writer, offsets, input, .. } = self.session()?.begin()?;
-        for records in records.chunk_by(|one, next| (one.topic_id(), one.partition()) == (next.topic_id(), next.partition())) {
+        for records in
+            records.chunk_by(|one, next| (one.topic_id(), one.partition()) == (next.topic_id(), next.partition()))
+        {
             offsets.check(&records[0].position())?;
             for record in records {
                 let result = match input {
                     Input::Changes(changes) => changes.apply(writer, record),
-                    Input::Plain(target) => {
-                        parse_plain(record).map_err(Problem::from).and_then(|row| target.append(writer, &row, record.position()))
-                    }
+                    Input::Plain(target) => parse_plain(record)
+                        .map_err(Problem::from)
+                        .and_then(|row| target.append(writer, &row, record.position())),
                 };
                 match result {
                     Ok(()) => {}
@@ -216,7 +225,10 @@ impl Sink for PostgresSink {
     fn check(&mut self, _: &str) -> Result<(), ConnectorError> {
         let (mut connection, offsets_table, other_table) = self.connect(None)?;
         if connection.query("SHOW transaction_read_only")?.into_iter().map(texts).any(|[value]| value == "on") {
-            return Err(ConnectorError::retry(format!("{} is read-only; check that the URL names the primary", self.config)));
+            return Err(ConnectorError::retry(format!(
+                "{} is read-only; check that the URL names the primary",
+                self.config
+            )));
         }
         let own = ["SELECT", "INSERT", "UPDATE"];
         check_privileges(&mut connection, &offsets_table, &own)?;
@@ -225,7 +237,11 @@ impl Sink for PostgresSink {
 
     fn remove(&mut self, pipeline: &str, topics: &[TopicId]) -> Result<(), ConnectorError> {
         let (mut connection, table, _) = self.connect(None)?;
-        if exists(&mut connection, &table)? { Offsets::new(table, pipeline).remove(&mut connection, topics) } else { Ok(()) }
+        if exists(&mut connection, &table)? {
+            Offsets::new(table, pipeline).remove(&mut connection, topics)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -293,7 +309,9 @@ fn check_privileges(connection: &mut Connection, name: &TableName, privileges: &
                format('GRANT %s TO %I', privilege, current_user) grant_text WHERE privilege IS NOT NULL";
     let missing = connection.query_with(sql, &[&name.to_string(), &identifier(&name.schema), &privileges.join(" ")])?;
     match missing.into_iter().map(texts).next() {
-        Some([grant]) => Err(ConnectorError::fatal(format!("the user lacks a privilege that the sink needs for {name}; run {grant}"))),
+        Some([grant]) => Err(ConnectorError::fatal(format!(
+            "the user lacks a privilege that the sink needs for {name}; run {grant}"
+        ))),
         None => Ok(()),
     }
 }

@@ -10,7 +10,10 @@ pub(super) enum Action {
     #[default]
     Insert,
     /// Changes the row, or adds it if it is missing and the change has all of its values.
-    Update { changes_key: bool, is_partial: bool },
+    Update {
+        changes_key: bool,
+        is_partial: bool,
+    },
     Delete,
 }
 
@@ -57,11 +60,17 @@ impl Statement {
         let condition = |skipped: usize| {
             let terms = key.iter().zip(skipped + 1..).map(|(&index, number)| match is_keyless {
                 // Some types have no `=`, and for others it is true of values that differ, such as 1.0 and 1.00.
-                true => format!("{}::text IS NOT DISTINCT FROM ${number}::{}::text", column(index), table.columns[index].type_name),
+                true => format!(
+                    "{}::text IS NOT DISTINCT FROM ${number}::{}::text",
+                    column(index),
+                    table.columns[index].type_name
+                ),
                 false => format!("{} = ${number}", column(index)),
             });
             match (is_keyless, join(terms, " AND ")) {
-                (true, terms) => format!("(tableoid, ctid) = (SELECT tableoid, ctid FROM {only} WHERE {terms} LIMIT 1)"),
+                (true, terms) => {
+                    format!("(tableoid, ctid) = (SELECT tableoid, ctid FROM {only} WHERE {terms} LIMIT 1)")
+                }
                 (false, terms) => terms,
             }
         };
@@ -70,10 +79,13 @@ impl Statement {
             _ => format!("UPDATE {only} SET {assignments} WHERE {condition} RETURNING 1"),
         };
 
-        let is_unique = |unique: &Vec<usize>| unique.len() == key.len() && unique.iter().all(|index| key.contains(index));
+        let is_unique =
+            |unique: &Vec<usize>| unique.len() == key.len() && unique.iter().all(|index| key.contains(index));
         let (sql, key_count) = match *action {
             Action::Insert if !table.unique_keys.iter().any(is_unique) => (insert, 0),
-            Action::Insert if assignments.is_empty() => (format!("{insert} ON CONFLICT ({}) DO NOTHING", names(key)), 0),
+            Action::Insert if assignments.is_empty() => {
+                (format!("{insert} ON CONFLICT ({}) DO NOTHING", names(key)), 0)
+            }
             Action::Insert => (format!("{insert} ON CONFLICT ({}) DO UPDATE SET {assignments}", names(key)), 0),
             Action::Update { changes_key, is_partial } => {
                 let mut steps = format!("WITH found AS ({})", update(condition(written.len())));
@@ -84,16 +96,23 @@ impl Statement {
                     steps = format!("{steps}, moved AS ({})", update(condition));
                     found = "TABLE found UNION ALL TABLE moved";
                 }
-                let end = if is_partial || *is_keyless { found.into() } else { format!("{insert} WHERE NOT EXISTS ({found})") };
+                let end = if is_partial || *is_keyless {
+                    found.into()
+                } else {
+                    format!("{insert} WHERE NOT EXISTS ({found})")
+                };
                 (format!("{steps} {end}"), 1 + usize::from(changes_key))
             }
             Action::Delete => (format!("DELETE FROM {only} WHERE {}", condition(0)), 1),
         };
         let parameters = written.iter().chain(std::iter::repeat_n(key, key_count).flatten());
         let parameter_types = parameters.map(|&index| table.columns[index].type_oid).collect();
-        let copy = (*action == Action::Insert && !written.is_empty()).then(|| format!("COPY {name} ({}) FROM STDIN", names(written)));
+        let copy = (*action == Action::Insert && !written.is_empty())
+            .then(|| format!("COPY {name} ({}) FROM STDIN", names(written)));
         let if_missing = match action {
-            _ if *is_keyless => Some("the table has no key, and no row equals the change's old row; take a new snapshot"),
+            _ if *is_keyless => {
+                Some("the table has no key, and no row equals the change's old row; take a new snapshot")
+            }
             Action::Update { is_partial: true, .. } => {
                 Some("the updated row is missing, and the change lacks its unchanged values; take a new snapshot")
             }

@@ -40,7 +40,9 @@ pub(super) fn check_name(kind: &str, name: &str) -> Result<(), String> {
     crate::connect::sql::identifier::check_name(kind, name)?;
     if name.len() > NAME_BYTES_MAX {
         let start = &name[..name.floor_char_boundary(NAME_BYTES_MAX)];
-        return Err(format!("the name of the {kind} {start:?}… is longer than PostgreSQL's limit of {NAME_BYTES_MAX} bytes"));
+        return Err(format!(
+            "the name of the {kind} {start:?}… is longer than PostgreSQL's limit of {NAME_BYTES_MAX} bytes"
+        ));
     }
     Ok(())
 }
@@ -70,15 +72,21 @@ impl TableName {
     /// Returns an SQL expression for the table's version: a text that describes its columns. A new column extends the
     /// text, and any other change of the columns changes it.
     pub(super) fn version(&self) -> String {
-        let column = "concat_ws(' ', attrelid, attname, atttypid, atttypmod, attgenerated, attidentity, atthasdef, ';')";
-        format!("(SELECT string_agg({column}, '' ORDER BY attnum) FROM pg_attribute WHERE attrelid = {} AND attnum >= -1)", self.oid())
+        let column =
+            "concat_ws(' ', attrelid, attname, atttypid, atttypmod, attgenerated, attidentity, atthasdef, ';')";
+        format!(
+            "(SELECT string_agg({column}, '' ORDER BY attnum) FROM pg_attribute WHERE attrelid = {} AND attnum >= -1)",
+            self.oid()
+        )
     }
 
     /// Fails if someone else has altered or dropped the table. The next connection reads the catalog again.
     pub(super) fn check_version(&self, known: &str, current: &str) -> Result<(), ConnectorError> {
         match current.starts_with(known) {
             true => Ok(()),
-            false => Err(ConnectorError::retry(format!("the table {self} was altered or dropped while the sink used it"))),
+            false => {
+                Err(ConnectorError::retry(format!("the table {self} was altered or dropped while the sink used it")))
+            }
         }
     }
 }
@@ -138,7 +146,11 @@ pub(super) struct Table {
 
 impl Table {
     /// Reads a table's description. Returns `None` if the table does not exist. `json` is the encoding of JSON columns.
-    pub(super) fn load(connection: &mut Connection, name: &TableName, json: Scalar) -> Result<Option<Self>, PostgresError> {
+    pub(super) fn load(
+        connection: &mut Connection,
+        name: &TableName,
+        json: Scalar,
+    ) -> Result<Option<Self>, PostgresError> {
         let sql = format!("SELECT relkind, {}, 1.5::money FROM pg_class WHERE oid = {}", name.version(), name.oid());
         let Some([kind, version, amount]) = connection.query(&sql)?.pop().map(texts) else { return Ok(None) };
         let decimal_point = amount.split_once('1').and_then(|(_, rest)| rest.chars().next()).unwrap_or('.');
@@ -169,7 +181,8 @@ impl Table {
 
         let (mut primary_key, mut unique_keys) = (Vec::new(), Vec::new());
         for [is_primary, key] in connection.query_with(UNIQUE_KEYS, &[&name.to_string()])?.into_iter().map(texts) {
-            let key: Vec<_> = key.split(' ').filter_map(|number| numbers.iter().position(|known| known == number)).collect();
+            let key: Vec<_> =
+                key.split(' ').filter_map(|number| numbers.iter().position(|known| known == number)).collect();
             if is_primary == "t" {
                 primary_key.clone_from(&key);
             }

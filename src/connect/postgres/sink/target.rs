@@ -45,7 +45,11 @@ impl From<PostgresError> for Problem {
 }
 
 /// Returns the statements that create a table, and its schema if necessary.
-pub(super) fn create_table(connection: &mut Connection, name: &TableName, columns: &str) -> Result<String, PostgresError> {
+pub(super) fn create_table(
+    connection: &mut Connection,
+    name: &TableName,
+    columns: &str,
+) -> Result<String, PostgresError> {
     // Even with IF NOT EXISTS, creating a schema needs a privilege.
     let has_schema = !connection.query_with("SELECT FROM pg_namespace WHERE nspname = $1", &[&name.schema])?.is_empty();
     let schema = if has_schema { String::new() } else { format!("CREATE SCHEMA {}; ", identifier(&name.schema)) };
@@ -139,7 +143,8 @@ impl Target {
                 return Ok(());
             };
             for column in missing.filter(|column| column.is_inferred && column.type_name == "bigint") {
-                sql += &format!("; COMMENT ON COLUMN {name}.{} IS {}", identifier(column.name), literal(WIDENS_COMMENT));
+                sql +=
+                    &format!("; COMMENT ON COLUMN {name}.{} IS {}", identifier(column.name), literal(WIDENS_COMMENT));
             }
             let Err(error) = self.define(writer, &sql)? else { return Ok(()) };
             // One race each is possible for the schema, the table and the columns.
@@ -150,7 +155,9 @@ impl Target {
             let name = &self.name;
             // An invalid modifier, too many columns, a reserved or repeated name, and a key that is missing or has no order.
             return Err(match error.code() {
-                "22023" | "42601" | "54011" | "42701" | "42703" | "42704" => format!("cannot define {name}: {error}").into(),
+                "22023" | "42601" | "54011" | "42701" | "42703" | "42704" => {
+                    format!("cannot define {name}: {error}").into()
+                }
                 _ => ConnectorError::fatal(format!("cannot define {name}: {}", ConnectorError::from(error))).into(),
             });
         }
@@ -162,21 +169,30 @@ impl Target {
         self.reload(writer)?;
         let sql = format!("ALTER TABLE {} ALTER {} TYPE {type_name}", self.name, identifier(column));
         match self.define(writer, &sql)? {
-            Err(error) if error.code() != "42804" && !error.code().starts_with("22") => Err(ConnectorError::fatal(format!(
-                "the column {column:?} of {} must become {type_name}: {error}; change its type yourself",
-                self.name
-            ))),
+            Err(error) if error.code() != "42804" && !error.code().starts_with("22") => {
+                Err(ConnectorError::fatal(format!(
+                    "the column {column:?} of {} must become {type_name}: {error}; change its type yourself",
+                    self.name
+                )))
+            }
             _ => Ok(()),
         }
     }
 
     /// Follows the source's description of the table. A column that had the source's `previous` type gets the new one.
-    pub(super) fn follow(&mut self, writer: &mut Writer, source: &Columns, previous: Option<&Columns>) -> Result<(), Problem> {
+    pub(super) fn follow(
+        &mut self,
+        writer: &mut Writer,
+        source: &Columns,
+        previous: Option<&Columns>,
+    ) -> Result<(), Problem> {
         let columns = source.columns.iter();
-        let wanted: Vec<_> = columns.map(|(name, kind)| Wanted { name, type_name: checked_type(kind), is_inferred: false }).collect();
+        let wanted: Vec<_> =
+            columns.map(|(name, kind)| Wanted { name, type_name: checked_type(kind), is_inferred: false }).collect();
         self.extend(writer, &wanted, &source.key)?;
         for Wanted { name, type_name, .. } in wanted {
-            let old = previous.and_then(|previous| previous.type_of(name)).map(checked_type).filter(|&old| old != type_name);
+            let old =
+                previous.and_then(|previous| previous.type_of(name)).map(checked_type).filter(|&old| old != type_name);
             let current = self.table.as_ref().and_then(|table| Some(&*table.columns[table.find(name, 0)?].type_name));
             if old.is_some() && old == current {
                 self.retype(writer, name, type_name)?;
@@ -215,7 +231,10 @@ impl Target {
         }
         match self.place(row) {
             true => Ok(()),
-            false => Err(format!("a number does not fit its bigint column in {}, which cannot be made numeric", self.name).into()),
+            false => {
+                Err(format!("a number does not fit its bigint column in {}, which cannot be made numeric", self.name)
+                    .into())
+            }
         }
     }
 
@@ -229,7 +248,8 @@ impl Target {
         let mut guess = 0;
         for (index, column) in table.columns.iter().enumerate().filter(|(_, column)| !column.is_generated) {
             let is_here = |place: &Option<usize>| *place == Some(index);
-            let field = if places.get(guess).is_some_and(is_here) { Some(guess) } else { places.iter().position(is_here) };
+            let field =
+                if places.get(guess).is_some_and(is_here) { Some(guess) } else { places.iter().position(is_here) };
             guess = field.map_or(guess, |field| field + 1);
             if field.is_some() || !column.has_default {
                 column.write(field.map_or(&Value::Null, |field| &row.fields[field].value), values)?;
@@ -275,12 +295,17 @@ impl Target {
 
         let mut changes_key = false;
         if shape.is_keyless {
-            for (index, value) in before.fields.iter().filter_map(|field| Some((table.find(&field.name, 0)?, &field.value))) {
+            for (index, value) in
+                before.fields.iter().filter_map(|field| Some((table.find(&field.name, 0)?, &field.value)))
+            {
                 table.columns[index].write(value, values)?;
                 shape.key.push(index);
             }
             if shape.key.is_empty() {
-                return Err(format!("the change of {name} has neither a key nor `before`; set REPLICA IDENTITY FULL in the source").into());
+                return Err(format!(
+                    "the change of {name} has neither a key nor `before`; set REPLICA IDENTITY FULL in the source"
+                )
+                .into());
             }
         } else if *op != Op::Insert {
             let columns = || shape.key.iter().map(|&index| &table.columns[index]);
@@ -289,10 +314,13 @@ impl Target {
             let mut new_key = Vec::new();
             for column in columns() {
                 let old = key_value(&[before, after, &record_key], &column.name);
-                let old = old.ok_or_else(|| format!("the change of {name} has no value for the key column {:?}", column.name))?;
+                let old = old
+                    .ok_or_else(|| format!("the change of {name} has no value for the key column {:?}", column.name))?;
                 let new = after.get(&column.name).unwrap_or(old);
                 if new != old && column.is_fixed {
-                    return Err(format!("cannot change {:?} of {name}; make it GENERATED BY DEFAULT", column.name).into());
+                    return Err(
+                        format!("cannot change {:?} of {name}; make it GENERATED BY DEFAULT", column.name).into()
+                    );
                 }
                 changes_key |= new != old;
                 column.write(old, values)?;
@@ -321,7 +349,8 @@ impl Target {
                 if statements.len() > STATEMENTS_MAX {
                     statements.clear();
                 }
-                let statement = statements.entry(shape.clone()).or_insert_with(|| Arc::new(Statement::new(table, shape.clone())));
+                let statement =
+                    statements.entry(shape.clone()).or_insert_with(|| Arc::new(Statement::new(table, shape.clone())));
                 self.last_statement.insert(statement.clone())
             }
         };

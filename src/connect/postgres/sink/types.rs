@@ -42,7 +42,9 @@ mod tests {
         for name in ["numeric(10,-2)[]", "timestamp(3) with time zone", "interval day to second(2)", "\"char\""] {
             assert_eq!(checked_type(name), name);
         }
-        for name in ["", "serial", "integer); DROP TABLE t; --", "numeric(1) DEFAULT f(2)", "numeric(f())", "text, x text"] {
+        for name in
+            ["", "serial", "integer); DROP TABLE t; --", "numeric(1) DEFAULT f(2)", "numeric(f())", "text, x text"]
+        {
             assert_eq!(checked_type(name), "text");
         }
         assert_eq!(checked_type("mood[]"), "text[]");

@@ -80,7 +80,12 @@ impl Writer {
 
     /// Adds a change. `values` has its fields, each followed by a tab.
     #[inline]
-    pub(super) fn push(&mut self, statement: Arc<Statement>, values: &[u8], position: SinkOffset) -> Result<(), ConnectorError> {
+    pub(super) fn push(
+        &mut self,
+        statement: Arc<Statement>,
+        values: &[u8],
+        position: SinkOffset,
+    ) -> Result<(), ConnectorError> {
         let Batch { lines, changes } = &mut self.filling;
         let start = lines.len();
         if let Some((_, fields)) = values.split_last() {
@@ -136,7 +141,8 @@ impl Writer {
     /// Fails if someone else has altered or dropped a table that the transaction uses.
     pub(super) fn check_versions(&mut self) -> Result<(), ConnectorError> {
         let sql = join(self.versions.keys().map(|name| format!("SELECT {}", name.version())), "; ");
-        for ((name, known), [version]) in self.versions.iter().zip(self.connection.query(&sql)?.into_iter().map(texts)) {
+        for ((name, known), [version]) in self.versions.iter().zip(self.connection.query(&sql)?.into_iter().map(texts))
+        {
             name.check_version(known, &version)?;
         }
         Ok(())
@@ -201,7 +207,8 @@ impl Writer {
             let (mut completed, mut without_row) = (0_usize, Vec::new());
             let result = self.connection.read_results(|tag, body| {
                 if tag == b'C' {
-                    without_row.extend(body.ends_with(b" 0\0").then_some(completed).and_then(|count| count.checked_sub(1)));
+                    without_row
+                        .extend(body.ends_with(b" 0\0").then_some(completed).and_then(|count| count.checked_sub(1)));
                     completed += 1;
                 }
                 Ok(())
