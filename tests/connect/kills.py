@@ -1,0 +1,290 @@
+"""Copies PostgreSQL to SQLite and to PostgreSQL under load, and kills the processes at random: kills.py [N [SEED]]
+
+The test checks that:
+
+- the three databases have equal tables in the end;
+- the log has each change once and in commit order, as PostgreSQL's own `test_decoding` reports it from another slot;
+- each sink applies a change once, which a trigger counts because an upsert would hide it;
+- a reader of a copy never sees a part of a transaction, or an older state than before, once the snapshot has arrived;
+- no pipeline fails, and no password is in the broker's output.
+
+The seed fixes the kills and the statements, but not their timing. A killed process keeps what it wrote to the page
+cache, so this is no test of power loss.
+"""
+
+import bisect
+import collections
+import contextlib
+import datetime
+import decimal
+import hashlib
+import itertools
+import json
+import random
+import sqlite3
+import sys
+import time
+import uuid
+
+import psycopg
+from servers import Broker, Postgres, until, workspace
+from workload import CUSTOMERS, INVARIANT, LEDGER, SCHEMA, TABLES, Client, background, load
+
+APPLIED = "CREATE TABLE applied (client integer, number bigint)"
+COUNT = "INSERT INTO applied VALUES (NEW.client, NEW.number)"
+# How the values of these PostgreSQL types are read from SQLite. The others are equal without a conversion.
+FROM_SQLITE = {
+    "boolean": bool,
+    "numeric": decimal.Decimal,
+    "timestamp with time zone": datetime.datetime.fromisoformat,
+    "uuid": uuid.UUID,
+    "jsonb": json.loads,
+    "ARRAY": json.loads,
+}
+
+
+class Copy:
+    """A reader of a sink's target."""
+
+    def __init__(self, name, connect):
+        self.name, self.connect, self.connection = name, connect, None
+        # Each client's latest transaction that has arrived, and the same when the snapshot was known to be complete.
+        self.numbers, self.first_numbers = [0], None
+        self.states = 0
+
+    def sql(self, statement):
+        with contextlib.closing(self.connect()) as connection:
+            return connection.execute(statement).fetchall()
+
+    def observe(self):
+        try:
+            self.connection = self.connection or self.connect()
+            rows = self.connection.execute(INVARIANT).fetchall()
+        except (psycopg.OperationalError, psycopg.errors.UndefinedTable, sqlite3.OperationalError):
+            self.connection = None
+            return
+        numbers = [number for _, number, _ in rows]
+        # A snapshot is not one transaction. The first client writes only after it.
+        if self.first_numbers is None and not (numbers and numbers[0]):
+            return
+        is_whole = rows and all(total == 0 and number == in_ledger for total, number, in_ledger in rows)
+        assert is_whole, f"{self.name} shows a part of a transaction: {rows}"
+        is_newer = all(new >= old for new, old in zip(numbers, self.numbers))
+        assert is_newer, f"{self.name} went back from the transactions {self.numbers} to {numbers}"
+        self.states += numbers != self.numbers
+        self.numbers, self.first_numbers = numbers, self.first_numbers or numbers
+
+    def check_applied_once(self):
+        applied = collections.Counter(self.sql("SELECT client, number FROM applied"))
+        ranges = [range(first + 1, last + 1) for first, last in zip(self.first_numbers, self.numbers)]
+        expected = [(client, number) for client, numbers in enumerate(ranges) for number in numbers]
+        wrong = {row: applied[row] for row in expected if applied[row] != 1}
+        assert not wrong, f"{self.name} did not apply {len(wrong)} transactions once: {list(wrong.items())[:10]}"
+        print(f"{self.name}: {len(expected)} transactions applied once; a reader saw {self.states} states, all whole")
+
+
+class KillTest:
+    def __init__(self, stack, root, seed):
+        self.chance = random.Random(seed)
+        self.source, self.target = Postgres(stack, root, "source"), Postgres(stack, root, "target")
+        self.source.sql(SCHEMA)
+        self.source.sql("SELECT pg_create_logical_replication_slot('oracle', 'test_decoding')")
+        self.target.sql(f"""
+            {LEDGER}; {APPLIED};
+            CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql SET search_path = public
+                AS 'BEGIN {COUNT}; RETURN NULL; END';
+            CREATE TRIGGER note AFTER INSERT OR UPDATE ON ledger FOR EACH ROW EXECUTE FUNCTION note()""")
+        self.sqlite = Copy("SQLite", lambda: sqlite3.connect(root / "copy.sqlite"))
+        with contextlib.closing(self.sqlite.connect()) as connection:
+            connection.executescript(f"""
+                PRAGMA journal_mode = WAL; {LEDGER}; {APPLIED};
+                CREATE TRIGGER note_insert AFTER INSERT ON ledger BEGIN {COUNT}; END;
+                CREATE TRIGGER note_update AFTER UPDATE ON ledger BEGIN {COUNT}; END""")
+        self.copies = [self.sqlite, Copy("PostgreSQL", self.target.connect)]
+        sink = 'topics = ["shop"]\nstart = "earliest"'
+        pipelines = f"""
+            [source.shop]\n{self.source.settings()}\ntables = {json.dumps(TABLES)}
+            [sink.lite]\ntype = "sqlite"\npath = "copy.sqlite"\n{sink}
+            [sink.replica]\n{self.target.settings()}\n{sink}"""
+        self.broker = Broker(stack, root, pipelines)
+        self.client = Client(self.source, 0, seed)
+        self.victims = collections.Counter()
+        # When the source pipeline was interrupted, in milliseconds since the epoch.
+        self.interruptions = []
+        self.catch_up_times = []
+        self.checks = [self.broker.check]
+
+    def wait(self, what, probe, interval=0.01):
+        def checked():
+            for check in self.checks:
+                check()
+            return probe()
+
+        return until(what, checked, interval)
+
+    def commit(self, body):
+        return self.wait(f"a commit of {body.__name__}", lambda: self.client.run(body))
+
+    def catch_up(self):
+        """Commits a transaction, and waits until it is in both copies."""
+        start, number = time.monotonic(), self.commit(Client.beacon)
+        for copy in self.copies:
+            self.wait(f"transaction {number} in {copy.name}", lambda copy=copy: copy.numbers[0] >= number)
+        self.catch_up_times.append(time.monotonic() - start)
+
+    def kill(self, victims):
+        victim, pause = self.chance.choice(victims), self.chance.random() ** 3 * 0.5
+        self.broker.check()
+        if victim is self.broker:
+            victim.kill()
+            how = "broker, SIGKILL"
+        elif self.chance.random() < 0.5:
+            victim.crash()
+            how = f"{victim.name} database, immediate stop"
+        else:
+            victim.kill_backend(random)
+            how = f"{victim.name} database, SIGKILL of a backend"
+        self.victims[how] += 1
+        if victim is not self.target:
+            self.interruptions.append(time.time() * 1000)
+        if victim.process.returncode is not None:
+            time.sleep(pause)
+            victim.start()
+
+    def interrupt_snapshots(self, count):
+        """Kills up to `count` times while the largest table is being copied, and then waits for the snapshot's end."""
+        copies_seen = set()
+
+        def wait_for_rows(rows):
+            """Returns whether a new COPY has reached `rows`. Otherwise the stream has begun."""
+            query = """
+                SELECT (SELECT max(pid) FROM pg_stat_progress_copy WHERE tuples_processed > %s AND pid <> ALL (%s)),
+                       EXISTS (SELECT FROM pg_stat_replication WHERE state IN ('catchup', 'streaming'))"""
+            with self.source.connect() as connection:
+
+                def probe():
+                    row = connection.execute(query, [rows, list(copies_seen)]).fetchone()
+                    return any(row) and row
+
+                process, is_streaming = self.wait("the snapshot", probe, 0.005)
+            copies_seen.add(process or 0)
+            return not is_streaming
+
+        for index in range(count):
+            if not wait_for_rows(int(CUSTOMERS * self.chance.uniform(0.2, 0.6))):
+                return
+            self.kill([self.broker, self.source] + [self.target] * (index == count - 1))
+        wait_for_rows(2 * CUSTOMERS)
+
+    def interrupt_stream(self, kills):
+        start, first = time.monotonic(), self.victims.total()
+        for index in range(first, kills):
+            # The other kills hit a recovery, or the backlog after it.
+            if self.chance.random() < 0.7 and index > first:
+                self.catch_up()
+            if (index - first) % max(kills // 5, 8) == 4:
+                self.commit(Client.add_column)
+            if self.chance.random() < 0.3:
+                self.commit(Client.bulk_load)
+            time.sleep(self.chance.random() ** 2 * 0.4)
+            self.kill([self.broker, self.broker, self.source, self.target])
+            if (index + 1) % 10 == 0:
+                arrived = ", ".join(f"{sum(copy.numbers)} in {copy.name}" for copy in self.copies)
+                print(f"{index + 1} kills after {time.monotonic() - start:.0f} s; transactions: {arrived}")
+
+    def run(self, kills, seed):
+        with background([copy.observe for copy in self.copies], 0.02) as check_readers:
+            with load(self.source, seed) as check_clients:
+                self.checks += [check_readers, check_clients]
+                self.interrupt_snapshots(min(kills, max(3, kills // 25)))
+                self.interrupt_stream(kills)
+            self.catch_up()
+        for how, count in sorted(self.victims.items()):
+            print(f"{count:4} kills: {how}")
+        times = sorted(self.catch_up_times)
+        print(f"a new commit reached both copies after {len(times)} of the kills, ", end="")
+        print(f"in {times[len(times) // 2]:.2f} s (median) and at most {times[-1]:.2f} s")
+        self.compare_tables()
+        for copy in self.copies:
+            copy.check_applied_once()
+        self.check_log()
+        self.broker.stop()
+        self.broker.run("verify", "data")
+        output = self.broker.log.read_text()
+        assert self.source.password not in output and self.target.password not in output, "a password is in the output"
+
+    def compare_tables(self):
+        print(f"{'table':10} {'rows':>7}  {'source':16}  {'SQLite':16}  PostgreSQL")
+        for table in TABLES:
+            columns = dict(
+                self.source.sql(f"""SELECT column_name, data_type FROM information_schema.columns
+                                    WHERE table_name = '{table}' ORDER BY ordinal_position""")
+            )
+            query = f"SELECT {', '.join(columns)} FROM {table}"
+            conversions = [FROM_SQLITE.get(kind, lambda value: value) for kind in columns.values()]
+            converted = [
+                [None if value is None else convert(value) for convert, value in zip(conversions, row)]
+                for row in self.sqlite.sql(query)
+            ]
+            results = [self.source.sql(query), converted, self.target.sql(query)]
+            results = [sorted(json.dumps(row, default=str) for row in rows) for rows in results]
+            checksums = [hashlib.sha256("\n".join(rows).encode()).hexdigest()[:16] for rows in results]
+            print(f"{table:10} {len(results[0]):7}  {'  '.join(checksums)}")
+            for copy, rows in zip(self.copies, results[1:]):
+                missing, extra = ([row[:200] for row in set(a) - set(b)][:5] for a, b in [(results[0], rows), (rows, results[0])])
+                assert rows == results[0], f"{table} in {copy.name} lacks {missing} and has {extra}"
+
+    def check_log(self):
+        """Replays the topic strictly, and compares its changes with those of the `oracle` slot."""
+        keys, changes, times, snapshots = collections.defaultdict(set), [], {}, 0
+        for offset, (key, value) in enumerate(self.broker.read("shop")):
+            key, event = json.loads(key), json.loads(value)
+            origin, operation = event["source"], event["op"]
+            rows = keys[origin["table"]]
+            if origin["snapshot"] == "true":
+                assert not changes, f"offset {offset} is part of a snapshot, after the first change"
+                snapshots += operation == "t" and origin["table"] == "ledger"
+            else:
+                changes.append((origin["txId"], origin["lsn"], origin["table"], operation))
+                times.setdefault(origin["txId"], [event["ts_ms"], None])[1] = event["ts_ms"]
+            if operation == "t":
+                rows.clear()
+            if operation in "ud":
+                old = tuple((event["before"] or key)[column] for column in key)
+                assert old in rows, f"offset {offset} changes a row that does not exist: {value[:300]}"
+                rows.remove(old)
+            if operation in "rcu":
+                assert tuple(key.values()) not in rows, f"offset {offset} repeats a row: {value[:300]}"
+                rows.add(tuple(key.values()))
+        for table in TABLES:
+            assert [(len(keys[table]),)] == self.source.sql(f"SELECT count(*) FROM {table}"), f"the log lacks {table}"
+
+        operations = {"INSERT": "c", "UPDATE": "u", "DELETE": "d", "TRUNCATE": "t"}
+        decoded = self.source.sql("""
+            SELECT xid::text::bigint, (lsn - '0/0')::bigint, split_part(data, ': ', 1), split_part(data, ': ', 2)
+            FROM pg_logical_slot_peek_changes('oracle', NULL, NULL) WHERE data LIKE 'table %'""")
+        expected = [(xid, lsn, table.removeprefix("table public."), operations[op]) for xid, lsn, table, op in decoded]
+        # The earlier transactions are in the snapshot. The replay has shown that each row of `ledger` is there once.
+        expected = itertools.dropwhile(lambda change: change[0] != changes[0][0], expected)
+        for index, (ours, theirs) in enumerate(itertools.zip_longest(changes, expected)):
+            assert ours == theirs, f"change {index} (transaction, LSN, table, operation) is {ours}, not {theirs}"
+
+        kills_before = [[bisect.bisect(self.interruptions, at) for at in span] for span in times.values()]
+        resumed = sum(first != last for first, last in kills_before)
+        counts = collections.Counter(operation for *_, operation in changes)
+        print(f"log: {len(changes)} changes in {len(times)} transactions, as in test_decoding: {dict(counts)}")
+        print(f"log: {snapshots - 1} snapshots were started again, and {resumed} transactions resumed in the middle")
+        assert snapshots > 1, "no kill has interrupted the snapshot"
+
+
+def main():
+    kills = int(sys.argv[1]) if len(sys.argv) > 1 else 200
+    seed = int(sys.argv[2]) if len(sys.argv) > 2 else random.getrandbits(32)
+    print(f"{kills} kills, seed {seed}")
+    with workspace() as (stack, root):
+        KillTest(stack, root, seed).run(kills, seed)
+    print(f"ok: {kills} kills, seed {seed}")
+
+
+if __name__ == "__main__":
+    main()
