@@ -14,11 +14,11 @@ pub(crate) const EXIT_CODES: &str = "\
 Exit codes:
   0  success, or the output pipe was closed by its reader
   1  any other failure, or a confirmation prompt was declined
-  2  invalid arguments
-  3  a topic, group, partition, ACL, user, quota, node, file or directory was not found
-  4  conflict: the directory is in use, the topic exists, or the group has members
+  2  invalid arguments, or an invalid pipeline file
+  3  a topic, group, partition, ACL, user, quota, pipeline, node, file or directory was not found
+  4  conflict: the directory is in use, the topic exists, the group has members, or the pipeline is running
   5  corrupt data was found
-  6  the broker is unreachable or sent an invalid response
+  6  the broker or a pipeline's other system is unreachable, or sent an invalid response
   7  authentication failed or permission was denied
   130  interrupted by Ctrl-C or another termination signal";
 

@@ -9,6 +9,8 @@ mod signal;
 mod confirm;
 mod format;
 mod backend;
+mod pipeline_file;
+mod status_file;
 pub(crate) mod commands;
 
 use std::env::args_os;
@@ -28,6 +30,7 @@ use crate::commands::groups;
 use crate::commands::import;
 use crate::commands::man;
 use crate::commands::perf;
+use crate::commands::pipelines;
 use crate::commands::produce;
 use crate::commands::quotas;
 use crate::commands::serve;
@@ -72,6 +75,9 @@ enum Command {
     Users(WithTarget<users::Command>),
     /// List, set and remove quotas on byte and request rates
     Quotas(WithTarget<quotas::Command>),
+    /// Check, show, reset and drop the pipelines of `serve --pipelines`
+    #[command(subcommand)]
+    Pipelines(pipelines::Command),
     /// Import a CSV or JSON Lines file into a topic
     Import(import::Import),
     /// Export the records of a topic to a file
@@ -119,6 +125,7 @@ fn run(command: &Command, output: &mut Output) -> Result<(), Failure> {
         Command::Acls(options) => acls::acls(options, output),
         Command::Users(options) => users::users(options, output),
         Command::Quotas(options) => quotas::quotas(options, output),
+        Command::Pipelines(command) => pipelines::pipelines(command, output),
         Command::Import(options) => import::import(options, output),
         Command::Export(options) => export::export(options, output),
         Command::Dump(options) => dump_verify::dump(options, output),

@@ -28,7 +28,7 @@ pub(crate) struct Embedded {
 
 /// A guard that prints the broker's alerts to stderr when dropped, even if the command failed. The alerts report data
 /// that recovery truncated and corrupt records that were skipped.
-struct Warnings(memory::Consumer<Alert>);
+pub(crate) struct Warnings(pub(crate) memory::Consumer<Alert>);
 
 impl Drop for Warnings {
     fn drop(&mut self) {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use headwater::BrokerBuilder;
 
 use crate::args::storage::Storage;
 use crate::backend::Backend;
@@ -50,6 +51,12 @@ pub(crate) enum IfMissing {
     Fail,
 }
 
+/// Turns off retention and the expiry of offsets. A command that does not create the directory must not run them as a
+/// side effect.
+pub(crate) fn without_housekeeping(builder: BrokerBuilder) -> BrokerBuilder {
+    builder.housekeeping_interval(NEVER).offsets_retention(16 * NEVER)
+}
+
 impl Target {
     pub(crate) fn open(&self, missing: IfMissing) -> Result<Box<dyn Backend>, Failure> {
         if let Some(address) = &self.broker {
@@ -72,8 +79,7 @@ impl Target {
         }
         let mut builder = self.storage.builder(&dir);
         if missing == IfMissing::Fail {
-            // A command that does not create the directory must not apply retention or expire offsets as a side effect.
-            builder = builder.housekeeping_interval(NEVER).offsets_retention(16 * NEVER);
+            builder = without_housekeeping(builder);
         }
         Ok(Box::new(Embedded::open(builder)?))
     }

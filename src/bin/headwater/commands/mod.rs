@@ -8,6 +8,7 @@ pub(crate) mod groups;
 pub(crate) mod acls;
 pub(crate) mod users;
 pub(crate) mod quotas;
+pub(crate) mod pipelines;
 pub(crate) mod serve;
 pub(crate) mod dump_verify;
 pub(crate) mod import;

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use clap::Args;
 use headwater::memory::{Consumer, Lagged};
 use headwater::{Alert, Broker, LagThreshold, PartitionId, TopicPartition};
+use indicatif::MultiProgress;
 use serde::Serialize;
 
 use crate::args::position::format_time;
@@ -107,15 +108,15 @@ impl From<Lagged> for AlertJson {
 
 impl Alerts {
     /// Applies `--alert-lag` and `--alert-age` to the broker, and starts a thread that prints each alert on a line of
-    /// stdout until the broker closes.
-    pub(crate) fn follow(&self, broker: &Broker, is_json: bool) -> Result<(), Failure> {
+    /// stdout until the broker closes. It hides the progress `bars` while it prints.
+    pub(crate) fn follow(&self, broker: &Broker, is_json: bool, bars: MultiProgress) -> Result<(), Failure> {
         let alerts = broker.alerts()?;
         let mut limit = LagThreshold::none();
         (limit.lag, limit.unread_age) = (self.alert_lag, self.alert_age);
         broker.alert_on_lag(limit)?;
         let tell = move || {
             // If stdout is closed, stop printing alerts; the broker keeps running.
-            let _ = print_alerts(alerts, &mut Output::new(is_json));
+            let _ = print_alerts(alerts, &mut Output::new(is_json), &bars);
         };
         let started = thread::Builder::new().name("alerts".into()).spawn(tell);
         started.map(drop).map_err(|error| {
@@ -124,11 +125,11 @@ impl Alerts {
     }
 }
 
-fn print_alerts(mut alerts: Consumer<Alert>, output: &mut Output) -> Result<(), Failure> {
+fn print_alerts(mut alerts: Consumer<Alert>, output: &mut Output, bars: &MultiProgress) -> Result<(), Failure> {
     for alert in alerts.iter() {
         let told = alert.map_or_else(AlertJson::from, AlertJson::from);
         output.print(&told, format_args!("alert {}", escape_control_chars(&told.message)))?;
-        output.flush()?;
+        bars.suspend(|| output.flush())?;
     }
     Ok(())
 }

@@ -2,6 +2,8 @@
 
 pub(crate) mod listeners;
 pub(crate) mod alerts;
+mod progress;
+mod pipelines;
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -9,7 +11,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use headwater::{Principal, TopicConfig};
+use headwater::{Broker, BrokerBuilder, Principal, TopicConfig};
+use indicatif::MultiProgress;
 use serde::Serialize;
 
 use crate::args::node::NodeOptions;
@@ -18,19 +21,27 @@ use crate::args::units::parse_size;
 use crate::commands::acls::principal;
 use crate::commands::serve::alerts::Alerts;
 use crate::commands::serve::listeners::Listeners;
+use crate::commands::serve::pipelines::{PUBLISH_INTERVAL, Pipelines};
 use crate::exit::{Failure, print_stderr};
 use crate::output::Output;
+use crate::pipeline_file;
 use crate::signal::StopSignal;
+use crate::status_file;
 
 /// The interval between reloads of the listeners' TLS certificate.
 const CERT_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval at which `serve` checks whether its node has stopped participating in the cluster, in order to print
 /// the reason.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long `serve --pipelines` waits for the data directory's lock, and how often it tries.
+const LOCK_WAIT: Duration = Duration::from_secs(5);
+const LOCK_INTERVAL: Duration = Duration::from_millis(5);
 
 const EXAMPLES: &str = "\
 Examples:
   headwater serve --dir data                                  # local clients only, no authentication
+
+  headwater serve --dir data --pipelines pipelines.toml       # also runs the sources and sinks in the file
 
   headwater users add admin --dir data                        # remote clients, with TLS, SASL and ACLs
   headwater serve --dir data --listen 0.0.0.0:9093 --tls-cert broker.pem --tls-key broker.key \\
@@ -44,6 +55,9 @@ pub(crate) struct Serve {
     /// Data directory. It is created if it does not exist
     #[arg(long)]
     dir: PathBuf,
+    /// Run the sources and sinks in this TOML file. `headwater pipelines` checks and manages them
+    #[arg(long, value_name = "FILE")]
+    pipelines: Option<PathBuf>,
     /// Number of partitions for a topic that is created automatically when a client first requests it
     #[arg(long, value_name = "PARTITIONS", default_value_t = 1)]
     create_topics: u32,
@@ -114,22 +128,11 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
     let mut stop = StopSignal::install()?;
     raise_open_file_limit();
 
-    let mut builder = options.storage.builder(&options.dir);
-    if !options.no_create_topics {
-        let mut config = TopicConfig::default();
-        config.partitions = options.create_topics;
-        builder = builder.create_topics_on_demand(config);
-    }
-    builder = builder.super_users(options.super_users.iter().cloned());
-    if options.deny_by_default {
-        builder = builder.deny_by_default();
-    }
-    builder = builder.request_memory(usize::try_from(options.request_memory).unwrap_or(usize::MAX));
-    if let Some(bytes) = options.disk_budget {
-        builder = builder.disk_budget(bytes);
-    }
-    let broker = options.node.open(builder)?;
-    options.alerts.follow(&broker, output.is_json())?;
+    let definitions = options.pipelines.as_deref().map(pipeline_file::load).transpose()?;
+    let broker = open(options, &mut stop)?;
+    status_file::remove_stale(&options.dir);
+    let bars = MultiProgress::new();
+    options.alerts.follow(&broker, output.is_json(), bars.clone())?;
     // Ignore write errors: a closed stdout must not stop the broker from serving clients.
     let mut listeners = options.listeners.open(&broker, |listening| {
         let _ = output.print(&Listening { listening }, format_args!("listening {listening}"));
@@ -155,12 +158,16 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
             Some(port)
         }
     };
+    let start = |definitions| Pipelines::start(&broker, &options.dir, definitions, output.is_json(), bars);
+    let mut pipelines = definitions.map(start).transpose()?;
     notify_systemd("READY=1");
 
     // A second signal exits immediately, which loses no acknowledged records.
     let round = if broker.cluster().is_ok() { STATUS_INTERVAL } else { CERT_RELOAD_INTERVAL };
+    let round = if pipelines.is_some() { PUBLISH_INTERVAL } else { round };
     let (mut renewed, mut reported_failure) = (Instant::now(), None);
     while !stop.wait(round) {
+        pipelines.iter_mut().for_each(Pipelines::publish);
         if renewed.elapsed() >= CERT_RELOAD_INTERVAL {
             listeners.reload_certificate();
             renewed = Instant::now();
@@ -174,11 +181,43 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
     notify_systemd("STOPPING=1");
     drop(page);
     let (since, within) = (Instant::now(), Duration::from_secs(options.stop_within));
+    let _reporter = pipelines.map(|pipelines| pipelines.stop(within / 2));
     for port in listeners.ports {
         // Clients retry requests that are cut off, so only the result of closing the broker is reported.
         let _ = port.close((within / 2).saturating_sub(since.elapsed()));
     }
     Ok(broker.close(within.saturating_sub(since.elapsed()))?)
+}
+
+/// Opens the broker. With pipelines it waits briefly for the lock, because `headwater pipelines status` opens a directory
+/// that is not in use, and a script may already be polling with it.
+fn open(options: &Serve, stop: &mut StopSignal) -> Result<Broker, Failure> {
+    let since = Instant::now();
+    loop {
+        match options.node.open(builder(options)) {
+            Err(Failure::Error { kind: "locked", .. })
+                if options.pipelines.is_some() && since.elapsed() < LOCK_WAIT && !stop.wait(LOCK_INTERVAL) => {}
+            opened => return opened,
+        }
+    }
+}
+
+fn builder(options: &Serve) -> BrokerBuilder {
+    let mut builder = options.storage.builder(&options.dir);
+    if !options.no_create_topics {
+        let mut config = TopicConfig::default();
+        config.partitions = options.create_topics;
+        builder = builder.create_topics_on_demand(config);
+    }
+    builder = builder.super_users(options.super_users.iter().cloned());
+    if options.deny_by_default {
+        builder = builder.deny_by_default();
+    }
+    builder = builder.request_memory(usize::try_from(options.request_memory).unwrap_or(usize::MAX));
+    if let Some(bytes) = options.disk_budget {
+        builder = builder.disk_budget(bytes);
+    }
+    builder
 }
 
 /// Raises the soft limit on open files to the hard limit. Each connection needs a file descriptor, and the usual soft limit

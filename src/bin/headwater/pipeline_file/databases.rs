@@ -1,0 +1,89 @@
+//! The keys of the PostgreSQL and SQLite connectors.
+
+use std::path::Path;
+#[cfg(feature = "sqlite")]
+use std::path::PathBuf;
+
+use headwater::connect::postgres::{PostgresConfig, PostgresSource, Snapshot};
+#[cfg(feature = "sqlite")]
+use headwater::connect::sqlite::{SqliteSink, SqliteSource};
+use headwater::connect::{ConnectorError, Sink, Source};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+
+use crate::pipeline_file::section::{Pairs, Section, Validate, with};
+use crate::pipeline_file::shared::{Url, tls};
+
+impl Validate for PostgresConfig {
+    fn validate(&self) -> Result<(), ConnectorError> {
+        self.validate()
+    }
+}
+
+impl Validate for PostgresSource {
+    fn validate(&self) -> Result<(), ConnectorError> {
+        self.validate()
+    }
+}
+
+#[cfg(feature = "sqlite")]
+impl Validate for SqliteSource {}
+
+#[cfg(feature = "sqlite")]
+impl Validate for SqliteSink {}
+
+fn postgres_config(section: &mut Section<'_>) -> PostgresConfig {
+    let Url(url) = section.require("url");
+    let config = PostgresConfig::new(resolve_certificates(&url, section.dir()));
+    let config = with(config, section.secret("password"), PostgresConfig::password);
+    let _tls = tls(section);
+    #[cfg(feature = "tls")]
+    let config = with(config, _tls, PostgresConfig::tls);
+    section.validated("url", config)
+}
+
+/// Makes the relative paths in a URL's `sslrootcert`, `sslcert` and `sslkey` relative to `dir`, like all other paths.
+fn resolve_certificates(url: &str, dir: &Path) -> String {
+    let Some((address, parameters)) = url.split_once('?') else { return url.into() };
+    let resolve = |parameter: &str| match parameter.split_once('=') {
+        Some((name @ ("sslrootcert" | "sslcert" | "sslkey"), path)) if !matches!(path, "" | "system") => {
+            let path = dir.join(&*percent_encoding::percent_decode_str(path).decode_utf8_lossy());
+            format!("{name}={}", percent_encode(path.as_os_str().as_encoded_bytes(), NON_ALPHANUMERIC))
+        }
+        _ => parameter.into(),
+    };
+    format!("{address}?{}", parameters.split('&').map(resolve).collect::<Vec<_>>().join("&"))
+}
+
+/// Reads the pairs of source and target table of a SQL sink.
+fn renamed_tables(section: &mut Section<'_>) -> Vec<(String, String)> {
+    if section.has("rename_tables") && section.has("append_to") {
+        section.refuse("rename_tables", "is for change events, and cannot be combined with `append_to`");
+    }
+    section.get("rename_tables").map_or(Vec::new(), |Pairs(names)| names)
+}
+
+pub(super) fn postgres_source(section: &mut Section<'_>) -> Box<dyn Source> {
+    let source = PostgresSource::new(postgres_config(section));
+    section.expect("tables");
+    let source = section.apply(source, "tables", |source, tables: Vec<String>| source.tables(tables));
+    let snapshot = section.choice("snapshot", &[("initial", Snapshot::Initial), ("never", Snapshot::Never)]);
+    let source = with(source, snapshot, PostgresSource::snapshot);
+    let source = section.apply(source, "topic_per_table", PostgresSource::topic_per_table);
+    let source = section.apply(source, "slot", |source, name: String| source.slot(name));
+    let source = section.apply(source, "publication", |source, name: String| source.publication(name));
+    Box::new(section.apply(source, "timeout", PostgresSource::timeout))
+}
+
+#[cfg(feature = "sqlite")]
+pub(super) fn sqlite_source(section: &mut Section<'_>) -> Box<dyn Source> {
+    let source = SqliteSource::new(section.require::<PathBuf>("path"));
+    let source = section.apply(source, "outbox", |source, table: String| source.outbox(table));
+    Box::new(section.apply(source, "tables", |source, tables: Vec<String>| source.tables(tables)))
+}
+
+#[cfg(feature = "sqlite")]
+pub(super) fn sqlite_sink(section: &mut Section<'_>) -> Box<dyn Sink> {
+    let sink = SqliteSink::new(section.require::<PathBuf>("path"));
+    let sink = section.apply(sink, "append_to", |sink, table: String| sink.append_to(table));
+    Box::new(renamed_tables(section).into_iter().fold(sink, |sink, (from, to)| sink.rename_table(from, to)))
+}

@@ -1,0 +1,97 @@
+//! The keys of the tail source, and of the file sink for directories and S3.
+
+use std::path::{Path, PathBuf};
+
+#[cfg(feature = "s3")]
+use headwater::connect::files::S3Bucket;
+use headwater::connect::files::{FileFormat, FileSink};
+use headwater::connect::tail::{TailSource, TailStart};
+use headwater::connect::{ConnectorError, JsonFormat, Sink, Source};
+
+use crate::pipeline_file::section::{Section, Size, Validate, with};
+use crate::pipeline_file::shared::missing_feature;
+#[cfg(feature = "s3")]
+use crate::pipeline_file::shared::{Url, tls};
+
+impl Validate for TailSource {
+    fn validate(&self) -> Result<(), ConnectorError> {
+        self.validate()
+    }
+}
+
+impl Validate for FileSink {
+    fn validate(&self) -> Result<(), ConnectorError> {
+        self.validate()
+    }
+}
+
+#[cfg(feature = "s3")]
+impl Validate for S3Bucket {
+    fn validate(&self) -> Result<(), ConnectorError> {
+        FileSink::s3(self.clone()).validate()
+    }
+}
+
+pub(super) fn tail_source(section: &mut Section<'_>) -> Box<dyn Source> {
+    // The directory's own name is not a pattern.
+    let dir = PathBuf::from(glob::Pattern::escape(&section.dir().to_string_lossy()));
+    let paths = section.require::<Vec<String>>("paths").into_iter().map(|path| dir.join(path));
+    let source = section.validated("paths", TailSource::new(paths));
+    let source = section.apply(source, "exclude", |source, patterns: Vec<String>| {
+        patterns.into_iter().fold(source, |source, pattern| source.exclude(resolve_exclusion(pattern, &dir)))
+    });
+    let start = section.choice("start", &[("earliest", TailStart::Beginning), ("latest", TailStart::End)]);
+    let source = with(source, start, TailSource::start);
+    let source = section.apply(source, "max_line_bytes", |source, size: Size| source.max_line_bytes(size.in_memory()));
+    let source = section.apply(source, "max_open_files", TailSource::max_open_files);
+    let source = section.apply(source, "rotation_wait", TailSource::rotation_wait);
+    Box::new(section.apply(source, "skip_lost_data", TailSource::skip_lost_data))
+}
+
+/// Resolves a pattern with a directory against `dir`. A pattern for a file's name applies in every directory.
+fn resolve_exclusion(pattern: String, dir: &Path) -> String {
+    if pattern.contains(std::path::is_separator) { dir.join(pattern).to_string_lossy().into() } else { pattern }
+}
+
+pub(super) fn directory_sink(section: &mut Section<'_>) -> Box<dyn Sink> {
+    let sink = FileSink::directory(section.require::<PathBuf>("path"));
+    file_options(section, sink)
+}
+
+#[cfg(feature = "s3")]
+pub(super) fn s3_sink(section: &mut Section<'_>) -> Box<dyn Sink> {
+    let (Url(endpoint), name) = (section.require("endpoint"), section.require::<String>("bucket"));
+    let (access_key, secret_key) = (section.require_secret("access_key"), section.require_secret("secret_key"));
+    // With a valid stand-in for the name, an objection can only concern the endpoint.
+    section.validated("endpoint", S3Bucket::new(&endpoint, "bucket", access_key.clone(), secret_key.clone()));
+    let bucket = section.validated("bucket", S3Bucket::new(endpoint, name, access_key, secret_key));
+    let bucket = with(bucket, section.secret("session_token"), S3Bucket::session_token);
+    let bucket = section.apply(bucket, "region", |bucket, region: String| bucket.region(region));
+    let bucket = section.apply(bucket, "prefix", |bucket, prefix: String| bucket.prefix(prefix));
+    let bucket = section.apply(bucket, "virtual_host", S3Bucket::virtual_host);
+    let bucket = with(bucket, tls(section), S3Bucket::tls);
+    let bucket = section.apply(bucket, "timeout", S3Bucket::timeout);
+    file_options(section, FileSink::s3(bucket))
+}
+
+fn file_options(section: &mut Section<'_>, sink: FileSink) -> Box<dyn Sink> {
+    #[cfg(feature = "parquet")]
+    let parquet = [FileFormat::Parquet, FileFormat::ParquetChanges, FileFormat::ParquetRaw].map(Some);
+    #[cfg(not(feature = "parquet"))]
+    let parquet = [None; 3];
+    let formats = [
+        ("jsonl", Some(FileFormat::JsonLines(JsonFormat::Value))),
+        ("jsonl-envelope", Some(FileFormat::JsonLines(JsonFormat::Envelope))),
+        ("parquet", parquet[0]),
+        ("parquet-changes", parquet[1]),
+        ("parquet-raw", parquet[2]),
+    ];
+    let format = section.choice("format", &formats);
+    if format == Some(None) {
+        section.refuse("format", missing_feature("parquet"));
+    }
+    let sink = with(sink, format.flatten(), FileSink::format);
+    let sink = section.apply(sink, "flush_interval", FileSink::flush_interval);
+    let sink = section.apply(sink, "max_file_bytes", |sink, Size(bytes)| sink.max_file_bytes(bytes));
+    Box::new(section.apply(sink, "max_buffer_bytes", |sink, Size(bytes)| sink.max_buffer_bytes(bytes)))
+}

@@ -1,0 +1,270 @@
+//! The TOML file that describes pipelines, as `[source.NAME]` and `[sink.NAME]` tables.
+//!
+//! Loading reads only this file. It creates nothing, connects nowhere and reads no secret. `section` and `shared` convert
+//! values, and the other modules have the keys of the connectors.
+
+mod section;
+mod shared;
+mod databases;
+mod http;
+mod files;
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+use std::time::Duration;
+
+use headwater::connect::{
+    ConnectorError, OnBadRecord, Pipeline, PipelineKind, Sink, SinkBuilder, Source, SourceBuilder,
+};
+use headwater::{Broker, Start, TopicName};
+use toml::de::{DeTable, DeValue};
+
+use crate::exit::{Exit, Failure};
+use crate::pipeline_file::section::{Mistake, Section, Size, entries, expected, with};
+use crate::pipeline_file::shared::{Topic, missing_feature};
+
+/// The largest pipeline file. The limit keeps a wrong path, such as a database's, from filling the memory.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+/// The longest name of a pipeline that the library accepts.
+const NAME_LEN_MAX: usize = 200;
+
+/// The function that reads a connector's keys, or `None` if this build lacks the Cargo feature named like the type.
+type Reader<C> = Option<fn(&mut Section<'_>) -> Box<C>>;
+
+const SOURCES: &[(&str, Reader<dyn Source>)] = &[
+    ("postgres", Some(databases::postgres_source)),
+    #[cfg(feature = "sqlite")]
+    ("sqlite", Some(databases::sqlite_source)),
+    #[cfg(not(feature = "sqlite"))]
+    ("sqlite", None),
+    ("tail", Some(files::tail_source)),
+];
+
+const SINKS: &[(&str, Reader<dyn Sink>)] = &[
+    #[cfg(feature = "sqlite")]
+    ("sqlite", Some(databases::sqlite_sink)),
+    #[cfg(not(feature = "sqlite"))]
+    ("sqlite", None),
+    ("http", Some(http::sink)),
+    ("files", Some(files::directory_sink)),
+    #[cfg(feature = "s3")]
+    ("s3", Some(files::s3_sink)),
+    #[cfg(not(feature = "s3"))]
+    ("s3", None),
+];
+
+/// One pipeline of the file.
+pub(crate) struct Definition {
+    pub(crate) name: String,
+    on_bad_record: OnBadRecord,
+    role: Role,
+}
+
+enum Role {
+    Source { source: Box<dyn Source>, topic: Option<String>, linger: Option<Duration>, retained_bytes_max: Option<u64> },
+    Sink { sink: Box<dyn Sink>, topics: Vec<String>, patterns: Vec<String>, start: Start },
+}
+
+/// The library's builder for a pipeline of the file.
+pub(crate) enum Builder {
+    Source(SourceBuilder),
+    Sink(SinkBuilder),
+}
+
+impl Definition {
+    pub(crate) fn kind(&self) -> PipelineKind {
+        match self.role {
+            Role::Source { .. } => PipelineKind::Source,
+            Role::Sink { .. } => PipelineKind::Sink,
+        }
+    }
+
+    pub(crate) fn connector(&self) -> &'static str {
+        match &self.role {
+            Role::Source { source, .. } => source.connector(),
+            Role::Sink { sink, .. } => sink.connector(),
+        }
+    }
+
+    /// Has the connector check its secrets, its connection and its privileges.
+    pub(crate) fn check(&mut self) -> Result<(), ConnectorError> {
+        match &mut self.role {
+            Role::Source { source, .. } => source.check(&self.name),
+            Role::Sink { sink, .. } => sink.check(&self.name),
+        }
+    }
+
+    pub(crate) fn into_builder(self, broker: &Broker) -> Builder {
+        match self.role {
+            Role::Source { source, topic, linger, retained_bytes_max } => {
+                let builder = broker.source(&self.name, source).on_bad_record(self.on_bad_record);
+                let builder = with(builder, topic.as_deref(), SourceBuilder::topic);
+                let builder = with(builder, linger, SourceBuilder::linger);
+                Builder::Source(with(builder, retained_bytes_max, SourceBuilder::alert_on_retained_bytes))
+            }
+            Role::Sink { sink, topics, patterns, start } => {
+                let builder = broker.sink(&self.name, start, sink).on_bad_record(self.on_bad_record).topics(topics);
+                Builder::Sink(patterns.iter().fold(builder, |builder, pattern| builder.topics_matching(pattern)))
+            }
+        }
+    }
+}
+
+impl Builder {
+    pub(crate) fn start(self) -> headwater::Result<Pipeline> {
+        match self {
+            Self::Source(builder) => builder.start(),
+            Self::Sink(builder) => builder.start(),
+        }
+    }
+
+    pub(crate) fn drop_pipeline(self) -> Result<(), ConnectorError> {
+        match self {
+            Self::Source(builder) => builder.drop_pipeline(),
+            Self::Sink(builder) => builder.drop_pipeline(),
+        }
+    }
+}
+
+/// Reads the pipelines in the file at `path`, in the file's order.
+///
+/// # Errors
+/// Exit code 2 with the line and the cause of the first mistake, or the error from reading the file.
+pub(crate) fn load(path: &Path) -> Result<Vec<Definition>, Failure> {
+    let unreadable = |error| Failure::file(path.display(), &error);
+    let mut bytes = Vec::new();
+    File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(unreadable)?;
+    // Paths appear in records and checkpoints, so they must not depend on how the file was named on the command line.
+    let absolute = std::path::absolute(path).map_err(unreadable)?;
+    let dir = absolute.parent().unwrap_or(&absolute);
+    let dir = if cfg!(unix) { dir.canonicalize().map_err(unreadable)? } else { dir.into() };
+    parse(&bytes, &dir).map_err(|Mistake { at, cause }| {
+        let message = format!("{}:{}: {cause}", path.display(), line_of(&bytes, at));
+        Failure::new(Exit::Usage, "invalid_pipeline_file", message)
+    })
+}
+
+fn line_of(bytes: &[u8], at: usize) -> usize {
+    1 + bytes.iter().take(at).filter(|byte| **byte == b'\n').count()
+}
+
+fn parse(bytes: &[u8], dir: &Path) -> Result<Vec<Definition>, Mistake> {
+    let mistake = |at, cause: String| Mistake { at, cause };
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(mistake(0, format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20)));
+    }
+    let text = str::from_utf8(bytes)
+        .map_err(|error| mistake(error.valid_up_to(), "the file is not UTF-8; save it in that encoding".into()))?;
+    // The error's `Display` would quote the line, which may have a password.
+    let root = DeTable::parse(text).map_err(|error| {
+        mistake(error.span().map_or(0, |span| span.start), format!("invalid TOML: {}", error.message().trim_end()))
+    })?;
+
+    let mut tables = Vec::new();
+    for (at, kind, value) in entries(root.get_ref()) {
+        let shape = "each pipeline is a table [source.NAME] or [sink.NAME]";
+        match (kind, value.as_table()) {
+            ("source" | "sink", Some(table)) => tables.extend(entries(table).into_iter().map(|entry| (kind, entry))),
+            ("source" | "sink", None) => {
+                return Err(mistake(at, format!("`{kind}` {}; {shape}", expected("a table", value))));
+            }
+            _ => return Err(mistake(at, format!("unknown key `{kind}`; {shape}"))),
+        }
+    }
+    tables.sort_by_key(|(_, (at, ..))| *at);
+
+    let mut definitions = Vec::new();
+    for (index, &(kind, (at, name, value))) in tables.iter().enumerate() {
+        if let Some((other, (first, ..))) = tables[..index].iter().find(|(_, (_, earlier, _))| *earlier == name) {
+            let line = line_of(bytes, *first);
+            return Err(mistake(at, format!("the {other} in line {line} is also called {name:?}; rename one of them")));
+        }
+        let table = check_header(kind, name, value).map_err(|cause| mistake(at, cause))?;
+        let mut section = Section::new(format!("{kind}.{name}"), at, table, dir);
+        let role = if kind == "source" { source(&mut section, name)? } else { sink(&mut section)? };
+        let on_bad_record = on_bad_record(&mut section, name, &role);
+        section.finish()?;
+        definitions.push(Definition { name: name.into(), on_bad_record, role });
+    }
+    Ok(definitions)
+}
+
+/// Checks that `value` is the table of a pipeline with a valid name.
+fn check_header<'a>(kind: &str, name: &str, value: &'a DeValue<'a>) -> Result<&'a DeTable<'a>, String> {
+    let Some(table) = value.as_table() else {
+        return Err(format!(
+            "`{name}` in [{kind}] {}; start each pipeline with [{kind}.NAME]",
+            expected("a table", value)
+        ));
+    };
+    if TopicName::new(name).is_err() || name.len() > NAME_LEN_MAX {
+        return Err(format!(
+            "{name:?} is not a valid name; use 1 to {NAME_LEN_MAX} ASCII letters, digits, `.`, `_` and `-`"
+        ));
+    }
+    match entries(table)[..] {
+        [(_, inner, DeValue::Table(nested))] if nested.contains_key("type") => {
+            Err(format!("a name with a dot needs quotes: [{kind}.\"{name}.{inner}\"]"))
+        }
+        _ => Ok(table),
+    }
+}
+
+/// Reads `type`, and then the keys of that connector.
+fn connector<C: ?Sized>(section: &mut Section<'_>, types: &[(&str, Reader<C>)]) -> Result<Box<C>, Mistake> {
+    let named: Vec<_> = types.iter().map(|(name, reader)| (*name, (*name, *reader))).collect();
+    Err(match section.choice("type", &named) {
+        Some((_, Some(reader))) => return Ok(reader(section)),
+        Some((name, None)) => section.mistake("type", missing_feature(name)),
+        None => {
+            let problem = if section.has("type") { "is unknown" } else { "is missing" };
+            let names: Vec<_> = types.iter().map(|(name, _)| format!("{name:?}")).collect();
+            section.mistake("type", format!("{problem}; the types are {}", names.join(", ")))
+        }
+    })
+}
+
+fn source(section: &mut Section<'_>, name: &str) -> Result<Role, Mistake> {
+    let source = connector(section, SOURCES)?;
+    // The Kafka source names its topics after the remote ones.
+    let has_topic = source.connector() != "kafka";
+    let topic = if has_topic { section.get("topic").map(|Topic(topic)| topic) } else { None };
+    if topic.is_none() && name.starts_with("__") {
+        section.refuse("topic", "is missing, and a name that starts with two underscores cannot serve as the topic");
+    }
+    let linger = section.get("linger");
+    let retained_bytes_max = section.get("alert_on_retained_bytes").map(|Size(bytes)| bytes);
+    Ok(Role::Source { source, topic, linger, retained_bytes_max })
+}
+
+fn sink(section: &mut Section<'_>) -> Result<Role, Mistake> {
+    let sink = connector(section, SINKS)?;
+    let topics = section.get::<Vec<Topic>>("topics").into_iter().flatten().map(|Topic(topic)| topic).collect();
+    let patterns: Vec<String> = section.get("topics_matching").unwrap_or_default();
+    if patterns.iter().any(|pattern| TopicName::new(&pattern.replace(['*', '?'], "x")).is_err()) {
+        section.refuse("topics_matching", "has a pattern that no topic can match; the wildcards are `*` and `?`");
+    }
+    if !section.has("topics_matching") {
+        section.expect("topics");
+    }
+    Ok(Role::Sink { sink, topics, patterns, start: section.get("start").unwrap_or(Start::Earliest) })
+}
+
+fn on_bad_record(section: &mut Section<'_>, name: &str, role: &Role) -> OnBadRecord {
+    let policy = section.get("on_bad_record").unwrap_or_default();
+    if let OnBadRecord::DeadLetter(dead) = &policy {
+        // A sink's patterns never match its dead-letter topic.
+        let (is_own, verb) = match role {
+            Role::Source { topic, .. } => (topic.as_deref().unwrap_or(name) == dead, "source writes its records to"),
+            Role::Sink { topics, .. } => (topics.contains(dead), "sink reads"),
+        };
+        if is_own {
+            section.refuse(
+                "on_bad_record",
+                format!("has the dead-letter topic {dead:?}, which this {verb}; choose another"),
+            );
+        }
+    }
+    policy
+}
