@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use super::Client;
-use super::connection::ClientError;
+use super::error::ClientError;
 use super::topics::format_address;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::metadata::{

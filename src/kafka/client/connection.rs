@@ -1,17 +1,18 @@
-//! A blocking connection to one broker, and the client's error types.
+//! A blocking connection to one broker, on which several requests can be in flight.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
 
-use crate::kafka::protocol::error_code::{self, ErrorCode};
+use super::error::{ClientError, Mismatch};
+use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use crate::kafka::protocol::messages::header::{read_response, request_frame};
 use crate::kafka::protocol::wire::{Message, Reader};
 use crate::platform::time::Deadline;
 
-/// The `client.id` that this client sends.
-const CLIENT_ID: &str = "headwater";
+/// The most memory that is reserved for a response before its bytes have arrived.
+const RESERVED_BYTES_MAX: usize = 16 << 20;
 /// The TLS record types for an alert and a handshake. A response that starts with one of these bytes, followed by the
 /// version byte 3, comes from a TLS listener. Read as a Kafka length prefix, those bytes would be implausibly large.
 const TLS_ALERT: u8 = 21;
@@ -22,171 +23,17 @@ pub trait Stream: Read + Write + Send {}
 
 impl<S: Read + Write + Send> Stream for S {}
 
-/// An error from a request to a broker.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ClientError {
-    /// The connection could not be opened, or it broke.
-    #[error("the connection to {address} failed: {source}; check the address, and that the broker is running")]
-    Io {
-        /// The broker's address.
-        address: String,
-        /// The operating system's error.
-        source: io::Error,
-    },
-    /// The peer sent a response that this client cannot understand.
-    #[error("unexpected response from {address}: {what}")]
-    Strange {
-        /// The peer's address.
-        address: String,
-        /// The problem with the response.
-        what: String,
-    },
-    /// The client's TLS or SASL settings do not match the broker's.
-    #[error("{address} {mismatch}")]
-    Mismatch {
-        /// The broker's address.
-        address: String,
-        /// The way in which the client's and the broker's security settings differ.
-        mismatch: Mismatch,
-    },
-    /// The broker rejected the request.
-    #[error("{what}: {reason}")]
-    Refused {
-        /// The operation or resource that the error is about.
-        what: String,
-        /// The Kafka error code.
-        code: ErrorCode,
-        /// The error message.
-        reason: String,
-    },
-}
-
-/// A mismatch between the security settings of client and broker. A [`Dial`](super::Dial) function reports one by
-/// wrapping it in an [`io::Error`].
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Mismatch {
-    /// The broker appears to require TLS, but the client used plaintext.
-    #[error("did not respond to a plaintext request and probably requires TLS")]
-    WantsTls,
-    /// The client used TLS, but the broker does not.
-    #[error("does not use TLS")]
-    SpeaksNoTls,
-    /// The client does not trust the broker's certificate.
-    #[error("presented an untrusted certificate: {why}")]
-    Certificate {
-        /// The reason why verification failed.
-        why: String,
-    },
-    /// The broker requires a trusted client certificate, and the client has none.
-    #[error("requires a client certificate signed by a CA that it trusts")]
-    WantsCertificate,
-    /// The broker requires a SASL login, but the client has no credentials.
-    #[error("requires a SASL login")]
-    WantsLogin,
-    /// The client tried to log in, but the broker does not use SASL.
-    #[error("does not use SASL logins")]
-    KnowsNoLogins,
-    /// The broker does not support the client's SASL mechanism.
-    #[error("supports only these SASL mechanisms: {known}")]
-    Mechanism {
-        /// The mechanisms that the broker supports, by their Kafka names.
-        known: String,
-    },
-}
-
-impl ClientError {
-    /// Returns whether a retry may succeed later or on another node, for example after a node failure or a change of
-    /// leader or coordinator.
-    ///
-    /// Call this only after an earlier request has succeeded. Before that, a wrong address cannot be distinguished from
-    /// a temporary outage.
-    pub fn may_pass(&self) -> bool {
-        match self {
-            Self::Io { .. } | Self::Mismatch { .. } => true,
-            Self::Refused { code, .. } => matches!(
-                code.0,
-                error_code::NOT_LEADER_OR_FOLLOWER
-                    | error_code::LEADER_NOT_AVAILABLE
-                    | error_code::COORDINATOR_NOT_AVAILABLE
-                    | error_code::COORDINATOR_LOAD_IN_PROGRESS
-                    | error_code::NOT_COORDINATOR
-                    | error_code::REQUEST_TIMED_OUT
-                    // A new coordinator does not know the group's members.
-                    | error_code::ILLEGAL_GENERATION
-                    | error_code::UNKNOWN_MEMBER_ID
-                    | error_code::FENCED_MEMBER_EPOCH
-                    | error_code::STALE_MEMBER_EPOCH
-            ),
-            Self::Strange { .. } => false,
-        }
-    }
-
-    pub(super) fn io(address: &str, source: io::Error) -> Self {
-        let address = address.into();
-        match source.downcast() {
-            Ok(mismatch) => Self::Mismatch { address, mismatch },
-            // A socket timeout is reported as `WouldBlock`.
-            Err(source) if source.kind() == io::ErrorKind::WouldBlock => Self::Io {
-                address,
-                source: io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for a response"),
-            },
-            Err(source) => Self::Io { address, source },
-        }
-    }
-
-    /// Replaces a "connection closed without a response" error with `mismatch`, the security setting that most likely
-    /// caused it. Other errors are returned unchanged.
-    pub(super) fn or_mismatch(self, mismatch: Mismatch) -> Self {
-        use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-        match self {
-            Self::Io { address, source }
-                if matches!(source.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof) =>
-            {
-                Self::Mismatch { address, mismatch }
-            }
-            other => other,
-        }
-    }
-
-    /// Converts a Kafka error code into a result. `what` describes the operation or resource for the error message.
-    pub(super) fn check(code: i16, reason: Option<&str>, what: impl FnOnce() -> String) -> Result<(), Self> {
-        if code == error_code::NONE {
-            return Ok(());
-        }
-        let said = reason.filter(|reason| !reason.is_empty()).map(Into::into);
-        let reason = said.or_else(|| default_message(code).map(Into::into));
-        let code = ErrorCode(code);
-        Err(Self::Refused {
-            what: what(),
-            code,
-            reason: reason.unwrap_or_else(|| format!("the broker returned {code}")),
-        })
-    }
-}
-
-/// Returns a default description of `code`, for responses that have an error code but no error message.
-fn default_message(code: i16) -> Option<&'static str> {
-    Some(match code {
-        error_code::UNKNOWN_TOPIC_OR_PARTITION | error_code::UNKNOWN_TOPIC_ID => "there is no such topic or partition",
-        error_code::OFFSET_OUT_OF_RANGE => "the offset is out of range",
-        error_code::MESSAGE_TOO_LARGE => "a record is larger than max.message.bytes of its topic",
-        error_code::GROUP_ID_NOT_FOUND => "there is no such group",
-        error_code::NON_EMPTY_GROUP | error_code::UNKNOWN_MEMBER_ID => "the group has members; close them first",
-        error_code::FENCED_MEMBER_EPOCH => "this member was fenced and its partitions were reassigned",
-        error_code::KAFKA_STORAGE_ERROR => "the broker's disk failed, or is full",
-        error_code::INVALID_TOPIC_EXCEPTION => "invalid topic name",
-        _ => return None,
-    })
-}
-
 /// A blocking connection to one broker.
 pub(super) struct BrokerConnection {
     address: String,
     stream: Box<dyn Stream>,
+    client_id: String,
     /// The correlation ID of the last request.
     last: i32,
+    /// The correlation IDs and API versions of the requests whose responses have not been read, oldest first.
+    awaited: VecDeque<(i32, i16)>,
+    /// The responses that were read before their senders asked for them, by correlation ID.
+    arrived: BTreeMap<i32, RawResponse>,
     /// The version range that the broker supports for each API key.
     versions: BTreeMap<i16, RangeInclusive<i16>>,
     pub(super) access: Access,
@@ -207,10 +54,18 @@ impl BrokerConnection {
     ///
     /// # Errors
     /// As [`request`](Self::request).
-    pub(super) fn new(address: &str, stream: Box<dyn Stream>) -> Result<Self, ClientError> {
-        let (versions, access) = (BTreeMap::new(), Access::Untried);
-        let mut link = Self { address: address.into(), stream, last: 0, versions, access };
-        let answer = link.exchange(&ApiVersionsRequest::default(), 0);
+    pub(super) fn new(address: &str, stream: Box<dyn Stream>, client_id: &str) -> Result<Self, ClientError> {
+        let mut link = Self {
+            address: address.into(),
+            stream,
+            client_id: client_id.into(),
+            last: 0,
+            awaited: VecDeque::new(),
+            arrived: BTreeMap::new(),
+            versions: BTreeMap::new(),
+            access: Access::Untried,
+        };
+        let answer = link.write(&ApiVersionsRequest::default(), 0).and_then(|id| link.response_to(id));
         let answer = answer.map_err(|error| error.or_mismatch(Mismatch::WantsTls))?;
         let response: ApiVersionsResponse<'_> = answer.read()?;
         ClientError::check(response.error_code, None, || format!("requesting API versions from {address}"))?;
@@ -218,36 +73,66 @@ impl BrokerConnection {
         Ok(link)
     }
 
+    /// Returns the newest version of the API `Q` up to `highest` that the broker supports.
+    ///
+    /// # Errors
+    /// `UNSUPPORTED_VERSION` if client and broker have no version of the API in common.
+    pub(super) fn version<'a, Q: Message<'a>>(&self, highest: i16) -> Result<i16, ClientError> {
+        let theirs = self.versions.get(&Q::KEY);
+        let common = theirs.map(|theirs| (highest.min(*theirs.end()), theirs));
+        let common = common.filter(|(version, theirs)| theirs.contains(version) && Q::VERSIONS.contains(version));
+        common.map(|(version, _)| version).ok_or_else(|| {
+            let theirs = theirs.map_or_else(|| "no version".into(), |theirs| format!("versions {theirs:?}"));
+            let ours = *Q::VERSIONS.start()..=highest;
+            let reason = format!("the broker supports {theirs} of API {}, but this client needs one of {ours:?}", Q::KEY);
+            ClientError::refused(error_code::UNSUPPORTED_VERSION, Some(&reason), self.address.clone())
+        })
+    }
+
     /// Sends a request in the newest version up to `highest` that the broker supports, and waits for the response.
     ///
     /// # Errors
-    /// [`ClientError::Io`], or [`ClientError::Strange`] if client and broker have no version of the API in common.
+    /// [`ClientError::Io`], or the error of [`version`](Self::version).
     pub(super) fn request<'a, Q: Message<'a>>(
         &mut self,
         request: &Q,
         highest: i16,
     ) -> Result<RawResponse, ClientError> {
-        let theirs = self.versions.get(&Q::KEY);
-        let common = theirs.map(|theirs| (highest.min(*theirs.end()), theirs));
-        match common.filter(|(version, theirs)| theirs.contains(version) && Q::VERSIONS.contains(version)) {
-            Some((version, _)) => self.exchange(request, version),
-            None => Err(ClientError::Strange {
-                address: self.address.clone(),
-                what: format!(
-                    "the broker supports versions {theirs:?} of API {}, but this client needs one of {:?}",
-                    Q::KEY,
-                    *Q::VERSIONS.start()..=highest
-                ),
-            }),
-        }
+        let version = self.version::<Q>(highest)?;
+        self.read_awaited(0)?;
+        let id = self.write(request, version)?;
+        self.response_to(id)
     }
 
-    fn exchange<'a, Q: Message<'a>>(&mut self, request: &Q, version: i16) -> Result<RawResponse, ClientError> {
+    /// Sends a request without waiting for the response, and returns its correlation ID.
+    pub(super) fn write<'a, Q: Message<'a>>(&mut self, request: &Q, version: i16) -> Result<i32, ClientError> {
         self.last = self.last.wrapping_add(1);
-        let frame = request_frame(self.last, Some(CLIENT_ID), request, version);
+        let frame = request_frame(self.last, Some(&self.client_id), request, version);
         let sent = frame.iter().try_for_each(|piece| self.stream.write_all(piece)).and_then(|()| self.stream.flush());
-        let bytes = sent.and_then(|()| self.receive()).map_err(|e| ClientError::io(&self.address, e))?;
-        Ok(RawResponse { address: self.address.clone(), to: self.last, version, bytes })
+        sent.map_err(|e| ClientError::io(&self.address, e))?;
+        self.awaited.push_back((self.last, version));
+        Ok(self.last)
+    }
+
+    /// Waits for the response to the request with the correlation ID `id`.
+    ///
+    /// # Panics
+    /// If there was no such request, or its response has been returned before.
+    pub(super) fn response_to(&mut self, id: i32) -> Result<RawResponse, ClientError> {
+        if let Some(later) = self.awaited.iter().rev().position(|(awaited, _)| *awaited == id) {
+            self.read_awaited(later)?;
+        }
+        Ok(self.arrived.remove(&id).expect("a response is collected once"))
+    }
+
+    /// Reads responses until at most `left` requests are in flight.
+    pub(super) fn read_awaited(&mut self, left: usize) -> Result<(), ClientError> {
+        while let Some(&(to, version)) = self.awaited.front().filter(|_| self.awaited.len() > left) {
+            let bytes = self.receive().map_err(|e| ClientError::io(&self.address, e))?;
+            self.awaited.pop_front();
+            self.arrived.insert(to, RawResponse { address: self.address.clone(), to, version, bytes });
+        }
+        Ok(())
     }
 
     fn receive(&mut self) -> io::Result<Vec<u8>> {
@@ -256,9 +141,9 @@ impl BrokerConnection {
         if matches!(length, [TLS_ALERT | TLS_HANDSHAKE, 3, ..]) {
             return Err(io::Error::other(Mismatch::WantsTls));
         }
-        let length = u32::from_be_bytes(length).into();
-        let mut bytes = Vec::new();
-        // Grow the buffer as data arrives, instead of trusting the length prefix.
+        let length = u64::from(u32::from_be_bytes(length));
+        // Beyond this size, the buffer grows as data arrives, instead of trusting the length prefix.
+        let mut bytes = Vec::with_capacity(RESERVED_BYTES_MAX.min(length as usize));
         let come = Read::by_ref(&mut self.stream).take(length).read_to_end(&mut bytes)?;
         if come as u64 == length { Ok(bytes) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
@@ -269,7 +154,8 @@ pub(super) struct RawResponse {
     address: String,
     /// The correlation ID of the request that this response must answer.
     to: i32,
-    version: i16,
+    /// The API version of the request and the response.
+    pub(super) version: i16,
     bytes: Vec<u8>,
 }
 
@@ -280,7 +166,7 @@ impl RawResponse {
     /// [`ClientError::Strange`].
     pub(super) fn read<'a, A: Message<'a>>(&'a self) -> Result<A, ClientError> {
         let (to, answer) =
-            read_response(&mut Reader::new(&self.bytes), self.version).map_err(|e| self.unexpected(e.to_string()))?;
+            read_response(&mut Reader::new(&self.bytes), self.version).map_err(|e| self.unexpected(format!("{e} in version {} of API {}", self.version, A::KEY)))?;
         if to == self.to {
             Ok(answer)
         } else {

@@ -1,7 +1,7 @@
 //! Client calls that list, describe, reset and delete consumer groups.
 
 use super::Client;
-use super::connection::ClientError;
+use super::error::ClientError;
 use crate::broker::group::state_machine::GroupState;
 use crate::clients::admin::{GroupListing, GroupMember};
 use crate::common::types::{Offset, TopicName, TopicPartition};
@@ -12,7 +12,7 @@ use crate::kafka::protocol::messages::group_admin::{
 };
 use crate::kafka::protocol::messages::group_offsets::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
-    OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchResponse,
+    OffsetFetchRequest, OffsetFetchResponse,
 };
 use crate::kafka::protocol::messages::groups::{FindCoordinatorRequest, FindCoordinatorResponse};
 use crate::kafka::protocol::wire::{Field, Reader, WireError};
@@ -81,20 +81,32 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, ClientError> {
+        let committed = self.committed_with_metadata(group, false)?;
+        Ok(committed.into_iter().map(|(place, offset, _)| (place, offset)).collect())
+    }
+
+    /// Returns a group's committed offsets with their metadata, sorted by topic and partition. With `require_stable`, the
+    /// call fails with a retriable error while a transaction is changing them.
+    pub(crate) fn committed_with_metadata(
+        &mut self,
+        group: &str,
+        require_stable: bool,
+    ) -> Result<Vec<(TopicPartition, Offset, String)>, ClientError> {
         let node = self.coordinator(group)?;
-        let groups = vec![OffsetFetchRequestGroup { group_id: group.into(), topics: None, ..Default::default() }];
-        let answer = self.request(Some(node), &OffsetFetchRequest { groups, ..Default::default() }, 8)?;
+        // Version 7 is the last with a single group, and every broker supports it or an earlier one.
+        let request = OffsetFetchRequest { group_id: group.into(), topics: None, require_stable, ..Default::default() };
+        let answer = self.request(Some(node), &request, 7)?;
         let response: OffsetFetchResponse<'_> = answer.read()?;
+        ClientError::check(response.error_code, None, || format!("group {group}"))?;
         let mut committed = Vec::new();
-        for found in response.groups {
-            ClientError::check(found.error_code, None, || format!("group {group}"))?;
-            for topic in found.topics {
-                let name = TopicName::new(&topic.name).map_err(|e| answer.unexpected(e.to_string()))?;
-                for partition in topic.partitions {
-                    let place =
-                        TopicPartition { topic: name.clone(), partition: partition.partition_index.cast_unsigned() };
-                    ClientError::check(partition.error_code, None, || format!("group {group} at {place}"))?;
-                    committed.extend(Offset::try_from(partition.committed_offset).ok().map(|offset| (place, offset)));
+        for topic in response.topics {
+            let name = TopicName::new(&topic.name).map_err(|e| answer.unexpected(e.to_string()))?;
+            for partition in topic.partitions {
+                let place =
+                    TopicPartition { topic: name.clone(), partition: partition.partition_index.cast_unsigned() };
+                ClientError::check(partition.error_code, None, || format!("group {group} at {place}"))?;
+                if let Ok(offset) = Offset::try_from(partition.committed_offset) {
+                    committed.push((place, offset, partition.metadata.unwrap_or_default().into_owned()));
                 }
             }
         }
@@ -163,15 +175,25 @@ impl Client {
     }
 
     /// Returns the node ID of a group's coordinator.
-    pub(super) fn coordinator(&mut self, group: &str) -> Result<i32, ClientError> {
-        let request = FindCoordinatorRequest { coordinator_keys: vec![group.into()], ..Default::default() };
-        let answer = self.request(None, &request, 4)?;
-        let response: FindCoordinatorResponse<'_> = answer.read()?;
-        let coordinator = response.coordinators.first();
-        let coordinator = coordinator.ok_or_else(|| answer.unexpected(format!("no coordinator for group {group}")))?;
-        let reason = coordinator.error_message.as_deref();
-        ClientError::check(coordinator.error_code, reason, || format!("group {group}"))?;
-        Ok(coordinator.node_id)
+    pub(crate) fn coordinator(&mut self, group: &str) -> Result<i32, ClientError> {
+        self.find_coordinator(0, "group", group)
+    }
+
+    /// Returns the node ID of a transactional ID's coordinator.
+    pub(crate) fn transaction_coordinator(&mut self, transactional_id: &str) -> Result<i32, ClientError> {
+        self.find_coordinator(1, "transactional ID", transactional_id)
+    }
+
+    fn find_coordinator(&mut self, key_type: i8, kind: &str, key: &str) -> Result<i32, ClientError> {
+        // Version 3 is the last with a single key, and every broker supports it or an earlier one.
+        let request = FindCoordinatorRequest { key: key.into(), key_type, ..Default::default() };
+        let answer = self.request(None, &request, 3)?;
+        let found: FindCoordinatorResponse<'_> = answer.read()?;
+        ClientError::check(found.error_code, found.error_message.as_deref(), || format!("{kind} {key}"))?;
+        if !self.nodes.contains_key(&found.node_id) {
+            self.refresh_metadata(Some(&[]))?;
+        }
+        Ok(found.node_id)
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::Client;
-use super::connection::ClientError;
+use super::error::ClientError;
 use crate::batch::BatchView;
 use crate::batch::txn_marker::{Outcome, outcome_of};
 use crate::common::types::{Offset, TopicPartition};
@@ -23,7 +23,7 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn count_unreadable(&mut self, place: &TopicPartition, offset: Offset) -> Result<u64, ClientError> {
-        let leader = self.topic_metadata(&place.topic)?.leaders.get(place.partition as usize).copied().unwrap_or(-1);
+        let leader = self.leader(place)?;
         let max_bytes = LAG_SCAN_BYTES as i32;
         let partitions = vec![FetchPartition {
             partition: place.partition.cast_signed(),
@@ -59,6 +59,7 @@ pub(super) fn wire_value(level: IsolationLevel) -> i8 {
 }
 
 /// The aborted transactions in one partition of a Fetch response.
+#[derive(Default)]
 pub(super) struct AbortedBatches {
     /// The first offset and producer ID of each aborted transaction that starts after the fetched batches examined so
     /// far.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Client;
-use super::connection::ClientError;
+use super::error::ClientError;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::groups::{

@@ -1,16 +1,21 @@
-//! A blocking Kafka protocol client, which the `headwater` CLI uses to talk to a remote broker.
+//! A blocking Kafka protocol client for the `headwater` CLI and the Kafka connectors. It works with Kafka 2.1 and later.
 //!
-//! It sends one request at a time and keeps one connection per node. It opens no sockets itself: the caller supplies a
-//! function that connects and adds TLS if needed. The client exists only for the CLI and has no stability guarantee.
+//! It keeps one connection per node, with up to five requests in flight. It opens no sockets itself: the caller supplies
+//! a function that connects and adds TLS if needed. The client has no stability guarantee.
 
-mod connection;
-mod sasl;
+pub(crate) mod error;
+pub(crate) mod connection;
+pub(crate) mod sasl;
 #[cfg(feature = "tls")]
 mod tls;
 mod isolation;
-mod topics;
-mod records;
+pub(crate) mod topics;
 mod groups;
+pub(crate) mod transaction;
+pub(crate) mod send_queue;
+pub(crate) mod producer;
+pub(crate) mod fetch;
+mod records;
 mod member;
 mod cluster;
 mod security_admin;
@@ -21,7 +26,8 @@ use std::io;
 use std::time::Duration;
 
 pub use cluster::{ClusterListing, ClusterNode};
-pub use connection::{ClientError, Mismatch, Stream};
+pub use connection::Stream;
+pub use error::{ClientError, Mismatch};
 pub use member::Member;
 pub use records::{Positions, Sending};
 pub use sasl::Login;
@@ -30,7 +36,7 @@ pub use tls::ClientTls;
 
 use crate::common::types::TopicName;
 use crate::kafka::client::connection::{BrokerConnection, RawResponse};
-use crate::kafka::client::records::ProducerSequences;
+use crate::kafka::client::producer::Producer;
 use crate::kafka::client::topics::CachedTopic;
 use crate::kafka::protocol::wire::Message;
 use crate::log::isolation::IsolationLevel;
@@ -38,29 +44,49 @@ use crate::log::isolation::IsolationLevel;
 /// A function that connects to an address such as `localhost:9092`, and applies the given timeout to each response.
 pub type Dial = Box<dyn Fn(&str, Duration) -> io::Result<Box<dyn Stream>> + Send>;
 
-/// How long the client waits for a response. This is longer than a broker waits for other cluster nodes, so the
+/// How long the client waits for a response by default. This is longer than a broker waits for other cluster nodes, so the
 /// broker's own timeout error arrives first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The timeout for probing whether a broker is reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The `client.id` that the client sends by default.
+pub(crate) const CLIENT_ID: &str = "headwater";
+/// The most requests in flight on a connection. A broker remembers this many batches of a producer to detect duplicates.
+const IN_FLIGHT_MAX: usize = 5;
+
+/// A request whose response has not been collected.
+#[derive(Debug)]
+struct Ticket {
+    address: String,
+    /// The number of the connection that the request was sent on.
+    link: u64,
+    correlation_id: i32,
+}
 
 /// A blocking client of one broker or cluster.
 pub struct Client {
     dial: Dial,
     /// The SASL credentials, if the broker requires a login.
     login: Option<Login>,
+    client_id: String,
+    /// How long the client waits for a response.
+    timeout: Duration,
     /// The bootstrap addresses. A standalone broker is always reached at its bootstrap address, whatever it advertises.
     seeds: Vec<String>,
     /// The address of the broker that gets the requests that any node can serve, such as Metadata.
     seed: String,
     /// The advertised address of each node, by node ID.
     nodes: BTreeMap<i32, String>,
-    links: BTreeMap<String, BrokerConnection>,
+    controller: Option<i32>,
+    /// The open connections by address, each with a number that no other connection of this client has.
+    links: BTreeMap<String, (u64, BrokerConnection)>,
+    links_opened: u64,
     topics: BTreeMap<TopicName, CachedTopic>,
     /// The number of record lists that this client has assigned to partitions. Records without a key go to this count
     /// modulo the partition count, so successive sends rotate through the partitions.
     sent: u32,
-    numbering: Option<ProducerSequences>,
+    /// The producer behind [`send`](Self::send). A record's tag is its index in the caller's list.
+    producer: Option<Producer<usize>>,
     /// Whether the broker is known to be a node of a cluster.
     is_cluster: bool,
     isolation_level: IsolationLevel,
@@ -76,30 +102,47 @@ impl Client {
     /// # Panics
     /// If `addresses` is empty.
     pub fn connect(addresses: Vec<String>, dial: Dial, login: Option<Login>) -> Result<Self, ClientError> {
-        let (seeds, nodes, links, topics) = (addresses, BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let (seed, numbering) = (String::new(), None);
-        let isolation_level = IsolationLevel::default();
+        Self::connect_as(CLIENT_ID, RESPONSE_TIMEOUT, addresses, dial, login)
+    }
+
+    /// Connects like [`connect`](Self::connect), with another `client.id` and response timeout.
+    pub(crate) fn connect_as(
+        client_id: &str,
+        timeout: Duration,
+        addresses: Vec<String>,
+        dial: Dial,
+        login: Option<Login>,
+    ) -> Result<Self, ClientError> {
         let mut client = Self {
             dial,
             login,
-            seeds,
-            seed,
-            nodes,
-            links,
-            topics,
+            client_id: client_id.into(),
+            timeout,
+            seeds: addresses,
+            seed: String::new(),
+            nodes: BTreeMap::new(),
+            controller: None,
+            links: BTreeMap::new(),
+            links_opened: 0,
+            topics: BTreeMap::new(),
             sent: 0,
-            numbering,
+            producer: None,
             is_cluster: false,
-            isolation_level,
+            isolation_level: IsolationLevel::default(),
         };
         client.find(&client.seeds.clone())?;
         Ok(client)
     }
 
+    /// Clears the cached partition leaders.
+    pub(crate) fn forget_leaders(&mut self) {
+        self.topics.clear();
+    }
+
     /// Prepares for a retry after a failed request: clears the cached partition leaders and switches to a reachable
     /// node, if there is one. That node can come from the cluster's metadata instead of the bootstrap list.
     pub fn look_elsewhere(&mut self) {
-        self.topics.clear();
+        self.forget_leaders();
         // A standalone broker's advertised address may be unreachable from here.
         let others = self.nodes.values().filter(|_| self.nodes.len() > 1);
         let mut known: Vec<String> = others.chain(&self.seeds).filter(|known| **known != self.seed).cloned().collect();
@@ -128,8 +171,45 @@ impl Client {
 
     /// Checks that a broker responds at `address` within `PROBE_TIMEOUT`.
     fn probe(&self, address: &str) -> Result<(), ClientError> {
-        let stream = (self.dial)(address, PROBE_TIMEOUT).map_err(|error| ClientError::io(address, error))?;
-        BrokerConnection::new(address, stream).map(drop)
+        self.open_link(address, PROBE_TIMEOUT.min(self.timeout)).map(drop)
+    }
+
+    fn open_link(&self, address: &str, timeout: Duration) -> Result<BrokerConnection, ClientError> {
+        let stream = (self.dial)(address, timeout).map_err(|error| ClientError::io(address, error))?;
+        BrokerConnection::new(address, stream, &self.client_id)
+    }
+
+    /// Returns the timeout for a broker's own waits, in milliseconds. It ends before the client's.
+    fn broker_timeout_ms(&self) -> i32 {
+        i32::try_from(self.timeout.as_millis() * 3 / 4).unwrap_or(i32::MAX)
+    }
+
+    /// Returns the address of `node`, or of the bootstrap node if it is `None` or unknown.
+    fn address_of(&self, node: Option<i32>) -> &str {
+        node.filter(|_| self.nodes.len() > 1).and_then(|node| self.nodes.get(&node)).unwrap_or(&self.seed)
+    }
+
+    /// Calls `exchange` with the connection to `node`, after connecting and logging in if needed.
+    fn with_link<T>(
+        &mut self,
+        node: Option<i32>,
+        exchange: impl FnOnce(&mut BrokerConnection) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        let address = self.address_of(node).to_owned();
+        let (number, mut link) = match self.links.remove(&address) {
+            Some(open) => open,
+            None => {
+                self.links_opened += 1;
+                (self.links_opened, self.open_link(&address, self.timeout)?)
+            }
+        };
+        link.authenticate(self.login.as_ref())?;
+        let result = exchange(&mut link);
+        // After these errors, the next request reconnects.
+        if !matches!(result, Err(ClientError::Io { .. } | ClientError::Mismatch { .. })) {
+            self.links.insert(address, (number, link));
+        }
+        result
     }
 
     /// Sends a request to `node`, or to the bootstrap node if it is `None`. `highest` is the API version that the
@@ -140,20 +220,31 @@ impl Client {
         request: &Q,
         highest: i16,
     ) -> Result<RawResponse, ClientError> {
-        let node = node.filter(|_| self.nodes.len() > 1).and_then(|node| self.nodes.get(&node));
-        let mut link = match self.links.entry(node.unwrap_or(&self.seed).clone()) {
-            Entry::Occupied(link) => link,
-            Entry::Vacant(free) => {
-                let stream = (self.dial)(free.key(), RESPONSE_TIMEOUT).map_err(|e| ClientError::io(free.key(), e))?;
-                let link = BrokerConnection::new(free.key(), stream)?;
-                free.insert_entry(link)
+        self.with_link(node, |link| {
+            let answer = link.request(request, highest);
+            link.explain_first(answer)
+        })
+    }
+
+    /// Sends a request like [`request`](Self::request), but does not wait for its response. If the connection has
+    /// [`IN_FLIGHT_MAX`] requests in flight, this first waits for the oldest response.
+    fn submit<'a, Q: Message<'a>>(&mut self, node: i32, request: &Q, highest: i16) -> Result<Ticket, ClientError> {
+        let correlation_id = self.with_link(Some(node), |link| {
+            link.read_awaited(IN_FLIGHT_MAX - 1)?;
+            link.write(request, link.version::<Q>(highest)?)
+        })?;
+        let address = self.address_of(Some(node)).to_owned();
+        Ok(Ticket { link: self.links[&address].0, address, correlation_id })
+    }
+
+    /// Waits for the response to a submitted request.
+    fn collect(&mut self, Ticket { address, link, correlation_id }: Ticket) -> Result<RawResponse, ClientError> {
+        match self.links.entry(address) {
+            Entry::Occupied(mut open) if open.get().0 == link => {
+                open.get_mut().1.response_to(correlation_id).inspect_err(|_| drop(open.remove()))
             }
-        };
-        let answer = link.get_mut().request_authenticated(self.login.as_ref(), request, highest);
-        if matches!(answer, Err(ClientError::Io { .. } | ClientError::Mismatch { .. })) {
-            link.remove(); // The next request reconnects.
+            closed => Err(ClientError::io(closed.key(), io::ErrorKind::ConnectionAborted.into())),
         }
-        answer
     }
 }
 

@@ -6,12 +6,12 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 
-use super::connection::{Access, BrokerConnection, ClientError, Mismatch, RawResponse};
+use super::connection::{Access, BrokerConnection};
+use super::error::{ClientError, Mismatch};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::sasl::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };
-use crate::kafka::protocol::wire::Message;
 use crate::net::security::random::random;
 use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::scram::client;
@@ -39,16 +39,11 @@ impl fmt::Debug for Login {
 }
 
 impl BrokerConnection {
-    /// Sends a request like [`request`](Self::request), but first logs in or re-authenticates if that is due.
+    /// Logs in or re-authenticates, if that is due.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub(super) fn request_authenticated<'a, Q: Message<'a>>(
-        &mut self,
-        login: Option<&Login>,
-        request: &Q,
-        highest: i16,
-    ) -> Result<RawResponse, ClientError> {
+    /// [`ClientError`]. The connection is unusable afterwards.
+    pub(super) fn authenticate(&mut self, login: Option<&Login>) -> Result<(), ClientError> {
         let is_in = match self.access {
             Access::Untried => false,
             Access::Answered => true,
@@ -57,7 +52,11 @@ impl BrokerConnection {
         if let Some(login) = login.filter(|_| !is_in) {
             self.access = Access::Until(self.log_in(login)?);
         }
-        let answer = self.request(request, highest);
+        Ok(())
+    }
+
+    /// Explains the failure of the first request after ApiVersions: a broker that requires a login closes the connection.
+    pub(super) fn explain_first<T>(&mut self, answer: Result<T, ClientError>) -> Result<T, ClientError> {
         if matches!(self.access, Access::Untried) {
             self.access = Access::Answered;
             return answer.map_err(|error| error.or_mismatch(Mismatch::WantsLogin));

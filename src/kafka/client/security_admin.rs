@@ -1,7 +1,7 @@
 //! Client calls that read and change ACLs, users and quotas with Kafka's admin APIs.
 
 use super::Client;
-use super::connection::ClientError;
+use super::error::ClientError;
 use crate::broker::auth::acl::Acl;
 use crate::broker::auth::quota::{Quota, QuotaEntity};
 use crate::kafka::handlers::{acls, quotas};

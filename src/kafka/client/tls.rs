@@ -9,7 +9,8 @@ use tokio_rustls::rustls::{
     CertificateError, ClientConfig, ClientConnection, Error as TlsError, OtherError, StreamOwned,
 };
 
-use super::connection::{Mismatch, Stream};
+use super::connection::Stream;
+use super::error::Mismatch;
 use crate::common::error::Result;
 use crate::net::security::tls::{Tls, anonymous_client_config};
 

@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use super::Client;
-use super::connection::ClientError;
+use super::error::ClientError;
 use super::isolation::wire_value;
 use crate::common::config::Start;
-use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
+use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, IncrementalAlterConfigsRequest,
@@ -24,19 +24,24 @@ use crate::kafka::protocol::messages::topics::{
 
 /// Kafka's resource type code for topics in the config APIs.
 const TOPIC: i8 = 2;
-/// The timeout of requests that create or delete topics and partitions, in milliseconds.
-const ADMIN_TIMEOUT_MS: i32 = 30_000;
+/// The first version of CreateTopics in which -1 selects the broker's default partition count and replication factor.
+const CREATE_DEFAULTS_FROM: i16 = 4;
+/// The replication factor of a new topic on an older broker, unless the cluster has fewer nodes.
+const REPLICAS: usize = 3;
+/// The error code of a node that cannot create topics. Brokers that use ZooKeeper do not forward the request.
+const NOT_CONTROLLER: i16 = 41;
 
 /// The cached metadata of a topic.
 #[derive(Clone, Debug)]
-pub(super) struct CachedTopic {
-    pub(super) id: TopicId,
+pub(crate) struct CachedTopic {
+    /// The topic's ID. It is zero before Kafka 2.8.
+    pub(crate) id: TopicId,
     /// The leader's node ID for each partition.
-    pub(super) leaders: Vec<i32>,
+    pub(crate) leaders: Vec<i32>,
     /// The node ID and in-sync flag of every replica of every partition.
     pub(super) replicas: Vec<(i32, bool)>,
-    /// The largest record batch to produce to this topic, in bytes. `None` until the first send looks it up.
-    pub(super) batch_bytes: Option<usize>,
+    /// The topic's `max.message.bytes` when it was last looked up, or 0.
+    pub(super) batch_bytes: usize,
 }
 
 impl Client {
@@ -74,21 +79,39 @@ impl Client {
             value: Some(value.clone().into()),
             ..Default::default()
         };
+        let version = self.with_link(None, |link| link.version::<CreateTopicsRequest<'_>>(7))?;
+        let (default_partitions, replication_factor) =
+            if version >= CREATE_DEFAULTS_FROM { (-1, -1) } else { (1, self.nodes.len().min(REPLICAS) as i16) };
         let wanted = CreatableTopic {
             name: topic.into(),
-            num_partitions: partitions.map_or(-1, wire_count),
-            replication_factor: -1,
+            num_partitions: partitions.map_or(default_partitions, wire_count),
+            replication_factor,
             configs: settings.iter().map(config).collect(),
             ..Default::default()
         };
-        let request = CreateTopicsRequest { topics: vec![wanted], timeout_ms: ADMIN_TIMEOUT_MS, ..Default::default() };
-        let answer = self.request(None, &request, 7)?;
-        let response: CreateTopicsResponse<'_> = answer.read()?;
-        response.topics.iter().try_for_each(|made| {
-            ClientError::check(made.error_code, made.error_message.as_deref(), || {
-                format!("cannot create topic {topic}")
+        let (timeout_ms, controller) = (self.broker_timeout_ms(), self.controller);
+        let request = CreateTopicsRequest { topics: vec![wanted], timeout_ms, ..Default::default() };
+        let mut create = |node: Option<i32>| {
+            let answer = self.request(node, &request, 7)?;
+            let response: CreateTopicsResponse<'_> = answer.read()?;
+            response.topics.iter().try_for_each(|made| {
+                ClientError::check(made.error_code, made.error_message.as_deref(), || {
+                    format!("cannot create topic {topic}")
+                })
             })
-        })
+        };
+        match create(None) {
+            Err(error) if error.code() == Some(NOT_CONTROLLER) => create(controller),
+            created => created,
+        }
+    }
+
+    /// Asks for a topic's metadata in the way that makes a broker with `auto.create.topics.enable` create it.
+    ///
+    /// # Errors
+    /// [`ClientError`], also while the new topic has no leaders.
+    pub(crate) fn auto_create_topic(&mut self, topic: &TopicName) -> Result<(), ClientError> {
+        self.request_metadata(Some(&[topic]), true)
     }
 
     /// Deletes a topic and its records.
@@ -97,7 +120,7 @@ impl Client {
     /// [`ClientError`].
     pub fn delete_topic(&mut self, topic: &str) -> Result<(), ClientError> {
         let request =
-            DeleteTopicsRequest { topic_names: vec![topic.into()], timeout_ms: ADMIN_TIMEOUT_MS, ..Default::default() };
+            DeleteTopicsRequest { topic_names: vec![topic.into()], timeout_ms: self.broker_timeout_ms(), ..Default::default() };
         let answer = self.request(None, &request, 5)?;
         let response: DeleteTopicsResponse<'_> = answer.read()?;
         response.responses.iter().try_for_each(|gone| {
@@ -112,7 +135,7 @@ impl Client {
     pub fn add_partitions(&mut self, topic: &str, partitions: PartitionId) -> Result<(), ClientError> {
         let count = wire_count(partitions);
         let topics = vec![CreatePartitionsTopic { name: topic.into(), count, assignments: None, ..Default::default() }];
-        let request = CreatePartitionsRequest { topics, timeout_ms: ADMIN_TIMEOUT_MS, ..Default::default() };
+        let request = CreatePartitionsRequest { topics, timeout_ms: self.broker_timeout_ms(), ..Default::default() };
         let answer = self.request(None, &request, 3)?;
         let response: CreatePartitionsResponse<'_> = answer.read()?;
         response.results.iter().try_for_each(|grown| {
@@ -212,28 +235,47 @@ impl Client {
     }
 
     /// Returns a topic's cached metadata, fetching it first if needed.
-    pub(super) fn topic_metadata(&mut self, topic: &TopicName) -> Result<&mut CachedTopic, ClientError> {
+    pub(crate) fn topic_metadata(&mut self, topic: &TopicName) -> Result<&mut CachedTopic, ClientError> {
         if !self.topics.contains_key(topic) {
             self.refresh_metadata(Some(&[topic]))?;
         }
-        let what = || format!("topic {topic}");
-        self.topics.get_mut(topic).ok_or_else(|| {
-            let missing = ClientError::check(error_code::UNKNOWN_TOPIC_OR_PARTITION, None, what);
-            missing.expect_err("the code is not NONE")
-        })
+        let missing = || ClientError::refused(error_code::UNKNOWN_TOPIC_OR_PARTITION, None, format!("topic {topic}"));
+        self.topics.get_mut(topic).ok_or_else(missing)
+    }
+
+    /// Returns the node ID of a partition's leader, or -1 if it has none or does not exist.
+    pub(super) fn leader(&mut self, place: &TopicPartition) -> Result<i32, ClientError> {
+        Ok(self.topic_metadata(&place.topic)?.leaders.get(place.partition as usize).copied().unwrap_or(-1))
+    }
+
+    /// Returns one setting of a topic, or `None` if the broker does not tell it to this client.
+    ///
+    /// # Errors
+    /// A retriable [`ClientError`].
+    pub(crate) fn setting(&mut self, topic: &TopicName, name: &str) -> Result<Option<String>, ClientError> {
+        match self.settings(topic.as_str()) {
+            Ok(settings) => Ok(settings.into_iter().find(|(setting, _)| setting == name).map(|(_, value)| value)),
+            Err(error) if error.is_retriable() => Err(error),
+            Err(_) => Ok(None),
+        }
     }
 
     /// Sends a Metadata request, and updates the client's cache of broker addresses and of the partition leaders of
     /// `topics` (all topics if `None`).
-    pub(super) fn refresh_metadata(&mut self, topics: Option<&[&TopicName]>) -> Result<(), ClientError> {
+    pub(crate) fn refresh_metadata(&mut self, topics: Option<&[&TopicName]>) -> Result<(), ClientError> {
+        self.request_metadata(topics, false)
+    }
+
+    fn request_metadata(&mut self, topics: Option<&[&TopicName]>, creates: bool) -> Result<(), ClientError> {
         let topic =
             |name: &&TopicName| MetadataRequestTopic { name: Some(name.to_string().into()), ..Default::default() };
         let topics = topics.map(|topics| topics.iter().map(topic).collect());
-        let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
+        let request = MetadataRequest { topics, allow_auto_topic_creation: creates, ..Default::default() };
         let answer = self.request(None, &request, 12)?;
         let response: MetadataResponse<'_> = answer.read()?;
         self.nodes =
             response.brokers.iter().map(|broker| (broker.node_id, format_address(&broker.host, broker.port))).collect();
+        self.controller = Some(response.controller_id);
         for topic in response.topics.iter().filter(|topic| !topic.is_internal) {
             let name = topic.name.as_deref().unwrap_or_default();
             ClientError::check(topic.error_code, None, || format!("topic {name}"))?;
@@ -246,7 +288,7 @@ impl Client {
                 replicas.extend(partition.replica_nodes.iter().map(|node| (*node, partition.isr_nodes.contains(node))));
             }
             let id = TopicId(u128::from_be_bytes(topic.topic_id));
-            self.topics.insert(name, CachedTopic { id, leaders, replicas, batch_bytes: None });
+            self.topics.insert(name, CachedTopic { id, leaders, replicas, batch_bytes: 0 });
         }
         Ok(())
     }

@@ -1,0 +1,192 @@
+//! The client's errors, and which of them a retry can overcome.
+
+use std::io;
+
+use crate::kafka::protocol::error_code::{self, ErrorCode};
+
+/// The codes in Kafka's `Errors.java` whose exception extends `RetriableException`.
+const RETRIABLE: [i16; 32] = [
+    2, 3, 5, 6, 7, 9, 13, 14, 15, 16, 19, 20, 41, 51, 56, 70, 71, 72, 74, 75, 78, 80, 83, 84, 88, 89, 100, 103, 106, 122,
+    123, 133,
+];
+
+/// An error from a request to a broker.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClientError {
+    /// The connection could not be opened, or it broke.
+    #[error("the connection to {address} failed: {source}; check the address, and that the broker is running")]
+    Io {
+        /// The broker's address.
+        address: String,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// The peer sent a response that this client cannot understand.
+    #[error("unexpected response from {address}: {what}")]
+    Strange {
+        /// The peer's address.
+        address: String,
+        /// The problem with the response.
+        what: String,
+    },
+    /// The client's TLS or SASL settings do not match the broker's.
+    #[error("{address} {mismatch}")]
+    Mismatch {
+        /// The broker's address.
+        address: String,
+        /// The way in which the client's and the broker's security settings differ.
+        mismatch: Mismatch,
+    },
+    /// The broker rejected the request.
+    #[error("{what}: {reason}")]
+    Refused {
+        /// The operation or resource that the error is about.
+        what: String,
+        /// The Kafka error code.
+        code: ErrorCode,
+        /// The error message.
+        reason: String,
+    },
+}
+
+/// A mismatch between the security settings of client and broker. A [`Dial`](super::Dial) function reports one by
+/// wrapping it in an [`io::Error`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Mismatch {
+    /// The broker appears to require TLS, but the client used plaintext.
+    #[error("did not respond to a plaintext request and probably requires TLS")]
+    WantsTls,
+    /// The client used TLS, but the broker does not.
+    #[error("does not use TLS")]
+    SpeaksNoTls,
+    /// The client does not trust the broker's certificate.
+    #[error("presented an untrusted certificate: {why}")]
+    Certificate {
+        /// The reason why verification failed.
+        why: String,
+    },
+    /// The broker requires a trusted client certificate, and the client has none.
+    #[error("requires a client certificate signed by a CA that it trusts")]
+    WantsCertificate,
+    /// The broker requires a SASL login, but the client has no credentials.
+    #[error("requires a SASL login")]
+    WantsLogin,
+    /// The client tried to log in, but the broker does not use SASL.
+    #[error("does not use SASL logins")]
+    KnowsNoLogins,
+    /// The broker does not support the client's SASL mechanism.
+    #[error("supports only these SASL mechanisms: {known}")]
+    Mechanism {
+        /// The mechanisms that the broker supports, by their Kafka names.
+        known: String,
+    },
+}
+
+impl ClientError {
+    /// Returns whether a retry may succeed within seconds, for example after a node failure or a change of leader or
+    /// coordinator.
+    ///
+    /// Call this only after an earlier request has succeeded. Before that, a wrong address cannot be distinguished from
+    /// a temporary outage.
+    pub fn may_pass(&self) -> bool {
+        match self.code() {
+            // Kafka's clients retry these, but they usually last until an operator acts.
+            Some(
+                error_code::UNKNOWN_TOPIC_OR_PARTITION
+                | error_code::UNKNOWN_TOPIC_ID
+                | error_code::KAFKA_STORAGE_ERROR
+                | error_code::THROTTLING_QUOTA_EXCEEDED,
+            ) => false,
+            // A new coordinator does not know the group's members.
+            Some(
+                error_code::ILLEGAL_GENERATION
+                | error_code::UNKNOWN_MEMBER_ID
+                | error_code::FENCED_MEMBER_EPOCH
+                | error_code::STALE_MEMBER_EPOCH,
+            ) => true,
+            _ => self.is_retriable(),
+        }
+    }
+
+    /// Returns whether Kafka's own clients would send the request again.
+    pub(crate) fn is_retriable(&self) -> bool {
+        match self {
+            Self::Io { .. } | Self::Mismatch { .. } => true,
+            Self::Refused { code, .. } => RETRIABLE.contains(&code.0),
+            Self::Strange { .. } => false,
+        }
+    }
+
+    /// Returns the Kafka error code, if the broker rejected the request.
+    pub(crate) fn code(&self) -> Option<i16> {
+        if let Self::Refused { code, .. } = self { Some(code.0) } else { None }
+    }
+
+    /// Returns a copy, for an error that concerns several partitions or records.
+    pub(super) fn duplicate(&self) -> Self {
+        match self {
+            Self::Io { address, source } => {
+                Self::Io { address: address.clone(), source: io::Error::new(source.kind(), source.to_string()) }
+            }
+            Self::Strange { address, what } => Self::Strange { address: address.clone(), what: what.clone() },
+            Self::Mismatch { address, mismatch } => Self::Mismatch { address: address.clone(), mismatch: mismatch.clone() },
+            Self::Refused { what, code, reason } => Self::Refused { what: what.clone(), code: *code, reason: reason.clone() },
+        }
+    }
+
+    pub(super) fn io(address: &str, source: io::Error) -> Self {
+        let address = address.into();
+        match source.downcast() {
+            Ok(mismatch) => Self::Mismatch { address, mismatch },
+            // A socket timeout is reported as `WouldBlock`.
+            Err(source) if source.kind() == io::ErrorKind::WouldBlock => Self::Io {
+                address,
+                source: io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for a response"),
+            },
+            Err(source) => Self::Io { address, source },
+        }
+    }
+
+    /// Replaces a "connection closed without a response" error with `mismatch`, the security setting that most likely
+    /// caused it. Other errors are returned unchanged.
+    pub(super) fn or_mismatch(self, mismatch: Mismatch) -> Self {
+        use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+        match self {
+            Self::Io { address, source }
+                if matches!(source.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof) =>
+            {
+                Self::Mismatch { address, mismatch }
+            }
+            other => other,
+        }
+    }
+
+    /// Converts a Kafka error code into a result. `what` describes the operation or resource for the error message.
+    pub(super) fn check(code: i16, reason: Option<&str>, what: impl FnOnce() -> String) -> Result<(), Self> {
+        if code == error_code::NONE { Ok(()) } else { Err(Self::refused(code, reason, what())) }
+    }
+
+    /// Creates the error for a Kafka error code other than `NONE`.
+    pub(super) fn refused(code: i16, reason: Option<&str>, what: String) -> Self {
+        let reason = reason.filter(|reason| !reason.is_empty()).or_else(|| default_message(code));
+        let code = ErrorCode(code);
+        Self::Refused { what, code, reason: reason.map_or_else(|| format!("the broker returned {code}"), Into::into) }
+    }
+}
+
+/// Returns a default description of `code`, for responses that have an error code but no error message.
+fn default_message(code: i16) -> Option<&'static str> {
+    Some(match code {
+        error_code::UNKNOWN_TOPIC_OR_PARTITION | error_code::UNKNOWN_TOPIC_ID => "there is no such topic or partition",
+        error_code::OFFSET_OUT_OF_RANGE => "the offset is out of range",
+        error_code::MESSAGE_TOO_LARGE => "a record is larger than max.message.bytes of its topic",
+        error_code::GROUP_ID_NOT_FOUND => "there is no such group",
+        error_code::NON_EMPTY_GROUP | error_code::UNKNOWN_MEMBER_ID => "the group has members; close them first",
+        error_code::FENCED_MEMBER_EPOCH => "this member was fenced and its partitions were reassigned",
+        error_code::KAFKA_STORAGE_ERROR => "the broker's disk failed, or is full",
+        error_code::INVALID_TOPIC_EXCEPTION => "invalid topic name",
+        _ => return None,
+    })
+}
