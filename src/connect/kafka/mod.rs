@@ -1,1 +1,33 @@
-//! Kafka: a sink that forwards topics, and a source that mirrors them.
+//! Forwards topics to a Kafka cluster, and mirrors its topics. Needs the feature `kafka`.
+//!
+//! The other side can be Apache Kafka 2.1 or later, another Headwater broker, or any broker with Kafka's protocol.
+//! [`KafkaSink`] stores and forwards through outages, and [`KafkaSource`] mirrors remote topics exactly once.
+//!
+//! ```
+//! use headwater::connect::kafka::{KafkaConfig, KafkaSink};
+//! use headwater::{Broker, Record, Start};
+//! use std::time::Duration;
+//!
+//! let hub = Broker::in_memory()?;
+//! let port = hub.listen("127.0.0.1:0")?;
+//!
+//! let gateway = Broker::in_memory()?;
+//! gateway.topic("readings").create()?.producer()?.send(Record::new("21.5"))?;
+//! let sink = KafkaSink::new(KafkaConfig::new([port.addr()]));
+//! let pipeline = gateway.sink("hub", Start::Earliest, sink).topics(["readings"]).start()?;
+//! pipeline.wait_until_caught_up(Duration::from_secs(60))?;
+//! assert_eq!(hub.topic("readings").open()?.offsets(0)?, 0..1);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+mod config;
+mod socket;
+mod remote;
+mod remote_offsets;
+mod sink;
+mod mirror_state;
+mod source;
+
+pub use config::KafkaConfig;
+pub use sink::{Compression, KafkaSink};
+pub use source::KafkaSource;

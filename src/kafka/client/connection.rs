@@ -84,7 +84,8 @@ impl BrokerConnection {
         common.map(|(version, _)| version).ok_or_else(|| {
             let theirs = theirs.map_or_else(|| "no version".into(), |theirs| format!("versions {theirs:?}"));
             let ours = *Q::VERSIONS.start()..=highest;
-            let reason = format!("the broker supports {theirs} of API {}, but this client needs one of {ours:?}", Q::KEY);
+            let reason =
+                format!("the broker supports {theirs} of API {}, but this client needs one of {ours:?}", Q::KEY);
             ClientError::refused(error_code::UNSUPPORTED_VERSION, Some(&reason), self.address.clone())
         })
     }
@@ -165,8 +166,8 @@ impl RawResponse {
     /// # Errors
     /// [`ClientError::Strange`].
     pub(super) fn read<'a, A: Message<'a>>(&'a self) -> Result<A, ClientError> {
-        let (to, answer) =
-            read_response(&mut Reader::new(&self.bytes), self.version).map_err(|e| self.unexpected(format!("{e} in version {} of API {}", self.version, A::KEY)))?;
+        let (to, answer) = read_response(&mut Reader::new(&self.bytes), self.version)
+            .map_err(|e| self.unexpected(format!("{e} in version {} of API {}", self.version, A::KEY)))?;
         if to == self.to {
             Ok(answer)
         } else {

@@ -6,8 +6,8 @@ use crate::kafka::protocol::error_code::{self, ErrorCode};
 
 /// The codes in Kafka's `Errors.java` whose exception extends `RetriableException`.
 const RETRIABLE: [i16; 32] = [
-    2, 3, 5, 6, 7, 9, 13, 14, 15, 16, 19, 20, 41, 51, 56, 70, 71, 72, 74, 75, 78, 80, 83, 84, 88, 89, 100, 103, 106, 122,
-    123, 133,
+    2, 3, 5, 6, 7, 9, 13, 14, 15, 16, 19, 20, 41, 51, 56, 70, 71, 72, 74, 75, 78, 80, 83, 84, 88, 89, 100, 103, 106,
+    122, 123, 133,
 ];
 
 /// An error from a request to a broker.
@@ -131,8 +131,12 @@ impl ClientError {
                 Self::Io { address: address.clone(), source: io::Error::new(source.kind(), source.to_string()) }
             }
             Self::Strange { address, what } => Self::Strange { address: address.clone(), what: what.clone() },
-            Self::Mismatch { address, mismatch } => Self::Mismatch { address: address.clone(), mismatch: mismatch.clone() },
-            Self::Refused { what, code, reason } => Self::Refused { what: what.clone(), code: *code, reason: reason.clone() },
+            Self::Mismatch { address, mismatch } => {
+                Self::Mismatch { address: address.clone(), mismatch: mismatch.clone() }
+            }
+            Self::Refused { what, code, reason } => {
+                Self::Refused { what: what.clone(), code: *code, reason: reason.clone() }
+            }
         }
     }
 

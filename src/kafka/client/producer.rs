@@ -101,7 +101,12 @@ impl<T: Copy> Producer<T> {
     ///
     /// # Errors
     /// The first error, once no request is in flight. The records stay queued, so the call can be repeated.
-    pub(crate) fn send(&mut self, client: &mut Client, until: Until, stored: OnStored<'_, T>) -> Result<(), ClientError> {
+    pub(crate) fn send(
+        &mut self,
+        client: &mut Client,
+        until: Until,
+        stored: OnStored<'_, T>,
+    ) -> Result<(), ClientError> {
         self.queues.iter_mut().for_each(SendQueue::seal);
         let mut outcome = Ok(());
         loop {
@@ -309,7 +314,8 @@ impl<T: Copy> Producer<T> {
         if code == CORRUPT_MESSAGE && version < INVALID_RECORD_FROM {
             queue.batches[0].visit(|record| lacks_key |= record.key.is_none());
         }
-        let hint = lacks_key.then_some("CORRUPT_MESSAGE, with which this broker refuses a record without a key for a compacted topic");
+        let hint = lacks_key
+            .then_some("CORRUPT_MESSAGE, with which this broker refuses a record without a key for a compacted topic");
         let error = refusal(&queue.place, code, result.error_message.as_deref().or(hint));
         if is_invalid || lacks_key {
             let named: Vec<i32> = result.record_errors.iter().map(|record| record.batch_index).collect();

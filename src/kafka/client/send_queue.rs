@@ -119,7 +119,9 @@ impl<T: Copy> SendQueue<T> {
         let compressed = match self.codec {
             Compression::None => None,
             // This encoder is young, so its output is verified. It must also be within the decoder's limits.
-            codec if codec == Compression::Zstd || plain.len() > BATCH_BYTES => compression::deflate(&plain, codec).ok(),
+            codec if codec == Compression::Zstd || plain.len() > BATCH_BYTES => {
+                compression::deflate(&plain, codec).ok()
+            }
             codec => compression::codecs::deflate(&plain, codec).ok(),
         };
         let plain_len = plain.len();
@@ -242,8 +244,13 @@ impl<T: Copy> SendQueue<T> {
         let mut index = 0;
         batch.visit(|view| {
             if is_wanted(index) {
-                let record =
-                    Record { key: view.key, value: view.value, headers: view.headers().collect(), timestamp: None, partition: None };
+                let record = Record {
+                    key: view.key,
+                    value: view.value,
+                    headers: view.headers().collect(),
+                    timestamp: None,
+                    partition: None,
+                };
                 self.push(&record, view.timestamp, batch.tags[index]).expect("the record has been in a batch before");
             }
             index += 1;

@@ -119,8 +119,11 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn delete_topic(&mut self, topic: &str) -> Result<(), ClientError> {
-        let request =
-            DeleteTopicsRequest { topic_names: vec![topic.into()], timeout_ms: self.broker_timeout_ms(), ..Default::default() };
+        let request = DeleteTopicsRequest {
+            topic_names: vec![topic.into()],
+            timeout_ms: self.broker_timeout_ms(),
+            ..Default::default()
+        };
         let answer = self.request(None, &request, 5)?;
         let response: DeleteTopicsResponse<'_> = answer.read()?;
         response.responses.iter().try_for_each(|gone| {

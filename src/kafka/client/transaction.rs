@@ -30,7 +30,8 @@ pub(crate) struct ProducerId {
 impl Client {
     /// Requests a new ID for a producer that is only idempotent.
     pub(crate) fn new_producer_id(&mut self) -> Result<ProducerId, ClientError> {
-        let request = InitProducerIdRequest { transactional_id: None, transaction_timeout_ms: i32::MAX, ..Default::default() };
+        let request =
+            InitProducerIdRequest { transactional_id: None, transaction_timeout_ms: i32::MAX, ..Default::default() };
         read_producer_id(&self.request(None, &request, 4)?, || "requesting a producer ID".into())
     }
 }
@@ -181,7 +182,8 @@ impl Transactions {
         request: &Q,
         check: impl FnOnce(&RawResponse) -> Result<(), ClientError>,
     ) -> Result<(), ClientError> {
-        let node = self.coordinator.take().map_or_else(|| client.transaction_coordinator(&self.transactional_id), Ok)?;
+        let node =
+            self.coordinator.take().map_or_else(|| client.transaction_coordinator(&self.transactional_id), Ok)?;
         check(&client.request(Some(node), request, VERSION)?)?;
         self.coordinator = Some(node);
         Ok(())

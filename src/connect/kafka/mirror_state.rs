@@ -1,0 +1,90 @@
+//! The checkpoint of the Kafka source: how far it has read each remote partition.
+//!
+//! It is a version byte, followed by [`MirrorState`] in the encoding of `postcard`.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::common::record::RecordView;
+use crate::common::types::Offset;
+use crate::connect::error::ConnectorError;
+use crate::connect::position::Checkpoint;
+
+const VERSION: u8 = 1;
+
+/// The progress in all remote topics, also in those that the source no longer reads.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct MirrorState {
+    /// The number of streams that have been given out.
+    pub(super) streams: u64,
+    pub(super) topics: BTreeMap<String, TopicState>,
+}
+
+/// The progress in one remote topic. A topic that has never existed has no partitions.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct TopicState {
+    /// The remote topic's ID, or zero if the broker has not told one.
+    pub(super) id: u128,
+    pub(super) partitions: Vec<PartitionState>,
+}
+
+/// The progress in one remote partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct PartitionState {
+    /// The stream of the records' positions. It changes if the remote offsets start again.
+    pub(super) stream: u64,
+    /// The offset to fetch next.
+    pub(super) next: Offset,
+    /// Whether `next` is only the start of the log when the source first saw it, so that retention may pass it.
+    pub(super) is_tentative: bool,
+    /// The offset and the [`fingerprint`] of the last mirrored record.
+    pub(super) last: Option<(Offset, u32)>,
+}
+
+impl PartitionState {
+    /// Starts a new stream at the offset `next`, and counts it in `streams`.
+    pub(super) fn new(streams: &mut u64, next: Offset, is_tentative: bool) -> Self {
+        *streams += 1;
+        Self { stream: *streams, next, is_tentative, last: None }
+    }
+}
+
+impl MirrorState {
+    pub(super) fn encode(&self) -> Checkpoint {
+        Checkpoint(postcard::to_extend(self, vec![VERSION]).expect("the state has only numbers and strings"))
+    }
+
+    pub(super) fn decode(checkpoint: &Checkpoint) -> Result<Self, ConnectorError> {
+        let state = checkpoint.0.strip_prefix(&[VERSION]).and_then(|bytes| postcard::from_bytes(bytes).ok());
+        state.ok_or_else(|| {
+            ConnectorError::fatal("the checkpoint has an unknown format; upgrade Headwater, or drop the pipeline")
+        })
+    }
+}
+
+/// Returns a checksum by which the source recognises a record when it reads its offset again. It leaves out the batch's
+/// header, which compaction changes.
+pub(super) fn fingerprint(record: &RecordView<'_>) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    for part in [&record.timestamp.0.to_be_bytes(), record.key.unwrap_or_default(), record.value()] {
+        hasher.update(part);
+    }
+    hasher.finalize()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Stored checkpoints must stay readable. The bytes follow postcard's specification.
+    #[test]
+    fn checkpoint_format_is_stable() {
+        let partition = PartitionState { stream: 1, next: 300, is_tentative: false, last: Some((299, 7)) };
+        let topics = BTreeMap::from([("ab".into(), TopicState { id: 5, partitions: vec![partition] })]);
+        let stored = Checkpoint(vec![1, 1, 1, 2, b'a', b'b', 5, 1, 1, 0xac, 2, 0, 1, 0xab, 2, 7]);
+        let state = MirrorState { streams: 1, topics };
+        assert_eq!((MirrorState::decode(&stored), state.encode()), (Ok(state), stored));
+        assert!(MirrorState::decode(&Checkpoint(vec![2, 0, 0])).is_err());
+    }
+}

@@ -1,0 +1,472 @@
+//! The sink that forwards records to a Kafka cluster.
+//!
+//! After an error the runtime repeats everything since the last commit. Without transactions, the sink therefore keeps
+//! its producer from one `open` to the next. It sends the unacknowledged batches again with their old sequence numbers,
+//! and skips the repeated records that the producer has already taken.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write};
+use std::time::Duration;
+
+use crate::batch;
+use crate::clients::producer::{KeyPartitioner, Partitioner};
+use crate::common::record::{Header, Record};
+use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
+use crate::connect::context::Context;
+use crate::connect::error::ConnectorError;
+use crate::connect::kafka::config::{ID_LEN_MAX, KafkaConfig, topic_name};
+use crate::connect::kafka::remote::{Remote, check_distinct, not_open};
+use crate::connect::kafka::remote_offsets::RemoteOffsets;
+use crate::connect::position::SinkOffset;
+use crate::connect::reader::open_by_id;
+use crate::connect::sink::{Sink, SinkRecord};
+use crate::connect::state::Place;
+use crate::kafka::client::producer::{Producer, QueueId, Until};
+use crate::kafka::client::transaction::Transactions;
+use crate::platform::time::Deadline;
+
+/// The header with a record's local topic, topic ID, partition and offset. A dead letter has the same.
+const ORIGIN_HEADER: &str = "hw-origin";
+/// How long the sink relies on a remote topic's partition count.
+const ROUTE_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// The codec with which a [`KafkaSink`] compresses its batches.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum Compression {
+    /// No compression.
+    #[default]
+    None,
+    /// gzip: the smallest batches, for slow links.
+    Gzip,
+    /// Snappy.
+    Snappy,
+    /// LZ4: the fastest codec.
+    Lz4,
+    /// Zstandard, at its fastest level.
+    Zstd,
+}
+
+/// A sink that forwards records to a Kafka cluster, through outages of any length.
+///
+/// Keys, values, headers, timestamps and the order of each partition are kept. A record goes to the partition with its
+/// own number if the remote topic has at least as many partitions as the local one. Otherwise its key chooses the
+/// partition as in Kafka's Java client, and the records without a key of one local partition stay together.
+///
+/// The sink sends with `acks=all` and idempotence, so a lost connection causes no duplicates. A crash, or a stop during
+/// an outage, repeats the records since the last commit, unless the sink is [`exactly_once`](Self::exactly_once).
+///
+/// A record that the remote topic refuses for its size, its timestamp or its missing key is a
+/// [bad record](crate::connect::OnBadRecord).
+///
+/// ```
+/// use headwater::connect::kafka::{Compression, KafkaConfig, KafkaSink};
+///
+/// let hub = KafkaConfig::new(["hub.example:9092"]);
+/// let sink = KafkaSink::new(hub).topic_prefix("plant-7.").compression(Compression::Lz4).exactly_once();
+/// sink.validate()?;
+/// # Ok::<(), headwater::connect::ConnectorError>(())
+/// ```
+pub struct KafkaSink {
+    options: Options,
+    outbox: Outbox,
+    session: Option<Session>,
+}
+
+#[derive(Debug)]
+struct Options {
+    config: KafkaConfig,
+    topic: Option<String>,
+    topic_prefix: String,
+    compression: Compression,
+    has_origin_header: bool,
+    partitions_by_key: bool,
+    creates_topics: bool,
+    is_exactly_once: bool,
+    offsets_topic: String,
+    transactional_id_prefix: String,
+}
+
+/// A record's local partition, as an index into [`Outbox::taken`], and its offset.
+type Tag = (usize, Offset);
+
+/// The records that the sink has taken, as far as they may be repeated.
+struct Outbox {
+    producer: Producer<Tag>,
+    /// For each local partition, the offset before which all records are acknowledged, rejected or in the producer.
+    taken: Vec<SinkOffset>,
+    indexes: BTreeMap<Place, usize>,
+    /// The pipeline's offsets when the sink was last closed.
+    committed: BTreeMap<Place, Offset>,
+}
+
+/// A sink between `open` and `close`.
+struct Session {
+    context: Context,
+    remote: Remote,
+    routes: BTreeMap<TopicId, Route>,
+    routes_expire: Deadline,
+    /// The offsets of an exactly-once sink.
+    offsets: Option<RemoteOffsets>,
+}
+
+/// The way from a local topic to the partitions of its remote topic.
+struct Route {
+    queues: Vec<QueueId>,
+    keeps_partitions: bool,
+}
+
+impl KafkaSink {
+    /// Creates a sink that forwards each topic to the remote topic of the same name.
+    pub fn new(config: KafkaConfig) -> Self {
+        let options = Options {
+            config,
+            topic: None,
+            topic_prefix: String::new(),
+            compression: Compression::None,
+            has_origin_header: false,
+            partitions_by_key: false,
+            creates_topics: true,
+            is_exactly_once: false,
+            offsets_topic: "headwater-offsets".into(),
+            transactional_id_prefix: "headwater.".into(),
+        };
+        Self { options, outbox: Outbox::new(Compression::None, None), session: None }
+    }
+
+    /// Forwards all topics to the one remote topic `name`.
+    #[must_use]
+    pub fn topic(mut self, name: impl Into<String>) -> Self {
+        self.options.topic = Some(name.into());
+        self
+    }
+
+    /// Puts `prefix` before the name of each remote topic.
+    #[must_use]
+    pub fn topic_prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.options.topic_prefix = prefix.into();
+        self
+    }
+
+    /// Sets the codec of the batches. Default: none.
+    #[must_use]
+    pub fn compression(mut self, compression: Compression) -> Self {
+        self.options.compression = compression;
+        self
+    }
+
+    /// Adds a last header `hw-origin` with the text `TOPIC/TOPIC_ID/PARTITION/OFFSET`, by which a consumer can recognise
+    /// a repeated record.
+    #[must_use]
+    pub fn origin_header(mut self) -> Self {
+        self.options.has_origin_header = true;
+        self
+    }
+
+    /// Chooses the remote partition by key, even if the remote topic has enough partitions to keep the local one.
+    #[must_use]
+    pub fn partition_by_key(mut self) -> Self {
+        self.options.partitions_by_key = true;
+        self
+    }
+
+    /// Sets whether the sink creates a missing remote topic, with the local partition count and cleanup policy.
+    /// Otherwise, or if it may not, it waits for the topic. Default: `true`.
+    #[must_use]
+    pub fn create_topics(mut self, creates: bool) -> Self {
+        self.options.creates_topics = creates;
+        self
+    }
+
+    /// Sends in transactions that also store the pipeline's offsets in the remote cluster. Consumers with
+    /// `isolation.level=read_committed` then get each record once, also after a crash.
+    ///
+    /// The user needs Read on the [offsets topic](Self::offsets_topic), and Write on the transactional IDs and Read on
+    /// the groups with the [prefix](Self::transactional_id_prefix). If the sink is interrupted during a commit and stays
+    /// away until the remote offsets expire, after seven days by default, it repeats the last records.
+    #[must_use]
+    pub fn exactly_once(mut self) -> Self {
+        self.options.is_exactly_once = true;
+        self
+    }
+
+    /// Sets the remote topic under which an exactly-once sink commits its offsets. No records are written to it, and any
+    /// number of pipelines can share it. Default: `headwater-offsets`.
+    #[must_use]
+    pub fn offsets_topic(mut self, name: impl Into<String>) -> Self {
+        self.options.offsets_topic = name.into();
+        self
+    }
+
+    /// Sets how the transactional ID and the remote group of an exactly-once sink begin. The pipeline's name and a random
+    /// number follow, so that gateways with the same settings do not fence each other. Default: `headwater.`.
+    #[must_use]
+    pub fn transactional_id_prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.options.transactional_id_prefix = prefix.into();
+        self
+    }
+
+    /// Checks the settings, without I/O.
+    ///
+    /// # Errors
+    /// [`ConnectorError::Fatal`] with the setting that is wrong.
+    pub fn validate(&self) -> Result<(), ConnectorError> {
+        let options = &self.options;
+        options.config.validate()?;
+        options.remote_name("topic")?;
+        topic_name(&options.offsets_topic)?;
+        if options.transactional_id_prefix.len() > ID_LEN_MAX {
+            return Err(ConnectorError::fatal(format!("the transactional ID prefix has more than {ID_LEN_MAX} bytes")));
+        }
+        Ok(())
+    }
+
+    /// Starts transactions with a new producer, and returns the offsets to continue at.
+    fn open_transactions(&mut self, session: &mut Session) -> Result<Vec<SinkOffset>, ConnectorError> {
+        let Session { context, remote, .. } = session;
+        let options = &self.options;
+        if context.saved_state().is_empty() {
+            let random = context.ownership.broker().registry().context().fs.random();
+            context.save_state(format!("{random:016x}").as_bytes())?;
+        }
+        let instance = String::from_utf8_lossy(&context.saved_state()).into_owned();
+        let name = format!("{}{}.{instance}", options.transactional_id_prefix, context.pipeline());
+        let topic = topic_name(&options.offsets_topic)?;
+        options.find_or_create(remote, &topic, 1, &[])?;
+        let transactions = remote.retry(|client| Transactions::init(client, &name, 2 * options.config.timeout))?;
+        self.outbox = Outbox::new(options.compression, Some(transactions));
+        let stored = session.offsets.insert(RemoteOffsets::read(remote, &name, topic, context.ownership.committed())?);
+        let mut offsets = Vec::new();
+        for (topic, topic_id) in context.ownership.state().topics {
+            let topic = topic_name(&topic)?;
+            for (&(_, partition), &offset) in stored.offsets.range((topic_id, 0)..=(topic_id, PartitionId::MAX)) {
+                offsets.push(SinkOffset { topic: topic.clone(), topic_id, partition, offset });
+            }
+        }
+        Ok(offsets)
+    }
+
+    /// Sends the batches that were unacknowledged when the sink was closed.
+    fn resume(&mut self, session: &mut Session) -> Result<(), ConnectorError> {
+        let (outbox, committed) = (&mut self.outbox, session.context.ownership.committed());
+        // If another cluster node has run the pipeline in between, the old batches would follow newer records.
+        let has_moved = |(place, old)| committed.get(place).is_some_and(|new| new != old);
+        if outbox.taken.is_empty() || outbox.committed.iter().any(has_moved) {
+            *outbox = Outbox::new(self.options.compression, None);
+        }
+        let highest: BTreeMap<_, _> = outbox.producer.waiting().map(|it| (it.topic.clone(), it.partition)).collect();
+        for (topic, partition) in highest {
+            // The remote topic was deleted, or created again with fewer partitions.
+            if session.remote.describe(&topic)?.is_none_or(|(_, partitions)| partition >= partitions) {
+                outbox.discard();
+            }
+        }
+        outbox.send(session, Until::Acknowledged)
+    }
+}
+
+impl Options {
+    fn remote_name(&self, local: &str) -> Result<TopicName, ConnectorError> {
+        topic_name(&format!("{}{}", self.topic_prefix, self.topic.as_deref().unwrap_or(local)))
+    }
+
+    /// Returns the partition count of a remote topic, after creating it if that is needed and allowed.
+    fn find_or_create(
+        &self,
+        remote: &mut Remote,
+        topic: &TopicName,
+        partitions: PartitionId,
+        settings: &[(String, String)],
+    ) -> Result<PartitionId, ConnectorError> {
+        match remote.describe(topic)? {
+            Some((_, partitions)) => Ok(partitions),
+            None if self.creates_topics => remote.create(topic, partitions, settings),
+            None => Err(missing(topic)),
+        }
+    }
+
+    /// Finds the remote partitions for the topic of `record`.
+    fn route(
+        &self,
+        session: &mut Session,
+        outbox: &mut Outbox,
+        record: &SinkRecord<'_>,
+    ) -> Result<Route, ConnectorError> {
+        let local = open_by_id(session.context.ownership.broker(), record.topic().as_str(), record.topic_id())?;
+        let (name, policy) = (self.remote_name(record.topic().as_str())?, local.config().cleanup_policy);
+        // A topic that collects several others takes the broker's default, because not all may have keys.
+        let policy = (policy.compacts() && self.topic.is_none())
+            .then(|| ("cleanup.policy".into(), if policy.deletes() { "compact,delete" } else { "compact" }.into()));
+        let count = self.find_or_create(&mut session.remote, &name, local.partition_count(), policy.as_slice())?;
+        let id = session.remote.retry(|client| Ok(client.topic_metadata(&name)?.id))?;
+        check_distinct(&name, id, Some(local.id()))?;
+        let queues = (0..count).map(|partition| outbox.producer.queue(&name, partition)).collect();
+        Ok(Route { queues, keeps_partitions: !self.partitions_by_key && count >= local.partition_count() })
+    }
+}
+
+fn missing(topic: &TopicName) -> ConnectorError {
+    ConnectorError::retry(format!("the remote topic {topic} does not exist; create it, or turn `create_topics` on"))
+}
+
+impl Outbox {
+    fn new(compression: Compression, transactions: Option<Transactions>) -> Self {
+        let codec = match compression {
+            Compression::None => batch::Compression::None,
+            Compression::Gzip => batch::Compression::Gzip,
+            Compression::Snappy => batch::Compression::Snappy,
+            Compression::Lz4 => batch::Compression::Lz4,
+            Compression::Zstd => batch::Compression::Zstd,
+        };
+        let producer = Producer::new(codec, transactions);
+        Self { producer, taken: Vec::new(), indexes: BTreeMap::new(), committed: BTreeMap::new() }
+    }
+
+    /// Gives the producer those `records` of one local partition that it has not had yet.
+    fn take(&mut self, records: &[SinkRecord<'_>], route: &Route, has_origin_header: bool) {
+        let (first, count) = (&records[0], route.queues.len() as PartitionId);
+        let index = *self.indexes.entry((first.topic_id(), first.partition())).or_insert_with(|| {
+            self.taken.push(first.position());
+            self.taken.len() - 1
+        });
+        let records = &records[records.partition_point(|record| record.offset() < self.taken[index].offset)..];
+        let (mut origins, mut ends) = (String::new(), Vec::new());
+        if has_origin_header {
+            let partition = format!("{}/{}/{}", first.topic(), first.topic_id(), first.partition());
+            for record in records {
+                write!(origins, "{partition}/{}", record.offset()).expect("a string takes any text");
+                ends.push(origins.len());
+            }
+        }
+        let (mut copy, mut ends, mut start) = (Record::new(""), ends.into_iter(), 0);
+        for record in records {
+            (copy.key, copy.value) = (record.key(), record.value());
+            copy.headers.clear();
+            copy.headers.extend(record.headers());
+            if let Some(end) = ends.next() {
+                let origin = &origins.as_bytes()[std::mem::replace(&mut start, end)..end];
+                copy.headers.push(Header { name: ORIGIN_HEADER, value: Some(origin) });
+            }
+            let by_key =
+                if route.keeps_partitions { None } else { KeyPartitioner.partition(first.topic(), &copy, count) };
+            let queue = route.queues[by_key.unwrap_or(first.partition() % count) as usize];
+            self.producer.push(queue, &copy, record.timestamp(), (index, record.offset()));
+            self.taken[index].offset = record.offset() + 1;
+        }
+    }
+
+    /// Sends the producer's records, and reports those that the broker refuses as bad records.
+    fn send(&mut self, session: &mut Session, until: Until) -> Result<(), ConnectorError> {
+        let mut failures = 0;
+        loop {
+            let sent = self.producer.send(&mut session.remote.client, until, &mut |_, _, _| failures = 0);
+            let is_done = self.producer.rejected.is_empty();
+            while let Some(((index, offset), error)) = self.producer.rejected.front() {
+                let position = SinkOffset { offset: *offset, ..self.taken[*index].clone() };
+                // Nothing that follows a record at which the pipeline stops may be sent later.
+                session.context.reject(&position, error).inspect_err(|_| self.discard())?;
+                self.producer.rejected.pop_front();
+            }
+            match sent {
+                Ok(()) if is_done => return Ok(()),
+                Ok(()) => {}
+                Err(error) => session.remote.back_off(error, &mut failures)?,
+            }
+        }
+    }
+
+    /// Drops the producer's records, so that they are taken again when the runtime repeats them.
+    fn discard(&mut self) {
+        self.producer.discard(|(index, offset)| self.taken[index].offset = self.taken[index].offset.min(offset));
+    }
+}
+
+impl Sink for KafkaSink {
+    fn connector(&self) -> &'static str {
+        "kafka"
+    }
+
+    fn open(&mut self, context: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {
+        self.validate()?;
+        let remote = Remote::connect(&self.options.config, Some(context))?;
+        let (routes, routes_expire) = (BTreeMap::new(), Deadline::after(ROUTE_AGE_MAX));
+        let mut session = Session { context: context.clone(), remote, routes, routes_expire, offsets: None };
+        let opened = if self.options.is_exactly_once {
+            self.open_transactions(&mut session).map(Some)
+        } else {
+            // Remote offsets from an earlier run with transactions become stale now.
+            if !context.saved_state().is_empty() {
+                context.save_state(&[])?;
+            }
+            self.resume(&mut session).map(|()| None)
+        };
+        self.session = Some(session);
+        opened
+    }
+
+    fn write(&mut self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
+        let session = self.session.as_mut().ok_or_else(not_open)?;
+        let place = |record: &SinkRecord<'_>| (record.topic_id(), record.partition());
+        for records in records.chunk_by(|one, next| place(one) == place(next)) {
+            let topic = records[0].topic_id();
+            if !session.routes.contains_key(&topic) {
+                let route = self.options.route(session, &mut self.outbox, &records[0])?;
+                session.routes.insert(topic, route);
+            }
+            self.outbox.take(records, &session.routes[&topic], self.options.has_origin_header);
+        }
+        self.outbox.send(session, Until::Sent)
+    }
+
+    fn commit(&mut self, next: &[SinkOffset]) -> Result<(), ConnectorError> {
+        let session = self.session.as_mut().ok_or_else(not_open)?;
+        self.outbox.send(session, Until::Acknowledged)?;
+        if let (Some(offsets), Some(transactions)) = (&mut session.offsets, &mut self.outbox.producer.transactions) {
+            offsets.commit(&mut session.remote, transactions, next)?;
+        }
+        if session.routes_expire.left().is_none() {
+            (session.routes, session.routes_expire) = (BTreeMap::new(), Deadline::after(ROUTE_AGE_MAX));
+        }
+        Ok(())
+    }
+
+    fn close(&mut self) {
+        let Some(mut session) = self.session.take() else { return };
+        self.outbox.producer.disconnect();
+        self.outbox.committed = session.context.ownership.committed();
+        if let Some(mut transactions) = self.outbox.producer.transactions.take().filter(Transactions::is_open) {
+            // An open transaction blocks remote consumers. If this fails, the next `open` or the timeout aborts it.
+            let _ = transactions.end(&mut session.remote.client, false);
+        }
+    }
+
+    fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {
+        self.validate()?;
+        let options = &self.options;
+        let mut remote = Remote::connect(&options.config, None)?;
+        let mut topics = Vec::from_iter(options.topic.as_ref().map(|_| options.remote_name("")));
+        if options.is_exactly_once {
+            // Requesting a producer ID would fence a running pipeline. The lookup needs similar privileges.
+            let name = format!("{}{pipeline}.", options.transactional_id_prefix);
+            let found = remote.client.transaction_coordinator(&name).and_then(|_| remote.client.coordinator(&name));
+            // A new cluster has no coordinator until it has created its internal topics.
+            found.map(drop).or_else(|error| if error.is_retriable() { Ok(()) } else { Err(error) })?;
+            topics.push(topic_name(&options.offsets_topic));
+        } else {
+            remote.client.new_producer_id()?;
+        }
+        for topic in topics {
+            let topic = topic?;
+            if remote.describe(&topic)?.is_none() && !options.creates_topics {
+                return Err(missing(&topic));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for KafkaSink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("KafkaSink").field(&self.options).finish()
+    }
+}
