@@ -348,6 +348,25 @@ fn fault_12_copy_that_matches_is_not_read_again() {
     }
 }
 
+/// Fault 12: the pipeline starts between the copy and the truncation, and has missed the previous rotation.
+#[test]
+fn fault_12_start_in_the_middle_of_a_rotation_reads_the_lines_once() {
+    for pattern in ["app.log", "app.log*"] {
+        let logs = Logs::new();
+        logs.append("app.log", "1\n");
+        logs.run(logs.source(pattern));
+        logs.copy("app.log", "app.log.2");
+        logs.truncate("app.log");
+        logs.append("app.log", "2\n");
+        logs.copy("app.log", "app.log.1");
+        let pipeline = logs.start(logs.source(pattern));
+        until("the second line", || logs.lines().len() >= 2);
+        logs.truncate("app.log");
+        logs.append("app.log", "3\n");
+        assert_eq!(logs.caught_up(&pipeline), ["1", "2", "3"], "{pattern}");
+    }
+}
+
 #[test]
 fn copy_whose_original_stays_is_read_after_the_wait() {
     let logs = Logs::new();
@@ -551,13 +570,13 @@ fn unreadable_file_is_reported_and_does_not_hold_up_others() {
 fn many_files_take_few_handles_and_a_small_checkpoint() {
     let logs = Logs::new();
     let name = |number| format!("{number:04}-application.log");
-    (0..1200).for_each(|number| _ = logs.append(&name(number), format!("{number}\n")));
+    (0..3500).for_each(|number| _ = logs.append(&name(number), format!("{number}\n")));
     let (source, controls) = probe(logs.source("*.log").max_open_files(5).rotation_wait(Duration::ZERO));
-    assert_eq!(logs.caught_up(&logs.start(source)).len(), 1200);
+    assert_eq!(logs.caught_up(&logs.start(source)).len(), 3500);
     controls.between_polls(|| {
         let open = fs::read_dir("/proc/self/fd").unwrap().filter_map(|entry| entry.ok()?.path().read_link().ok());
         assert_eq!(open.filter(|path| path.starts_with(logs.directory.path())).count(), 5);
-        (0..1200).for_each(|number| logs.remove(&name(number)));
+        (0..3500).for_each(|number| logs.remove(&name(number)));
     });
     until("the files to be forgotten", || controls.checkpoint_len.load(Ordering::Relaxed) < 10);
 }

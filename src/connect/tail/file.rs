@@ -58,6 +58,11 @@ impl Stat {
         Self { path: path.into(), id, key, size: metadata.len(), modified: nanoseconds(metadata.modified()) }
     }
 
+    /// Fails with [`ErrorKind::NotFound`] if `file` has shrunk, so that what was read from it does not belong to this size.
+    pub(super) fn confirm(&self, file: &File) -> io::Result<()> {
+        if file.metadata()?.len() >= self.size { Ok(()) } else { Err(ErrorKind::NotFound.into()) }
+    }
+
     /// Opens the file. Fails with [`ErrorKind::NotFound`] if it is no longer at its path.
     pub(super) fn open(&self) -> io::Result<File> {
         open(&self.path, self.id)

@@ -203,25 +203,31 @@ impl Files {
             if successor.is_none() && (has_left || (file.is_rotated() && file.head.is_none())) {
                 view.add_siblings(file)?;
                 for stat in search::unseen_generations(file, sighting.map(|now| &now.stat), view) {
-                    view.claim(&stat);
-                    new.push(follow(file.origin.clone(), stat, view)?);
+                    if !search::is_pending_copy(&stat, &file.origin, view)? && view.claim(&stat) {
+                        new.push(follow(file.origin.clone(), stat, view)?);
+                    }
                 }
             }
         }
 
         let mut matched = view.unclaimed(|stat| view.place(stat) == Place::Matched);
         matched.sort_by_cached_key(|stat| (stat.modified, age_order(&stat.path)));
-        let earlier = std::mem::take(&mut self.held);
+        let mut held = HashMap::new();
         for stat in matched {
             if !view.claim(&stat) {
                 continue;
             }
-            if self.may_be_copy(&stat, fates) {
+            // A file that cannot be read is reported below.
+            let may_be_copy = match self.may_be_copy(&stat, fates, view) {
+                Err(Interruption::Failed(_)) => false,
+                result => result?,
+            };
+            if may_be_copy {
                 let wait = self.options.rotation_wait.saturating_add(Duration::from_secs(stat.size / SYNC_RATE));
-                let unchanged = earlier.get(&stat.key).filter(|(size, _)| *size == stat.size);
+                let unchanged = self.held.get(&stat.key).filter(|(size, _)| *size == stat.size);
                 let hold = unchanged.copied().unwrap_or((stat.size, Deadline::after(wait)));
                 if hold.1.left().is_some() {
-                    self.held.insert(stat.key, hold);
+                    held.insert(stat.key, hold);
                     continue;
                 }
             }
@@ -231,20 +237,23 @@ impl Files {
                 Err(changed) => return Err(changed),
             }
         }
+        self.held = held;
         Ok(new)
     }
 
     /// Returns whether `stat` has the name and the content of a copy that `copytruncate` is making.
-    fn may_be_copy(&self, stat: &Stat, fates: &[Fate]) -> bool {
-        self.list.iter().zip(fates).any(|(file, fate)| {
-            let is_copy = |original: &_| {
-                // The original may have been truncated since this scan has located it.
-                Ok(search::is_prefix(&stat.open()?, stat.size, original)? || file.verify(original)?.is_none())
-            };
-            matches!(fate, Fate::Found(found) if found.stat.path == file.origin)
-                && may_be_rotated(&stat.path, &file.origin)
-                && file.with_file(is_copy).unwrap_or(true)
-        })
+    fn may_be_copy(&self, stat: &Stat, fates: &[Fate], view: &mut View<'_>) -> Result<bool, Interruption> {
+        for (file, fate) in self.list.iter().zip(fates).filter(|(file, _)| may_be_rotated(&stat.path, &file.origin)) {
+            let is_original = matches!(fate, Fate::Found(found) if found.stat.path == file.origin);
+            if is_original && file.with_file(|handle| file.verify(handle)).map_err(at(&file.path))?.is_none() {
+                return Err(Interruption::Changed(file.path.clone()));
+            }
+            if (is_original || !file.is_rotated()) && search::is_pending_copy(stat, &file.origin, view)? {
+                return Ok(true);
+            }
+        }
+        // The original may be new too.
+        search::is_pending_copy(stat, &stat.path.with_extension(""), view)
     }
 
     fn is_in_round(&self) -> bool {

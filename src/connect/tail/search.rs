@@ -5,6 +5,7 @@
 
 use std::fs::File;
 use std::io;
+use std::path::Path;
 
 use crate::connect::tail::file::{Interruption, Stat, at, read_at};
 use crate::connect::tail::followed::{Followed, Place, WINDOW, bytes_before};
@@ -66,9 +67,10 @@ fn verify(file: &Followed, place: Place, stat: Stat) -> Result<Option<Sighting>,
     if stat.size < file.size && !(file.fingerprint.is_distinctive() && file.unread() == 0) {
         return Ok(None);
     }
+    let verify = |handle: &File| file.verify(handle).and_then(|head| stat.confirm(handle).map(|()| head));
     let head = match &file.handle {
-        Some(handle) => file.verify(handle),
-        None => stat.open().and_then(|handle| file.verify(&handle)),
+        Some(handle) => verify(handle),
+        None => stat.open().and_then(|handle| verify(&handle)),
     };
     let head = head.map_err(at(&stat.path))?.filter(|_| stat.size >= file.fingerprint.offset);
     Ok(head.map(|head| Sighting { stat, place, head: Some(head) }))
@@ -207,8 +209,27 @@ fn find_unread_archive(file: &Followed, view: &View<'_>) -> Option<Stat> {
     own.or_else(|| archives.find(|(size, _)| *size > 0)).map(|(_, stat)| stat)
 }
 
+/// Returns whether `copy` may be a copy of the file at `origin` that is about to be truncated. Reading both would repeat
+/// their lines.
+pub(super) fn is_pending_copy(copy: &Stat, origin: &Path, view: &mut View<'_>) -> Result<bool, Interruption> {
+    let is_older = |original: &&Stat| original.key != copy.key && original.id.created <= copy.id.created;
+    let Some(original) = view.at(origin).filter(is_older).cloned() else { return Ok(false) };
+    let (head, copy_file) = (view.head(&original)?, copy.open().map_err(at(&copy.path))?);
+    let compare = |handle: File| {
+        let is_prefix = is_prefix(&copy_file, copy.size, &handle)?;
+        // If the truncation has happened during this scan, the answer would not fit the rest of the scan.
+        original.confirm(&handle)?;
+        if read_at(&handle, 0, WINDOW)?.starts_with(&head) {
+            Ok(is_prefix)
+        } else {
+            Err(io::ErrorKind::NotFound.into())
+        }
+    };
+    original.open().and_then(compare).map_err(at(origin))
+}
+
 /// Returns whether `original` starts with the `size` bytes of `copy`, judging by the first and last of them.
-pub(super) fn is_prefix(copy: &File, size: u64, original: &File) -> io::Result<bool> {
+fn is_prefix(copy: &File, size: u64, original: &File) -> io::Result<bool> {
     let head = size.min(WINDOW);
     Ok(read_at(copy, 0, head)? == read_at(original, 0, head)?
         && bytes_before(copy, size)? == bytes_before(original, size)?)

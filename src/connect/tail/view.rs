@@ -82,6 +82,11 @@ impl<'a> View<'a> {
         if self.names(stat).any(|index| index < self.matched) { Place::Matched } else { Place::Unmatched }
     }
 
+    /// Returns the file at `path`, if a pattern matches it.
+    pub(super) fn at(&self, path: &Path) -> Option<&Stat> {
+        self.files[..self.matched].iter().find(|stat| stat.path.as_os_str() == path.as_os_str())
+    }
+
     /// Returns the unclaimed files with this identity.
     pub(super) fn with_id(&self, id: FileId) -> Vec<Stat> {
         let same = self.by_id.get(&id).into_iter().flatten().map(|index| &self.files[*index]);
@@ -110,7 +115,8 @@ impl<'a> View<'a> {
         Ok(match self.heads.entry(stat.key) {
             Entry::Occupied(entry) => entry.get().clone(),
             Entry::Vacant(entry) => {
-                entry.insert(stat.open().and_then(|file| read_at(&file, 0, WINDOW)).map_err(at(&stat.path))?).clone()
+                let read = |file| read_at(&file, 0, WINDOW).and_then(|head| stat.confirm(&file).map(|()| head));
+                entry.insert(stat.open().and_then(read).map_err(at(&stat.path))?).clone()
             }
         })
     }
