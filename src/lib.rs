@@ -413,8 +413,8 @@
 //! | `client-tls` | TLS for connectors, without tokio | `rustls`, `ring` |
 //! | `cli` | The `headwater` command. Enables `dashboard`, `postgres`, `kafka`, `http` and `files` | `clap` and others that only the command uses |
 //!
-//! With `network`, the first listener or cluster node starts a tokio runtime on its own threads. Only `tls` needs a C
-//! compiler, for `ring`.
+//! With `network`, the first listener or cluster node starts a tokio runtime on its own threads. Only TLS (for
+//! `ring`) and `sqlite` need a C compiler.
 //!
 //! # Platforms
 //!

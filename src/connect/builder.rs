@@ -185,6 +185,8 @@ impl SinkBuilder {
     /// Makes the stopped pipeline continue at `to` in every partition, and returns those offsets. Records are then
     /// skipped or delivered again. Offsets in the target are overwritten at the next start.
     ///
+    /// In a cluster, stop the pipeline on every node first. During an election, a running one may go unnoticed.
+    ///
     /// # Errors
     /// [`Error::GroupInUse`] while the pipeline runs, [`Error::OffsetOutOfRange`], and the errors of
     /// [`start`](Self::start).

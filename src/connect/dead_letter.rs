@@ -13,7 +13,7 @@ use crate::common::record::{OwnedRecord, Record};
 use crate::common::types::Timestamp;
 use crate::connect::control::Control;
 use crate::connect::error::ConnectorError;
-use crate::connect::position::SinkOffset;
+use crate::connect::position::{CONTINUES_HEADER, SinkOffset};
 use crate::connect::reader::{open_by_id, read_range};
 use crate::platform::sync::plain::Mutex;
 
@@ -54,6 +54,7 @@ pub(super) fn shorten(reason: &str) -> &str {
 
 /// Turns a bad record into its dead letter.
 pub(super) fn dead_letter(mut record: OwnedRecord, pipeline: &str, reason: &str, now: Timestamp) -> OwnedRecord {
+    record.headers.retain(|(name, _)| name != CONTINUES_HEADER);
     let timestamp = std::mem::replace(&mut record.timestamp, now).0.to_string();
     for (name, value) in [(PIPELINE_HEADER, pipeline), (ERROR_HEADER, shorten(reason)), (TIMESTAMP_HEADER, &timestamp)]
     {

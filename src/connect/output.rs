@@ -12,6 +12,7 @@
 //! - OUTPUT-1: a batch with source positions is appended only after its plan is durable.
 //! - OUTPUT-2: a plan is stored only after all earlier batches are durable, because it replaces their plan.
 //! - OUTPUT-3: a mark is kept until a durable checkpoint covers it.
+//! - OUTPUT-4: an interrupted plan is replaced before the next append, which would reuse its sequence numbers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -123,6 +124,10 @@ impl Output {
         // The source may discard what is before the checkpoint, but a process crash can leave the batches unsynced.
         Destination::sync(&mut self.destinations)?;
         self.durable = if is_complete { after } else { before };
+        if !is_complete {
+            let resolved = SourceState { after: self.durable.clone(), ..SourceState::default() };
+            self.context.ownership.update(|row| row.source = resolved)?; // OUTPUT-4
+        }
         self.destinations.iter_mut().for_each(|destination| destination.update_routing(&self.durable.marks));
         Ok(())
     }

@@ -167,6 +167,9 @@ impl Ownership {
             _ => Err(Error::GroupInUse { group: group_of(&self.name) }),
         });
         *self.has_failed.lock() = replaced.is_err();
+        if let Err(Error::GroupInUse { .. }) = replaced {
+            self.release();
+        }
         replaced
     }
 }

@@ -96,16 +96,23 @@ impl<T: Task> Supervisor<T> {
         let ownership = match &self.ownership {
             Some(ownership) => ownership,
             None => match self.task.take_over(&self.broker, self.control.name()) {
-                Err(Error::GroupInUse { .. }) => {
-                    self.control.standing_by();
-                    self.control.wait(STANDBY_PAUSE);
-                    return Ok(());
-                }
+                Err(Error::GroupInUse { .. }) => return self.stand_by(),
                 taken => self.ownership.insert(Arc::new(taken?)),
             },
         };
         let rejects = Arc::new(Rejects::new(&self.broker, &self.control, &self.on_bad_record));
-        self.task.run(&Context { control: Arc::clone(&self.control), ownership: Arc::clone(ownership), rejects })
+        let context = Context { control: Arc::clone(&self.control), ownership: Arc::clone(ownership), rejects };
+        match self.task.run(&context) {
+            // Losing the ownership is no outage. This node or another takes it anew.
+            Err(ConnectorError::Retry { .. }) if context.ownership.group().is_err() => self.stand_by(),
+            outcome => outcome,
+        }
+    }
+
+    fn stand_by(&self) -> Result<(), ConnectorError> {
+        self.control.standing_by();
+        self.control.wait(STANDBY_PAUSE);
+        Ok(())
     }
 }
 

@@ -141,7 +141,8 @@ fn bad_record_stops_the_sink_after_the_transactions_before_it() {
 #[test]
 fn dead_letter_is_the_stored_record_and_is_written_once() {
     let (broker, sink) = (broker(), FakeSink::default());
-    send(&broker, "t", &["a", "bad", "fails", "b"]);
+    send_unfinished(&broker, "t", &["a", "bad"]);
+    send(&broker, "t", &["fails", "b"]);
     let builder = || {
         let builder = broker.sink("out", Start::Earliest, sink.clone()).topics_matching("*");
         builder.on_bad_record(OnBadRecord::DeadLetter("dead".into())).transform(|_, mut record| {
@@ -159,6 +160,7 @@ fn dead_letter_is_the_stored_record_and_is_written_once() {
     let (letters, id) = (records(&broker, "dead"), broker.topic("t").open().expect("opened").id());
     assert_eq!(header(&letters[0], "hw-error").as_deref(), Some("the transform failed: no good"));
     assert_eq!(header(&letters[1], "hw-origin"), Some(format!("t/{id}/0/1")));
+    assert_eq!(header(&letters[1], CONTINUES_HEADER), None, "a sink of the dead letters would wait for more");
 }
 
 /// Fault 15: a forwarder stalls on a re-created topic.

@@ -1,5 +1,6 @@
 //! Sources: exactly once across crashes, transactions, bad records, backpressure and failures.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,7 +11,7 @@ use headwater::connect::{
 };
 use headwater::fs::Simulated;
 use headwater::fs::simulated::OpKind;
-use headwater::{Alert, Broker, Principal, Record, Retention, Start};
+use headwater::{Alert, Broker, OwnedRecord, Principal, Record, Retention, Start};
 
 use super::fakes::{FakeSink, FakeSource, Step, record};
 use crate::support::{LONG, failure, header, records, until, values};
@@ -114,21 +115,31 @@ fn fault_02_03_each_record_is_stored_once_wherever_the_broker_crashes() {
     });
 }
 
+/// Records without positions are appended without a plan. They must be durable before a later checkpoint is, and must
+/// not be mistaken for the batches of an interrupted plan.
 #[test]
-fn checkpoint_is_not_durable_before_earlier_records_without_positions() {
-    let mut steps: Vec<_> = (0..14).map(|at| Step::Unordered("snapshot", format!("{at:02}"))).collect();
-    steps.extend((14..20).map(record));
-    let (_, crashes) =
-        run_with_crashes(&Simulated::new(2), &FakeSource::new(vec![steps.clone()]), 0..u64::MAX, |broker| {
-            for name in ["in", "snapshot"] {
-                broker.topic(name).segment_bytes(64 << 10).max_message_bytes(1024).create().expect("created");
-            }
-        });
+fn records_without_positions_are_not_lost_in_two_crashes() {
+    let steps =
+        [(0..20).map(|at| Step::Unordered(if (7..14).contains(&at) { "a" } else { "b" }, at.to_string())).collect()];
+    let (_, crashes) = run_with_crashes(&Simulated::new(2), &restarted(&steps, Vec::new(), 0), 0..u64::MAX, |broker| {
+        for name in ["a", "b"] {
+            broker.topic(name).segment_bytes(64 << 10).max_message_bytes(1024).create().expect("created");
+        }
+    });
     for_each_crash(crashes, |index, (disk, confirmed)| {
-        let (broker, _) = run_with_crashes(&disk, &restarted(&[steps.clone()], confirmed, 0), 0..0, |_| {});
-        let mut snapshot = sorted(values(&broker, "snapshot"));
-        snapshot.dedup();
-        assert_eq!(snapshot.len(), 14, "crash {index}");
+        let (broker, source) = (open(&disk), restarted(&steps, confirmed.clone(), 0));
+        // The second run is interrupted in its second poll.
+        let interrupt = |_: &str, record: OwnedRecord| match record.value.as_deref() {
+            Some(b"7") => Err("interrupted".into()),
+            _ => Ok(Some(record)),
+        };
+        let pipeline =
+            broker.source("in", source).linger(Duration::ZERO).transform(interrupt).start().expect("started");
+        let _ = pipeline.wait_until_caught_up(LONG);
+        pipeline.stop(LONG).expect("stopped");
+        let (broker, _) = run_with_crashes(&disk.kill(), &restarted(&steps, confirmed, 0), 0..0, |_| {});
+        let stored: BTreeSet<_> = [values(&broker, "a"), values(&broker, "b")].concat().into_iter().collect();
+        assert_eq!(stored.len(), 20, "crash {index}: {stored:?}");
     });
 }
 
