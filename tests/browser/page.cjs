@@ -117,6 +117,17 @@ async function provoke(page) {
   }
 }
 
+/** Checks that a failed pipeline is announced with its error as text, and that a sink's lag leads to its group. */
+async function pipelines(page) {
+  await page.goto(PAGE);
+  const notice = page.getByRole("alert").filter({ hasText: "A pipeline has failed" });
+  check("a failed pipeline shows its error", (await notice.textContent()).includes(EVIL), true);
+  check("the error is not markup", await page.locator("main img, main script").count(), 0);
+  check("pipelines have a state", await rows(page, "Pipelines").locator("td:nth-child(2)").allTextContents(), ["running", "failed"]);
+  await rows(page, "Pipelines").first().getByRole("link").click();
+  await heading(page, "__pipeline.archive");
+}
+
 /** What happens is shown, and when the broker goes and comes back. */
 async function wait(page) {
   await page.goto(`${PAGE}#/topic/hostile`);
@@ -158,6 +169,7 @@ async function album(browser, colorScheme) {
     const { page, wrong } = await visit(browser, { colorScheme: "light" });
     await clickThrough(page);
     await provoke(page);
+    await pipelines(page);
     await wait(page);
     check("nothing went wrong on the way", wrong.filter((words) => !/status of 40/.test(words)), []);
     const dark = await visit(browser, { colorScheme: "dark" });

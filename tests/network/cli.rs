@@ -534,7 +534,7 @@ fn interrupted_perf_prints_partial_report_and_exits_130() {
 fn man_page_lists_commands_and_exit_codes() {
     let (code, page, _) = run(&["man"]);
     assert!(code == 0 && page.contains("Exit codes") && page.contains("headwater\\-consume(1)"), "{page}");
-    for command in ["acls", "users", "quotas"] {
+    for command in ["acls", "users", "quotas", "pipelines"] {
         assert!(page.contains(&format!("headwater\\-{command}(1)")), "{command}");
         assert!(run(&["completions", "fish"]).1.contains(&format!("-a \"{command}\"")), "{command}");
     }

@@ -36,6 +36,8 @@ mod isolation;
 mod login;
 mod model;
 mod observe;
+#[cfg(all(feature = "cli", unix))]
+mod pipelines;
 mod pipelining;
 mod port;
 mod siege;

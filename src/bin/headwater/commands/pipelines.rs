@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use headwater::connect::{ConnectorError, PipelineKind, PipelineStatus, SnapshotProgress};
-use headwater::{Broker, Error, Offset, PartitionId, Start, TopicName, TopicPartition};
+use headwater::{Broker, Error, GroupState, Offset, PartitionId, Start, TopicName, TopicPartition};
 use serde::Serialize;
 
 use crate::args::node::NodeOptions;
@@ -23,6 +23,9 @@ use crate::status_file::{self, Holder};
 /// The pipeline file used when none is given.
 const DEFAULT_FILE: &str = "pipelines.toml";
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often, and at what interval, a cluster node looks whether a pipeline is running on another node.
+const WATCH_ROUNDS: u32 = 30;
+const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -279,7 +282,7 @@ fn reset(options: &ResetOptions, output: &mut Output) -> Result<(), Failure> {
     };
     directory.check_unused()?;
     consent.ask(&question)?;
-    directory.with_broker(|broker| match (definition.into_builder(broker), *to) {
+    directory.with_stopped(name, |broker| match (definition.into_builder(broker), *to) {
         (Builder::Sink(sink), Some(to)) => {
             let offsets = match &only {
                 Some(partition) => sink.reset_partition(partition, to),
@@ -309,7 +312,7 @@ fn drop_pipeline(options: &DropOptions, output: &mut Output) -> Result<(), Failu
         Some(_) => format!("drop pipeline {name} with its offsets, its checkpoint and any replication slot"),
         None => format!("forget pipeline {name}, and leave any replication slot or offsets in the other system"),
     })?;
-    let done = directory.with_broker(|broker| match definition {
+    let done = directory.with_stopped(name, |broker| match definition {
         Some(definition) => {
             definition.into_builder(broker).drop_pipeline().map_err(|error| explain_removal(name, &error))?;
             Ok("dropped")
@@ -395,6 +398,23 @@ impl Directory {
         let result = work(&broker);
         let closed = broker.close(CLOSE_TIMEOUT);
         result.and_then(|value| Ok(closed.map(|()| value)?))
+    }
+
+    /// Opens the directory for a change of the pipeline `name`, which must not be running on another node.
+    ///
+    /// The library refuses a running pipeline too. But a node that has just started can become the group coordinator,
+    /// and a pipeline then loses its reservation for a moment. So this watches the pipeline's group for longer than that.
+    fn with_stopped<T>(&self, name: &str, work: impl FnOnce(&Broker) -> Result<T, Failure>) -> Result<T, Failure> {
+        let group = format!("__pipeline.{name}");
+        self.with_broker(|broker| {
+            for _ in 0..if broker.cluster().is_ok() { WATCH_ROUNDS } else { 0 } {
+                if broker.groups()?.iter().any(|it| it.group == group && it.state != GroupState::Empty) {
+                    return Err(running_elsewhere(name));
+                }
+                thread::sleep(WATCH_INTERVAL);
+            }
+            work(broker)
+        })
     }
 
     fn unknown(&self, name: &str) -> Failure {

@@ -4,7 +4,7 @@ use std::path::Path;
 #[cfg(feature = "sqlite")]
 use std::path::PathBuf;
 
-use headwater::connect::postgres::{PostgresConfig, PostgresSource, Snapshot};
+use headwater::connect::postgres::{PostgresConfig, PostgresSink, PostgresSource, Snapshot};
 #[cfg(feature = "sqlite")]
 use headwater::connect::sqlite::{SqliteSink, SqliteSource};
 use headwater::connect::{ConnectorError, Sink, Source};
@@ -24,6 +24,8 @@ impl Validate for PostgresSource {
         self.validate()
     }
 }
+
+impl Validate for PostgresSink {}
 
 #[cfg(feature = "sqlite")]
 impl Validate for SqliteSource {}
@@ -72,6 +74,14 @@ pub(super) fn postgres_source(section: &mut Section<'_>) -> Box<dyn Source> {
     let source = section.apply(source, "slot", |source, name: String| source.slot(name));
     let source = section.apply(source, "publication", |source, name: String| source.publication(name));
     Box::new(section.apply(source, "timeout", PostgresSource::timeout))
+}
+
+pub(super) fn postgres_sink(section: &mut Section<'_>) -> Box<dyn Sink> {
+    let sink = PostgresSink::new(postgres_config(section));
+    let sink = section.apply(sink, "schema", |sink, name: String| sink.schema(name));
+    let sink = section.apply(sink, "replica_role", PostgresSink::replica_role);
+    let sink = section.apply(sink, "append_to", |sink, table: String| sink.append_to(table));
+    Box::new(renamed_tables(section).into_iter().fold(sink, |sink, (from, to)| sink.rename_table(from, to)))
 }
 
 #[cfg(feature = "sqlite")]

@@ -6,6 +6,7 @@
 mod section;
 mod shared;
 mod databases;
+mod kafka;
 mod http;
 mod files;
 
@@ -38,14 +39,17 @@ const SOURCES: &[(&str, Reader<dyn Source>)] = &[
     ("sqlite", Some(databases::sqlite_source)),
     #[cfg(not(feature = "sqlite"))]
     ("sqlite", None),
+    ("kafka", Some(kafka::source)),
     ("tail", Some(files::tail_source)),
 ];
 
 const SINKS: &[(&str, Reader<dyn Sink>)] = &[
+    ("postgres", Some(databases::postgres_sink)),
     #[cfg(feature = "sqlite")]
     ("sqlite", Some(databases::sqlite_sink)),
     #[cfg(not(feature = "sqlite"))]
     ("sqlite", None),
+    ("kafka", Some(kafka::sink)),
     ("http", Some(http::sink)),
     ("files", Some(files::directory_sink)),
     #[cfg(feature = "s3")]
