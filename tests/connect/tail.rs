@@ -478,9 +478,10 @@ fn crash_before_the_checkpoint_repeats_and_drops_nothing() {
     let logs = Logs::new();
     logs.append("b.log", "");
     logs.run(logs.source("*.log"));
-    logs.append("b.log", "b1\n");
-    logs.append("c.log", "c1\n");
-    assert_eq!(logs.run(crashing(logs.source("*.log"))), ["b1", "c1"]);
+    for (name, line) in [("c.log", "c1"), ("b.log", "b1")] {
+        logs.append(name, format!("{line}\n"));
+        assert_eq!(logs.run(crashing(logs.source("*.log"))), [line]);
+    }
     // Without durable streams and heads, these would take the positions of the stored records.
     logs.append("a.log", "a1\n");
     logs.append("c.log", "c2\n");

@@ -49,10 +49,14 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 ///   the copy and the truncation.
 /// - A file that is replaced by a longer copy of itself is continued if at least 1 KiB was read. A shorter one could be
 ///   a new file with the same header, and is read again.
-/// - If lines are known to be lost, the pipeline stops. The source cannot know of lines that were written and then
-///   deleted or moved to another directory while it was not running.
+/// - If lines are known to be lost, or are only in a gzip archive such as `app.log.1.gz`, the pipeline stops. With
+///   `logrotate`, add `delaycompress` to `compress`. The source cannot know of lines that were written and then deleted,
+///   moved to another directory or compressed in another format while it was not running.
 ///
 /// # Limits
+/// In a cluster, start the pipeline only on nodes that see the same files. In a topic with several partitions, lines
+/// keep their order within a file, but not across a rotation.
+///
 /// The checkpoint has room for about 3,500 files with names of 20 bytes. Deleted files are forgotten. While a matching
 /// file cannot be read, the pipeline shows the error, and reads the other files at each retry.
 #[must_use = "a source does nothing until a pipeline is started with it"]
