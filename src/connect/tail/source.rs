@@ -69,7 +69,7 @@ impl TailSource {
     /// Creates a source for paths or patterns with `*`, `?`, `[…]` and `**`. The files need not exist yet.
     ///
     /// As in a shell, a wildcard does not match a leading dot, and `**` does not follow links to directories. Only
-    /// regular files match, and a file with several names is read once.
+    /// regular files match. A file with several names is read once, except through hard links on Windows.
     pub fn new(paths: impl IntoIterator<Item = impl Into<PathBuf>>) -> Self {
         let options = Options {
             paths: paths.into_iter().map(Into::into).collect(),
