@@ -186,7 +186,7 @@ fn partitions_appear_as_their_table_without_generated_and_dropped_columns() {
 fn odd_names_in_a_latin1_database_get_their_own_topics() {
     let mut shop = Shop::new("CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0");
     shop.database = "latin";
-    let (odd, similar) = (r#""Lä.den"."it'""s; \--""#, r#""Lä.den"."it'""s; \é-""#);
+    let (odd, similar) = (r#""Lä.den"."it'""s; \ö-""#, r#""Lä.den"."it'""s; \é-""#);
     shop.sql(&format!(
         r#"SET client_encoding = 'UTF8'; CREATE SCHEMA "Lä.den"; CREATE TABLE {odd} ("Größe ""\" text PRIMARY KEY);
            CREATE TABLE {similar} (id int PRIMARY KEY); {ITEMS}; INSERT INTO {odd} VALUES ('é')"#
@@ -204,7 +204,7 @@ fn odd_names_in_a_latin1_database_get_their_own_topics() {
     for (text, value) in topics[1][1..].iter().zip(["é", "ß"]) {
         let event: Value = serde_json::from_str(text).unwrap();
         assert_eq!(event["after"], json!({"Größe \"\\": value}));
-        assert_eq!([&event["source"]["schema"], &event["source"]["table"]], ["Lä.den", "it'\"s; \\--"]);
+        assert_eq!([&event["source"]["schema"], &event["source"]["table"]], ["Lä.den", "it'\"s; \\ö-"]);
     }
 }
 
