@@ -170,6 +170,10 @@ fn partitions_appear_as_their_table_without_generated_and_dropped_columns() {
          ALTER TABLE low REPLICA IDENTITY FULL; INSERT INTO sales VALUES (1, 5); {ITEMS}"
     ));
     shop.assert_refused(shop.source(&["sales", "low"]), "public.low is a partition of public.sales");
+    if shop.version() >= 18 {
+        shop.assert_refused(shop.source(&["sales"]), "would make PostgreSQL refuse its updates");
+        shop.sql("ALTER TABLE low REPLICA IDENTITY DEFAULT");
+    }
     let pipeline = shop.start(shop.source(&["sales", "items"]));
     shop.sql("CREATE TABLE high PARTITION OF sales DEFAULT; UPDATE sales SET n = 6; UPDATE sales SET id = 11");
     shop.sql("TRUNCATE sales, items");

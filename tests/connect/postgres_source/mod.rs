@@ -51,6 +51,10 @@ impl Shop {
         until(query, || self.sql(query) == "t");
     }
 
+    fn version(&self) -> u32 {
+        self.sql("SHOW server_version_num").parse::<u32>().unwrap() / 10_000
+    }
+
     fn source(&self, tables: &[&str]) -> PostgresSource {
         self.source_as("postgres", tables)
     }

@@ -125,7 +125,7 @@ fn publication_of_an_administrator_must_be_complete() {
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn column_list_and_row_filter_apply_to_the_snapshot() {
     let shop = Shop::new(&format!("{ITEMS}; INSERT INTO items VALUES (1, 'secret'), (2, 'secret')"));
-    if shop.sql("SELECT current_setting('server_version_num')::int < 150000") == "t" {
+    if shop.version() < 15 {
         return;
     }
     shop.sql("CREATE PUBLICATION p FOR TABLE items (id) WHERE (id % 2 = 0)");

@@ -103,6 +103,13 @@ pub(super) fn plan(
     };
     for table in tables {
         table.select_columns(None)?;
+        if sql.server_version() >= 18 && table.has_full_identity && !table.generated.is_empty() {
+            return Err(ConnectorError::fatal(format!(
+                "publishing {} would make PostgreSQL refuse its updates, because it has REPLICA IDENTITY FULL and generated \
+                 columns; use REPLICA IDENTITY DEFAULT, or create the publication with publish_generated_columns = stored",
+                table.name
+            )));
+        }
         let row = single(sql.query(&format!(
             "SELECT current_user, has_database_privilege(current_database(), 'CREATE'), pg_has_role(relowner, 'USAGE')
              FROM pg_class WHERE oid = {}",

@@ -17,6 +17,8 @@ pub(super) struct Table {
     pub(super) is_partitioned: bool,
     /// Whether all members have `REPLICA IDENTITY FULL`, or none has.
     pub(super) has_uniform_identity: bool,
+    /// Whether a member that stores rows has `REPLICA IDENTITY FULL`.
+    pub(super) has_full_identity: bool,
     /// The columns of the replica identity's index, or else of the primary key.
     pub(super) key: Vec<String>,
     /// The published columns.
@@ -88,6 +90,7 @@ impl Table {
             members: members.iter().map(|member| member.parse(0)).collect::<Result<_, _>>()?,
             is_partitioned: root.text(2) == "p",
             has_uniform_identity: leaves.clone().all(|leaf| (leaf.text(4) == "f") == (root.text(4) == "f")),
+            has_full_identity: leaves.clone().any(|leaf| leaf.text(4) == "f"),
             key,
             columns,
             generated,
