@@ -43,8 +43,8 @@ impl RemoteOffsets {
         let (mut index, mut count) = (0, 1);
         while index < count {
             let group = this.group(index);
-            let committed = remote.retry(|client| client.committed_with_metadata(&group, true))?;
-            let Some((.., metadata)) = committed.iter().find(|(place, ..)| *place == this.anchor) else { break };
+            let committed = remote.retry(|client| client.committed_with_metadata(&group, Some(&this.anchor)))?;
+            let Some((.., metadata)) = committed.first() else { break };
             count = this.merge(metadata).ok_or_else(|| {
                 ConnectorError::fatal(format!(
                     "the remote group {group} has offsets of another program; delete that group"

@@ -157,7 +157,10 @@ impl Fetched {
             (Err(BatchError::Truncated { .. }), _) => return Ok(false),
             (batch, _) => batch.map_err(unreadable)?,
         };
-        batch.verify().map_err(unreadable)?;
+        // librdkafka's mock cluster writes transaction markers without a checksum.
+        if !(batch.header().is_control() && batch.header().crc == 0) {
+            batch.verify().map_err(unreadable)?;
+        }
         if !self.aborted.contains(&batch) {
             let inflated = match batch.header().compression() {
                 Compression::None => None,

@@ -12,7 +12,7 @@ use crate::kafka::protocol::messages::group_admin::{
 };
 use crate::kafka::protocol::messages::group_offsets::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
-    OffsetFetchRequest, OffsetFetchResponse,
+    OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse,
 };
 use crate::kafka::protocol::messages::groups::{FindCoordinatorRequest, FindCoordinatorResponse};
 use crate::kafka::protocol::wire::{Field, Reader, WireError};
@@ -81,20 +81,26 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, ClientError> {
-        let committed = self.committed_with_metadata(group, false)?;
+        let committed = self.committed_with_metadata(group, None)?;
         Ok(committed.into_iter().map(|(place, offset, _)| (place, offset)).collect())
     }
 
-    /// Returns a group's committed offsets with their metadata, sorted by topic and partition. With `require_stable`, the
-    /// call fails with a retriable error while a transaction is changing them.
+    /// Returns a group's committed offsets with their metadata, sorted by topic and partition. A call for `only` one
+    /// partition fails with a retriable error while a transaction is changing its offset.
     pub(crate) fn committed_with_metadata(
         &mut self,
         group: &str,
-        require_stable: bool,
+        only: Option<&TopicPartition>,
     ) -> Result<Vec<(TopicPartition, Offset, String)>, ClientError> {
         let node = self.coordinator(group)?;
+        let topic = |place: &TopicPartition| OffsetFetchRequestTopic {
+            name: place.topic.to_string().into(),
+            partition_indexes: vec![place.partition.cast_signed()],
+            ..Default::default()
+        };
+        let (topics, require_stable) = (only.map(|place| vec![topic(place)]), only.is_some());
         // Version 7 is the last with a single group, and every broker supports it or an earlier one.
-        let request = OffsetFetchRequest { group_id: group.into(), topics: None, require_stable, ..Default::default() };
+        let request = OffsetFetchRequest { group_id: group.into(), topics, require_stable, ..Default::default() };
         let answer = self.request(Some(node), &request, 7)?;
         let response: OffsetFetchResponse<'_> = answer.read()?;
         ClientError::check(response.error_code, None, || format!("group {group}"))?;

@@ -24,7 +24,7 @@ use crate::platform::time::Deadline;
 /// The most bytes that records are batched up to, before compression. Kafka 2.1 accepts 1,000,012 by default.
 pub(super) const BATCH_BYTES: usize = 1_000_000;
 /// How long after an acknowledgement the broker is assumed to know the producer.
-const KNOWN_FOR: Duration = Duration::from_secs(10);
+const KNOWN_FOR: Duration = Duration::from_secs(60);
 
 /// An encoded batch, with the caller's tag for each record.
 #[derive(Debug)]

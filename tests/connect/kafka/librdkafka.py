@@ -46,6 +46,19 @@ def errors(key, *codes):
     rd.rd_kafka_mock_push_request_errors_array(state["cluster"], key, ctypes.c_size_t(len(codes)), array)
 
 
+def track():
+    rd.rd_kafka_mock_start_request_tracking(state["cluster"])
+
+
+def count(key):
+    """Prints how many requests of an API have arrived since `track`."""
+    length = ctypes.c_size_t()
+    rd.rd_kafka_mock_get_requests.restype = ctypes.POINTER(ctypes.c_void_p)
+    rd.rd_kafka_mock_request_api_key.restype = ctypes.c_int16
+    requests = rd.rd_kafka_mock_get_requests(state["cluster"], ctypes.byref(length))[: length.value]
+    print(sum(rd.rd_kafka_mock_request_api_key(ctypes.c_void_p(it)) == key for it in requests))
+
+
 def produce(address, topic, partition, codec, first, end, outcome=None):
     """Sends numbered records. With an outcome, they are a transaction that is committed, aborted or left open."""
     settings = {"bootstrap.servers": address, "compression.type": codec, "linger.ms": 50}
@@ -82,9 +95,10 @@ def text(data):
     return "null" if data is None else data.decode()
 
 
-def read(address, topic, partition):
+def read(address, topic, partition, check_crcs="true"):
     """Prints the committed records of a partition."""
-    settings = {"group.id": "test", "enable.auto.commit": False, "enable.partition.eof": True, "check.crcs": True}
+    settings = {"group.id": "test", "enable.partition.eof": True, "enable.auto.commit": False}
+    settings["check.crcs"] = check_crcs
     consumer = kafka.Consumer({"bootstrap.servers": address, "fetch.wait.max.ms": 10, **settings})
     consumer.assign([kafka.TopicPartition(topic, partition, kafka.OFFSET_BEGINNING)])
     while not (record := consumer.poll(TIMEOUT)).error():

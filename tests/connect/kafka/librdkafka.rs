@@ -99,6 +99,7 @@ fn sink_follows_errors_leaders_and_an_outage_of_all_brokers() {
     for (is_kafka_2_1, is_exactly_once) in [(false, false), (true, false), (false, true), (true, true)] {
         let (mut mock, gateway) = (Librdkafka::mock(is_kafka_2_1), broker_with(3));
         mock.run("errors 22 14 15");
+        mock.run("errors 10 15");
         let sink = KafkaSink::new(mock.config());
         let pipeline = forward(&gateway, if is_exactly_once { sink.exactly_once() } else { sink });
         let steps: [&[&str]; 6] = [
@@ -120,7 +121,8 @@ fn sink_follows_errors_leaders_and_an_outage_of_all_brokers() {
             if at == 4 { until_retrying(&pipeline, "127.0.0.1") } else { catch_up(&pipeline) }
         }
         for partition in 0..3 {
-            assert_same(&mock.run(&format!("read @ t {partition}")), &lines(0..600));
+            // The mock's transaction markers have no checksum.
+            assert_same(&mock.run(&format!("read @ t {partition} {}", !is_exactly_once)), &lines(0..600));
         }
     }
 }
@@ -208,4 +210,35 @@ fn source_mirrors_only_committed_transactions() {
     finish(&mirror(&local, hub.source()));
     assert_eq!(stored(&local, "t", 0), client.run("read @ t 0"));
     assert_eq!(stored(&local, "t", 0).len(), 40);
+}
+
+#[test]
+#[ignore = "needs confluent-kafka; run tests/connect/run"]
+fn source_reads_past_the_markers_of_the_mock() {
+    let (mut mock, local) = (Librdkafka::mock(false), broker());
+    for arguments in ["0 10 commit", "10 20 abort", "20 30 commit"] {
+        mock.run(&format!("produce @ t 0 none {arguments}"));
+    }
+    finish(&mirror(&local, mock.source()));
+    assert_same(&stored(&local, "t", 0), &mock.run("read @ t 0 false"));
+    assert!(stored(&local, "t", 0).ends_with(&lines(20..30)));
+}
+
+/// A broker remembers only five batches of a producer, so a sixth in flight could cause a duplicate.
+#[test]
+#[ignore = "needs confluent-kafka; run tests/connect/run"]
+fn five_requests_are_in_flight_on_a_connection() {
+    let (mut mock, gateway) = (Librdkafka::mock(false), broker_with(1));
+    // Each record grows to a batch of its own, so that one write of the sink has all of them.
+    let grow = |record| OwnedRecord { value: Some(vec![0; 600_000]), ..record };
+    let builder = gateway.sink("out", Start::Earliest, KafkaSink::new(mock.config())).topics(["t"]);
+    let pipeline = builder.map(grow).start().unwrap();
+    fill(&gateway, 0, 0..1);
+    catch_up(&pipeline);
+    mock.run("mock broker_set_rtt 1 600000");
+    mock.run("track");
+    fill(&gateway, 0, 1..9);
+    until("five requests", || mock.run("count 0")[0].parse::<u32>().unwrap() >= 5);
+    pipeline.stop(LONG).unwrap();
+    assert_eq!(mock.run("count 0"), ["5"]);
 }
