@@ -271,7 +271,8 @@ mod client {
 
     /// Returns whether the server has presented a CA certificate as its own. `rustls` has no variant for this error.
     fn is_authority(error: &Error) -> bool {
-        matches!(error, Error::InvalidCertificate(CertificateError::Other(other)) if format!("{other:?}").contains("CaUsedAsEndEntity"))
+        let Error::InvalidCertificate(CertificateError::Other(other)) = error else { return false };
+        format!("{other:?}").contains("CaUsedAsEndEntity")
     }
 
     /// Returns whether `rustls` can check a signature with this certificate. It cannot with one of X.509 version 1.
@@ -317,7 +318,8 @@ mod client {
             let parsed = ParsedCertificate::try_from(certificate)?;
             let algorithms = self.algorithms.all;
             match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms) {
-                // `openssl req -x509` marks a self-signed certificate as an authority. The dates are checked before that.
+                // `openssl req -x509` marks a self-signed certificate as an authority. The dates are checked before
+                // that.
                 Err(error) if is_authority(&error) && self.trusted.iter().any(|der| der == certificate) => {}
                 result => result?,
             }

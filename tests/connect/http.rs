@@ -1,5 +1,7 @@
 //! The HTTP sink and the JSON formats, against a scripted server on loopback.
 
+#![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,7 @@
 //! The file tail source, against real files that are rotated as `logrotate` does it.
 
+#![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
+
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::path::PathBuf;

@@ -58,7 +58,8 @@ impl Stat {
         Self { path: path.into(), id, key, size: metadata.len(), modified: nanoseconds(metadata.modified()) }
     }
 
-    /// Fails with [`ErrorKind::NotFound`] if `file` has shrunk, so that what was read from it does not belong to this size.
+    /// Fails with [`ErrorKind::NotFound`] if `file` has shrunk, so that what was read from it does not belong to this
+    /// size.
     pub(super) fn confirm(&self, file: &File) -> io::Result<()> {
         if file.metadata()?.len() >= self.size { Ok(()) } else { Err(ErrorKind::NotFound.into()) }
     }

@@ -53,7 +53,8 @@ struct Files {
     /// The streams whose files the previous scan has missed. A scan can miss a file that is being renamed, so only the
     /// second miss counts.
     missed: HashSet<u64>,
-    /// The new files that may be copies of a file that is about to be truncated, with their size and the end of the wait.
+    /// The new files that may be copies of a file that is about to be truncated, with their size and the end of the
+    /// wait.
     held: HashMap<FileKey, (u64, Deadline)>,
 }
 

@@ -28,7 +28,8 @@ fn longest_read(max_line_bytes: usize) -> u64 {
     (BOM.len() + max_line_bytes + b"\r\n".len()) as u64
 }
 
-/// Emits lines until the file's goal is reached or `out` is full. If the file `is_finished`, its last line needs no end.
+/// Emits lines until the file's goal is reached or `out` is full. If the file `is_finished`, its last line needs no
+/// end.
 pub(super) fn read(
     file: &mut Followed,
     is_finished: bool,

@@ -30,7 +30,8 @@ pub(super) fn is_rotated(path: &Path, origin: &Path, rotated: Option<&Path>) -> 
         })
 }
 
-/// Returns a key that sorts files with the same time of modification from old to new: `app.log.2`, `app.log.1`, `app.log`.
+/// Returns a key that sorts files with the same time of modification from old to new: `app.log.2`, `app.log.1`,
+/// `app.log`.
 pub(super) fn age_order(path: &Path) -> impl Ord + use<> {
     let generation = path.extension().and_then(|number| number.to_str()?.parse::<u16>().ok());
     (std::cmp::Reverse(generation), path.to_owned())

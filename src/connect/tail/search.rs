@@ -124,7 +124,8 @@ fn resolve_missing(file: &Followed, view: &mut View<'_>) -> Result<Fate, Interru
     Ok(Fate::Gone { short_copy, loss })
 }
 
-/// Looks for another file with the content of `file`. The oldest complete copy is best, else the longest incomplete one.
+/// Looks for another file with the content of `file`. The oldest complete copy is best, else the longest incomplete
+/// one.
 fn find_copy(file: &Followed, view: &mut View<'_>) -> Result<Option<Sighting>, Interruption> {
     let fingerprint = file.fingerprint;
     // Unread bytes in the head count too: a file that has them is better than reporting their loss.
@@ -209,8 +210,8 @@ fn find_unread_archive(file: &Followed, view: &View<'_>) -> Option<Stat> {
     own.or_else(|| archives.find(|(size, _)| *size > 0)).map(|(_, stat)| stat)
 }
 
-/// Returns whether `copy` may be a copy of the file at `origin` that is about to be truncated. Reading both would repeat
-/// their lines.
+/// Returns whether `copy` may be a copy of the file at `origin` that is about to be truncated. Reading both would
+/// repeat their lines.
 pub(super) fn is_pending_copy(copy: &Stat, origin: &Path, view: &mut View<'_>) -> Result<bool, Interruption> {
     let is_older = |original: &&Stat| original.key != copy.key && original.id.created <= copy.id.created;
     let Some(original) = view.at(origin).filter(is_older).cloned() else { return Ok(false) };

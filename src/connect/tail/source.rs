@@ -44,14 +44,14 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 ///
 /// - A renamed file is finished before its successor. It is found anywhere in its directory or the patterns, also after
 ///   a restart, and so are files such as `app.log.1` that were created and rotated in the meantime.
-/// - A truncated file is finished from its copy, if one such as `app.log.1` or `app-2030.log` is next to it, and is then
-///   read from the start. So is a file that was edited in place. `copytruncate` itself loses what is written between
-///   the copy and the truncation.
+/// - A truncated file is finished from its copy, if one such as `app.log.1` or `app-2030.log` is next to it, and is
+///   then read from the start. So is a file that was edited in place. `copytruncate` itself loses what is written
+///   between the copy and the truncation.
 /// - A file that is replaced by a longer copy of itself is continued if at least 1 KiB was read. A shorter one could be
 ///   a new file with the same header, and is read again.
 /// - If lines are known to be lost, or are only in a gzip archive such as `app.log.1.gz`, the pipeline stops. With
-///   `logrotate`, add `delaycompress` to `compress`. The source cannot know of lines that were written and then deleted,
-///   moved to another directory or compressed in another format while it was not running.
+///   `logrotate`, add `delaycompress` to `compress`. The source cannot know of lines that were written and then
+///   deleted, moved to another directory or compressed in another format while it was not running.
 ///
 /// # Limits
 /// In a cluster, start the pipeline only on nodes that see the same files. In a topic with several partitions, lines
