@@ -24,7 +24,7 @@ use crate::connect::tls::TlsConfig;
 /// | `application_name` | Default: `headwater` |
 /// | `options` | Settings of the session, such as `-c%20work_mem%3D64MB` |
 ///
-/// The server may ask for SCRAM-SHA-256, MD5 or a cleartext password. Statements have no time limit; TCP keepalive
+/// The connection must go to the server itself, or through a pooler in session mode. The server may ask for SCRAM-SHA-256, MD5 or a cleartext password. Statements have no time limit; TCP keepalive
 /// detects a dead server within about a minute.
 ///
 /// ```

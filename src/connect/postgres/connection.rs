@@ -199,7 +199,9 @@ impl Connection {
 
     /// Returns the error in `response`, once the server is ready for the next query or has closed the connection.
     fn recover(&mut self, response: &Message) -> PostgresError {
-        let error = PostgresError::from_response(self.wire.body(response));
+        let body = self.wire.body(response);
+        let (error, ends_session) =
+            (PostgresError::from_response(body), !body.split(|&byte| byte == 0).any(|field| field == b"VERROR"));
         loop {
             match self.wire.receive() {
                 Ok(message) if message.tag != b'Z' => {}
@@ -207,7 +209,9 @@ impl Connection {
                     self.is_busy = false;
                     return error;
                 }
-                Err(_) => return ConnectorError::from(error).into(),
+                Err(_) if ends_session => return ConnectorError::from(error).into(),
+                // The caller cannot handle the statement's error without the connection, so it must try again.
+                Err(lost) => return lost,
             }
         }
     }

@@ -96,11 +96,11 @@ impl Statement {
                     steps = format!("{steps}, moved AS ({})", update(condition));
                     found = "TABLE found UNION ALL TABLE moved";
                 }
-                let end = if is_partial || *is_keyless {
-                    found.into()
-                } else {
-                    format!("{insert} WHERE NOT EXISTS ({found})")
-                };
+                // A trigger can skip the update of a row that exists. The last branch runs only if the others are empty.
+                let found =
+                    format!("{found} UNION ALL SELECT 1 FROM {only} WHERE {} LIMIT 1", condition(written.len()));
+                let end =
+                    if is_partial || *is_keyless { found } else { format!("{insert} WHERE NOT EXISTS ({found})") };
                 (format!("{steps} {end}"), 1 + usize::from(changes_key))
             }
             Action::Delete => (format!("DELETE FROM {only} WHERE {}", condition(0)), 1),
