@@ -38,7 +38,7 @@ fn postgres_config(section: &mut Section<'_>) -> PostgresConfig {
     let config = PostgresConfig::new(resolve_certificates(&url, section.dir()));
     let config = with(config, section.secret("password"), PostgresConfig::password);
     let _tls = tls(section);
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "client-tls")]
     let config = with(config, _tls, PostgresConfig::tls);
     section.validated("url", config)
 }

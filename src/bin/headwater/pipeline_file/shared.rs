@@ -89,7 +89,7 @@ pub(super) fn tls(section: &mut Section<'_>) -> Option<TlsConfig> {
 
 /// Refuses `key` in a build without TLS.
 pub(super) fn require_tls(section: &mut Section<'_>, key: &str) {
-    if !cfg!(feature = "tls") {
+    if !cfg!(feature = "client-tls") {
         section.refuse(key, missing_feature("tls"));
     }
 }
