@@ -400,6 +400,29 @@ fn fault_10_changes_of_one_key_keep_their_order() {
     );
 }
 
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn interleaved_tables_keep_the_order_that_can_be_observed() {
+    let rig = Rig::new(
+        "CREATE TABLE items (id int PRIMARY KEY, name varchar(3)); CREATE TABLE others (LIKE items INCLUDING ALL)",
+    );
+    let others = source("others", ITEMS);
+    let pair = |id, name| [others.insert(&format!(r#"{{"id":{id},"name":"{name}"}}"#)), item(id, name)];
+    let events = (0..30).flat_map(|id| pair(id, if id % 20 == 5 { "too long" } else { "a" }));
+    let reasons = rig.dead_letters(rig.sink(), events.chain([others.delete(r#"{"id":0}"#)]));
+    assert_eq!(reasons.iter().map(|reason| reason.contains("others")).collect::<Vec<_>>(), [true, false, true, false]);
+    assert_eq!(rig.sql("SELECT count(*) FROM items; SELECT count(*) FROM others"), "28\n27");
+
+    rig.sql(
+        "CREATE TABLE audit (n serial, name name); CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS \
+         'BEGIN INSERT INTO audit (name) VALUES (TG_TABLE_NAME); RETURN NEW; END'; \
+         CREATE TRIGGER audit BEFORE INSERT ON items FOR EACH ROW EXECUTE FUNCTION audit(); \
+         CREATE TRIGGER audit BEFORE INSERT ON others FOR EACH ROW EXECUTE FUNCTION audit()",
+    );
+    rig.deliver(rig.sink(), (30..32).flat_map(|id| pair(id, "b")));
+    assert_eq!(rig.sql("SELECT name FROM audit ORDER BY n"), "others\nitems\nothers\nitems");
+}
+
 /// Fault 11, first half: one bad row stops everything.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]

@@ -125,9 +125,17 @@ impl Connection {
     }
 
     /// Queues the rows for a `COPY … FROM STDIN` whose execution has just been queued, and ends the copy.
-    pub(super) fn queue_copy_rows(&mut self, rows: &[u8]) {
-        // The server starts on a message only when all of it has arrived.
-        rows.chunks(64 << 10).for_each(|chunk| self.queue(b'd', |body| body.put_slice(chunk)));
+    pub(super) fn queue_copy_rows<'a>(&mut self, rows: impl Iterator<Item = &'a [u8]>) {
+        let mut rows = rows.peekable();
+        while rows.peek().is_some() {
+            // The server starts on a message only when all of it has arrived, so each has about 64 KiB.
+            self.queue(b'd', |body| {
+                let end = body.len() + (64 << 10);
+                while let Some(row) = rows.next_if(|_| body.len() < end) {
+                    body.put_slice(row);
+                }
+            });
+        }
         frontend::copy_done(&mut self.wire.output);
     }
 

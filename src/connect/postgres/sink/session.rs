@@ -54,7 +54,7 @@ const SETTINGS: &str = "SELECT set_config('synchronous_commit', 'on', false) WHE
 /// column is base64.
 ///
 /// # Existing tables
-/// Changes are applied in their order, so constraints see what they saw in the source. An insert replaces the row with
+/// Constraints and triggers see the changes in the source's order. An insert replaces the row with
 /// the same key, an update adds a missing row if it has all values, and deleting a missing row does nothing. Triggers
 /// and foreign keys are in force unless you set [`replica_role`](Self::replica_role). Generated columns are left to the
 /// server. Identity columns take the source's values, and their sequences do not advance. Without a key, each update or

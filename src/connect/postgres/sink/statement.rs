@@ -35,6 +35,8 @@ pub(super) struct Shape {
 pub(super) struct Statement {
     pub(super) shape: Shape,
     pub(super) table: TableName,
+    /// A copy of [`Table::isolated_oid`].
+    pub(super) isolated_oid: Option<u32>,
     pub(super) sql: String,
     pub(super) parameter_types: Vec<u32>,
     /// A `COPY` that has the same effect as `sql` for many rows, or fails.
@@ -118,7 +120,7 @@ impl Statement {
             }
             _ => None,
         };
-        Self { shape, table: name.clone(), sql, parameter_types, copy, if_missing }
+        Self { shape, table: name.clone(), isolated_oid: table.isolated_oid, sql, parameter_types, copy, if_missing }
     }
 }
 

@@ -30,6 +30,9 @@ const COLUMNS: &str = "\
         LATERAL (SELECT oid, typdelim, base.is_element FROM pg_type WHERE oid = base.leaf) leaf \
     WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
 
+/// The condition on `pg_class` for a table whose changes concern no other. Foreign keys are implemented by triggers.
+const IS_ISOLATED: &str = "relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relrowsecurity)";
+
 /// Lists the unique indexes of the table `$1` that `ON CONFLICT` can use.
 const UNIQUE_KEYS: &str = "\
     SELECT indisprimary, array_to_string((indkey::int2[])[:indnkeyatts - 1], ' ') FROM pg_index WHERE indrelid = to_regclass($1) \
@@ -75,7 +78,8 @@ impl TableName {
         let column =
             "concat_ws(' ', attrelid, attname, atttypid, atttypmod, attgenerated, attidentity, atthasdef, ';')";
         format!(
-            "(SELECT string_agg({column}, '' ORDER BY attnum) FROM pg_attribute WHERE attrelid = {} AND attnum >= -1)",
+            "(SELECT ({IS_ISOLATED}) || (SELECT string_agg({column}, '' ORDER BY attnum) FROM pg_attribute \
+             WHERE attrelid = c.oid AND attnum >= -1) FROM pg_class c WHERE oid = {})",
             self.oid()
         )
     }
@@ -138,6 +142,8 @@ pub(super) struct Table {
     pub(super) only: String,
     /// The value of [`TableName::version`] before the columns were read.
     pub(super) version: String,
+    /// The table's OID, if its changes neither depend on other tables nor affect them.
+    pub(super) isolated_oid: Option<u32>,
     pub(super) columns: Vec<Column>,
     pub(super) primary_key: Vec<usize>,
     pub(super) unique_keys: Vec<Vec<usize>>,
@@ -151,8 +157,12 @@ impl Table {
         name: &TableName,
         json: Scalar,
     ) -> Result<Option<Self>, PostgresError> {
-        let sql = format!("SELECT relkind, {}, 1.5::money FROM pg_class WHERE oid = {}", name.version(), name.oid());
-        let Some([kind, version, amount]) = connection.query(&sql)?.pop().map(texts) else { return Ok(None) };
+        let sql = format!(
+            "SELECT relkind, {}, 1.5::money, CASE WHEN {IS_ISOLATED} THEN oid END FROM pg_class WHERE oid = {}",
+            name.version(),
+            name.oid()
+        );
+        let Some([kind, version, amount, oid]) = connection.query(&sql)?.pop().map(texts) else { return Ok(None) };
         let decimal_point = amount.split_once('1').and_then(|(_, rest)| rest.chars().next()).unwrap_or('.');
         let only = if kind == "r" { format!("ONLY {name}") } else { name.to_string() };
 
@@ -189,7 +199,16 @@ impl Table {
             unique_keys.push(key);
         }
         let indexes = columns.iter().enumerate().map(|(index, column)| (column.name.clone(), index)).collect();
-        Ok(Some(Self { name: name.clone(), only, version, columns, primary_key, unique_keys, indexes }))
+        Ok(Some(Self {
+            name: name.clone(),
+            only,
+            version,
+            isolated_oid: oid.parse().ok(),
+            columns,
+            primary_key,
+            unique_keys,
+            indexes,
+        }))
     }
 
     /// Returns the index of the column `name`. It is fastest if that is `guess`.

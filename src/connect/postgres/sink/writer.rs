@@ -3,6 +3,9 @@
 //! A batch is one pipelined group of statements inside a savepoint, in which a run of inserts is one `COPY`. The sink
 //! fills the next batch while the server executes the last one. If a batch fails, it is rolled back and sent again with
 //! one statement per change. The number of statements that complete then tells which change is bad.
+//!
+//! Sources interleave their tables, which breaks the runs up. So a batch is first grouped by table, if none of its tables
+//! has a trigger, a foreign key or anything else that could observe the order.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -37,6 +40,8 @@ struct Change {
     /// The place of the change's values in [`Batch::lines`].
     line: Range<usize>,
     position: SinkOffset,
+    /// The change's index in the order of the log.
+    order: usize,
 }
 
 #[derive(Default)]
@@ -92,7 +97,7 @@ impl Writer {
             lines.extend_from_slice(fields);
             lines.push(b'\n');
         }
-        changes.push(Change { statement, line: start..lines.len(), position });
+        changes.push(Change { statement, line: start..lines.len(), position, order: changes.len() });
         if lines.len() >= BATCH_BYTES || changes.len() >= BATCH_CHANGES { self.dispatch() } else { Ok(()) }
     }
 
@@ -156,6 +161,10 @@ impl Writer {
                 self.deallocate()?;
             }
             std::mem::swap(&mut self.filling, &mut self.executing);
+            let changes = &mut self.executing.changes;
+            if changes.iter().all(|change| change.statement.isolated_oid.is_some()) {
+                changes.sort_by_key(|change| change.statement.isolated_oid);
+            }
             self.send(0..self.executing.changes.len(), true)?;
         }
         Ok(())
@@ -180,7 +189,7 @@ impl Writer {
             next = indexes.end;
             if let Some(copy) = statement.copy.as_ref().filter(|_| may_copy && run.len() >= COPY_ROWS_MIN) {
                 queue(connection, copy)?;
-                connection.queue_copy_rows(&lines[run[0].line.start..run[run.len() - 1].line.end]);
+                connection.queue_copy_rows(run.iter().map(|change| &lines[change.line.clone()]));
                 steps.push(indexes);
                 continue;
             }
@@ -223,7 +232,11 @@ impl Writer {
                     self.connection.query(ROLL_BACK)?;
                     // It is unknown which of the statements the server has prepared.
                     self.deallocate()?;
-                    if failed.start > sent.start {
+                    let changes = &mut self.executing.changes[sent.clone()];
+                    if !changes.is_sorted_by_key(|change| change.order) {
+                        changes.sort_by_key(|change| change.order);
+                        sent
+                    } else if failed.start > sent.start {
                         sent.start..failed.start
                     } else if failed.len() > 1 {
                         sent
