@@ -69,12 +69,13 @@ struct Origin<'a> {
 }
 
 impl<'a> ChangeEvent<'a> {
-    /// Parses a record's value. Returns `None` for a tombstone: Debezium sends one after each delete, only for compaction.
+    /// Parses a record's value. Returns `None` for a tombstone: Debezium sends one after each delete, only for
+    /// compaction.
     pub(crate) fn parse(record: &SinkRecord<'a>) -> Result<Option<Self>, String> {
         let Some(value) = record.value() else { return Ok(None) };
         let mut event = Self::from_json(value).map_err(|cause| {
             format!(
-                "the value is not a change event ({cause}); to store plain JSON objects, set the sink's `append_to`"
+                "the value is not a change event ({cause}); for plain JSON objects, set the sink's `append_to`"
             )
         })?;
         let is_unavailable = |value: &Value<'_>| matches!(value, Value::Text(text) if UNAVAILABLE.contains(&&**text));

@@ -3,7 +3,7 @@
 //! Each change is applied by itself, in the order of the log. A row is written with `UPDATE` and, if there was none,
 //! `INSERT`. Unlike an upsert, that needs no unique constraint on the key and no value for an unchanged column.
 
-use rusqlite::ErrorCode;
+use rusqlite::ErrorCode::{ConstraintViolation, TooBig, TypeMismatch, Unknown};
 
 use crate::connect::sql::event::{ChangeEvent, Op};
 use crate::connect::sql::row::Row;
@@ -186,14 +186,14 @@ impl<'a> Sql<'a> {
         let mut statement = database.connection.prepare_cached(&self.text)?;
         statement.execute(rusqlite::params_from_iter(self.cells)).map_err(|error| {
             // The statement has compiled, so a generic error comes from an expression that failed on these values.
-            let of_record = [ErrorCode::ConstraintViolation, ErrorCode::TypeMismatch, ErrorCode::TooBig, ErrorCode::Unknown];
-            if !error.sqlite_error_code().is_some_and(|code| of_record.contains(&code)) {
+            if !matches!(error.sqlite_error_code(), Some(ConstraintViolation | TypeMismatch | TooBig | Unknown)) {
                 return Failure::Sqlite(error);
             }
             let cause = format!("the table {:?} refuses the row: {error}", self.table.name);
             if database.connection.is_autocommit() {
                 return Failure::Setup(format!(
-                    "{cause}; it also rolled back the rows before it, so change ROLLBACK to ABORT in its constraint or trigger"
+                    "{cause}; it also rolled back the rows before it, so change ROLLBACK to ABORT in its constraint \
+                     or trigger"
                 ));
             }
             Failure::Record(cause)

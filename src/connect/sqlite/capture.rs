@@ -215,7 +215,8 @@ fn no_table(name: &str) -> String {
 
 /// Drops the triggers and tables whose names start with `prefix`.
 fn drop_objects(database: &Database, prefix: &str) -> rusqlite::Result<()> {
-    let sql = "SELECT type, name FROM sqlite_schema WHERE type IN ('trigger', 'table') AND instr(name, ?) = 1 ORDER BY type DESC";
+    let sql = "SELECT type, name FROM sqlite_schema WHERE type IN ('trigger', 'table') AND instr(name, ?) = 1
+         ORDER BY type DESC";
     let objects: rusqlite::Result<Vec<(String, String)>> =
         database.connection.prepare(sql)?.query_map([prefix], |row| row.try_into())?.collect();
     objects?

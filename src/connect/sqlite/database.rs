@@ -124,8 +124,8 @@ impl Database {
             return Ok(());
         }
         Err(Failure::Setup(
-            "the file was deleted or replaced while the pipeline was running; delete the old file's -wal and -shm files \
-             if they are left, and start the pipeline again"
+            "the file was deleted or replaced while the pipeline was running; delete the old file's -wal and -shm \
+             files if they are left, and start the pipeline again"
                 .into(),
         ))
     }

@@ -29,7 +29,8 @@ impl Message {
     /// Creates the application's outbox table if it is missing.
     pub(super) fn create_table(database: &Database, outbox: &Outbox) -> rusqlite::Result<()> {
         database.connection.execute_batch(&format!(
-            "CREATE TABLE IF NOT EXISTS {} (id INTEGER PRIMARY KEY AUTOINCREMENT, topic TEXT, key, headers TEXT, value)",
+            "CREATE TABLE IF NOT EXISTS {} (
+                id INTEGER PRIMARY KEY AUTOINCREMENT, topic TEXT, key, headers TEXT, value)",
             outbox.quoted
         ))
     }

@@ -141,7 +141,8 @@ impl Outbox {
         }
         if id > read.id {
             return Err(stop(&format!(
-                "has lost its rows up to {id}, but the log has only those up to {}: the broker was restored from a backup",
+                "has lost its rows up to {id}, but the log has only those up to {}: the broker was restored from \
+                 a backup",
                 read.id
             )));
         }

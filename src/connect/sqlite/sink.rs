@@ -30,7 +30,8 @@ use crate::connect::sqlite::table::{Table, check_table_name};
 /// let broker = Broker::in_memory()?;
 /// broker.topic("orders").create()?.producer()?.send(Record::new(r#"{"id":1,"total":19.9}"#))?;
 /// let sink = SqliteSink::new(&path).append_to("orders");
-/// broker.sink("copy", Start::Earliest, sink).topics(["orders"]).start()?.wait_until_caught_up(Duration::from_secs(60))?;
+/// let pipeline = broker.sink("copy", Start::Earliest, sink).topics(["orders"]).start()?;
+/// pipeline.wait_until_caught_up(Duration::from_secs(60))?;
 ///
 /// let total: f64 = rusqlite::Connection::open(&path)?.query_row("SELECT total FROM orders", [], |row| row.get(0))?;
 /// assert_eq!(total, 19.9);
@@ -45,13 +46,15 @@ use crate::connect::sqlite::table::{Table, check_table_name};
 /// | `bytea` | BLOB | |
 /// | `numeric` and all other types | TEXT | Arrays are JSON. |
 /// | a SQLite column | the same affinity | Each value keeps its type. |
-/// | a JSON field of unknown type | no type | Each value keeps its type. Arrays, objects, and numbers that neither INTEGER nor REAL holds exactly are text. |
+/// | a JSON field of unknown type | no type | Each value keeps its type. Arrays and objects are JSON text. |
+///
+/// In a column without a type, a number that neither INTEGER nor REAL holds exactly is stored as its text.
 ///
 /// # Existing tables
 /// A row that violates a constraint, or has a number that its column would round, is a bad record. Triggers run.
 /// Foreign keys are not enforced, because a snapshot copies tables in any order and the source sends the effects of its
-/// own cascades. Columns are matched without regard to the case of ASCII letters, and none is ever dropped or changed. The
-/// sink adds an index if the source's key has none. Without a key, each update or delete scans the table.
+/// own cascades. Columns are matched without regard to the case of ASCII letters, and none is ever dropped or changed.
+/// The sink adds an index if the source's key has none. Without a key, each update or delete scans the table.
 ///
 /// A locked or full database is retried. A read-only or corrupt one stops the pipeline, and so does a file that is
 /// deleted or replaced while it is open. A table has at most 2,000 columns.
@@ -78,9 +81,9 @@ impl SqliteSink {
         self
     }
 
-    /// Applies the changes of the source table `from`, which is `schema.table` or `table`, to the table `to`. Two source
-    /// tables never share a target: if their names are equal or differ only in case, the pipeline stops until one is
-    /// renamed.
+    /// Applies the changes of the source table `from`, which is `schema.table` or `table`, to the table `to`. Two
+    /// source tables never share a target: if their names are equal or differ only in case, the pipeline stops until
+    /// one is renamed.
     #[must_use]
     pub fn rename_table(mut self, from: impl Into<String>, to: impl Into<String>) -> Self {
         self.renames.insert(from.into(), to.into());

@@ -27,16 +27,16 @@ const READ_BYTES: usize = 1 << 20;
 
 /// A source that reads an outbox table of a SQLite database, or captures the changes of its tables, exactly once.
 ///
-/// The application inserts into the outbox in the same transaction as its other writes. The source deletes each row once
-/// its record is durable in the log. It creates the table if it is missing:
+/// The application inserts into the outbox in the same transaction as its other writes. The source deletes each row
+/// once its record is durable in the log. It creates the table if it is missing:
 ///
 /// ```sql
 /// CREATE TABLE headwater_outbox (id INTEGER PRIMARY KEY AUTOINCREMENT, topic TEXT, key, headers TEXT, value)
 /// ```
 ///
-/// Only `id` and `value` must exist. A NULL `topic` is the pipeline's topic, `headers` is a JSON object whose null fields
-/// are left out, a number becomes its text, and a NULL `value` with a key is a tombstone. Let SQLite choose `id`, and do
-/// not update the rows.
+/// Only `id` and `value` must exist. A NULL `topic` is the pipeline's topic, `headers` is a JSON object whose null
+/// fields are left out, a number becomes its text, and a NULL `value` with a key is a tombstone. Let SQLite choose
+/// `id`, and do not update the rows.
 ///
 /// ```
 /// use headwater::Broker;
@@ -57,9 +57,9 @@ const READ_BYTES: usize = 1 << 20;
 /// ```
 ///
 /// # Sharing the database
-/// The source is a second writer. It takes the write lock for about 20 ms and an fsync at a time, and for at most a third
-/// of the time. The application's connections need a busy timeout, and `BEGIN IMMEDIATE` for a transaction that reads
-/// before it writes. The source keeps the journal mode; WAL is the faster one.
+/// The source is a second writer. It takes the write lock for about 20 ms and an fsync at a time, and for at most a
+/// third of the time. The application's connections need a busy timeout, and `BEGIN IMMEDIATE` for a transaction that
+/// reads before it writes. The source keeps the journal mode; WAL is the faster one.
 ///
 /// The pipeline stops if the database is replaced or restored from a backup, or if a row ID is used again. It keeps its
 /// marks in the table `headwater_sources`. An outbox has one reader.
@@ -85,18 +85,20 @@ impl SqliteSource {
     }
 
     /// Captures the changes of these tables with triggers, instead of reading the application's outbox. The records are
-    /// change events, which [`SqliteSink`](super::SqliteSink) applies with each value's type and bits intact. A table needs
-    /// a primary key without NULLs. Dropping the pipeline drops the triggers; until then they fill the database.
+    /// change events, which [`SqliteSink`](super::SqliteSink) applies with each value's type and bits intact. A table
+    /// needs a primary key without NULLs. Dropping the pipeline drops the triggers; until then they fill the database.
     ///
-    /// Each table starts with a truncate and a snapshot, which runs in short steps among the application's writes. Apart
-    /// from that, a sink never shows a part of a transaction. A table is copied again when its definition changes or its
-    /// triggers are lost, without a truncate if it has only gained columns.
+    /// Each table starts with a truncate and a snapshot, which runs in short steps among the application's writes.
+    /// Apart from that, a sink never shows a part of a transaction. A table is copied again when its definition changes
+    /// or its triggers are lost, without a truncate if it has only gained columns.
+    ///
+    /// A row that is written during the snapshot can have a snapshot event too, and an update can precede it.
     ///
     /// Triggers cannot see:
     /// - writes with `sqlite3_blob_write`, or by a connection that has turned triggers off;
     /// - writes while they are dropped, if the application then creates the same triggers again;
-    /// - a row that `OR REPLACE` deletes through a partial index, an index on an expression, or a row ID that is not the
-    ///   key, unless the connection has `PRAGMA recursive_triggers = ON`.
+    /// - a row that `OR REPLACE` deletes through a partial index, an index on an expression, or a row ID that is not
+    ///   the key, unless the connection has `PRAGMA recursive_triggers = ON`.
     ///
     /// An event must fit into a record of the topic, with its BLOBs in base64.
     ///
@@ -201,7 +203,8 @@ impl Source for SqliteSource {
             database.run("BEGIN IMMEDIATE")?;
             capture.drop_all(&database)?;
             for outbox in Outbox::of_pipeline(&database, pipeline)? {
-                // The next reader must not repeat what is in the log. If the checkpoint is not for these rows, they stay.
+                // The next reader must not repeat what is in the log. If the checkpoint is not for these rows, they
+                // stay.
                 let deleted = last.map(|last| {
                     let last = Progress::decode(last)?;
                     outbox.delete(&database, outbox.state(&database, last)?.deleted, last, Deadline::never())
@@ -347,7 +350,8 @@ impl Reader {
         for message in &messages {
             if let Err(error) = message.emit(out, self.read.identity.cast_unsigned()) {
                 if !is_transaction {
-                    // The log keeps the rows before a bad one. Only a checkpoint would show that they were then restored.
+                    // The log keeps the rows before a bad one. Only a checkpoint would show that they were then
+                    // restored.
                     out.commit(self.read.encode())?;
                 }
                 return Err(error.into());

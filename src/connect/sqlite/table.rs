@@ -22,7 +22,8 @@ pub(super) struct Column {
 /// Values with the columns that they are for.
 pub(super) type Assignments<'a> = Vec<(&'a Column, Cell<'a>)>;
 
-/// What the sink knows of a table, which may not exist yet. It is valid until a rollback or another connection's commit.
+/// What the sink knows of a table, which may not exist yet. It is valid until a rollback or another connection's
+/// commit.
 #[derive(Debug)]
 pub(super) struct Table {
     pub(super) name: String,

@@ -1,8 +1,8 @@
 //! The SQL that writes a captured table's changes and rows to the table of changes.
 //!
-//! The triggers run in the application's connections, with its version of SQLite. They therefore copy the values as they
-//! are and use no function: SQLite has none for base64, and not every version prints a REAL exactly. They use no conflict
-//! clause either, because that of the application's statement would override it.
+//! The triggers run in the application's connections, with its version of SQLite. They therefore copy the values as
+//! they are and use no function: SQLite has none for base64, and not every version prints a REAL exactly. They use no
+//! conflict clause either, because that of the application's statement would override it.
 //!
 //! A trigger reads the row from the table and not from `NEW`. One of the application's own triggers, such as one that
 //! sets `updated_at`, may have run first and changed the row again, and the last event must have the last values.
@@ -89,7 +89,8 @@ impl Statements<'_> {
         };
         let mut conditions: Vec<_> = key.iter().map(|column| format!("{column} IS NOT NULL")).collect();
         if has_cursor {
-            let last = collated((0..key.len()).map(|at| format!("(SELECT v{at} FROM {cursor})")).collect());
+            // The `+` removes the column's affinity, with which SQLite would seek only the key's first column.
+            let last = collated((0..key.len()).map(|at| format!("(SELECT +v{at} FROM {cursor})")).collect());
             conditions.insert(0, format!("({}) > ({})", key.join(", "), last.join(", ")));
         }
         let (rows, conditions, order) = (self.log_rows("r", &key), conditions.join(" AND "), collated(key).join(", "));
@@ -145,4 +146,24 @@ fn conflicts_with_new(index: &Index) -> String {
 
 fn value_columns(count: usize) -> String {
     (0..count).map(|at| format!("v{at}")).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A step that sought only the key's first column would make the snapshot quadratic in the rows that share it.
+    #[test]
+    fn snapshot_step_seeks_the_whole_key() {
+        let key = [("a", "NOCASE"), ("b", "BINARY")].map(|(name, collation)| (name.into(), collation.into())).into();
+        let layout = Layout { table: "t".into(), columns: Vec::new(), key, unique: Vec::new() };
+        let statements = Statements { layout: &layout, id: 1, prefix: "" };
+        let database = rusqlite::Connection::open_in_memory().unwrap();
+        let tables = "CREATE TABLE t (a TEXT, b INT, PRIMARY KEY (a COLLATE NOCASE, b));
+                      CREATE TABLE changes (layout, op, v0, v1);";
+        database.execute_batch(&(tables.to_owned() + &statements.create_key_table("cursor"))).unwrap();
+        let explain = format!("EXPLAIN QUERY PLAN {}", statements.copy(true));
+        let plan: String = database.query_row(&explain, [], |row| row.get(3)).unwrap();
+        assert!(plan.contains("((a,b)>(?,?))"), "{plan}");
+    }
 }

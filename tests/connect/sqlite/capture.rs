@@ -1,10 +1,12 @@
 //! `SqliteSource::tables` into `SqliteSink`. The source database is the oracle for the copy.
 
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use headwater::Start;
 use headwater::connect::sqlite::{SqliteSink, SqliteSource};
 use headwater::connect::{CONTINUES_HEADER, Pipeline, SourceBuilder};
+use headwater::{Broker, Start};
 use rusqlite::Connection;
 
 use super::{Site, catch_up, connect, finish, query, run, until_retrying};
@@ -117,7 +119,8 @@ fn events_have_debeziums_shape() {
     catch_up(&source);
     run(
         &app,
-        "BEGIN IMMEDIATE; UPDATE t SET b = NULL; UPDATE t SET id = 2; DELETE FROM t; INSERT INTO t (id) VALUES (3); COMMIT",
+        "BEGIN IMMEDIATE; UPDATE t SET b = NULL; UPDATE t SET id = 2; DELETE FROM t;
+         INSERT INTO t (id) VALUES (3); COMMIT",
     );
     finish(source);
     let found = records(&site.broker, "in").into_iter().map(|record| {
@@ -147,7 +150,8 @@ fn rows_that_replace_deletes_are_deleted_in_the_copy() {
         let app = site.database("app", "CREATE TABLE t (k TEXT COLLATE NOCASE PRIMARY KEY, mail UNIQUE, n)");
         run(
             &app,
-            "INSERT INTO t VALUES ('a', 1, 0), ('b', 2, 0), ('c', 3, 0), ('d', 4, 0), ('e', 5, 0), ('f', 6, 0), ('g', 7, 0)",
+            "INSERT INTO t VALUES ('a', 1, 0), ('b', 2, 0), ('c', 3, 0), ('d', 4, 0),
+                ('e', 5, 0), ('f', 6, 0), ('g', 7, 0)",
         );
         let source = site.capture(&["t"]).start().unwrap();
         catch_up(&source);
@@ -168,7 +172,8 @@ fn applications_own_triggers_and_cascades_are_captured() {
     let app = site.database(
         "app",
         r#"CREATE TABLE "new" (id INTEGER PRIMARY KEY, n, version DEFAULT 0);
-           CREATE TABLE "a ""b'" ("x""y" INTEGER PRIMARY KEY, parent REFERENCES "new" ON DELETE CASCADE, twice AS ("x""y" * 2))"#,
+           CREATE TABLE "a ""b'" ("x""y" INTEGER PRIMARY KEY,
+               parent REFERENCES "new" ON DELETE CASCADE, twice AS ("x""y" * 2))"#,
     );
     let source = site.capture(&["new", "a \"b'", "NEW"]).start().unwrap();
     catch_up(&source);
@@ -264,17 +269,10 @@ fn claimed_changes_are_read_without_the_write_lock() {
     run(&app, "COMMIT");
 }
 
-#[test]
-fn copy_is_exact_after_random_writes_and_restarts() {
-    let (site, mut random) = (Site::new(), Random::new());
-    let app = site.database("app", "PRAGMA journal_mode = WAL; CREATE TABLE t (id INTEGER PRIMARY KEY, u UNIQUE, n)");
-    fill(&app, 10_000, "INSERT INTO t SELECT i, i, 0");
-    for round in 0..12 {
-        let pipelines = [site.capture(&["t"]).start().unwrap(), site.apply()];
-        for step in 0..random.below(600) {
+fn change_a_row(app: &Connection, random: &mut Random, step: u64) {
             let [one, other] = [(); 2].map(|()| random.below(12_000));
             run(
-                &app,
+                app,
                 &match random.below(5) {
                     0 => format!("INSERT OR REPLACE INTO t (id, u, n) VALUES ({one}, {other}, {step})"),
                     1 => format!("UPDATE OR REPLACE t SET id = {other} WHERE id = {one}"),
@@ -283,6 +281,17 @@ fn copy_is_exact_after_random_writes_and_restarts() {
                     _ => format!("DELETE FROM t WHERE id = {one}"),
                 },
             );
+}
+
+#[test]
+fn copy_is_exact_after_random_writes_and_restarts() {
+    let (site, mut random) = (Site::new(), Random::new());
+    let app = site.database("app", "PRAGMA journal_mode = WAL; CREATE TABLE t (id INTEGER PRIMARY KEY, u UNIQUE, n)");
+    fill(&app, 10_000, "INSERT INTO t SELECT i, i, 0");
+    for round in 0..12 {
+        let pipelines = [site.capture(&["t"]).start().unwrap(), site.apply()];
+        for step in 0..random.below(600) {
+            change_a_row(&app, &mut random, step);
         }
         if round == 6 {
             run(&app, "ALTER TABLE t ADD added DEFAULT 1");
@@ -291,4 +300,56 @@ fn copy_is_exact_after_random_writes_and_restarts() {
     }
     site.assert_equal(&site.capture(&["t"]).start().unwrap(), "SELECT * FROM t ORDER BY id");
     until("the changes to be deleted", || query(&app, r#"SELECT count(*) FROM "headwater:app:changes""#) == ["0"]);
+}
+
+/// Starts a capture of `t` and a reader of the outbox, each with a sink to the same copy.
+fn start_all(dir: &Path) -> [Pipeline; 4] {
+    let broker = Broker::open(dir.join("log")).expect("a broker");
+    let (source, sink) = (|| SqliteSource::new(dir.join("app")), || SqliteSink::new(dir.join("copy")));
+    [
+        broker.source("changes", source().tables(["t"])).start(),
+        broker.source("messages", source()).start(),
+        broker.sink("apply", Start::Earliest, sink()).topics(["changes"]).start(),
+        broker.sink("append", Start::Earliest, sink().append_to("sent")).topics(["messages"]).start(),
+    ]
+    .map(|pipeline| pipeline.expect("started"))
+}
+
+/// The test runs itself as the process that it kills.
+#[test]
+fn copy_is_exact_after_kills() {
+    if let Some(dir) = std::env::var_os("HEADWATER_SQLITE_TEST_DIR") {
+        let _pipelines = start_all(dir.as_ref());
+        std::io::stdin().read_line(&mut String::new()).unwrap();
+        return;
+    }
+    let (site, mut random) = (Site::new(), Random::new());
+    let app = site.database(
+        "app",
+        "PRAGMA journal_mode = WAL; CREATE TABLE t (id INTEGER PRIMARY KEY, u UNIQUE, n); CREATE TABLE sent (n);
+         CREATE TABLE headwater_outbox (id INTEGER PRIMARY KEY AUTOINCREMENT, value);
+         CREATE TRIGGER send AFTER INSERT ON sent
+         BEGIN INSERT INTO headwater_outbox (value) VALUES (json_object('n', NEW.n)); END",
+    );
+    fill(&app, 10_000, "INSERT INTO t SELECT i, i, 0");
+    let claimed = || app.query_row("SELECT total(claimed_id) FROM headwater_sources", [], |row| row.get(0)).unwrap_or(0.0);
+    for _ in 0..std::env::var("HEADWATER_SQLITE_KILLS").map_or(10, |kills| kills.parse().unwrap()) {
+        let before = claimed();
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.arg("copy_is_exact_after_kills").env("HEADWATER_SQLITE_TEST_DIR", site.dir.path());
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        run(&app, "INSERT INTO sent VALUES (random())");
+        until("a claim", || claimed() > before);
+        for step in 0..random.below(1000) {
+            change_a_row(&app, &mut random, step);
+            run(&app, "INSERT INTO sent VALUES (random())");
+        }
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+    start_all(site.dir.path()).into_iter().for_each(finish);
+    let copy = connect(&site.path("copy"));
+    for sql in ["SELECT * FROM t ORDER BY id", "SELECT * FROM sent ORDER BY rowid"] {
+        assert!(query(&copy, sql) == query(&app, sql), "{sql} differs");
+    }
 }

@@ -41,7 +41,8 @@ fn committed_rows_become_records_and_are_deleted() {
         &app,
         r#"BEGIN; INSERT INTO headwater_outbox (value) VALUES ('rolled back'); ROLLBACK;
            INSERT INTO headwater_outbox (topic, key, headers, value)
-           VALUES (NULL, 7, '{"trace":"a\"b","n":1.50,"none":null}', x'00ff'), (NULL, 'gone', NULL, NULL), ('other', NULL, NULL, '')"#,
+           VALUES (NULL, 7, '{"trace":"a\"b","n":1.50,"none":null}', x'00ff'),
+               (NULL, 'gone', NULL, NULL), ('other', NULL, NULL, '')"#,
     );
     catch_up(&pipeline);
     until_empty(&app);
@@ -74,8 +75,9 @@ fn bad_row_stays_in_the_outbox_or_becomes_a_dead_letter() {
     finish(site.read_outbox());
     run(
         &app,
-        r#"INSERT INTO headwater_outbox (topic, headers, value) VALUES (NULL, NULL, 'a'), ('no such name', NULL, 'b'),
-           ('__internal', NULL, 'c'), (NULL, '[]', 'd'), (NULL, '{"hw-more":""}', 'e'), (NULL, NULL, NULL), (NULL, NULL, 'f')"#,
+        r#"INSERT INTO headwater_outbox (topic, headers, value) VALUES (NULL, NULL, 'a'),
+           ('no such name', NULL, 'b'), ('__internal', NULL, 'c'), (NULL, '[]', 'd'),
+           (NULL, '{"hw-more":""}', 'e'), (NULL, NULL, NULL), (NULL, NULL, 'f')"#,
     );
     assert_contains(failure(&site.read_outbox()), "row 2 of the table \"headwater_outbox\" is invalid");
     assert_eq!(query(&app, "SELECT count(*) FROM headwater_outbox WHERE id >= 2"), ["6"]);

@@ -170,7 +170,8 @@ fn fault_11_a_full_or_locked_database_is_retried() {
     let site = Site::new();
     let copy = site.database(
         "copy",
-        "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, n); INSERT INTO sqlite_sequence VALUES ('t', 9223372036854775807)",
+        "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, n);
+         INSERT INTO sqlite_sequence VALUES ('t', 9223372036854775807)",
     );
     site.send_values(&[r#"{"n":1}"#]);
     let pipeline = site.start(site.sink().append_to("t"));
@@ -340,7 +341,8 @@ fn existing_tables_keep_their_definition_and_do_not_cascade() {
     let site = Site::new();
     site.database(
         "copy",
-        "CREATE TABLE T (own INTEGER PRIMARY KEY, ID INT, Title TEXT REFERENCES missing, body TEXT AS (upper(Title))) STRICT;
+        "CREATE TABLE T (own INTEGER PRIMARY KEY, ID INT, Title TEXT REFERENCES missing,
+             body TEXT AS (upper(Title))) STRICT;
          CREATE TABLE child (own REFERENCES T ON DELETE CASCADE);
          PRAGMA foreign_keys = OFF; INSERT INTO T VALUES (1, 0, 'old'); INSERT INTO child VALUES (1)",
     );
