@@ -74,9 +74,7 @@ impl<'a> ChangeEvent<'a> {
     pub(crate) fn parse(record: &SinkRecord<'a>) -> Result<Option<Self>, String> {
         let Some(value) = record.value() else { return Ok(None) };
         let mut event = Self::from_json(value).map_err(|cause| {
-            format!(
-                "the value is not a change event ({cause}); for plain JSON objects, set the sink's `append_to`"
-            )
+            format!("the value is not a change event ({cause}); for plain JSON objects, set the sink's `append_to`")
         })?;
         let is_unavailable = |value: &Value<'_>| matches!(value, Value::Text(text) if UNAVAILABLE.contains(&&**text));
         // Headwater's own updates have the header, and in them this text is a user's value like any other.

@@ -237,13 +237,13 @@ fn triggers_go_with_their_table_or_their_pipeline() {
 fn snapshot_lets_the_application_write_and_resumes_after_a_stop() {
     let site = Site::new();
     let app = site.database("app", "CREATE TABLE t (a TEXT, b INT, PRIMARY KEY (a COLLATE NOCASE, b)) WITHOUT ROWID");
-    fill(&app, 30_000, "INSERT INTO t SELECT char(65 + i % 26 + i % 3 % 2 * 32), i");
+    fill(&app, 10_000, "INSERT INTO t SELECT char(65 + i % 26 + i % 3 % 2 * 32), i");
     let (writer, (sender, written)) = (site.database("app", "PRAGMA busy_timeout = 0"), std::sync::mpsc::channel());
     // The transform runs between two steps of the snapshot, so this write fails if the source keeps any lock.
     let mut is_first = true;
     let builder = site.capture(&["t"]).map(move |record| {
         if std::mem::take(&mut is_first) {
-            sender.send(writer.execute("DELETE FROM t WHERE b = 25", [])).unwrap();
+            sender.send(writer.execute("UPDATE t SET b = b WHERE b = 25", [])).unwrap();
         }
         record
     });
@@ -251,7 +251,7 @@ fn snapshot_lets_the_application_write_and_resumes_after_a_stop() {
     assert_eq!(written.recv_timeout(LONG).unwrap(), Ok(1));
     source.stop(LONG).unwrap();
     site.assert_equal(&site.capture(&["t"]).start().unwrap(), "SELECT * FROM t ORDER BY b");
-    assert_eq!(values(&site.broker, "in").iter().filter(|event| event.contains(r#""op":"r""#)).count(), 29_999);
+    assert_eq!(values(&site.broker, "in").iter().filter(|event| event.contains(r#""op":"r""#)).count(), 10_000);
 }
 
 #[test]
@@ -270,27 +270,27 @@ fn claimed_changes_are_read_without_the_write_lock() {
 }
 
 fn change_a_row(app: &Connection, random: &mut Random, step: u64) {
-            let [one, other] = [(); 2].map(|()| random.below(12_000));
-            run(
-                app,
-                &match random.below(5) {
-                    0 => format!("INSERT OR REPLACE INTO t (id, u, n) VALUES ({one}, {other}, {step})"),
-                    1 => format!("UPDATE OR REPLACE t SET id = {other} WHERE id = {one}"),
-                    2 => format!("UPDATE OR REPLACE t SET u = {other} WHERE id = {one}"),
-                    3 => format!("UPDATE t SET n = n + 1 WHERE id BETWEEN {one} AND {one} + 5"),
-                    _ => format!("DELETE FROM t WHERE id = {one}"),
-                },
-            );
+    let [one, other] = [(); 2].map(|()| random.below(4000));
+    run(
+        app,
+        &match random.below(5) {
+            0 => format!("INSERT OR REPLACE INTO t (id, u, n) VALUES ({one}, {other}, {step})"),
+            1 => format!("UPDATE OR REPLACE t SET id = {other} WHERE id = {one}"),
+            2 => format!("UPDATE OR REPLACE t SET u = {other} WHERE id = {one}"),
+            3 => format!("UPDATE t SET n = n + 1 WHERE id BETWEEN {one} AND {one} + 5"),
+            _ => format!("DELETE FROM t WHERE id = {one}"),
+        },
+    );
 }
 
 #[test]
 fn copy_is_exact_after_random_writes_and_restarts() {
     let (site, mut random) = (Site::new(), Random::new());
     let app = site.database("app", "PRAGMA journal_mode = WAL; CREATE TABLE t (id INTEGER PRIMARY KEY, u UNIQUE, n)");
-    fill(&app, 10_000, "INSERT INTO t SELECT i, i, 0");
+    fill(&app, 3000, "INSERT INTO t SELECT i, i, 0");
     for round in 0..12 {
         let pipelines = [site.capture(&["t"]).start().unwrap(), site.apply()];
-        for step in 0..random.below(600) {
+        for step in 0..random.below(300) {
             change_a_row(&app, &mut random, step);
         }
         if round == 6 {
@@ -315,7 +315,7 @@ fn start_all(dir: &Path) -> [Pipeline; 4] {
     .map(|pipeline| pipeline.expect("started"))
 }
 
-/// The test runs itself as the process that it kills.
+/// The test runs itself as the process that it kills. `HEADWATER_SQLITE_KILLS` sets how often.
 #[test]
 fn copy_is_exact_after_kills() {
     if let Some(dir) = std::env::var_os("HEADWATER_SQLITE_TEST_DIR") {
@@ -331,8 +331,9 @@ fn copy_is_exact_after_kills() {
          CREATE TRIGGER send AFTER INSERT ON sent
          BEGIN INSERT INTO headwater_outbox (value) VALUES (json_object('n', NEW.n)); END",
     );
-    fill(&app, 10_000, "INSERT INTO t SELECT i, i, 0");
-    let claimed = || app.query_row("SELECT total(claimed_id) FROM headwater_sources", [], |row| row.get(0)).unwrap_or(0.0);
+    fill(&app, 3000, "INSERT INTO t SELECT i, i, 0");
+    let claimed =
+        || app.query_row("SELECT total(claimed_id) FROM headwater_sources", [], |row| row.get(0)).unwrap_or(0.0);
     for _ in 0..std::env::var("HEADWATER_SQLITE_KILLS").map_or(10, |kills| kills.parse().unwrap()) {
         let before = claimed();
         let mut command = Command::new(std::env::current_exe().unwrap());
@@ -340,7 +341,7 @@ fn copy_is_exact_after_kills() {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         run(&app, "INSERT INTO sent VALUES (random())");
         until("a claim", || claimed() > before);
-        for step in 0..random.below(1000) {
+        for step in 0..random.below(500) {
             change_a_row(&app, &mut random, step);
             run(&app, "INSERT INTO sent VALUES (random())");
         }

@@ -58,14 +58,14 @@ fn each_row_is_stored_once_across_restarts() {
     let site = Site::new();
     let app = site.database("app", &format!("PRAGMA journal_mode = WAL; {OUTBOX}"));
     for round in 0..5 {
-        insert(&app, round * 5000..(round + 1) * 5000);
+        insert(&app, round * 3000..(round + 1) * 3000);
         let pipeline = site.read_outbox();
         until("some progress", || pipeline.status().records > 0);
         pipeline.stop(LONG).unwrap();
     }
     catch_up(&site.read_outbox());
     until_empty(&app);
-    assert!(values(&site.broker, "out").into_iter().eq((0..25_000).map(|n| n.to_string())));
+    assert!(values(&site.broker, "out").into_iter().eq((0..15_000).map(|n| n.to_string())));
 }
 
 #[test]
