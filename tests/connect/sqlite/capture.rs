@@ -42,6 +42,7 @@ impl Site {
 struct Random(u64);
 
 impl Random {
+    #[expect(clippy::print_stdout, reason = "a failure must show its seed")]
     fn new() -> Self {
         let seed = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_nanos() as u64 | 1;
         println!("seed {seed}");
