@@ -22,7 +22,8 @@ use crate::connect::sink::SinkRecord;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum FileFormat {
-    /// One line of JSON per record, in files that end in `.jsonl`.
+    /// One line of JSON per record, in files that end in `.jsonl`. pyarrow reads only lines that are objects, so choose
+    /// [`JsonFormat::Envelope`] for it if the topic has tombstones or other values.
     JsonLines(JsonFormat),
     /// Parquet with a column for each field of the value, which must be a JSON object. A tombstone is a row of nulls
     /// in which `_hw_tombstone` is true.

@@ -1,5 +1,7 @@
 //! The file sink.
 
+#![allow(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
+
 mod directory;
 mod readers;
 #[cfg(feature = "parquet")]
