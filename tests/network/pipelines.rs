@@ -328,8 +328,10 @@ fn serve_runs_pipelines_and_resumes_after_sigterm_and_kill() {
     assert_eq!((&site.status("log")["state"], site.archived()), (&json!("running"), (0..100).collect()));
     assert_eq!((site.run("backup --dir data copy").0, site.run("verify data").0), (0, 0));
     assert!(!site.path("copy/pipeline-status").exists());
+    serve.wait_for("pipeline log running");
+    serve.wait_for("pipeline archive running");
     let output = serve.stop();
-    for line in ["log running", "archive running", "log stopped", "archive stopped"] {
+    for line in ["log stopped", "archive stopped"] {
         assert!(output.contains(&format!("\npipeline {line}\n")), "{output}");
     }
     let expected = "\

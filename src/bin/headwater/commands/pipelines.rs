@@ -380,8 +380,9 @@ impl Directory {
 
     /// Opens the directory for the duration of `work`, without starting any pipeline.
     fn with_broker<T>(&self, work: impl FnOnce(&Broker) -> Result<T, Failure>) -> Result<T, Failure> {
-        if !self.dir.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
-            let message = format!("data directory {} does not exist or is empty; pass `--dir DIR`", self.dir.display());
+        // Opening would initialize a new directory, which a `serve` may be about to make a cluster node's.
+        if ["meta", "topics"].iter().all(|name| self.dir.join(name).try_exists().is_ok_and(|exists| !exists)) {
+            let message = format!("{} is not a data directory; pass `--dir DIR`", self.dir.display());
             return Err(Failure::new(Exit::NotFound, "not_a_data_directory", message));
         }
         let broker =
