@@ -35,7 +35,8 @@ impl Broker {
     /// afterwards continues where the pipeline `name` has committed. See [`Sink`] for an example.
     pub fn sink(&self, name: &str, start: Start, sink: impl Sink + 'static) -> SinkBuilder {
         let subscription = Subscription { names: [].into(), patterns: Vec::new(), excluded: None, start };
-        let task = SinkTask { sink: Box::new(sink), subscription, transforms: Transforms::default() };
+        let task =
+            SinkTask { sink: Box::new(sink), subscription, transforms: Transforms::default(), unfinished: Vec::new() };
         SinkBuilder { broker: self.clone(), name: name.into(), on_bad_record: OnBadRecord::Stop, task }
     }
 }

@@ -34,13 +34,15 @@ struct State {
     delivered: Option<Vec<(Topic, u64)>>,
     /// A problem that does not keep the pipeline from running. The status shows it if there is no error.
     notice: Option<String>,
+    /// The same, for a problem that has raised an alert.
+    warning: Option<String>,
 }
 
 impl Control {
     pub(super) fn new(status: PipelineStatus, broker: &Arc<BrokerContext>, retained_bytes_max: u64) -> Self {
         let name = status.name.clone();
-        let (is_stopping, has_ended, asked, answered, delivered, notice) = Default::default();
-        let state = State { status, is_stopping, has_ended, asked, answered, delivered, notice };
+        let (is_stopping, has_ended, asked, answered, delivered, notice, warning) = Default::default();
+        let state = State { status, is_stopping, has_ended, asked, answered, delivered, notice, warning };
         let (state, changed) = (Mutex::new(state), Condvar::new());
         Self { name, broker: Arc::downgrade(broker), retained_bytes_max, state, changed }
     }
@@ -59,6 +61,16 @@ impl Control {
 
     pub(super) fn set_notice(&self, notice: Option<String>) {
         self.state.lock().notice = notice;
+    }
+
+    /// Sets a notice about something that is stuck, and raises an alert when that begins and when it ends.
+    pub(super) fn set_warning(&self, warning: Option<String>) {
+        let before = std::mem::replace(&mut self.state.lock().warning, warning.clone());
+        match (before, warning) {
+            (None, Some(reason)) => self.alert(Alert::PipelineRetrying { pipeline: self.name.clone(), reason }),
+            (Some(_), None) => self.alert(Alert::PipelineRecovered { pipeline: self.name.clone() }),
+            _ => {}
+        }
     }
 
     pub(super) fn set_retained_bytes(&self, bytes: u64) {
@@ -104,7 +116,6 @@ impl Control {
     /// Records that another node runs the pipeline.
     pub(super) fn standing_by(&self) {
         let _delivered = self.state.lock().delivered.take();
-        self.set_notice(None);
         self.update(|status| {
             (status.state, status.error, status.lag) = (PipelineState::Standby, None, None);
             (status.retained_bytes, status.snapshot) = (None, None);
@@ -205,7 +216,9 @@ impl ReportsStatus for Control {
     fn status(&self) -> PipelineStatus {
         let (mut status, delivered) = {
             let state = self.state.lock();
-            let error = state.status.error.clone().or(state.notice.clone().filter(|_| !state.has_ended));
+            let is_running = state.status.state == PipelineState::Running;
+            let notice = state.warning.as_ref().or(state.notice.as_ref()).filter(|_| is_running);
+            let error = state.status.error.as_ref().or(notice).cloned();
             (PipelineStatus { error, ..state.status.clone() }, state.delivered.clone())
         };
         if let Some(delivered) = delivered {

@@ -200,7 +200,7 @@ impl Output {
         self.advance(position)?;
         let index = match self.indexes.get(topic.unwrap_or(&self.default_topic)) {
             Some(index) => *index,
-            None => self.destination(&topic.unwrap_or(&self.default_topic).to_owned(), 1)?,
+            None => self.destination(&String::from(topic.unwrap_or(&self.default_topic)), 1)?,
         };
         if self.transforms.is_empty() {
             return self.store(index, position, record);
@@ -350,6 +350,8 @@ impl Output {
 
     fn try_flush(&mut self, keep_alive: KeepAlive<'_>) -> Result<(), ConnectorError> {
         let Self { context, destinations, durable, .. } = self;
+        // Recovery takes the planned batches of a deleted topic for stored, so they must not be planned after the deletion.
+        destinations.iter().try_for_each(|destination| destination.topic().check_open())?;
         let batches: Vec<_> = destinations.iter().flat_map(Destination::plan).collect();
         let mut after = durable.clone();
         batches.iter().for_each(|batch| after.marks.extend(&batch.marks));

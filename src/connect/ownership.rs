@@ -1,7 +1,8 @@
 //! The right to run a pipeline or to change its state.
 //!
 //! Reserving the pipeline's group keeps other instances waiting. A cluster node may not notice at once that it has lost
-//! the reservation, so each new owner also writes a random number to the pipeline's row, and every later write checks it.
+//! the reservation, so each new owner also writes a random number to the pipeline's row, and checks it
+//! at every write and before every read of records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -103,11 +104,17 @@ impl Ownership {
     /// Returns the pipeline's group.
     ///
     /// # Errors
-    /// [`Error::Evicted`] if the reservation has ended, or [`Error::Closed`].
+    /// [`Error::Evicted`] or [`Error::GroupInUse`] if the ownership has ended, or [`Error::Closed`].
     pub(super) fn group(&self) -> Result<Arc<ExclusiveGroup>> {
         self.broker.registry().context().check_open()?;
         let group = self.group.lock().clone().ok_or(Error::Closed { what: "the pipeline" })?;
-        group.check().map(|()| group)
+        group.check()?;
+        // A node reserves the group again by itself after an election, even if another has owned the pipeline since.
+        let owner = self.row.lock().owner;
+        if self.store.owner(&self.name)? != Some(owner) {
+            return Err(Error::GroupInUse { group: group_of(&self.name) });
+        }
+        Ok(group)
     }
 
     /// Returns whether the ownership may have ended, and must be taken anew.
@@ -167,9 +174,6 @@ impl Ownership {
             _ => Err(Error::GroupInUse { group: group_of(&self.name) }),
         });
         *self.has_failed.lock() = replaced.is_err();
-        if let Err(Error::GroupInUse { .. }) = replaced {
-            self.release();
-        }
         replaced
     }
 }

@@ -81,7 +81,7 @@ impl Pipeline {
     }
 
     /// Blocks until the pipeline has nothing to do and has committed. For a sink, that includes every record that was in
-    /// its topics at the call. A source counts as caught up once it has had nothing to emit for 100 ms.
+    /// its topics on this node at the call, unless it follows an open transaction. A source counts as caught up once it has had nothing to emit for 100 ms.
     ///
     /// # Errors
     /// [`ConnectorError::Fatal`] if the pipeline has failed or stopped, and [`ConnectorError::Retry`] on timeout. Both

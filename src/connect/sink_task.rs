@@ -28,12 +28,25 @@ use crate::platform::time::{Deadline, Stopwatch};
 const IDLE_WAIT: Duration = Duration::from_millis(100);
 /// The same, while the rest of a source transaction is expected.
 const TRANSACTION_WAIT: Duration = Duration::from_millis(5);
+/// The time without news after which an unfinished source transaction raises an alert. If it is partly written, it is
+/// rolled back, so that it holds up neither other partitions nor the target's users.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A sink with its settings.
 pub(super) struct SinkTask {
     pub(super) sink: Box<dyn Sink>,
     pub(super) subscription: Subscription,
     pub(super) transforms: Transforms,
+    /// The partitions that end in the middle of a source transaction. Each is paused until its log grows.
+    pub(super) unfinished: Vec<Unfinished>,
+}
+
+/// A partition that ends in the middle of a source transaction.
+pub(super) struct Unfinished {
+    partition: Arc<Partition>,
+    end: Offset,
+    /// The broker's uptime when the partition last had new records.
+    since: Duration,
 }
 
 /// The first bad record of each partition, with its message, for a pipeline that stops at bad records.
@@ -56,7 +69,8 @@ impl Task for SinkTask {
     fn run(&mut self, context: &Context) -> Result<(), ConnectorError> {
         let mut bad = BadRecords::new();
         loop {
-            let outcome = self.run_session(context, &bad);
+            // After an error, a paused partition may have complete transactions that are not committed.
+            let outcome = self.run_session(context, &bad).inspect_err(|_| self.unfinished.clear());
             // The sink has discarded its uncommitted records. Deliver them again, this time only up to the bad one.
             let Some((at, message)) = context.rejects.take_stopped_by().filter(|_| outcome.is_err()) else {
                 return outcome;
@@ -90,7 +104,7 @@ impl SinkTask {
             stores_offsets: false,
             uncommitted: None,
             open_transaction: None,
-            unfinished: Vec::new(),
+            delivered_at: Duration::ZERO,
         };
         session.publish_offsets();
         let outcome = session.open().and_then(|()| session.pump());
@@ -117,8 +131,8 @@ struct Session<'a> {
     uncommitted: Option<(Uncommitted, Stopwatch)>,
     /// The partition of a source transaction that is partly written. All others are paused until it ends.
     open_transaction: Option<TopicPartition>,
-    /// The partitions that end in the middle of a source transaction, each paused until its log passes the offset.
-    unfinished: Vec<(TopicPartition, Offset)>,
+    /// The broker's uptime at the last read that found records.
+    delivered_at: Duration,
 }
 
 /// What the records of one partition in a read allow.
@@ -154,6 +168,11 @@ impl Session<'_> {
             self.commit()?;
             self.context.ownership.update(|row| row.sink.resets.clear())?;
         }
+        let is_current = |it: &Unfinished| {
+            self.partitions.get(it.partition.name()).is_some_and(|(_, now)| Arc::ptr_eq(now, &it.partition))
+        };
+        self.task.unfinished.retain(is_current);
+        self.set_open_transaction(None)?;
         self.publish_offsets();
         self.context.control.opened();
         Ok(())
@@ -171,7 +190,7 @@ impl Session<'_> {
                     let age = Duration::from_nanos(since.elapsed_ns());
                     self.task.sink.wants_commit(&Uncommitted { age, is_caught_up, ..uncommitted })
                 });
-                let request = request.filter(|_| is_caught_up && !is_ending);
+                let request = request.filter(|_| is_caught_up && !is_ending && !self.awaits_other_nodes());
                 if is_due || is_ending || request.is_some() {
                     self.commit()?;
                 }
@@ -180,11 +199,45 @@ impl Session<'_> {
             if is_ending {
                 return Ok(());
             }
+            let (now, is_stalled) = (self.uptime(), |since| self.uptime() > since + TRANSACTION_TIMEOUT);
+            if let Some(open) = self.open_transaction.clone().filter(|_| is_caught_up && is_stalled(self.delivered_at))
+            {
+                self.await_rest(&open, self.fetcher.position(&open).unwrap_or_default(), self.delivered_at)?;
+                return Ok(());
+            }
+            let stalled = self.task.unfinished.iter().find(|it| is_stalled(it.since));
+            control.set_warning(stalled.map(|it| {
+                format!(
+                    "{} ends in the middle of a source transaction; check the source that writes it",
+                    it.partition.name()
+                )
+            }));
             if is_caught_up {
-                let wait = if self.unfinished.is_empty() { IDLE_WAIT } else { TRANSACTION_WAIT };
-                wait_for_records(&self.fetcher, Deadline::after(wait));
+                let is_expecting = self.task.unfinished.iter().any(|it| now <= it.since + TRANSACTION_TIMEOUT);
+                wait_for_records(
+                    &self.fetcher,
+                    Deadline::after(if is_expecting { TRANSACTION_WAIT } else { IDLE_WAIT }),
+                );
             }
         }
+    }
+
+    fn uptime(&self) -> Duration {
+        self.context.ownership.broker().registry().context().clock.uptime()
+    }
+
+    /// Returns whether records are on their way from a partition that only other nodes store.
+    fn awaits_other_nodes(&self) -> bool {
+        let paused = self.fetcher.paused();
+        let mut remote =
+            self.partitions.iter().filter(|(name, (_, it))| it.log().remote().is_some() && !paused.contains(name));
+        remote.any(|(name, (_, it))| it.log().offsets().is_err() || self.fetcher.partition_lag(name) > Some(0))
+    }
+
+    /// Pauses a partition until its log grows beyond `end`.
+    fn await_rest(&mut self, name: &TopicPartition, end: Offset, since: Duration) -> Result<()> {
+        self.task.unfinished.push(Unfinished { partition: Arc::clone(&self.partitions[name].1), end, since });
+        self.fetcher.pause(name, true)
     }
 
     /// Returns whether a subscribed topic was created, deleted or given more partitions.
@@ -202,14 +255,16 @@ impl Session<'_> {
     /// Reads the next records and writes them to the sink. Returns whether there were any.
     fn deliver(&mut self) -> Result<bool, ConnectorError> {
         if self.open_transaction.is_none() {
-            let has_grown = |(name, end): &mut (TopicPartition, Offset)| self.partitions[name].1.log().end() > *end;
-            for (partition, _) in self.unfinished.extract_if(.., has_grown) {
-                self.fetcher.pause(&partition, false)?;
+            let has_grown =
+                |it: &mut Unfinished| it.partition.log().offsets().is_ok_and(|offsets| offsets.end > it.end);
+            for Unfinished { partition, .. } in self.task.unfinished.extract_if(.., has_grown) {
+                self.fetcher.pause(partition.name(), false)?;
             }
         }
         if !self.fetcher.fetch().map_err(explain)? {
             return Ok(false);
         }
+        self.delivered_at = self.uptime();
         // A power loss must not take back what the target has seen.
         let ends = self.fetcher.fetched_offsets();
         let synced = sync_all(&ends.iter().map(|end| (end.partition.log(), end.offset)).collect::<Vec<_>>());
@@ -224,10 +279,7 @@ impl Session<'_> {
                 Some(_) if has_end => self.set_open_transaction(None)?,
                 None if !has_end && end < self.partitions[&partition].1.log().end() => too_large = Some(partition),
                 // Do not hold the target's locks while the source may be away.
-                None if !has_end => {
-                    self.fetcher.pause(&partition, true)?;
-                    self.unfinished.push((partition, end));
-                }
+                None if !has_end => self.await_rest(&partition, end, self.delivered_at)?,
                 _ => {}
             }
         }
@@ -286,12 +338,12 @@ impl Session<'_> {
         Ok((cuts, stop))
     }
 
-    /// Reads only `partition` from now on, or with `None` all partitions again.
+    /// Reads only `partition` from now on, or with `None` all that are not waiting for the rest of a transaction.
     fn set_open_transaction(&mut self, partition: Option<TopicPartition>) -> Result<()> {
         for name in self.partitions.keys() {
             self.fetcher.pause(name, partition.as_ref().is_some_and(|open| open != name))?;
         }
-        self.unfinished.clear();
+        self.task.unfinished.iter().try_for_each(|it| self.fetcher.pause(it.partition.name(), true))?;
         self.open_transaction = partition;
         Ok(())
     }

@@ -179,6 +179,15 @@ impl PipelineStore {
         Ok(self.store.table().0.lock().clone())
     }
 
+    /// Returns the owner of the row of `name`, as far as this node knows.
+    ///
+    /// # Errors
+    /// An error from reading the changelog.
+    pub(super) fn owner(&self, name: &str) -> Result<Option<u64>> {
+        self.store.catch_up()?;
+        Ok(self.store.table().0.lock().get(name).map(|row| row.owner))
+    }
+
     /// Replaces the row of `name` with what `change` makes of it, and blocks until that is durable. In a cluster,
     /// `change` runs again if another node wrote first.
     ///

@@ -79,12 +79,8 @@ impl Follower {
     pub(super) fn poll(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, ConnectorError> {
         let unreadable = settle(&out.context().clone(), || self.scan_and_read(out))?;
         let checkpoint = self.files.checkpoint()?;
-        if let Some(error) = unreadable.filter(|_| !self.files.is_in_round()) {
-            // The other files are read first, and again at each retry.
-            if self.reported.as_ref() != Some(&checkpoint) {
-                out.commit(checkpoint)?;
-            }
-            return Err(error);
+        if !self.files.is_in_round() {
+            out.context().control.set_warning(unreadable.map(|error| error.to_string()));
         }
         if self.reported.as_ref() == Some(&checkpoint) {
             out.context().wait(wait.saturating_mul((1 + self.files.list.len() / FILES_PER_WAIT) as u32));

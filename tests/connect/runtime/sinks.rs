@@ -124,6 +124,26 @@ fn commits_end_where_source_transactions_end() {
 }
 
 #[test]
+fn abandoned_transaction_is_rolled_back_and_reported() {
+    let clock = Clock::manual(Timestamp(1_000_000));
+    let (broker, sink) =
+        (Broker::builder().in_memory().clock(clock.clone()).open().expect("a broker"), FakeSink::default());
+    send_unfinished(&broker, "t", &["x"; 20_000]);
+    send(&broker, "u", &["before"]);
+    let pipeline = builder(&broker, &sink).topics(["u"]).start().expect("started");
+    until("the transaction to be written", || sink.target().written >= 20_000);
+    send(&broker, "u", &["other"]);
+    until("the other topic", || {
+        clock.advance(Duration::from_secs(1));
+        sink.values() == ["before", "other"]
+    });
+    until("the warning", || pipeline.status().error.is_some_and(|it| it.starts_with("t-0 ends in the middle")));
+    send(&broker, "t", &["end"]);
+    pipeline.wait_until_caught_up(LONG).expect("caught up");
+    assert_eq!((sink.values().len(), pipeline.status().error), (20_003, None));
+}
+
+#[test]
 fn bad_record_stops_the_sink_after_the_transactions_before_it() {
     let (broker, sink) = (broker(), FakeSink::default());
     send(&broker, "t", &["a", "b"]);

@@ -238,6 +238,17 @@ fn outage_and_failure_raise_alerts_and_spare_other_pipelines() {
 }
 
 #[test]
+fn records_after_the_deletion_of_the_topic_go_to_a_new_one() {
+    let (broker, source) = (Broker::in_memory().expect("a broker"), FakeSource::of(0..19));
+    let pipeline = broker.source("in", source.clone()).start().expect("started");
+    pipeline.wait_until_caught_up(LONG).expect("caught up");
+    broker.delete_topic("in").expect("deleted");
+    source.upstream().streams[0].push(record("later"));
+    pipeline.wait_until_caught_up(LONG).expect("caught up");
+    assert_eq!(values(&broker, "in"), ["later"]);
+}
+
+#[test]
 fn dropped_source_starts_from_the_beginning() {
     let (broker, source) = (Broker::in_memory().expect("a broker"), FakeSource::of(["a"]));
     for _ in 0..2 {
