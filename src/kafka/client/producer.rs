@@ -19,8 +19,8 @@ use crate::kafka::protocol::messages::produce::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
 };
 
-/// The size at which a request takes no further batches.
-const REQUEST_BYTES: usize = 1 << 20;
+/// The size beyond which a request takes no further batches. It is below the 1 MiB of Kafka's `max.request.size`.
+const REQUEST_BYTES: usize = BATCH_BYTES;
 /// The largest batch for a topic whose `max.message.bytes` is unknown. A broker with Kafka's default
 /// `socket.request.max.bytes` closes the connection without an error code if a request exceeds 100 MiB.
 const BATCH_BYTES_MAX: usize = 98 << 20;

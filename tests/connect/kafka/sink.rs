@@ -134,7 +134,9 @@ fn producer_that_the_broker_has_forgotten_gets_a_new_id() {
             fill(&gateway, 0, 20 * at..20 * at + 10);
             catch_up(&pipeline);
             hub.inject(Fault::error(Api::Produce, code));
+            hub.inject(Fault::delay(Api::InitProducerId, Duration::from_millis(1)));
             fill(&gateway, 0, 20 * at + 10..20 * at + 20);
+            hub.port.wait_for_faults(LONG).unwrap();
             catch_up(&pipeline);
         }
         assert_eq!(stored(&hub.broker, "t", 0), lines(0..40));
