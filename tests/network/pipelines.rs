@@ -193,6 +193,8 @@ fn wrong_file_is_refused_with_line_and_cause() {
     }
     let utf16: Vec<u8> = format!("\u{feff}{sink}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     check_refused(utf16, 1, "not UTF-8");
+    #[cfg(feature = "sqlite")]
+    check_refused("[source.a]\ntype = 'sqlite'\npath = 'a'\noutbox = 'o'\ntables = ['t']\n", 5, "cannot be combined");
     #[cfg(not(feature = "sqlite"))]
     check_refused("[sink.a]\ntype = 'sqlite'\n", 2, "needs the Cargo feature `sqlite`");
     assert_eq!(Site::new("").run("serve --dir data --pipelines absent.toml").0, 3);

@@ -87,6 +87,9 @@ pub(super) fn postgres_sink(section: &mut Section<'_>) -> Box<dyn Sink> {
 #[cfg(feature = "sqlite")]
 pub(super) fn sqlite_source(section: &mut Section<'_>) -> Box<dyn Source> {
     let source = SqliteSource::new(section.require::<PathBuf>("path"));
+    if section.has("outbox") && section.has("tables") {
+        section.refuse("tables", "cannot be combined with `outbox`; use one pipeline for each");
+    }
     let source = section.apply(source, "outbox", |source, table: String| source.outbox(table));
     Box::new(section.apply(source, "tables", |source, tables: Vec<String>| source.tables(tables)))
 }
