@@ -34,9 +34,9 @@ fn fault_01_slot_advances_while_captured_tables_are_idle() {
 /// Starts a pipeline whose log is too small for the transaction that follows, and waits until it is blocked.
 fn blocked(timeout_seconds: u64) -> (Shop, Pipeline) {
     let mut shop = Shop::new(ITEMS);
-    shop.broker = Broker::builder().in_memory().disk_budget(24 << 20).open().unwrap();
+    shop.broker = Broker::builder().in_memory().disk_budget(24 << 20).open().expect("a broker");
     let topic = shop.broker.topic("shop").segment_bytes(4 << 20).retention(Retention::forever().until_consumed());
-    topic.create().unwrap();
+    topic.create().expect("created");
     let pipeline = shop.start(shop.source(&["items"]).timeout(Duration::from_secs(timeout_seconds)));
     shop.sql("INSERT INTO items SELECT n, repeat('x', 1000) FROM generate_series(1, 60000) n");
     until("the log to fill", || shop.end_offset() > 1 && pipeline.status().state == PipelineState::Retrying);

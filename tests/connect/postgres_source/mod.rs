@@ -34,11 +34,11 @@ impl Shop {
 
     fn on(server: Server, schema: &str) -> Self {
         server.sql("postgres", schema);
-        Self { broker: Broker::in_memory().unwrap(), server: Arc::new(server.into()), database: "postgres" }
+        Self { broker: Broker::in_memory().expect("a broker"), server: Arc::new(server.into()), database: "postgres" }
     }
 
     fn server(&self) -> MutexGuard<'_, Server> {
-        self.server.lock().unwrap()
+        self.server.lock().expect("not poisoned")
     }
 
     #[track_caller]
@@ -52,7 +52,7 @@ impl Shop {
     }
 
     fn version(&self) -> u32 {
-        self.sql("SHOW server_version_num").parse::<u32>().unwrap() / 10_000
+        self.sql("SHOW server_version_num").parse::<u32>().expect("a number") / 10_000
     }
 
     fn source(&self, tables: &[&str]) -> PostgresSource {
@@ -65,21 +65,21 @@ impl Shop {
     }
 
     fn spawn(&self, source: impl Source + 'static) -> Pipeline {
-        self.broker.source("shop", source).start().unwrap()
+        self.broker.source("shop", source).start().expect("started")
     }
 
     /// Starts the pipeline, and waits until it has stored everything that the database has.
     #[track_caller]
     fn start(&self, source: impl Source + 'static) -> Pipeline {
         let pipeline = self.spawn(source);
-        pipeline.wait_until_caught_up(LONG).unwrap();
+        pipeline.wait_until_caught_up(LONG).expect("caught up");
         pipeline
     }
 
     /// Stores everything that the database has, and stops the pipeline.
     #[track_caller]
     fn run(&self, source: impl Source + 'static) {
-        self.start(source).stop(LONG).unwrap();
+        self.start(source).stop(LONG).expect("stopped");
         self.until_true("SELECT count(*) = 0 FROM pg_replication_slots WHERE active");
     }
 
@@ -98,10 +98,11 @@ impl Shop {
     fn summary(&self) -> Vec<String> {
         let describe = |record: &headwater::OwnedRecord| {
             let (key, event) = (json(record.key.as_deref()), json(record.value.as_deref()));
-            let names = [&event["op"], &event["source"]["table"]].map(|name| name.as_str().unwrap().to_owned());
+            let names =
+                [&event["op"], &event["source"]["table"]].map(|name| name.as_str().expect("a string").to_owned());
             names
                 .into_iter()
-                .chain(key.as_object().unwrap().values().map(Value::to_string))
+                .chain(key.as_object().expect("an object").values().map(Value::to_string))
                 .collect::<Vec<_>>()
                 .join(" ")
         };
@@ -114,7 +115,7 @@ impl Shop {
     fn assert_copy_is_exact(&self, table: &str) {
         let mut rows = BTreeMap::new();
         for event in self.events().iter().filter(|event| event["source"]["table"] == table) {
-            let (operation, after) = (event["op"].as_str().unwrap(), &event["after"]);
+            let (operation, after) = (event["op"].as_str().expect("a string"), &event["after"]);
             if operation == "t" {
                 rows.clear();
             } else if operation == "u" || operation == "d" {
@@ -125,7 +126,7 @@ impl Shop {
         }
         let expected = self.sql(&format!("SELECT coalesce(json_agg(t ORDER BY id), '[]') FROM {table} t"));
         let (copy, expected) = (Vec::from_iter(rows.into_values()), json(Some(expected.as_bytes())));
-        assert_eq!(copy.len(), expected.as_array().unwrap().len());
+        assert_eq!(copy.len(), expected.as_array().expect("an array").len());
         assert!(Value::from(copy) == expected, "the copy of {table} has other values");
     }
 
@@ -135,12 +136,12 @@ impl Shop {
     }
 
     fn end_offset(&self) -> u64 {
-        self.broker.topic("shop").open().map_or(0, |topic| topic.offsets(0).unwrap().end)
+        self.broker.topic("shop").open().map_or(0, |topic| topic.offsets(0).expect("partition 0").end)
     }
 }
 
 fn json(bytes: Option<&[u8]>) -> Value {
-    serde_json::from_slice(bytes.unwrap()).unwrap()
+    serde_json::from_slice(bytes.expect("not null")).expect("JSON")
 }
 
 fn interrupt(_: &Shop) -> Result<(), ConnectorError> {
