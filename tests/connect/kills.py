@@ -231,8 +231,8 @@ class KillTest:
             checksums = [hashlib.sha256("\n".join(rows).encode()).hexdigest()[:16] for rows in results]
             print(f"{table:10} {len(results[0]):7}  {'  '.join(checksums)}")
             for copy, rows in zip(self.copies, results[1:]):
-                missing, extra = ([row[:200] for row in set(a) - set(b)][:5] for a, b in [(results[0], rows), (rows, results[0])])
-                assert rows == results[0], f"{table} in {copy.name} lacks {missing} and has {extra}"
+                missing, extra = sorted(set(results[0]) - set(rows)), sorted(set(rows) - set(results[0]))
+                assert rows == results[0], f"{table} in {copy.name} lacks {missing!s:.1000} and has {extra!s:.1000}"
 
     def check_log(self):
         """Replays the topic strictly, and compares its changes with those of the `oracle` slot."""

@@ -5,14 +5,19 @@ two differ shows a part of a transaction.
 """
 
 import contextlib
+import logging
 import random
 import threading
 
 import psycopg
 
+# psycopg warns of each rollback that a kill prevents.
+logging.getLogger("psycopg").setLevel(logging.ERROR)
+
 CLIENTS = 4
 ACCOUNTS = 100
-CUSTOMERS = 80_000
+# Their snapshot is larger than the sockets' buffers, so that a kill can interrupt it.
+CUSTOMERS = 20_000
 DOCUMENTS = 200
 TABLES = ["accounts", "batches", "clients", "customers", "documents", "ledger", "scratch"]
 LEDGER = "CREATE TABLE ledger (client integer, number bigint, kind text, PRIMARY KEY (client, number))"
@@ -33,7 +38,7 @@ SCHEMA = f"""
     INSERT INTO ledger SELECT id, 0, 'start' FROM clients;
     INSERT INTO accounts SELECT n, 0 FROM generate_series(0, {ACCOUNTS - 1}) n;
     INSERT INTO customers (name, credit, is_active, token)
-        SELECT repeat(md5(n::text), 4), n / 7.0, n % 2 = 0, md5(n::text)::uuid FROM generate_series(1, {CUSTOMERS}) n;
+        SELECT repeat(md5(n::text), 20), n / 7.0, n % 2 = 0, md5(n::text)::uuid FROM generate_series(1, {CUSTOMERS}) n;
     INSERT INTO documents SELECT n, 0, repeat(md5(n::text), 100) FROM generate_series(0, {DOCUMENTS - 1}, 2) n;
 """
 # The sum of the balances, and each client's number in both tables.
@@ -61,8 +66,8 @@ class Client:
                 body(self)
                 self.sql("UPDATE clients SET number = %s WHERE id = %s", number, self.identity)
                 return number
-        # The first includes deadlocks.
-        except (psycopg.OperationalError, psycopg.errors.UniqueViolation):
+        # The first includes deadlocks. A rollback arrives here if the connection is lost.
+        except (psycopg.OperationalError, psycopg.errors.UniqueViolation, psycopg.Rollback):
             return None
 
     def sql(self, statement, *values):
@@ -130,9 +135,9 @@ class Client:
 
     def bulk_load(self):
         """Deletes old rows and loads thousands of new ones. The rows of a COPY share their LSNs."""
-        self.sql("DELETE FROM batches WHERE id IN (SELECT id FROM batches ORDER BY id DESC OFFSET 5000 LIMIT 3000)")
+        self.sql("DELETE FROM batches WHERE id IN (SELECT id FROM batches ORDER BY id DESC OFFSET 5000 LIMIT 2000)")
         with self.connection.cursor().copy("COPY batches (note) FROM STDIN") as copy:
-            copy.write("".join(f"{self.chance.random()}\n" for _ in range(self.chance.randint(1000, 6000))))
+            copy.write("".join(f"{self.chance.random()}\n" for _ in range(self.chance.randint(500, 4000))))
 
     def add_column(self):
         """Changes rows before and after the DDL, in one transaction."""
