@@ -27,7 +27,8 @@ import time
 import uuid
 
 import psycopg
-from servers import Broker, Postgres, until, workspace
+from confluent_kafka import TopicPartition
+from servers import PATIENCE, Broker, Postgres, until, workspace
 from workload import CUSTOMERS, INVARIANT, LEDGER, SCHEMA, TABLES, Client, background, load
 
 APPLIED = "CREATE TABLE applied (client integer, number bigint)"
@@ -176,18 +177,36 @@ class KillTest:
             self.kill([self.broker, self.source] + [self.target] * (index == count - 1))
         wait_for_rows(2 * CUSTOMERS)
 
+    @contextlib.contextmanager
+    def large_transaction(self):
+        """Commits a large transaction, and yields as soon as its first events are in the log."""
+        with self.broker.consumer() as consumer:
+
+            def end():
+                return consumer.get_watermark_offsets(TopicPartition("shop", 0), PATIENCE)[1]
+
+            # This connects.
+            end()
+            self.commit(Client.bulk_load)
+            before = end()
+            self.wait("the large transaction", lambda: end() > before + 100, 0.002)
+            yield
+
     def interrupt_stream(self, kills):
         start, first = time.monotonic(), self.victims.total()
+        victims = [self.broker, self.broker, self.source, self.target]
         for index in range(first, kills):
-            # The other kills hit a recovery, or the backlog after it.
-            if self.chance.random() < 0.7 and index > first:
+            moment = self.chance.choices(["recovery", "stream", "large transaction"], [3, 5, 2])[0]
+            if moment != "recovery":
                 self.catch_up()
             if (index - first) % max(kills // 5, 8) == 4:
                 self.commit(Client.add_column)
-            if self.chance.random() < 0.3:
-                self.commit(Client.bulk_load)
-            time.sleep(self.chance.random() ** 2 * 0.4)
-            self.kill([self.broker, self.broker, self.source, self.target])
+            if moment == "large transaction":
+                with self.large_transaction():
+                    self.kill(victims)
+            else:
+                time.sleep(self.chance.random() ** 2 * 0.5)
+                self.kill(victims)
             if (index + 1) % 10 == 0:
                 arrived = ", ".join(f"{sum(copy.numbers)} in {copy.name}" for copy in self.copies)
                 print(f"{index + 1} kills after {time.monotonic() - start:.0f} s; transactions: {arrived}")
@@ -209,7 +228,7 @@ class KillTest:
             copy.check_applied_once()
         self.check_log()
         self.broker.stop()
-        self.broker.run("verify", "data")
+        self.broker.verify()
         output = self.broker.log.read_text()
         assert self.source.password not in output and self.target.password not in output, "a password is in the output"
 

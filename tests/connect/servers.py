@@ -1,7 +1,6 @@
 """Throwaway PostgreSQL servers and a `headwater serve`, for the tests that run whole pipelines."""
 
 import contextlib
-import json
 import os
 import pathlib
 import random
@@ -143,7 +142,7 @@ class Broker:
         """Starts the process, and does not wait for it to recover."""
         command = [self.program, "serve", "--dir", "data", "--listen", "127.0.0.1:0", "--pipelines", "pipelines.toml"]
         with self.log.open("a") as log:
-            self.log_start, self.check_due = log.tell(), time.monotonic() + 3
+            self.log_start = log.tell()
             self.process = subprocess.Popen(command, cwd=self.root, stdout=log, stderr=log)
 
     def kill(self):
@@ -154,25 +153,29 @@ class Broker:
         self.process.terminate()
         assert self.process.wait(PATIENCE) == 0, "the broker did not stop cleanly"
 
-    def run(self, *arguments):
-        return subprocess.run([self.program, *arguments], cwd=self.root, stdout=subprocess.PIPE, check=True).stdout
+    def verify(self):
+        subprocess.run([self.program, "verify", "data"], cwd=self.root, stdout=subprocess.DEVNULL, check=True)
 
     def check(self):
         """Fails if the broker has exited, or if a pipeline has failed."""
         assert self.process.poll() is None, f"the broker has exited with status {self.process.returncode}"
-        if time.monotonic() > self.check_due and self.address():
-            for status in map(json.loads, self.run("pipelines", "status", "--dir", "data", "--json").splitlines()):
-                assert status["state"] != "failed", f"a pipeline has failed: {status}"
-            self.check_due = time.monotonic() + 3
+        assert not (name := self.find(r"pipeline (\S+) failed")), f"the pipeline {name} has failed"
 
-    def address(self):
-        found = re.search(rb"^listening (\S+)", self.log.read_bytes()[self.log_start :], re.MULTILINE)
-        return found and found[1].decode()
+    def find(self, pattern):
+        """Returns the group of the first line of this process's output that starts with `pattern`."""
+        with self.log.open(errors="replace") as log:
+            log.seek(self.log_start)
+            found = re.search(f"^{pattern}", log.read(), re.MULTILINE)
+        return found and found[1]
+
+    def consumer(self):
+        address = until("the Kafka port", lambda: self.find(r"listening (\S+)\n"))
+        settings = {"bootstrap.servers": address, "group.id": "tester", "enable.auto.commit": False, "log_level": 0}
+        return contextlib.closing(Consumer(settings))
 
     def read(self, topic):
         """Yields the key and the value of each record that a topic has now, through the Kafka port."""
-        settings = {"bootstrap.servers": until("the Kafka port", self.address), "group.id": "tester"}
-        with contextlib.closing(Consumer({**settings, "enable.auto.commit": False})) as consumer:
+        with self.consumer() as consumer:
             if consumer.list_topics(timeout=PATIENCE).topics.get(topic) is None:
                 return
             offset, end = consumer.get_watermark_offsets(TopicPartition(topic, 0), PATIENCE)

@@ -137,7 +137,7 @@ class Client:
         """Deletes old rows and loads thousands of new ones. The rows of a COPY share their LSNs."""
         self.sql("DELETE FROM batches WHERE id IN (SELECT id FROM batches ORDER BY id DESC OFFSET 5000 LIMIT 2000)")
         with self.connection.cursor().copy("COPY batches (note) FROM STDIN") as copy:
-            copy.write("".join(f"{self.chance.random()}\n" for _ in range(self.chance.randint(500, 4000))))
+            copy.write("".join(f"{self.chance.random():500}\n" for _ in range(self.chance.randint(2000, 6000))))
 
     def add_column(self):
         """Changes rows before and after the DDL, in one transaction."""
