@@ -231,9 +231,12 @@ impl S3Client {
         let header = response.headers().get("x-amz-bucket-region").and_then(|region| word(region.to_str().ok()?));
         let region = element(response, "Region").or(header).filter(|region| *region != self.settings.region);
         let set_region = region.map(|region| format!("set the region to {region}, and use that region's endpoint"));
+        // For a signature in the URL, only the message tells a wrong clock from a missing privilege.
+        let text = String::from_utf8_lossy(response.body());
+        let is_untimely = ["Request has expired", "not valid yet", "not yet valid"].iter().any(|it| text.contains(it));
         let (is_fatal, advice) = match (status, code.unwrap_or_default()) {
             (_, "ExpiredToken" | "TokenRefreshRequired") => (false, "renew the keys and the session token"),
-            (_, "RequestTimeTooSkewed") => (false, "correct this machine's clock"),
+            (_, code) if code == "RequestTimeTooSkewed" || is_untimely => (false, "correct this machine's clock"),
             (_, "XMinioAdminBucketQuotaExceeded" | "QuotaExceeded") | (507, _) => (false, "make room in the bucket"),
             (_, "RequestTimeout" | "IncompleteBody") | (408 | 409 | 429 | 500 | 502.., _) => {
                 (false, "the sink retries")
@@ -242,7 +245,7 @@ impl S3Client {
             (_, "InvalidAccessKeyId") => (true, "correct the access key; temporary keys also need their session token"),
             (_, "SignatureDoesNotMatch") => (true, "correct the secret key"),
             (_, "InvalidToken" | "InvalidTokenId") => (true, "correct the session token"),
-            (_, "AccessDenied") => (true, "allow s3:PutObject for these keys, and check this machine's clock"),
+            (_, "AccessDenied") => (true, "allow s3:PutObject for these keys"),
             (413, _) | (_, "EntityTooLarge") => (true, "lower max_file_bytes"),
             _ => (true, set_region.as_deref().unwrap_or("check the endpoint, the region, the bucket and the keys")),
         };

@@ -166,6 +166,14 @@ fn outage_and_timeout_are_retried() {
 }
 
 #[test]
+fn wrong_clock_is_retried() {
+    let fault = Fault::Error(403, "AccessDenied</Code><Message>Request has expired</Message><Code>");
+    let (server, broker) = (Server::start([fault]), broker_with(1, 10));
+    drain(&broker, server.sink());
+    assert_each_once(&server.store().objects, 0..10);
+}
+
+#[test]
 fn stop_uploads_what_is_buffered() {
     let (server, broker) = (Server::start([]), broker_with(1, 10));
     let pipeline = start(&broker, server.sink().flush_interval(NEVER).max_file_bytes(80));
