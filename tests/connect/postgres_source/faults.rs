@@ -31,14 +31,22 @@ fn fault_01_slot_advances_while_captured_tables_are_idle() {
     assert_eq!(shop.summary(), ["t items", "c items 1"]);
 }
 
-/// Starts a pipeline whose log is too small for the transaction that follows, and waits until it is blocked.
-fn blocked(timeout_seconds: u64) -> (Shop, Pipeline) {
+/// More rows than the log of [`with_small_log`] holds.
+const FLOOD: &str = "INSERT INTO items SELECT n, repeat('x', 1000) FROM generate_series(1, 60000) n";
+
+fn with_small_log() -> Shop {
     let mut shop = Shop::new(ITEMS);
     shop.broker = Broker::builder().in_memory().disk_budget(24 << 20).open().expect("a broker");
     let topic = shop.broker.topic("shop").segment_bytes(4 << 20).retention(Retention::forever().until_consumed());
     topic.create().expect("created");
+    shop
+}
+
+/// Starts a pipeline whose log is too small for the transaction that follows, and waits until it is blocked.
+fn blocked(timeout_seconds: u64) -> (Shop, Pipeline) {
+    let shop = with_small_log();
     let pipeline = shop.start(shop.source(&["items"]).timeout(Duration::from_secs(timeout_seconds)));
-    shop.sql("INSERT INTO items SELECT n, repeat('x', 1000) FROM generate_series(1, 60000) n");
+    shop.sql(FLOOD);
     until("the log to fill", || shop.end_offset() > 1 && pipeline.status().state == PipelineState::Retrying);
     (shop, pipeline)
 }
@@ -183,7 +191,9 @@ fn fault_08_table_without_a_key_is_never_published() {
          CREATE TABLE nameless (id int PRIMARY KEY); ALTER TABLE nameless REPLICA IDENTITY NOTHING;
          CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY HASH (id);
          CREATE TABLE part PARTITION OF parted FOR VALUES WITH (MODULUS 1, REMAINDER 0);
-         ALTER TABLE part REPLICA IDENTITY NOTHING"
+         ALTER TABLE part REPLICA IDENTITY NOTHING;
+         CREATE TABLE growing (id int NOT NULL UNIQUE) PARTITION BY RANGE (id);
+         ALTER TABLE growing REPLICA IDENTITY USING INDEX growing_id_key"
     ));
     for table in ["bare", "deferred", "whole"] {
         shop.assert_refused(
@@ -193,6 +203,7 @@ fn fault_08_table_without_a_key_is_never_published() {
     }
     shop.assert_refused(shop.source(&["nameless"]), "run ALTER TABLE public.nameless REPLICA IDENTITY DEFAULT");
     shop.assert_refused(shop.source(&["parted"]), "run ALTER TABLE public.part REPLICA IDENTITY DEFAULT");
+    shop.assert_refused(shop.source(&["growing"]), "is partitioned, so it needs a primary key");
     assert_eq!(shop.sql("SELECT count(*) FROM pg_publication"), "0");
     shop.run(shop.source(&["items"]));
     shop.sql("UPDATE heir SET name = 'still allowed'");
@@ -240,6 +251,16 @@ fn slot_that_a_crash_takes_back_repeats_nothing() {
     shop.sql("INSERT INTO items VALUES (2)");
     pipeline.wait_until_caught_up(LONG).unwrap();
     assert_eq!(shop.summary(), ["t items", "c items 1", "c items 2"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn snapshot_that_a_full_log_blocks_gives_way_to_ddl() {
+    let shop = with_small_log();
+    shop.sql(FLOOD);
+    let pipeline = shop.spawn(shop.source(&["items"]));
+    until("the log to fill", || shop.end_offset() > 1 && pipeline.status().state == PipelineState::Retrying);
+    shop.sql("SET lock_timeout = '60 s'; ALTER TABLE items ADD price int");
 }
 
 /// A server that shuts down waits until its replication clients have confirmed all WAL, or are gone.

@@ -43,6 +43,9 @@ fn check_changes_nothing_and_remove_drops_what_was_created() {
     pipeline.stop(LONG).unwrap();
     shop.assert_refused(shop.source(&["items"]).slot("other"), "uses the slot headwater_shop");
     shop.assert_refused(shop.source(&["items"]).publication("other"), "correct the `publication` option");
+    let elsewhere = Shop { database: "template1", ..shop.clone() }.source(&["items"]);
+    let error = shop.broker.source("shop", elsewhere).drop_pipeline().unwrap_err().to_string();
+    assert!(error.contains("belongs to another database"), "{error}");
     shop.broker.source("shop", shop.source(&["items"])).drop_pipeline().unwrap();
     assert_eq!(shop.sql(CREATED), "0|0");
     shop.source(&["items"]).remove("shop", None).unwrap();

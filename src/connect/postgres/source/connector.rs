@@ -24,12 +24,18 @@ use crate::connect::source::Source;
 /// its replica identity. The role needs the `REPLICATION` attribute and `SELECT` on the tables. It must also own them
 /// and have `CREATE` on the database, unless an administrator has created the [publication](Self::publication).
 ///
-/// The server keeps WAL for the slot while the pipeline is stopped. [Drop](crate::connect::SourceBuilder::drop_pipeline)
-/// a pipeline that you no longer need.
+/// The server keeps WAL for the slot while the pipeline is stopped or has failed, and its size is then not reported.
+/// [Drop](crate::connect::SourceBuilder::drop_pipeline) a pipeline that you no longer need.
 ///
-/// PostgreSQL does not publish DDL. New columns appear with the next change, but the values that `ALTER TABLE` gives to
-/// existing rows do not. Nor does it publish generated columns, or the rows that come and go when a single partition is
-/// attached, detached or truncated.
+/// A snapshot holds a lock that makes `ALTER TABLE` and `TRUNCATE` wait, as `pg_dump` does. If the log is full meanwhile,
+/// it gives way and starts again. While a published table has no key, PostgreSQL refuses its updates and deletes, so
+/// replace a key within one transaction.
+///
+/// PostgreSQL publishes neither DDL nor generated columns. Each change has the columns and the key of its time, but no
+/// events are sent for existing rows when a column is added with a default, renamed, converted, or dropped and added
+/// again, or when a single partition is attached, detached or truncated. To bring a copy up to date after that, run
+/// `ALTER PUBLICATION … DROP TABLE …`: the source adds the table to its own publication again, and takes a new snapshot
+/// of it. If the key has changed, first drop the table in the sink's database.
 ///
 /// ```no_run
 /// use headwater::connect::Secret;

@@ -137,6 +137,9 @@ impl Session {
         if let Some(stream) = &mut self.stream {
             stream.send_status(&self.context, is_reading)?;
         }
+        if let Some(snapshot) = self.snapshot.as_ref().filter(|_| !is_reading) {
+            snapshot.yield_to_waiters(&mut self.sql)?;
+        }
         self.context.set_retained_bytes(Slot::read_intact(&mut self.sql, &self.progress)?.retained_bytes);
         if !publication::is_unchanged(&mut self.sql, self.progress.publication, &self.tables)? {
             return Err(ConnectorError::retry("a table was dropped or renamed, or the publication was changed"));

@@ -193,12 +193,25 @@ fn explain_refusal(sql: &mut Connection, error: ConnectorError) -> ConnectorErro
 pub(super) fn remove(options: &Options, pipeline: &str, last: Option<&Progress>) -> Result<(), ConnectorError> {
     let name = last.map_or_else(|| options.slot(pipeline), |last| last.slot.clone());
     let mut sql = options.connect(Mode::Sql, None)?;
-    if let Some(slot) = Slot::read(&mut sql, &name)? {
-        let Some(last) = last.filter(|last| slot.was_created_by(last)) else { return Ok(()) };
-        if slot::identify(&mut options.connect(Mode::Replication, None)?)?.0.system != last.server.system {
-            return Ok(());
+    let Some(slot) = Slot::read(&mut sql, &name)? else {
+        if last.is_some_and(|last| last.claim == SlotClaim::Created) {
+            event!(
+                target: "headwater::connect",
+                WARN,
+                "the server does not have the pipeline's slot; if another server has it, run pg_drop_replication_slot there",
+                slot = name.as_str()
+            );
         }
+        return publication::drop_own(&mut sql, &name);
+    };
+    let Some(last) = last else { return Ok(()) };
+    let is_same_server = slot::identify(&mut options.connect(Mode::Replication, None)?)?.0.system == last.server.system;
+    if is_same_server && slot.was_created_by(last) {
         slot::drop_slot(&mut sql, &name)?;
+        publication::drop_own(&mut sql, &name)?;
+    } else if is_same_server && last.claim == SlotClaim::Created {
+        // Without its checkpoint, the pipeline could never drop the slot.
+        slot.check_usable()?;
     }
-    publication::drop_own(&mut sql, &name)
+    Ok(())
 }

@@ -11,7 +11,7 @@ use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::source::event::{Encoder, Layout, Origin};
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::publication::Publication;
-use crate::connect::postgres::source::row::Fields;
+use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::slot::SlotStart;
 use crate::connect::postgres::source::table::{Table, parents_first};
 
@@ -21,6 +21,8 @@ const HEADER_INTERVAL: u64 = 1024;
 /// A transaction that reads tables as they were at one LSN.
 pub(super) struct SnapshotReader {
     connection: Connection,
+    /// The server's process for the connection.
+    process: u32,
     pub(super) lsn: Lsn,
     /// The tables that are left, each with its `COPY` statement. The current one is the last.
     tables: Vec<(Layout, String)>,
@@ -66,8 +68,22 @@ impl SnapshotReader {
             copies.push((encoder.layout(sql, &table.name, &table.columns, key.collect())?, copy_statement(table)));
         }
         encoder.prepare(sql)?;
+        let process = single(sql.query("SELECT pg_backend_pid()")?).parse(0)?;
         let progress = SnapshotProgress { estimated_rows, ..SnapshotProgress::default() };
-        Ok(Self { connection, lsn: start.lsn, tables: copies, started_ms: None, table_rows: None, progress })
+        Ok(Self { connection, process, lsn: start.lsn, tables: copies, started_ms: None, table_rows: None, progress })
+    }
+
+    /// Asks for a retry if another session waits for the snapshot's locks. Call it while the snapshot cannot go on:
+    /// the application's queries would queue behind that session without limit.
+    pub(super) fn yield_to_waiters(&self, sql: &mut Connection) -> Result<(), ConnectorError> {
+        let query =
+            format!("SELECT FROM pg_locks WHERE NOT granted AND {} = ANY (pg_blocking_pids(pid))", self.process);
+        if sql.query(&query)?.is_empty() {
+            return Ok(());
+        }
+        Err(ConnectorError::retry(
+            "the snapshot will start again, because the log is full and DDL waits for its tables",
+        ))
     }
 
     /// Emits rows until the buffer is full or none arrives within `wait`. Returns whether all tables are complete.

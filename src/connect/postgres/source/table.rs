@@ -167,6 +167,11 @@ fn check_member(member: &Row, key: &[String]) -> Result<(), ConnectorError> {
         }
         ("r", "u" | "t", _) => format!("is not written to the WAL; run ALTER TABLE {name} SET LOGGED"),
         (_, _, "n") => format!("has no replica identity; run ALTER TABLE {name} REPLICA IDENTITY DEFAULT"),
+        // A new partition does not inherit the replica identity, but it does inherit the primary key.
+        ("p", _, identity) if identity == "i" || key.is_empty() => {
+            "is partitioned, so it needs a primary key that is not deferrable, and REPLICA IDENTITY DEFAULT or FULL"
+                .into()
+        }
         _ if key.is_empty() => format!(
             "has no key; give it a primary key that is not deferrable and REPLICA IDENTITY DEFAULT or FULL, \
              or run ALTER TABLE {name} REPLICA IDENTITY USING INDEX with a unique index"
