@@ -126,7 +126,10 @@ impl Capture {
                     Some((id, old)) if self.has_triggers(database, *id, old)? && layout.extends(old) => {
                         if layout == *old { *id } else { self.add(database, &layout, false)? }
                     }
-                    _ => self.add(database, &layout, true)?,
+                    _ => {
+                        layout.check_keys(database)?;
+                        self.add(database, &layout, true)?
+                    }
                 };
             wanted.insert(id, layout);
         }

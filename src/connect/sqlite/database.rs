@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "SQLite uses real files and locks, which no test can simulate")]
 
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -75,7 +76,7 @@ impl Failure {
 #[derive(Debug)]
 pub(super) struct Database {
     pub(super) connection: Connection,
-    path: PathBuf,
+    pub(super) path: PathBuf,
     file: Option<(u64, u64)>,
     wal: Option<(u64, u64)>,
 }
@@ -157,6 +158,11 @@ impl Database {
     pub(super) fn has_table(&self, name: &str) -> rusqlite::Result<bool> {
         self.connection.prepare_cached("SELECT 1 FROM pragma_table_list(?) WHERE schema = 'main'")?.exists([name])
     }
+}
+
+/// Returns the name that change events give to the database at `path`.
+pub(super) fn database_name(path: &Path) -> Cow<'_, str> {
+    path.file_stem().unwrap_or_default().to_string_lossy()
 }
 
 /// Returns whether it is certain that there is no file at `path`.

@@ -12,7 +12,7 @@ use crate::connect::sql::columns::{COLUMNS_HEADER, Columns};
 use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
 use crate::connect::sql::row::Row;
 use crate::connect::sqlite::apply::{apply, atomically};
-use crate::connect::sqlite::database::{Database, Failure};
+use crate::connect::sqlite::database::{Database, Failure, database_name};
 use crate::connect::sqlite::table::Table;
 
 /// The target tables that the sink has looked up.
@@ -52,9 +52,12 @@ impl Replicas {
         let name = renames.get(&qualified).or(renames.get(&*event.table)).map_or(&*event.table, String::as_str);
         let replica = atomically(database, || {
             let stored = stored_header(database, name, &source, qualified.trim_start_matches('.'))?;
+            let former = stored.as_deref().and_then(|stored| Columns::parse(stored).ok());
             let header = header.map(<[u8]>::to_vec).or(stored);
             let columns = header.as_deref().map(Columns::parse).transpose().map_err(Failure::Record)?;
             let old = Table::load(database, name, columns)?;
+            former.map_or(Ok(()), |former| old.check_key(database, &former))?;
+            check_not_source(database, name, &event, record)?;
             if !old.exists() && old.source.is_none() && matches!(event.op, Op::Delete | Op::Truncate) {
                 return Ok(None);
             }
@@ -94,6 +97,29 @@ fn stored_header(database: &Database, name: &str, source: &str, qualified: &str)
         ))),
         _ => Ok(None),
     }
+}
+
+/// Checks that the table `name` is not the captured table that `event` comes from. The sink would truncate it, and then
+/// receive its own writes for ever.
+fn check_not_source(
+    database: &Database,
+    name: &str,
+    event: &ChangeEvent<'_>,
+    record: &SinkRecord<'_>,
+) -> Result<(), Failure> {
+    if event.db != database_name(&database.path) || !event.table.eq_ignore_ascii_case(name) {
+        return Ok(());
+    }
+    let value: serde_json::Value = serde_json::from_slice(record.value().unwrap_or_default()).unwrap_or_default();
+    let prefix = format!("headwater:{}:", value["source"]["name"].as_str().unwrap_or_default());
+    let sql =
+        "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE AND instr(name, ?) = 1";
+    if database.connection.prepare_cached(sql)?.exists([name, &prefix])? {
+        return Err(Failure::Setup(format!(
+            "the table {name:?} is the source of these events; give the sink another file, or use `rename_table`"
+        )));
+    }
+    Ok(())
 }
 
 /// Calls `then` with the names of the key columns, and the record's key if the event alone does not identify the row.

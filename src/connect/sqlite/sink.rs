@@ -56,6 +56,8 @@ use crate::connect::sqlite::table::{Table, check_table_name};
 /// own cascades. Columns are matched without regard to the case of ASCII letters, and none is ever dropped or changed.
 /// The sink adds an index if the source's key has none. Without a key, each update or delete scans the table.
 ///
+/// If the source's key changes, the pipeline stops until the table has the new key or is dropped.
+///
 /// A locked or full database is retried. A read-only or corrupt one stops the pipeline, and so does a file that is
 /// deleted or replaced while it is open. A table has at most 2,000 columns.
 #[derive(Debug)]

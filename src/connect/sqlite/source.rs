@@ -9,7 +9,7 @@ use crate::connect::error::ConnectorError;
 use crate::connect::position::Checkpoint;
 use crate::connect::source::Source;
 use crate::connect::sqlite::capture::Capture;
-use crate::connect::sqlite::database::{Database, Failure, check_directory, is_missing};
+use crate::connect::sqlite::database::{Database, Failure, check_directory, database_name, is_missing};
 use crate::connect::sqlite::message::Message;
 use crate::connect::sqlite::outbox::{Outbox, Progress, State};
 use crate::connect::sqlite::table::check_table_name;
@@ -112,7 +112,7 @@ impl SqliteSource {
 
     /// Opens the database and checks the options, without writing.
     fn connect(&self, pipeline: &str) -> Result<(Database, Outbox, Option<Capture>), Failure> {
-        let db = self.path.file_stem().unwrap_or_default().to_string_lossy();
+        let db = database_name(&self.path);
         let (outbox, capture) = match (&self.outbox, self.tables.as_deref()) {
             (Some(_), Some(_)) => {
                 return Err(Failure::Setup("use one pipeline for `outbox`, and another for `tables`".into()));

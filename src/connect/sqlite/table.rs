@@ -128,6 +128,29 @@ impl Table {
         source.affinities.get(source.columns.iter().position(|(column, _)| column == name)?).map(String::as_str)
     }
 
+    /// Checks that the primary key is not one that the source had in `old` and no longer has. Changes would miss their
+    /// rows, or be refused.
+    pub(super) fn check_key(&self, database: &Database, old: &Columns) -> Result<(), Failure> {
+        let Some(new) = &self.source else { return Ok(()) };
+        let mut query = database.connection.prepare_cached("SELECT lower(name) FROM pragma_table_info(?) WHERE pk")?;
+        let own: HashSet<String> = query.query_map([&self.name], |row| row.get(0))?.collect::<Result<_, _>>()?;
+        let is_own = |key: &[String]| own == key.iter().map(|name| name.to_ascii_lowercase()).collect();
+        let has_become_text = |name: &String| {
+            old.type_of(name).map(Kind::of) == Some(Kind::Integer)
+                && self.column(name).is_some_and(|column| {
+                    column.affinity == Affinity::Integer && matches!(column.kind, Kind::Text | Kind::Bytes)
+                })
+        };
+        if !own.is_empty() && is_own(&old.key) && (!is_own(&new.key) || new.key.iter().any(has_become_text)) {
+            return Err(Failure::Setup(format!(
+                "the source's key for the table {:?} has changed its columns or its type, and is now {:?}; give the \
+                 table that key, or drop it and copy it again with a snapshot",
+                self.name, new.key
+            )));
+        }
+        Ok(())
+    }
+
     /// Creates an index for `key` if the table has none, because each change would otherwise read the whole table.
     pub(super) fn index(&self, database: &Database, key: &[&str]) -> Result<(), Failure> {
         let mut leads_an_index = database.connection.prepare_cached(

@@ -9,7 +9,7 @@ use headwater::connect::{CONTINUES_HEADER, Pipeline, SourceBuilder};
 use headwater::{Broker, Start};
 use rusqlite::Connection;
 
-use super::{Site, catch_up, connect, finish, query, run, until_retrying};
+use super::{Site, assert_contains, catch_up, connect, finish, query, run, until_retrying};
 use crate::support::{LONG, failure, header, records, until, values};
 
 impl Site {
@@ -218,6 +218,27 @@ fn migrations_are_followed() {
     }
     run(&app, "ALTER TABLE t DROP b; DELETE FROM t WHERE id = 2; COMMIT");
     site.assert_equal(&source, "SELECT id, c FROM t");
+}
+
+#[test]
+fn sink_does_not_write_to_the_table_that_its_events_come_from() {
+    let site = Site::new();
+    let app = site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1)");
+    finish(site.capture(&["t"]).start().unwrap());
+    let sink = || SqliteSink::new(site.path("app"));
+    let start = |sink| site.broker.sink("copy", Start::Earliest, sink).topics(["in"]).start().unwrap();
+    assert_contains(start(sink()).wait_until_caught_up(LONG).unwrap_err(), "is the source of these events");
+    finish(start(sink().rename_table("t", "u")));
+    assert_eq!(query(&app, "SELECT * FROM t, u"), ["1 1"]);
+}
+
+#[test]
+fn null_key_stops_a_later_snapshot() {
+    let site = Site::new();
+    site.database("app", "CREATE TABLE t (k PRIMARY KEY); CREATE TABLE u (k PRIMARY KEY); INSERT INTO u VALUES (NULL)");
+    finish(site.capture(&["t"]).start().unwrap());
+    let source = site.capture(&["t", "u"]).start().unwrap();
+    assert_contains(source.wait_until_caught_up(LONG).unwrap_err(), "is NULL in a row");
 }
 
 #[test]

@@ -371,6 +371,24 @@ fn column_that_has_become_text_is_not_read_as_a_number() {
 }
 
 #[test]
+fn changed_key_stops_the_pipeline_until_the_table_follows() {
+    for (key, kind, value, repair) in
+        [("note_id", "integer", "1", "ALTER TABLE t RENAME id TO note_id"), ("id", "uuid", "\"a\"", "DROP TABLE t")]
+    {
+        let site = Site::new();
+        site.send_changes(NOTES, &[("c", r#""after":{"id":1,"title":"old"}"#)]);
+        finish(site.start(site.sink()));
+        let columns = format!(r#"{{"key":["{key}"],"columns":[["{key}","{kind}"],["title","text"]]}}"#);
+        site.send_changes(&columns, &[("u", &format!(r#""after":{{"{key}":{value},"title":"new"}}"#))]);
+        let pipeline = site.start(site.sink());
+        assert_contains(pipeline.wait_until_caught_up(LONG).unwrap_err(), "has changed");
+        site.database("copy", repair);
+        finish(site.start(site.sink()));
+        assert_eq!(site.copied("SELECT title FROM t"), ["'new'"]);
+    }
+}
+
+#[test]
 fn source_transaction_is_committed_whole() {
     let site = Site::new();
     site.send_values(&[r#"{"n":1}"#]);
