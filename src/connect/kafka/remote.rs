@@ -156,15 +156,16 @@ fn advice_for(code: i16) -> Option<&'static str> {
     Some(match code {
         error_code::SASL_AUTHENTICATION_FAILED => "; check the user name, the password and the mechanism",
         error_code::TOPIC_AUTHORIZATION_FAILED => {
-            "; on the remote cluster, allow this user Write on a sink's topics, and Read on a source's topics and on the \
-             offsets topic of `exactly_once`"
+            "; on the remote cluster, allow this user Write on a sink's topics, and Read on a \
+             source's topics and on the offsets topic of `exactly_once`"
         }
         error_code::CLUSTER_AUTHORIZATION_FAILED => {
-            "; on the remote cluster, allow this user Write on the topics, and before Kafka 2.8 IdempotentWrite on the cluster"
+            "; on the remote cluster, allow this user Write on the topics, and before Kafka 2.8 \
+             IdempotentWrite on the cluster"
         }
         error_code::GROUP_AUTHORIZATION_FAILED | error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED => {
-            "; on the remote cluster, allow this user Write on the transactional IDs and Read on the groups that begin with \
-             `transactional_id_prefix` (by default \"headwater.\")"
+            "; on the remote cluster, allow this user Write on the transactional IDs and Read on \
+             the groups that begin with `transactional_id_prefix` (by default \"headwater.\")"
         }
         error_code::UNSUPPORTED_VERSION => "; the remote broker must be compatible with Kafka 2.1 or later",
         error_code::UNSUPPORTED_FOR_MESSAGE_FORMAT => {

@@ -17,7 +17,7 @@ use crate::connect::error::ConnectorError;
 use crate::connect::kafka::config::{ID_LEN_MAX, KafkaConfig, topic_name};
 use crate::connect::kafka::remote::{Remote, check_distinct, not_open};
 use crate::connect::kafka::remote_offsets::RemoteOffsets;
-use crate::connect::position::SinkOffset;
+use crate::connect::position::{CONTINUES_HEADER, SinkOffset};
 use crate::connect::reader::open_by_id;
 use crate::connect::sink::{Sink, SinkRecord};
 use crate::connect::state::Place;
@@ -54,7 +54,9 @@ pub enum Compression {
 /// partition as in Kafka's Java client, and the records without a key of one local partition stay together.
 ///
 /// The sink sends with `acks=all` and idempotence, so a lost connection causes no duplicates. A crash, or a stop during
-/// an outage, repeats the records since the last commit, unless the sink is [`exactly_once`](Self::exactly_once).
+/// an outage, repeats the records since the last commit, unless the sink is [`exactly_once`](Self::exactly_once). So can
+/// an error among records whose timestamps are older than Kafka's `producer.id.expiration.ms`, one day by default, because
+/// the remote broker may forget their producer at any moment.
 ///
 /// A record that the remote topic refuses for its size, its timestamp or its missing key is a
 /// [bad record](crate::connect::OnBadRecord).
@@ -258,7 +260,7 @@ impl KafkaSink {
         for (topic, partition) in highest {
             // The remote topic was deleted, or created again with fewer partitions.
             if session.remote.describe(&topic)?.is_none_or(|(_, partitions)| partition >= partitions) {
-                outbox.discard();
+                outbox.discard(Some(&topic));
             }
         }
         outbox.send(session, Until::Acknowledged)
@@ -342,7 +344,8 @@ impl Outbox {
         for record in records {
             (copy.key, copy.value) = (record.key(), record.value());
             copy.headers.clear();
-            copy.headers.extend(record.headers());
+            // Only one remote partition would get the end of a source transaction, and sinks would wait in the others.
+            copy.headers.extend(record.headers().filter(|it| route.keeps_partitions || it.name != CONTINUES_HEADER));
             if let Some(end) = ends.next() {
                 let origin = &origins.as_bytes()[std::mem::replace(&mut start, end)..end];
                 copy.headers.push(Header { name: ORIGIN_HEADER, value: Some(origin) });
@@ -364,7 +367,7 @@ impl Outbox {
             while let Some(((index, offset), error)) = self.producer.rejected.front() {
                 let position = SinkOffset { offset: *offset, ..self.taken[*index].clone() };
                 // Nothing that follows a record at which the pipeline stops may be sent later.
-                session.context.reject(&position, error).inspect_err(|_| self.discard())?;
+                session.context.reject(&position, error).inspect_err(|_| self.discard(None))?;
                 self.producer.rejected.pop_front();
             }
             match sent {
@@ -375,9 +378,9 @@ impl Outbox {
         }
     }
 
-    /// Drops the producer's records, so that they are taken again when the runtime repeats them.
-    fn discard(&mut self) {
-        self.producer.discard(|(index, offset)| self.taken[index].offset = self.taken[index].offset.min(offset));
+    /// Drops the producer's records for `topic` or for all topics, so that they are taken again when the runtime repeats them.
+    fn discard(&mut self, topic: Option<&TopicName>) {
+        self.producer.discard(topic, |(index, offset)| self.taken[index].offset = self.taken[index].offset.min(offset));
     }
 }
 
@@ -434,8 +437,11 @@ impl Sink for KafkaSink {
         let Some(mut session) = self.session.take() else { return };
         self.outbox.producer.disconnect();
         self.outbox.committed = session.context.ownership.committed();
-        if let Some(mut transactions) = self.outbox.producer.transactions.take().filter(Transactions::is_open) {
-            // An open transaction blocks remote consumers. If this fails, the next `open` or the timeout aborts it.
+        // An open transaction blocks remote consumers. But a batch that arrived after this abort would begin one that
+        // nothing ends. The next `open` or the timeout aborts with a new epoch, which keeps such a batch out.
+        let is_settled = self.outbox.producer.is_settled();
+        if let Some(mut transactions) = self.outbox.producer.transactions.take().filter(|it| it.is_open() && is_settled)
+        {
             let _ = transactions.end(&mut session.remote.client, false);
         }
     }

@@ -20,7 +20,7 @@ use crate::connect::kafka::remote::{Remote, check_distinct, not_open};
 use crate::connect::position::{Checkpoint, SourcePosition};
 use crate::connect::source::Source;
 use crate::kafka::client::error::ClientError;
-use crate::kafka::client::fetch::Fetched;
+use crate::kafka::client::fetch::{Fetched, VisitError};
 use crate::kafka::protocol::error_code;
 use crate::log::isolation::IsolationLevel;
 use crate::platform::time::Deadline;
@@ -35,7 +35,8 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Added partitions are found within five seconds. The source joins no remote group, and needs only Read on the topics.
 ///
 /// It stops if records were deleted before it read them, if a remote log was truncated, or if a remote topic was created
-/// again. [`allow_data_loss`](Self::allow_data_loss) lets it continue.
+/// again. [`allow_data_loss`](Self::allow_data_loss) lets it continue. A batch that cannot be decoded, because a
+/// header name is not UTF-8 or it decompresses to more than 64 MiB, is one [bad record](crate::connect::OnBadRecord).
 ///
 /// ```
 /// use headwater::connect::kafka::{KafkaConfig, KafkaSource};
@@ -283,15 +284,21 @@ impl Session {
         let (state, streams) = self.state.of(&reader.place);
         let Some((offset, expected)) = state.last else { return Ok(()) };
         let (mut position, mut differs) = (offset, false);
-        let has_batch = fetched.visit_batch::<ClientError>(&mut position, &mut |record, _| {
+        let visited = fetched.visit_batch::<ClientError>(&mut position, &mut |record, _| {
             differs |= record.offset() == offset && fingerprint(&record) != expected;
             Ok(())
-        })?;
+        });
+        let has_batch = match visited {
+            Ok(has_batch) => has_batch,
+            // The batch is a later one, and is rejected when its turn comes.
+            Err(VisitError::Unreadable(error)) if error.code() == Some(error_code::INVALID_RECORD) => true,
+            Err(VisitError::Unreadable(error) | VisitError::Visitor(error)) => return Err(error.into()),
+        };
         if differs {
             let place = &reader.place;
             options.accept(format_args!(
-                "offset {offset} of the remote partition {place} has another record than when it was mirrored, so the log \
-                 was truncated or the topic was created again"
+                "offset {offset} of the remote partition {place} has another record than when it \
+                 was mirrored, so the log was truncated or the topic was created again"
             ))?;
             *state = PartitionState::new(streams, offset, false);
             out.commit(self.state.encode())?;
@@ -321,8 +328,8 @@ impl Session {
         self.remote.client.set_isolation_level(IsolationLevel::ReadCommitted);
         if next > end {
             options.accept(format_args!(
-                "the remote partition {place} ends at offset {end}, but was read up to {next}, so the log was truncated or \
-                 the topic was created again"
+                "the remote partition {place} ends at offset {end}, but was read up to {next}, so \
+                 the log was truncated or the topic was created again"
             ))?;
             *state = PartitionState::new(streams, end, false);
         } else if next < start {
@@ -330,7 +337,8 @@ impl Session {
             let policy = self.remote.retry(|client| client.setting(&place.topic, "cleanup.policy"))?;
             if !state.is_tentative && policy.is_none_or(|policy| policy != "compact") {
                 options.accept(format_args!(
-                    "offsets {next}..{start} of the remote partition {place} were deleted before the source had read them"
+                    "offsets {next}..{start} of the remote partition {place} were deleted before \
+                     the source had read them"
                 ))?;
             }
             (state.next, state.last) = (start, None);
@@ -349,7 +357,7 @@ impl Session {
             let Reader { place, local_topic, .. } = &self.readers[*index];
             let (state, _) = self.state.of(place);
             let (before, stream, mut last) = (*state, state.stream, None);
-            let has_batch = fetched.visit_batch(&mut state.next, &mut |record, is_last| {
+            let visited = fetched.visit_batch(&mut state.next, &mut |record, is_last| {
                 if is_last {
                     last = Some((record.offset(), fingerprint(&record)));
                 }
@@ -357,7 +365,19 @@ impl Session {
                 let copy =
                     Record { key, value, headers, timestamp: Some(record.timestamp), partition: Some(place.partition) };
                 out.emit_to(local_topic, SourcePosition { stream, at: record.offset().into() }, copy)
-            })?;
+            });
+            let has_batch = match visited {
+                Ok(has_batch) => has_batch,
+                Err(VisitError::Visitor(error)) => return Err(error),
+                Err(VisitError::Unreadable(error)) => {
+                    let batch = (error.code() == Some(error_code::INVALID_RECORD)).then(|| fetched.skip_batch());
+                    let Some((last_offset, bytes)) = batch.flatten() else { return Err(error.into()) };
+                    let reason = format!("{error}; the bad record is the whole batch, up to offset {last_offset}");
+                    out.reject(SourcePosition { stream, at: last_offset.into() }, Record::new(&bytes), reason)?;
+                    state.next = state.next.max(last_offset + 1);
+                    true
+                }
+            };
             state.last = last.or(state.last);
             state.is_tentative &= !has_batch && fetched.stable_end.is_none_or(|end| end > state.next);
             self.has_changed |= *state != before;

@@ -94,7 +94,8 @@ impl ClientError {
         match self.code() {
             // Kafka's clients retry these, but they usually last until an operator acts.
             Some(
-                error_code::UNKNOWN_TOPIC_OR_PARTITION
+                error_code::CORRUPT_MESSAGE
+                | error_code::UNKNOWN_TOPIC_OR_PARTITION
                 | error_code::UNKNOWN_TOPIC_ID
                 | error_code::KAFKA_STORAGE_ERROR
                 | error_code::THROTTLING_QUOTA_EXCEEDED,

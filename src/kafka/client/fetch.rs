@@ -32,6 +32,15 @@ pub(crate) struct Fetched {
     aborted: AbortedBatches,
 }
 
+/// The reason why [`Fetched::visit_batch`] has not finished a batch.
+pub(crate) enum VisitError<E> {
+    /// The batch cannot be decoded. The code is `CORRUPT_MESSAGE` if its checksum is wrong, `INVALID_RECORD` if its
+    /// records are at fault, and `UNSUPPORTED_FOR_MESSAGE_FORMAT` if not even its header can be read.
+    Unreadable(ClientError),
+    /// The error of the caller's function.
+    Visitor(E),
+}
+
 /// A partition in a Fetch request.
 struct Wanted<'a> {
     /// The position in the caller's list.
@@ -133,33 +142,31 @@ impl Fetched {
     /// advances `position` past them. The flag marks the batch's last record. Returns `false` if there was no further batch.
     ///
     /// # Errors
-    /// `CORRUPT_MESSAGE` if the checksum is wrong, `UNSUPPORTED_FOR_MESSAGE_FORMAT` if the batch cannot be decoded, or
-    /// the error from `see`. `position` is then just after the last record that `see` accepted.
-    pub(crate) fn visit_batch<E: From<ClientError>>(
+    /// [`VisitError`]. `position` is then just after the last record that `see` accepted.
+    pub(crate) fn visit_batch<E>(
         &mut self,
         position: &mut Offset,
         see: &mut dyn FnMut(RecordView<'_>, bool) -> Result<(), E>,
-    ) -> Result<bool, E> {
+    ) -> Result<bool, VisitError<E>> {
         let (place, from) = (&self.place, *position);
-        let unreadable = |error: BatchError| {
-            let code = match error {
-                BatchError::CrcMismatch { .. } => error_code::CORRUPT_MESSAGE,
-                _ => error_code::UNSUPPORTED_FOR_MESSAGE_FORMAT,
-            };
-            ClientError::refused(code, Some(&error.to_string()), format!("cannot read {place} from offset {from}"))
+        let refuse = |code, error: BatchError| {
+            let what = format!("cannot read {place} from offset {from}");
+            VisitError::Unreadable(ClientError::refused(code, Some(&error.to_string()), what))
         };
+        let unsupported = |error| refuse(error_code::UNSUPPORTED_FOR_MESSAGE_FORMAT, error);
+        let unreadable = |error| refuse(error_code::INVALID_RECORD, error);
         // The decoder puts all batches of a partition into one piece.
         let bytes = self.batches.iter().next().unwrap_or_default();
         let batch = match (BatchView::parse(bytes), bytes.get(MAGIC_AT).map(|magic| magic.cast_signed())) {
             // A message in the format of Kafka 0.10 can be shorter than a batch header.
-            (_, Some(magic)) if magic != MAGIC => return Err(unreadable(BatchError::UnknownMagic(magic)).into()),
+            (_, Some(magic)) if magic != MAGIC => return Err(unsupported(BatchError::UnknownMagic(magic))),
             // The last batch may be truncated. The next fetch returns it again.
             (Err(BatchError::Truncated { .. }), _) => return Ok(false),
-            (batch, _) => batch.map_err(unreadable)?,
+            (batch, _) => batch.map_err(unsupported)?,
         };
         // librdkafka's mock cluster writes transaction markers without a checksum.
         if !(batch.header().is_control() && batch.header().crc == 0) {
-            batch.verify().map_err(unreadable)?;
+            batch.verify().map_err(|error| refuse(error_code::CORRUPT_MESSAGE, error))?;
         }
         if !self.aborted.contains(&batch) {
             let inflated = match batch.header().compression() {
@@ -170,12 +177,20 @@ impl Fetched {
             let mut records = plain.records_from(*position);
             while let Some(record) = records.next() {
                 let record = record.map_err(unreadable)?;
-                see(record, records.rest().is_empty())?;
+                see(record, records.rest().is_empty()).map_err(VisitError::Visitor)?;
                 *position = record.offset() + 1;
             }
         }
         *position = batch.header().end_offset().max(*position);
         self.batches.advance(batch.bytes().len());
         Ok(true)
+    }
+
+    /// Removes the next batch without decoding its records, and returns its last offset and its bytes.
+    pub(crate) fn skip_batch(&mut self) -> Option<(Offset, Vec<u8>)> {
+        let batch = BatchView::parse(self.batches.iter().next()?).ok()?;
+        let skipped = (batch.header().last_offset(), batch.bytes().to_vec());
+        self.batches.advance(skipped.1.len());
+        Some(skipped)
     }
 }

@@ -129,12 +129,18 @@ impl<T: Copy> Producer<T> {
         }
     }
 
-    /// Removes the unacknowledged and the rejected records, and passes their tags to `see`. The broker may have stored
-    /// some of them.
-    pub(crate) fn discard(&mut self, mut see: impl FnMut(T)) {
+    /// Returns whether the outcome of every request is known, so that none can still reach a log.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.in_flight.is_empty() && !self.queues.iter().any(|queue| queue.is_in_doubt)
+    }
+
+    /// Removes the rejected records, and the unacknowledged ones of `topic` or of all topics, and passes their tags to
+    /// `see`. The broker may have stored some of them.
+    pub(crate) fn discard(&mut self, topic: Option<&TopicName>, mut see: impl FnMut(T)) {
         self.disconnect();
         self.rejected.drain(..).for_each(|(tag, _)| see(tag));
-        self.queues.iter_mut().for_each(|queue| queue.discard(&mut see));
+        let queues = self.queues.iter_mut().filter(|queue| topic.is_none_or(|topic| *topic == queue.place.topic));
+        queues.for_each(|queue| queue.discard(&mut see));
     }
 
     /// Submits requests until no queue has a batch that may be sent now.

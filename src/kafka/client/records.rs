@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::Client;
 use super::error::ClientError;
+use super::fetch::VisitError;
 use super::producer::{Producer, Until};
 use crate::batch::Compression;
 use crate::clients::producer::{KeyPartitioner, Partitioner, RecordMetadata};
@@ -61,7 +62,7 @@ impl Client {
         }
         if !sending.is_queued {
             // Records of an earlier send that failed must not be stored now.
-            producer.discard(|_| ());
+            producer.discard(None, |_| ());
             let partitions = self.topic_metadata(topic)?.leaders.len().max(1) as PartitionId;
             let (sticky, now, mut queues) = (self.sent % partitions, Clock::system().now(), BTreeMap::new());
             self.sent = self.sent.wrapping_add(1);
@@ -96,7 +97,13 @@ impl Client {
         let wanted: Vec<_> = positions.iter().map(|(place, offset)| (place.clone(), TopicId(0), *offset)).collect();
         for ((place, position), fetched) in positions.iter_mut().zip(self.fetch_partitions(&wanted, wait)) {
             let mut fetched = fetched?;
-            while fetched.visit_batch(position, &mut |record, _| see(place, record))? {}
+            let explain = |error| match error {
+                VisitError::Visitor(error) => error,
+                VisitError::Unreadable(error) => {
+                    ClientError::Strange { address: self.seed.clone(), what: error.to_string() }.into()
+                }
+            };
+            while fetched.visit_batch(position, &mut |record, _| see(place, record)).map_err(explain)? {}
         }
         Ok(())
     }

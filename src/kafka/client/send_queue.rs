@@ -66,7 +66,7 @@ pub(super) struct SendQueue<T> {
     /// Whether a request has failed, so that the results of those still in flight are ignored.
     has_failed: bool,
     /// Whether the broker may have stored one of the numbered batches.
-    is_in_doubt: bool,
+    pub(super) is_in_doubt: bool,
     /// Whether a batch has failed since the queue was last empty. More failures are likely, so nothing is pipelined.
     is_recovering: bool,
     /// The producer ID of this partition's batches.

@@ -276,6 +276,11 @@ impl Client {
         let request = MetadataRequest { topics, allow_auto_topic_creation: creates, ..Default::default() };
         let answer = self.request(None, &request, 12)?;
         let response: MetadataResponse<'_> = answer.read()?;
+        // A Kafka broker that is starting lists no brokers, and claims that no topic exists.
+        if response.brokers.is_empty() && !response.topics.is_empty() {
+            let reason = Some("the broker has no metadata yet");
+            return ClientError::check(error_code::LEADER_NOT_AVAILABLE, reason, || self.seed.clone());
+        }
         self.nodes =
             response.brokers.iter().map(|broker| (broker.node_id, format_address(&broker.host, broker.port))).collect();
         self.controller = Some(response.controller_id);

@@ -79,6 +79,16 @@ def produce(address, topic, partition, codec, first, end, outcome=None):
         getattr(producer, f"{outcome}_transaction")(TIMEOUT)
 
 
+def produce_binary_header(address, topic):
+    """Sends a record with a header name that is not UTF-8. Only the C API allows that."""
+    conf = ctypes.c_void_p(rd.rd_kafka_conf_new())
+    rd.rd_kafka_conf_set(conf, b"bootstrap.servers", address.encode(), None, 0)
+    handle = ctypes.c_void_p(rd.rd_kafka_new(0, conf, None, 0))
+    # The values of rd_kafka_vtype_t: 1 is the topic, 3 the partition, 9 a header, and 0 the end.
+    assert rd.rd_kafka_producev(handle, 1, topic.encode(), 3, 0, 9, b"\xff", b"value", ctypes.c_ssize_t(5), 0) == 0
+    assert rd.rd_kafka_flush(handle, TIMEOUT * 1000) == 0
+
+
 def commit_open():
     state["open"].commit_transaction(TIMEOUT)
 

@@ -242,3 +242,28 @@ fn five_requests_are_in_flight_on_a_connection() {
     pipeline.stop(LONG).unwrap();
     assert_eq!(mock.run("count 0"), ["5"]);
 }
+
+#[test]
+#[ignore = "needs confluent-kafka; run tests/connect/run"]
+fn batch_that_cannot_be_decoded_is_a_bad_record() {
+    let (mut mock, local) = (Librdkafka::mock(false), broker());
+    for command in ["produce @ t 0 none 0 5", "produce_binary_header @ t", "produce @ t 0 none 5 10"] {
+        mock.run(command);
+    }
+    assert_has(&failure(&mirror(&local, mock.source())), &["t-0 from offset 5", "not UTF-8", "dead-letter"]);
+    let builder = local.source("in", mock.source()).on_bad_record(OnBadRecord::DeadLetter("dead".into()));
+    finish(&builder.start().unwrap());
+    assert_eq!(stored(&local, "t", 0), lines(0..10));
+    let dead: Vec<_> = records(&local, "dead").into_iter().filter_map(|record| record.value).collect();
+    assert!(dead.len() == 1 && dead[0].ends_with(b"\xff\x0avalue"), "{dead:?}");
+}
+
+/// A Kafka broker that is starting lists neither brokers nor topics (KAFKA-7924).
+#[test]
+#[ignore = "needs confluent-kafka; run tests/connect/run"]
+fn metadata_without_brokers_does_not_mean_that_a_topic_is_missing() {
+    let mut mock = Librdkafka::mock(false);
+    (1..=3).for_each(|broker| drop(mock.run(&format!("mock broker_remove_from_metadata {broker}"))));
+    let error = KafkaSource::new(mock.config(), ["unknown"]).check("in").unwrap_err();
+    assert_has(&error.to_string(), &["no metadata yet"]);
+}

@@ -323,6 +323,46 @@ fn fault_15_refused_timestamps_and_keyless_records_are_bad() {
     });
 }
 
+/// A batch that reaches the log after an abort with the same epoch begins a transaction that nothing ends (KIP-890).
+#[test]
+fn transaction_with_an_unanswered_batch_is_not_aborted_with_its_epoch() {
+    let (hub, gateway) = (Hub::new(), broker_with(1));
+    hub.inject(Fault::drop_response(Api::Produce).always());
+    hub.inject(Fault::delay(Api::EndTxn, Duration::from_millis(1)));
+    fill(&gateway, 0, 0..3);
+    let pipeline = forward(&gateway, hub.sink().exactly_once());
+    until("a failed attempt", || pipeline.status().errors > 0);
+    assert_eq!(hub.port.faults()[1].struck, 0);
+    hub.port.clear_faults();
+    finish(&pipeline);
+    assert_eq!(stored(&hub.broker, "t", 0), lines(0..3));
+}
+
+#[test]
+fn deleted_remote_topic_causes_no_duplicates_in_another() {
+    let (hub, gateway) = (Hub::new(), broker_with(1));
+    let mut other = gateway.topic("other").create().unwrap().producer().unwrap();
+    other.send(numbered(0).as_record()).unwrap();
+    fill(&gateway, 0, 0..3);
+    hub.inject(Fault::drop_response(Api::Produce).always());
+    let pipeline = gateway.sink("out", Start::Earliest, hub.sink()).topics(["t", "other"]).start().unwrap();
+    until("a failed attempt", || pipeline.status().errors > 0);
+    hub.broker.delete_topic("other").unwrap();
+    hub.port.clear_faults();
+    finish(&pipeline);
+    assert_eq!(["t", "other"].map(|topic| stored(&hub.broker, topic, 0)), [lines(0..3), lines(0..1)]);
+}
+
+/// A sink at the hub would wait for the end of the source transaction in all partitions but one.
+#[test]
+fn source_transactions_are_not_marked_across_other_partitions() {
+    let (hub, gateway) = (Hub::new(), broker_with(1));
+    send(&gateway, 0, [OwnedRecord { headers: vec![("hw-more".into(), Some(vec![]))], ..numbered(0) }]);
+    finish(&forward(&gateway, hub.sink().partition_by_key()));
+    finish(&gateway.sink("kept", Start::Earliest, hub.sink()).topics(["t"]).start().unwrap());
+    assert_eq!(stored(&hub.broker, "t", 0), ["1000 key-0 value-0", "1000 key-0 value-0 hw-more="]);
+}
+
 #[test]
 fn topic_is_not_copied_into_itself() {
     let hub = Hub::new();
