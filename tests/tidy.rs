@@ -239,19 +239,19 @@ fn misplaced_unsafe(tree: &Tree) -> Vec<Finding> {
 /// Checks that every rule in format.md is cited by both library code and a test, and that every cited rule is defined.
 fn format_rules(tree: &Tree) -> Vec<Finding> {
     const FORMAT: &str = "src/docs/format.md";
-    let Some(format) = tree.get(FORMAT) else {
+    if tree.get(FORMAT).is_none() {
         let has_docs = tree.files.keys().any(|path| path.starts_with("src/docs/"));
         let missing = finding(FORMAT, 1, "is missing, although src/docs exists");
         return if has_docs { vec![missing] } else { Vec::new() };
-    };
+    }
     let mut findings = Vec::new();
     let mut defined = BTreeMap::new();
-    for (index, line) in format.text.lines().enumerate() {
-        let Some(rule) = line.strip_prefix("**").and_then(|rest| rest.split("**").next()).and_then(first_rule) else {
-            continue;
-        };
-        if defined.insert(rule, index + 1).is_some() {
-            findings.push(finding(FORMAT, index + 1, format!("F-{rule} is defined twice")));
+    for (path, format) in tree.files.iter().filter(|(path, _)| path.starts_with("src/docs/format")) {
+        for (index, line) in format.text.lines().enumerate() {
+            let rule = line.strip_prefix("**").and_then(|rest| rest.split("**").next()).and_then(first_rule);
+            if let Some(rule) = rule.filter(|rule| defined.insert(*rule, (path, index + 1)).is_some()) {
+                findings.push(finding(path, index + 1, format!("F-{rule} is defined twice")));
+            }
         }
     }
     if defined.is_empty() {
@@ -279,12 +279,12 @@ fn format_rules(tree: &Tree) -> Vec<Finding> {
             }
         }
     }
-    for (rule, line) in defined {
+    for (rule, (path, line)) in defined {
         if !kept.contains(&rule) {
-            findings.push(finding(FORMAT, line, format!("F-{rule} is cited by no code in src")));
+            findings.push(finding(path, line, format!("F-{rule} is cited by no code in src")));
         }
         if !tested.contains(&rule) {
-            findings.push(finding(FORMAT, line, format!("F-{rule} is cited by no test")));
+            findings.push(finding(path, line, format!("F-{rule} is cited by no test")));
         }
     }
     findings

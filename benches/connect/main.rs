@@ -4,7 +4,6 @@
 //! `forward`.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
-#[allow(dead_code, reason = "the tests use more of it")]
 #[path = "../../tests/connect/postgres_server.rs"]
 mod postgres_server;
 mod rounds;
