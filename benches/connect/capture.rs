@@ -85,9 +85,9 @@ pub(crate) fn fill(server: &Server, (table, columns, values): Shape, rows: u64, 
     ));
     let start = sql("SELECT lsn FROM pg_create_logical_replication_slot('start', 'pgoutput')");
     sql(&format!(
-        "DO $$ BEGIN FOR first IN 1..{rows} BY {batch} LOOP
+        "DO $$ BEGIN FOR low IN 1..{rows} BY {batch} LOOP
              SET LOCAL synchronous_commit = off;
-             INSERT INTO {table} SELECT {values} FROM generate_series(first, least(first + {batch} - 1, {rows})) n; COMMIT;
+             INSERT INTO {table} SELECT {values} FROM generate_series(low, least(low + {batch} - 1, {rows})) n; COMMIT;
          END LOOP; END $$"
     ));
     sql("CHECKPOINT");
