@@ -661,7 +661,63 @@ fn debezium_events_take_their_key_from_the_record() {
     );
 }
 
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_is_not_its_own_target() {
+    let server = Server::start();
+    server.create_database("shop");
+    server
+        .sql("shop", "CREATE TABLE items AS SELECT 1 AS id, 'precious' AS name; CREATE PUBLICATION p FOR TABLE items");
+    server.sql("shop", "SELECT pg_create_logical_replication_slot('s', 'pgoutput')");
+    let rig = Rig { server, broker: broker() };
+    let sink = || PostgresSink::new(rig.server.url("shop"));
+    rig.send([source("items", ITEMS).truncate()]);
+    assert_contains(&rig.failure(sink()), "source of its own changes");
+    assert_eq!(rig.server.sql("shop", "TABLE items"), "1|precious");
+    rig.deliver(sink().rename_table("items", "items"), []);
+    assert_eq!(rig.server.sql("shop", "TABLE items"), "");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn changed_key_or_inconvertible_type_waits_for_the_operator() {
+    let rig = Rig::new("");
+    let columns = |kind| format!(r#"{{"key":["no"],"columns":[["no","integer"],["name","{kind}"]]}}"#);
+    rig.deliver(rig.sink(), [item(1, "a"), item(2, "b")]);
+    rig.send([source("items", &columns("text")).delete(r#"{"no":1}"#)]);
+    assert_contains(&rig.failure(rig.sink()), r#"has changed from ["id"] to ["no"]"#);
+    rig.sql("ALTER TABLE items RENAME id TO no");
+    rig.send([source("items", &columns("bytea")).insert(r#"{"no":3,"name":{"text":"aGk="}}"#)]);
+    assert_contains(&rig.failure(rig.sink()), "must become bytea");
+    rig.sql("ALTER TABLE items ALTER name TYPE bytea USING name::bytea");
+    rig.deliver(rig.sink(), []);
+    assert_eq!(rig.sql("SELECT * FROM items ORDER BY no"), "2|\\x62\n3|\\x6869");
+    rig.deliver(rig.sink(), [source("items", &columns("uuid")).truncate()]);
+    assert_eq!(rig.types("items"), "no integer, name uuid");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn insert_replaces_its_row_without_a_unique_index_and_needs_all_values() {
+    let rig = Rig::new("CREATE TABLE items (id int, name text)");
+    let partial = source("items", ITEMS).insert(r#"{"id":99},"unchanged":["name"]"#);
+    let reasons = rig.dead_letters(rig.sink(), (0..40).map(|count| item(count % 20, "a")).chain([partial]));
+    assert_eq!(
+        rig.sql("SELECT count(*) FROM items; SELECT count(*) FROM pg_indexes WHERE tablename = 'items'"),
+        "20\n1"
+    );
+    assert_contains(&reasons.concat(), "REPLICA IDENTITY FULL");
+}
+
 // ── Plain records ──
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn missing_partition_makes_no_dead_letter() {
+    let rig = Rig::new("CREATE TABLE log (id int) PARTITION BY RANGE (id)");
+    rig.send(numbered(0..10));
+    assert_contains(&failure(&rig.start_with_dead_letters(rig.sink().append_to("log"))), "create that partition");
+}
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
@@ -729,7 +785,7 @@ fn new_instance_waits_for_a_commit_in_flight() {
     );
     let mut user = rig.server.session("postgres");
     user.sql("SELECT pg_advisory_lock(1)");
-    rig.send([item(1, "once")]);
+    rig.send([source("items", r#"{"columns":[]}"#).insert(r#"{"id":1,"name":"once"}"#)]);
     let first = rig.start(rig.sink());
     rig.until_blocked(1);
     first.stop(LONG).expect("stopped");

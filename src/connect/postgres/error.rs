@@ -10,7 +10,7 @@ use crate::connect::error::ConnectorError;
 #[derive(Debug)]
 pub(super) enum PostgresError {
     /// An `ErrorResponse`. Unless it ends the session, the connection remains usable.
-    Server { code: String, message: String, detail: Option<String> },
+    Server { code: String, message: String, detail: Option<String>, routine: String },
     /// Any other failure. The connection must be dropped.
     Client(ConnectorError),
 }
@@ -26,6 +26,7 @@ impl PostgresError {
             code: field(b'C').unwrap_or_default(),
             message: field(b'M').unwrap_or_default(),
             detail: field(b'D'),
+            routine: field(b'R').unwrap_or_default(),
         }
     }
 
@@ -42,6 +43,14 @@ impl PostgresError {
         }
     }
 
+    /// Returns the name of the server's function that raised the error. Some SQLSTATEs have several meanings.
+    fn routine(&self) -> &str {
+        match self {
+            Self::Server { routine, .. } => routine,
+            Self::Client(_) => "",
+        }
+    }
+
     /// Returns the class of the SQLSTATE: its first two characters.
     fn class(&self) -> &str {
         self.code().get(..2).unwrap_or_default()
@@ -53,6 +62,8 @@ impl PostgresError {
         matches!(self.class(), "08" | "40" | "53" | "57" | "58")
             // Read-only (as during a failover), idle or running for too long, an object in use, and a lock timeout.
             || matches!(self.code(), "25006" | "25P03" | "25P04" | "55006" | "55P03")
+            // The server waits for a vacuum, because its transaction IDs would wrap around.
+            || matches!(self.routine(), "GetNewTransactionId" | "GetNewMultiXactId")
             || matches!(self, Self::Client(ConnectorError::Retry { .. }))
     }
 
@@ -62,8 +73,10 @@ impl PostgresError {
         (matches!(self.class(), "22" | "23" | "44")
             // A row or index entry that is too large, a value that is nested too deeply, and a trigger's `RAISE`.
             || matches!(self.code(), "54000" | "54001" | "P0001"))
-            // An exhausted sequence would refuse every row.
+            // An exhausted sequence or a missing partition would refuse every row from now on.
             && self.code() != "2200H"
+            && self.routine() != "ExecFindPartition"
+            && !self.is_transient()
     }
 
     /// Returns what the operator can do about the error.
@@ -74,6 +87,7 @@ impl PostgresError {
             "3D000" => "create the database, or correct the URL",
             "42501" => "grant the privilege to the pipeline's user",
             "25006" => "the pipeline waits until the database accepts writes; check that the URL names the primary",
+            "23514" if self.routine() == "ExecFindPartition" => "create that partition, or a default one",
             "53100" => "free disk space on the server",
             _ => return None,
         })
@@ -83,8 +97,10 @@ impl PostgresError {
 impl fmt::Display for PostgresError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Server { code, message, detail: None } => write!(f, "{message} (SQLSTATE {code})"),
-            Self::Server { code, message, detail: Some(detail) } => write!(f, "{message} (SQLSTATE {code}: {detail})"),
+            Self::Server { code, message, detail: None, .. } => write!(f, "{message} (SQLSTATE {code})"),
+            Self::Server { code, message, detail: Some(detail), .. } => {
+                write!(f, "{message} (SQLSTATE {code}: {detail})")
+            }
             Self::Client(error) => error.fmt(f),
         }
     }

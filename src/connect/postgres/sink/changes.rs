@@ -41,12 +41,16 @@ impl Naming {
         TableName::new(schema, table)
     }
 
-    fn target_of(&self, event: &ChangeEvent<'_>, default_schema: &str) -> Result<TableName, String> {
-        let ChangeEvent { db, schema, table, .. } = event;
-        let names = [format!("{db}.{schema}.{table}"), format!("{schema}.{table}"), table.to_string()];
+    fn renamed(&self, [db, schema, table]: &[String; 3]) -> Option<&str> {
+        let names = [format!("{db}.{schema}.{table}"), format!("{schema}.{table}"), table.clone()];
+        names.iter().find_map(|name| self.renames.iter().rfind(|(from, _)| from == name)).map(|(_, to)| to.as_str())
+    }
+
+    fn target_of(&self, source: &[String; 3], default_schema: &str) -> Result<TableName, String> {
+        let [_, schema, table] = source;
         let schema = if self.schema.is_some() || schema.is_empty() { default_schema } else { schema };
-        match names.iter().find_map(|name| self.renames.iter().rfind(|(from, _)| from == name)) {
-            Some((_, to)) => Self::parse(to, schema),
+        match self.renamed(source) {
+            Some(to) => Self::parse(to, schema),
             None => Self::target(schema, table).map_err(|cause| format!("{cause}; see the sink's `rename_table`")),
         }
     }
@@ -90,7 +94,7 @@ impl Changes {
         let Route { target, header, columns, .. } = &mut self.routes[index];
         if let Some(new_header) = record.header(COLUMNS_HEADER).filter(|new_header| new_header != header) {
             let new_columns = Columns::parse(new_header)?;
-            target.follow(writer, &new_columns, columns.as_ref())?;
+            target.follow(writer, &new_columns, columns.as_ref(), event.op == Op::Truncate)?;
             let sql = format!("UPDATE {} SET columns = $2 WHERE target = $1", self.registry);
             writer.drain()?.query_with(&sql, &[&target.name.to_string(), &String::from_utf8_lossy(new_header)])?;
             (*header, *columns) = (new_header.into(), Some(new_columns));
@@ -119,7 +123,7 @@ impl Changes {
                 Some(&index) => index,
                 None => {
                     let route =
-                        self.claim(writer, source.clone(), self.naming.target_of(event, &self.registry.schema)?)?;
+                        self.claim(writer, source.clone(), self.naming.target_of(&source, &self.registry.schema)?)?;
                     self.indexes.insert(source, self.routes.len());
                     self.routes.push(route);
                     self.routes.len() - 1
@@ -135,6 +139,23 @@ impl Changes {
             join(source.iter().filter(|part| !part.is_empty()).map(|part| format!("{part:?}")), ".")
         };
         let (registry, wanted, target) = (&self.registry, label(&source), name.to_string());
+        let [db, schema, table] = &source;
+        let has_same_name = (&**db, schema, table) == (writer.drain()?.database(), &name.schema, &name.table);
+        // An event does not identify its server. But a table that is being captured and was never a target is suspect.
+        if has_same_name && self.naming.renamed(&source).is_none() {
+            let sql = format!(
+                "SELECT FROM pg_publication_tables WHERE schemaname = $1 AND tablename = $2 \
+                 AND EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database()) \
+                 AND NOT EXISTS (SELECT FROM {registry} WHERE target = $3)"
+            );
+            if !writer.drain()?.query_with(&sql, &[schema, table, &target])?.is_empty() {
+                return Err(ConnectorError::fatal(format!(
+                    "the table {name} seems to be the source of its own changes, which would overwrite it; correct the sink's \
+                     URL or set its `schema`; if the source is another server, confirm that with a `rename_table` of the \
+                     table to its own name"
+                )));
+            }
+        }
         let sql = format!(
             "INSERT INTO {registry} AS old (target, source) VALUES ($1, $2) ON CONFLICT (target) DO UPDATE SET \
              source = CASE WHEN to_regclass($1) IS NULL THEN $2 ELSE old.source END, \

@@ -35,6 +35,13 @@ pub(super) struct Encoding {
     pub(super) delimiter: Option<char>,
 }
 
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Wrapped {
+    #[serde(alias = "blob")]
+    text: String,
+}
+
 impl Encoding {
     /// Appends a value and a tab. The error completes "the value of the column …".
     #[inline]
@@ -72,6 +79,12 @@ impl Scalar {
                 let bytes = STANDARD.decode(text).map_err(|_| "is not base64, which a bytea column needs")?;
                 let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
                 "\\x".chars().chain(digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))).collect()
+            }
+            // The SQLite source wraps text that is stored in a BLOB column.
+            (Self::Bytes, Value::Json(_)) => {
+                let Wrapped { text } =
+                    serde_json::from_str(text).map_err(|_| "is not base64, which a bytea column needs")?;
+                self.input(&Value::Text(text.into()))?.into_owned().into()
             }
             (Self::PlainJson, Value::Text(_)) => serde_json::Value::from(text).to_string().into(),
             (Self::Money { decimal_point }, _) => text.replace('.', decimal_point.encode_utf8(&mut [0; 4])).into(),

@@ -47,7 +47,8 @@ const SETTINGS: &str = "SELECT set_config('synchronous_commit', 'on', false) WHE
 ///
 /// # Types
 /// A new column has the source's type if that is built in, and otherwise `text` or `text[]`. It follows a later change
-/// of that type if `ALTER TABLE` can convert it without `USING`. No column is ever dropped.
+/// of that type if `ALTER TABLE` can convert it without `USING`. If it cannot, or if the source's key changes, the pipeline
+/// stops until you make the same change. No column is ever dropped.
 ///
 /// If the source's type is unknown, the first value other than null decides: `boolean`, `bigint`, `numeric`, `text`, or
 /// `jsonb` for arrays and objects. Such a `bigint` becomes `numeric` when a value needs it. A string for a `bytea`
@@ -60,10 +61,13 @@ const SETTINGS: &str = "SELECT set_config('synchronous_commit', 'on', false) WHE
 /// server. Identity columns take the source's values, and their sequences do not advance. Without a key, each update or
 /// delete scans the table, and it is a bad record if no row matches.
 ///
+/// The sink adds an index if the source's key has none. Inserts are fastest if that index is unique. The sink refuses a
+/// target that seems to be its own source.
+///
 /// # Failures
 /// A value that the column cannot hold, a violated constraint, a trigger's `RAISE EXCEPTION`, a NUL character and a name
 /// of more than 63 bytes make a bad record. A lost connection, a deadlock, and a full or read-only database are retried.
-/// Anything else, such as a missing privilege, stops the pipeline.
+/// Anything else, such as a missing privilege or partition, stops the pipeline.
 pub struct PostgresSink {
     config: PostgresConfig,
     naming: Naming,

@@ -81,10 +81,8 @@ impl Statement {
             _ => format!("UPDATE {only} SET {assignments} WHERE {condition} RETURNING 1"),
         };
 
-        let is_unique =
-            |unique: &Vec<usize>| unique.len() == key.len() && unique.iter().all(|index| key.contains(index));
         let (sql, key_count) = match *action {
-            Action::Insert if !table.unique_keys.iter().any(is_unique) => (insert, 0),
+            Action::Insert if key.is_empty() => (insert, 0),
             Action::Insert if assignments.is_empty() => {
                 (format!("{insert} ON CONFLICT ({}) DO NOTHING", names(key)), 0)
             }

@@ -146,7 +146,7 @@ pub(super) struct Table {
     pub(super) isolated_oid: Option<u32>,
     pub(super) columns: Vec<Column>,
     pub(super) primary_key: Vec<usize>,
-    pub(super) unique_keys: Vec<Vec<usize>>,
+    unique_keys: Vec<Vec<usize>>,
     indexes: HashMap<String, usize>,
 }
 
@@ -209,6 +209,14 @@ impl Table {
             unique_keys,
             indexes,
         }))
+    }
+
+    /// Returns whether a unique index has exactly the columns `key`.
+    #[inline]
+    pub(super) fn is_unique(&self, key: &[usize]) -> bool {
+        self.unique_keys
+            .iter()
+            .any(|unique| unique.len() == key.len() && unique.iter().all(|index| key.contains(index)))
     }
 
     /// Returns the index of the column `name`. It is fastest if that is `guess`.

@@ -74,6 +74,7 @@ pub(super) struct Target {
     pub(super) name: TableName,
     pub(super) table: Option<Table>,
     json: Scalar,
+    is_key_indexed: bool,
     /// The last transaction in which the writer was told about the table.
     transaction: Option<u64>,
     statements: HashMap<Shape, Arc<Statement>>,
@@ -89,7 +90,18 @@ impl Target {
     /// Looks a table up. `json` is the encoding of its JSON columns.
     pub(super) fn open(writer: &mut Writer, name: TableName, json: Scalar) -> Result<Self, ConnectorError> {
         let (table, transaction, statements, last_statement, places, shape, values) = Default::default();
-        let mut target = Self { name, table, json, transaction, statements, last_statement, places, shape, values };
+        let mut target = Self {
+            name,
+            table,
+            json,
+            is_key_indexed: false,
+            transaction,
+            statements,
+            last_statement,
+            places,
+            shape,
+            values,
+        };
         target.reload(writer)?;
         Ok(target)
     }
@@ -163,20 +175,62 @@ impl Target {
         }
     }
 
-    /// Changes a column's type as `ALTER TABLE` does without `USING`. If there is no such conversion, the column stays
-    /// as it is, and values that do not fit it are bad records.
-    fn retype(&mut self, writer: &mut Writer, column: &str, type_name: &str) -> Result<(), ConnectorError> {
+    /// Changes a column's type as `ALTER TABLE` does without `USING`. If there is no such conversion, it changes the type
+    /// of a table that `is_truncated` anyway, and otherwise fails unless the old type `holds` the new values.
+    fn retype(
+        &mut self,
+        writer: &mut Writer,
+        column: &str,
+        type_name: &str,
+        holds: bool,
+        is_truncated: bool,
+    ) -> Result<(), ConnectorError> {
         self.reload(writer)?;
         let sql = format!("ALTER TABLE {} ALTER {} TYPE {type_name}", self.name, identifier(column));
-        match self.define(writer, &sql)? {
-            Err(error) if error.code() != "42804" && !error.code().starts_with("22") => {
-                Err(ConnectorError::fatal(format!(
-                    "the column {column:?} of {} must become {type_name}: {error}; change its type yourself",
-                    self.name
-                )))
-            }
-            _ => Ok(()),
+        let result = match self.define(writer, &sql)? {
+            Err(_) if is_truncated => self.define(writer, &format!("TRUNCATE {}; {sql} USING NULL", self.only()))?,
+            Err(error) if error.code() == "42804" && holds => Ok(()),
+            result => result,
+        };
+        let name = &self.name;
+        result.map_err(|error| {
+            ConnectorError::fatal(format!(
+                "the column {column:?} of {name} must become {type_name}: {error}; change its type yourself"
+            ))
+        })
+    }
+
+    fn only(&self) -> &str {
+        self.table.as_ref().map_or("", |table| &table.only)
+    }
+
+    /// Fails if the source's key has changed and the table's has not. Its rows would no longer be found.
+    fn check_key(&self, old: &[String], new: &[String]) -> Result<(), ConnectorError> {
+        let is_same = old.len() == new.len() && old.iter().all(|name| new.contains(name));
+        let Some(table) = self.table.as_ref().filter(|_| !is_same) else { return Ok(()) };
+        let key: Option<Vec<_>> = new.iter().map(|name| table.find(name, 0)).collect();
+        if key.is_some_and(|key| table.is_unique(&key) || key.is_empty() && table.primary_key.is_empty()) {
+            return Ok(());
         }
+        Err(ConnectorError::fatal(format!(
+            "the source's key for {} has changed from {old:?} to {new:?}; make the same change to the target's primary key",
+            self.name
+        )))
+    }
+
+    /// Creates an index on the key if none starts with one of its columns, because each change would read the whole table.
+    /// If the server refuses, as for a view or another user's table, the changes are only slower.
+    fn index_key(&self, writer: &mut Writer, key: &[impl AsRef<str>]) -> Result<(), ConnectorError> {
+        let list = |quote: fn(&str) -> String| join(key.iter().map(|name| quote(name.as_ref())), ", ");
+        let sql = format!(
+            "SELECT FROM pg_index JOIN pg_attribute ON (attrelid, attnum) = (indrelid, indkey[0]) WHERE indrelid = {} AND attname IN ({})",
+            self.name.oid(),
+            list(literal)
+        );
+        if writer.drain()?.query(&sql)?.is_empty() {
+            let _ = writer.attempt(&format!("CREATE INDEX ON {} ({})", self.name, list(identifier)))?;
+        }
+        Ok(())
     }
 
     /// Follows the source's description of the table. A column that had the source's `previous` type gets the new one.
@@ -185,7 +239,9 @@ impl Target {
         writer: &mut Writer,
         source: &Columns,
         previous: Option<&Columns>,
+        is_truncated: bool,
     ) -> Result<(), Problem> {
+        previous.map_or(Ok(()), |previous| self.check_key(&previous.key, &source.key))?;
         let columns = source.columns.iter();
         let wanted: Vec<_> =
             columns.map(|(name, kind)| Wanted { name, type_name: checked_type(kind), is_inferred: false }).collect();
@@ -195,7 +251,8 @@ impl Target {
                 previous.and_then(|previous| previous.type_of(name)).map(checked_type).filter(|&old| old != type_name);
             let current = self.table.as_ref().and_then(|table| Some(&*table.columns[table.find(name, 0)?].type_name));
             if old.is_some() && old == current {
-                self.retype(writer, name, type_name)?;
+                let holds = old == Some("text") && type_name != "bytea";
+                self.retype(writer, name, type_name, holds, is_truncated)?;
             }
         }
         Ok(())
@@ -226,7 +283,7 @@ impl Target {
         for field in &row.fields {
             let column = self.table.as_ref().and_then(|table| Some(&table.columns[table.find(&field.name, 0)?]));
             if column.is_some_and(|column| column.is_too_narrow_for(&field.value)) {
-                self.retype(writer, &field.name, "numeric")?;
+                self.retype(writer, &field.name, "numeric", false, false)?;
             }
         }
         match self.place(row) {
@@ -270,10 +327,20 @@ impl Target {
         position: SinkOffset,
     ) -> Result<(), Problem> {
         let ChangeEvent { op, before, after, unchanged, .. } = event;
+        if *op == Op::Insert && !unchanged.is_empty() {
+            return Err(format!(
+                "the new row of {} lacks {unchanged:?}; set REPLICA IDENTITY FULL in the source",
+                self.name
+            )
+            .into());
+        }
         if *op != Op::Delete {
             self.prepare(writer, after, key)?;
         } else if self.table.is_none() {
             self.reload(writer)?;
+        }
+        if self.table.is_some() && !key.is_empty() && !std::mem::replace(&mut self.is_key_indexed, true) {
+            self.index_key(writer, key)?;
         }
         let Self { table: Some(table), places, shape, values, name, .. } = self else { return Ok(()) };
         shape.written.clear();
@@ -291,7 +358,10 @@ impl Target {
         if key.is_empty() {
             shape.key.extend(&table.primary_key);
         }
-        shape.is_keyless = shape.key.is_empty() && *op != Op::Insert;
+        // Without a unique index, only an update can replace the row with the same key.
+        let op =
+            if *op == Op::Insert && !shape.key.is_empty() && !table.is_unique(&shape.key) { Op::Update } else { *op };
+        shape.is_keyless = shape.key.is_empty() && op != Op::Insert;
 
         let mut changes_key = false;
         if shape.is_keyless {
@@ -307,7 +377,7 @@ impl Target {
                 )
                 .into());
             }
-        } else if *op != Op::Insert {
+        } else if op != Op::Insert {
             let columns = || shape.key.iter().map(|&index| &table.columns[index]);
             let is_complete = columns().all(|column| key_value(&[before, after], &column.name).is_some());
             let record_key = if is_complete { Row::default() } else { record_key()? };
