@@ -54,7 +54,7 @@ impl Bench {
             if matches!(op, "c" | "u") && !(id + 1).is_multiple_of(TRANSACTION_ROWS) && id + 1 < rows {
                 record = record.header(CONTINUES_HEADER, "");
             }
-            producer.send(record).expect("sent");
+            drop(producer.send_nowait(record).expect("sent"));
         }
         producer.flush().expect("flushed");
     }
