@@ -13,14 +13,20 @@ use crate::postgres_server::Server;
 use crate::rounds::{compare, setting};
 
 const JVM_OPTIONS: [&str; 3] = ["-XX:+UseParallelGC", "-Xms2g", "-Xmx2g"];
-const TUNING: [&str; 4] =
-    ["max.batch.size=8192", "max.queue.size=32768", "poll.interval.ms=5", "extended.headers.enabled=false"];
+/// Larger batches, less waiting, and no optional work for each event.
+const TUNING: [&str; 5] = [
+    "max.batch.size=8192",
+    "max.queue.size=32768",
+    "poll.interval.ms=5",
+    "extended.headers.enabled=false",
+    "statistics.metrics.enabled=false",
+];
 
 pub(crate) fn run() {
     let Ok(classpath) = std::env::var("DEBEZIUM_CLASSPATH") else {
         return eprintln!("skipping Debezium: DEBEZIUM_CLASSPATH is not set; run `tests/connect/run bench`");
     };
-    let (server, rows) = (Server::start(), setting("DEBEZIUM_ROWS", 500_000));
+    let (server, rows) = (Server::start(), setting("DEBEZIUM_ROWS", 300_000));
     let directory = tempfile::tempdir().expect("a directory");
     for (shape @ (table, ..), rows, batch) in [(NARROW, rows, 1000), (TYPICAL, rows / 5, 1000), (NARROW, rows / 5, 1)] {
         let case = format!("Capture, {table}, {batch} per transaction: Debezium");
