@@ -41,10 +41,14 @@ pub(crate) fn numbers(batch: &BatchView<'_>) -> Result<Option<(u64, u64)>, Batch
         let last = header.base_timestamp.0.cast_unsigned();
         return Ok(Some((last, last)));
     }
-    let mut range: Option<(u64, u64)> = None;
+    // A named producer's numbers rise within a batch, so the headers of the records between the ends need not be read.
+    let (mut first, mut last) = (None, None);
     for record in batch.records() {
-        let Some(number) = number_of(&record?) else { continue };
-        range = Some(range.map_or((number, number), |(first, last)| (first, last.max(number))));
+        let record = record?;
+        first = first.or_else(|| number_of(&record));
+        last = Some(record);
     }
-    Ok(range)
+    let Some(first) = first else { return Ok(None) };
+    let scan = || batch.records().filter_map(|record| number_of(&record.ok()?)).max();
+    Ok(Some((first, last.as_ref().and_then(number_of).or_else(scan).map_or(first, |last| last.max(first)))))
 }

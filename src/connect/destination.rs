@@ -29,9 +29,20 @@ pub(super) struct Destination {
     /// The batches that are not appended yet, by partition.
     batches: BTreeMap<PartitionId, Vec<PendingBatch>>,
     /// The latest record of the open source transaction in each partition. Only the next one shows whether it is the last.
-    held: BTreeMap<PartitionId, (Option<SourcePosition>, OwnedRecord)>,
+    held: BTreeMap<PartitionId, (Route, Option<SourcePosition>, OwnedRecord)>,
     /// The partitions with appended batches that may not be durable.
     unsynced: BTreeSet<PartitionId>,
+    /// The topic's `max.message.bytes`, which is read again for the first record of each partition in a flush.
+    limit: usize,
+    /// Empty builders from the last flush. Fresh memory would cost a page fault for every few records.
+    spare: Vec<BatchBuilder>,
+}
+
+/// A record's partition, and an upper bound on the size of a batch that has only this record.
+#[derive(Clone, Copy)]
+pub(super) struct Route {
+    pub(super) partition: PartitionId,
+    pub(super) size: usize,
 }
 
 struct PendingBatch {
@@ -51,8 +62,9 @@ impl Destination {
         let partitions = topic.partition_count();
         let highest =
             (0..partitions).try_fold(None, |highest, id| Ok::<_, Error>(producer.last_sequence(id)?.max(highest)))?;
-        let (batches, held, unsynced) = Default::default();
-        Ok(Self { producer, partitions, next_number: highest.map_or(0, |last| last + 1), batches, held, unsynced })
+        let (next_number, limit) = (highest.map_or(0, |last| last + 1), topic.config().max_message_bytes as usize);
+        let (batches, held, unsynced, spare) = Default::default();
+        Ok(Self { producer, partitions, next_number, batches, held, unsynced, limit, spare })
     }
 
     pub(super) fn topic(&self) -> &Topic {
@@ -77,22 +89,24 @@ impl Destination {
         }
     }
 
-    /// Checks that the topic accepts `record`, and returns its partition.
+    /// Checks that the topic accepts `record`, and returns where it goes.
     ///
     /// # Errors
     /// An error that [is invalid input](Error::is_invalid_input) if the record is at fault.
-    pub(super) fn route(&self, position: Option<SourcePosition>, record: &Record<'_>) -> Result<PartitionId> {
-        let topic = self.topic();
+    pub(super) fn route(&mut self, position: Option<SourcePosition>, record: &Record<'_>) -> Result<Route> {
+        let topic = self.producer.topic();
         topic.check_record(record)?;
         let by_key = || KeyPartitioner.partition(topic.name(), record, self.partitions);
         let by_stream = || position.map_or(0, |position| (position.stream % u64::from(self.partitions)) as PartitionId);
         let partition = record.partition.or_else(by_key).unwrap_or_else(by_stream);
-        let limit = topic.partition(partition)?.log().settings().max_message_bytes();
         let size = encoded_len(record) + OVERHEAD_BYTES;
-        if size > limit {
-            return Err(Error::RecordTooLarge { topic: topic.name().to_string(), size, limit });
+        if size > self.limit || !self.batches.contains_key(&partition) {
+            self.limit = topic.partition(partition)?.log().settings().max_message_bytes();
         }
-        Ok(partition)
+        if size > self.limit {
+            return Err(Error::RecordTooLarge { topic: topic.name().to_string(), size, limit: self.limit });
+        }
+        Ok(Route { partition, size })
     }
 
     /// Adds a [routed](Self::route) record to the batches of its partition.
@@ -101,19 +115,15 @@ impl Destination {
     /// [`Error::InvalidRecord`] if it cannot be encoded.
     pub(super) fn push(
         &mut self,
-        partition: PartitionId,
+        Route { partition, size }: Route,
         position: Option<SourcePosition>,
         record: Record<'_>,
         now: Timestamp,
     ) -> Result<()> {
-        let limit = self.topic().partition(partition)?.log().settings().max_message_bytes().min(BATCH_BYTES);
-        let number = self.next_number.to_be_bytes();
-        let size = encoded_len(&record) - HEADER_LEN + OVERHEAD_BYTES;
+        let (limit, number) = (self.limit.min(BATCH_BYTES), self.next_number.to_be_bytes());
         let batches = self.batches.entry(partition).or_default();
-        if batches.last().is_none_or(|batch| batch.builder.len() + size > limit) {
-            // A batch that follows a full one will probably fill too.
-            let buffer = Vec::with_capacity(if batches.is_empty() { 0 } else { limit });
-            let builder = BatchBuilder::with_buffer(buffer);
+        if batches.last().is_none_or(|batch| batch.builder.len() + size - HEADER_LEN > limit) {
+            let builder = self.spare.pop().unwrap_or_else(BatchBuilder::new);
             batches.push(PendingBatch { builder, last_number: 0, positions: BTreeMap::new() });
         }
         let batch = batches.last_mut().expect("the partition has a batch with room");
@@ -129,14 +139,11 @@ impl Destination {
     ///
     /// # Errors
     /// Those of [`push`](Self::push).
-    pub(super) fn hold(
-        &mut self,
-        partition: PartitionId,
-        position: Option<SourcePosition>,
-        record: OwnedRecord,
-    ) -> Result<()> {
-        let Some((position, record)) = self.held.insert(partition, (position, record)) else { return Ok(()) };
-        self.push(partition, position, record.as_record().header(CONTINUES_HEADER, ""), record.timestamp)
+    pub(super) fn hold(&mut self, route: Route, position: Option<SourcePosition>, record: OwnedRecord) -> Result<()> {
+        let Some((route, position, record)) = self.held.insert(route.partition, (route, position, record)) else {
+            return Ok(());
+        };
+        self.push(route, position, record.as_record().header(CONTINUES_HEADER, ""), record.timestamp)
     }
 
     pub(super) fn holds_records(&self) -> bool {
@@ -148,9 +155,9 @@ impl Destination {
     /// # Errors
     /// Those of [`push`](Self::push).
     pub(super) fn release_held(&mut self) -> Result<()> {
-        std::mem::take(&mut self.held).into_iter().try_for_each(|(partition, (position, record))| {
-            self.push(partition, position, record.as_record(), record.timestamp)
-        })
+        std::mem::take(&mut self.held)
+            .into_values()
+            .try_for_each(|(route, position, record)| self.push(route, position, record.as_record(), record.timestamp))
     }
 
     /// Describes the pending batches, in order within each partition.
@@ -177,7 +184,9 @@ impl Destination {
             });
             self.producer.append_encoded(batches)?;
         }
-        self.batches.clear();
+        let used = std::mem::take(&mut self.batches).into_values().flatten().map(|batch| batch.builder);
+        self.spare = used.filter(|builder| (BATCH_BYTES / 2..=BATCH_BYTES).contains(&builder.len())).collect();
+        self.spare.iter_mut().for_each(BatchBuilder::clear);
         Ok(())
     }
 

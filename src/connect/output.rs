@@ -17,13 +17,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::batch::encoded_len;
 use crate::common::error::{Error, Result};
 use crate::common::record::{OwnedRecord, Record};
 use crate::common::types::{Timestamp, TopicId};
 use crate::connect::context::Context;
 use crate::connect::dead_letter::{OnBadRecord, dead_letter, make_room, shorten};
-use crate::connect::destination::Destination;
+use crate::connect::destination::{Destination, Route};
 use crate::connect::error::ConnectorError;
 use crate::connect::ownership::group_of;
 use crate::connect::position::{Checkpoint, SourcePosition};
@@ -247,7 +246,7 @@ impl Output {
         record: Record<'_>,
     ) -> Result<(), ConnectorError> {
         match self.destinations[index].route(position, &record) {
-            Ok(partition) => Ok(self.buffer(index, partition, position, record, self.is_in_transaction).map(drop)?),
+            Ok(route) => Ok(self.buffer(index, route, position, record, self.is_in_transaction).map(drop)?),
             Err(error) if error.is_invalid_input() => self.store_dead_letter(position, &record, &error.to_string()),
             Err(error) => Err(error.into()),
         }
@@ -257,24 +256,28 @@ impl Output {
     fn buffer(
         &mut self,
         index: usize,
-        partition: u32,
+        route: Route,
         position: Option<SourcePosition>,
         record: Record<'_>,
         is_in_transaction: bool,
     ) -> Result<bool> {
         let destination = &mut self.destinations[index];
         if let Some(SourcePosition { stream, at }) = position
-            && self.durable.marks.get(&(destination.topic().id(), stream, partition)).is_some_and(|mark| mark.at >= at)
+            && self
+                .durable
+                .marks
+                .get(&(destination.topic().id(), stream, route.partition))
+                .is_some_and(|mark| mark.at >= at)
         {
             return Ok(false);
         }
         let size = record.key.map_or(0, <[u8]>::len) + record.value.map_or(0, <[u8]>::len);
         let Buffered { records, bytes, memory } = &mut self.buffered;
-        (*records, *bytes, *memory) = (*records + 1, *bytes + size as u64, *memory + encoded_len(&record));
+        (*records, *bytes, *memory) = (*records + 1, *bytes + size as u64, *memory + route.size);
         let now = record.timestamp.unwrap_or_else(|| self.context.now());
         match is_in_transaction {
-            true => destination.hold(partition, position, to_owned(&record, now))?,
-            false => destination.push(partition, position, record, now)?,
+            true => destination.hold(route, position, to_owned(&record, now))?,
+            false => destination.push(route, position, record, now)?,
         }
         Ok(true)
     }
@@ -295,11 +298,14 @@ impl Output {
         let letter = dead_letter(to_owned(record, now), self.context.pipeline(), reason, now);
         let letter = letter.as_record().partition(0);
         make_room(self.destinations[index].topic(), &letter)?;
-        self.destinations[index].route(position, &letter).map_err(|error| match error.is_invalid_input() {
-            true => ConnectorError::fatal(format!("cannot store a record ({reason}), nor its dead letter: {error}")),
-            false => error.into(),
-        })?;
-        if self.buffer(index, 0, position, letter, false)? {
+        let route =
+            self.destinations[index].route(position, &letter).map_err(|error| match error.is_invalid_input() {
+                true => {
+                    ConnectorError::fatal(format!("cannot store a record ({reason}), nor its dead letter: {error}"))
+                }
+                false => error.into(),
+            })?;
+        if self.buffer(index, route, position, letter, false)? {
             self.context.control.update(|status| status.dead_letters += 1);
         }
         Ok(())

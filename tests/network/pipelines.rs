@@ -1,4 +1,5 @@
 //! Tests of `headwater serve --pipelines` and `headwater pipelines`, as child processes.
+#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a helper fails and prints like its test")]
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
