@@ -351,7 +351,8 @@ fn fault_09_added_columns_and_special_values_arrive() {
         ("box[]", r#"["(1,1),(0,0)","(2,2),(0,0)"]"#, "{(1,1),(0,0);(2,2),(0,0)}"),
         ("text[]", "[]", "{}"),
     ];
-    let each = |text: &dyn Fn(usize, &(&str, &str, &str)) -> String| -> String {
+    type Case<'a> = (&'a str, &'a str, &'a str);
+    let each = |text: &dyn Fn(usize, &Case<'_>) -> String| -> String {
         values.iter().enumerate().map(|(index, value)| text(index, value)).collect()
     };
     let rig = Rig::new("ALTER DATABASE postgres SET DateStyle = German; ALTER DATABASE postgres SET array_nulls = off");
