@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use crate::common::record::Record;
+use crate::common::types::Timestamp;
 use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
 use crate::connect::position::SourcePosition;
@@ -14,7 +15,7 @@ use crate::connect::postgres::source::names::TableName;
 use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, RelationColumn, Tuple};
 use crate::connect::postgres::source::row::{Fields, single, unexpected};
 use crate::connect::postgres::source::types::Types;
-use crate::connect::postgres::source::value::{ColumnType, write_string};
+use crate::connect::postgres::source::value::{ColumnType, find_escape, write_string};
 
 /// The header that lists a table's key and columns.
 const COLUMNS_HEADER: &str = "hw-columns";
@@ -62,6 +63,8 @@ pub(super) struct Encoder {
     source: Vec<u8>,
     /// Whether the database stores bytes of any encoding (`SQL_ASCII`), so that the events must be checked.
     is_unchecked: bool,
+    /// The time at which the source read the event, which saves the runtime a look at the clock.
+    timestamp: Timestamp,
     key: Vec<u8>,
     value: Vec<u8>,
     /// The place in `value` of each column of the last row, with its name.
@@ -82,6 +85,7 @@ impl Encoder {
             topic_prefix: topic_prefix.map(Into::into),
             source: format!(r#","source":{{"connector":"postgresql","name":{},"ts_ms":"#, json(pipeline)).into(),
             is_unchecked: single(sql.query("SHOW server_encoding")?).text(0) == "SQL_ASCII",
+            timestamp: Timestamp::default(),
             key: Vec::new(),
             value: Vec::new(),
             spans: Vec::new(),
@@ -149,8 +153,14 @@ impl Encoder {
     ) -> Result<(), ConnectorError> {
         self.start(br#"{"before":null,"after":{"#);
         for column in &layout.columns {
-            let cell = next_field(&mut line, unescaped).ok_or_else(|| unexpected("an incomplete row"))?;
-            self.write_cell(column, cell);
+            // JSON escapes every byte that is special to `COPY`, so one search serves both for most fields.
+            if let Some(end) = find_escape(line).filter(|&end| matches!(line[end], b'\t' | b'\n')) {
+                self.write_cell(column, Cell::Text(&line[..end]), true);
+                line = &line[end + 1..];
+            } else {
+                let cell = next_field(&mut line, unescaped).ok_or_else(|| unexpected("an incomplete row"))?;
+                self.write_cell(column, cell, false);
+            }
         }
         self.end_row(layout);
         self.value.extend_from_slice(suffix);
@@ -174,7 +184,7 @@ impl Encoder {
                 self.value.push(b'{');
                 for (index, (column, cell)) in layout.columns.iter().zip(old).enumerate() {
                     let is_known = is_old_whole || layout.key.contains(&index);
-                    self.write_cell(column, if is_known { cell } else { Cell::Unchanged });
+                    self.write_cell(column, if is_known { cell } else { Cell::Unchanged }, false);
                 }
                 self.end_row(layout);
             }
@@ -194,7 +204,7 @@ impl Encoder {
                         self.unchanged.extend_from_slice(&column.prefix[..column.prefix.len() - 1]);
                         self.unchanged.push(b',');
                     }
-                    self.write_cell(column, cell);
+                    self.write_cell(column, cell, false);
                 }
                 self.end_row(layout);
             }
@@ -213,7 +223,7 @@ impl Encoder {
         position: Option<SourcePosition>,
         with_columns: bool,
     ) -> Result<(), ConnectorError> {
-        let mut record = Record::new(&self.value).key(&self.key).partition(0);
+        let mut record = Record::new(&self.value).key(&self.key).partition(0).timestamp(self.timestamp);
         if with_columns {
             record = record.header(COLUMNS_HEADER, &layout.header);
         }
@@ -242,13 +252,13 @@ impl Encoder {
     }
 
     /// Appends `"name":value,`, or nothing for an unchanged value.
-    #[inline]
-    fn write_cell(&mut self, column: &Column, cell: Cell<'_>) {
+    #[inline(always)]
+    fn write_cell(&mut self, column: &Column, cell: Cell<'_>, is_plain: bool) {
         let start = self.value.len();
         if cell != Cell::Unchanged {
             self.value.extend_from_slice(&column.prefix);
             match cell {
-                Cell::Text(text) => column.kind.write(&mut self.value, text, &mut self.scratch),
+                Cell::Text(text) => column.kind.write(&mut self.value, text, is_plain, &mut self.scratch),
                 _ => self.value.extend_from_slice(b"null"),
             }
             self.value.push(b',');
@@ -273,6 +283,7 @@ impl Encoder {
 
     /// Appends the fields from `source` on.
     fn finish(&mut self, layout: &Layout, origin: Origin, operation: u8) {
+        self.timestamp = Timestamp(origin.read_ms);
         let (out, mut digits) = (&mut self.value, itoa::Buffer::new());
         out.extend_from_slice(&self.source);
         out.extend_from_slice(digits.format(origin.time_ms).as_bytes());

@@ -64,10 +64,15 @@ pub(super) struct ColumnType {
 }
 
 impl ColumnType {
-    /// Appends the JSON form of a value. `scratch` is a buffer for array elements.
+    /// Appends the JSON form of a value. With `is_plain`, the caller knows that it needs no escapes. `scratch` is a buffer
+    /// for array elements.
     #[inline]
-    pub(super) fn write(&self, out: &mut Vec<u8>, text: &[u8], scratch: &mut Vec<u8>) {
-        let Some(delimiter) = self.delimiter else { return self.scalar.write(out, text) };
+    pub(super) fn write(&self, out: &mut Vec<u8>, text: &[u8], is_plain: bool, scratch: &mut Vec<u8>) {
+        let delimiter = match (self.delimiter, self.scalar) {
+            (Some(delimiter), _) => delimiter,
+            (None, Scalar::Text) if is_plain => return write_plain(out, text),
+            (None, scalar) => return scalar.write(out, text),
+        };
         let start = out.len();
         if write_array(out, text, self.scalar, delimiter, scratch).is_none() {
             out.truncate(start);
@@ -118,7 +123,7 @@ fn write_plain(out: &mut Vec<u8>, text: &[u8]) {
 
 /// Returns the index of the first byte that JSON must escape. It tests eight bytes at a time.
 #[inline]
-fn find_escape(text: &[u8]) -> Option<usize> {
+pub(super) fn find_escape(text: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::from_le_bytes([1; 8]);
     let (words, tail) = text.as_chunks::<8>();
     for (index, word) in words.iter().enumerate() {
