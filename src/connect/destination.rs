@@ -95,7 +95,7 @@ impl Destination {
     /// An error that [is invalid input](Error::is_invalid_input) if the record is at fault.
     pub(super) fn route(&mut self, position: Option<SourcePosition>, record: &Record<'_>) -> Result<Route> {
         let topic = self.producer.topic();
-        topic.check_record(record)?;
+        topic.check_content(record)?;
         let by_key = || KeyPartitioner.partition(topic.name(), record, self.partitions);
         let by_stream = || position.map_or(0, |position| (position.stream % u64::from(self.partitions)) as PartitionId);
         let partition = record.partition.or_else(by_key).unwrap_or_else(by_stream);

@@ -350,11 +350,16 @@ impl Topic {
         })
     }
 
-    /// Checks that a record from an in-process producer fits the disk budget, has a timestamp within the topic's
-    /// limits, and has a key if the topic is compacted.
+    /// Checks that a record from an in-process producer fits the disk budget and [is valid](Self::check_content).
     #[inline]
     pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_budget(|| encoded_len(record))?;
+        self.check_content(record)
+    }
+
+    /// Checks that a record has a timestamp within the topic's limits, and a key if the topic is compacted.
+    #[inline]
+    pub(crate) fn check_content(&self, record: &Record<'_>) -> Result<()> {
         if let Some(timestamp) = record.timestamp
             && let Some(window) = self.inner.settings.timestamp_window(&self.context().clock)
         {

@@ -311,6 +311,7 @@ impl IdempotentProducer {
             let partition = Arc::clone(self.topic.partition(id)?);
             let ProducerEntry { next: base_sequence, last_number, .. } = partition.producer_entry(&self.identity)?;
             if last_number.is_none_or(|last| last < number) {
+                self.topic.check_budget(|| builder.len())?;
                 builder.stamp(ProducerStamp { id: self.identity.id(), epoch: self.identity.epoch, base_sequence });
                 started.push((Append::start(&partition, builder)?, partition));
             }

@@ -11,7 +11,7 @@ use headwater::connect::{
 };
 use headwater::fs::Simulated;
 use headwater::fs::simulated::OpKind;
-use headwater::{Alert, Broker, OwnedRecord, Principal, Record, Retention, Start};
+use headwater::{Alert, Broker, BrokerBuilder, OwnedRecord, Principal, Record, Retention, Start};
 
 use super::fakes::{FakeSink, FakeSource, Step, record};
 use crate::support::{LONG, failure, header, records, until, values};
@@ -177,12 +177,17 @@ fn oversized_record_stops_the_source_or_becomes_a_dead_letter() {
     assert_eq!(header(&records(&broker, "dead")[0], "hw-pipeline").as_deref(), Some("in"));
 }
 
-/// Fault 7: backpressure starves keepalives. The source has more data than the disk budget allows.
+/// Fault 7: backpressure starves keepalives.
 #[test]
 fn fault_07_full_log_blocks_the_source_and_keeps_it_alive_until_a_sink_frees_space() {
+    pass_more_than_the_budget(|builder| builder.open().expect("a broker"));
+}
+
+/// Moves more data through a broker than its disk budget allows. `open` opens the broker.
+pub(super) fn pass_more_than_the_budget(open: impl FnOnce(BrokerBuilder) -> Broker) {
     let dir = tempfile::tempdir().expect("a directory");
     let builder = Broker::builder().data_dir(dir.path()).disk_budget(8 << 20).min_free_bytes(0);
-    let broker = builder.housekeeping_interval(Duration::from_millis(100)).open().expect("a broker");
+    let broker = open(builder.housekeeping_interval(Duration::from_millis(100)));
     let topic = broker.topic("in").segment_bytes(512 << 10).max_message_bytes(64 << 10);
     topic.retention(Retention::forever().until_consumed()).create().expect("created");
     let expected: Vec<_> = (0..400).map(|at| format!("{at:08}{}", "x".repeat(30_000))).collect();

@@ -43,3 +43,10 @@ fn another_node_takes_over_without_loss_or_duplicates() {
     assert!(nodes[1].forget_pipeline("out").expect("forgotten"));
     assert_eq!(nodes[1].stored_pipelines().expect("listed").len(), 1);
 }
+
+/// A node checks its disk budget at another point than a standalone broker does.
+#[test]
+fn full_budget_of_a_node_blocks_the_source_and_keeps_it_alive() {
+    let cluster = ClusterConfig::new("a", "127.0.0.1:0").shards(1).insecure();
+    super::sources::pass_more_than_the_budget(|builder| builder.cluster(cluster).open().expect("a node"));
+}
