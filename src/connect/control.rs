@@ -11,6 +11,9 @@ use crate::log::alert::Alert;
 use crate::platform::sync::plain::{Condvar, Mutex};
 use crate::platform::time::Deadline;
 
+/// The shortest time between two alerts about a pipeline's dead letters.
+const DEAD_LETTER_ALERT_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The state that a pipeline's thread shares with its handle.
 pub(super) struct Control {
     name: String,
@@ -36,13 +39,15 @@ struct State {
     notice: Option<String>,
     /// The same, for a problem that has raised an alert.
     warning: Option<String>,
+    /// The time before which dead letters raise no further alert.
+    silent_until: Option<Deadline>,
 }
 
 impl Control {
     pub(super) fn new(status: PipelineStatus, broker: &Arc<BrokerContext>, retained_bytes_max: u64) -> Self {
         let name = status.name.clone();
-        let (is_stopping, has_ended, asked, answered, delivered, notice, warning) = Default::default();
-        let state = State { status, is_stopping, has_ended, asked, answered, delivered, notice, warning };
+        let (is_stopping, has_ended, asked, answered, delivered, notice, warning, silent_until) = Default::default();
+        let state = State { status, is_stopping, has_ended, asked, answered, delivered, notice, warning, silent_until };
         let (state, changed) = (Mutex::new(state), Condvar::new());
         Self { name, broker: Arc::downgrade(broker), retained_bytes_max, state, changed }
     }
@@ -77,6 +82,21 @@ impl Control {
         let before = self.state.lock().status.retained_bytes.replace(bytes).unwrap_or(0);
         if before <= self.retained_bytes_max && bytes > self.retained_bytes_max {
             self.alert(Alert::SourceRetainsData { pipeline: self.name.clone(), bytes });
+        }
+    }
+
+    /// Counts a dead letter, and raises an alert unless one was raised recently.
+    pub(super) fn wrote_dead_letter(&self, topic: &str, reason: &str) {
+        let mut state = self.state.lock();
+        state.status.dead_letters += 1;
+        if state.silent_until.is_none_or(|until| until.left().is_none()) {
+            state.silent_until = Some(Deadline::after(DEAD_LETTER_ALERT_INTERVAL));
+            drop(state);
+            self.alert(Alert::DeadLetterWritten {
+                pipeline: self.name.clone(),
+                topic: topic.into(),
+                reason: reason.into(),
+            });
         }
     }
 

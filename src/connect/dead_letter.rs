@@ -120,7 +120,7 @@ impl Rejects {
         let name = self.control.name();
         let OnBadRecord::DeadLetter(dead) = &self.policy else {
             let message = format!(
-                "cannot deliver {position}: {}; correct the cause, or give the pipeline a dead-letter topic, and start it again",
+                "cannot deliver {position}: {}; change the target to accept it, or set a dead-letter topic with `on_bad_record`, and start the pipeline again",
                 shorten(reason)
             );
             *self.stopped_by.lock() = Some((position.clone(), message.clone()));
@@ -142,7 +142,7 @@ impl Rejects {
                 retry => retry,
             })?;
             open.remember(origin.as_bytes());
-            self.control.update(|status| status.dead_letters += 1);
+            self.control.wrote_dead_letter(dead, shorten(reason));
         }
         *writer = Some(open);
         Ok(())

@@ -291,7 +291,7 @@ impl Output {
         let reason = shorten(reason);
         let OnBadRecord::DeadLetter(topic) = self.context.rejects.policy().clone() else {
             return Err(ConnectorError::BadRecord(format!(
-                "cannot store a record: {reason}; correct the cause, or give the pipeline a dead-letter topic, and start it again"
+                "cannot store a record: {reason}; correct the cause, or set a dead-letter topic with `on_bad_record`, and start the pipeline again"
             )));
         };
         let (index, now) = (self.destination(&topic, 1)?, self.context.now());
@@ -306,7 +306,7 @@ impl Output {
                 false => error.into(),
             })?;
         if self.buffer(index, route, position, letter, false)? {
-            self.context.control.update(|status| status.dead_letters += 1);
+            self.context.control.wrote_dead_letter(&topic, reason);
         }
         Ok(())
     }

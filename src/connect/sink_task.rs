@@ -306,10 +306,22 @@ impl Session<'_> {
             let SinkRecord { topic, topic_id, partition, .. } = records[0];
             let bad = self.bad.get(&(topic_id, partition));
             let good = bad.map_or(records.len(), |(bad, _)| records.partition_point(|it| it.offset() < *bad));
-            stop = stop.or(bad.filter(|_| good < records.len()).map(|(_, message)| message.clone()));
             let end = records[..good].iter().rposition(is_end).map(|last| last + 1);
             let count = end.unwrap_or(if self.open_transaction.is_some() { good } else { 0 });
             taken.extend_from_slice(&records[..count]);
+            if let Some((_, message)) = bad.filter(|_| good < records.len()) {
+                // Without an end among these records, an open transaction began at the last commit.
+                let began = self
+                    .committed
+                    .get(&(topic_id, partition))
+                    .filter(|_| end.is_none() && self.open_transaction.is_some());
+                stop = Some(match began.copied().or(records[count..good].first().map(SinkRecord::offset)) {
+                    Some(first) => format!(
+                        "{message}; its source transaction is undelivered from offset {first} on, so a reset past the bad record would skip good ones too"
+                    ),
+                    None => message.clone(),
+                });
+            }
             let (partition, rest) = (TopicPartition { topic: topic.clone(), partition }, records.get(count));
             cuts.push(Cut { partition, rest: rest.map(SinkRecord::offset), has_end: end.is_some() });
         }

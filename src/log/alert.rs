@@ -159,6 +159,15 @@ pub enum Alert {
         /// The pipeline's name.
         pipeline: String,
     },
+    /// A pipeline has written a bad record to its dead-letter topic. This is raised at most once a minute per pipeline.
+    DeadLetterWritten {
+        /// The pipeline's name.
+        pipeline: String,
+        /// The dead-letter topic.
+        topic: String,
+        /// Why the record is bad.
+        reason: String,
+    },
     /// Another system keeps more data for a source than the pipeline's threshold, and may run out of space. For
     /// PostgreSQL this is the WAL of the replication slot.
     SourceRetainsData {
@@ -230,6 +239,9 @@ impl fmt::Display for Alert {
             Self::PipelineFailed { pipeline, reason } => write!(f, "pipeline {pipeline:?} has failed: {reason}"),
             Self::PipelineRetrying { pipeline, reason } => write!(f, "pipeline {pipeline:?} is retrying: {reason}"),
             Self::PipelineRecovered { pipeline } => write!(f, "pipeline {pipeline:?} has recovered"),
+            Self::DeadLetterWritten { pipeline, topic, reason } => {
+                write!(f, "pipeline {pipeline:?} has written a bad record to {topic}: {reason}")
+            }
             Self::SourceRetainsData { pipeline, bytes } => {
                 write!(f, "the source of pipeline {pipeline:?} keeps {bytes} bytes for it, and may run out of space")
             }

@@ -116,8 +116,12 @@ pub(super) fn append(
 }
 
 fn parse_object(value: &[u8]) -> Result<Vec<Field<'_>>, String> {
-    let bad = |problem: &str| format!("its value is not {problem} (the raw Parquet format takes any record)");
+    let bad =
+        |problem: &str| format!("its value is not {problem} (the raw Parquet format, `parquet-raw`, takes any record)");
     let text = str::from_utf8(value).map_err(|_| bad("UTF-8"))?;
+    if text.trim().is_empty() {
+        return Err(bad("a JSON object, but empty"));
+    }
     // The message of a type error would quote the value.
     fields_of(text.trim_start_matches('\u{feff}'))
         .map_err(|error| if error.is_data() { bad("a JSON object") } else { bad(&format!("JSON: {error}")) })

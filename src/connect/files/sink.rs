@@ -162,7 +162,7 @@ impl FileSink {
 
 impl Sink for FileSink {
     fn connector(&self) -> &'static str {
-        "files"
+        if matches!(self.location, Location::Directory(_)) { "files" } else { "s3" }
     }
 
     fn open(&mut self, context: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {

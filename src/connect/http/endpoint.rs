@@ -131,7 +131,8 @@ impl Endpoint {
             _ if excerpt.is_empty() => "".into(),
             _ => format!(" ({excerpt})").into(),
         };
-        format!("{} answered {status}{detail}", self.url.origin())
+        let advice = if matches!(status.as_u16(), 401 | 403) { "; check the sink's credentials" } else { "" };
+        format!("{} answered {status}{detail}{advice}", self.url.origin())
     }
 }
 

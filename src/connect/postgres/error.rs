@@ -85,7 +85,12 @@ impl PostgresError {
             "28P01" => "check the user and the password",
             "28000" => "check the user, the URL's sslmode and the server's pg_hba.conf",
             "3D000" => "create the database, or correct the URL",
-            "42501" => "grant the privilege to the pipeline's user",
+            "42501" if self.routine().starts_with("set_config_option") => {
+                "run GRANT SET ON PARAMETER for that setting and the pipeline's user, or turn `replica_role` off"
+            }
+            "42501" => {
+                "grant the privilege to the pipeline's user; a new schema needs CREATE on the database, and a new table CREATE on its schema"
+            }
             "25006" => "the pipeline waits until the database accepts writes; check that the URL names the primary",
             "23514" if self.routine() == "ExecFindPartition" => "create that partition, or a default one",
             "53100" => "free disk space on the server",

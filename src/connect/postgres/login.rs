@@ -75,7 +75,10 @@ fn authenticate(
 
     let password = || match &url.password {
         Some(secret) => Ok(secret.reveal()?),
-        None => Err(refused(format_args!("the server asks for the password of {:?}; set one", url.user))),
+        None => Err(refused(format_args!(
+            "the server asks for the password of {:?}; set one (`password_file` or `password_env` in a pipeline file)",
+            url.user
+        ))),
     };
     let unbound = || {
         refused("the server does not offer channel binding, which the URL requires; check that it uses TLS and SCRAM")

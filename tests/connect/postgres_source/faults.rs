@@ -157,7 +157,7 @@ fn fault_06_advanced_or_lost_slot_stops_the_pipeline() {
     shop.sql("SELECT pg_drop_replication_slot('headwater_shop')");
     shop.assert_refused(shop.source(&["items"]), "no longer exists");
     shop.sql("SELECT pg_create_logical_replication_slot('headwater_shop', 'pgoutput')");
-    shop.assert_refused(shop.source(&["items"]), "drop the pipeline");
+    shop.assert_refused(shop.source(&["items"]), "reset the pipeline");
 
     shop.broker.source("shop", shop.source(&["items"])).drop_pipeline().unwrap();
     shop.run(shop.source(&["items"]));

@@ -151,6 +151,7 @@ fn bad_record_stops_the_sink_after_the_transactions_before_it() {
     send(&broker, "t", &["bad", "c"]);
     let pipeline = builder(&broker, &sink).start().expect("started");
     assert!(failure(&pipeline).starts_with("cannot deliver offset 3 of t-0: it is bad;"), "{:?}", pipeline.status());
+    assert!(failure(&pipeline).contains("undelivered from offset 2 on"), "{:?}", pipeline.status());
     assert_eq!((sink.values(), pipeline.status().lag), (vec!["a".into(), "b".into()], Some(3)));
 
     builder(&broker, &sink).reset_partition(&partition_of_t(), Start::Offset(4)).expect("reset");
@@ -171,12 +172,16 @@ fn dead_letter_is_the_stored_record_and_is_written_once() {
             if value == b"fails!" { Err("no good".into()) } else { Ok(Some(record)) }
         })
     };
+    let mut alerts = broker.alerts().expect("subscribed");
     for _ in 0..2 {
         *sink.target() = Default::default();
         run_and_stop(builder());
         assert_eq!(sink.values(), ["a!", "b!"]);
     }
     assert_eq!(values(&broker, "dead"), ["fails", "bad"]);
+    let alerts = std::iter::from_fn(|| alerts.recv_timeout(Duration::ZERO).expect("open"));
+    let expected = "pipeline \"out\" has written a bad record to dead: the transform failed: no good";
+    assert_eq!(alerts.map(|alert| alert.to_string()).collect::<Vec<_>>(), [expected]);
     let (letters, id) = (records(&broker, "dead"), broker.topic("t").open().expect("opened").id());
     assert_eq!(header(&letters[0], "hw-error").as_deref(), Some("the transform failed: no good"));
     assert_eq!(header(&letters[1], "hw-origin"), Some(format!("t/{id}/0/1")));

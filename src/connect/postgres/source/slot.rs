@@ -12,8 +12,7 @@ use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::row::{Fields, single};
 
 /// The advice for a gap that cannot be closed.
-pub(super) const START_OVER: &str =
-    "to start over with a new snapshot, drop the pipeline (`headwater pipelines drop`) and start it again";
+pub(super) const START_OVER: &str = "to start over with a new snapshot, reset the pipeline (`headwater pipelines reset`, or `drop_pipeline` in Rust) and start it again";
 
 /// The state of a slot on the server.
 #[derive(Debug)]

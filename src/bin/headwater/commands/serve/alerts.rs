@@ -85,6 +85,7 @@ impl From<Alert> for AlertJson {
             Alert::PipelineFailed { pipeline, .. } => Self::of_pipeline("pipeline_failed", pipeline),
             Alert::PipelineRetrying { pipeline, .. } => Self::of_pipeline("pipeline_retrying", pipeline),
             Alert::PipelineRecovered { pipeline } => Self::of_pipeline("pipeline_recovered", pipeline),
+            Alert::DeadLetterWritten { pipeline, .. } => Self::of_pipeline("dead_letter_written", pipeline),
             Alert::SourceRetainsData { pipeline, bytes } => {
                 Self { bytes: Some(bytes), ..Self::of_pipeline("source_retains_data", pipeline) }
             }
