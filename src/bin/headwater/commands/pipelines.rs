@@ -227,7 +227,7 @@ fn status(names: &[String], directory: &Directory, output: &mut Output) -> Resul
         Holder::Other => {
             let message = format!(
                 "{} is in use by a process that publishes no status of pipelines; only `headwater serve --pipelines` \
-                 does, unless the disk has been full since it started; the metrics have the same information",
+                 does, unless the disk has been full since it started; if it is still starting, try again, or else read the metrics",
                 dir.display()
             );
             return Err(Failure::new(Exit::Conflict, "locked", message));
