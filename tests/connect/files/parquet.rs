@@ -164,7 +164,7 @@ fn values_that_do_not_fit_the_format_are_bad_records() {
     let cases: [(&[u8], _); 6] = [
         (b"\xff", "not UTF-8"),
         (b"\"private\"", "not a JSON object ("),
-        (b"", "not JSON: EOF"),
+        (b"", "but empty"),
         (b"{} {}", "not JSON: trailing"),
         (b"{}", "it has no `op`"),
         (br#"{"op":"c","after":1}"#, "`after` is not an object"),
