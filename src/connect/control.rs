@@ -114,7 +114,8 @@ impl Control {
         let mut state = self.state.lock();
         let status = &mut state.status;
         (status.records, status.bytes, status.error) = (status.records + records, status.bytes + bytes, None);
-        if std::mem::replace(&mut status.state, PipelineState::Running) == PipelineState::Retrying {
+        let was_retrying = std::mem::replace(&mut status.state, PipelineState::Running) == PipelineState::Retrying;
+        if was_retrying && state.warning.is_none() {
             drop(state);
             self.alert(Alert::PipelineRecovered { pipeline: self.name.clone() });
         }

@@ -47,6 +47,22 @@ pub(super) struct Unfinished {
     end: Offset,
     /// The broker's uptime when the partition last had new records.
     since: Duration,
+    /// The time before which no other node is asked for the end of the log.
+    refresh_at: Deadline,
+}
+
+impl Unfinished {
+    fn has_grown(&self) -> bool {
+        self.partition.log().end() > self.end
+    }
+
+    /// Updates the known end of a log that only other nodes store. If none answers, a later call tries again.
+    fn refresh_end(&mut self) {
+        if self.refresh_at.left().is_none() {
+            let _ = self.partition.log().offsets();
+            self.refresh_at = Deadline::after(IDLE_WAIT);
+        }
+    }
 }
 
 /// The first bad record of each partition, with its message, for a pipeline that stops at bad records.
@@ -205,7 +221,7 @@ impl Session<'_> {
                 self.await_rest(&open, self.fetcher.position(&open).unwrap_or_default(), self.delivered_at)?;
                 return Ok(());
             }
-            let stalled = self.task.unfinished.iter().find(|it| is_stalled(it.since));
+            let stalled = self.task.unfinished.iter().find(|it| is_stalled(it.since) && !it.has_grown());
             control.set_warning(stalled.map(|it| {
                 format!(
                     "{} ends in the middle of a source transaction; check the source that writes it",
@@ -236,7 +252,8 @@ impl Session<'_> {
 
     /// Pauses a partition until its log grows beyond `end`.
     fn await_rest(&mut self, name: &TopicPartition, end: Offset, since: Duration) -> Result<()> {
-        self.task.unfinished.push(Unfinished { partition: Arc::clone(&self.partitions[name].1), end, since });
+        let (partition, refresh_at) = (Arc::clone(&self.partitions[name].1), Deadline::after(IDLE_WAIT));
+        self.task.unfinished.push(Unfinished { partition, end, since, refresh_at });
         self.fetcher.pause(name, true)
     }
 
@@ -255,9 +272,8 @@ impl Session<'_> {
     /// Reads the next records and writes them to the sink. Returns whether there were any.
     fn deliver(&mut self) -> Result<bool, ConnectorError> {
         if self.open_transaction.is_none() {
-            let has_grown =
-                |it: &mut Unfinished| it.partition.log().offsets().is_ok_and(|offsets| offsets.end > it.end);
-            for Unfinished { partition, .. } in self.task.unfinished.extract_if(.., has_grown) {
+            self.task.unfinished.iter_mut().for_each(Unfinished::refresh_end);
+            for Unfinished { partition, .. } in self.task.unfinished.extract_if(.., |it| it.has_grown()) {
                 self.fetcher.pause(partition.name(), false)?;
             }
         }

@@ -58,7 +58,7 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// keep their order within a file, but not across a rotation.
 ///
 /// The checkpoint has room for about 3,500 files with names of 20 bytes. Deleted files are forgotten. While a matching
-/// file cannot be read, the pipeline shows the error, and reads the other files at each retry.
+/// file cannot be read, the pipeline shows the error and follows the others. It can count as caught up meanwhile.
 #[must_use = "a source does nothing until a pipeline is started with it"]
 pub struct TailSource {
     options: Options,
