@@ -139,7 +139,7 @@ impl Directory {
             opened => Some(opened?),
         };
         let mut topics: BTreeMap<_, _> = meta.iter().flat_map(MetadataStore::topics).collect();
-        for Owner { topic: id, partition } in data_dir::unlisted(&*fs, dir, meta.as_ref(), &partitions, false)? {
+        for Owner { topic: id, partition } in data_dir::unlisted(&fs, dir, meta.as_ref(), &partitions, false)? {
             let listed = topics.iter().find(|(_, entry)| entry.id == id).map(|(name, _)| name.clone());
             let name = listed.map_or_else(|| TopicName::new(&format!("unlisted-{id}")), Ok)?;
             let entry = topics.entry(name).or_insert_with(|| Entry { id, config: Arc::default() });

@@ -118,7 +118,7 @@ pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<MetadataStore> {
         return Ok(meta);
     }
     let is_node = check_identity(&**fs, dir)?;
-    let unlisted = unlisted(&**fs, dir, Some(&meta), partitions.as_deref().unwrap_or_default(), is_node)?;
+    let unlisted = unlisted(fs, dir, Some(&meta), partitions.as_deref().unwrap_or_default(), is_node)?;
     let salvage = "`headwater dump` can still read the records";
     if !meta.has_file() && (!unlisted.is_empty() || names.iter().any(|name| proves_meta_existed(name))) {
         return Err(invalid_directory(
@@ -158,11 +158,34 @@ pub(crate) fn partitions(fs: &dyn Fs, dir: &Path) -> Result<Option<Vec<Owner>>> 
     }))
 }
 
-/// Returns the entries of `partitions` that are missing from the `meta` file although records were written to them.
+/// Returns the entries of `partitions`, which is sorted, that are missing from the `meta` file although records were written to them.
 ///
 /// The broker durably adds a partition to `meta` before the first append. An interrupted topic creation therefore
 /// leaves only empty directories, which are not returned.
+///
+/// A running broker may create or delete a topic during the check, and the shared log keeps the records of a deleted
+/// one. A partition is therefore returned only if a second look at `meta` agrees, and its directory still exists after
+/// that: `meta` forgets a deleted topic only when its directories are gone.
 pub(crate) fn unlisted(
+    fs: &Arc<dyn Fs>,
+    dir: &Path,
+    meta: Option<&MetadataStore>,
+    partitions: &[Owner],
+    is_node: bool,
+) -> Result<Vec<Owner>> {
+    let suspects = unlisted_in(&**fs, dir, meta, partitions, is_node)?;
+    if suspects.is_empty() || meta.is_none() {
+        return Ok(suspects);
+    }
+    let meta = MetadataStore::open(Arc::clone(fs), dir.into())?;
+    let mut remaining = self::partitions(&**fs, dir)?.unwrap_or_default();
+    let key = |owner: &Owner| (owner.topic, owner.partition);
+    remaining.retain(|owner| suspects.binary_search_by_key(&key(owner), key).is_ok());
+    unlisted_in(&**fs, dir, Some(&meta), &remaining, is_node)
+}
+
+/// Returns the entries of `partitions` that have records and that `meta`, as it was read, does not list.
+fn unlisted_in(
     fs: &dyn Fs,
     dir: &Path,
     meta: Option<&MetadataStore>,
