@@ -11,6 +11,7 @@ pub(crate) mod group;
 pub(crate) mod authorize;
 pub(crate) mod resolve;
 pub(crate) mod txn;
+pub(crate) mod share;
 pub(crate) mod handlers;
 pub mod fault;
 #[cfg(test)]

@@ -6,6 +6,8 @@ mod atomic_batch;
 mod compressed_batches;
 #[cfg(all(target_os = "linux", not(miri)))]
 mod fork;
+#[cfg(feature = "network")]
+mod kafka;
 mod changelog;
 mod state_store;
 mod committed_offsets;

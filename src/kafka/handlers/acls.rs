@@ -7,7 +7,7 @@ use crate::broker::auth::resource::{Operation, PatternType, Resource, ResourceKi
 use crate::common::error::Error;
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::handlers::configs::{ApiError, denied, outcome};
+use crate::kafka::handlers::api_error::{ApiError, denied, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::acls::{
     AclCreation, AclCreationResult, AclDescription, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilter,

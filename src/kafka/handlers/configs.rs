@@ -14,6 +14,7 @@ use crate::common::error::Error;
 use crate::common::types::TopicName;
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
+use crate::kafka::handlers::api_error::{ApiError, denied, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::configs::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, DescribeConfigsRequest,
@@ -36,30 +37,6 @@ const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
-
-/// The error code and message for a rejected request, or for one rejected item in a request.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct ApiError {
-    pub(crate) code: i16,
-    pub(crate) message: String,
-}
-
-impl ApiError {
-    pub(crate) fn new(code: i16, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
-    }
-}
-
-impl From<Error> for ApiError {
-    fn from(error: Error) -> Self {
-        Self::new(error_code::code(&error), error.to_string())
-    }
-}
-
-/// Builds the error for a failed authorization.
-pub(crate) fn denied(code: i16) -> ApiError {
-    ApiError::new(code, "Authorization failed.")
-}
 
 /// The type of a setting, with Kafka's wire code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -253,14 +230,6 @@ pub(crate) fn created(config: &TopicConfig) -> Vec<CreatableTopicConfigs<'static
         ..Default::default()
     };
     topic_entries(config).map(told).collect()
-}
-
-/// Converts a result to the error code and error message of a response.
-pub(crate) fn outcome(done: Result<(), ApiError>) -> (i16, Option<Cow<'static, str>>) {
-    match done {
-        Ok(()) => (0, None),
-        Err(refused) => (refused.code, Some(refused.message.into())),
-    }
 }
 
 /// Handles DescribeConfigs.

@@ -12,19 +12,29 @@
 //!    authorize the request itself.
 //! 3. Add a line to the table. If only the coordinator may handle the API, also list it in [`not_coordinator`].
 
+pub(super) mod api_error;
 pub(crate) mod produce;
+pub(super) mod describe_producers;
 pub(super) mod fetch;
 pub(super) mod list_offsets;
 pub(super) mod metadata;
 pub(super) mod configs;
+pub(super) mod config_resources;
+pub(super) mod log_dirs;
+pub(super) mod replicas;
+pub(super) mod quorum;
 pub(super) mod unregister_broker;
 pub(super) mod topics;
 pub(super) mod classic_group;
 pub(super) mod offset_commit;
+pub(super) mod share_group;
+pub(super) mod share_fetch;
+pub(super) mod share_offsets;
 pub(super) mod group_admin;
 pub(super) mod consumer_group;
 pub(super) mod init_producer_id;
 pub(super) mod transactions;
+pub(super) mod txn_admin;
 pub(crate) mod sasl;
 pub(super) mod scram_credentials;
 pub(crate) mod acls;
@@ -155,6 +165,43 @@ apis! {
     // ── quotas ──
     48, 0..=1 => quotas::describe_client_quotas;
     49, 0..=1 => quotas::alter_client_quotas;
+
+    // ── config_resources ──
+    74, 0..=1 => config_resources::list_config_resources;
+
+    // ── log_dirs ──
+    34, 1..=2 => log_dirs::alter_replica_log_dirs;
+    35, 1..=5 => log_dirs::describe_log_dirs;
+
+    // ── replicas ──
+    43, 0..=2 => replicas::elect_leaders;
+    45, 0..=1 => replicas::alter_partition_reassignments;
+    46, 0..=0 => replicas::list_partition_reassignments;
+
+    // ── quorum ──
+    55, 0..=2 => quorum::describe_quorum;
+    57, 0..=2 => quorum::update_features;
+
+    // ── describe_producers ──
+    61, 0..=0 => describe_producers::describe_producers;
+
+    // ── txn_admin ──
+    27, 1..=2 => txn_admin::write_txn_markers;
+    65, 0..=0 => txn_admin::describe_transactions;
+    66, 0..=2 => txn_admin::list_transactions;
+
+    // ── share_group ──
+    76, 1..=1 => share_group::share_group_heartbeat;
+    77, 1..=1 => share_group::share_group_describe;
+
+    // ── share_fetch ──
+    78, 1..=2 => share_fetch::share_fetch;
+    79, 1..=2 => share_fetch::share_acknowledge;
+
+    // ── share_offsets ──
+    90, 0..=1 => share_offsets::describe_share_group_offsets;
+    91, 0..=0 => share_offsets::alter_share_group_offsets;
+    92, 0..=0 => share_offsets::delete_share_group_offsets;
 }
 
 /// Returns the advertised API keys with their version ranges.

@@ -12,7 +12,7 @@ use crate::common::error::Error;
 use crate::common::types::TopicName;
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::handlers::configs::{ApiError, denied, outcome};
+use crate::kafka::handlers::api_error::{ApiError, denied, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredQuota, AlteredQuotaResult, DescribeClientQuotasRequest,

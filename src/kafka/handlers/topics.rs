@@ -10,7 +10,8 @@ use crate::common::error::Error;
 use crate::common::types::{TopicId, TopicName};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::handlers::configs::{self, ApiError, Change, denied};
+use crate::kafka::handlers::api_error::{ApiError, denied, outcome};
+use crate::kafka::handlers::configs::{self, Change};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::topics::{
     CreatableTopic, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic,
@@ -276,7 +277,7 @@ pub(crate) async fn create_partitions(
         } else {
             session.blocking(|| grow(session, topic, request.validate_only)).await
         };
-        let (error_code, error_message) = configs::outcome(grown);
+        let (error_code, error_message) = outcome(grown);
         let name = topic.name.clone().into_owned().into();
         results.push(CreatePartitionsTopicResult { name, error_code, error_message, ..Default::default() });
     }

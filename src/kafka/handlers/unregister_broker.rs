@@ -2,7 +2,7 @@
 
 use crate::broker::auth::resource::{Operation, Resource};
 
-use super::configs::{ApiError, denied, outcome};
+use super::api_error::{ApiError, denied, outcome};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;

@@ -466,7 +466,7 @@ macro_rules! numbers {
     )*};
 }
 
-numbers!(i8 i16 i32 i64);
+numbers!(i8 i16 u16 i32 i64);
 
 impl Field<'_> for bool {
     fn read_field(reader: &mut Reader<'_>, _: i16) -> Result<Self, WireError> {

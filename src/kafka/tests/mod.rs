@@ -14,3 +14,15 @@ pub(crate) mod produce_fetch;
 pub(crate) mod quotas;
 #[cfg(test)]
 pub(crate) mod transactions;
+#[cfg(test)]
+pub(crate) mod settings;
+#[cfg(test)]
+pub(crate) mod validation;
+#[cfg(test)]
+pub(crate) mod group_rules;
+#[cfg(test)]
+pub(crate) mod txn_admin;
+#[cfg(test)]
+pub(crate) mod cluster_admin;
+#[cfg(test)]
+pub(crate) mod share;

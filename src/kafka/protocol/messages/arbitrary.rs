@@ -61,6 +61,15 @@ macro_rules! every_message {
             share_group_admin::ShareGroupDescribeRequest share_group_admin::ShareGroupDescribeResponse
             share_fetch::ShareFetchRequest share_fetch::ShareFetchResponse
             share_fetch::ShareAcknowledgeRequest share_fetch::ShareAcknowledgeResponse
+            txn_markers::WriteTxnMarkersRequest txn_markers::WriteTxnMarkersResponse
+            log_dirs::DescribeLogDirsRequest log_dirs::DescribeLogDirsResponse
+            log_dirs::AlterReplicaLogDirsRequest log_dirs::AlterReplicaLogDirsResponse
+            replicas::ElectLeadersRequest replicas::ElectLeadersResponse
+            replicas::AlterPartitionReassignmentsRequest replicas::AlterPartitionReassignmentsResponse
+            replicas::ListPartitionReassignmentsRequest replicas::ListPartitionReassignmentsResponse
+            quorum::DescribeQuorumRequest quorum::DescribeQuorumResponse
+            quorum::UpdateFeaturesRequest quorum::UpdateFeaturesResponse
+            config_resources::ListConfigResourcesRequest config_resources::ListConfigResourcesResponse
         }
     };
 }
@@ -142,7 +151,7 @@ macro_rules! numbers {
     )*};
 }
 
-numbers!(i8 i16 i32 i64);
+numbers!(i8 i16 u16 i32 i64);
 
 impl Sample<'_> for bool {
     fn sample(entropy: &mut Entropy<'_>, _: i16) -> Self {

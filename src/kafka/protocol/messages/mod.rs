@@ -15,10 +15,13 @@ pub(crate) mod metadata;
 pub(crate) mod produce;
 pub(crate) mod fetch;
 pub(crate) mod offsets;
-#[allow(dead_code, reason = "DescribeProducers has no handler yet")]
 pub(crate) mod producers;
 pub(crate) mod topics;
 pub(crate) mod configs;
+pub(crate) mod config_resources;
+pub(crate) mod log_dirs;
+pub(crate) mod replicas;
+pub(crate) mod quorum;
 pub(crate) mod groups;
 pub(crate) mod group_offsets;
 pub(crate) mod group_admin;
@@ -28,13 +31,10 @@ pub(crate) mod sasl;
 pub(crate) mod scram;
 pub(crate) mod acls;
 pub(crate) mod quotas;
-#[allow(dead_code, reason = "DescribeTransactions and ListTransactions have no handler yet")]
 pub(crate) mod transactions;
-#[allow(dead_code, reason = "the share group APIs have no handlers yet")]
+pub(crate) mod txn_markers;
 pub(crate) mod share_groups;
-#[allow(dead_code, reason = "the share group APIs have no handlers yet")]
 pub(crate) mod share_group_admin;
-#[allow(dead_code, reason = "the share group APIs have no handlers yet")]
 pub(crate) mod share_fetch;
 pub(crate) mod header;
 #[cfg(fuzzing)]

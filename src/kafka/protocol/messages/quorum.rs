@@ -1,0 +1,101 @@
+//! Kafka messages for the controller quorum and its feature levels.
+
+use std::borrow::Cow;
+
+use super::super::wire;
+
+messages! {
+    /// A DescribeQuorum request, which describes the Raft group that stores the metadata.
+    struct DescribeQuorumRequest: 55, 0..=2, flexible 0 {
+        topics: Vec<DescribeQuorumRequestTopicData<'a>>,
+    }
+
+    /// An element of `topics` in [`DescribeQuorumRequest`].
+    struct DescribeQuorumRequestTopicData {
+        topic_name: Cow<'a, str>,
+        partitions: Vec<DescribeQuorumRequestPartitionData<'a>>,
+    }
+
+    /// An element of `partitions` in [`DescribeQuorumRequest`].
+    struct DescribeQuorumRequestPartitionData {
+        partition_index: i32,
+    }
+
+    /// The response to a [`DescribeQuorumRequest`].
+    struct DescribeQuorumResponse: 55, 0..=2, flexible 0 {
+        error_code: i16,
+        error_message: Option<Cow<'a, str>> [2..],
+        topics: Vec<DescribeQuorumResponseTopicData<'a>>,
+        nodes: Vec<DescribeQuorumResponseNode<'a>> [2..],
+    }
+
+    /// An element of `topics` in [`DescribeQuorumResponse`].
+    struct DescribeQuorumResponseTopicData {
+        topic_name: Cow<'a, str>,
+        partitions: Vec<DescribeQuorumResponsePartitionData<'a>>,
+    }
+
+    /// An element of `partitions` in [`DescribeQuorumResponse`].
+    struct DescribeQuorumResponsePartitionData {
+        partition_index: i32,
+        error_code: i16,
+        error_message: Option<Cow<'a, str>> [2..],
+        leader_id: i32,
+        leader_epoch: i32,
+        high_watermark: i64,
+        current_voters: Vec<DescribeQuorumResponseReplicaState<'a>>,
+        observers: Vec<DescribeQuorumResponseReplicaState<'a>>,
+    }
+
+    /// An element of `current_voters` in [`DescribeQuorumResponse`].
+    struct DescribeQuorumResponseReplicaState {
+        replica_id: i32,
+        replica_directory_id: [u8; 16] [2..],
+        log_end_offset: i64,
+        last_fetch_timestamp: i64 [1..] = -1,
+        last_caught_up_timestamp: i64 [1..] = -1,
+    }
+
+    /// An element of `nodes` in [`DescribeQuorumResponse`].
+    struct DescribeQuorumResponseNode {
+        node_id: i32 [2..],
+        listeners: Vec<DescribeQuorumResponseListener<'a>> [2..],
+    }
+
+    /// An element of `listeners` in [`DescribeQuorumResponse`].
+    struct DescribeQuorumResponseListener {
+        name: Cow<'a, str> [2..],
+        host: Cow<'a, str> [2..],
+        port: u16 [2..],
+    }
+
+    /// An UpdateFeatures request, which changes the levels of features.
+    struct UpdateFeaturesRequest: 57, 0..=2, flexible 0 {
+        timeout_ms: i32 = 60000,
+        feature_updates: Vec<UpdateFeaturesRequestFeatureUpdateKey<'a>>,
+        validate_only: bool [1..],
+    }
+
+    /// An element of `feature_updates` in [`UpdateFeaturesRequest`].
+    struct UpdateFeaturesRequestFeatureUpdateKey {
+        feature: Cow<'a, str>,
+        max_version_level: i16,
+        allow_downgrade: bool [0..=0],
+        upgrade_type: i8 [1..] = 1,
+    }
+
+    /// The response to an [`UpdateFeaturesRequest`].
+    struct UpdateFeaturesResponse: 57, 0..=2, flexible 0 {
+        throttle_time_ms: i32,
+        error_code: i16,
+        error_message: Option<Cow<'a, str>>,
+        results: Vec<UpdateFeaturesResponseUpdatableFeatureResult<'a>> [0..=1],
+    }
+
+    /// An element of `results` in [`UpdateFeaturesResponse`].
+    struct UpdateFeaturesResponseUpdatableFeatureResult {
+        feature: Cow<'a, str>,
+        error_code: i16,
+        error_message: Option<Cow<'a, str>>,
+    }
+}

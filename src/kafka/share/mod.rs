@@ -1,0 +1,1 @@
+//! Share groups (KIP-932) on top of the work queues.

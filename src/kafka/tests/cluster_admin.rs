@@ -1,0 +1,1 @@
+//! Tests of metadata, leader epochs and the APIs that describe replicas.

@@ -1,0 +1,1 @@
+//! Tests of topic, group and broker settings.

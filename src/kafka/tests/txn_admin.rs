@@ -1,0 +1,1 @@
+//! Tests of the APIs that list, describe and abort transactions.

@@ -1,0 +1,1 @@
+//! Tests of consumer groups that need sockets, a restart or a cluster.

@@ -1,0 +1,1 @@
+//! Tests of Produce that need sockets, a restart or a cluster.

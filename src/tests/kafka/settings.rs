@@ -1,0 +1,1 @@
+//! Tests of settings that need sockets, a restart or a cluster.

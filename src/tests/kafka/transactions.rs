@@ -1,0 +1,1 @@
+//! Tests of transactions that need sockets, a restart or a cluster.
