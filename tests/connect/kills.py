@@ -31,6 +31,7 @@ from confluent_kafka import TopicPartition
 from servers import PATIENCE, Broker, Postgres, until, workspace
 from workload import CUSTOMERS, INVARIANT, LEDGER, SCHEMA, TABLES, Client, background, load
 
+ATTEMPTS = 6
 APPLIED = "CREATE TABLE applied (client integer, number bigint)"
 COUNT = "INSERT INTO applied VALUES (NEW.client, NEW.number)"
 # How the values of these PostgreSQL types are read from SQLite. The others are equal without a conversion.
@@ -212,6 +213,7 @@ class KillTest:
                 print(f"{index + 1} kills after {time.monotonic() - start:.0f} s; transactions: {arrived}")
 
     def run(self, kills, seed):
+        """Runs all checks. Returns whether a kill has left a part of a snapshot in the log."""
         with background([copy.observe for copy in self.copies], 0.02) as check_readers:
             with load(self.source, seed) as check_clients:
                 self.checks += [check_readers, check_clients]
@@ -226,11 +228,12 @@ class KillTest:
         self.compare_tables()
         for copy in self.copies:
             copy.check_applied_once()
-        self.check_log()
+        snapshots = self.check_log()
         self.broker.stop()
         self.broker.verify()
         output = self.broker.log.read_text()
         assert self.source.password not in output and self.target.password not in output, "a password is in the output"
+        return snapshots > 1
 
     def compare_tables(self):
         print(f"{'table':10} {'rows':>7}  {'source':16}  {'SQLite':16}  PostgreSQL")
@@ -254,7 +257,10 @@ class KillTest:
                 assert rows == results[0], f"{table} in {copy.name} lacks {missing!s:.1000} and has {extra!s:.1000}"
 
     def check_log(self):
-        """Replays the topic strictly, and compares its changes with those of the `oracle` slot."""
+        """Replays the topic strictly, and compares its changes with those of the `oracle` slot.
+
+        Returns the number of snapshots that have begun in the topic.
+        """
         keys, changes, times, snapshots = collections.defaultdict(set), [], {}, 0
         for offset, (key, value) in enumerate(self.broker.read("shop")):
             key, event = json.loads(key), json.loads(value)
@@ -293,16 +299,22 @@ class KillTest:
         counts = collections.Counter(operation for *_, operation in changes)
         print(f"log: {len(changes)} changes in {len(times)} transactions, as in test_decoding: {dict(counts)}")
         print(f"log: {snapshots - 1} snapshots were started again, and {resumed} transactions resumed in the middle")
-        assert snapshots > 1, "no kill has interrupted the snapshot"
+        return snapshots
 
 
 def main():
     kills = int(sys.argv[1]) if len(sys.argv) > 1 else 200
     seed = int(sys.argv[2]) if len(sys.argv) > 2 else random.getrandbits(32)
     print(f"{kills} kills, seed {seed}")
-    with workspace() as (stack, root):
-        KillTest(stack, root, seed).run(kills, seed)
-    print(f"ok: {kills} kills, seed {seed}")
+    # Timing decides whether a kill comes after the snapshot's first flush and before its last. A run in which none does
+    # is correct, but has not tested that case.
+    for attempt in range(seed, seed + ATTEMPTS):
+        with workspace() as (stack, root):
+            if KillTest(stack, root, attempt).run(kills, attempt):
+                print(f"ok: {kills} kills, seed {attempt}")
+                return
+        print(f"no kill has interrupted the snapshot with seed {attempt}")
+    sys.exit(f"no kill has interrupted the snapshot in {ATTEMPTS} runs")
 
 
 if __name__ == "__main__":
