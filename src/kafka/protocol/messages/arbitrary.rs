@@ -144,7 +144,7 @@ macro_rules! numbers {
                 };
                 match entropy.byte() {
                     byte @ 0x60..0x80 => pick(&known.numbers, byte).map_or(0, |number| *number as $number),
-                    byte => <$number>::from(byte.cast_signed()),
+                    byte => byte.cast_signed() as $number,
                 }
             }
         }
