@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::batch::HEADER_LEN;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, Replication};
+use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, ReplicaCounts, Replication};
 use crate::cluster::protocol::node::Request;
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::command::{ApplyResult, Item};
@@ -93,6 +93,8 @@ pub(crate) struct ProposalQueue {
     /// True while this node is in contact with a quorum of the shard's voters.
     has_majority: AtomicBool,
     are_all_in_sync: AtomicBool,
+    /// The result of the last in-sync replica check. The lock guards only this field.
+    replica_counts: Mutex<ReplicaCounts>,
     /// The term in which this node leads the shard, or 0 if it is not the leader.
     term: AtomicU64,
     /// The index of the last Raft entry whose commit was reported to a caller on this node. This node may not have
@@ -239,6 +241,7 @@ impl Proposals {
                 queued: news,
                 has_majority,
                 are_all_in_sync,
+                replica_counts: Mutex::default(),
                 term,
                 acked_index: told,
                 locality: Mutex::new(locality),
@@ -379,6 +382,11 @@ impl ProposalQueue {
         self.are_all_in_sync.store(are_they, Ordering::Relaxed);
     }
 
+    /// Records how many of the shard's `voters` are in sync, including the leader.
+    pub(crate) fn set_in_sync_count(&self, in_sync: usize, voters: usize) {
+        *self.replica_counts.lock() = ReplicaCounts { in_sync, voters };
+    }
+
     /// Waits until this queue is not empty, then removes and returns as many proposals as fit in one request to the
     /// Raft leader (about 1 MiB, and at least one proposal).
     pub(crate) async fn take(&self) -> Vec<Proposal> {
@@ -468,6 +476,10 @@ impl Replication for Proposals {
     fn are_all_in_sync(&self, shard: u32) -> bool {
         // Relaxed: the flag is up to a second old anyway, and publishes no other memory.
         self.queue(shard).are_all_in_sync.load(Ordering::Relaxed)
+    }
+
+    fn replica_counts(&self, shard: u32) -> ReplicaCounts {
+        *self.queue(shard).replica_counts.lock()
     }
 
     /// Returns whether any shard has a quorum, so that an election in one shard does not count as a lost quorum.

@@ -66,6 +66,11 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
         false
     }
 
+    /// Returns the replica counts of the Raft group `shard` as of the node's last check, or zeros if they are unknown.
+    fn replica_counts(&self, _shard: u32) -> ReplicaCounts {
+        ReplicaCounts::default()
+    }
+
     /// Returns whether this node can reach a quorum. Without one, its proposals cannot be committed.
     fn has_majority(&self) -> bool {
         true
@@ -79,6 +84,13 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     fn is_cluster_client(&self) -> bool {
         false
     }
+}
+
+/// The number of voters of a Raft group, and how many of them are in sync.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ReplicaCounts {
+    pub(crate) in_sync: usize,
+    pub(crate) voters: usize,
 }
 
 /// A replicated partition's handle for proposing writes to the Raft group that replicates it.
