@@ -33,6 +33,12 @@ pub(crate) trait GroupTransport: Send + Sync + fmt::Debug {
     /// # Errors
     /// The coordinator's error, or an error if no coordinator is reachable.
     fn ask(&self, inquiry: GroupAdminRequest) -> Result<GroupAdminResponse>;
+
+    /// Asks the nodes to close the queue `group` if they keep it open only for Kafka's share consumers, and blocks for
+    /// their responses. Returns whether the group's reservation is about to end, so that the caller should try again.
+    fn request_handover(&self, _group: &str) -> bool {
+        false
+    }
 }
 
 /// A consumer's handle to its membership at a cluster's coordinator. Dropping it leaves the group.
