@@ -119,7 +119,7 @@ impl MemberSession {
     /// that were already applied are skipped.
     ///
     /// # Errors
-    /// [`Error::Evicted`], or [`Error::NotCoordinator`] if this node is no longer the coordinator.
+    /// [`Error::Evicted`], or an error that maps to [`CoordinatorError::NotCoordinator`].
     pub(crate) fn apply(&self, call: &HeartbeatRequest) -> Result<()> {
         let mut state = self.state.lock();
         state.unacknowledged.retain(|number, _| *number > call.last_response);
@@ -132,8 +132,11 @@ impl MemberSession {
                 (MemberOp::Commit(commits, metadata), reader) => {
                     let commitment = match reader.commit(commits, metadata) {
                         Ok((end, rejection)) => CommitStatus::Pending(end, rejection.map(CoordinatorError::from)),
-                        Err(error @ (Error::Evicted { .. } | Error::NotCoordinator { .. })) => return Err(error),
-                        Err(error) => CommitStatus::Known(Err(error.into())),
+                        Err(error) => match CoordinatorError::from(error.clone()) {
+                            // The member rejoins, or resends the commit.
+                            CoordinatorError::Evicted { .. } | CoordinatorError::NotCoordinator => return Err(error),
+                            failure => CommitStatus::Known(Err(failure)),
+                        },
                     };
                     state.commits.insert(number, commitment);
                 }

@@ -97,9 +97,7 @@ impl MemberSessions {
             }
             Err(error) => {
                 self.sessions.lock().remove(&number);
-                // A new coordinator that lags or is closing cannot load the offsets. The member should try again.
-                let is_transient = matches!(error, Error::Timeout { .. } | Error::Closed { .. });
-                Err(if is_transient { CoordinatorError::NotCoordinator } else { error.into() })
+                Err(error.into())
             }
         }
     }

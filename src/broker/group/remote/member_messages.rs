@@ -100,7 +100,8 @@ rpc_messages!(
 impl From<Error> for CoordinatorError {
     fn from(error: Error) -> Self {
         match error {
-            Error::NotCoordinator { .. } => Self::NotCoordinator,
+            // A coordinator that lags or is closing cannot load or write its state. The sender should try again.
+            Error::NotCoordinator { .. } | Error::Timeout { .. } | Error::Closed { .. } => Self::NotCoordinator,
             Error::Evicted { reason, may_rejoin, .. } => Self::Evicted { reason: reason.into(), may_rejoin },
             Error::Revoked { partition, .. } => {
                 Self::Revoked { topic: partition.topic.to_string(), partition: partition.partition }
