@@ -446,8 +446,7 @@ impl Replication for Proposals {
 
     fn change(&self, shard: u32, change: ControlCommand) -> Result<bool> {
         self.wait_open()?;
-        // Relaxed: the flag orders nothing else, and is refreshed every second.
-        if self.has_older_member.load(Ordering::Relaxed)
+        if self.has_older_member()
             && let ControlCommand::Create { config, .. } | ControlCommand::Alter { after: config, .. } = &change
         {
             config.check_for_older_nodes()?;
@@ -476,6 +475,11 @@ impl Replication for Proposals {
     fn are_all_in_sync(&self, shard: u32) -> bool {
         // Relaxed: the flag is up to a second old anyway, and publishes no other memory.
         self.queue(shard).are_all_in_sync.load(Ordering::Relaxed)
+    }
+
+    fn has_older_member(&self) -> bool {
+        // Relaxed: the flag orders nothing else, and is refreshed every second.
+        self.has_older_member.load(Ordering::Relaxed)
     }
 
     fn replica_counts(&self, shard: u32) -> ReplicaCounts {

@@ -71,6 +71,12 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
         ReplicaCounts::default()
     }
 
+    /// Returns whether a member runs Headwater's first release, which does not know the newer messages and Raft items.
+    #[allow(dead_code, reason = "only the feature `network` asks")]
+    fn has_older_member(&self) -> bool {
+        false
+    }
+
     /// Returns whether this node can reach a quorum. Without one, its proposals cannot be committed.
     fn has_majority(&self) -> bool {
         true

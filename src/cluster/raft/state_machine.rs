@@ -18,6 +18,7 @@ use openraft::storage::{RaftStateMachine, Snapshot};
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, SnapshotMeta, StorageIOError};
 use tokio::sync::{RwLock, RwLockReadGuard};
 
+use crate::batch::header::LEADER_EPOCH_AT;
 use crate::broker::partition::Partition;
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey, ReplicaPoint};
@@ -110,6 +111,8 @@ struct State {
     /// The progress of an atomic multi-partition write that is waiting for disk space: the number of its record batches
     /// that are already appended.
     batches_done: usize,
+    /// The Raft term of the entry being applied, as a leader epoch.
+    epoch: i32,
 }
 
 impl ResumePoints {
@@ -166,6 +169,7 @@ impl ShardState {
             written,
             buffer,
             batches_done: 0,
+            epoch: 0,
         });
         let members = Mutex::new(members);
         let (registry, listed) = (Arc::clone(registry), Arc::clone(first.map_or(&progress, Self::applied)));
@@ -280,6 +284,7 @@ impl ShardState {
                 {
                     self.catalog.before_apply(entry.log_id.index);
                 }
+                self.state.lock().epoch = i32::try_from(entry.log_id.leader_id.term).unwrap_or(i32::MAX);
                 self.apply_command(command).await?
             }
         };
@@ -568,6 +573,11 @@ impl ShardState {
                     let buffer = &mut state.buffer;
                     buffer.clear();
                     buffer.extend_from_slice(&batch);
+                    // F-41: a proposer asks for the term with a nonzero leader epoch.
+                    let field = buffer.get_mut(LEADER_EPOCH_AT..LEADER_EPOCH_AT + 4);
+                    if let Some(epoch) = field.filter(|epoch| **epoch != [0; 4]) {
+                        epoch.copy_from_slice(&state.epoch.to_be_bytes());
+                    }
                     let max_timestamp = Timestamp(max_timestamp);
                     partition.apply(expected, EncodedBatch { bytes: buffer, count, max_timestamp })
                 });
