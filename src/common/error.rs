@@ -457,6 +457,18 @@ pub enum Error {
         "cannot authorize the request: this node has had no contact with a quorum for longer than `max_auth_staleness`; retry once a quorum is reachable; `cluster().status()` lists the unreachable nodes"
     )]
     OutOfTouch,
+    /// Fewer replicas of a partition are in sync than the topic's `min.insync.replicas`. Nothing was appended.
+    #[error(
+        "only {in_sync} replicas of {partition} are in sync, but min.insync.replicas requires {required}; retry when the nodes are back, or lower that setting"
+    )]
+    NotEnoughReplicas {
+        /// The partition.
+        partition: TopicPartition,
+        /// The number of in-sync replicas.
+        in_sync: usize,
+        /// The topic's `min.insync.replicas`, or the number of replicas if that is lower.
+        required: usize,
+    },
     /// This node was removed from its cluster, or has left it.
     #[error(
         "this node is no longer a member of its cluster, and its node ID cannot be reused; remove its data directory and join with a new ID"
@@ -546,7 +558,7 @@ impl Error {
                 self,
                 Self::Throttled { .. } | Self::GroupNotEmpty { .. } | Self::Evicted { may_rejoin: true, .. }
             )
-            || matches!(self, Self::NotCoordinator { .. } | Self::OutOfTouch)
+            || matches!(self, Self::NotCoordinator { .. } | Self::OutOfTouch | Self::NotEnoughReplicas { .. })
             || matches!(self, Self::Io { source, .. } if matches!(source.kind(), io::ErrorKind::Interrupted | io::ErrorKind::OutOfMemory) || is_shortage(source))
     }
 
@@ -655,6 +667,7 @@ impl Error {
             Self::Codec { .. } => "codec",
             Self::Closed { .. } => "closed",
             Self::OutOfTouch => "out_of_touch",
+            Self::NotEnoughReplicas { .. } => "not_enough_replicas",
             Self::NotAMember => "not_a_member",
             Self::NoCluster { .. } => "no_cluster",
             Self::NotAtomic { .. } => "not_atomic",

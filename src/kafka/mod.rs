@@ -7,6 +7,7 @@ pub(crate) mod protocol;
 pub(crate) mod cluster_view;
 pub(crate) mod leader_view;
 pub(crate) mod context;
+pub(crate) mod pattern;
 pub(crate) mod group;
 pub(crate) mod authorize;
 pub(crate) mod resolve;

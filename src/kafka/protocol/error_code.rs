@@ -218,6 +218,7 @@ pub(crate) fn code(error: &Error) -> i16 {
         },
         Error::Closed { .. } | Error::NotAMember => NOT_LEADER_OR_FOLLOWER,
         Error::Timeout { .. } | Error::OutOfTouch => REQUEST_TIMED_OUT,
+        Error::NotEnoughReplicas { .. } => NOT_ENOUGH_REPLICAS,
         Error::UnknownGroup { .. } => GROUP_ID_NOT_FOUND,
         Error::GroupNotEmpty { .. } => NON_EMPTY_GROUP,
         Error::GroupInUse { .. } | Error::InconsistentGroup { .. } => INCONSISTENT_GROUP_PROTOCOL,
@@ -236,7 +237,7 @@ pub(crate) fn coordinator_code(error: &Error) -> i16 {
     match code(error) {
         _ if error.is_closed() => COORDINATOR_NOT_AVAILABLE,
         KAFKA_STORAGE_ERROR | NOT_LEADER_OR_FOLLOWER => NOT_COORDINATOR,
-        REQUEST_TIMED_OUT | THROTTLING_QUOTA_EXCEEDED => COORDINATOR_NOT_AVAILABLE,
+        REQUEST_TIMED_OUT | THROTTLING_QUOTA_EXCEEDED | NOT_ENOUGH_REPLICAS => COORDINATOR_NOT_AVAILABLE,
         code => code,
     }
 }
