@@ -80,6 +80,11 @@ impl AclIndex {
         allowed.iter().any(|allowed| !denied.iter().any(|denied| denied.resource.includes(&allowed.resource)))
     }
 
+    /// Returns whether any ACL matches `resource`, whatever its principal, host and operation.
+    pub(crate) fn has_acl_for(&self, resource: &Resource<'_>) -> bool {
+        self.matching(resource).next().is_some()
+    }
+
     fn matching<'a>(&'a self, resource: &'a Resource<'_>) -> impl Iterator<Item = &'a Acl> {
         let named = |matches| self.by_name.get(&(resource.kind(), matches));
         let literal = named(PatternType::Literal).into_iter();

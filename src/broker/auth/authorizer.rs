@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::broker::auth::acl_index::AclIndex;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::ResourceKind;
-use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::auth::resource::{Operation, Resource, ResourcePattern};
 use crate::platform::sync::plain::RwLock;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Deadline;
@@ -76,6 +76,7 @@ pub trait Authorizer: Send + Sync + fmt::Debug + 'static {
 pub(crate) struct AccessControl {
     super_users: BTreeSet<Principal>,
     authorizer: Option<Arc<dyn Authorizer>>,
+    strictness: Strictness,
     /// The ACLs. A thread that holds this lock must not take another lock or do I/O.
     rules: RwLock<AclIndex>,
     /// A counter of changes that affect authorization, with the flags [`ON`] (ACLs are enforced) and [`STALE`] (they
@@ -96,8 +97,15 @@ impl AccessControl {
     /// Creates the authorization state, with no ACLs.
     pub(crate) fn new(spec: AccessControlConfig) -> Self {
         let AccessControlConfig { super_users, authorizer, strictness } = spec;
-        let version = AtomicU64::new(if strictness == Strictness::FromTheStart { ON } else { 0 });
-        Self { super_users, authorizer, rules: RwLock::default(), version, staleness_changed: Notify::new() }
+        let version = AtomicU64::new(if strictness == Strictness::AfterFirstAcl { 0 } else { ON });
+        Self {
+            super_users,
+            authorizer,
+            strictness,
+            rules: RwLock::default(),
+            version,
+            staleness_changed: Notify::new(),
+        }
     }
 
     /// Returns whether `action` is allowed.
@@ -108,7 +116,11 @@ impl AccessControl {
             Some(authorizer) => authorizer.allows(action),
             None => match self.state() {
                 (false, false) => true,
-                (true, false) => self.rules.read().allow((principal, host), operation, resource),
+                (true, false) => {
+                    let rules = self.rules.read();
+                    rules.allow((principal, host), operation, resource)
+                        || self.strictness == Strictness::PerResource && !rules.has_acl_for(resource)
+                }
                 (_, true) => false,
             },
         }
@@ -127,7 +139,13 @@ impl AccessControl {
             || self.authorizer.is_none()
                 && match self.state() {
                     (false, false) => true,
-                    (true, false) => self.rules.read().allow_any((principal, host), operation, kind),
+                    (true, false) => {
+                        let rules = self.rules.read();
+                        // Unless an ACL names every resource, some possible name has no ACL.
+                        let every = Resource::new(kind, ResourcePattern::EVERY);
+                        rules.allow_any((principal, host), operation, kind)
+                            || self.strictness == Strictness::PerResource && !rules.has_acl_for(&every)
+                    }
                     (_, true) => false,
                 }
     }
@@ -242,11 +260,15 @@ pub(crate) enum Strictness {
     #[default]
     AfterFirstAcl,
     FromTheStart,
+    /// Enforcement applies to each resource while some ACL matches it, whichever principal that ACL names. This is
+    /// Kafka's `allow.everyone.if.no.acl.found=true`.
+    PerResource,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broker::auth::acl::Acl;
 
     #[derive(Debug)]
     struct DenyAll;
@@ -265,5 +287,37 @@ mod tests {
             AccessControl::new(AccessControlConfig { super_users, authorizer, ..AccessControlConfig::default() });
         let may = |who| guard.allows_any(who, [127, 0, 0, 1].into(), Operation::Write, ResourceKind::Topic);
         assert_eq!((may(&root), may(&other)), (true, false));
+    }
+
+    #[test]
+    fn per_resource_enforcement_restricts_only_resources_that_have_acls() {
+        let strictness = Strictness::PerResource;
+        let guard = AccessControl::new(AccessControlConfig { strictness, ..AccessControlConfig::default() });
+        let (alice, bob, host) = (Principal::user("alice"), Principal::user("bob"), IpAddr::from([127, 0, 0, 1]));
+        let may = |principal, operation, topic| {
+            guard.allows(&Action { principal, host, operation, resource: &Resource::topic(topic) })
+        };
+        let may_write_any = |principal| guard.allows_any(principal, host, Operation::Write, ResourceKind::Topic);
+        assert!(guard.may_change_access(&bob) && may(&bob, Operation::Write, "pay-eu"));
+
+        let prefixed = Acl::allow(alice.clone(), Operation::Read, Resource::topic("pay").prefixed());
+        guard.change(|rules| rules.insert(prefixed.clone()));
+        assert!(may(&alice, Operation::Read, "pay-eu"));
+        assert!(!may(&alice, Operation::Write, "pay-eu") && !may(&bob, Operation::Read, "pay-eu"));
+        assert!(may(&bob, Operation::Write, "orders") && may_write_any(&bob));
+
+        guard.change(|rules| rules.remove(&prefixed));
+        assert!(may(&bob, Operation::Write, "pay-eu"));
+
+        guard.change(|rules| rules.insert(Acl::allow(alice.clone(), Operation::Write, Resource::topic("*"))));
+        assert!(may_write_any(&alice) && !may_write_any(&bob) && !may(&bob, Operation::Write, "orders"));
+
+        guard.set_stale(true);
+        assert!(!guard.allows(&Action {
+            principal: &bob,
+            host,
+            operation: Operation::Read,
+            resource: &Resource::group("g")
+        }));
     }
 }
