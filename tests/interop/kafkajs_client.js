@@ -191,6 +191,19 @@ async function group() {
   await second.consumer.disconnect();
 }
 
+// kafkajs recovers from an offset that is out of range by committing -2, which stands for the earliest offset.
+async function overtakenConsumer() {
+  const [topic, groupId] = [await create('overtaken'), unique('overtaken')];
+  await produce(topic, plain(10));
+  await admin.setOffsets({ groupId, topic, partitions: [{ partition: 0, offset: '2' }] });
+  await admin.deleteTopicRecords({ topic, partitions: [{ partition: 0, offset: '6' }] });
+  expect(
+    (await read(topic, 4, { groupId })).map(({ offset }) => offset),
+    ['6', '7', '8', '9'],
+    'offsets',
+  );
+}
+
 async function transactions() {
   const topic = await create('transactions');
   const settings = { transactionalId: unique('id'), idempotent: true, maxInFlightRequests: 1 };
@@ -278,6 +291,7 @@ async function main() {
   await scenario('acks', acks);
   await scenario('idempotent_producer', idempotence);
   await scenario('group_rebalance', group);
+  await scenario('consumer_overtaken_by_retention', overtakenConsumer);
   await scenario('transactions', transactions, [ADD_PARTITIONS_TO_TXN]);
   await scenario('admin', administration);
   await scenario('refusals', refusals);
