@@ -1,5 +1,7 @@
 //! The cluster metadata that a node reports to Kafka clients.
 
+use std::collections::BTreeSet;
+
 use openraft::ServerState;
 
 use crate::broker::partition::replication::PartitionKey;
@@ -7,9 +9,10 @@ use crate::cluster::node::Node;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::placement::shard_of;
+use crate::cluster::raft::snapshot::Member;
 use crate::cluster::rpc::transport;
 use crate::common::error::Result;
-use crate::kafka::cluster_view::{self, ClusterView, Leadership, NodeIdentity};
+use crate::kafka::cluster_view::{self, ClusterView, FIRST_SHARD, Leadership, NodeIdentity, QuorumMember};
 
 /// Converts a node ID to Kafka's 32-bit broker ID. The conversion saturates, but no real cluster reaches such a high
 /// ID.
@@ -21,6 +24,12 @@ fn epoch(term: u64) -> i32 {
     i32::try_from(term).unwrap_or(i32::MAX)
 }
 
+impl Node {
+    fn fenced(&self) -> BTreeSet<NodeId> {
+        self.liveness().fenced().clone()
+    }
+}
+
 impl ClusterView for Node {
     fn identity(&self) -> Option<NodeIdentity> {
         let identity = self.identity()?;
@@ -28,13 +37,48 @@ impl ClusterView for Node {
     }
 
     fn all(&self) -> Vec<cluster_view::Node> {
-        let members = self.members();
+        let (members, fenced) = (self.members(), self.fenced());
         let reached = members.into_iter().filter_map(|(id, member)| {
             // Use the local value for this node: the member list is stale after a restart until a quorum is reached.
             let (host, port) = if self.is(id) { self.clients() } else { member.clients }?;
-            Some(cluster_view::Node { id: wire_id(id), name: Some(member.name), host, port })
+            Some(cluster_view::Node {
+                id: wire_id(id),
+                name: Some(member.name),
+                host,
+                port,
+                is_fenced: fenced.contains(&id),
+            })
         });
         reached.collect()
+    }
+
+    fn member_ids(&self) -> Vec<i32> {
+        self.members().into_keys().map(wire_id).collect()
+    }
+
+    fn target_replicas(&self, shard: u32) -> Vec<i32> {
+        self.metadata_state().into_iter().flat_map(|state| state.voters_for(shard)).map(wire_id).collect()
+    }
+
+    fn quorum(&self) -> Vec<QuorumMember> {
+        let voters = ClusterView::leadership(self, FIRST_SHARD).replicas;
+        let describe = |(id, Member { address, .. })| {
+            let progress = self.liveness().progress(id);
+            QuorumMember {
+                id: wire_id(id),
+                is_voter: voters.contains(&wire_id(id)),
+                host: transport::host(&address).into(),
+                port: address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0),
+                log_end: progress.applied.map(|index| index + 1),
+                responded_at: progress.responded_at,
+                in_sync_at: progress.in_sync_at,
+            }
+        };
+        self.members().into_iter().map(describe).collect()
+    }
+
+    fn has_batch_epochs(&self) -> bool {
+        self.liveness().has_batch_epochs
     }
 
     fn replication_factor(&self) -> u32 {
@@ -51,12 +95,16 @@ impl ClusterView for Node {
         if shard as usize >= self.rafts().len() {
             return Leadership { leader: None, epoch: -1, replicas: Vec::new(), in_sync: Vec::new() };
         }
-        let (shard_info, counted) = (self.shard_info(shard), self.in_sync(shard));
-        // Kafka's tools expect the leader to be in the ISR, and learners not to be listed as replicas.
-        let is_in_sync = |id: &NodeId| counted.contains(id) || shard_info.leader == Some(*id);
-        let in_sync = shard_info.voters.iter().copied().filter(is_in_sync).map(wire_id).collect();
-        let replicas = shard_info.voters.into_iter().map(wire_id).collect();
-        match shard_info.leader.filter(|leader| !self.is(*leader) || self.has_quorum(shard)) {
+        let (shard_info, counted, fenced) = (self.shard_info(shard), self.in_sync(shard), self.fenced());
+        let leader = shard_info.leader.filter(|leader| !fenced.contains(leader));
+        // Kafka's tools expect the preferred leader to be the first replica, the leader to be in the ISR, and learners
+        // not to be listed as replicas.
+        let (mut voters, target) = (shard_info.voters, self.shard(FIRST_SHARD).state.voters_for(shard));
+        voters.sort_by_key(|id| target.iter().position(|assigned| assigned == id).unwrap_or(usize::MAX));
+        let is_in_sync = |id: &NodeId| counted.contains(id) || leader == Some(*id);
+        let in_sync = voters.iter().copied().filter(is_in_sync).map(wire_id).collect();
+        let replicas = voters.into_iter().map(wire_id).collect();
+        match leader.filter(|leader| !self.is(*leader) || self.has_quorum(shard)) {
             Some(leader) => {
                 Leadership { leader: Some(wire_id(leader)), epoch: epoch(shard_info.term), replicas, in_sync }
             }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::broker::extensions::BrokerService;
 use crate::broker::partition::replication::PartitionKey;
 use crate::common::error::Result;
+use crate::common::types::Timestamp;
 
 /// Node ID of a standalone broker.
 pub(crate) const NODE_ID: i32 = 0;
@@ -20,8 +21,18 @@ pub(crate) const FIRST_SHARD: u32 = 0;
 pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     /// Returns this node's cluster ID and node ID, or `None` if it has not joined a cluster yet.
     fn identity(&self) -> Option<NodeIdentity>;
-    /// Returns the nodes that clients can reach, ordered by node ID.
+    /// Returns the nodes that have a Kafka listener, including those that are down, ordered by node ID.
     fn all(&self) -> Vec<Node>;
+    /// Returns the IDs of all members, with or without a listener.
+    fn member_ids(&self) -> Vec<i32>;
+    /// Returns the nodes to which a shard is assigned, preferred leader first. They differ from its replicas while
+    /// those are moving. The list is empty until the cluster has committed its first assignment.
+    fn target_replicas(&self, shard: u32) -> Vec<i32>;
+    /// Returns the progress of every member in the metadata shard, as of this node's last check.
+    fn quorum(&self) -> Vec<QuorumMember>;
+    /// Returns whether every member can look up the end of a leader epoch. Until then, batches and offsets get the
+    /// epoch 0, which is the only one that Headwater's first release knows (format rule F-41).
+    fn has_batch_epochs(&self) -> bool;
     /// Returns the configured number of replicas per partition. A cluster with fewer nodes has fewer replicas.
     fn replication_factor(&self) -> u32;
     /// Returns the shard (Raft group) that replicates a partition of a non-internal topic.
@@ -52,7 +63,7 @@ pub(crate) struct NodeIdentity {
     pub(crate) node: i32,
 }
 
-/// A node that clients can reach.
+/// A node with a Kafka listener.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Node {
     pub(crate) id: i32,
@@ -60,6 +71,22 @@ pub(crate) struct Node {
     pub(crate) name: Option<String>,
     pub(crate) host: String,
     pub(crate) port: u16,
+    /// Whether the node is down, so that clients must not be sent to it.
+    pub(crate) is_fenced: bool,
+}
+
+/// A replica of the metadata shard.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct QuorumMember {
+    pub(crate) id: i32,
+    pub(crate) is_voter: bool,
+    /// The host at which the other nodes reach the member.
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    /// The index after the last Raft entry that the member has applied.
+    pub(crate) log_end: Option<u64>,
+    pub(crate) responded_at: Option<Timestamp>,
+    pub(crate) in_sync_at: Option<Timestamp>,
 }
 
 /// The leader and the replicas of a partition.
@@ -69,9 +96,17 @@ pub(crate) struct Leadership {
     pub(crate) leader: Option<i32>,
     /// The leader epoch.
     pub(crate) epoch: i32,
+    /// The voters, preferred leader first.
     pub(crate) replicas: Vec<i32>,
     /// The in-sync replicas (ISR): those that are up and not lagging.
     pub(crate) in_sync: Vec<i32>,
+}
+
+impl Leadership {
+    /// Returns the leadership of a standalone broker's partition.
+    pub(crate) fn standalone(epoch: i32) -> Self {
+        Self { leader: Some(NODE_ID), epoch, replicas: vec![NODE_ID], in_sync: vec![NODE_ID] }
+    }
 }
 
 /// Wrapper that registers the [`ClusterView`] with the broker, so that the node's listeners can look it up.

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::common::types::{PartitionId, TopicId};
-use crate::kafka::cluster_view::{ClusterView, Leadership, NODE_ID};
+use crate::kafka::cluster_view::{ClusterView, Leadership};
 use crate::kafka::protocol::error_code;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
@@ -111,10 +111,7 @@ impl Leaders {
     pub(crate) fn leadership_for(&self, place: (TopicId, PartitionId), client: &str) -> Leadership {
         match &self.nodes {
             Some(nodes) => nodes.leadership(nodes.shard_of(place)),
-            None => {
-                let epoch = self.epoch_for(place, client);
-                Leadership { leader: Some(NODE_ID), epoch, replicas: vec![NODE_ID], in_sync: vec![NODE_ID] }
-            }
+            None => Leadership::standalone(self.epoch_for(place, client)),
         }
     }
 

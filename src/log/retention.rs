@@ -88,6 +88,13 @@ impl Log {
         count
     }
 
+    /// Returns the size of all batches and their framing in bytes, without the unused space of their segments.
+    #[allow(dead_code, reason = "only the Kafka listener reports this size")]
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        let measure = |base| Some(stored_bytes(&*self.segments.open(self, base).ok()?));
+        self.segments.entries().iter().map(|entry| entry.stored(Unit::Bytes, || measure(entry.base))).sum()
+    }
+
     /// Counts the records of a segment, excluding transaction markers and offsets that compaction has emptied.
     fn stored_records(&self, segment: &Segment) -> u64 {
         if segment.compacted().is_none() && !self.has_append_time(segment.file()) {

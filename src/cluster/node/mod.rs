@@ -4,6 +4,7 @@
 //! - `shard` and `shard_info`: per-shard state, and each shard's leader and replicas.
 //! - `propose`, `raft_network` and `leader_transfer`: committing commands, Raft RPCs and leadership transfer.
 //! - `election`: the election timer and the pre-vote.
+//! - `liveness`: which members are down.
 //! - `member_sessions`, `producer_ids` and `access_cache`: group sessions, named producers, and ACLs, quotas and users.
 //! - `unsafe_recovery`: forcing a new cluster from one surviving node.
 
@@ -14,6 +15,7 @@ pub(crate) mod producer_ids;
 pub(crate) mod member_sessions;
 pub(crate) mod unsafe_recovery;
 pub(crate) mod access_cache;
+pub(crate) mod liveness;
 pub(crate) mod shard;
 pub(crate) mod start_reserve;
 pub(crate) mod shard_info;
@@ -41,6 +43,7 @@ use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::access_cache::AccessCache;
 use crate::cluster::node::files::check_snapshot;
 use crate::cluster::node::identity::Identity;
+use crate::cluster::node::liveness::Liveness;
 use crate::cluster::node::member_sessions::MemberSessions;
 use crate::cluster::node::raft_network::NetworkFactory;
 use crate::cluster::node::shard::Shard;
@@ -58,7 +61,7 @@ use crate::cluster::router::{READ_AHEAD_DEFAULT, Router};
 use crate::cluster::rpc::{CallError, Failure, HandshakeError, Hello, Lane, RpcClient};
 use crate::common::error::{Error, Result};
 use crate::log::failure::LogFailure;
-use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::plain::{Mutex, MutexGuard};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
@@ -96,6 +99,8 @@ pub(crate) struct Node {
     broker: Broker,
     /// The sessions of group members, used while this node is the coordinator.
     sessions: MemberSessions,
+    /// The members' state at the last check. No other lock is taken while this one is held.
+    liveness: Mutex<Liveness>,
     /// Notified when a shard's leader or log position changes.
     shard_changes: Notify,
     /// The error that stopped this node's participation in the cluster. The lock guards only this field.
@@ -176,6 +181,7 @@ impl Node {
             rules,
             broker: broker.detached(),
             sessions: MemberSessions::default(),
+            liveness: Mutex::default(),
             shard_changes: Notify::symmetric(),
             failure: Mutex::new(None),
             failed: Notify::new(),
@@ -316,6 +322,10 @@ impl Node {
 
     pub(crate) fn sessions(&self) -> &MemberSessions {
         &self.sessions
+    }
+
+    pub(crate) fn liveness(&self) -> MutexGuard<'_, Liveness> {
+        self.liveness.lock()
     }
 
     pub(crate) fn broker(&self) -> &Broker {

@@ -1,4 +1,5 @@
 //! Tracks the in-sync replicas (ISR): once per second, each node asks all members for their applied indexes.
+//! The same check finds the members that are down.
 //!
 //! The ISR is reported to operators and tools, and tombstone removal waits for it. Acks and elections do not depend on
 //! it. As in Kafka, a replica is in sync by time and not by record count: it must have applied everything that any
@@ -12,7 +13,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::cluster::node::Node;
-use crate::cluster::protocol::node::{Applied, FEATURE_LEVEL, Request, ShardInfo, decode};
+use crate::cluster::node::liveness::Check;
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Applied, FEATURE_LEVEL, Request, ShardInfo, decode};
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::Lane;
 
@@ -38,8 +40,29 @@ pub(crate) async fn run(node: Arc<Node>) {
             node.proposals().queue(shard).set_all_in_sync(are_all_in_sync);
             *node.shard(shard).in_sync.lock() = in_sync;
         }
+        let check = |id: &NodeId| {
+            let applied = answers.iter().find(|(from, ..)| from == id).map(|(_, applied, _)| applied.get(&0).copied());
+            let is_up = applied.is_some() || has_raft_contact(&node, *id);
+            (*id, Check { is_up, applied: applied.flatten(), is_in_sync: node.in_sync(0).contains(id) })
+        };
+        let (checks, now) = (members.keys().map(check).collect(), node.registry().context().clock.now());
+        {
+            let mut liveness = node.liveness();
+            liveness.record(&checks, now);
+            liveness.has_batch_epochs = levels.values().filter(|level| **level >= 1).count() == members.len().max(1);
+        }
         sleep(INTERVAL).await;
     }
+}
+
+/// Returns whether `member` has recently acted as this node's leader or follower in any shard. Under load, that shows
+/// that a member is up although it has missed the timeout of a check.
+fn has_raft_contact(node: &Node, member: NodeId) -> bool {
+    node.shard_ids().any(|shard| {
+        let answered_at = node.shard(shard).answered_at.lock().get(&member).copied();
+        answered_at.is_some_and(|at| at.elapsed() < ATTEMPT_TIMEOUT)
+            || (node.leader_of(shard) == Some(member) && node.has_quorum(shard))
+    })
 }
 
 /// Asks every cluster member for its applied Raft index in each shard, and for the feature level that identifies what

@@ -52,7 +52,7 @@ impl Client {
         self.topics.clear();
         self.refresh_metadata(None)?;
         let leaders: Vec<i32> = self.topics.values().flat_map(|topic| &topic.leaders).copied().collect();
-        let answer = self.request(None, &DescribeClusterRequest::default(), 0)?;
+        let answer = self.request(None, &all_nodes(), 2)?;
         let told: DescribeClusterResponse<'_> = answer.read()?;
         ClientError::check(told.error_code, told.error_message.as_deref(), || "describing the cluster".into())?;
         let mut nodes = Vec::new();
@@ -63,7 +63,7 @@ impl Client {
                 id,
                 name: broker.rack.as_deref().map(str::to_owned),
                 address: format_address(&broker.host, broker.port),
-                is_up: self.is_reachable(id),
+                is_up: self.nodes.contains_key(&id) && self.is_reachable(id),
                 leads: leaders.iter().filter(|leader| **leader == id).count(),
                 replicas: replicas().count(),
                 in_sync: replicas().filter(|(_, is_in_sync)| *is_in_sync).count(),
@@ -110,13 +110,16 @@ impl Client {
         ClientError::check(told.error_code, told.error_message.as_deref(), || format!("cannot remove node {node}"))
     }
 
-    /// Returns whether the cluster's metadata still lists `node`.
+    /// Returns whether the cluster's metadata still lists `node`, even if that node is down.
     ///
     /// # Errors
     /// [`ClientError`].
     pub fn has_node(&mut self, node: i32) -> Result<bool, ClientError> {
         self.refresh_metadata(Some(&[]))?;
-        Ok(self.nodes.contains_key(&node))
+        let answer = self.request(None, &all_nodes(), 2)?;
+        let told: DescribeClusterResponse<'_> = answer.read()?;
+        ClientError::check(told.error_code, told.error_message.as_deref(), || "describing the cluster".into())?;
+        Ok(told.brokers.iter().any(|broker| broker.broker_id == node))
     }
 
     /// Returns whether the broker with ID `node` responds to a test connection.
@@ -125,6 +128,11 @@ impl Client {
         let address = self.nodes.get(&node).filter(|_| self.nodes.len() > 1);
         self.probe(address.unwrap_or(&self.seed)).is_ok()
     }
+}
+
+/// Returns a request for all nodes, including those that are down.
+fn all_nodes() -> DescribeClusterRequest<'static> {
+    DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() }
 }
 
 /// Converts a cluster ID from Kafka's base64 to this crate's hex format. An ID that is not 128 bits of base64 is

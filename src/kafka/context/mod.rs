@@ -15,10 +15,10 @@ mod tests;
 
 use std::any::Any;
 use std::borrow::Cow;
-use std::future::{Future, poll_fn};
+use std::future::{Future, pending, poll_fn};
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -30,8 +30,8 @@ use crate::broker::group::GroupCoordinator;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
-use crate::common::types::{TopicId, TopicName};
-use crate::kafka::cluster_view::{ClusterView, FIRST_SHARD, NODE_ID, Node};
+use crate::common::types::{PartitionId, TopicId, TopicName};
+use crate::kafka::cluster_view::{ClusterView, FIRST_SHARD, Leadership, NODE_ID, Node};
 use crate::kafka::context::connection_state::ConnectionState;
 use crate::kafka::context::server_state::{ServerState, cluster_id};
 use crate::kafka::context::settings::{Limits, ListenerSettings};
@@ -160,6 +160,11 @@ impl RequestContext {
         self.peer.address
     }
 
+    /// Returns a handle to the client's connection, which cannot be upgraded once the connection has closed.
+    pub(crate) fn connection(&self) -> Weak<ConnectionState> {
+        Arc::downgrade(&self.peer)
+    }
+
     /// Returns this node's ID, or -1 if the cluster has not assigned one yet.
     pub(crate) fn node_id(&self) -> i32 {
         self.served.nodes.as_ref().map_or(NODE_ID, |nodes| nodes.identity().map_or(-1, |session| session.node))
@@ -170,17 +175,26 @@ impl RequestContext {
         self.served.nodes.as_deref()
     }
 
-    /// Returns the nodes that clients can reach, including this one, ordered by node ID.
+    /// Returns the nodes that have a Kafka listener, ordered by node ID. They include this one, and those that are down.
     pub(crate) fn nodes(&self) -> Vec<Node> {
         let mut all = self.served.nodes.as_ref().map(|nodes| nodes.all()).unwrap_or_default();
         let id = self.node_id();
         // This node's listener address may not be in the cluster metadata yet.
         if id >= 0 && all.iter().all(|node| node.id != id) {
             let (host, port) = self.advertised();
-            all.push(Node { id, name: None, host: host.into(), port });
+            all.push(Node { id, name: None, host: host.into(), port, is_fenced: false });
             all.sort_by_key(|node| node.id);
         }
         all
+    }
+
+    /// Returns a partition's leader and leader epoch, for a response that redirects the client (KIP-951). Returns `None`
+    /// unless another node is known to lead it.
+    pub(crate) fn current_leader(&self, partition: (TopicId, PartitionId)) -> Option<(Node, i32)> {
+        let cluster = self.cluster()?;
+        let Leadership { leader, epoch, .. } = cluster.leadership(cluster.shard_of(partition));
+        let leader = leader.filter(|leader| *leader != self.node_id())?;
+        Some((cluster.all().into_iter().find(|node| node.id == leader)?, epoch))
     }
 
     /// Returns the number of replicas of each partition.
@@ -341,6 +355,17 @@ impl RequestContext {
             }
         })
         .await
+    }
+
+    /// Checks `is_done` at short intervals until it returns true, for at most `timeout` or the listener's limit. This
+    /// suits admin requests that wait for a change in the cluster.
+    pub(crate) async fn poll_until(&self, timeout: Duration, is_done: impl Fn() -> bool) {
+        const INTERVAL: Duration = Duration::from_millis(50);
+        let mut left = timeout.min(self.limits().wait);
+        while !left.is_zero() && !is_done() {
+            self.timeout(left.min(INTERVAL), pending::<()>()).await;
+            left = left.saturating_sub(INTERVAL);
+        }
     }
 
     /// Waits until the broker's clock, real or manual, reaches `uptime`.

@@ -13,10 +13,12 @@ use crate::common::types::{TopicId, TopicName};
 
 use super::APIS;
 use crate::kafka::authorize::operations;
-use crate::kafka::cluster_view::Leadership;
+use crate::kafka::cluster_view::{Leadership, Node};
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
+use crate::kafka::protocol::messages::api_versions::{
+    ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey,
+};
 use crate::kafka::protocol::messages::header::response_frame;
 use crate::kafka::protocol::messages::metadata::{
     Cursor, DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, DescribeTopicPartitionsRequest,
@@ -31,13 +33,59 @@ const PARTITIONS_MAX: i32 = 2000;
 /// The range that selects all partitions of a topic.
 const ALL: Range<i32> = 0..i32::MAX;
 
-/// Handles ApiVersions, listing the supported APIs and their version ranges.
+/// Kafka's features, each with the only level that the broker supports. Level 0 means that the feature is off.
+pub(super) const FEATURES: [(&str, i16); 7] = [
+    ("eligible.leader.replicas.version", 0),
+    ("group.version", 1),
+    ("kraft.version", 0),
+    // Kafka 4.3-IV0.
+    ("metadata.version", 30),
+    ("share.version", 1),
+    ("streams.version", 0),
+    // At level 2, producers would no longer send AddPartitionsToTxn.
+    ("transaction.version", 1),
+];
+
+/// Handles ApiVersions, listing the supported APIs and features.
 pub(crate) async fn api_versions(
     _: &RequestContext,
-    _: ApiVersionsRequest<'_>,
-    _version: i16,
+    request: ApiVersionsRequest<'_>,
+    version: i16,
 ) -> Option<ApiVersionsResponse<'static>> {
-    Some(ApiVersionsResponse { api_keys: api_keys(), ..Default::default() })
+    if version >= 3
+        && !(is_software_name(&request.client_software_name) && is_software_name(&request.client_software_version))
+    {
+        return Some(ApiVersionsResponse { error_code: error_code::INVALID_REQUEST, ..Default::default() });
+    }
+    let features =
+        || FEATURES.into_iter().filter(|(_, level)| *level > 0).map(|(name, level)| (Cow::Borrowed(name), level));
+    let supported = features().map(|(name, level)| SupportedFeatureKey {
+        name,
+        min_version: level,
+        max_version: level,
+        ..Default::default()
+    });
+    let finalized = features().map(|(name, level)| FinalizedFeatureKey {
+        name,
+        max_version_level: level,
+        min_version_level: level,
+        ..Default::default()
+    });
+    Some(ApiVersionsResponse {
+        api_keys: api_keys(),
+        supported_features: supported.collect(),
+        finalized_features_epoch: 0,
+        finalized_features: finalized.collect(),
+        ..Default::default()
+    })
+}
+
+/// Returns whether Kafka accepts `text` as the name or version of a client library (KIP-511).
+fn is_software_name(text: &str) -> bool {
+    let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
+    text.starts_with(is_alphanumeric)
+        && text.ends_with(is_alphanumeric)
+        && text.chars().all(|c| is_alphanumeric(c) || matches!(c, '-' | '.'))
 }
 
 /// Builds the response to an unsupported version of ApiVersions. It is encoded as version 0, which every client can
@@ -65,7 +113,18 @@ pub(crate) async fn metadata(
     request: MetadataRequest<'_>,
     version: i16,
 ) -> Option<MetadataResponse<'static>> {
-    let topics = match request.topics {
+    // Versions 10 and 11 have fields for topic IDs, but Kafka has never implemented them.
+    let has_id = |topic: &MetadataRequestTopic<'_>| topic.name.is_none() || topic.topic_id != [0; 16];
+    if version < 12 && request.topics.iter().flatten().any(has_id) {
+        let topics = request.topics.into_iter().flatten().map(|topic| MetadataResponseTopic {
+            error_code: error_code::INVALID_REQUEST,
+            name: Some(Cow::Owned(topic.name.unwrap_or_default().into_owned())),
+            topic_id: topic.topic_id,
+            ..Default::default()
+        });
+        return Some(MetadataResponse { topics: topics.collect(), ..Default::default() });
+    }
+    let mut topics: Vec<_> = match request.topics {
         Some(asked) if version > 0 || !asked.is_empty() => {
             // Without a controller, topic creation would block and delay the metadata of the other topics.
             let may_create = request.allow_auto_topic_creation && session.coordinator().is_some();
@@ -74,12 +133,18 @@ pub(crate) async fn metadata(
         }
         _ => listed(session).into_iter().map(|(name, entry)| found(session, &name, &entry, ALL)).collect(),
     };
+    let nodes = session.nodes();
+    topics
+        .iter_mut()
+        .flat_map(|topic| &mut topic.partitions)
+        .for_each(|partition| mark_offline(partition, &nodes, version));
     let is_asked = request.include_topic_authorized_operations;
     let topics = topics.into_iter().map(|topic| MetadataResponseTopic {
         topic_authorized_operations: of_topic(session, is_asked, topic.error_code, topic.name.as_deref()),
         ..topic
     });
-    let brokers = session.nodes().into_iter().map(|node| MetadataResponseBroker {
+    let controller_id = controller(session, &nodes);
+    let brokers = nodes.into_iter().filter(|node| !node.is_fenced).map(|node| MetadataResponseBroker {
         node_id: node.id,
         host: Cow::Owned(node.host),
         port: i32::from(node.port),
@@ -88,7 +153,7 @@ pub(crate) async fn metadata(
     Some(MetadataResponse {
         brokers: brokers.collect(),
         cluster_id: Some(Cow::Owned(session.cluster_id().into_owned())),
-        controller_id: session.coordinator().unwrap_or(-1),
+        controller_id,
         topics: topics.collect(),
         cluster_authorized_operations: operations(
             session,
@@ -99,10 +164,39 @@ pub(crate) async fn metadata(
     })
 }
 
+fn is_online(nodes: &[Node], id: i32) -> bool {
+    nodes.iter().any(|node| node.id == id && !node.is_fenced)
+}
+
+/// Returns the controller's ID, or -1 unless it is one of the `nodes` that clients can reach.
+fn controller(session: &RequestContext, nodes: &[Node]) -> i32 {
+    session.coordinator().filter(|id| is_online(nodes, *id)).unwrap_or(-1)
+}
+
+/// Lists the replicas that are down or have no listener as offline, and removes the leader if it is one of them.
+fn mark_offline(partition: &mut MetadataResponsePartition<'_>, nodes: &[Node], version: i16) {
+    let is_online = |id: &i32| is_online(nodes, *id);
+    partition.offline_replicas = partition.replica_nodes.iter().copied().filter(|id| !is_online(id)).collect();
+    if partition.leader_id >= 0 && !is_online(&partition.leader_id) {
+        let lacks_listener = version >= 6 && nodes.iter().all(|node| node.id != partition.leader_id);
+        partition.error_code =
+            if lacks_listener { error_code::LISTENER_NOT_FOUND } else { error_code::LEADER_NOT_AVAILABLE };
+        partition.leader_id = -1;
+    }
+    // Clients of version 0 expect an address for every replica.
+    if version == 0 && !partition.offline_replicas.is_empty() {
+        partition.replica_nodes.retain(is_online);
+        partition.isr_nodes.retain(is_online);
+        if partition.error_code == 0 {
+            partition.error_code = error_code::REPLICA_NOT_AVAILABLE;
+        }
+    }
+}
+
 /// Returns Kafka's `authorized_operations` bit field for the topic `name` in a metadata response. Returns the "not
-/// requested" value if the client did not ask for the field (`is_asked`), or the topic has an error.
+/// requested" value if the client did not ask for the field (`is_asked`), or may not describe the topic.
 fn of_topic(session: &RequestContext, is_asked: bool, error_code: i16, name: Option<&str>) -> i32 {
-    let name = name.filter(|_| error_code == 0);
+    let name = name.filter(|_| error_code != error_code::TOPIC_AUTHORIZATION_FAILED);
     operations(session, is_asked && name.is_some(), &Resource::topic(name.unwrap_or_default()))
 }
 
@@ -124,20 +218,25 @@ pub(crate) fn may_describe(session: &RequestContext, name: &str) -> bool {
     session.caller().may(Operation::Describe, &Resource::topic(name))
 }
 
-/// Returns the metadata of the requested topics, with duplicates removed.
+/// Returns the metadata of the requested topics, with duplicates removed. As in Kafka, a request that has any topic ID
+/// is by ID alone: Java's admin client sends an empty name with each.
 fn asked_for(
     session: &RequestContext,
     asked: Vec<MetadataRequestTopic<'_>>,
     may_create: bool,
 ) -> Vec<MetadataResponseTopic<'static>> {
-    let mut told = BTreeSet::new();
+    let is_by_id = asked.iter().any(|topic| topic.topic_id != [0; 16]);
+    let (mut told, mut told_ids) = (BTreeSet::new(), BTreeSet::new());
     let mut topics = Vec::new();
     for topic in asked {
         let id = TopicId(u128::from_be_bytes(topic.topic_id));
-        let name = match topic.name {
+        if is_by_id && (id.0 == 0 || !told_ids.insert(id)) {
+            continue;
+        }
+        let name = match topic.name.filter(|_| !is_by_id) {
             Some(name) => name,
-            None => match session.name_of(id) {
-                Ok(name) if may_describe(session, name.as_str()) => Cow::Owned(name.to_string()),
+            None => match session.name_of(id).ok().filter(|name| !name.is_internal()) {
+                Some(name) if may_describe(session, name.as_str()) => Cow::Owned(name.to_string()),
                 found => {
                     // Topic IDs are not secret, but the name must not be revealed.
                     let denied = found.map(|_| error_code::TOPIC_AUTHORIZATION_FAILED);
@@ -148,7 +247,7 @@ fn asked_for(
             },
         };
         if told.insert(name.to_string()) {
-            topics.push(find(session, &name, may_create, ALL));
+            topics.push(find(session, &name, may_create && !is_by_id, ALL));
         }
     }
     topics
@@ -232,19 +331,23 @@ pub(crate) async fn describe_cluster(
         let error_message = Some(Cow::Borrowed(message));
         return Some(DescribeClusterResponse { error_code, error_message, ..Default::default() });
     }
-    let brokers = session.nodes().into_iter().map(|node| DescribeClusterBroker {
+    let nodes = session.nodes();
+    let controller_id = controller(session, &nodes);
+    let nodes = nodes.into_iter().filter(|node| request.include_fenced_brokers || !node.is_fenced);
+    let brokers = nodes.map(|node| DescribeClusterBroker {
         broker_id: node.id,
         host: Cow::Owned(node.host),
         port: i32::from(node.port),
         // Report the node's name as its rack, because the response has no field for a name.
         rack: node.name.map(Cow::Owned),
+        is_fenced: node.is_fenced,
         ..Default::default()
     });
     let is_wanted = request.include_cluster_authorized_operations;
     Some(DescribeClusterResponse {
         endpoint_type: BROKERS,
         cluster_id: Cow::Owned(session.cluster_id().into_owned()),
-        controller_id: session.coordinator().unwrap_or(-1),
+        controller_id,
         brokers: brokers.collect(),
         cluster_authorized_operations: operations(session, is_wanted, &Resource::CLUSTER),
         ..Default::default()
@@ -259,14 +362,27 @@ pub(crate) async fn describe_topic_partitions(
 ) -> Option<DescribeTopicPartitionsResponse<'static>> {
     let mut left = request.response_partition_limit.clamp(1, PARTITIONS_MAX);
     let mut names: BTreeSet<Cow<'_, str>> = request.topics.into_iter().map(|topic| topic.name).collect();
-    if names.is_empty() {
+    let is_for_all = names.is_empty();
+    if request
+        .cursor
+        .as_ref()
+        .is_some_and(|cursor| cursor.partition_index < 0 || !(is_for_all || names.contains(&cursor.topic_name)))
+    {
+        let topics = names.into_iter().map(|name| DescribeTopicPartitionsResponseTopic {
+            error_code: error_code::INVALID_REQUEST,
+            name: Some(Cow::Owned(name.into_owned())),
+            ..Default::default()
+        });
+        return Some(DescribeTopicPartitionsResponse { topics: topics.collect(), ..Default::default() });
+    }
+    if is_for_all {
         names = listed(session).into_iter().map(|(name, _)| Cow::Owned(name.to_string())).collect();
     }
     let (from_topic, from_partition) =
         request.cursor.map_or_else(Default::default, |cursor| (cursor.topic_name, cursor.partition_index));
-    let mut response = DescribeTopicPartitionsResponse::default();
+    let (mut response, nodes) = (DescribeTopicPartitionsResponse::default(), session.nodes());
     for name in names.range(from_topic.clone()..) {
-        let from = if *name == from_topic { from_partition.max(0) } else { 0 };
+        let from = if *name == from_topic { from_partition } else { 0 };
         if left == 0 {
             let topic_name = Cow::Owned(name.to_string());
             response.next_cursor = Some(Cursor { topic_name, partition_index: from, ..Default::default() });
@@ -274,9 +390,13 @@ pub(crate) async fn describe_topic_partitions(
         }
         // One partition more than fits shows whether another page follows.
         let mut topic = find(session, name, false, from..from.saturating_add(left + 1));
+        // The topic was deleted after it was listed.
+        if is_for_all && topic.error_code != 0 {
+            continue;
+        }
         let next = topic.partitions.get(left as usize).map(|next| next.partition_index);
         topic.partitions.truncate(left as usize);
-        let partitions: Vec<_> = topic.partitions.into_iter().map(described).collect();
+        let partitions: Vec<_> = topic.partitions.into_iter().map(|partition| described(partition, &nodes)).collect();
         left -= partitions.len() as i32;
         response.topics.push(DescribeTopicPartitionsResponseTopic {
             topic_authorized_operations: of_topic(session, true, topic.error_code, topic.name.as_deref()),
@@ -295,9 +415,14 @@ pub(crate) async fn describe_topic_partitions(
     Some(response)
 }
 
-fn described(partition: MetadataResponsePartition<'static>) -> DescribeTopicPartitionsResponsePartition<'static> {
+/// Converts a partition's metadata for DescribeTopicPartitions, in which a missing leader is not an error.
+fn described(
+    mut partition: MetadataResponsePartition<'_>,
+    nodes: &[Node],
+) -> DescribeTopicPartitionsResponsePartition<'static> {
+    mark_offline(&mut partition, nodes, i16::MAX);
     DescribeTopicPartitionsResponsePartition {
-        error_code: partition.error_code,
+        offline_replicas: partition.offline_replicas,
         partition_index: partition.partition_index,
         leader_id: partition.leader_id,
         leader_epoch: partition.leader_epoch,
@@ -370,10 +495,11 @@ mod tests {
     fn unknown_topic_is_reported_and_not_created() {
         let broker = broker(&[]);
         let unknown = MetadataRequestTopic { topic_id: [7; 16], name: None, ..Default::default() };
-        let response = ask(&broker, Some(vec![named("orders"), named("or/ders"), named("__own"), unknown]), 12);
+        let response = ask(&broker, Some(vec![named("orders"), named("or/ders"), named("__acls")]), 12);
         let told: Vec<_> = response.topics.iter().map(|topic| (topic.error_code, topic.name.as_deref())).collect();
-        assert_eq!(told, [(3, Some("orders")), (17, Some("or/ders")), (17, Some("__own")), (100, None)]);
-        assert_eq!(response.topics[3].topic_id, [7; 16]);
+        assert_eq!(told, [(3, Some("orders")), (17, Some("or/ders")), (17, Some("__acls"))]);
+        let by_id = ask(&broker, Some(vec![unknown]), 12).topics.remove(0);
+        assert_eq!((by_id.error_code, by_id.name, by_id.topic_id), (100, None, [7; 16]));
         assert!(broker.topics().is_empty());
     }
 
@@ -437,15 +563,13 @@ mod tests {
         assert_eq!((ask(2).error_code, ask(3).error_code), (114, 115));
     }
 
-    /// Debian's kcat fails on any tagged field, and every client fails on an API that is listed twice.
+    /// Every client fails on an API that is listed twice.
     #[test]
     fn api_versions_response_matches_api_table() {
         let session = RequestContext::for_test(&broker(&[]));
-        let response = run(api_versions(&session, ApiVersionsRequest::default(), 4)).unwrap();
+        let response = run(api_versions(&session, ApiVersionsRequest::default(), 2)).unwrap();
         let keys: BTreeSet<i16> = response.api_keys.iter().map(|api| api.api_key).collect();
         assert_eq!((keys.len(), response.api_keys.len()), (APIS.len(), APIS.len()));
         assert!(response.api_keys.iter().all(|api| api.min_version <= api.max_version));
-        let bare = ApiVersionsResponse { api_keys: response.api_keys.clone(), ..Default::default() };
-        assert_eq!(response, bare);
     }
 }

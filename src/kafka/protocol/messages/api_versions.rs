@@ -17,7 +17,8 @@ messages! {
         api_keys: Vec<ApiVersion<'a>>,
         throttle_time_ms: i32 [1..],
     } tagged {
-        /// librdkafka 2.0 cannot parse these tagged fields, so handlers must leave them at their defaults.
+        /// librdkafka 2.0 skips one byte too few of each tagged field. It parses a response with none of them, and one
+        /// with the first three, as Kafka sends it, but not every other combination.
         0 => supported_features: Vec<SupportedFeatureKey<'a>> [3..],
         1 => finalized_features_epoch: i64 [3..] = -1,
         2 => finalized_features: Vec<FinalizedFeatureKey<'a>> [3..],

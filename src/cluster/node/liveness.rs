@@ -1,0 +1,91 @@
+//! What a node knows about the other members from its periodic checks: who is down, and how far each has come.
+//!
+//! The result only shapes what Kafka clients are told. Acks and elections do not depend on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cluster::raft::NodeId;
+use crate::common::types::Timestamp;
+
+/// The number of checks in a row that a member must miss to be fenced. A check takes one to two seconds. Counting checks
+/// instead of time keeps a node that was itself stalled from fencing the others.
+const MISSED_CHECKS_MAX: u32 = 3;
+
+/// The state of each member at the last check.
+#[derive(Debug, Default)]
+pub(crate) struct Liveness {
+    members: BTreeMap<NodeId, MemberProgress>,
+    fenced: BTreeSet<NodeId>,
+    /// Whether every member is known to run a release that looks up the leader epochs in batches (format rule F-41).
+    pub(crate) has_batch_epochs: bool,
+}
+
+/// The progress of one member in the metadata shard.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct MemberProgress {
+    missed_checks: u32,
+    /// The applied index that the member last reported.
+    pub(crate) applied: Option<u64>,
+    pub(crate) responded_at: Option<Timestamp>,
+    pub(crate) in_sync_at: Option<Timestamp>,
+}
+
+/// The result of one check of one member.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Check {
+    /// Whether the member has responded to the check, or has recently exchanged Raft messages with this node.
+    pub(crate) is_up: bool,
+    /// The member's applied index in the metadata shard, if it has reported one.
+    pub(crate) applied: Option<u64>,
+    pub(crate) is_in_sync: bool,
+}
+
+impl Liveness {
+    /// Records a check of all members.
+    pub(crate) fn record(&mut self, checks: &BTreeMap<NodeId, Check>, now: Timestamp) {
+        self.members.retain(|id, _| checks.contains_key(id));
+        for (id, check) in checks {
+            let member = self.members.entry(*id).or_default();
+            *member = MemberProgress {
+                missed_checks: if check.is_up { 0 } else { member.missed_checks.saturating_add(1) },
+                applied: check.applied.or(member.applied),
+                responded_at: check.is_up.then_some(now).or(member.responded_at),
+                in_sync_at: check.is_in_sync.then_some(now).or(member.in_sync_at),
+            };
+        }
+        let down = self.members.iter().filter(|(_, member)| member.missed_checks >= MISSED_CHECKS_MAX);
+        self.fenced = down.map(|(id, _)| *id).collect();
+        // A node that reaches no majority may be the one that is cut off. Its clients must not forget the other nodes.
+        if 2 * self.fenced.len() >= self.members.len() {
+            self.fenced.clear();
+        }
+    }
+
+    /// Returns the members that count as down.
+    pub(crate) fn fenced(&self) -> &BTreeSet<NodeId> {
+        &self.fenced
+    }
+
+    pub(crate) fn progress(&self, member: NodeId) -> MemberProgress {
+        self.members.get(&member).copied().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_is_fenced_after_three_missed_checks_unless_majority_is_missing() {
+        let mut liveness = Liveness::default();
+        let mut check = |up: &[NodeId]| {
+            let checks = (1..=3).map(|id| (id, Check { is_up: up.contains(&id), ..Check::default() }));
+            liveness.record(&checks.collect(), Timestamp(0));
+            liveness.fenced().iter().copied().collect::<Vec<_>>()
+        };
+        let rounds: [&[NodeId]; 10] =
+            [&[1, 2], &[1, 2], &[1, 2, 3], &[1, 2], &[1, 2], &[1, 2], &[1], &[1], &[1], &[1, 3]];
+        let expected: [&[NodeId]; 10] = [&[], &[], &[], &[], &[], &[3], &[3], &[3], &[], &[2]];
+        assert_eq!(rounds.map(&mut check), expected);
+    }
+}
