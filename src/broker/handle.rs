@@ -16,11 +16,13 @@ use crate::broker::extensions::{BrokerService, Extensions};
 use crate::broker::group::GroupCoordinator;
 use crate::broker::listener_stats::ListenerStats;
 use crate::broker::state_store::acls::{AclTable, Acls};
+use crate::broker::state_store::group_configs::GroupConfigTable;
 use crate::broker::state_store::quotas::{QuotaTable, Quotas};
 use crate::broker::state_store::table::{ReplicatedStore, StateStore};
 use crate::broker::topic::builder::TopicBuilder;
 use crate::broker::topic::maintenance::HousekeepingReport;
 use crate::broker::topic::registry::Registry;
+use crate::common::config::group::GroupConfig;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::memory;
@@ -70,6 +72,7 @@ pub struct Broker {
     pub(super) registry: Arc<Registry>,
     pub(super) acls: Arc<StateStore<AclTable>>,
     pub(super) quotas: Arc<StateStore<QuotaTable>>,
+    pub(super) group_configs: Arc<StateStore<GroupConfigTable>>,
     pub(super) groups: Arc<GroupCoordinator>,
     pub(super) memory: Arc<memory::MemoryRegistry>,
     /// State of features built on the broker, such as queues, users and transactions. The handles that background
@@ -381,6 +384,24 @@ impl Broker {
     /// Returns the two persistent tables that hold the broker's ACLs and its quotas, in that order.
     pub(crate) fn access_stores(&self) -> [Arc<dyn ReplicatedStore>; 2] {
         [Arc::clone(&self.acls) as _, Arc::clone(&self.quotas) as _]
+    }
+
+    /// Returns the persistent table of group settings.
+    pub(crate) fn group_configs(&self) -> &Arc<StateStore<GroupConfigTable>> {
+        &self.group_configs
+    }
+
+    /// Returns the settings of `group`, whether or not it exists. Does not block, and works on every node of a cluster.
+    pub(crate) fn group_config(&self, group: &str) -> GroupConfig {
+        self.group_configs.table().config(group)
+    }
+
+    /// Overrides some settings of `group`.
+    #[cfg(test)]
+    pub(crate) fn set_group_config(&self, group: &str, settings: &[(&str, &str)]) {
+        let find = crate::common::config::group::GroupSetting::find;
+        let set = |own: &mut _| settings.iter().try_for_each(|(name, value)| find(name)?.set(own, value));
+        self.group_configs.alter(group, set).expect("the group settings should be stored");
     }
 
     pub(crate) fn registry(&self) -> &Arc<Registry> {

@@ -30,11 +30,10 @@ impl TopicName {
         Ok(Self(name.into()))
     }
 
-    /// Parses a topic name supplied by the application. Also rejects the prefix `__`, which is reserved for internal
-    /// topics.
+    /// Parses a topic name supplied by the application. Also rejects the names of [internal](Self::is_internal) topics.
     pub(crate) fn new_for_users(name: &str) -> Result<Self, InvalidName> {
         if is_internal(name) {
-            let reason = "names that begin with `__` are reserved for the broker's own topics";
+            let reason = "it is reserved for the broker's own topics, like every name that begins with `__headwater`";
             return Err(InvalidName { what: "topic name", name: name.chars().take(300).collect(), reason });
         }
         Self::new(name)
@@ -45,15 +44,33 @@ impl TopicName {
         &self.0
     }
 
-    /// Returns whether the name begins with `__`, which marks an internal topic, such as the one for committed offsets.
+    /// Returns whether the name is reserved for an internal topic, such as the one for committed offsets.
+    ///
+    /// These are `__acls`, `__cluster`, `__consumer_offsets`, `__group_members`, `__pipelines`, `__producers`,
+    /// `__queue_state`, `__quotas`, `__transaction_state`, `__users`, `__wal`, and all names that begin with
+    /// `__queue_state.` or `__headwater`. Any other name may begin with `__`.
     pub fn is_internal(&self) -> bool {
         is_internal(&self.0)
     }
 }
 
-/// Returns whether `topic` begins with `__`, the prefix of internal topics.
+/// Returns whether `topic` is reserved for an internal topic. A new internal topic takes the prefix `__headwater`.
 pub(crate) fn is_internal(topic: &str) -> bool {
-    topic.starts_with("__")
+    const NAMES: [&str; 11] = [
+        "acls",
+        "cluster",
+        "consumer_offsets",
+        "group_members",
+        "pipelines",
+        "producers",
+        "queue_state",
+        "quotas",
+        "transaction_state",
+        "users",
+        "wal",
+    ];
+    let is_reserved = |name: &str| NAMES.contains(&name) || name.starts_with("queue_state.") || name.starts_with("headwater");
+    topic.strip_prefix("__").is_some_and(is_reserved)
 }
 
 /// Validates a topic or consumer group name. `what` is the kind of name, for the error message.

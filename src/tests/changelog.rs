@@ -12,7 +12,7 @@ use crate::platform::fs::Simulated;
 use crate::platform::fs::simulated::{Fault, FaultKind, OpKind};
 use crate::platform::sync::plain::Mutex;
 
-const TOPIC: &str = "__a_table";
+const TOPIC: &str = "__headwater_table";
 
 /// The table's contents: a number for each name.
 type Entries = BTreeMap<String, u64>;

@@ -19,7 +19,7 @@ struct Names(Mutex<BTreeSet<String>>);
 
 impl Table for Names {
     type Entry = (String, bool);
-    const TOPIC: &str = "__names";
+    const TOPIC: &str = "__headwater_names";
 
     fn encode((name, holds): &Self::Entry) -> Change {
         // Values are large so that a few changes fill a segment.

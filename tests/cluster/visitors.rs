@@ -87,7 +87,7 @@ fn cluster_client_is_not_a_member_and_rejects_member_operations() {
     for refused in refused {
         assert!(matches!(refused, Error::Unsupported { .. }), "{refused}");
     }
-    assert!(matches!(remote.topic("__own").create(), Err(Error::InvalidName(_))));
+    assert!(matches!(remote.topic("__headwater_own").create(), Err(Error::InvalidName(_))));
     let status = cluster.status();
     assert_eq!(status.members, node.cluster().expect("a cluster").status().members);
     assert!(status.members.len() == 1 && status.shards.iter().all(|shard| shard.voters == [1]), "{status:?}");

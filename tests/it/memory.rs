@@ -65,7 +65,7 @@ fn memory_and_durable_topics_have_separate_namespaces() {
 fn invalid_name_is_rejected_and_nothing_is_created() {
     let broker = broker();
     let long = "a".repeat(250);
-    for name in ["", ".", "..", "a/b", "a b", "ü", "__t", &long] {
+    for name in ["", ".", "..", "a/b", "a b", "ü", "__acls", &long] {
         for refusal in [
             broker.memory_topic::<u32>(name).open_or_create().expect_err(name),
             broker.memory_topic::<u32>(name).create().expect_err(name),

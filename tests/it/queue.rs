@@ -410,7 +410,7 @@ fn invalid_queue_settings_are_rejected_with_limit() {
         (queue().dead_letter("d").max_deliveries(0), "invalid_config", "at least 1"),
         (queue().dead_letter("orders"), "invalid_config", "source topics"),
         (queue().dead_letter("narrow"), "invalid_config", "max.message.bytes is 1024"),
-        (queue().dead_letter("__own"), "invalid_name", "broker's own"),
+        (queue().dead_letter("__acls"), "invalid_name", "broker's own"),
         (queue().visibility_timeout(Duration::ZERO), "invalid_config", "1 ms"),
         (queue().max_in_flight(0), "invalid_config", "1 to 1000000"),
         (queue().topic("nowhere"), "unknown_topic", "nowhere"),

@@ -101,7 +101,7 @@ fn topic_names_follow_kafka_rules_and_internal_prefix_is_rejected() {
         assert_eq!(broker.topic(good).create().expect(good).name().as_str(), good);
     }
     let longer = "x".repeat(250);
-    for bad in ["", ".", "..", "a/b", "a b", "ä", "a\0", &longer, "__consumer_offsets", "__", "__mine"] {
+    for bad in ["", ".", "..", "a/b", "a b", "ä", "a\0", &longer, "__consumer_offsets", "__wal", "__queue_state.q", "__headwater.x"] {
         for refusal in [broker.topic(bad).create(), broker.topic(bad).open(), broker.topic(bad).open_or_create()] {
             let refusal = refusal.expect_err(bad);
             assert!(matches!(&refusal, Error::InvalidName(_)) && refusal.is_invalid_input(), "{bad:?}: {refusal}");
@@ -607,7 +607,7 @@ fn topics_are_auto_created_only_when_enabled() {
     three.partitions = 3;
     let broker = builder_on(&fs).create_topics_on_demand(three).max_topics(1).open().expect("a broker");
     assert!(matches!(broker.topic("t").open(), Err(Error::UnknownTopic { .. })), "open does not auto-create");
-    assert!(matches!(consumer(&broker, "__t"), Err(Error::InvalidName(_))));
+    assert!(matches!(consumer(&broker, "__acls"), Err(Error::InvalidName(_))));
     assert_eq!(consumer(&broker, "t").expect("made"), 3);
     assert!(matches!(consumer(&broker, "u"), Err(Error::TooManyTopics { .. })));
     close(broker);

@@ -207,7 +207,7 @@ impl Topic {
             if is_more {
                 self.caller.check(Operation::Alter, &self.resource())?;
             }
-            if *before != (TopicConfig { partitions: before.partitions, ..after.clone() }) {
+            if !before.is_identical(&TopicConfig { partitions: before.partitions, ..after.clone() }) {
                 self.caller.check(Operation::AlterConfigs, &self.resource())?;
             }
             after.check_after(&before, name)?;
@@ -235,7 +235,7 @@ impl Topic {
         {
             let _altering = altering.lock();
             self.check_open()?;
-            if *before != *self.config() {
+            if !before.is_identical(&self.config()) {
                 return Ok(false);
             }
             // Create the partition files before updating the topic list, so that every listed partition exists.

@@ -154,7 +154,7 @@ fn print_change(change: &Change) -> String {
         Change::Cluster(id) => format!("cluster id={id:032x}"),
         Change::Put(name, Entry { id, config }) => {
             let mut line = format!("topic {name} id={id}");
-            config.entries().iter().for_each(|(setting, value)| line.extend([" ", setting, "=", value]));
+            config.stored().iter().for_each(|(setting, value)| line.extend([" ", setting, "=", value]));
             line
         }
         Change::Delete(id) => format!("deleted id={id}"),
@@ -244,7 +244,7 @@ fn parse_change(line: &str) -> Option<Change> {
     let mut config = TopicConfig::default();
     for word in words {
         let (setting, value) = word.split_once('=')?;
-        config.set(setting, value).ok()?;
+        config.load(setting, value).ok()?;
     }
     config.check().ok()?;
     Some(Change::Put(name, Entry { id, config: Arc::new(config) }))

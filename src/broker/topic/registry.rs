@@ -191,7 +191,11 @@ impl Registry {
             return Err(Error::TooManyTopics { topic: name.to_string(), limit });
         }
         let fs = &self.context.fs;
-        let id = config.id_from((u128::from(fs.random()) << 64) | u128::from(fs.random()));
+        let mut id = config.id_from((u128::from(fs.random()) << 64) | u128::from(fs.random()));
+        // A cluster keeps every name that begins with `__` in shard 0, and finds the shard of a user's topic by its ID.
+        if name.as_str().starts_with("__") && !name.is_internal() {
+            id.0 &= !TopicId::SHARD_BITS;
+        }
         let config = Arc::new(config.clone());
         if let Some(replication) = self.context.replication.get() {
             drop(topics);
@@ -335,7 +339,7 @@ impl Registry {
             ControlCommand::Alter { name, id, before, after } if listed(name) == Some(*id) => {
                 let topic = self.topic(name, OpenMode::Open, before)?;
                 let current = topic.config();
-                Ok(current.is_seen_as(before) && topic.alter_from(&current, Arc::clone(after))?)
+                current.altered(before, after)?.map_or(Ok(false), |after| topic.alter_from(&current, Arc::new(after)))
             }
             ControlCommand::Delete { name, .. } => Err(Error::UnknownTopic { topic: name.to_string() }),
             ControlCommand::Alter { name, .. } => Err(Error::TopicDeleted { topic: name.to_string() }),

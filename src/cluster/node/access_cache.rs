@@ -13,12 +13,13 @@ use crate::broker::state_store::table::ReplicatedStore;
 use crate::common::error::Result;
 use crate::net::security::users;
 
-/// A node's in-memory copy of the cluster's ACLs, users and quotas, which it loads from internal topics.
+/// A node's in-memory copy of the cluster's ACLs, users, quotas and group settings, which it loads from internal topics.
 pub(crate) struct AccessCache {
     guard: Arc<AccessControl>,
     /// The ACL and user tables, on which authorization depends.
     auth_stores: [Arc<dyn ReplicatedStore>; 2],
-    quotas: Arc<dyn ReplicatedStore>,
+    /// The tables of quotas and of group settings.
+    other_stores: [Arc<dyn ReplicatedStore>; 2],
 }
 
 impl AccessCache {
@@ -29,7 +30,8 @@ impl AccessCache {
     pub(crate) fn of(broker: &Broker) -> Result<Self> {
         let [acls, quotas] = broker.access_stores();
         let guard = Arc::clone(&broker.registry().context().guard);
-        Ok(Self { guard, auth_stores: [acls, users::credential_store(broker)?], quotas })
+        let other_stores = [quotas, Arc::clone(broker.group_configs()) as _];
+        Ok(Self { guard, auth_stores: [acls, users::credential_store(broker)?], other_stores })
     }
 
     /// Marks the cached ACLs and users as stale (possibly outdated) or current. While they are stale, only super users
@@ -49,14 +51,14 @@ impl AccessCache {
 
     /// Returns whether [`catch_up`](Self::catch_up) may have changes to load. Does not block.
     pub(crate) fn may_have_updates(&self) -> bool {
-        self.auth_stores.iter().chain([&self.quotas]).any(|ledger| ledger.has_changelog())
+        self.auth_stores.iter().chain(&self.other_stores).any(|ledger| ledger.has_changelog())
     }
 
-    /// Reads all new changes from this node's replicas of the internal ACL, user and quota topics into the cache.
+    /// Reads all new changes from this node's replicas of the tables' internal topics into the cache.
     ///
     /// # Errors
     /// The error from reading one of these topics.
     pub(crate) fn catch_up(&self) -> Result<()> {
-        self.auth_stores.iter().chain([&self.quotas]).try_for_each(|ledger| ledger.catch_up())
+        self.auth_stores.iter().chain(&self.other_stores).try_for_each(|ledger| ledger.catch_up())
     }
 }

@@ -112,7 +112,7 @@ mod tests {
         let shard = |item: &Item| item.shard_for_client(4, |topic| topic == TopicId(9));
         assert_eq!((shard(&append(5)), shard(&append(9))), (Some(2), None));
         assert_eq!(shard(&Item::Delete { name: "orders".into(), id: 5 }), Some(0));
-        assert_eq!(shard(&Item::Create { name: "__groups".into(), id: 5, config: Vec::new() }), None);
+        assert_eq!(shard(&Item::Create { name: "__acls".into(), id: 5, config: Vec::new() }), None);
         let (name, address) = ("a".to_owned(), "127.0.0.1:1".to_owned());
         for item in [
             Item::RaiseEpoch { place: (5, 1), producer_id: 7, epoch: 1 },

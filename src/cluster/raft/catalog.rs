@@ -117,10 +117,8 @@ impl Catalog {
             ControlCommand::Alter { name, id, before, after } => {
                 let config = self.find(name, *id).ok_or_else(|| Error::TopicDeleted { topic: name.to_string() })?;
                 after.check().and_then(|()| after.check_after(before, name))?;
-                if !config.is_seen_as(before) {
-                    return Ok(false);
-                }
-                (name, Some(Entry { id: *id, config: Arc::clone(after) }))
+                let Some(after) = config.altered(before, after)? else { return Ok(false) };
+                (name, Some(Entry { id: *id, config: Arc::new(after) }))
             }
             ControlCommand::Delete { name, id } => {
                 self.find(name, *id).ok_or_else(|| Error::UnknownTopic { topic: name.to_string() })?;

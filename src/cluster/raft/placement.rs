@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::cluster::raft::{NodeId, ShardId};
-use crate::common::types::{TopicName, is_internal};
+use crate::common::types::TopicName;
 
 /// The target assignment of shard replicas to nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -74,7 +74,8 @@ impl Placement {
 
 /// Returns the shard that replicates a partition, in a cluster with `shards` shards.
 pub(crate) fn shard_of(topic: &str, (id, partition): PartitionKey, shards: usize) -> ShardId {
-    if is_internal(topic) || id.is_in_first_shard() {
+    // This covers the internal topics. The first release places every such name here, so the rule cannot be narrower.
+    if topic.starts_with("__") || id.is_in_first_shard() {
         return 0;
     }
     // Topic IDs are random, so the low bits serve as a hash. A topic's partitions go to the shards round-robin.

@@ -1,6 +1,10 @@
 //! Configuration types, with each setting's default, limits, text form and Kafka name, if it has one.
 
+pub(crate) mod syntax;
 mod topic;
+pub(crate) mod topic_settings;
+mod topic_text;
+pub(crate) mod group;
 mod memory;
 mod client;
 
@@ -9,7 +13,7 @@ pub use memory::{MemoryRetention, OnFull, SlotLayout, WaitStrategy};
 pub(crate) use topic::PAGE;
 pub use topic::{
     CleanupPolicy, MAX_MESSAGE_BYTES_DEFAULT, PARTITIONS_MAX, Retention, SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MAX,
-    SEGMENT_BYTES_MIN, TopicConfig,
+    SEGMENT_BYTES_MIN, TimestampType, TopicCompression, TopicConfig,
 };
 
 // Former names, which keep working.

@@ -1,7 +1,9 @@
-//! The configuration of a durable topic, and the table of its Kafka-style settings.
+//! The configuration of a durable topic, with its defaults and limits.
 
 use std::time::Duration;
 
+use crate::common::config::topic_settings::Setting;
+use crate::common::config::topic_text::Given;
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
 
@@ -22,7 +24,7 @@ pub struct TopicConfig {
     /// an eighth divided by the number of such partitions in the broker. Any other value is used as it is.
     #[doc(alias = "segment.bytes")]
     pub segment_bytes: u64,
-    /// The maximum encoded size of a record batch, in bytes. The largest record is about 100 bytes smaller. 1 KiB to
+    /// The maximum encoded size of a record batch, in bytes. The largest record is about 100 bytes smaller. At most
     /// 256 MiB minus 64 bytes, independent of the segment size; default 1 MiB.
     #[doc(alias = "max.message.bytes")]
     pub max_message_bytes: u32,
@@ -79,6 +81,62 @@ pub struct TopicConfig {
     /// offsets. The partitions are therefore replicated to every node and share one leader.
     #[doc(alias = "atomic.batches")]
     pub atomic_batches: bool,
+    /// Whether records keep the producer's timestamp or get the time of their append. Default:
+    /// [`TimestampType::CreateTime`].
+    #[doc(alias = "message.timestamp.type")]
+    pub timestamp_type: TimestampType,
+    /// The codec in which batches from Kafka clients are stored. Default: [`TopicCompression::Producer`].
+    #[doc(alias = "compression.type")]
+    pub compression: TopicCompression,
+    /// The level for [`TopicCompression::Gzip`]. 1 to 9; default -1, which leaves the choice to the codec.
+    #[doc(alias = "compression.gzip.level")]
+    pub gzip_level: i32,
+    /// The level for [`TopicCompression::Lz4`]. 1 to 17; default 9.
+    #[doc(alias = "compression.lz4.level")]
+    pub lz4_level: i32,
+    /// The level for [`TopicCompression::Zstd`]. -131,072 to 22; default 3.
+    #[doc(alias = "compression.zstd.level")]
+    pub zstd_level: i32,
+    /// The number of in-sync replicas below which a Kafka client's write with `acks=all` is refused. At least 1, which
+    /// is the default. A cluster commits every write on a quorum, whatever this value is.
+    #[doc(alias = "min.insync.replicas")]
+    pub min_insync_replicas: u32,
+    /// Kafka's `internal.segment.bytes`, which replaces `segment_bytes`.
+    pub(crate) internal_segment_bytes: Option<u64>,
+    pub(crate) given: Given,
+}
+
+/// The source of the timestamps of a topic's records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+#[doc(alias = "message.timestamp.type")]
+pub enum TimestampType {
+    /// A record keeps the timestamp that its producer gave it.
+    #[default]
+    CreateTime,
+    /// A record's timestamp is the broker's time when it was appended.
+    LogAppendTime,
+}
+
+/// The codec in which a topic stores the batches of Kafka clients. The broker recompresses a batch that arrives in
+/// another codec.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+#[doc(alias = "compression.type")]
+pub enum TopicCompression {
+    /// Each batch is stored as its producer sent it.
+    #[default]
+    Producer,
+    /// No compression.
+    Uncompressed,
+    /// gzip.
+    Gzip,
+    /// Snappy.
+    Snappy,
+    /// LZ4.
+    Lz4,
+    /// Zstandard.
+    Zstd,
 }
 
 /// The limits that decide when a topic deletes old records.
@@ -173,6 +231,8 @@ pub enum CleanupPolicy {
     Compact,
     /// Compaction keeps the latest record of each key, until retention deletes that record.
     CompactAndDelete,
+    /// The topic is not compacted, and retention limits do not apply. This is Kafka's empty `cleanup.policy`.
+    None,
 }
 
 impl CleanupPolicy {
@@ -207,6 +267,14 @@ impl Default for TopicConfig {
             delete_retention: Duration::from_secs(86_400),
             disk_priority: 0,
             atomic_batches: false,
+            timestamp_type: TimestampType::default(),
+            compression: TopicCompression::default(),
+            gzip_level: -1,
+            lz4_level: 9,
+            zstd_level: 3,
+            min_insync_replicas: 1,
+            internal_segment_bytes: None,
+            given: Given::default(),
         }
     }
 }
@@ -249,29 +317,7 @@ impl TopicConfig {
 
     /// Returns the length of a segment file: `segment_bytes`, rounded up to a whole number of pages.
     pub(crate) fn segment_file_bytes(&self) -> u64 {
-        self.segment_bytes.next_multiple_of(PAGE)
-    }
-
-    /// Returns a copy of these settings that cluster nodes running an older release accept. Only `segment_bytes` can
-    /// change: it is rounded up to whole pages, and to at least four batches of `max_message_bytes`.
-    pub(crate) fn for_older_nodes(&self) -> Self {
-        let least = self.segment_bytes.max((u64::from(self.max_message_bytes) + 64) * 4);
-        Self { segment_bytes: least.checked_next_multiple_of(PAGE).unwrap_or(least), ..self.clone() }
-    }
-
-    /// Returns whether `seen`, the configuration on which a request to alter the topic is based, equals these settings.
-    /// It may also differ by the rounding of `segment_bytes` that [`for_older_nodes`](Self::for_older_nodes) applies.
-    pub(crate) fn is_seen_as(&self, seen: &Self) -> bool {
-        self == seen || self.for_older_nodes() == *seen
-    }
-
-    /// Fails if a setting is in use that cluster nodes running an older release do not know: `max.compaction.lag.ms` or
-    /// a `message.timestamp.*` limit.
-    pub(crate) fn check_for_older_nodes(&self) -> Result<()> {
-        let is_new = |name: &str| name == "max.compaction.lag.ms" || name.starts_with("message.timestamp.");
-        let Some((setting, value)) = self.entries().into_iter().find(|(name, _)| is_new(name)) else { return Ok(()) };
-        let limit = "a node of the cluster runs a release without this setting; upgrade all nodes first".into();
-        Err(Error::InvalidConfig { setting, value, limit })
+        self.internal_segment_bytes.unwrap_or(self.segment_bytes).next_multiple_of(PAGE)
     }
 
     /// Fails if the topic has more partitions than a cluster allows.
@@ -302,8 +348,8 @@ impl TopicConfig {
             return refuse("segment.bytes", segment.to_string(), limit);
         }
         let batch_limit = Self::batch_bytes_limit(SEGMENT_BYTES_MAX);
-        if !(1024..=batch_limit).contains(&self.max_message_bytes) {
-            let limit = format!("the allowed range is 1024 to {batch_limit}");
+        if self.max_message_bytes > batch_limit {
+            let limit = format!("the allowed range is 0 to {batch_limit}");
             return refuse("max.message.bytes", self.max_message_bytes.to_string(), limit);
         }
         if self.flush_messages == Some(0) {
@@ -323,6 +369,19 @@ impl TopicConfig {
         if let Some(lag) = self.max_compaction_lag.map(millis).filter(|lag| *lag < least_lag) {
             let limit = format!("it must be at least {least_lag}: positive, and no less than min.compaction.lag.ms");
             return refuse("max.compaction.lag.ms", lag.to_string(), limit);
+        }
+        if let Some(bytes) = self.internal_segment_bytes.filter(|it| !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(it)) {
+            let limit = format!("the allowed range is {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}");
+            return refuse("internal.segment.bytes", bytes.to_string(), limit);
+        }
+        let numbers = [
+            ("compression.gzip.level", i64::from(self.gzip_level)),
+            ("compression.lz4.level", self.lz4_level.into()),
+            ("compression.zstd.level", self.zstd_level.into()),
+            ("min.insync.replicas", self.min_insync_replicas.into()),
+        ];
+        for (name, number) in numbers {
+            Setting::find(name).expect("the setting is in the table").syntax.parse(name, &number.to_string())?;
         }
         Ok(())
     }
@@ -360,199 +419,10 @@ impl TopicConfig {
             limit: format!("the partition count cannot be decreased, and {topic} has {}", before.partitions),
         })
     }
-
-    /// Parses `value` and assigns it to the setting called `name`. Settings from files, command lines and Kafka admin
-    /// requests all go through this method.
-    ///
-    /// # Errors
-    /// [`Error::InvalidConfig`] if the name is unknown or the value cannot be parsed. Limits depend on one another, so
-    /// [`check`](Self::check) validates them separately.
-    pub fn set(&mut self, name: &str, value: &str) -> Result<()> {
-        let setting = SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(|| Error::InvalidConfig {
-            setting: "setting",
-            value: name.chars().take(100).collect(),
-            limit: format!("the known settings are {}", SETTINGS.map(|setting| setting.name).join(", ")),
-        })?;
-        (setting.parse)(self, value).ok_or_else(|| Error::InvalidConfig {
-            setting: setting.name,
-            value: value.chars().take(100).collect(),
-            limit: format!("expected {}", setting.expects),
-        })
-    }
-
-    /// Returns the settings as name-value pairs that [`set`](Self::set) accepts. Settings that older Headwater releases
-    /// do not know are included only if they are set.
-    pub fn entries(&self) -> Vec<(&'static str, String)> {
-        SETTINGS.iter().filter_map(|setting| Some((setting.name, (setting.show)(self)?))).collect()
-    }
 }
 
-/// One topic setting's name, with the functions that parse and format its value.
-struct Setting {
-    name: &'static str,
-    expects: &'static str,
-    parse: fn(&mut TopicConfig, &str) -> Option<()>,
-    show: fn(&TopicConfig) -> Option<String>,
-}
-
-const SETTINGS: [Setting; 20] = [
-    Setting {
-        name: "partitions",
-        expects: "a whole number",
-        parse: |config, text| text.parse().ok().map(|n| config.partitions = n),
-        show: |config| Some(config.partitions.to_string()),
-    },
-    Setting {
-        name: "segment.bytes",
-        expects: "a whole number of bytes",
-        parse: |config, text| text.parse().ok().map(|n| config.segment_bytes = n),
-        show: |config| Some(config.segment_bytes.to_string()),
-    },
-    Setting {
-        name: "max.message.bytes",
-        expects: "a whole number of bytes",
-        parse: |config, text| text.parse().ok().map(|n| config.max_message_bytes = n),
-        show: |config| Some(config.max_message_bytes.to_string()),
-    },
-    Setting {
-        name: "flush.messages",
-        expects: "a whole number of records, or `never`",
-        parse: |config, text| optional(text).map(|n| config.flush_messages = n),
-        show: |config| Some(show_optional(config.flush_messages)),
-    },
-    Setting {
-        name: "flush.ms",
-        expects: "a whole number of milliseconds, or `never`",
-        parse: |config, text| optional(text).map(|n| config.flush_interval = n.map(Duration::from_millis)),
-        show: |config| Some(show_optional(config.flush_interval.map(millis))),
-    },
-    Setting {
-        name: "retention.bytes",
-        expects: "a whole number of bytes, or `never`",
-        parse: |config, text| optional(text).map(|n| config.retention.bytes = n),
-        show: |config| Some(show_optional(config.retention.bytes)),
-    },
-    Setting {
-        name: "retention.ms",
-        expects: "a whole number of milliseconds, or `never`",
-        parse: |config, text| optional(text).map(|n| config.retention.age = n.map(Duration::from_millis)),
-        show: |config| Some(show_optional(config.retention.age.map(millis))),
-    },
-    Setting {
-        name: "retention.records",
-        expects: "a whole number of records, or `never`",
-        parse: |config, text| optional(text).map(|n| config.retention.records = n),
-        show: |config| Some(show_optional(config.retention.records)),
-    },
-    Setting {
-        name: "retention.consumed",
-        expects: "`true` or `false`",
-        parse: |config, text| text.parse().ok().map(|is| config.retention.until_consumed = is),
-        show: |config| Some(config.retention.until_consumed.to_string()),
-    },
-    Setting {
-        name: "cleanup.policy",
-        expects: "`delete`, `compact` or `compact,delete`",
-        parse: |config, text| {
-            config.cleanup_policy = match text {
-                "delete" => CleanupPolicy::Delete,
-                "compact" => CleanupPolicy::Compact,
-                "compact,delete" | "delete,compact" => CleanupPolicy::CompactAndDelete,
-                _ => return None,
-            };
-            Some(())
-        },
-        show: |config| {
-            let text = match config.cleanup_policy {
-                CleanupPolicy::Delete => "delete",
-                CleanupPolicy::Compact => "compact",
-                CleanupPolicy::CompactAndDelete => "compact,delete",
-            };
-            Some(text.into())
-        },
-    },
-    Setting {
-        name: "segment.ms",
-        expects: "a whole number of milliseconds",
-        parse: |config, text| text.parse().ok().map(|n| config.segment_age = Duration::from_millis(n)),
-        show: |config| Some(millis(config.segment_age).to_string()),
-    },
-    Setting {
-        name: "min.cleanable.dirty.ratio",
-        expects: "a number from 0 to 1",
-        parse: |config, text| {
-            let ratio: f64 = text.parse().ok()?;
-            // The ratio is between 0 and 1 here, so the rounded percentage fits in a `u8`.
-            (0.0..=1.0).contains(&ratio).then(|| config.min_dirty_percent = (ratio * 100.0).round() as u8)
-        },
-        show: |config| Some((f64::from(config.min_dirty_percent) / 100.0).to_string()),
-    },
-    Setting {
-        name: "min.compaction.lag.ms",
-        expects: "a whole number of milliseconds",
-        parse: |config, text| text.parse().ok().map(|n| config.min_compaction_lag = Duration::from_millis(n)),
-        show: |config| Some(millis(config.min_compaction_lag).to_string()),
-    },
-    Setting {
-        name: "delete.retention.ms",
-        expects: "a whole number of milliseconds",
-        parse: |config, text| text.parse().ok().map(|n| config.delete_retention = Duration::from_millis(n)),
-        show: |config| Some(millis(config.delete_retention).to_string()),
-    },
-    Setting {
-        name: "disk.priority",
-        expects: "a whole number from 0 to 255",
-        parse: |config, text| text.parse().ok().map(|n| config.disk_priority = n),
-        show: |config| Some(config.disk_priority.to_string()),
-    },
-    Setting {
-        name: "atomic.batches",
-        expects: "`true` or `false`",
-        parse: |config, text| text.parse().ok().map(|is| config.atomic_batches = is),
-        // Omitted when false, so that a release without this setting can still read the topic list (F-3).
-        show: |config| config.atomic_batches.then(|| true.to_string()),
-    },
-    // These are also left out unless they are set, because older nodes of a cluster reject names that they do not know.
-    Setting {
-        name: "max.compaction.lag.ms",
-        expects: "a whole number of milliseconds, or `never`",
-        parse: |config, text| optional(text).map(|n| config.max_compaction_lag = n.map(Duration::from_millis)),
-        show: |config| config.max_compaction_lag.map(|limit| millis(limit).to_string()),
-    },
-    Setting {
-        name: "message.timestamp.before.max.ms",
-        expects: "a whole number of milliseconds, or `never`",
-        parse: |config, text| optional(text).map(|n| config.timestamp_before_max = n.map(Duration::from_millis)),
-        show: |config| config.timestamp_before_max.map(|limit| millis(limit).to_string()),
-    },
-    Setting {
-        name: "message.timestamp.after.max.ms",
-        expects: "a whole number of milliseconds, or `never`",
-        parse: |config, text| optional(text).map(|n| config.timestamp_after_max = n.map(Duration::from_millis)),
-        show: |config| config.timestamp_after_max.map(|limit| millis(limit).to_string()),
-    },
-    Setting {
-        name: "message.timestamp.difference.max.ms",
-        expects: "a whole number of milliseconds, or `never`",
-        parse: |config, text| optional(text).map(|n| config.timestamp_difference_max = n.map(Duration::from_millis)),
-        show: |config| config.timestamp_difference_max.map(|limit| millis(limit).to_string()),
-    },
-];
-
-fn millis(time: Duration) -> u64 {
+pub(super) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
-fn show_optional(number: Option<u64>) -> String {
-    number.map_or_else(|| NEVER.to_string(), |number| number.to_string())
-}
-
-const NEVER: &str = "never";
-/// Kafka's values for "no limit". Some of its settings use -1, and others use `Long.MAX_VALUE`.
-const NEVER_IN_KAFKA: [&str; 2] = ["-1", "9223372036854775807"];
-
-fn optional(text: &str) -> Option<Option<u64>> {
-    if text == NEVER || NEVER_IN_KAFKA.contains(&text) { Some(None) } else { text.parse().ok().map(Some) }
 }
 
 #[cfg(test)]
@@ -562,8 +432,8 @@ mod tests {
     #[test]
     fn outdated_segment_size_does_not_match_current_settings() {
         let [old, now] = [1 << 20, 2 << 20].map(|segment_bytes| TopicConfig { segment_bytes, ..Default::default() });
-        assert!(!now.is_seen_as(&old));
-        assert!(now.is_seen_as(&now) && now.is_seen_as(&now.for_older_nodes()));
+        let applies = |seen: &TopicConfig| now.altered(seen, seen).expect("valid").is_some();
+        assert_eq!([&old, &now, &now.for_older_nodes()].map(applies), [false, true, true]);
     }
 
     #[test]
@@ -579,7 +449,7 @@ mod tests {
             (|c| c.partitions = 100_001, "partitions = 100001", "1 to 100000"),
             (|c| c.segment_bytes = 1000, "segment.bytes = 1000", "65536 to 1073741824"),
             (|c| c.segment_bytes = (1 << 30) + 1, "segment.bytes = 1073741825", "65536 to 1073741824"),
-            (|c| c.max_message_bytes = 256 << 20, "max.message.bytes = 268435456", "1024 to 268435392"),
+            (|c| c.max_message_bytes = 256 << 20, "max.message.bytes = 268435456", "0 to 268435392"),
             (|c| c.flush_messages = Some(0), "flush.messages = 0", "at least 1"),
             (|c| c.max_compaction_lag = Some(Duration::ZERO), "max.compaction.lag.ms = 0", "at least 1"),
             (

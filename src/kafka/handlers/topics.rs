@@ -386,7 +386,7 @@ mod tests {
         let cases = [
             (wanted("there"), error_code::TOPIC_ALREADY_EXISTS),
             (wanted("no/name"), error_code::INVALID_TOPIC_EXCEPTION),
-            (wanted("__own"), error_code::INVALID_TOPIC_EXCEPTION),
+            (wanted("__headwater_own"), error_code::INVALID_TOPIC_EXCEPTION),
             (CreatableTopic { num_partitions: 0, ..wanted("a") }, error_code::INVALID_PARTITIONS),
             (CreatableTopic { num_partitions: 100_001, ..wanted("a") }, error_code::INVALID_PARTITIONS),
             (CreatableTopic { replication_factor: 0, ..wanted("a") }, error_code::INVALID_REPLICATION_FACTOR),

@@ -234,8 +234,8 @@ fn source(section: &mut Section<'_>, name: &str) -> Result<Role, Mistake> {
     // The Kafka source names its topics after the remote ones.
     let has_topic = source.connector() != "kafka";
     let topic = if has_topic { section.get("topic").map(|Topic(topic)| topic) } else { None };
-    if topic.is_none() && name.starts_with("__") {
-        section.refuse("topic", "is missing, and a name that starts with two underscores cannot serve as the topic");
+    if topic.is_none() && headwater::TopicName::new(name).is_ok_and(|name| name.is_internal()) {
+        section.refuse("topic", "is missing, and the name of an internal topic cannot serve as the topic");
     }
     let linger = section.get("linger");
     let retained_bytes_max = section.get("alert_on_retained_bytes").map(|Size(bytes)| bytes);

@@ -41,7 +41,7 @@ impl Value for Topic {
         let name = String::read(value, dir)?;
         match TopicName::new(&name) {
             Ok(topic) if topic.is_internal() => {
-                Err("must not start with two underscores, as internal topics do".into())
+                Err("must not be a name that is reserved for internal topics".into())
             }
             Ok(_) => Ok(Self(name)),
             Err(error) => Err(format!("is wrong: {error}")),

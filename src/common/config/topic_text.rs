@@ -1,0 +1,252 @@
+//! A topic's settings as text: setting them by name, describing them, and storing them (format rule F-40).
+//!
+//! The fields of [`TopicConfig`] decide how a topic behaves. Tools also expect to read back what they have set, even if
+//! it is the default or has no effect. [`Given`] keeps the values that the fields cannot tell. Such a value counts only
+//! while it agrees with its field, so assigning the field in Rust replaces it.
+
+use std::collections::BTreeMap;
+
+use crate::common::config::syntax::{Syntax, trim};
+use crate::common::config::topic::{CleanupPolicy, PAGE, TopicConfig};
+use crate::common::config::topic_settings::{
+    ATOMIC_BATCHES, Effect, FIRST_RELEASE_COUNT, LONG_MAX, NEVER, PARTITIONS, SETTINGS, Setting,
+};
+use crate::common::error::{Error, Result};
+
+/// The prefix of the stored name of a [`Given`] value.
+const GIVEN: &str = "given."; // F-40
+/// The lowest `max.message.bytes` that the first release accepts.
+const FIRST_RELEASE_MESSAGE_BYTES_MIN: u32 = 1024;
+
+/// The values that were set by name and cannot be derived from the fields, in Kafka's notation.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Given(BTreeMap<&'static str, String>);
+
+/// These values do not change how a topic behaves, so they do not make two configurations differ.
+impl PartialEq for Given {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Given {}
+
+impl Setting {
+    /// Returns the value that a topic has unless it overrides this setting, in Kafka's notation.
+    pub(crate) fn default_value(&self) -> String {
+        self.field_value(&TopicConfig::default())
+    }
+
+    /// Returns the value with which `config` overrides this setting, in Kafka's notation.
+    pub(crate) fn override_in(&self, config: &TopicConfig) -> Option<String> {
+        self.given_in(config).cloned().or_else(|| self.is_changed_in(config).then(|| self.field_value(config)))
+    }
+
+    /// Makes `config` override this setting with `text`, which is parsed as Kafka parses it.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`].
+    pub(crate) fn set(&self, config: &mut TopicConfig, text: &str) -> Result<()> {
+        let value = self.syntax.parse(self.name, self.unlimited.filter(|_| trim(text) == NEVER).unwrap_or(text))?;
+        self.assign(config, &value).ok_or_else(|| self.unreadable(text))?;
+        config.given.0.remove(self.name);
+        if self.name != PARTITIONS && self.override_in(config).as_ref() != Some(&value) {
+            config.given.0.insert(self.name, value);
+        }
+        Ok(())
+    }
+
+    /// Removes the override of this setting from `config`.
+    pub(crate) fn reset(&self, config: &mut TopicConfig) {
+        self.copy(&TopicConfig::default(), config);
+    }
+
+    fn copy(&self, from: &TopicConfig, to: &mut TopicConfig) {
+        if let Effect::Field { read, write } = self.effect {
+            write(to, &read(from)).expect("a field's own text should parse");
+        }
+        match self.given_in(from) {
+            Some(value) => to.given.0.insert(self.name, value.clone()),
+            None => to.given.0.remove(self.name),
+        };
+    }
+
+    /// Assigns a valid value to the setting's field, if it has one.
+    fn assign(&self, config: &mut TopicConfig, value: &str) -> Option<()> {
+        let Effect::Field { write, .. } = self.effect else { return Some(()) };
+        match self.usable.zip(value.parse::<u64>().ok()) {
+            Some(((min, max), number)) => write(config, &number.clamp(min, max).to_string()),
+            None => write(config, value),
+        }
+    }
+
+    /// Returns the stored text of the setting's field.
+    fn field_text(&self, config: &TopicConfig) -> String {
+        match self.effect {
+            Effect::Field { read, .. } => read(config),
+            Effect::Inert { default } => default.into(),
+        }
+    }
+
+    /// Returns the value of the setting's field in Kafka's notation.
+    fn field_value(&self, config: &TopicConfig) -> String {
+        let text = self.field_text(config);
+        match (self.syntax, self.unlimited) {
+            (_, Some(unlimited)) if text == NEVER => unlimited.into(),
+            (Syntax::Long(_), _) if exceeds_long(&text) => LONG_MAX.into(),
+            (syntax, _) => syntax.parse(self.name, &text).unwrap_or(text),
+        }
+    }
+
+    fn is_changed_in(&self, config: &TopicConfig) -> bool {
+        self.field_text(config) != self.field_text(&TopicConfig::default())
+    }
+
+    /// Returns the value that was given for this setting, unless its field has been changed since.
+    fn given_in<'a>(&self, config: &'a TopicConfig) -> Option<&'a String> {
+        config.given.0.get(self.name).filter(|value| {
+            let mut probe = TopicConfig::default();
+            self.assign(&mut probe, value).is_some() && self.field_text(&probe) == self.field_text(config)
+        })
+    }
+
+    fn unreadable(&self, text: &str) -> Error {
+        let value = text.chars().take(100).collect();
+        Error::InvalidConfig { setting: self.name, value, limit: "this release cannot read the value".into() }
+    }
+}
+
+fn exceeds_long(text: &str) -> bool {
+    text.parse().is_ok_and(|number: u64| i64::try_from(number).is_err())
+}
+
+fn find(name: &str) -> Result<&'static Setting> {
+    Setting::find(name).ok_or_else(|| {
+        let known: Vec<_> = SETTINGS.iter().map(|setting| setting.name).collect();
+        let limit = format!("the known settings are {}", known.join(", "));
+        Error::InvalidConfig { setting: "setting", value: name.chars().take(100).collect(), limit }
+    })
+}
+
+/// Returns whether a setting is listed even while it has its default value.
+fn is_always_listed(index: usize) -> bool {
+    index < FIRST_RELEASE_COUNT && SETTINGS[index].name != ATOMIC_BATCHES
+}
+
+impl TopicConfig {
+    /// Parses `value` and assigns it to the setting called `name`. This accepts every topic setting of Kafka 4.3, parsed
+    /// as Kafka parses it, and Headwater's own. A limit also accepts `never`.
+    ///
+    /// Kafka clients then see the setting as the topic's own, even if the value is the default.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if the name is unknown or the setting does not accept the value. Some limits depend on
+    /// one another, so [`check`](Self::check) validates them separately.
+    pub fn set(&mut self, name: &str, value: &str) -> Result<()> {
+        let setting = find(name)?;
+        // Kafka refuses these spellings of "no limit", but this method has always accepted them.
+        let is_unlimited = (value == "-1" && name.starts_with("flush."))
+            || (matches!(setting.syntax, Syntax::Long(_)) && exceeds_long(value));
+        setting.set(self, if is_unlimited { LONG_MAX } else { value })
+    }
+
+    /// Returns the settings as name-value pairs that [`set`](Self::set) accepts. Settings that older Headwater releases
+    /// do not know are included only if they are set.
+    pub fn entries(&self) -> Vec<(&'static str, String)> {
+        let entry = |(index, setting): (usize, &'static Setting)| {
+            let (text, given) = (setting.field_text(self), setting.given_in(self));
+            let is_listed = is_always_listed(index) || given.is_some() || setting.is_changed_in(self);
+            is_listed.then(|| (setting.name, given.filter(|_| text != NEVER).cloned().unwrap_or(text)))
+        };
+        SETTINGS.iter().enumerate().filter_map(entry).collect()
+    }
+
+    /// Returns the settings that this configuration overrides, with their values in Kafka's notation. Leaves out the
+    /// partition count, which is not a setting in Kafka.
+    pub fn overrides(&self) -> Vec<(&'static str, String)> {
+        let settings = SETTINGS.iter().filter(|setting| setting.name != PARTITIONS);
+        settings.filter_map(|setting| Some((setting.name, setting.override_in(self)?))).collect()
+    }
+
+    /// Returns whether both configurations behave alike and are also described alike.
+    pub(crate) fn is_identical(&self, other: &Self) -> bool {
+        self == other && (self.given.0 == other.given.0 || self.overrides() == other.overrides())
+    }
+
+    /// Returns the name-value pairs that are stored in `meta` and in the Raft log. No value contains white space.
+    pub(crate) fn stored(&self) -> Vec<(String, String)> {
+        let fields = SETTINGS.iter().enumerate().filter(|(index, it)| is_always_listed(*index) || it.is_changed_in(self));
+        let fields = fields.map(|(_, setting)| (setting.name.to_owned(), setting.field_text(self)));
+        let given = SETTINGS.iter().filter_map(|it| Some((format!("{GIVEN}{}", it.name), it.given_in(self)?.clone())));
+        fields.chain(given).collect()
+    }
+
+    /// Reads one of the pairs that [`stored`](Self::stored) returns. Their order does not matter.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if the pair is corrupt or comes from a newer release.
+    pub(crate) fn load(&mut self, name: &str, text: &str) -> Result<()> {
+        if let Some(name) = name.strip_prefix(GIVEN) {
+            let setting = find(name)?;
+            self.given.0.insert(setting.name, setting.syntax.parse(setting.name, text)?);
+            return Ok(());
+        }
+        let setting = find(name)?;
+        let Effect::Field { write, .. } = setting.effect else { return Err(setting.unreadable(text)) };
+        write(self, text).ok_or_else(|| setting.unreadable(text))
+    }
+
+    /// Returns the nearest configuration that the first release can read. It lacks the newer settings, and
+    /// `segment_bytes` is rounded up to whole pages, and to at least four batches of `max_message_bytes`.
+    pub(crate) fn for_older_nodes(&self) -> Self {
+        let mut older = Self { given: Given::default(), ..self.clone() };
+        SETTINGS[FIRST_RELEASE_COUNT..].iter().for_each(|setting| setting.reset(&mut older));
+        older.max_message_bytes = self.max_message_bytes.max(FIRST_RELEASE_MESSAGE_BYTES_MIN);
+        if self.cleanup_policy == CleanupPolicy::None {
+            older.cleanup_policy = CleanupPolicy::Delete;
+        }
+        let least = self.segment_bytes.max((u64::from(self.max_message_bytes) + 64) * 4);
+        older.segment_bytes = least.checked_next_multiple_of(PAGE).unwrap_or(least);
+        older
+    }
+
+    /// Fails if the topic uses a setting or a value that the first release does not know.
+    pub(crate) fn check_for_older_nodes(&self) -> Result<()> {
+        let older = Self { segment_bytes: self.segment_bytes, ..self.for_older_nodes() };
+        let is_lost = |setting: &&Setting| match setting.effect {
+            Effect::Field { read, .. } => read(self) != read(&older),
+            Effect::Inert { default } => setting.given_in(self).is_some_and(|value| value != default),
+        };
+        let Some(setting) = SETTINGS.iter().find(is_lost) else { return Ok(()) };
+        let limit = "a node of the cluster runs a release without this setting; upgrade all nodes first".into();
+        Err(Error::InvalidConfig { setting: setting.name, value: setting.override_in(self).unwrap_or_default(), limit })
+    }
+
+    /// Returns this configuration in a form that a cluster with a node of the first release can store. It behaves the
+    /// same, but a setting at its default value no longer counts as set.
+    ///
+    /// # Errors
+    /// See [`check_for_older_nodes`](Self::check_for_older_nodes).
+    pub(crate) fn for_mixed_cluster(&self) -> Result<Self> {
+        self.check_for_older_nodes().map(|()| Self { given: Given::default(), ..self.clone() })
+    }
+
+    /// Applies a request to alter the topic from `seen` to `wanted`, and returns the new configuration. Returns `None`
+    /// if the request is based on outdated settings.
+    ///
+    /// `seen` may also be the view of an [older release](Self::for_older_nodes). What that view lacks is kept.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if `wanted` conflicts with a setting that the view lacks.
+    pub(crate) fn altered(&self, seen: &Self, wanted: &Self) -> Result<Option<Self>> {
+        if self != seen && self.for_older_nodes() != *seen {
+            return Ok(None);
+        }
+        let mut after = wanted.clone();
+        let untouched = SETTINGS.iter().filter(|setting| setting.override_in(seen) == setting.override_in(wanted));
+        untouched.for_each(|setting| setting.copy(self, &mut after));
+        // An older node keeps the rounded size, so this node must take it too.
+        after.segment_bytes = wanted.segment_bytes;
+        after.check().map(|()| Some(after))
+    }
+}
