@@ -287,6 +287,16 @@ impl BrokerBuilder {
         self
     }
 
+    /// Allows every operation on a resource that no [ACL](crate::Acl) matches, and enforces the ACLs on the others, as
+    /// Kafka does with `allow.everyone.if.no.acl.found=true`. Every client may then change the ACLs, until an ACL on the
+    /// cluster resource restricts that. Of this method and [`deny_by_default`](Self::deny_by_default), the last call
+    /// applies. Set it on every node of a cluster.
+    #[doc(alias = "allow.everyone.if.no.acl.found")]
+    pub fn allow_if_no_acl_found(mut self) -> Self {
+        self.guard.strictness = Strictness::PerResource;
+        self
+    }
+
     /// Uses a custom authorizer for all access decisions. The ACLs are then ignored.
     #[doc(alias = "authorizer.class.name")]
     pub fn authorizer(mut self, authorizer: impl Authorizer) -> Self {

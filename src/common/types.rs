@@ -69,7 +69,8 @@ pub(crate) fn is_internal(topic: &str) -> bool {
         "users",
         "wal",
     ];
-    let is_reserved = |name: &str| NAMES.contains(&name) || name.starts_with("queue_state.") || name.starts_with("headwater");
+    let is_reserved =
+        |name: &str| NAMES.contains(&name) || name.starts_with("queue_state.") || name.starts_with("headwater");
     topic.strip_prefix("__").is_some_and(is_reserved)
 }
 

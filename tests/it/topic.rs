@@ -101,7 +101,20 @@ fn topic_names_follow_kafka_rules_and_internal_prefix_is_rejected() {
         assert_eq!(broker.topic(good).create().expect(good).name().as_str(), good);
     }
     let longer = "x".repeat(250);
-    for bad in ["", ".", "..", "a/b", "a b", "ä", "a\0", &longer, "__consumer_offsets", "__wal", "__queue_state.q", "__headwater.x"] {
+    for bad in [
+        "",
+        ".",
+        "..",
+        "a/b",
+        "a b",
+        "ä",
+        "a\0",
+        &longer,
+        "__consumer_offsets",
+        "__wal",
+        "__queue_state.q",
+        "__headwater.x",
+    ] {
         for refusal in [broker.topic(bad).create(), broker.topic(bad).open(), broker.topic(bad).open_or_create()] {
             let refusal = refusal.expect_err(bad);
             assert!(matches!(&refusal, Error::InvalidName(_)) && refusal.is_invalid_input(), "{bad:?}: {refusal}");

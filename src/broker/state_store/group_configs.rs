@@ -128,6 +128,9 @@ mod tests {
         assert_eq!(GroupConfigTable::decode(key, Some(value)), Ok(entry));
         assert_eq!(GroupConfigTable::decode(key, None), Ok(("jobs".into(), GroupOverrides::new())));
         assert_eq!(GroupConfigTable::decode(key, Some(b"\x01\0share.delivery.count.limit=x\n")), Err(MALFORMED));
-        assert_eq!(GroupConfigTable::decode(b"\x02\0", None), Err(RecordDecodeError::Version { found: 2, supported: 1 }));
+        assert_eq!(
+            GroupConfigTable::decode(b"\x02\0", None),
+            Err(RecordDecodeError::Version { found: 2, supported: 1 })
+        );
     }
 }

@@ -49,10 +49,11 @@ const fn setting(name: &'static str, syntax: Syntax, default: &'static str, doc:
     GroupSetting { name, syntax, default, doc }
 }
 
-// The bounds are the defaults of Kafka's `group.*.min.*` and `group.*.max.*` broker settings. They keep every heartbeat
-// interval below every session timeout.
+// The bounds are the defaults of Kafka's `group.*.min.*` and `group.*.max.*` broker settings, except that a
+// heartbeat interval or a record lock may be as short as a second. They keep every heartbeat interval below every
+// session timeout.
 const SESSION: Syntax = Syntax::Int(45_000, 60_000);
-const HEARTBEAT: Syntax = Syntax::Int(5_000, 15_000);
+const HEARTBEAT: Syntax = Syntax::Int(1000, 15_000);
 const ASSIGNMENT: Syntax = Syntax::Int(0, 15_000);
 const OFFSET_RESET: Syntax = Syntax::Checked {
     value_type: ValueType::String,
@@ -68,12 +69,12 @@ const STREAMS_DOC: &str = "Has no effect: Streams groups are not supported.";
 #[rustfmt::skip]
 pub(crate) static GROUP_SETTINGS: [GroupSetting; 17] = [
     setting("consumer.session.timeout.ms", SESSION, "45000", SESSION_DOC),
-    setting("consumer.heartbeat.interval.ms", HEARTBEAT, "5000", HEARTBEAT_DOC),
-    setting("consumer.assignment.interval.ms", ASSIGNMENT, "1000", ASSIGNMENT_DOC),
+    setting("consumer.heartbeat.interval.ms", HEARTBEAT, "1000", HEARTBEAT_DOC),
+    setting("consumer.assignment.interval.ms", ASSIGNMENT, "0", ASSIGNMENT_DOC),
     setting("share.session.timeout.ms", SESSION, "45000", SESSION_DOC),
     setting("share.heartbeat.interval.ms", HEARTBEAT, "5000", HEARTBEAT_DOC),
     setting("share.assignment.interval.ms", ASSIGNMENT, "1000", ASSIGNMENT_DOC),
-    setting("share.record.lock.duration.ms", Syntax::Int(15_000, 60_000), "30000",
+    setting("share.record.lock.duration.ms", Syntax::Int(1000, 60_000), "30000",
         "How long a member holds a record before it is delivered again."),
     setting("share.delivery.count.limit", Syntax::Int(2, 10), "5", "How often a record is delivered at most."),
     setting("share.partition.max.record.locks", Syntax::Int(100, 4000), "2000",

@@ -107,7 +107,9 @@ pub(crate) fn list_items(text: &str) -> Vec<&str> {
 
 fn normalize(value_type: ValueType, text: &str) -> Option<String> {
     match value_type {
-        ValueType::Boolean => ["true", "false"].into_iter().find(|word| word.eq_ignore_ascii_case(text)).map(Into::into),
+        ValueType::Boolean => {
+            ["true", "false"].into_iter().find(|word| word.eq_ignore_ascii_case(text)).map(Into::into)
+        }
         ValueType::String => Some(text.into()),
         ValueType::Int | ValueType::Short => text.parse::<i32>().ok().map(|number| number.to_string()),
         ValueType::Long => text.parse::<i64>().ok().map(|number| number.to_string()),

@@ -91,10 +91,10 @@ pub struct TopicConfig {
     /// The level for [`TopicCompression::Gzip`]. 1 to 9; default -1, which leaves the choice to the codec.
     #[doc(alias = "compression.gzip.level")]
     pub gzip_level: i32,
-    /// The level for [`TopicCompression::Lz4`]. 1 to 17; default 9.
+    /// The level for [`TopicCompression::Lz4`]. 1 to 17; default 9. The broker's encoder has only one level.
     #[doc(alias = "compression.lz4.level")]
     pub lz4_level: i32,
-    /// The level for [`TopicCompression::Zstd`]. -131,072 to 22; default 3.
+    /// The level for [`TopicCompression::Zstd`]. -131,072 to 22; default 3. The broker's encoder has only one level.
     #[doc(alias = "compression.zstd.level")]
     pub zstd_level: i32,
     /// The number of in-sync replicas below which a Kafka client's write with `acks=all` is refused. At least 1, which
@@ -370,7 +370,9 @@ impl TopicConfig {
             let limit = format!("it must be at least {least_lag}: positive, and no less than min.compaction.lag.ms");
             return refuse("max.compaction.lag.ms", lag.to_string(), limit);
         }
-        if let Some(bytes) = self.internal_segment_bytes.filter(|it| !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(it)) {
+        if let Some(bytes) =
+            self.internal_segment_bytes.filter(|it| !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(it))
+        {
             let limit = format!("the allowed range is {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}");
             return refuse("internal.segment.bytes", bytes.to_string(), limit);
         }

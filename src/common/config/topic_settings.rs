@@ -275,10 +275,10 @@ pub(crate) static SETTINGS: [Setting; 42] = [
         "The level at which the broker compresses with gzip.")
         .broker("compression.gzip.level"),
     Setting::new("compression.lz4.level", Syntax::Int(1, 17), field!(lz4_level),
-        "The level at which the broker compresses with LZ4.")
+        "Has no effect: the broker's LZ4 encoder has one level, and every level decodes alike.")
         .broker("compression.lz4.level"),
     Setting::new("compression.zstd.level", Syntax::Int(-131_072, 22), field!(zstd_level),
-        "The level at which the broker compresses with Zstandard.")
+        "Has no effect: the broker's Zstandard encoder has one level, and every level decodes alike.")
         .broker("compression.zstd.level"),
     Setting::new("min.insync.replicas", Syntax::Int(1, INT_MAX), field!(min_insync_replicas),
         "The number of in-sync replicas below which a write with acks=all is refused.")

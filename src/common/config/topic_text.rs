@@ -175,7 +175,8 @@ impl TopicConfig {
 
     /// Returns the name-value pairs that are stored in `meta` and in the Raft log. No value contains white space.
     pub(crate) fn stored(&self) -> Vec<(String, String)> {
-        let fields = SETTINGS.iter().enumerate().filter(|(index, it)| is_always_listed(*index) || it.is_changed_in(self));
+        let fields =
+            SETTINGS.iter().enumerate().filter(|(index, it)| is_always_listed(*index) || it.is_changed_in(self));
         let fields = fields.map(|(_, setting)| (setting.name.to_owned(), setting.field_text(self)));
         let given = SETTINGS.iter().filter_map(|it| Some((format!("{GIVEN}{}", it.name), it.given_in(self)?.clone())));
         fields.chain(given).collect()

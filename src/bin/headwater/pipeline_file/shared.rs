@@ -40,9 +40,7 @@ impl Value for Topic {
     fn read(value: &DeValue<'_>, dir: &Path) -> Result<Self, String> {
         let name = String::read(value, dir)?;
         match TopicName::new(&name) {
-            Ok(topic) if topic.is_internal() => {
-                Err("must not be a name that is reserved for internal topics".into())
-            }
+            Ok(topic) if topic.is_internal() => Err("must not be a name that is reserved for internal topics".into()),
             Ok(_) => Ok(Self(name)),
             Err(error) => Err(format!("is wrong: {error}")),
         }
