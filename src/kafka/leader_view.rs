@@ -9,19 +9,13 @@ use std::cmp::Ordering as CmpOrdering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::common::types::{PartitionId, TopicId};
+use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::kafka::cluster_view::{ClusterView, Leadership};
 use crate::kafka::protocol::error_code;
+use crate::log::Log;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::ring::Notify;
-
-/// The leader epoch written into every batch, and the epoch that a standalone broker reports.
-///
-/// A cluster reports real leader epochs in its metadata, but still writes this constant into batches. Clients use a
-/// batch's epoch only to detect log truncation. That cannot happen here, because a new leader has every batch that
-/// clients could read from the old one.
-pub(crate) const LEADER_EPOCH: i32 = 0;
 
 /// The partition leaders that a broker reports to Kafka clients, including the leader changes that fault injection
 /// simulates.
@@ -29,6 +23,8 @@ pub(crate) const LEADER_EPOCH: i32 = 0;
 pub(crate) struct Leaders {
     /// The cluster that elects the leaders, or `None` on a standalone broker.
     nodes: Option<Arc<dyn ClusterView>>,
+    /// The leader epoch of a standalone broker's partitions, before any simulated change.
+    first_epoch: i32,
     has_changed: AtomicBool,
     /// The leader changes that fault injection has simulated, by partition. This lock guards no other data.
     changes: Mutex<BTreeMap<(TopicId, PartitionId), Change>>,
@@ -37,7 +33,7 @@ pub(crate) struct Leaders {
 /// The state of the leader changes that fault injection has simulated for one partition.
 #[derive(Debug)]
 struct Change {
-    /// The partition's leader epoch after its latest simulated leader change.
+    /// The number of simulated leader changes, each of which raises the partition's leader epoch by one.
     epoch: i32,
     /// If set, the partition's latest simulated leader change affects only the clients with this `client.id`.
     client: Option<String>,
@@ -56,6 +52,7 @@ impl Change {
 /// The leader epoch that one client knows for a partition with a simulated leader change.
 #[derive(Clone, Copy, Debug)]
 struct View {
+    /// The epoch, counted from [`Leaders::first_epoch`].
     epoch: i32,
     /// Whether the client has received `NOT_LEADER_OR_FOLLOWER` for the leader epoch that it knows. If so, its next
     /// Metadata response has the new epoch.
@@ -63,7 +60,7 @@ struct View {
 }
 
 impl View {
-    const FIRST: Self = Self { epoch: LEADER_EPOCH, is_refuted: false };
+    const FIRST: Self = Self { epoch: 0, is_refuted: false };
 }
 
 /// Counter of how often an injected fault has fired. Each increment wakes the threads that wait for faults to fire.
@@ -91,8 +88,8 @@ impl FaultHits {
 }
 
 impl Leaders {
-    pub(crate) fn new(nodes: Option<Arc<dyn ClusterView>>) -> Self {
-        Self { nodes, ..Self::default() }
+    pub(crate) fn new(nodes: Option<Arc<dyn ClusterView>>, first_epoch: i32) -> Self {
+        Self { nodes, first_epoch, ..Self::default() }
     }
 
     /// Simulates a leader change in the partition `place`, for all clients or only for the `client.id` in `client`.
@@ -100,7 +97,7 @@ impl Leaders {
     pub(crate) fn change(&self, place: (TopicId, PartitionId), client: Option<String>, struck: Arc<FaultHits>) {
         let mut changes = self.changes.lock();
         let last = changes.remove(&place);
-        let epoch = last.as_ref().map_or(LEADER_EPOCH, |last| last.epoch) + 1;
+        let epoch = last.as_ref().map_or(0, |last| last.epoch) + 1;
         let views = last.map(|last| last.views).unwrap_or_default();
         changes.insert(place, Change { epoch, client, struck, views });
         // Relaxed: the client's next request arrives through a socket, which orders it after this store.
@@ -118,15 +115,15 @@ impl Leaders {
     fn epoch_for(&self, place: (TopicId, PartitionId), client: &str) -> i32 {
         // Relaxed: pairs with the store in `change`; the socket orders the two.
         if !self.has_changed.load(Ordering::Relaxed) {
-            return LEADER_EPOCH;
+            return self.first_epoch;
         }
         let mut changes = self.changes.lock();
-        let Some(change) = changes.get_mut(&place) else { return LEADER_EPOCH };
-        let Some(view) = change.views.get_mut(client) else { return LEADER_EPOCH };
+        let Some(change) = changes.get_mut(&place) else { return self.first_epoch };
+        let Some(view) = change.views.get_mut(client) else { return self.first_epoch };
         if view.is_refuted {
             *view = View { epoch: change.epoch, is_refuted: false };
         }
-        view.epoch
+        self.first_epoch.saturating_add(view.epoch)
     }
 
     /// Returns whether `client` has yet to learn of a simulated leader change in any partition of `topic`.
@@ -144,11 +141,16 @@ impl Leaders {
     /// # Errors
     /// `NOT_LEADER_OR_FOLLOWER`, `FENCED_LEADER_EPOCH` or `UNKNOWN_LEADER_EPOCH`.
     pub(crate) fn check(&self, place: (TopicId, PartitionId), client: &str, epoch: i32) -> Result<(), i16> {
+        self.current_epoch(place, client, epoch).map(drop)
+    }
+
+    /// Runs the [`check`](Self::check), and returns the current leader epoch.
+    pub(crate) fn current_epoch(&self, place: (TopicId, PartitionId), client: &str, epoch: i32) -> Result<i32, i16> {
         if let Some(nodes) = &self.nodes {
             let current = nodes.leads(nodes.shard_of(place)).ok_or(error_code::NOT_LEADER_OR_FOLLOWER)?;
             return check_epoch(epoch, current);
         }
-        let mut current = LEADER_EPOCH;
+        let mut current = self.first_epoch;
         // Relaxed: pairs with the store in `change`; the socket orders the two.
         if self.has_changed.load(Ordering::Relaxed)
             && let Some(change) = self.changes.lock().get_mut(&place)
@@ -160,16 +162,35 @@ impl Leaders {
                 change.struck.add();
                 return Err(error_code::NOT_LEADER_OR_FOLLOWER);
             }
-            current = view.epoch;
+            current = current.saturating_add(view.epoch);
         }
         check_epoch(epoch, current)
     }
+
+    /// Returns the answer to a client that asks where `epoch` ends in `log`, whose leader has the `current` epoch: the
+    /// highest epoch that is not above it, and its end offset. Returns `None` for an epoch that has not begun. This may
+    /// block to read the log.
+    ///
+    /// # Errors
+    /// The Kafka error code if the log cannot be read.
+    pub(crate) fn epoch_end(&self, log: &Arc<Log>, end: Offset, epoch: i32, current: i32) -> Result<Option<(i32, Offset)>, i16> {
+        // F-41: in a cluster, the epoch 0 stands for an unknown one, and can follow any other.
+        let is_unknown = |epoch| epoch == 0 && self.nodes.is_some();
+        if !(0..=current).contains(&epoch) {
+            return Ok(None);
+        }
+        if epoch == current || is_unknown(epoch) {
+            return Ok(Some((epoch, end)));
+        }
+        let (found, end) = log.epoch_end(epoch, end).map_err(|error| error_code::code(&error))?;
+        Ok(Some((if is_unknown(found) { epoch } else { found }, end)))
+    }
 }
 
-fn check_epoch(epoch: i32, current: i32) -> Result<(), i16> {
+fn check_epoch(epoch: i32, current: i32) -> Result<i32, i16> {
     match epoch.cmp(&current) {
-        _ if epoch == -1 => Ok(()),
-        CmpOrdering::Equal => Ok(()),
+        _ if epoch == -1 => Ok(current),
+        CmpOrdering::Equal => Ok(current),
         CmpOrdering::Greater => Err(error_code::UNKNOWN_LEADER_EPOCH),
         CmpOrdering::Less => Err(error_code::FENCED_LEADER_EPOCH),
     }

@@ -25,6 +25,7 @@ pub(crate) mod writer;
 pub(crate) mod proxy;
 pub(crate) mod read_ahead;
 pub(crate) mod cursor;
+mod epochs;
 pub(crate) mod retention;
 pub(crate) mod compaction;
 pub(crate) mod replacement;
@@ -41,7 +42,7 @@ use std::time::Duration;
 use crate::batch::BatchError;
 use crate::common::config::{OnCorruption, Start, Visibility};
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicPartition};
+use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 use crate::log::alert::{Alert, Alerts};
 use crate::log::compaction::Compactor;
 use crate::log::config::Settings;
@@ -97,6 +98,8 @@ pub(crate) struct LogSpec {
     pub(crate) is_new: bool,
     /// Whether the log is replicated. Every record in a replicated log is already persisted on a quorum of nodes.
     pub(crate) is_replica: bool,
+    /// The leader epoch that is written into new batches. A replica keeps the epoch that a batch has instead.
+    pub(crate) leader_epoch: LeaderEpoch,
     /// The proxy to read through if the partition is stored only on other nodes. The directory then holds no records.
     pub(crate) remote: Option<Arc<ProxyLog>>,
 }
@@ -827,6 +830,7 @@ mod test_logs {
                 workers: Workers::new(),
                 is_new: true,
                 is_replica: false,
+                leader_epoch: 0,
                 remote: None,
             }
         }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::batch;
+use crate::batch::header::LEADER_EPOCH_AT;
 use crate::common::config::PAGE;
 use crate::common::error::{Error, Result, is_full, is_not_started};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
@@ -106,7 +107,11 @@ impl LogWriter {
         }
         let base_offset = self.end;
         let span = Span { base_offset, end_offset: base_offset + u64::from(count), max_timestamp };
-        batch::patch(bytes, base_offset, EPOCH);
+        let epoch = match self.log.is_replica() {
+            true => bytes[LEADER_EPOCH_AT..].first_chunk().map_or(0, |epoch| LeaderEpoch::from_be_bytes(*epoch)),
+            false => self.log.spec.leader_epoch,
+        };
+        batch::patch(bytes, base_offset, epoch);
         // No producer waits for the fsync of a replica.
         let awaited = if self.log.is_replica() { 0 } else { self.log.flush.syncs_awaited() };
         let pace = self.workload.record(bytes.len() as u64, awaited, now);
@@ -326,9 +331,6 @@ impl LogWriter {
         }
     }
 }
-
-/// The leader epoch that is written into every batch. The log does not track leader changes.
-const EPOCH: LeaderEpoch = 0;
 
 /// Handles a failed write of a batch of `len` bytes. On a file system where allocation reserves no blocks, a full disk
 /// first shows up here, and the write is undone. A write that found no descriptor has changed nothing. Any other error

@@ -339,6 +339,15 @@ impl Meter {
         self.slowest().filter(|_| is_current).map_or(Duration::ZERO, |(left, _)| left)
     }
 
+    /// Returns the most that one response should carry under the quotas that `throttle_time` last looked up, so that the
+    /// client is not throttled for much longer than ten seconds afterwards. That is the length of Kafka's quota window.
+    #[allow(dead_code, reason = "only the Kafka listener limits its responses")]
+    pub(crate) fn window_limit(&self) -> usize {
+        const WINDOW_SECONDS: u64 = 10;
+        let lowest = self.buckets.iter().map(|bucket| bucket.per_second).filter(|rate| *rate > 0).min();
+        lowest.and_then(|rate| usize::try_from(rate.checked_mul(WINDOW_SECONDS)?).ok()).unwrap_or(usize::MAX)
+    }
+
     /// Counts `amount` bytes or requests against the quotas that `throttle_time` last looked up.
     pub(crate) fn charge(&self, amount: usize) {
         if !self.buckets.is_empty() {

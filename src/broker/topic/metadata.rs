@@ -11,11 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use crate::broker::topic::leader_epoch;
 use crate::broker::topic::meta_format::{self, Change, Extent, List};
 use crate::common::error::{Error, Result, is_full};
-use crate::common::types::{PartitionId, TopicId, TopicName};
+use crate::common::types::{LeaderEpoch, Timestamp, PartitionId, TopicId, TopicName};
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::StagedFile;
 use crate::platform::sync::plain::{Mutex, RwLock};
@@ -44,6 +45,8 @@ pub(crate) struct MetadataStore {
     /// Held by the thread that changes the list, also during I/O. Lock order: this lock, then `list`.
     files: Mutex<Files>,
     has_file: bool,
+    /// The leader epoch of this run, unless it is 0.
+    leader_epoch: OnceLock<LeaderEpoch>,
     version: AtomicU64,
     changed: Notify,
 }
@@ -110,7 +113,21 @@ impl MetadataStore {
         tombstones.iter().for_each(|id| list.apply(Change::Delete(*id)));
         let files = Mutex::new(Files { extent, may_append: false, tombstones, is_initialized });
         let (version, changed) = (AtomicU64::new(0), Notify::new());
-        Ok(Self { fs, dir, list: RwLock::new(list), files, has_file, version, changed })
+        Ok(Self { fs, dir, list: RwLock::new(list), files, has_file, leader_epoch: OnceLock::new(), version, changed })
+    }
+
+    /// Raises the leader epoch of a standalone broker that is opening, if it has ever had a Kafka listener. The caller
+    /// must then fsync the data directory.
+    pub(crate) fn begin_leader_epoch(&self, now: Timestamp) {
+        let had_listener = self.list.read().cluster.is_some();
+        if had_listener {
+            self.leader_epoch.get_or_init(|| leader_epoch::advance(&*self.fs, &self.dir, now));
+        }
+    }
+
+    /// Returns the leader epoch of a standalone broker's partitions.
+    pub(crate) fn leader_epoch(&self) -> LeaderEpoch {
+        self.leader_epoch.get().copied().unwrap_or(0)
     }
 
     /// Makes the appended changes durable. The process that wrote the last one may have died before its fsync, or seen

@@ -223,6 +223,7 @@ impl Partitions {
             workers: context.workers.clone(),
             is_new,
             is_replica: replication.is_some(),
+            leader_epoch: context.meta.leader_epoch(),
             remote: None,
             dir,
         };

@@ -150,6 +150,7 @@ impl Wal {
             workers: context.workers.clone(),
             is_new,
             is_replica: false,
+            leader_epoch: 0,
             remote: None,
         })?;
         let shards = read(&log)?;

@@ -20,10 +20,12 @@ use std::future::pending;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::{Bytes, BytesMut};
 use openraft::{RaftMetrics, ServerState};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout_at};
 
+use crate::batch::header::LEADER_EPOCH_AT;
 use crate::cluster::node::Node;
 use crate::cluster::node::identity::Identity;
 use crate::cluster::proposals::{Proposal, complete_all};
@@ -202,13 +204,34 @@ async fn reconcile(node: Arc<Node>, id: NodeId) {
     }
 }
 
+/// Sets a nonzero leader epoch in the batches of `item`, which every replica then replaces with the term of the Raft
+/// entry (format rule F-41). The term is not known before the entry is committed.
+fn request_leader_epoch(item: &mut Item) {
+    let mark = |batch: &mut Bytes| {
+        // This does not copy, because nothing else refers to the batch yet.
+        let mut bytes = BytesMut::from(std::mem::take(batch));
+        if let Some(epoch) = bytes.get_mut(LEADER_EPOCH_AT..LEADER_EPOCH_AT + 4) {
+            epoch.copy_from_slice(&1_i32.to_be_bytes());
+        }
+        *batch = bytes.freeze();
+    };
+    match item {
+        Item::Append { batch, .. } => mark(batch),
+        Item::Atomic { batches, .. } => batches.iter_mut().for_each(|part| mark(&mut part.batch)),
+        _ => {}
+    }
+}
+
 /// Sends the proposals queued for `shard` to its leader, one command at a time.
 async fn propose(node: Arc<Node>, shard: ShardId) {
     let Some(Identity { node: id, incarnation, .. }) = node.identity() else { return };
     let clock = node.registry().context().clock.clone();
     let line = node.proposals().queue(shard);
     for number in 1.. {
-        let asked = line.take().await;
+        let mut asked = line.take().await;
+        if node.liveness().has_batch_epochs {
+            asked.iter_mut().for_each(|asked| request_leader_epoch(&mut asked.item));
+        }
         let items = asked.iter().map(|asked| asked.item.clone()).collect();
         let late = asked[0].since + node.proposals().request_timeout();
         let after = match shard {

@@ -52,7 +52,7 @@ impl ServerState {
         let watcher: Weak<Moves> = Arc::downgrade(&moves);
         context.clock.watch(watcher);
         let extensions = Extensions::default();
-        let leaders = Leaders::new(nodes.clone());
+        let leaders = Leaders::new(nodes.clone(), context.meta.leader_epoch());
         Self { broker, nodes, cluster_id, host, extensions, moves, leaders }
     }
 

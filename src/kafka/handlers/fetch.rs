@@ -10,27 +10,26 @@
 //! Fetch sessions are not supported. The response has session ID 0, so clients send all partitions in every request.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
-use crate::batch::Compression;
 use crate::broker::auth::quota::{Meter, QuotaType};
-use crate::broker::auth::resource::Operation;
-use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::Result;
-use crate::common::types::Offset;
+use crate::common::types::{Offset, PartitionId, TopicId};
+use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::fetch::{
-    AbortedTransaction, FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse, PartitionData,
+    AbortedTransaction, EpochEndOffset, LeaderIdAndEpoch, NodeEndpoint, FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse, PartitionData,
 };
 use crate::kafka::protocol::wire::{Lender, Records};
-use crate::kafka::resolve::{VISIBILITY, check_leader, open_topic};
+use crate::kafka::resolve::{VISIBILITY, open_topic};
 use crate::kafka::txn::coordinator::Transactions;
 use crate::log::cursor::Committed;
 use crate::log::{Cursor, Fetched};
@@ -43,23 +42,23 @@ const BATCHES_MAX: usize = 1 << 14;
 /// Number of partitions that share a waker while a fetch waits. Each group costs a process-wide memory barrier when the
 /// wait begins, and a wake-up reads a whole group.
 const WATCHED_TOGETHER: usize = 128;
-/// First Fetch version that supports zstd.
-const ZSTD_FROM: i16 = 10;
 
 /// Handles Fetch: reads batches, and waits for more if there is too little data.
 pub(crate) async fn fetch(
     session: &RequestContext,
-    request: FetchRequest<'_>,
+    mut request: FetchRequest<'_>,
     version: i16,
 ) -> Option<FetchResponse<'static>> {
-    let rejection = match () {
-        // Only follower brokers send a replica ID, and replication does not use Fetch here (CVE-2018-1288).
-        () if request.replica_id.max(request.replica_state.replica_id) >= 0 => {
-            Some(error_code::CLUSTER_AUTHORIZATION_FAILED)
-        }
-        () if request.session_id != 0 => Some(error_code::FETCH_SESSION_ID_NOT_FOUND),
-        () => None,
-    };
+    // The epochs 0 and -1 mark a full request, whatever its session ID. Any other continues a session.
+    if !matches!(request.session_epoch, 0 | -1) {
+        return Some(FetchResponse { error_code: error_code::FETCH_SESSION_ID_NOT_FOUND, ..Default::default() });
+    }
+    // Only follower brokers send a replica ID, and replication does not use Fetch here (CVE-2018-1288).
+    let follower_error = (request.replica_id.max(request.replica_state.replica_id) >= 0).then(|| {
+        let allowed = check(session, Operation::ClusterAction, &Resource::CLUSTER);
+        allowed.map_or(error_code::TOPIC_AUTHORIZATION_FAILED, |()| error_code::NOT_LEADER_OR_FOLLOWER)
+    });
+    remove_duplicates(&mut request.topics);
     let mut room = ResponseBudget {
         bytes: 0,
         batches: 0,
@@ -77,14 +76,20 @@ pub(crate) async fn fetch(
         }
         _ => Ok(()),
     };
-    let rejection = rejection.or(settled.err());
-    let mut reader =
-        Reader { transactions: transactions.clone(), knows_zstd: version >= ZSTD_FROM, named: HashSet::new() };
+    let rejection = settled.err();
     let mut topics = Vec::with_capacity(request.topics.len());
     for asked in request.topics {
         let indexes: Vec<_> = asked.partitions.iter().map(|partition| partition.partition).collect();
-        let topic = open_topic(session, Operation::Read, &asked.topic, asked.topic_id, indexes).await;
-        topics.push(RequestedTopic::new(session, asked, topic, &mut reader));
+        let topic = match follower_error {
+            Some(code) => Err(code),
+            None => open_topic(session, Operation::Read, &asked.topic, asked.topic_id, indexes).await,
+        };
+        let open = || RequestedTopic::new(session, &asked, topic, transactions.as_ref());
+        // Checking the epoch of the client's last batch may search the log.
+        let may_search = asked.partitions.iter().any(|partition| partition.last_fetched_epoch >= 0);
+        let topic = if may_search { session.blocking(open).await } else { open() };
+        room.bytes_max = room.bytes_max.min(topic.meter.window_limit());
+        topics.push(topic);
     }
     if topics.iter().any(|topic| !topic.meter.cached_throttle_time().is_zero()) {
         // As in Kafka, a throttled fetch gets an empty response with the throttle time.
@@ -107,13 +112,58 @@ pub(crate) async fn fetch(
             session.charge(&mut topic.meter, bytes);
         }
     }
-    let responses = match rejection {
-        // Versions before 7 have no top-level error code.
-        Some(code) if version < 7 => topics.into_iter().map(|topic| topic.refuse(code)).collect(),
-        Some(_) => Vec::new(),
-        None => topics.into_iter().map(|topic| topic.answer(is_committed)).collect(),
+    let mut node_endpoints = Vec::new();
+    let mut refuse = |topic_id, partition_index: i32, code| {
+        let error_code = match error_code::for_fetch(code) {
+            error_code::KAFKA_STORAGE_ERROR if version <= 5 => error_code::NOT_LEADER_OR_FOLLOWER,
+            error_code::UNKNOWN_TOPIC_ID if version <= 12 => error_code::UNKNOWN_TOPIC_OR_PARTITION,
+            code => code,
+        };
+        let is_redirected = version >= 16 && matches!(error_code, error_code::NOT_LEADER_OR_FOLLOWER | error_code::FENCED_LEADER_EPOCH);
+        let partition = (TopicId(u128::from_be_bytes(topic_id)), partition_index.cast_unsigned());
+        let current_leader = is_redirected.then(|| redirect(session, partition, &mut node_endpoints)).flatten().unwrap_or_default();
+        PartitionData { partition_index, error_code, high_watermark: -1, current_leader, ..Default::default() }
     };
-    Some(FetchResponse { error_code: rejection.unwrap_or(0), responses, ..Default::default() })
+    // Versions before 7 have no top-level error code.
+    let topics = topics.into_iter().filter(|_| rejection.is_none() || version < 7);
+    let responses = topics.map(|RequestedTopic { name, id, places, .. }| {
+        let partitions = places.into_iter().map(|place| match place {
+            RequestedPartition::Open(open) => match rejection.or(open.error) {
+                Some(code) => refuse(id, open.index, code),
+                None => open.answer(is_committed),
+            },
+            RequestedPartition::Refused { index, code } => refuse(id, index, rejection.unwrap_or(code)),
+        });
+        FetchableTopicResponse { topic: Cow::Owned(name), topic_id: id, partitions: partitions.collect(), ..Default::default() }
+    });
+    let responses = responses.collect();
+    Some(FetchResponse { error_code: rejection.unwrap_or(0), responses, node_endpoints, ..Default::default() })
+}
+
+/// Keeps only the last entry of each partition, as Kafka does. A small request can then not cause much work.
+fn remove_duplicates(topics: &mut [FetchTopic<'_>]) {
+    let mut seen: HashMap<_, HashSet<i32>> = HashMap::new();
+    for topic in topics.iter_mut().rev() {
+        let seen = seen.entry((topic.topic.clone(), topic.topic_id)).or_default();
+        topic.partitions.reverse();
+        topic.partitions.retain(|partition| seen.insert(partition.partition));
+        topic.partitions.reverse();
+    }
+}
+
+/// Returns the leader of `partition` and adds its address to `endpoints`, so that the client needs no Metadata request
+/// to find it (KIP-951).
+fn redirect(
+    session: &RequestContext,
+    partition: (TopicId, PartitionId),
+    endpoints: &mut Vec<NodeEndpoint<'static>>,
+) -> Option<LeaderIdAndEpoch<'static>> {
+    let (leader, leader_epoch) = session.current_leader(partition)?;
+    if endpoints.iter().all(|known| known.node_id != leader.id) {
+        let (host, port) = (Cow::Owned(leader.host), i32::from(leader.port));
+        endpoints.push(NodeEndpoint { node_id: leader.id, host, port, ..Default::default() });
+    }
+    Some(LeaderIdAndEpoch { leader_id: leader.id, leader_epoch, ..Default::default() })
 }
 
 /// Minimum wait of a long-polling fetch. Such a fetch ends early when an open transaction is due to time out and be
@@ -161,7 +211,7 @@ fn read_on(partitions: &mut [&mut Open], room: &mut ResponseBudget) {
     for open in partitions {
         let was_full = open.is_full;
         open.read_on(room);
-        room.has_error |= open.error.is_some();
+        room.has_error |= open.error.is_some() || open.diverging_epoch.is_some();
         room.unfilled -= usize::from(open.is_full && !was_full);
     }
 }
@@ -188,17 +238,6 @@ impl Wake for GroupWaker {
         };
         task.into_iter().for_each(Waker::wake);
     }
-}
-
-/// State shared by all partitions of one Fetch request.
-struct Reader {
-    /// The broker's transaction state, which provides last stable offsets and aborted transactions. Set only for
-    /// `read_committed` fetches.
-    transactions: Option<Arc<Transactions>>,
-    knows_zstd: bool,
-    /// The partitions seen so far in the request. A repeated partition is not read again, so that a small request
-    /// cannot cause a large amount of work.
-    named: HashSet<TopicIdPartition>,
 }
 
 /// The minimum and maximum size of a Fetch response, and the bytes and batches that it has so far.
@@ -251,7 +290,8 @@ struct Open {
     /// The broker's transaction state, set only for `read_committed` fetches. It is kept even if there are no
     /// transactions yet, because the first one may begin while the fetch is waiting.
     transactions: Option<Arc<Transactions>>,
-    knows_zstd: bool,
+    /// The epoch and the offset at which the log ends or departs from what the client has read, if it does.
+    diverging_epoch: Option<(i32, Offset)>,
     high_watermark: Offset,
     /// The offset up to which the client may read: the last stable offset for `read_committed`, else the high
     /// watermark.
@@ -265,25 +305,25 @@ struct Open {
 }
 
 impl RequestedTopic {
-    fn new(session: &RequestContext, asked: FetchTopic<'_>, topic: Result<Topic, i16>, reader: &mut Reader) -> Self {
+    fn new(session: &RequestContext, asked: &FetchTopic<'_>, topic: Result<Topic, i16>, transactions: Option<&Arc<Transactions>>) -> Self {
         let mut meter = session.meter(QuotaType::Fetch, topic.as_ref().ok().map(Topic::name));
         // Report a zero quota with this code, because clients surface it to the application.
         let allowed = meter.throttle_time().map_err(|_| error_code::TOPIC_AUTHORIZATION_FAILED);
         let topic = topic.and_then(|topic| allowed.map(|_| topic));
-        let place = |partition: FetchPartition<'_>| {
+        let place = |partition: &FetchPartition<'_>| {
             let index = partition.partition;
             let opened =
-                topic.as_ref().map_err(|code| *code).and_then(|topic| Open::new(session, topic, &partition, reader));
+                topic.as_ref().map_err(|code| *code).and_then(|topic| Open::new(session, topic, partition, transactions));
             opened.map_or_else(
                 |code| RequestedPartition::Refused { index, code },
                 |open| RequestedPartition::Open(Box::new(open)),
             )
         };
         Self {
-            name: asked.topic.into_owned(),
+            name: asked.topic.to_string(),
             id: asked.topic_id,
             meter,
-            places: asked.partitions.into_iter().map(place).collect(),
+            places: asked.partitions.iter().map(place).collect(),
         }
     }
 
@@ -294,32 +334,6 @@ impl RequestedTopic {
         })
     }
 
-    fn answer(self, is_committed: bool) -> FetchableTopicResponse<'static> {
-        self.respond(|place| match place {
-            RequestedPartition::Open(open) => open.answer(is_committed),
-            RequestedPartition::Refused { index, code } => refused(index, code),
-        })
-    }
-
-    fn refuse(self, code: i16) -> FetchableTopicResponse<'static> {
-        self.respond(|place| match place {
-            RequestedPartition::Open(open) => refused(open.index, code),
-            RequestedPartition::Refused { index, .. } => refused(index, code),
-        })
-    }
-
-    fn respond(
-        self,
-        answer: impl FnMut(RequestedPartition) -> PartitionData<'static>,
-    ) -> FetchableTopicResponse<'static> {
-        let partitions = self.places.into_iter().map(answer).collect();
-        FetchableTopicResponse { topic: Cow::Owned(self.name), topic_id: self.id, partitions, ..Default::default() }
-    }
-}
-
-fn refused(partition_index: i32, error_code: i16) -> PartitionData<'static> {
-    let error_code = error_code::for_fetch(error_code);
-    PartitionData { partition_index, error_code, high_watermark: -1, ..Default::default() }
 }
 
 impl Open {
@@ -327,14 +341,19 @@ impl Open {
         session: &RequestContext,
         topic: &Topic,
         asked: &FetchPartition<'_>,
-        reader: &mut Reader,
+        transactions: Option<&Arc<Transactions>>,
     ) -> Result<Self, i16> {
         let partition = topic.partition(asked.partition.cast_unsigned()).map_err(|error| error_code::code(&error))?;
-        if !reader.named.insert(partition.log().partition_key()) {
-            return Err(error_code::INVALID_REQUEST);
-        }
-        check_leader(session, topic, asked.partition, asked.current_leader_epoch)?;
+        let (log, leaders) = (partition.log(), session.leaders());
+        let current = leaders.current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
         let offset = Offset::try_from(asked.fetch_offset).map_err(|_| error_code::OFFSET_OUT_OF_RANGE)?;
+        let mut diverging_epoch = None;
+        if asked.last_fetched_epoch >= 0 {
+            let ended = leaders.epoch_end(log, log.visible_end(VISIBILITY), asked.last_fetched_epoch, current)?;
+            let (epoch, end) = ended.ok_or(error_code::OFFSET_OUT_OF_RANGE)?;
+            let has_diverged = offset >= log.start() && (epoch < asked.last_fetched_epoch || end < offset);
+            diverging_epoch = has_diverged.then_some((epoch, end));
+        }
         let is_deleted = offset < partition.log().start();
         let offset = if is_deleted { partition.transactions().skip_released(offset) } else { offset };
         Ok(Self {
@@ -345,9 +364,9 @@ impl Open {
             records: Records::default(),
             lender: None,
             bytes_max: usize::try_from(asked.partition_max_bytes).unwrap_or(0),
-            is_full: false,
-            transactions: reader.transactions.clone(),
-            knows_zstd: reader.knows_zstd,
+            is_full: diverging_epoch.is_some(),
+            transactions: transactions.cloned(),
+            diverging_epoch,
             high_watermark: 0,
             stable_end: 0,
             aborted: BTreeSet::new(),
@@ -393,11 +412,7 @@ impl Open {
             let fetched = self.cursor.next(self.stable_end);
             let skipped = self.cursor.take_skipped();
             self.partition.count_skipped(skipped.iter().map(|damage| damage.to - damage.from).sum());
-            let fetched = fetched.map_err(|error| error_code::code(&error)).and_then(|fetched| match fetched {
-                Some(fetched) if !self.knows_zstd && is_zstd(&fetched) => Err(error_code::UNSUPPORTED_COMPRESSION_TYPE),
-                fetched => Ok(fetched),
-            });
-            match fetched {
+            match fetched.map_err(|error| error_code::code(&error)) {
                 Ok(Some(fetched)) => {
                     let len = fetched.len();
                     let fits = self.records.len() + len <= self.bytes_max
@@ -440,9 +455,7 @@ impl Open {
     }
 
     fn answer(self, is_committed: bool) -> PartitionData<'static> {
-        if let Some(code) = self.error {
-            return refused(self.index, code);
-        }
+        let diverging = |(epoch, end): (i32, Offset)| EpochEndOffset { epoch, end_offset: end.cast_signed(), ..Default::default() };
         let aborted = self.aborted.into_iter().map(|(first, producer_id)| AbortedTransaction {
             producer_id,
             first_offset: first.cast_signed(),
@@ -455,11 +468,8 @@ impl Open {
             log_start_offset: self.partition.log().start().cast_signed(),
             aborted_transactions: is_committed.then(|| aborted.collect()),
             records: self.records,
+            diverging_epoch: self.diverging_epoch.map(diverging).unwrap_or_default(),
             ..Default::default()
         }
     }
-}
-
-fn is_zstd(fetched: &Fetched) -> bool {
-    fetched.batch().is_ok_and(|batch| batch.header().compression() == Compression::Zstd)
 }

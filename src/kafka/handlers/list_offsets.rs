@@ -1,14 +1,14 @@
 //! Handlers for ListOffsets, OffsetForLeaderEpoch and DeleteRecords.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
+use std::collections::HashMap;
 
-use crate::broker::auth::resource::Operation;
+use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::handle::Topic;
 use crate::common::error::Result;
 use crate::common::types::{Offset, Timestamp};
+use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::leader_view::LEADER_EPOCH;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::offsets::{
     DeleteRecordsPartition, DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse,
@@ -18,6 +18,14 @@ use crate::kafka::protocol::messages::offsets::{
 };
 use crate::kafka::resolve::{VISIBILITY, check_leader, open_topic};
 use crate::kafka::txn::coordinator::Transactions;
+
+/// Opens the topic `name` for `operation`. As in Kafka, a topic with an invalid name is merely unknown.
+async fn open_named(session: &RequestContext, operation: Operation, name: &str, partitions: Vec<i32>) -> Result<Topic, i16> {
+    open_topic(session, operation, name, [0; 16], partitions).await.map_err(|code| match code {
+        error_code::INVALID_TOPIC_EXCEPTION | error_code::UNKNOWN_TOPIC_ID => error_code::UNKNOWN_TOPIC_OR_PARTITION,
+        code => code,
+    })
+}
 
 // ── ListOffsets ──
 
@@ -32,11 +40,23 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
+/// Returns whether a request of this `version` may contain `timestamp`.
+fn is_supported(timestamp: i64, version: i16) -> bool {
+    match timestamp {
+        EARLIEST.. => true,
+        MAX_TIMESTAMP => version >= 7,
+        EARLIEST_LOCAL => version >= 8,
+        LATEST_TIERED => version >= 9,
+        EARLIEST_PENDING_UPLOAD => version >= 11,
+        _ => false,
+    }
+}
+
 /// Handles ListOffsets. A search by timestamp reads the log and may block on disk I/O.
 pub(crate) async fn list_offsets(
     session: &RequestContext,
     request: ListOffsetsRequest<'_>,
-    _version: i16,
+    version: i16,
 ) -> Option<ListOffsetsResponse<'static>> {
     let mut topics = Vec::with_capacity(request.topics.len());
     let transactions = match request.isolation_level {
@@ -47,71 +67,68 @@ pub(crate) async fn list_offsets(
         _ => Ok(None),
     };
     let transactions = transactions.map_err(|error| error_code::code(&error));
-    // As in Kafka, reject duplicate partitions, because each one may cost a search of the log.
-    let mut named = HashSet::new();
-    for asked in request.topics {
-        let indexes: Vec<_> = asked.partitions.iter().map(|partition| partition.partition_index).collect();
-        let topic = open_topic(session, Operation::Describe, &asked.name, [0; 16], indexes).await;
+    // As in Kafka, a partition that is named more than once gets a single response, with an error.
+    let mut times_named: HashMap<(&str, i32), u32> = HashMap::new();
+    for asked in &request.topics {
+        asked.partitions.iter().for_each(|one| *times_named.entry((&asked.name, one.partition_index)).or_default() += 1);
+    }
+    for asked in &request.topics {
+        let indexes = asked.partitions.iter().map(|partition| partition.partition_index).collect();
+        let topic = open_named(session, Operation::Describe, &asked.name, indexes).await;
         let place = |partition: &ListOffsetsPartition<'_>| {
-            let found = topic.as_ref().map_err(|code| *code).and_then(|topic| {
-                let transactions = transactions.as_ref().map_err(|code| *code)?;
-                if !named.insert((topic.id(), partition.partition_index)) {
-                    return Err(error_code::INVALID_REQUEST);
-                }
-                find(session, topic, partition, transactions.as_deref())
-            });
             let partition_index = partition.partition_index;
-            match found {
-                Err(error_code) => ListOffsetsPartitionResponse { partition_index, error_code, ..Default::default() },
-                Ok(None) => ListOffsetsPartitionResponse { partition_index, ..Default::default() },
-                Ok(Some((offset, timestamp))) => ListOffsetsPartitionResponse {
-                    partition_index,
-                    offset: offset.cast_signed(),
-                    timestamp: timestamp.map_or(-1, |time| time.0),
-                    leader_epoch: LEADER_EPOCH,
-                    ..Default::default()
-                },
-            }
+            let found = match (&topic, times_named.remove(&(&*asked.name, partition_index))?) {
+                (Err(error_code::TOPIC_AUTHORIZATION_FAILED), _) => Err(error_code::TOPIC_AUTHORIZATION_FAILED),
+                (_, 2..) => Err(error_code::INVALID_REQUEST),
+                _ if !is_supported(partition.timestamp, version) => Err(error_code::UNSUPPORTED_VERSION),
+                (Err(code), _) => Err(*code),
+                (Ok(topic), _) => (transactions.as_ref().map_err(|code| *code))
+                    .and_then(|transactions| find(session, topic, partition, transactions.as_deref())),
+            };
+            let found = found.unwrap_or_else(|error_code| ListOffsetsPartitionResponse { error_code, ..Default::default() });
+            Some(ListOffsetsPartitionResponse { partition_index, ..found })
         };
-        let partitions = session.blocking(|| asked.partitions.iter().map(place).collect()).await;
-        let name = Cow::Owned(asked.name.into_owned());
+        let partitions = session.blocking(|| asked.partitions.iter().filter_map(place).collect()).await;
+        let name = Cow::Owned(asked.name.to_string());
         topics.push(ListOffsetsTopicResponse { name, partitions, ..Default::default() });
     }
     Some(ListOffsetsResponse { topics, ..Default::default() })
 }
 
-/// The result of a ListOffsets lookup in one partition: the offset, if there is one, with its record's timestamp if the
-/// lookup was by timestamp.
-type Found = Option<(Offset, Option<Timestamp>)>;
-
+/// Looks up an offset in one partition, with its leader epoch, and with its record's timestamp if the lookup is by time.
 fn find(
     session: &RequestContext,
     topic: &Topic,
     asked: &ListOffsetsPartition<'_>,
     transactions: Option<&Transactions>,
-) -> Result<Found, i16> {
+) -> Result<ListOffsetsPartitionResponse<'static>, i16> {
     let code = |error| error_code::code(&error);
     topic.check_open().map_err(code)?;
     let log = topic.partition(asked.partition_index.cast_unsigned()).map_err(code)?.log();
-    check_leader(session, topic, asked.partition_index, asked.current_leader_epoch)?;
+    let current = session.leaders().current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
+    let current = if session.cluster().is_none_or(|cluster| cluster.has_batch_epochs()) { current } else { 0 };
     let visible = log.visible_end(VISIBILITY);
     let book = transactions.map_or(Ok(None), Transactions::coordinator).map_err(code)?;
     let visible = book.map_or(visible, |book| book.stable_end(log.partition_key(), visible));
-    let with_time = |found: Option<(Offset, Timestamp)>| found.map(|(offset, time)| (offset, Some(time)));
-    match asked.timestamp {
-        LATEST => Ok(Some((visible, None))),
-        EARLIEST | EARLIEST_LOCAL => Ok(Some((log.start(), None))),
-        MAX_TIMESTAMP => log.latest_record(visible).map(with_time).map_err(code),
-        LATEST_TIERED | EARLIEST_PENDING_UPLOAD => Ok(None),
-        time @ 0.. => log.first_since(Timestamp(time), visible).map(with_time).map_err(code),
-        _ => Err(error_code::UNSUPPORTED_VERSION),
-    }
+    let found = match asked.timestamp {
+        LATEST => Some((visible, Timestamp(-1))),
+        EARLIEST | EARLIEST_LOCAL => Some((log.start(), Timestamp(-1))),
+        MAX_TIMESTAMP => log.latest_record(visible).map_err(code)?,
+        time @ 0.. => log.first_since(Timestamp(time), visible).map_err(code)?,
+        _ => None,
+    };
+    let Some((offset, Timestamp(timestamp))) = found else { return Ok(ListOffsetsPartitionResponse::default()) };
+    let leader_epoch = match asked.timestamp == LATEST || current == 0 {
+        true => current,
+        // The epoch is optional, so a batch that cannot be read does not fail the lookup.
+        false => log.first_epoch(offset..log.visible_end(VISIBILITY)).map_or(-1, |epoch| epoch.unwrap_or(current)),
+    };
+    Ok(ListOffsetsPartitionResponse { offset: offset.cast_signed(), timestamp, leader_epoch, ..Default::default() })
 }
 
 // ── OffsetForLeaderEpoch ──
 
-/// Handles OffsetForLeaderEpoch. Every batch is written with the same leader epoch, [`LEADER_EPOCH`], so the end offset
-/// of that epoch is always the high watermark.
+/// Handles OffsetForLeaderEpoch, with which a consumer checks whether records that it has read were lost since.
 pub(crate) async fn offset_for_leader_epoch(
     session: &RequestContext,
     request: OffsetForLeaderEpochRequest<'_>,
@@ -119,24 +136,27 @@ pub(crate) async fn offset_for_leader_epoch(
 ) -> Option<OffsetForLeaderEpochResponse<'static>> {
     let mut topics = Vec::with_capacity(request.topics.len());
     for asked in request.topics {
-        let indexes: Vec<_> = asked.partitions.iter().map(|partition| partition.partition).collect();
-        let topic = open_topic(session, Operation::Describe, &asked.topic, [0; 16], indexes).await;
-        let place = |partition: OffsetForLeaderPartition<'_>| {
-            let ended = topic.as_ref().map_err(|code| *code).and_then(|topic| epoch_end(session, topic, &partition));
+        let indexes = asked.partitions.iter().map(|partition| partition.partition).collect();
+        let topic = match open_named(session, Operation::Describe, &asked.topic, indexes).await {
+            // Kafka's brokers send this request too, so their permission covers all topics.
+            Err(error_code::TOPIC_AUTHORIZATION_FAILED) if check(session, Operation::ClusterAction, &Resource::CLUSTER).is_ok() => {
+                session.blocking(|| session.topic(&asked.topic)).await.map_err(|error| error_code::code(&error))
+            }
+            topic => topic,
+        };
+        let place = |partition: &OffsetForLeaderPartition<'_>| {
+            let ended = topic.as_ref().map_err(|code| *code).and_then(|topic| epoch_end(session, topic, partition));
             let partition = partition.partition;
             match ended {
                 Err(error_code) => EpochEndOffset { partition, error_code, ..Default::default() },
                 Ok(None) => EpochEndOffset { partition, ..Default::default() },
-                Ok(Some(end)) => EpochEndOffset {
-                    partition,
-                    leader_epoch: LEADER_EPOCH,
-                    end_offset: end.cast_signed(),
-                    ..Default::default()
-                },
+                Ok(Some((leader_epoch, end))) => {
+                    EpochEndOffset { partition, leader_epoch, end_offset: end.cast_signed(), ..Default::default() }
+                }
             }
         };
         topics.push(OffsetForLeaderTopicResult {
-            partitions: asked.partitions.into_iter().map(place).collect(),
+            partitions: session.blocking(|| asked.partitions.iter().map(place).collect()).await,
             topic: Cow::Owned(asked.topic.into_owned()),
             ..Default::default()
         });
@@ -144,16 +164,12 @@ pub(crate) async fn offset_for_leader_epoch(
     Some(OffsetForLeaderEpochResponse { topics, ..Default::default() })
 }
 
-fn epoch_end(
-    session: &RequestContext,
-    topic: &Topic,
-    asked: &OffsetForLeaderPartition<'_>,
-) -> Result<Option<Offset>, i16> {
+fn epoch_end(session: &RequestContext, topic: &Topic, asked: &OffsetForLeaderPartition<'_>) -> Result<Option<(i32, Offset)>, i16> {
     let code = |error| error_code::code(&error);
     topic.check_open().map_err(code)?;
     let log = topic.partition(asked.partition.cast_unsigned()).map_err(code)?.log();
-    check_leader(session, topic, asked.partition, asked.current_leader_epoch)?;
-    Ok((asked.leader_epoch == LEADER_EPOCH).then(|| log.visible_end(VISIBILITY)))
+    let current = session.leaders().current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
+    session.leaders().epoch_end(log, log.visible_end(VISIBILITY), asked.leader_epoch, current)
 }
 
 // ── DeleteRecords ──
@@ -170,7 +186,7 @@ pub(crate) async fn delete_records(
     let mut topics = Vec::with_capacity(request.topics.len());
     for asked in request.topics {
         let indexes: Vec<_> = asked.partitions.iter().map(|partition| partition.partition_index).collect();
-        let topic = open_topic(session, Operation::Delete, &asked.name, [0; 16], indexes).await;
+        let topic = open_named(session, Operation::Delete, &asked.name, indexes).await;
         let place = |partition: &DeleteRecordsPartition<'_>| {
             let deleted = topic.as_ref().map_err(|code| *code).and_then(|topic| delete(session, topic, partition));
             let partition_index = partition.partition_index;
@@ -188,6 +204,10 @@ fn delete(session: &RequestContext, topic: &Topic, asked: &DeleteRecordsPartitio
     let code = |error| error_code::code(&error);
     let partition = topic.partition(asked.partition_index.cast_unsigned()).map_err(code)?;
     check_leader(session, topic, asked.partition_index, -1)?;
+    let policy = topic.config().cleanup_policy;
+    if policy.compacts() && !policy.deletes() {
+        return Err(error_code::POLICY_VIOLATION);
+    }
     let offset = match asked.offset {
         ALL => partition.log().visible_end(VISIBILITY),
         offset => Offset::try_from(offset).map_err(|_| error_code::OFFSET_OUT_OF_RANGE)?,
