@@ -173,7 +173,13 @@ impl Leaders {
     ///
     /// # Errors
     /// The Kafka error code if the log cannot be read.
-    pub(crate) fn epoch_end(&self, log: &Arc<Log>, end: Offset, epoch: i32, current: i32) -> Result<Option<(i32, Offset)>, i16> {
+    pub(crate) fn epoch_end(
+        &self,
+        log: &Arc<Log>,
+        end: Offset,
+        epoch: i32,
+        current: i32,
+    ) -> Result<Option<(i32, Offset)>, i16> {
         // F-41: in a cluster, the epoch 0 stands for an unknown one, and can follow any other.
         let is_unknown = |epoch| epoch == 0 && self.nodes.is_some();
         if !(0..=current).contains(&epoch) {

@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use crate::broker::topic::leader_epoch;
 use crate::broker::topic::meta_format::{self, Change, Extent, List};
 use crate::common::error::{Error, Result, is_full};
-use crate::common::types::{LeaderEpoch, Timestamp, PartitionId, TopicId, TopicName};
+use crate::common::types::{LeaderEpoch, PartitionId, Timestamp, TopicId, TopicName};
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::StagedFile;
 use crate::platform::sync::plain::{Mutex, RwLock};

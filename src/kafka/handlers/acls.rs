@@ -219,6 +219,8 @@ struct Fields<'a> {
 
 /// A parsed ACL filter. A `None` field matches any value.
 struct Filter<'a> {
+    /// Whether the filter names a resource type or an operation that only Kafka has, so that no ACL matches.
+    is_for_kafka_only: bool,
     kind: Option<ResourceKind>,
     name: Option<&'a str>,
     patterns: Patterns,
@@ -246,13 +248,17 @@ impl<'a> Filter<'a> {
             MATCH => Patterns::Fitting,
             code => Patterns::NamedSo(known(code, "patternType", PatternType::from_code)?),
         };
+        // The resource types DelegationToken and User, and the operations CreateTokens, DescribeTokens and TwoPhaseCommit.
+        let resource_type = if matches!(fields.resource_type, 6 | 7) { ANY } else { fields.resource_type };
+        let operation = if matches!(fields.operation, 13..=15) { ANY } else { fields.operation };
         Ok(Self {
-            kind: unless_any(fields.resource_type, "resourceType", ResourceKind::from_code)?,
+            is_for_kafka_only: (resource_type, operation) != (fields.resource_type, fields.operation),
+            kind: unless_any(resource_type, "resourceType", ResourceKind::from_code)?,
             name: fields.name,
             patterns,
             principal: fields.principal,
             host: fields.host,
-            operation: unless_any(fields.operation, "operation", Operation::from_code)?,
+            operation: unless_any(operation, "operation", Operation::from_code)?,
             permission: unless_any(fields.permission_type, "permissionType", Permission::from_code)?,
         })
     }
@@ -266,6 +272,7 @@ impl<'a> Filter<'a> {
             Patterns::Fitting => self.name.is_none_or(|name| acl.resource.matches(&Resource::new(*kind, name))),
         };
         is_meant
+            && !self.is_for_kafka_only
             && self.kind.is_none_or(|wanted| wanted == *kind)
             && self.principal.is_none_or(|wanted| wanted == acl.principal.as_str())
             && self.host.is_none_or(|wanted| wanted == host_of(acl))

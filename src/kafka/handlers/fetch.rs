@@ -26,7 +26,8 @@ use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::fetch::{
-    AbortedTransaction, EpochEndOffset, LeaderIdAndEpoch, NodeEndpoint, FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse, PartitionData,
+    AbortedTransaction, EpochEndOffset, FetchPartition, FetchRequest, FetchResponse, FetchTopic,
+    FetchableTopicResponse, LeaderIdAndEpoch, NodeEndpoint, PartitionData,
 };
 use crate::kafka::protocol::wire::{Lender, Records};
 use crate::kafka::resolve::{VISIBILITY, open_topic};
@@ -119,9 +120,11 @@ pub(crate) async fn fetch(
             error_code::UNKNOWN_TOPIC_ID if version <= 12 => error_code::UNKNOWN_TOPIC_OR_PARTITION,
             code => code,
         };
-        let is_redirected = version >= 16 && matches!(error_code, error_code::NOT_LEADER_OR_FOLLOWER | error_code::FENCED_LEADER_EPOCH);
+        let is_redirected =
+            version >= 16 && matches!(error_code, error_code::NOT_LEADER_OR_FOLLOWER | error_code::FENCED_LEADER_EPOCH);
         let partition = (TopicId(u128::from_be_bytes(topic_id)), partition_index.cast_unsigned());
-        let current_leader = is_redirected.then(|| redirect(session, partition, &mut node_endpoints)).flatten().unwrap_or_default();
+        let current_leader =
+            is_redirected.then(|| redirect(session, partition, &mut node_endpoints)).flatten().unwrap_or_default();
         PartitionData { partition_index, error_code, high_watermark: -1, current_leader, ..Default::default() }
     };
     // Versions before 7 have no top-level error code.
@@ -134,7 +137,12 @@ pub(crate) async fn fetch(
             },
             RequestedPartition::Refused { index, code } => refuse(id, index, rejection.unwrap_or(code)),
         });
-        FetchableTopicResponse { topic: Cow::Owned(name), topic_id: id, partitions: partitions.collect(), ..Default::default() }
+        FetchableTopicResponse {
+            topic: Cow::Owned(name),
+            topic_id: id,
+            partitions: partitions.collect(),
+            ..Default::default()
+        }
     });
     let responses = responses.collect();
     Some(FetchResponse { error_code: rejection.unwrap_or(0), responses, node_endpoints, ..Default::default() })
@@ -305,15 +313,22 @@ struct Open {
 }
 
 impl RequestedTopic {
-    fn new(session: &RequestContext, asked: &FetchTopic<'_>, topic: Result<Topic, i16>, transactions: Option<&Arc<Transactions>>) -> Self {
+    fn new(
+        session: &RequestContext,
+        asked: &FetchTopic<'_>,
+        topic: Result<Topic, i16>,
+        transactions: Option<&Arc<Transactions>>,
+    ) -> Self {
         let mut meter = session.meter(QuotaType::Fetch, topic.as_ref().ok().map(Topic::name));
         // Report a zero quota with this code, because clients surface it to the application.
         let allowed = meter.throttle_time().map_err(|_| error_code::TOPIC_AUTHORIZATION_FAILED);
         let topic = topic.and_then(|topic| allowed.map(|_| topic));
         let place = |partition: &FetchPartition<'_>| {
             let index = partition.partition;
-            let opened =
-                topic.as_ref().map_err(|code| *code).and_then(|topic| Open::new(session, topic, partition, transactions));
+            let opened = topic
+                .as_ref()
+                .map_err(|code| *code)
+                .and_then(|topic| Open::new(session, topic, partition, transactions));
             opened.map_or_else(
                 |code| RequestedPartition::Refused { index, code },
                 |open| RequestedPartition::Open(Box::new(open)),
@@ -333,7 +348,6 @@ impl RequestedTopic {
             RequestedPartition::Refused { .. } => None,
         })
     }
-
 }
 
 impl Open {
@@ -455,7 +469,8 @@ impl Open {
     }
 
     fn answer(self, is_committed: bool) -> PartitionData<'static> {
-        let diverging = |(epoch, end): (i32, Offset)| EpochEndOffset { epoch, end_offset: end.cast_signed(), ..Default::default() };
+        let diverging =
+            |(epoch, end): (i32, Offset)| EpochEndOffset { epoch, end_offset: end.cast_signed(), ..Default::default() };
         let aborted = self.aborted.into_iter().map(|(first, producer_id)| AbortedTransaction {
             producer_id,
             first_offset: first.cast_signed(),

@@ -20,7 +20,12 @@ use crate::kafka::resolve::{VISIBILITY, check_leader, open_topic};
 use crate::kafka::txn::coordinator::Transactions;
 
 /// Opens the topic `name` for `operation`. As in Kafka, a topic with an invalid name is merely unknown.
-async fn open_named(session: &RequestContext, operation: Operation, name: &str, partitions: Vec<i32>) -> Result<Topic, i16> {
+async fn open_named(
+    session: &RequestContext,
+    operation: Operation,
+    name: &str,
+    partitions: Vec<i32>,
+) -> Result<Topic, i16> {
     open_topic(session, operation, name, [0; 16], partitions).await.map_err(|code| match code {
         error_code::INVALID_TOPIC_EXCEPTION | error_code::UNKNOWN_TOPIC_ID => error_code::UNKNOWN_TOPIC_OR_PARTITION,
         code => code,
@@ -70,7 +75,10 @@ pub(crate) async fn list_offsets(
     // As in Kafka, a partition that is named more than once gets a single response, with an error.
     let mut times_named: HashMap<(&str, i32), u32> = HashMap::new();
     for asked in &request.topics {
-        asked.partitions.iter().for_each(|one| *times_named.entry((&asked.name, one.partition_index)).or_default() += 1);
+        asked
+            .partitions
+            .iter()
+            .for_each(|one| *times_named.entry((&asked.name, one.partition_index)).or_default() += 1);
     }
     for asked in &request.topics {
         let indexes = asked.partitions.iter().map(|partition| partition.partition_index).collect();
@@ -85,7 +93,8 @@ pub(crate) async fn list_offsets(
                 (Ok(topic), _) => (transactions.as_ref().map_err(|code| *code))
                     .and_then(|transactions| find(session, topic, partition, transactions.as_deref())),
             };
-            let found = found.unwrap_or_else(|error_code| ListOffsetsPartitionResponse { error_code, ..Default::default() });
+            let found =
+                found.unwrap_or_else(|error_code| ListOffsetsPartitionResponse { error_code, ..Default::default() });
             Some(ListOffsetsPartitionResponse { partition_index, ..found })
         };
         let partitions = session.blocking(|| asked.partitions.iter().filter_map(place).collect()).await;
@@ -105,7 +114,8 @@ fn find(
     let code = |error| error_code::code(&error);
     topic.check_open().map_err(code)?;
     let log = topic.partition(asked.partition_index.cast_unsigned()).map_err(code)?.log();
-    let current = session.leaders().current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
+    let current =
+        session.leaders().current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
     let current = if session.cluster().is_none_or(|cluster| cluster.has_batch_epochs()) { current } else { 0 };
     let visible = log.visible_end(VISIBILITY);
     let book = transactions.map_or(Ok(None), Transactions::coordinator).map_err(code)?;
@@ -139,7 +149,9 @@ pub(crate) async fn offset_for_leader_epoch(
         let indexes = asked.partitions.iter().map(|partition| partition.partition).collect();
         let topic = match open_named(session, Operation::Describe, &asked.topic, indexes).await {
             // Kafka's brokers send this request too, so their permission covers all topics.
-            Err(error_code::TOPIC_AUTHORIZATION_FAILED) if check(session, Operation::ClusterAction, &Resource::CLUSTER).is_ok() => {
+            Err(error_code::TOPIC_AUTHORIZATION_FAILED)
+                if check(session, Operation::ClusterAction, &Resource::CLUSTER).is_ok() =>
+            {
                 session.blocking(|| session.topic(&asked.topic)).await.map_err(|error| error_code::code(&error))
             }
             topic => topic,
@@ -164,11 +176,16 @@ pub(crate) async fn offset_for_leader_epoch(
     Some(OffsetForLeaderEpochResponse { topics, ..Default::default() })
 }
 
-fn epoch_end(session: &RequestContext, topic: &Topic, asked: &OffsetForLeaderPartition<'_>) -> Result<Option<(i32, Offset)>, i16> {
+fn epoch_end(
+    session: &RequestContext,
+    topic: &Topic,
+    asked: &OffsetForLeaderPartition<'_>,
+) -> Result<Option<(i32, Offset)>, i16> {
     let code = |error| error_code::code(&error);
     topic.check_open().map_err(code)?;
     let log = topic.partition(asked.partition.cast_unsigned()).map_err(code)?.log();
-    let current = session.leaders().current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
+    let current =
+        session.leaders().current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
     session.leaders().epoch_end(log, log.visible_end(VISIBILITY), asked.leader_epoch, current)
 }
 

@@ -3,7 +3,7 @@
 //! In Kafka, a quota entity is a user, a client ID, or both. Headwater also accepts a topic.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::{Quota, QuotaEntity};
@@ -22,6 +22,8 @@ use crate::kafka::protocol::messages::quotas::{
 const USER: &str = "user";
 const CLIENT_ID: &str = "client-id";
 const TOPIC: &str = "topic";
+/// Kafka's entity type for connection rate limits. There are no such quotas here, but tools list them.
+const IP: &str = "ip";
 
 const PRODUCE: &str = "producer_byte_rate";
 const FETCH: &str = "consumer_byte_rate";
@@ -54,7 +56,10 @@ fn describe(
     let mut wanted: BTreeMap<&str, Wanted<'_>> = BTreeMap::new();
     for component in &request.components {
         let kind = &*component.entity_type;
-        if ![USER, CLIENT_ID, TOPIC].contains(&kind) {
+        if kind.is_empty() {
+            return Err(invalid("The entity type is empty."));
+        }
+        if ![USER, CLIENT_ID, TOPIC, IP].contains(&kind) {
             let message = format!("Unsupported entity type {kind}");
             return Err(ApiError::new(error_code::UNSUPPORTED_VERSION, message));
         }
@@ -67,6 +72,9 @@ fn describe(
         if wanted.insert(kind, meant).is_some() {
             return Err(invalid(format!("Entity type {kind} cannot appear more than once in the filter.")));
         }
+    }
+    if wanted.contains_key(IP) && wanted.len() > 1 {
+        return Err(invalid("A filter on ip cannot have another entity type."));
     }
     let fits = |parts: &Parts<'_>| {
         let is_meant = |(kind, wanted): (&&str, &Wanted<'_>)| match (parts.get(*kind), wanted) {
@@ -148,8 +156,9 @@ pub(crate) async fn alter_client_quotas(
     request: AlterClientQuotasRequest<'_>,
     _version: i16,
 ) -> Option<AlterClientQuotasResponse<'static>> {
+    let mut altered = BTreeSet::new();
     let alter = |asked: AlteredQuota<'_>| {
-        let (error_code, error_message) = outcome(alter(session, &asked, request.validate_only));
+        let (error_code, error_message) = outcome(alter(session, &asked, request.validate_only, &mut altered));
         let part = |part: EntityData<'_>| EntityData {
             entity_type: part.entity_type.into_owned().into(),
             entity_name: part.entity_name.map(|name| name.into_owned().into()),
@@ -162,10 +171,25 @@ pub(crate) async fn alter_client_quotas(
     Some(AlterClientQuotasResponse { entries, ..Default::default() })
 }
 
-fn alter(session: &RequestContext, asked: &AlteredQuota<'_>, is_trial: bool) -> Result<(), ApiError> {
+/// Changes the quota of one entity, and adds it to `altered`, the entities that the request has named so far.
+fn alter(
+    session: &RequestContext,
+    asked: &AlteredQuota<'_>,
+    is_trial: bool,
+    altered: &mut BTreeSet<QuotaEntity>,
+) -> Result<(), ApiError> {
     check(session, Operation::AlterConfigs, &Resource::CLUSTER).map_err(denied)?;
     let entity = entity(&asked.entity)?;
-    let changes: Vec<Limit> = asked.ops.iter().map(Limit::new).collect::<Result<_, _>>()?;
+    if !altered.insert(entity.clone()) {
+        return Err(invalid("The request names the entity more than once."));
+    }
+    let mut keys = BTreeSet::new();
+    if let Some(repeated) = asked.ops.iter().find(|op| !keys.insert(&op.key)) {
+        return Err(invalid(format!("Duplicate quota key {:.255}", repeated.key)));
+    }
+    // As in Kafka, removing a key that is not set succeeds, even if it is unknown.
+    let ops = asked.ops.iter().filter(|op| !op.remove || [PRODUCE, FETCH, REQUESTS].contains(&&*op.key));
+    let changes: Vec<Limit> = ops.map(Limit::new).collect::<Result<_, _>>()?;
     if is_trial {
         return Ok(());
     }
@@ -213,13 +237,18 @@ struct Limit {
 impl Limit {
     fn new(asked: &OpData<'_>) -> Result<Self, ApiError> {
         let key = [PRODUCE, FETCH, REQUESTS].into_iter().find(|known| *known == asked.key);
-        let key = key.ok_or_else(|| invalid(format!("Invalid configuration key {}", asked.key)))?;
+        let key = key.ok_or_else(|| {
+            invalid(format!(
+                "Invalid configuration key {:.255}; the supported keys are {PRODUCE}, {FETCH} and {REQUESTS}",
+                asked.key
+            ))
+        })?;
         if asked.remove {
             return Ok(Self { key, limit: None });
         }
         let value = f64::from_bits(asked.value.cast_unsigned());
-        // Above 2^53, a float cannot represent every integer.
-        if value.fract() != 0.0 || !(0.0..=9_007_199_254_740_992.0).contains(&value) {
+        // The limit is Java's `Long.MAX_VALUE`, which tools use for "unlimited".
+        if value.fract() != 0.0 || !(0.0..=i64::MAX as f64).contains(&value) {
             return Err(invalid(format!("Configuration {key} must be a whole number, not {value}")));
         }
         Ok(Self { key, limit: Some(value as u64) })

@@ -49,14 +49,15 @@ pub(crate) async fn describe_user_scram_credentials(
             iterations: i32::try_from(credential.iterations).unwrap_or(i32::MAX),
             ..Default::default()
         };
-        let error_code = match credentials {
-            Some(_) => error_code::NONE,
-            None if times > 1 => error_code::DUPLICATE_RESOURCE,
-            None => error_code::RESOURCE_NOT_FOUND,
-        };
+        let (error_code, error_message) = outcome(match credentials {
+            Some(_) => Ok(()),
+            None if times > 1 => Err(ApiError::new(error_code::DUPLICATE_RESOURCE, "the request names the user twice")),
+            None => Err(ApiError::new(error_code::RESOURCE_NOT_FOUND, "the user has no credentials")),
+        });
         DescribeUserScramCredentialsResult {
             user: name.into(),
             error_code,
+            error_message,
             credential_infos: credentials.into_iter().flatten().map(info).collect(),
             ..Default::default()
         }
@@ -125,18 +126,15 @@ impl CredentialChanges {
     }
 
     fn apply(self, session: &RequestContext, name: &str) -> Result<(), ApiError> {
-        if let Some(refused) = self.refused {
-            return Err(refused);
-        }
+        session.caller().check_alter_user(name).map_err(|error| refused(&error))?;
         if !users::is_name(name) {
             let reason = "a user name must have 1 to 249 bytes and no control characters";
             return Err(ApiError::new(error_code::UNACCEPTABLE_CREDENTIAL, reason));
         }
-        match session
-            .caller()
-            .check_alter_user(name)
-            .and_then(|()| users::alter(session.broker(), name, &self.gone, self.new))
-        {
+        if let Some(refused) = self.refused {
+            return Err(refused);
+        }
+        match users::alter(session.broker(), name, &self.gone, self.new) {
             Ok(true) => Ok(()),
             Ok(false) => {
                 Err(ApiError::new(error_code::RESOURCE_NOT_FOUND, "the user has no such credential to delete"))

@@ -1,19 +1,25 @@
 //! Tests of the metadata and cluster administration APIs on a standalone broker. The expected error codes are those of
 //! Kafka's `KafkaApis`, `ReplicaManager`, `ReplicationControlManager` and `FeatureControlManager`.
 
+use super::produce_fetch::fetch_from;
 use crate::broker::Broker;
 use crate::broker::auth::acl::Acl;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::common::config::{CleanupPolicy, TopicConfig};
 use crate::common::record::Record;
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::testing::run;
+use crate::kafka::handlers::acls::describe_acls;
+use crate::kafka::handlers::fetch::fetch;
+use crate::kafka::handlers::list_offsets::{delete_records, list_offsets, offset_for_leader_epoch};
 use crate::kafka::handlers::log_dirs::{alter_replica_log_dirs, describe_log_dirs};
 use crate::kafka::handlers::metadata::{api_versions, describe_topic_partitions, metadata};
 use crate::kafka::handlers::quorum::{describe_quorum, update_features};
 use crate::kafka::handlers::replicas::{alter_partition_reassignments, elect_leaders, list_partition_reassignments};
 use crate::kafka::protocol::messages::api_versions::ApiVersionsRequest;
-use crate::kafka::protocol::messages::{log_dirs as dirs, metadata as meta, quorum, replicas};
+use crate::kafka::protocol::messages::fetch::FetchRequest;
+use crate::kafka::protocol::messages::{acls, log_dirs as dirs, metadata as meta, offsets, quorum, replicas};
 use crate::platform::fs::Simulated;
 
 /// Builds a message from the given fields and the defaults of the others.
@@ -214,4 +220,89 @@ fn cursor_must_name_requested_topic_and_valid_partition() {
         run(describe_topic_partitions(&RequestContext::for_test(&broker), request, 0)).unwrap().topics[0].error_code
     };
     assert_eq!([("t", 1), ("t", -1), ("a", 0)].map(ask), [0, 42, 42]);
+}
+
+#[test]
+fn fetch_ignores_session_id_of_full_request_and_reads_last_duplicate() {
+    let broker = broker(None);
+    let session = RequestContext::for_test(&broker);
+    let ask = |session_id, session_epoch| {
+        let request = FetchRequest { session_id, session_epoch, ..fetch_from("t", &[(0, 5), (1, 0), (0, 0)]) };
+        let response = run(fetch(&session, request, 12)).unwrap();
+        let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
+        (response.error_code, partitions.map(|partition| partition.error_code).collect::<Vec<_>>())
+    };
+    for (id, epoch) in [(0, 0), (0, -1), (7, 0), (7, -1)] {
+        assert_eq!(ask(id, epoch), (0, vec![0, 0]));
+    }
+    assert_eq!([ask(7, 1), ask(0, 1)], [(70, vec![]), (70, vec![])]);
+}
+
+#[test]
+fn cluster_action_permits_epoch_lookup_but_no_follower_fetch() {
+    let codes = |allowed| {
+        let broker = broker(Some(allowed));
+        let session = RequestContext::for_test(&broker);
+        let fetched = run(fetch(&session, FetchRequest { replica_id: 1, ..fetch_from("t", &[(0, 0)]) }, 12)).unwrap();
+        let topics =
+            vec![message!(offsets::OffsetForLeaderTopic { topic: "t".into(), partitions: vec![Default::default()] })];
+        let ended =
+            run(offset_for_leader_epoch(&session, message!(offsets::OffsetForLeaderEpochRequest { topics }), 4))
+                .unwrap();
+        (fetched.responses[0].partitions[0].error_code, ended.topics[0].partitions[0].error_code)
+    };
+    assert_eq!([Operation::Describe, Operation::ClusterAction].map(codes), [(29, 29), (6, 0)]);
+}
+
+#[test]
+fn list_offsets_checks_version_duplicates_and_name() {
+    let broker = broker(None);
+    let codes = |name: &str, timestamps: &[i64], version| {
+        let partitions =
+            timestamps.iter().map(|timestamp| message!(offsets::ListOffsetsPartition { timestamp: *timestamp }));
+        let topics = vec![message!(offsets::ListOffsetsTopic { name: name.into(), partitions: partitions.collect() })];
+        let request = message!(offsets::ListOffsetsRequest { replica_id: -1, topics });
+        let response = run(list_offsets(&RequestContext::for_test(&broker), request, version)).unwrap();
+        response.topics[0].partitions.iter().map(|partition| partition.error_code).collect::<Vec<_>>()
+    };
+    for (timestamp, version) in [(-3, 7), (-4, 8), (-5, 9), (-6, 11)] {
+        assert_eq!([codes("t", &[timestamp], version - 1), codes("t", &[timestamp], version)], [[35], [0]]);
+    }
+    assert_eq!([codes("t", &[-1, -2], 7), codes("a b", &[-1], 7), codes("", &[-1], 7)], [[42], [3], [3]]);
+}
+
+#[test]
+fn delete_records_needs_delete_policy() {
+    let broker = broker(None);
+    let code = |(name, cleanup_policy): (&str, CleanupPolicy)| {
+        broker.topic(name).config(TopicConfig { cleanup_policy, ..TopicConfig::default() }).create().unwrap();
+        let topics =
+            vec![message!(offsets::DeleteRecordsTopic { name: name.into(), partitions: vec![Default::default()] })];
+        let response = run(delete_records(
+            &RequestContext::for_test(&broker),
+            message!(offsets::DeleteRecordsRequest { topics }),
+            2,
+        ));
+        response.unwrap().topics[0].partitions[0].error_code
+    };
+    assert_eq!([("a", CleanupPolicy::Compact), ("b", CleanupPolicy::CompactAndDelete)].map(code), [44, 0]);
+}
+
+#[test]
+fn acl_filter_for_delegation_tokens_matches_nothing() {
+    let broker = broker(Some(Operation::Describe));
+    let describe = |(resource_type_filter, operation)| {
+        let request = message!(acls::DescribeAclsRequest {
+            resource_type_filter,
+            resource_name_filter: None,
+            pattern_type_filter: 1,
+            principal_filter: None,
+            host_filter: None,
+            operation,
+            permission_type: 1,
+        });
+        let response = run(describe_acls(&RequestContext::for_test(&broker), request, 3)).unwrap();
+        (response.error_code, response.resources.len())
+    };
+    assert_eq!([(1, 1), (6, 1), (7, 1), (1, 13), (8, 1)].map(describe), [(0, 1), (0, 0), (0, 0), (0, 0), (42, 0)]);
 }

@@ -139,3 +139,41 @@ fn invalid_quota_is_rejected() {
     }
     assert!(broker.quotas().list().expect("ours").is_empty());
 }
+
+#[test]
+fn fetch_gets_at_most_ten_seconds_of_quota() {
+    let (_, broker) = broker();
+    let mut producer = broker.topic("t").open().and_then(|t| t.producer()).expect("there");
+    (0..40).for_each(|_| _ = producer.send(Record::new(&[7; 500])).expect("sent"));
+    let quota = Quota { fetch_bytes: Some(1000), ..Quota::default() };
+    broker.quotas().set(QuotaEntity::Client(None), quota).expect("set");
+    let session = RequestContext::for_test(&broker);
+    let response = run(fetch(&session, fetch_from("t", &[(0, 0)]), 11)).expect("a response");
+    let bytes = response.responses[0].partitions[0].records.len();
+    assert!((9_000..=10_000).contains(&bytes) && session.pause() <= Duration::from_secs(10), "{bytes} bytes");
+}
+
+#[test]
+fn alteration_rejects_duplicate_key_and_ignores_removal_of_unknown_one() {
+    let (_, broker) = broker();
+    let code = |ops| alter(&broker, vec![part("user", None)], ops);
+    assert_eq!(code(vec![limit("producer_byte_rate", 1.0), limit("producer_byte_rate", 2.0)]), 42);
+    assert_eq!(code(vec![OpData { remove: true, ..limit("request_percentage", 0.0) }]), 0);
+    assert_eq!(code(vec![limit("producer_byte_rate", i64::MAX as f64)]), 0);
+}
+
+#[test]
+fn ip_filter_matches_nothing_and_excludes_other_types() {
+    let (_, broker) = broker();
+    let code = |kinds: &[&'static str]| {
+        let any = |kind: &&'static str| ComponentData {
+            entity_type: (*kind).into(),
+            match_type: 2,
+            match_name: None,
+            ..Default::default()
+        };
+        let request = DescribeClientQuotasRequest { components: kinds.iter().map(any).collect(), ..Default::default() };
+        run(describe_client_quotas(&RequestContext::for_test(&broker), request, 1)).expect("a response").error_code
+    };
+    assert_eq!([code(&["ip"]), code(&["ip", "user"]), code(&[""]), code(&["other"])], [0, 42, 42, 35]);
+}

@@ -37,7 +37,12 @@ fn first_partition(connection: &mut Connection) -> MetadataResponsePartition<'st
 }
 
 /// Fetches partition 0 of `t` without waiting.
-fn fetch(connection: &mut Connection, partition: FetchPartition<'_>, topic_id: [u8; 16], version: i16) -> FetchResponse<'static> {
+fn fetch(
+    connection: &mut Connection,
+    partition: FetchPartition<'_>,
+    topic_id: [u8; 16],
+    version: i16,
+) -> FetchResponse<'static> {
     let partitions = vec![FetchPartition { partition_max_bytes: 1 << 20, ..partition }];
     let topics = vec![FetchTopic { topic: "t".into(), topic_id, partitions, ..Default::default() }];
     connection.ask(&FetchRequest { topics, ..Default::default() }, version)
@@ -54,7 +59,8 @@ fn batch_epoch(connection: &mut Connection, fetch_offset: i64) -> Option<i32> {
 fn epoch_end(connection: &mut Connection, leader_epoch: i32) -> (i16, i32, i64) {
     let partitions = vec![OffsetForLeaderPartition { leader_epoch, ..Default::default() }];
     let topics = vec![OffsetForLeaderTopic { topic: "t".into(), partitions, ..Default::default() }];
-    let response: OffsetForLeaderEpochResponse<'_> = connection.ask(&OffsetForLeaderEpochRequest { topics, ..Default::default() }, 4);
+    let response: OffsetForLeaderEpochResponse<'_> =
+        connection.ask(&OffsetForLeaderEpochRequest { topics, ..Default::default() }, 4);
     let end = &response.topics[0].partitions[0];
     (end.error_code, end.leader_epoch, end.end_offset)
 }
@@ -62,7 +68,8 @@ fn epoch_end(connection: &mut Connection, leader_epoch: i32) -> (i16, i32, i64) 
 fn list_offset(connection: &mut Connection, timestamp: i64) -> (i64, i32) {
     let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
     let topics = vec![ListOffsetsTopic { name: "t".into(), partitions, ..Default::default() }];
-    let response: ListOffsetsResponse<'_> = connection.ask(&ListOffsetsRequest { replica_id: -1, topics, ..Default::default() }, 11);
+    let response: ListOffsetsResponse<'_> =
+        connection.ask(&ListOffsetsRequest { replica_id: -1, topics, ..Default::default() }, 11);
     (response.topics[0].partitions[0].offset, response.topics[0].partitions[0].leader_epoch)
 }
 
@@ -146,7 +153,8 @@ fn ask_any<T>(cluster: &Cluster, what: &str, ask: impl Fn(&mut Connection) -> Op
 
 /// Returns the error code of a preferred election in partition 0 of `t`.
 fn elect(connection: &mut Connection) -> i16 {
-    let topics = vec![ElectLeadersRequestTopicPartitions { topic: "t".into(), partitions: vec![0], ..Default::default() }];
+    let topics =
+        vec![ElectLeadersRequestTopicPartitions { topic: "t".into(), partitions: vec![0], ..Default::default() }];
     let request = ElectLeadersRequest { topic_partitions: Some(topics), timeout_ms: 20_000, ..Default::default() };
     let response: ElectLeadersResponse<'_> = connection.ask(&request, 2);
     response.replica_election_results[0].partition_result[0].error_code
@@ -166,7 +174,8 @@ fn stopped_leader_is_fenced_and_its_epoch_ends() {
     let append = |cluster: &Cluster| {
         until("a batch with an epoch", || {
             let offset = send(cluster.broker(other), 1)?;
-            Some((offset, ask_any(cluster, "the batch", |connection| batch_epoch(connection, offset)))).filter(|(_, epoch)| *epoch > 0)
+            Some((offset, ask_any(cluster, "the batch", |connection| batch_epoch(connection, offset))))
+                .filter(|(_, epoch)| *epoch > 0)
         })
     };
     let (old_offset, old_epoch) = append(&cluster);
@@ -191,8 +200,12 @@ fn stopped_leader_is_fenced_and_its_epoch_ends() {
 
     let (new_offset, new_epoch) = append(&cluster);
     assert!(new_epoch > old_epoch, "{new_epoch} follows {old_epoch}");
-    let end = |epoch| ask_any(&cluster, "the leader", |connection| Some(epoch_end(connection, epoch)).filter(|end| end.0 == 0));
-    assert!(matches!(end(old_epoch), (_, epoch, end) if epoch == old_epoch && (old_offset + 1..=new_offset).contains(&end)));
+    let end = |epoch| {
+        ask_any(&cluster, "the leader", |connection| Some(epoch_end(connection, epoch)).filter(|end| end.0 == 0))
+    };
+    assert!(
+        matches!(end(old_epoch), (_, epoch, end) if epoch == old_epoch && (old_offset + 1..=new_offset).contains(&end))
+    );
     assert!(end(new_epoch).2 > new_offset && end(0).2 > new_offset);
 
     let topic_id = metadata(connection).topics[0].topic_id;
@@ -204,7 +217,8 @@ fn stopped_leader_is_fenced_and_its_epoch_ends() {
     until("the stopped voter to lag", || {
         let (topic_name, partitions) = ("__cluster_metadata".into(), vec![Default::default()]);
         let topics = vec![DescribeQuorumRequestTopicData { topic_name, partitions, ..Default::default() }];
-        let response: DescribeQuorumResponse<'_> = connection.ask(&DescribeQuorumRequest { topics, ..Default::default() }, 2);
+        let response: DescribeQuorumResponse<'_> =
+            connection.ask(&DescribeQuorumRequest { topics, ..Default::default() }, 2);
         let log = &response.topics[0].partitions[0];
         let oldest = log.current_voters.iter().min_by_key(|voter| voter.last_fetch_timestamp)?;
         (log.current_voters.len() == 3 && oldest.replica_id == preferred && log.high_watermark > 0).then_some(())
