@@ -19,8 +19,8 @@ use crate::platform::sync::plain::Mutex;
 
 const PIPELINE_HEADER: &str = "hw-pipeline";
 const ERROR_HEADER: &str = "hw-error";
-/// The header with a sink's `topic/topic ID/partition/offset` of the bad record.
-const ORIGIN_HEADER: &str = "hw-origin";
+/// The header with the `topic/topic ID/partition/offset` at which a sink read a bad or forwarded record.
+pub(super) const ORIGIN_HEADER: &str = "hw-origin";
 /// The header with the bad record's timestamp. The dead letter has the current time, so that retention keeps it as long
 /// as any other.
 const TIMESTAMP_HEADER: &str = "hw-timestamp";

@@ -13,6 +13,7 @@ use crate::clients::producer::{KeyPartitioner, Partitioner};
 use crate::common::record::{Header, Record};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
 use crate::connect::context::Context;
+use crate::connect::dead_letter::ORIGIN_HEADER;
 use crate::connect::error::ConnectorError;
 use crate::connect::kafka::config::{ID_LEN_MAX, KafkaConfig, topic_name};
 use crate::connect::kafka::remote::{Remote, check_distinct, not_open};
@@ -25,8 +26,6 @@ use crate::kafka::client::producer::{Producer, QueueId, Until};
 use crate::kafka::client::transaction::Transactions;
 use crate::platform::time::Deadline;
 
-/// The header with a record's local topic, topic ID, partition and offset. A dead letter has the same.
-const ORIGIN_HEADER: &str = "hw-origin";
 /// How long the sink relies on a remote topic's partition count.
 const ROUTE_AGE_MAX: Duration = Duration::from_secs(60);
 
