@@ -480,7 +480,7 @@ pub use clients::consumer::{Batch, Consumer, ConsumerBuilder, ConsumerRecord, Ev
 pub use clients::consumer::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, StopHandle};
 pub use common::config::{
     Acks, Assignor, CleanupPolicy, MemoryRetention, OnCorruption, OnFull, OnThrottle, Retention, SlotLayout, Start,
-    TopicConfig, Visibility, WaitStrategy,
+    TimestampType, TopicCompression, TopicConfig, Visibility, WaitStrategy,
 };
 pub use common::error::{Corruption, Error, Result};
 pub use common::metrics::{ListenerMetrics, PartitionMetrics};

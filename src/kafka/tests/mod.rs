@@ -15,6 +15,8 @@ pub(crate) mod quotas;
 #[cfg(test)]
 pub(crate) mod transactions;
 #[cfg(test)]
+pub(crate) mod offset_commit;
+#[cfg(test)]
 pub(crate) mod settings;
 #[cfg(test)]
 pub(crate) mod validation;

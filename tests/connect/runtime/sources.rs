@@ -286,7 +286,7 @@ fn wrong_setup_is_refused_at_start() {
         (source("in").start(), "is running"),
         (source("a/b").topic("t").start(), "pipeline name"),
         (source(&"a".repeat(201)).start(), "at most 200"),
-        (source("p").topic("__own").start(), "__own"),
+        (source("p").topic("__headwater_own").start(), "__headwater_own"),
         (source("p").on_bad_record(dead("p")).start(), "dead-letter topic"),
         (sink("p").start(), "at least 1 topic"),
         (sink("p").topics(["t"]).on_bad_record(dead("t")).start(), "dead-letter topic"),
