@@ -384,6 +384,9 @@ impl BrokerBuilder {
         let lock = lock(&*fs, &dir)?;
         let meta = data_dir::check(&fs, &dir)?;
         make(&dir.join(TOPICS))?;
+        if !is_node {
+            meta.begin_leader_epoch(clock.now());
+        }
         data_dir::sync_names(&*fs, &dir)?;
         meta.sync_appended()?;
         let disk_size = fs.total_space(&dir);
