@@ -76,6 +76,10 @@ pub(crate) struct Serve {
     /// Deny operations that no ACL allows, even before the first ACL is added
     #[arg(long)]
     deny_by_default: bool,
+    /// Allow every operation on a resource that has no ACL, like Kafka's allow.everyone.if.no.acl.found. Any client can
+    /// then change the ACLs, until an ACL on the cluster restricts that
+    #[arg(long, conflicts_with = "deny_by_default")]
+    allow_if_no_acl_found: bool,
     /// Time allowed at shutdown for finishing requests in flight and flushing data
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     stop_within: u64,
@@ -212,6 +216,9 @@ fn builder(options: &Serve) -> BrokerBuilder {
     builder = builder.super_users(options.super_users.iter().cloned());
     if options.deny_by_default {
         builder = builder.deny_by_default();
+    }
+    if options.allow_if_no_acl_found {
+        builder = builder.allow_if_no_acl_found();
     }
     builder = builder.request_memory(usize::try_from(options.request_memory).unwrap_or(usize::MAX));
     if let Some(bytes) = options.disk_budget {
