@@ -48,7 +48,7 @@ use crate::kafka::txn::metadata::TransactionState;
 const NAME: &str = "loader";
 
 /// A transactional producer for one partition, as a client library would implement it.
-struct Loader {
+pub(super) struct Loader {
     id: i64,
     epoch: i16,
     sequence: i32,
@@ -59,7 +59,7 @@ fn name() -> Cow<'static, str> {
 }
 
 impl Loader {
-    fn begin(session: &RequestContext) -> Self {
+    pub(super) fn begin(session: &RequestContext) -> Self {
         let transactional_id = Some(name());
         let request = InitProducerIdRequest { transactional_id, transaction_timeout_ms: 60_000, ..Default::default() };
         let begun = run(init_producer_id(session, request, 4)).expect("an answer");
@@ -68,7 +68,7 @@ impl Loader {
     }
 
     /// Adds partition 0 to the transaction, and returns the error code.
-    fn add(&self, session: &RequestContext) -> i16 {
+    pub(super) fn add(&self, session: &RequestContext) -> i16 {
         let request = AddPartitionsToTxnRequest {
             v3_and_below_transactional_id: name(),
             v3_and_below_producer_id: self.id,
@@ -97,7 +97,7 @@ impl Loader {
     }
 
     /// Sends a batch, and returns the error code.
-    fn send(&mut self, session: &RequestContext, values: &[&str]) -> i16 {
+    pub(super) fn send(&mut self, session: &RequestContext, values: &[&str]) -> i16 {
         let stamp = ProducerStamp { id: self.id, epoch: self.epoch, base_sequence: self.sequence };
         let mut bytes = batch_by(stamp, values);
         put_field(&mut bytes, ATTRIBUTES_AT, TRANSACTIONAL_BIT.to_be_bytes());
@@ -112,7 +112,7 @@ impl Loader {
         code
     }
 
-    fn end(&self, session: &RequestContext, committed: bool) -> i16 {
+    pub(super) fn end(&self, session: &RequestContext, committed: bool) -> i16 {
         let (producer_id, producer_epoch) = (self.id, self.epoch);
         let request =
             EndTxnRequest { transactional_id: name(), producer_id, producer_epoch, committed, ..Default::default() };
@@ -120,7 +120,7 @@ impl Loader {
     }
 
     /// Runs a complete transaction with one batch.
-    fn load(&mut self, session: &RequestContext, values: &[&str], committed: bool) {
+    pub(super) fn load(&mut self, session: &RequestContext, values: &[&str], committed: bool) {
         assert_eq!((self.add(session), self.send(session, values), self.end(session, committed)), (0, 0, 0));
     }
 }
