@@ -158,6 +158,11 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         "Failed writes to the dead-letter topic; each is retried",
         Queue(|it| Some(float(it.dead_letters_refused))),
     ),
+    counter(
+        "headwater_queue_archived_total",
+        "Jobs of a share group that failed and were dropped, because the queue has no dead-letter topic",
+        Queue(|it| Some(float(it.archived))),
+    ),
     counter("headwater_memory_sent_total", "Values sent", MemoryTopic(|it| float(it.sent))),
     gauge("headwater_memory_depth", "Values that the slowest group has not read", MemoryTopic(|it| float(it.depth))),
     counter(

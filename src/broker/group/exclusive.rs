@@ -1,10 +1,12 @@
 //! Exclusive use of a group by one reader, without partition assignment. Work queues and pipelines use it.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use crate::broker::group::GroupCoordinator;
+use crate::broker::group::member::JoinSpec;
 use crate::broker::group::offsets::{Commit, OffsetAndMetadata, Offsets};
 use crate::broker::group::remote::client::RemoteMember;
+use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::error::Result;
 use crate::common::types::Offset;
@@ -73,6 +75,25 @@ impl ExclusiveGroup {
             Self::Local(reserved) => reserved.offsets.changelog().sync_to(reserved.commit(commits, metadata)?),
             Self::Remote(away) => away.commit(commits, metadata)?.wait(),
         }
+    }
+}
+
+impl GroupCoordinator {
+    /// Reserves `group` like [`take`](Self::take), but accepts any name, as Kafka does for a share group.
+    ///
+    /// # Errors
+    /// As [`take`](Self::take).
+    pub(crate) fn take_any_name(self: &Arc<Self>, group: &str) -> Result<ExclusiveGroup> {
+        let Some(transport) = self.transport.get() else { return self.reserve(group).map(ExclusiveGroup::Local) };
+        let away = self.join_remote(transport, group, JoinSpec::exclusive(), JoinKind::Exclusive)?;
+        away.wait_joined()?;
+        Ok(ExclusiveGroup::Remote(away))
+    }
+
+    /// Asks the nodes to close the queue `group` if they keep it open only for share consumers. Returns whether its
+    /// reservation is about to end, which is never the case on a standalone broker.
+    pub(crate) fn request_handover(&self, group: &str) -> bool {
+        self.transport.get().and_then(Weak::upgrade).is_some_and(|transport| transport.request_handover(group))
     }
 }
 

@@ -1,6 +1,5 @@
 //! The queue builder, and the registry of a broker's open queues.
 
-use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -8,22 +7,28 @@ use std::time::Duration;
 use crate::broker::Broker;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::offsets::Commit;
-use crate::broker::state_store::changelog::REPAIR_WAIT;
+use crate::broker::group::restored::MEMBER_SESSION_TIMEOUT;
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue::backoff::Backoff;
 use crate::clients::queue::dead_letter::DeadLetters;
 use crate::clients::queue::metrics::QueueMetrics;
-use crate::clients::queue::partition::{BY_QUEUE, CommitPolicy, QueuePartition, QueuePartitionSpec};
-use crate::clients::queue::shared::{Gauge, Parts, Settings, Shared};
-use crate::clients::queue::state_record::{Key, StateUpdate};
+use crate::clients::queue::open_queue::{Gauge, OpenQueue};
+use crate::clients::queue::partition::Rules;
+use crate::clients::queue::shared::{Settings, Shared};
 use crate::clients::queue::state_store::Table;
 use crate::common::config::OpenMode;
 use crate::common::config::{Acks, Start, TopicConfig};
 use crate::common::error::{Error, Result};
-use crate::common::types::TopicName;
+use crate::common::types::{TopicName, check_name};
 use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Deadline;
+use crate::ring::Notify;
 
+/// How long workers wait for a node that keeps their queue open for share consumers. If that node has died, its
+/// reservation ends after one session timeout.
+const HANDOVER_TIMEOUT: Duration = MEMBER_SESSION_TIMEOUT.saturating_mul(3);
+/// The delay between two attempts to reserve the name of a queue that is being closed.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Upper limit for `max_in_flight`.
 const IN_FLIGHT_MAX: usize = 1_000_000;
 /// Default `max_deliveries` of a queue that has a dead-letter topic.
@@ -69,18 +74,19 @@ pub struct QueueBuilder {
 /// Registry of a broker's open work queues, and the shared store for their acks and delivery counts.
 #[derive(Default)]
 pub(crate) struct QueueRegistry {
-    /// The open queues and the store for their acks and delivery counts. This lock is held while a queue opens its
-    /// topics and that store, so two threads cannot open the same queue twice.
-    opened: Mutex<Opened>,
-    /// Handles for reading each queue's metrics; entries of closed queues may remain. They have their own lock, so that
-    /// reading metrics never waits for a queue to open. No other lock is taken while this one is held.
-    gauges: Mutex<BTreeMap<String, Gauge>>,
+    /// The store of a standalone broker. This lock is held while a queue opens its topics and that store, so two threads
+    /// cannot open the same queue twice.
+    opening: Mutex<Option<Arc<Table>>>,
+    /// The queues by name; entries of closed queues may remain. They have their own lock, so that a lookup never waits
+    /// for a queue to open. No other lock is taken while this one is held.
+    queues: Mutex<BTreeMap<String, Entry>>,
 }
 
-#[derive(Default)]
-struct Opened {
-    table: Option<Arc<Table>>,
-    queues: BTreeMap<String, Weak<Shared>>,
+#[derive(Clone)]
+struct Entry {
+    queue: Weak<OpenQueue>,
+    workers: Weak<Shared>,
+    gauge: Gauge,
 }
 
 impl QueueRegistry {
@@ -89,20 +95,69 @@ impl QueueRegistry {
     ///
     /// # Errors
     /// As [`Table::open`].
-    fn table(opened: &mut Opened, broker: &Broker, queue: &str) -> Result<Arc<Table>> {
+    fn table(opened: &mut Option<Arc<Table>>, broker: &Broker, queue: &str) -> Result<Arc<Table>> {
         let open = || Table::open(broker.registry(), queue).map(Arc::new);
-        match &opened.table {
+        match opened {
             _ if broker.registry().context().replication.get().is_some() => open(),
             Some(table) => Ok(Arc::clone(table)),
-            None => Ok(Arc::clone(opened.table.insert(open()?))),
+            None => Ok(Arc::clone(opened.insert(open()?))),
         }
     }
+
+    fn entry(&self, name: &str) -> Option<Entry> {
+        self.queues.lock().get(name).cloned()
+    }
+
+    /// Returns the queue if it is open in this broker. Never blocks.
+    pub(crate) fn find(&self, name: &str) -> Option<Arc<OpenQueue>> {
+        self.entry(name)?.queue.upgrade().filter(|queue| !queue.is_lost())
+    }
+
+    /// Returns whether in-process workers of this broker have the queue open.
+    pub(crate) fn has_workers(&self, name: &str) -> bool {
+        self.entry(name).is_some_and(|entry| entry.workers.strong_count() > 0) && self.find(name).is_some()
+    }
+
+    /// Returns the queue, and opens it without any partition if it is not open in this broker. Any name is accepted.
+    ///
+    /// # Errors
+    /// [`Error::GroupInUse`] if the group has members or another node has the queue open. As [`Table::open`].
+    pub(crate) fn find_or_open(&self, broker: &Broker, name: &str) -> Result<Arc<OpenQueue>> {
+        self.find_or_open_locked(&mut self.opening.lock(), broker, name)
+    }
+
+    fn find_or_open_locked(
+        &self,
+        opened: &mut Option<Arc<Table>>,
+        broker: &Broker,
+        name: &str,
+    ) -> Result<Arc<OpenQueue>> {
+        if let Some(queue) = self.find(name) {
+            return Ok(queue);
+        }
+        // Another thread may be dropping the queue, and has not released its name yet.
+        while self.entry(name).is_some_and(|entry| entry.queue.strong_count() == 0 && entry.gauge.is_open()) {
+            pause();
+        }
+        // Reserve the group before opening the state store, which another node may still be writing.
+        let membership = broker.all_groups().take_any_name(name)?;
+        let queue = Arc::new(OpenQueue::new(broker, membership, Self::table(opened, broker, name)?));
+        let mut queues = self.queues.lock();
+        queues.retain(|_, entry| entry.gauge.is_open());
+        queues.insert(name.into(), Entry { queue: Arc::downgrade(&queue), workers: Weak::new(), gauge: queue.gauge() });
+        Ok(queue)
+    }
+}
+
+/// Blocks until it is worth trying again to use the name of a queue that is being closed.
+pub(crate) fn pause() {
+    Notify::new().wait_without_spinning(Deadline::after(RETRY_DELAY), || None::<()>);
 }
 
 /// Returns the metrics of all open queues, sorted by name.
 pub(crate) fn metrics(broker: &Broker) -> Vec<(String, QueueMetrics)> {
-    let gauges = broker.extension(QueueRegistry::default).gauges.lock().clone();
-    gauges.into_iter().filter_map(|(name, gauge)| Some((name, gauge.read()?))).collect()
+    let queues = broker.extension(QueueRegistry::default).queues.lock().clone();
+    queues.into_iter().filter_map(|(name, entry)| Some((name, entry.gauge.read()?))).collect()
 }
 
 /// Returns the store for the acks and delivery counts of `queue`, or `None` if the internal topic behind the store does
@@ -115,7 +170,7 @@ pub(crate) fn table_if_any(broker: &Broker, queue: &str) -> Result<Option<Arc<Ta
         return Ok(None);
     }
     let directory = broker.extension(QueueRegistry::default);
-    let mut opened = directory.opened.lock();
+    let mut opened = directory.opening.lock();
     QueueRegistry::table(&mut opened, broker, queue).map(Some)
 }
 
@@ -137,7 +192,8 @@ impl QueueBuilder {
     /// Adds a topic whose records are the queue's jobs. The topic must exist. With several topics, their partitions are
     /// read round-robin. Transactional records become jobs when the transaction commits, and never if it aborts.
     ///
-    /// A new queue starts at the earliest record. If a consumer group has used the queue's name, or the group was
+    /// A new queue starts at the earliest record, and one that share consumers have used continues where they are. If a
+    /// consumer group has used the queue's name, or the group was
     /// [reset](crate::GroupHandle::reset), the queue starts at the group's committed offsets and forgets any later
     /// acks. Partitions added to a topic later are read after the queue is reopened.
     pub fn topic(mut self, name: &str) -> Self {
@@ -206,20 +262,17 @@ impl QueueBuilder {
         let settings = self.settings()?;
         self.broker.registry().context().check_acks(self.ack_acks)?;
         self.broker.registry().context().check_open()?;
-        let directory = self.broker.extension(QueueRegistry::default);
-        let mut opened = directory.opened.lock();
-        opened.queues.retain(|_, queue| queue.strong_count() > 0);
-        let open = opened.queues.get(&self.name).and_then(Weak::upgrade);
-        if let Some(open) = open.filter(|open| !open.table.changelog().is_lost()) {
-            self.check_same(&open.settings, &settings)?;
-            return Ok(open);
+        let deadline = Deadline::after(HANDOVER_TIMEOUT);
+        loop {
+            match self.attach(&settings) {
+                Err(Error::GroupInUse { .. })
+                    if deadline.left().is_some() && self.broker.all_groups().request_handover(&self.name) =>
+                {
+                    pause();
+                }
+                attached => return attached,
+            }
         }
-        let queue = Arc::new(self.open(settings, &mut opened)?);
-        opened.queues.insert(self.name.clone(), Arc::downgrade(&queue));
-        let mut gauges = directory.gauges.lock();
-        gauges.retain(|name, _| opened.queues.contains_key(name));
-        gauges.insert(self.name.clone(), queue.gauge());
-        Ok(queue)
     }
 
     /// Returns the identity against which access to the queue's topics and group is authorized.
@@ -281,61 +334,31 @@ impl QueueBuilder {
         Err(Error::InconsistentGroup { group: self.name.clone(), reason })
     }
 
-    fn open(&self, settings: Settings, opened: &mut Opened) -> Result<Shared> {
-        let registry = self.broker.registry();
+    /// Returns the state of the queue's workers, and creates it if this is the first handle.
+    fn attach(&self, settings: &Settings) -> Result<Arc<Shared>> {
+        let (registry, directory) = (self.broker.registry(), self.broker.extension(QueueRegistry::default));
+        let mut opened = directory.opening.lock();
+        let workers = directory.entry(&self.name).and_then(|entry| entry.workers.upgrade());
+        if let Some(workers) = workers.filter(|workers| !workers.queue.is_lost()) {
+            self.check_same(&workers.settings, settings)?;
+            return Ok(workers);
+        }
         registry.context().check_not_cluster_client()?;
         let open = |name: &TopicName| registry.topic(name, OpenMode::Open, &TopicConfig::default());
         let sources = settings.topics.iter().map(open).collect::<Result<Vec<Topic>>>()?;
-        // Reserve the group before opening the state store, which another node may still be writing.
-        let membership = self.broker.all_groups().take(&self.name)?;
-        let table = QueueRegistry::table(opened, &self.broker, &self.name)?;
-        let committed = membership.committed().into_iter();
-        let committed: BTreeMap<_, _> =
-            committed.map(|(place, offset, metadata)| (place, (offset, metadata))).collect();
-        let resume_points = LazyCell::new(|| self.broker.all_groups().resume_points(&self.name, REPAIR_WAIT));
-        let mut taken_over = Vec::new();
-        let mut lines = Vec::new();
-        for topic in &sources {
-            for partition in 0..topic.partition_count() {
-                let row = table.row(&Key { queue: self.name.clone(), topic: topic.id(), partition });
-                let found = committed.get(&(topic.id(), partition));
-                let committed = found.map(|(offset, _)| *offset);
-                if let Some((offset, _)) = found.filter(|(_, metadata)| metadata != BY_QUEUE) {
-                    table.append(row, &[StateUpdate::Begin(*offset)])?;
-                    taken_over.push(Commit { topic: topic.id(), partition, offset: *offset });
-                }
-                let points = committed.is_none().then(|| resume_points.as_ref().map_err(Error::clone)).transpose()?;
-                let expired = match points.and_then(|points| points.of((topic.id(), partition))) {
-                    Some(Start::Offset(offset)) => Some(offset),
-                    _ => None,
-                };
-                let spec = QueuePartitionSpec {
-                    queue: self.name.clone(),
-                    topic: topic.clone(),
-                    partition,
-                    table: Arc::clone(&table),
-                    row,
-                    committed,
-                    expired,
-                    deliveries_max: settings.max_deliveries.unwrap_or(u32::MAX),
-                    max_in_flight: settings.max_in_flight,
-                };
-                lines.push(QueuePartition::open(spec)?);
-            }
+        check_name("group name", &self.name)?;
+        let queue = directory.find_or_open_locked(&mut opened, &self.broker, &self.name)?;
+        let open_letters = |name: &TopicName| {
+            DeadLetters::open(registry, name.clone(), &self.name, sources.clone(), Arc::clone(&queue.table))
+        };
+        let dead = settings.dead_letter.as_ref().map(open_letters).transpose()?.map(Arc::new);
+        let dead_letters = settings.max_deliveries.zip(dead.clone());
+        let rules = Rules::Workers { max_in_flight: settings.max_in_flight, dead_letters };
+        let partitions = queue.open_topics(&sources, &rules, Start::Earliest)?;
+        let workers = Arc::new(Shared::new(settings.clone(), queue, partitions, dead));
+        if let Some(entry) = directory.queues.lock().get_mut(&self.name) {
+            entry.workers = Arc::downgrade(&workers);
         }
-        if !taken_over.is_empty() {
-            // Persist the reset before marking the commits as the queue's own. In the other order, a crash would
-            // restore the old state.
-            table.changelog().sync_to(table.changelog().end())?;
-            membership.commit_durably(&taken_over, BY_QUEUE)?;
-        }
-        for line in &lines {
-            line.commit(&membership, CommitPolicy::Now);
-        }
-        let open_letters =
-            |name: &TopicName| DeadLetters::open(registry, name.clone(), &self.name, sources, Arc::clone(&table));
-        let dead = settings.dead_letter.as_ref().map(open_letters).transpose()?;
-        let context = Arc::clone(registry.context());
-        Ok(Shared::new(Parts { settings, membership, context, partitions: lines, table, dead }))
+        Ok(workers)
     }
 }

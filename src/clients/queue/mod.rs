@@ -8,17 +8,20 @@
 //! - `state_record`: the persisted state of one partition and its encoding. `state_store`: that state for all queues.
 //! - `state_machine`: the life cycle of a job, without clock or disk. `reader`: reads jobs from the log. `partition`:
 //!   combines both.
-//! - `dead_letter`: the dead-letter topic. `shared`: the state behind all handles of a queue. `delivery`, `builder`:
-//!   public types.
+//! - `dead_letter`: the dead-letter topic. `acquire`: delivers a partition's jobs to Kafka's share consumers.
+//! - `open_queue`: the state that all consumers of a queue share. `shared`: the state behind its in-process handles.
+//!   `delivery`, `builder`: public types.
 
 pub(crate) mod state_record;
 pub(crate) mod state_machine;
 pub(crate) mod state_store;
 pub(crate) mod reader;
+pub(crate) mod dead_letter;
 pub(crate) mod partition;
+pub(crate) mod acquire;
 pub(crate) mod backoff;
 pub(crate) mod metrics;
-pub(crate) mod dead_letter;
+pub(crate) mod open_queue;
 pub(crate) mod shared;
 pub(crate) mod delivery;
 pub(crate) mod builder;
@@ -59,6 +62,10 @@ use crate::ring::{Waiting, wait_any};
 /// it is acked or moves to the [dead-letter topic](QueueBuilder::dead_letter). A record is on disk before it is
 /// delivered. Partitions are read round-robin and oldest first, but a retried job returns when its delay ends, so jobs
 /// have no guaranteed order.
+///
+/// Kafka's share consumers take jobs from the same queue if their group has its name. The queue's `max_deliveries`,
+/// `dead_letter` and `max_in_flight` then apply to them too. A job that they reject is dropped and
+/// [counted](QueueMetrics::archived) if the queue has no dead-letter topic.
 ///
 /// Timeouts and retry delays are processed by the next `take`. A queue starts a timer thread only to dead-letter jobs
 /// whose last delivery fails while no worker calls `take`.
@@ -105,7 +112,8 @@ impl QueueBuilder {
     ///
     /// # Errors
     /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] for an invalid setting or name; [`Error::UnknownTopic`].
-    /// - [`Error::GroupInUse`] if a consumer group with the queue's name has members.
+    /// - [`Error::GroupInUse`] if a consumer group with the queue's name has members, or workers on another node of the
+    ///   cluster have the queue open.
     /// - [`Error::InconsistentGroup`] if the queue is already open with other settings.
     /// - [`Error::Denied`], [`Error::Closed`], and any error from opening a topic or the queue's changelog.
     pub fn build(self) -> Result<Queue> {
@@ -279,7 +287,7 @@ impl Queue {
 
     /// Returns the queue's current metrics. Takes time proportional to the number of unfinished jobs.
     pub fn metrics(&self) -> QueueMetrics {
-        self.shared.gauge().read().expect("this handle keeps the queue open")
+        self.shared.queue.gauge().read().expect("this handle keeps the queue open")
     }
 }
 

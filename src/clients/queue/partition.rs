@@ -11,6 +11,7 @@ use crate::broker::group::exclusive::ExclusiveGroup;
 use crate::broker::group::offsets::Commit;
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
+use crate::clients::queue::dead_letter::DeadLetters;
 use crate::clients::queue::reader::{DELETED, JobRecord, Read, Reader, wants_sync};
 use crate::clients::queue::state_machine::{Count, Reason, RetryOutcome, State};
 use crate::clients::queue::state_record::{Attempts, RetryDelay, StateUpdate};
@@ -42,18 +43,48 @@ pub(crate) struct QueuePartition {
     table: Arc<Table>,
     row: RowId,
     clock: Clock,
-    /// Maximum number of unfinished jobs (`max_in_flight`).
-    max_in_flight: usize,
     /// Serializes offset commits, so that an older offset cannot overwrite a newer one. Lock order: take this lock
     /// before the lock of the committed-offsets table.
     committing: Mutex<()>,
-    reader: Mutex<Reader>,
-    jobs: Mutex<Jobs>,
+    pub(super) reader: Mutex<Reader>,
+    pub(super) jobs: Mutex<Jobs>,
     skipped: Counter,
 }
 
-struct Jobs {
-    state: State<JobRecord>,
+/// The settings that apply to the jobs of a partition.
+#[derive(Clone)]
+pub(crate) enum Rules {
+    /// The settings of in-process workers. They apply to share consumers too, and stay in force after the workers have
+    /// left, so that a job that fails then still reaches the dead-letter topic.
+    Workers {
+        max_in_flight: usize,
+        /// The delivery limit, and the topic for the jobs that reach it.
+        dead_letters: Option<(u32, Arc<DeadLetters>)>,
+    },
+    /// The settings of a share group whose topic no in-process worker has opened.
+    Share { max_in_flight: usize, delivery_limit: u32, is_read_committed: bool },
+}
+
+impl Rules {
+    fn is_read_committed(&self) -> bool {
+        !matches!(self, Self::Share { is_read_committed: false, .. })
+    }
+
+    fn apply_limit(&self, state: &mut State<JobRecord>) {
+        match self {
+            Self::Workers { dead_letters, .. } => state.set_worker_limit(dead_letters.as_ref().map(|(max, _)| *max)),
+            Self::Share { delivery_limit, .. } => state.set_share_limit(*delivery_limit),
+        }
+    }
+
+    pub(super) fn dead_letters(&self) -> Option<&Arc<DeadLetters>> {
+        if let Self::Workers { dead_letters: Some((_, topic)), .. } = self { Some(topic) } else { None }
+    }
+}
+
+pub(super) struct Jobs {
+    pub(super) state: State<JobRecord>,
+    pub(super) rules: Rules,
     /// The committed offset in this partition of the consumer group that has the queue's name, if there is one.
     committed: Option<Offset>,
 }
@@ -69,8 +100,7 @@ pub(crate) struct QueuePartitionSpec {
     pub(crate) committed: Option<Offset>,
     /// The last known position of the queue's consumer group in this partition, if its committed offset has expired.
     pub(crate) expired: Option<Offset>,
-    pub(crate) deliveries_max: u32,
-    pub(crate) max_in_flight: usize,
+    pub(crate) rules: Rules,
 }
 
 /// A job that was delivered to a worker.
@@ -103,6 +133,7 @@ pub(crate) struct Acked {
 
 /// A failed job that the caller must write to the dead-letter topic.
 pub(crate) struct PendingDeadLetter {
+    pub(crate) topic: Arc<DeadLetters>,
     pub(crate) record: JobRecord,
     pub(crate) deliveries: u32,
     pub(crate) reason: Reason,
@@ -120,8 +151,7 @@ impl QueuePartition {
             row,
             committed,
             expired,
-            deliveries_max,
-            max_in_flight: window,
+            rules,
         } = spec;
         let partition = Arc::clone(topic.partition(partition)?);
         let mut saved = table.saved(row);
@@ -131,10 +161,12 @@ impl QueuePartition {
         let deleted = partition.transactions().skip_released(was)..start;
         let missed = saved.undone_in(&deleted);
         saved.add(&StateUpdate::Base(committed.unwrap_or(0).max(start)));
-        let state = State::new(saved, deliveries_max);
-        let reader = Reader::new(topic.context(), Arc::clone(&partition), state.next());
+        let mut state = State::new(saved, u32::MAX);
+        rules.apply_limit(&mut state);
+        let mut reader = Reader::new(topic.context(), Arc::clone(&partition), state.next());
+        reader.set_read_committed(topic.context(), rules.is_read_committed());
         let clock = topic.context().clock.clone();
-        let jobs = Mutex::new(Jobs { state, committed });
+        let jobs = Mutex::new(Jobs { state, rules, committed });
         let (reader, committing) = (Mutex::new(reader), Mutex::new(()));
         let skipped = Counter::new();
         let line = Self {
@@ -144,7 +176,6 @@ impl QueuePartition {
             table,
             row,
             clock,
-            max_in_flight: window,
             committing,
             reader,
             jobs,
@@ -154,14 +185,58 @@ impl QueuePartition {
         Ok(line)
     }
 
+    pub(crate) fn rules(&self) -> Rules {
+        self.jobs.lock().rules.clone()
+    }
+
+    /// Replaces the partition's settings, unless that would replace those of workers with those of a share group.
+    ///
+    /// A change to `read_committed` forgets the loaded jobs if any of them belongs to a transaction, because that may
+    /// be open or aborted. They are read again with their delivery counts, and share consumers lose their locks.
+    pub(crate) fn set_rules(&self, rules: &Rules) {
+        let is_kept = |jobs: &Jobs| match (&jobs.rules, rules) {
+            (_, Rules::Workers { .. }) => false,
+            (Rules::Workers { .. }, Rules::Share { .. }) => true,
+            (
+                Rules::Share { max_in_flight, delivery_limit, is_read_committed },
+                Rules::Share { max_in_flight: locks, delivery_limit: limit, is_read_committed: isolation },
+            ) => (max_in_flight, delivery_limit, is_read_committed) == (locks, limit, isolation),
+        };
+        if is_kept(&self.jobs.lock()) {
+            return;
+        }
+        let (mut reader, mut jobs) = (self.reader.lock(), self.jobs.lock());
+        // Check again, because workers may have opened the queue while no lock was held.
+        if is_kept(&jobs) {
+            return;
+        }
+        if rules.is_read_committed()
+            && !jobs.rules.is_read_committed()
+            && (reader.is_inside_transactional_batch() || jobs.state.records().any(JobRecord::is_transactional))
+        {
+            let mut saved = self.table.saved(self.row);
+            saved.add(&StateUpdate::Base(jobs.state.first_unfinished()));
+            jobs.state = State::new(saved, u32::MAX);
+            *reader = Reader::new(self.topic.context(), Arc::clone(&self.partition), jobs.state.next());
+        }
+        reader.set_read_committed(self.topic.context(), rules.is_read_committed());
+        rules.apply_limit(&mut jobs.state);
+        jobs.rules = rules.clone();
+    }
+
     /// Adds `count` to the metric of jobs that will never be delivered, and raises an alert for them. `offsets` is the
     /// deleted or corrupt range that held those jobs.
-    fn report_skip(&self, offsets: Range<Offset>, count: u64, reason: &'static str) {
+    pub(super) fn report_skip(&self, offsets: Range<Offset>, count: u64, reason: &'static str) {
         if count > 0 {
             self.skipped.add(count);
-            let (group, partition) = (self.queue.clone(), self.partition.name().clone());
-            self.topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
+            self.alert(offsets, count, reason);
         }
+    }
+
+    /// Raises an alert for `count` jobs in `offsets` that the queue has given up.
+    pub(super) fn alert(&self, offsets: Range<Offset>, count: u64, reason: &'static str) {
+        let (group, partition) = (self.queue.clone(), self.partition.name().clone());
+        self.topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
     }
 
     /// Returns how many jobs were never delivered because retention deleted them or they were corrupt.
@@ -189,8 +264,7 @@ impl QueuePartition {
         loop {
             {
                 let (mut jobs, now) = self.lock_and_tick();
-                let is_full = jobs.state.len() >= self.max_in_flight;
-                if jobs.state.ready_len() >= max || is_full || problem.is_some() {
+                if jobs.state.ready_len() >= max || jobs.room() == 0 || problem.is_some() {
                     return self.deliver(&mut jobs.state, max, now.saturating_add(visibility), problem);
                 }
             }
@@ -209,7 +283,7 @@ impl QueuePartition {
     /// Stores the new delivery counts of up to `max` ready jobs, and then returns the jobs, which time out at `until`.
     /// Storing first ensures that a delivery is counted even if processing the job crashes the process. `problem` is an
     /// earlier read error, returned only if no job is ready.
-    fn deliver(
+    pub(super) fn deliver(
         &self,
         state: &mut State<JobRecord>,
         max: usize,
@@ -234,15 +308,15 @@ impl QueuePartition {
 
     /// Reads more records from the log, unless another worker has made `wanted` jobs ready in the meantime. Returns
     /// whether the caller should check for ready jobs again.
-    fn read_more(&self, wanted: usize) -> Result<bool> {
+    pub(super) fn read_more(&self, wanted: usize) -> Result<bool> {
         let mut reader = self.reader.lock();
         let room = {
             let jobs = self.jobs.lock();
             // Another worker may have filled the window meanwhile. Reading no records would skip the rest of the batch.
-            if jobs.state.ready_len() >= wanted || jobs.state.len() >= self.max_in_flight {
+            if jobs.state.ready_len() >= wanted || jobs.room() == 0 {
                 return Ok(true);
             }
-            self.max_in_flight - jobs.state.len()
+            jobs.room()
         };
         if reader.wants_sync() {
             let log = self.partition.log();
@@ -277,7 +351,7 @@ impl QueuePartition {
         let is_gone = self.topic.check_open().is_err();
         let can_read =
             || !is_waiting && self.unread(&jobs) > 0 && !self.partition.log().awaits_repair(jobs.state.next());
-        is_gone || is_due || jobs.state.has_work() || (jobs.state.len() < self.max_in_flight && can_read())
+        is_gone || is_due || jobs.state.has_work() || (jobs.room() > 0 && can_read())
     }
 
     /// Returns the broker uptime at which the next visibility timeout or retry delay of a job in this partition ends.
@@ -299,7 +373,7 @@ impl QueuePartition {
             return None;
         }
         let jobs = self.jobs.lock();
-        let is_waited_for = jobs.state.ready_len() == 0 && jobs.state.len() < self.max_in_flight;
+        let is_waited_for = jobs.state.ready_len() == 0 && jobs.room() > 0;
         (is_waited_for && wants_sync(log, jobs.state.next())).then(|| (log, log.end()))
     }
 
@@ -314,26 +388,34 @@ impl QueuePartition {
     /// Any error from the append. No job is acked then.
     pub(crate) fn ack(&self, answers: &[DeliveryId]) -> Result<Acked> {
         let (mut jobs, now) = self.lock_and_tick();
-        let was_full = jobs.state.len() >= self.max_in_flight;
+        let was_full = jobs.room() == 0;
         let (held, expired): (Vec<DeliveryId>, Vec<DeliveryId>) =
             answers.iter().partition(|answer| jobs.state.is_held(answer.offset, answer.delivery, now));
-        let mut notes: Vec<StateUpdate> = Vec::new();
-        for DeliveryId { offset, .. } in &held {
-            match notes.last_mut() {
-                Some(StateUpdate::Done(range)) if range.end == *offset => range.end += 1,
-                _ => notes.push(StateUpdate::Done(*offset..*offset + 1)),
-            }
-        }
-        let end = if notes.is_empty() { 0 } else { self.table.append(self.row, &notes)? };
-        for DeliveryId { offset, .. } in held {
-            jobs.state.finish(offset);
-        }
+        let end = self.finish(&mut jobs, held.iter().map(|answer| answer.offset))?;
         Ok(Acked {
             end,
             expired,
-            has_made_room: was_full && jobs.state.len() < self.max_in_flight,
+            has_made_room: was_full && jobs.room() > 0,
             wants_commit: jobs.to_be_committed(CommitPolicy::AfterEnoughProgress).is_some(),
         })
+    }
+
+    /// Removes the jobs at `offsets` after storing that they are finished. Returns the offset up to which the queue's
+    /// state topic must be fsynced, which is 0 if there are none.
+    ///
+    /// # Errors
+    /// Any error from the append. No job is removed then.
+    pub(super) fn finish(&self, jobs: &mut Jobs, offsets: impl Iterator<Item = Offset> + Clone) -> Result<Offset> {
+        let mut notes: Vec<StateUpdate> = Vec::new();
+        for offset in offsets.clone() {
+            match notes.last_mut() {
+                Some(StateUpdate::Done(range)) if range.end == offset => range.end += 1,
+                _ => notes.push(StateUpdate::Done(offset..offset + 1)),
+            }
+        }
+        let end = if notes.is_empty() { 0 } else { self.table.append(self.row, &notes)? };
+        offsets.for_each(|offset| jobs.state.finish(offset));
+        Ok(end)
     }
 
     /// Schedules a job for redelivery after `delay`. The delay is stored on disk only if the worker asked for the
@@ -386,9 +468,12 @@ impl QueuePartition {
     /// is `None`. The caller must report the result of the write with [`end_dead_letter`](Self::end_dead_letter).
     pub(crate) fn begin_dead_letter(&self, wanted: Option<Offset>) -> Option<PendingDeadLetter> {
         let (mut jobs, _) = self.lock_and_tick();
+        // Without a dead-letter topic, only a share group fails jobs, and it archives them itself.
+        jobs.rules.dead_letters()?;
         let (offset, reason) = jobs.state.begin_dead_letter(wanted)?;
+        let topic = Arc::clone(jobs.rules.dead_letters()?);
         let (record, deliveries) = jobs.state.job(offset).expect("the claimed job exists");
-        Some(PendingDeadLetter { record: record.clone(), deliveries, reason })
+        Some(PendingDeadLetter { topic, record: record.clone(), deliveries, reason })
     }
 
     /// Records `copied`, the result of writing the job at `offset` to the dead-letter topic. On success, marks the job
@@ -402,6 +487,8 @@ impl QueuePartition {
         let ended = copied.and_then(|()| self.table.append(self.row, &[StateUpdate::Done(offset..offset + 1)]));
         match ended {
             Ok(_) => jobs.state.finish(offset),
+            // Workers without a dead-letter topic have opened the queue during the write.
+            Err(_) if jobs.rules.dead_letters().is_none() => jobs.state.release(offset, Reason::Retried),
             Err(_) => jobs.state.postpone_dead_letter(offset, self.clock.uptime().saturating_add(postponed)),
         }
         ended
@@ -428,7 +515,7 @@ impl QueuePartition {
 
     /// Returns whether the partition's number of unfinished jobs has reached `max_in_flight`.
     pub(crate) fn is_full(&self) -> bool {
-        self.jobs.lock().state.len() >= self.max_in_flight
+        self.jobs.lock().room() == 0
     }
 
     /// Returns the counts of ready, taken, delayed and failed jobs, and the number of records not yet read from the
@@ -471,7 +558,7 @@ impl QueuePartition {
 
     /// Locks `jobs` and applies the visibility timeouts and retry delays that have ended. Returns the lock guard and
     /// the broker's current uptime.
-    fn lock_and_tick(&self) -> (MutexGuard<'_, Jobs>, Duration) {
+    pub(super) fn lock_and_tick(&self) -> (MutexGuard<'_, Jobs>, Duration) {
         let mut jobs = self.jobs.lock();
         let now = self.clock.uptime();
         jobs.state.tick(now);
@@ -484,6 +571,12 @@ impl QueuePartition {
 }
 
 impl Jobs {
+    /// Returns how many more jobs may be read from the log before `max_in_flight` is reached.
+    pub(super) fn room(&self) -> usize {
+        let (Rules::Workers { max_in_flight, .. } | Rules::Share { max_in_flight, .. }) = self.rules;
+        max_in_flight.saturating_sub(self.state.len())
+    }
+
     /// Returns the offset of the oldest unfinished job if the queue should now commit it for its consumer group, or
     /// `None` if the policy `eagerness` calls for no commit yet.
     fn to_be_committed(&self, eagerness: CommitPolicy) -> Option<Offset> {

@@ -10,6 +10,7 @@ use crate::broker::topic::context::BrokerContext;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, Timestamp};
+use crate::log::cursor::Committed;
 use crate::log::isolation::filter::ReadCommittedFilter;
 use crate::log::{Cursor, Fetched, Log};
 
@@ -34,13 +35,36 @@ impl JobRecord {
     pub(crate) fn timestamp(&self) -> Timestamp {
         self.location.timestamp
     }
+
+    /// Returns the first offset of the record's batch.
+    pub(crate) fn batch_offset(&self) -> Offset {
+        self.fetched.base_offset()
+    }
+
+    /// Returns a buffer and the range in it that holds the record's batch as it is stored, so possibly compressed.
+    pub(crate) fn stored_batch(&self) -> (Committed, Range<usize>) {
+        let buffer = self.fetched.committed();
+        let range = self.fetched.range_in(&buffer).expect("a fetched batch is within the segment's appended bytes");
+        (buffer, range)
+    }
+
+    pub(crate) fn is_transactional(&self) -> bool {
+        is_transactional(&self.fetched)
+    }
 }
 
-/// A read position in a partition's log, with `read_committed` isolation.
+fn is_transactional(fetched: &Fetched) -> bool {
+    fetched.batch().is_ok_and(|batch| batch.header().is_transactional())
+}
+
+/// A read position in a partition's log.
 pub(crate) struct Reader {
     partition: Arc<Partition>,
     cursor: Cursor,
-    filter: ReadCommittedFilter,
+    /// The filter for `read_committed` isolation, which is the default. Only a share group can read without it.
+    filter: Option<ReadCommittedFilter>,
+    /// The total size of the batches that were read, after decompression.
+    bytes_read: usize,
     /// The offset ranges skipped since the last call to [`take_skipped`](Self::take_skipped), each with the reason.
     skipped: Vec<(Range<Offset>, &'static str)>,
     position: Offset,
@@ -62,8 +86,30 @@ impl Reader {
     pub(crate) fn new(context: &BrokerContext, partition: Arc<Partition>, position: Offset) -> Self {
         let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
         cursor.resume();
-        let filter = ReadCommittedFilter::new(context.transaction_coordinator());
-        Self { partition, cursor, filter, skipped: Vec::new(), position, rest: None }
+        let filter = Some(ReadCommittedFilter::new(context.transaction_coordinator()));
+        Self { partition, cursor, filter, bytes_read: 0, skipped: Vec::new(), position, rest: None }
+    }
+
+    /// Selects `read_committed` or `read_uncommitted` for the batches that are fetched from now on.
+    pub(crate) fn set_read_committed(&mut self, context: &BrokerContext, is_on: bool) {
+        if is_on != self.filter.is_some() {
+            self.filter = is_on.then(|| ReadCommittedFilter::new(context.transaction_coordinator()));
+        }
+    }
+
+    /// Returns a wrapping counter of the bytes that were read, after decompression.
+    pub(crate) fn bytes_read(&self) -> usize {
+        self.bytes_read
+    }
+
+    /// Returns whether the last read stopped before the end of a batch.
+    pub(crate) fn is_inside_batch(&self) -> bool {
+        self.rest.is_some()
+    }
+
+    /// Returns whether the last read stopped before the end of a transactional batch.
+    pub(crate) fn is_inside_transactional_batch(&self) -> bool {
+        self.rest.as_ref().is_some_and(|(rest, _)| is_transactional(rest))
     }
 
     /// Returns the next offset to read.
@@ -75,7 +121,7 @@ impl Reader {
     /// transaction.
     pub(crate) fn is_waiting(&self) -> bool {
         let log = self.partition.log();
-        let has_news = self.filter.can_unblock(log, &self.cursor);
+        let has_news = self.filter.as_ref().and_then(|filter| filter.can_unblock(log, &self.cursor));
         self.rest.is_none() && !has_news.unwrap_or_else(|| log.remote().is_none() || self.cursor.has_received())
     }
 
@@ -105,6 +151,7 @@ impl Reader {
             self.cursor.seek(self.position);
             return Err(self.partition.log().unreadable(&fetched, error));
         }
+        self.bytes_read = self.bytes_read.wrapping_add(fetched.len());
         Ok(Some(Arc::new(fetched)))
     }
 
@@ -117,8 +164,11 @@ impl Reader {
             self.position = start;
             self.cursor.seek(self.position);
         }
-        let fetched = self.filter.next(log, &mut self.cursor, log.durable_end());
-        for damage in self.cursor.take_skipped().into_iter().chain(self.filter.take_skipped()) {
+        let (fetched, in_doubt) = match &mut self.filter {
+            Some(filter) => (filter.next(log, &mut self.cursor, log.durable_end()), filter.take_skipped()),
+            None => (self.cursor.next_when_repaired(log.durable_end()), Vec::new()),
+        };
+        for damage in self.cursor.take_skipped().into_iter().chain(in_doubt) {
             self.skipped.push((damage.from..damage.to, "the log is corrupt at these offsets"));
             self.partition.count_skipped(damage.to - damage.from);
             self.position = self.position.max(damage.to);

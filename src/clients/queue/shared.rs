@@ -1,32 +1,26 @@
-//! The state behind all handles of one queue. Its work runs on the threads of the workers that call it.
+//! The state behind all in-process handles of one queue. Its work runs on the threads of the workers that call it.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::broker::group::exclusive::ExclusiveGroup;
 use crate::broker::partition::Partition;
 use crate::broker::partition::linger::PendingBatch;
-use crate::broker::topic::context::BrokerContext;
 use crate::clients::queue::backoff::Backoff;
-use crate::clients::queue::dead_letter::{DeadLetter, DeadLetters};
-use crate::clients::queue::metrics::QueueMetrics;
-use crate::clients::queue::partition::{Acked, CommitPolicy, DeliveryId, PendingDeadLetter, QueuePartition, Taken};
+use crate::clients::queue::dead_letter::DeadLetters;
+use crate::clients::queue::open_queue::OpenQueue;
+use crate::clients::queue::partition::{Acked, CommitPolicy, DeliveryId, QueuePartition, Taken};
 use crate::clients::queue::state_machine::{Reason, RetryOutcome};
-use crate::clients::queue::state_store::Table;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicName};
 use crate::log::Log;
 use crate::log::sync_many::sync_all;
-use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicUsize, Ordering};
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::worker::Worker;
 use crate::ring::Notify;
 
-/// Delay before a failed write to the dead-letter topic is retried.
-const DEAD_LETTER_RETRY: Duration = Duration::from_secs(1);
 /// Extra time that the queue's background timer waits before it moves a failed job to the dead-letter topic. It gives a
 /// worker that calls `take` the chance to move the job first.
 const TIMER_DELAY: Duration = Duration::from_millis(250);
@@ -49,16 +43,12 @@ pub(crate) struct Settings {
 /// The state of one open queue, shared by all its handles and deliveries.
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
-    pub(crate) membership: ExclusiveGroup,
-    pub(crate) context: Arc<BrokerContext>,
-    pub(crate) partitions: Arc<[QueuePartition]>,
-    pub(crate) table: Arc<Table>,
-    pub(crate) dead: Option<DeadLetters>,
+    pub(crate) queue: Arc<OpenQueue>,
+    /// The partitions that the workers read. Share consumers may have opened more.
+    pub(crate) partitions: Vec<Arc<QueuePartition>>,
+    dead: Option<Arc<DeadLetters>>,
     /// Round-robin counter that selects the partition to read first.
     next_partition: AtomicUsize,
-    /// Notifier that wakes waiting workers when a job is put back for redelivery, or a partition drops below
-    /// `max_in_flight`.
-    changed: Notify,
     /// The earliest time at which a timer is scheduled to wake tasks waiting in `take_async`. No other lock is taken
     /// while this one is held.
     wake_at: Mutex<Option<Duration>>,
@@ -67,24 +57,6 @@ pub(crate) struct Shared {
     timer: Worker<Weak<Shared>>,
     /// The time at which `timer` fires next, as broker uptime. No other lock is taken while this one is held.
     timer_at: Mutex<Option<Duration>>,
-    counters: Arc<Counters>,
-}
-
-struct Counters {
-    delivered: Counter,
-    acked: Counter,
-    dead_lettered: Counter,
-    dead_letters_refused: Counter,
-}
-
-/// The components from which an open queue is built.
-pub(crate) struct Parts {
-    pub(crate) settings: Settings,
-    pub(crate) membership: ExclusiveGroup,
-    pub(crate) context: Arc<BrokerContext>,
-    pub(crate) partitions: Vec<QueuePartition>,
-    pub(crate) table: Arc<Table>,
-    pub(crate) dead: Option<DeadLetters>,
 }
 
 /// A delivered job, with the index of its queue partition.
@@ -101,41 +73,36 @@ pub(crate) struct DeliveryRef {
 }
 
 impl Shared {
-    pub(crate) fn new(parts: Parts) -> Self {
-        let Parts { settings, membership, context, partitions: lines, table, dead } = parts;
+    pub(crate) fn new(
+        settings: Settings,
+        queue: Arc<OpenQueue>,
+        partitions: Vec<Arc<QueuePartition>>,
+        dead: Option<Arc<DeadLetters>>,
+    ) -> Self {
         Self {
             settings,
-            membership,
-            context,
-            partitions: lines.into(),
-            table,
+            queue,
+            partitions,
             dead,
             next_partition: AtomicUsize::new(0),
-            changed: Notify::new(),
             wake_at: Mutex::new(None),
             timer: Worker::new("headwater-queue", |this: Weak<Self>| this.upgrade().iter().for_each(Self::on_timer)),
             timer_at: Mutex::new(None),
-            counters: Arc::new(Counters {
-                delivered: Counter::new(),
-                acked: Counter::new(),
-                dead_lettered: Counter::new(),
-                dead_letters_refused: Counter::new(),
-            }),
         }
     }
 
     pub(crate) fn name(&self) -> &str {
-        self.membership.group()
+        self.queue.membership.group()
     }
 
     fn clock(&self) -> &Clock {
-        &self.context.clock
+        &self.queue.context.clock
     }
 
     /// Delivers up to `max` jobs that are ready now, after writing any failed jobs to the dead-letter topic. An error
     /// from reading one partition, or from that write, is returned only if no job can be delivered.
     pub(crate) fn take_now(self: &Arc<Self>, max: usize) -> Result<Vec<Job>> {
-        self.context.check_open()?;
+        self.queue.context.check_open()?;
         let mut problem = self.write_due_dead_letters().err();
         let mut jobs = Vec::new();
         // Relaxed: the counter only affects fairness.
@@ -164,9 +131,9 @@ impl Shared {
         if problem.is_some() || jobs.iter().any(|job| self.is_last(job.taken.delivery)) {
             self.set_timer();
         }
-        self.counters.delivered.add(jobs.len() as u64);
+        self.queue.counters.delivered.add(jobs.len() as u64);
         // Compacting here also covers acks and retries, because each one follows a take.
-        self.table.compact_if_needed();
+        self.queue.table.compact_if_needed();
         match problem {
             Some(error) if jobs.is_empty() => Err(error),
             _ => Ok(jobs),
@@ -175,7 +142,7 @@ impl Shared {
 
     /// Returns the logs that must be fsynced before their next jobs can be delivered, each with its end offset.
     pub(crate) fn to_be_synced(&self) -> Vec<(&Arc<Log>, Offset)> {
-        self.partitions.iter().filter_map(QueuePartition::to_be_synced).collect()
+        self.partitions.iter().filter_map(|line| line.to_be_synced()).collect()
     }
 
     fn is_last(&self, delivery: u32) -> bool {
@@ -185,10 +152,10 @@ impl Shared {
     /// Sets the background timer for the earliest time at which a job may have to be dead-lettered, for example because
     /// its last allowed delivery times out. The dead letter is then written even if no worker calls `take`.
     fn set_timer(self: &Arc<Self>) {
-        if self.dead.is_none() || !self.context.fs.allows_threads() || self.clock().is_manual() {
+        if self.dead.is_none() || !self.queue.context.fs.allows_threads() || self.clock().is_manual() {
             return;
         }
-        let Some(next) = self.partitions.iter().filter_map(QueuePartition::next_dead_letter).min() else { return };
+        let Some(next) = self.partitions.iter().filter_map(|line| line.next_dead_letter()).min() else { return };
         let now = self.clock().uptime();
         let next = next.max(now).saturating_add(TIMER_DELAY);
         let (mut timer_at, due) = (self.timer_at.lock(), Deadline::after(next - now));
@@ -201,8 +168,8 @@ impl Shared {
     fn on_timer(self: &Arc<Self>) {
         // Otherwise an earlier deadline has replaced this one.
         let is_due = self.timer_at.lock().take_if(|at| *at <= self.clock().uptime()).is_some();
-        if is_due && self.context.check_open().is_ok() {
-            // A failure is counted, and retried after `DEAD_LETTER_RETRY`.
+        if is_due && self.queue.context.check_open().is_ok() {
+            // A failure is counted, and retried later.
             let _ = self.write_due_dead_letters();
             self.set_timer();
         }
@@ -210,13 +177,13 @@ impl Shared {
 
     /// Returns whether [`take_now`](Self::take_now) has work to do, or would fail because the broker is closed.
     pub(crate) fn has_work(&self) -> bool {
-        self.context.check_open().is_err() || self.partitions.iter().any(QueuePartition::has_work)
+        self.queue.context.check_open().is_err() || self.partitions.iter().any(|line| line.has_work())
     }
 
     /// Returns the broker uptime at which the next visibility timeout or retry delay ends in any partition of the
     /// queue.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
-        self.partitions.iter().filter_map(QueuePartition::next_tick).min()
+        self.partitions.iter().filter_map(|line| line.next_tick()).min()
     }
 
     /// Returns the time until the next visibility timeout or retry delay of any job in the queue ends.
@@ -228,7 +195,7 @@ impl Shared {
     /// jobs and freed `max_in_flight` capacity.
     pub(crate) fn notifications(&self) -> Vec<&Notify> {
         let appended = self.partitions.iter().map(|line| line.partition().visibility_notify(Default::default()));
-        appended.chain([&self.changed]).collect()
+        appended.chain([&self.queue.changed]).collect()
     }
 
     pub(crate) fn partitions(&self) -> Vec<Arc<Partition>> {
@@ -238,14 +205,14 @@ impl Shared {
     /// Returns the notifier that is signalled when a job is put back for redelivery, or a partition drops below
     /// `max_in_flight`.
     pub(crate) fn changed(&self) -> &Notify {
-        &self.changed
+        &self.queue.changed
     }
 
     /// Schedules a timer that wakes the tasks waiting in `take_async` when the next visibility timeout or retry delay
     /// ends. Those tasks have no timer of their own.
     pub(crate) fn wake_at_next_tick(self: &Arc<Self>) {
         let Some(next) = self.next_tick() else { return };
-        if !self.context.fs.allows_threads() {
+        if !self.queue.context.fs.allows_threads() {
             return;
         }
         let mut wake_at = self.wake_at.lock();
@@ -255,7 +222,7 @@ impl Shared {
         let due = Deadline::after(next.saturating_sub(self.clock().uptime()));
         let holder: Weak<dyn PendingBatch> = Arc::downgrade(&(Arc::clone(self) as Arc<dyn PendingBatch>));
         // If no thread can be started, the next notification wakes the task.
-        if self.context.linger_timer.submit_at(due, holder).is_ok() {
+        if self.queue.context.linger_timer.submit_at(due, holder).is_ok() {
             *wake_at = Some(next);
         }
     }
@@ -281,12 +248,12 @@ impl Shared {
     pub(crate) fn ack_partition(&self, line: usize, answers: &[DeliveryId]) -> Result<(Offset, Vec<DeliveryId>)> {
         let line = &self.partitions[line];
         let Acked { end, expired, has_made_room, wants_commit } = line.ack(answers)?;
-        self.counters.acked.add((answers.len() - expired.len()) as u64);
+        self.queue.counters.acked.add((answers.len() - expired.len()) as u64);
         if wants_commit {
-            line.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
+            line.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
         }
         if has_made_room {
-            self.changed.notify_all();
+            self.queue.changed.notify_all();
         }
         Ok((end, expired))
     }
@@ -294,14 +261,14 @@ impl Shared {
     /// Blocks until the acks written to the queue's internal state topic before offset `end` are as durable as
     /// `ack_durability` requires.
     pub(crate) fn wait_for(&self, end: Offset) -> Result<()> {
-        self.required_sync_offset(end).map_or(Ok(()), |end| self.table.changelog().sync_to(end))
+        self.required_sync_offset(end).map_or(Ok(()), |end| self.queue.table.changelog().sync_to(end))
     }
 
     /// Waits asynchronously until the acks before offset `end` of the queue's state topic are as durable as
     /// `ack_durability` requires. This is the async form of [`wait_for`](Self::wait_for).
     pub(crate) async fn wait_for_async(&self, end: Offset) -> Result<()> {
         let Some(end) = self.required_sync_offset(end) else { return Ok(()) };
-        self.table.changelog().until_synced(end).await
+        self.queue.table.changelog().until_synced(end).await
     }
 
     /// Returns the offset up to which the queue's internal state topic must be fsynced before an ack call may return,
@@ -309,7 +276,7 @@ impl Shared {
     fn required_sync_offset(&self, end: Offset) -> Option<Offset> {
         match self.settings.ack_acks {
             Acks::Synced | Acks::Replicated if !seeded_bug!("queue_acks_before_sync") => Some(end),
-            _ => self.table.changelog().backlog_before(end),
+            _ => self.queue.table.changelog().backlog_before(end),
         }
     }
 
@@ -325,12 +292,12 @@ impl Shared {
     ) -> Result<()> {
         let delay = delay.unwrap_or_else(|| self.backoff(answered.delivery));
         let fate = self.partitions[line].schedule_retry(answered, delay, Reason::Retried)?;
-        self.changed.notify_all();
+        self.queue.changed.notify_all();
         match fate {
             None => Err(self.partitions[line].expired(self.name(), answered.offset)),
             Some(RetryOutcome::Again) => Ok(()),
             Some(RetryOutcome::Exhausted) => {
-                self.write_dead_letter(&self.partitions[line], Some(answered.offset)).map(drop)
+                self.queue.write_dead_letter(&self.partitions[line], Some(answered.offset)).map(drop)
             }
         }
     }
@@ -347,11 +314,11 @@ impl Shared {
         if self.is_last(answered.delivery) {
             self.set_timer();
         }
-        self.changed.notify_all();
+        self.queue.changed.notify_all();
     }
 
     fn backoff(&self, delivery: u32) -> Duration {
-        self.settings.backoff.delay(delivery, self.context.fs.random())
+        self.settings.backoff.delay(delivery, self.queue.context.fs.random())
     }
 
     /// Moves a job to the dead-letter topic, and waits until the job's removal from the queue is as durable as
@@ -374,7 +341,7 @@ impl Shared {
             return Err(line.expired(self.name(), answered.offset));
         }
         // `None` means that another worker is already writing this dead letter.
-        self.write_dead_letter(line, Some(answered.offset))?.map_or(Ok(()), |end| self.wait_for(end))
+        self.queue.write_dead_letter(line, Some(answered.offset))?.map_or(Ok(()), |end| self.wait_for(end))
     }
 
     pub(crate) fn extend(
@@ -390,7 +357,7 @@ impl Shared {
             self.set_timer();
         }
         // Waiters may be sleeping until a later deadline.
-        self.changed.notify_all();
+        self.queue.changed.notify_all();
         Ok(())
     }
 
@@ -398,9 +365,9 @@ impl Shared {
     /// failed write, and returns the first error.
     fn write_due_dead_letters(&self) -> Result<()> {
         let mut problem = None;
-        for line in self.partitions.iter() {
+        for line in &self.partitions {
             for _ in 0..DEAD_LETTERS_PER_PASS {
-                match self.write_dead_letter(line, None) {
+                match self.queue.write_dead_letter(line, None) {
                     Ok(Some(_)) => {}
                     Ok(None) => break,
                     Err(error) => problem = problem.or(Some(error)),
@@ -410,87 +377,16 @@ impl Shared {
         problem.map_or(Ok(()), Err)
     }
 
-    /// Writes a failed job of the partition `line` to the dead-letter topic, and marks the job as finished once the
-    /// copy is on disk. Picks the job at offset `wanted`, or the oldest if that is `None`. Returns the offset up to
-    /// which to fsync the queue's state topic, or `None` if no such job is due.
-    fn write_dead_letter(&self, line: &QueuePartition, wanted: Option<Offset>) -> Result<Option<Offset>> {
-        let Some(burial) = line.begin_dead_letter(wanted) else { return Ok(None) };
-        let PendingDeadLetter { record, deliveries, reason } = burial;
-        let copied = match &self.dead {
-            Some(dead) => {
-                let from = line.partition().name();
-                dead.send(&DeadLetter { from, record: &record, deliveries, reason })
-            }
-            // Unreachable in practice: without a dead-letter topic there is no delivery limit and no reject.
-            None => Ok(()),
-        };
-        let ended = line.end_dead_letter(record.offset(), copied, DEAD_LETTER_RETRY);
-        match &ended {
-            Ok(_) => self.counters.dead_lettered.add(1),
-            Err(_) => self.counters.dead_letters_refused.add(1),
-        }
-        line.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
-        self.changed.notify_all();
-        ended.map(Some)
-    }
-
     /// Sends up to `max` dead letters back to their source topics.
     pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
-        self.context.check_open()?;
+        self.queue.context.check_open()?;
         let Some(dead) = &self.dead else {
             let limit = "`redrive` needs a dead-letter topic; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         };
         let sent = dead.redrive(max);
-        self.table.compact_if_needed();
+        self.queue.table.compact_if_needed();
         sent
-    }
-
-    /// Returns a handle that reads the queue's metrics without keeping the queue open.
-    pub(crate) fn gauge(&self) -> Gauge {
-        Gauge {
-            partitions: Arc::downgrade(&self.partitions),
-            counters: Arc::clone(&self.counters),
-            clock: self.clock().clone(),
-        }
-    }
-}
-
-/// Weak handle for reading a queue's metrics. It does not keep the queue open, so the queue's name can be reused once
-/// the last `Queue` is dropped.
-#[derive(Clone)]
-pub(crate) struct Gauge {
-    partitions: Weak<[QueuePartition]>,
-    counters: Arc<Counters>,
-    clock: Clock,
-}
-
-impl Gauge {
-    /// Returns the metrics, or `None` if the queue has closed. May read the log for the oldest record's timestamp.
-    pub(crate) fn read(&self) -> Option<QueueMetrics> {
-        let mut metrics = QueueMetrics {
-            delivered: self.counters.delivered.value(),
-            acked: self.counters.acked.value(),
-            dead_lettered: self.counters.dead_lettered.value(),
-            dead_letters_refused: self.counters.dead_letters_refused.value(),
-            ..QueueMetrics::default()
-        };
-        let mut oldest = None;
-        for line in &*self.partitions.upgrade()? {
-            let (count, unread) = line.count();
-            metrics.ready += count.ready + unread;
-            metrics.in_flight += count.taken;
-            metrics.delayed += count.delayed;
-            metrics.dead_waiting += count.failed;
-            metrics.done_beyond_prefix += count.done_beyond;
-            metrics.expired += count.expired;
-            metrics.skipped += line.skipped();
-            metrics.partitions_full += usize::from(line.is_full());
-            // Ignore read errors here; `take` reports them.
-            oldest = oldest.into_iter().chain(line.oldest().ok().flatten()).min();
-        }
-        metrics.oldest_age = oldest.map(|at| self.clock.since(at));
-        Some(metrics)
     }
 }
 
@@ -501,16 +397,6 @@ impl PendingBatch for Shared {
 
     fn submit_due(self: Arc<Self>) {
         *self.wake_at.lock() = None;
-        self.changed.notify_all();
-    }
-}
-
-impl Drop for Shared {
-    /// Commits each partition's progress as a consumer group offset, so that lag metrics are current. The queue's acks
-    /// are stored separately, so recovery does not depend on this commit.
-    fn drop(&mut self) {
-        for line in self.partitions.iter() {
-            line.commit(&self.membership, CommitPolicy::Now);
-        }
+        self.queue.changed.notify_all();
     }
 }

@@ -27,6 +27,10 @@ use crate::common::types::{Offset, Timestamp};
 #[derive(Debug)]
 pub(crate) struct State<R> {
     deliveries_max: u32,
+    /// Whether a job that has reached the delivery limit when it is read from the log gets one more delivery.
+    is_lenient: bool,
+    /// The offset after the newest job that was delivered.
+    delivered_end: Offset,
     /// The next offset to read from the log. Every earlier record has been added as a job or skipped.
     next: Offset,
     /// The acks and delivery counts that were on disk when the queue was opened. They are applied to each record as it
@@ -52,7 +56,13 @@ struct Job<R> {
     record: R,
     deliveries: u32,
     phase: Phase,
+    /// The share group member that got the latest delivery, or `None` for an in-process worker.
+    holder: Option<Holder>,
 }
+
+/// Identifies a share group member, which names its jobs by offset alone.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Holder(pub(crate) u64);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
@@ -130,6 +140,8 @@ impl<R> State<R> {
     pub(crate) fn new(saved: PersistedState, deliveries_max: u32) -> Self {
         Self {
             deliveries_max,
+            is_lenient: false,
+            delivered_end: 0,
             next: saved.base(),
             saved,
             jobs: BTreeMap::new(),
@@ -176,14 +188,14 @@ impl<R> State<R> {
         let Attempts { deliveries, retry_delay: rest } =
             self.saved.attempts(offset).unwrap_or(Attempts { deliveries: 0, retry_delay: None });
         let left = rest.map_or(Duration::ZERO, |rest| rest.left(wall));
-        let phase = if deliveries >= self.deliveries_max {
+        let phase = if deliveries >= self.deliveries_max && !self.is_lenient {
             Phase::Failed { reason: Reason::Interrupted, due: None }
         } else if left.is_zero() {
             Phase::Ready
         } else {
             Phase::Delayed { due: now.saturating_add(left) }
         };
-        self.jobs.insert(offset, Job { record, deliveries, phase });
+        self.jobs.insert(offset, Job { record, deliveries, phase, holder: None });
         self.phase_index.enter(offset, phase);
     }
 
@@ -243,7 +255,9 @@ impl<R> State<R> {
     /// Marks a ready job as held by a worker until `until`, and returns its record.
     pub(crate) fn take(&mut self, offset: Offset, until: Duration) -> &R {
         debug_assert_eq!(self.phase(offset), Phase::Ready, "offset {offset} must be ready to be taken");
+        self.delivered_end = self.delivered_end.max(offset + 1);
         let job = self.enter(offset, Phase::Taken { until });
+        job.holder = None;
         job.deliveries = job.deliveries.saturating_add(1);
         &job.record
     }
@@ -330,6 +344,67 @@ impl<R> State<R> {
             }
         }
         count
+    }
+
+    /// Sets the delivery limit of in-process workers, and applies it to the waiting jobs as if the queue had been
+    /// reopened. `None` means that there is no limit and no dead-letter topic, so failed jobs become ready again.
+    pub(crate) fn set_worker_limit(&mut self, limit: Option<u32>) {
+        (self.deliveries_max, self.is_lenient) = (limit.unwrap_or(u32::MAX), false);
+        let changed = self.jobs.iter().filter_map(|(offset, job)| match job.phase {
+            Phase::Failed { .. } if limit.is_none() => Some((*offset, Phase::Ready)),
+            Phase::Ready if job.deliveries >= self.deliveries_max => {
+                Some((*offset, Phase::Failed { reason: Reason::Interrupted, due: None }))
+            }
+            _ => None,
+        });
+        for (offset, phase) in changed.collect::<Vec<_>>() {
+            self.enter(offset, phase);
+        }
+    }
+
+    /// Sets the delivery limit of a share group. A job fails only at the end of a delivery, never because of its stored
+    /// count, which may come from workers that had a higher limit.
+    pub(crate) fn set_share_limit(&mut self, limit: u32) {
+        (self.deliveries_max, self.is_lenient) = (limit, true);
+    }
+
+    pub(crate) fn deliveries_max(&self) -> u32 {
+        self.deliveries_max
+    }
+
+    /// Returns the offset after the newest job that was delivered since the queue was opened.
+    pub(crate) fn delivered_end(&self) -> Offset {
+        self.delivered_end
+    }
+
+    /// Returns the records of all unfinished jobs.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &R> {
+        self.jobs.values().map(|job| &job.record)
+    }
+
+    /// Returns the offsets of the failed jobs that are due for the dead-letter topic, oldest first.
+    pub(crate) fn failed(&self) -> impl Iterator<Item = Offset> {
+        self.phase_index.failed.iter().copied()
+    }
+
+    /// Records that the job at `offset`, which was just taken, went to a share group member.
+    pub(crate) fn set_holder(&mut self, offset: Offset, holder: Holder) {
+        self.jobs.get_mut(&offset).unwrap_or_else(|| no_job(offset)).holder = Some(holder);
+    }
+
+    /// Returns the share group member that holds the job at `offset`. Call [`tick`](Self::tick) first.
+    pub(crate) fn holder(&self, offset: Offset) -> Option<Holder> {
+        self.jobs.get(&offset).filter(|job| matches!(job.phase, Phase::Taken { .. }))?.holder
+    }
+
+    /// Returns the jobs that share group members hold.
+    pub(crate) fn acquired(&self) -> impl Iterator<Item = (Offset, Holder)> {
+        self.phase_index.timers.iter().filter_map(|(_, offset)| Some((*offset, self.holder(*offset)?)))
+    }
+
+    /// Makes a job ready again without a delay, or fails it if it has reached the delivery limit.
+    pub(crate) fn release(&mut self, offset: Offset, reason: Reason) {
+        self.enter(offset, if self.is_used_up(offset) { Phase::Failed { reason, due: None } } else { Phase::Ready });
     }
 
     fn is_used_up(&self, offset: Offset) -> bool {

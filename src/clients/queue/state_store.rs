@@ -5,15 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use crate::broker::group::topic_metadata::TopicIdPartition;
-use crate::broker::state_store::changelog::{Change, Changelog};
+use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::topic::registry::Registry;
 use crate::clients::queue::state_record::{
     Key, PersistedState, StateUpdate, decode_key, decode_value, encode_key, encode_values,
 };
 use crate::common::error::Result;
-use crate::common::types::{Offset, TopicId};
+use crate::common::types::{Offset, TopicId, TopicName};
 use crate::platform::sync::plain::Mutex;
 
 /// Name of the internal topic (the changelog) that stores the work queues' acks and delivery counts. In a cluster each
@@ -79,8 +80,23 @@ impl Table {
     /// # Errors
     /// As [`Changelog::open`].
     pub(crate) fn open(registry: &Registry, queue: &str) -> Result<Self> {
+        Self::replay(registry, |each| Changelog::open(registry, &topic_of(registry, queue), each))
+    }
+
+    /// Loads a read-only copy of this node's replica of the state of `queue`. It does not fence the node that writes it.
+    ///
+    /// # Errors
+    /// As [`Changelog::follow`].
+    pub(crate) fn follow(registry: &Registry, queue: &str) -> Result<Self> {
+        Self::replay(registry, |each| Changelog::follow(registry, &topic_of(registry, queue), Duration::ZERO, each))
+    }
+
+    fn replay(
+        registry: &Registry,
+        open: impl FnOnce(&mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>) -> Result<Changelog>,
+    ) -> Result<Self> {
         let mut rows = Rows::default();
-        let changelog = Changelog::open(registry, &topic_of(registry, queue), |key, value| {
+        let changelog = open(&mut |key, value| {
             let RowId(row) = rows.id(&decode_key(key)?);
             // Tombstones are never written to this changelog. Ignore any that appear.
             let notes = value.map_or(Ok(Vec::new()), decode_value)?;
@@ -178,8 +194,21 @@ impl Table {
 fn topic_of(registry: &Registry, queue: &str) -> String {
     match registry.context().replication.get() {
         None => QUEUE_TOPIC.into(),
-        Some(_) => format!("{QUEUE_TOPIC}.{queue}"),
+        Some(_) => replicated_topic_of(queue),
     }
+}
+
+/// Returns the name of the topic that stores the state of `queue` in a cluster. A share group can have any name, so a
+/// name that does not fit into a topic name is replaced by its 128-bit FNV-1a hash (F-42).
+fn replicated_topic_of(queue: &str) -> String {
+    const BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
+    const PRIME: u128 = (1 << 88) + 0x13b;
+    let plain = format!("{QUEUE_TOPIC}.{queue}");
+    if TopicName::new(&plain).is_ok() {
+        return plain;
+    }
+    let hash = queue.bytes().fold(BASIS, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(PRIME));
+    format!("{QUEUE_TOPIC}.{hash:032x}")
 }
 
 #[cfg(test)]
@@ -187,6 +216,13 @@ mod tests {
     use super::*;
     use crate::broker::Broker;
     use crate::platform::fs::Simulated;
+
+    #[test]
+    fn name_that_is_no_topic_name_is_hashed() {
+        // F-42
+        assert_eq!(replicated_topic_of("mailers"), "__queue_state.mailers");
+        assert_eq!(replicated_topic_of("my group"), "__queue_state.0886d54feb659b11008972c765cec4b0");
+    }
 
     #[test]
     fn reopening_drops_rows_of_deleted_topics() {

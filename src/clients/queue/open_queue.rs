@@ -1,0 +1,286 @@
+//! The state of an open queue that all its consumers share: in-process workers and Kafka's share consumers.
+//!
+//! Either kind can open the queue, and it stays open until the last of them has left. Each opens the topics that it
+//! reads, so the set of partitions grows while the queue is open.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::broker::group::GroupCoordinator;
+use crate::broker::group::exclusive::ExclusiveGroup;
+use crate::broker::group::offsets::Commit;
+use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::state_store::changelog::REPAIR_WAIT;
+use crate::broker::topic::context::BrokerContext;
+use crate::broker::topic::handle::Topic;
+use crate::clients::queue::dead_letter::DeadLetter;
+use crate::clients::queue::metrics::QueueMetrics;
+use crate::clients::queue::partition::{
+    BY_QUEUE, CommitPolicy, PendingDeadLetter, QueuePartition, QueuePartitionSpec, Rules,
+};
+use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate};
+use crate::clients::queue::state_store::Table;
+use crate::common::config::{Start, Visibility};
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::platform::counter::Counter;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Clock;
+use crate::ring::Notify;
+
+/// Delay before a failed write to the dead-letter topic is retried.
+const DEAD_LETTER_RETRY: Duration = Duration::from_secs(1);
+
+/// The open partitions of a queue. No other lock is taken while this one is held.
+type Partitions = Mutex<BTreeMap<TopicIdPartition, Arc<QueuePartition>>>;
+
+/// An open queue: the reservation of its group, its state store and its partitions.
+pub(crate) struct OpenQueue {
+    pub(crate) membership: ExclusiveGroup,
+    /// Declared after `membership`, so that the group is free once a [`Gauge`] finds the queue closed.
+    partitions: Arc<Partitions>,
+    /// Held while partitions are opened, so that none is opened twice. It is the outermost lock of the queue.
+    opening: Mutex<()>,
+    groups: Arc<GroupCoordinator>,
+    pub(crate) context: Arc<BrokerContext>,
+    pub(crate) table: Arc<Table>,
+    /// Notifier that wakes waiting consumers when a job is put back for redelivery, or a partition drops below
+    /// `max_in_flight`.
+    pub(crate) changed: Notify,
+    pub(crate) counters: Arc<Counters>,
+}
+
+pub(crate) struct Counters {
+    pub(crate) delivered: Counter,
+    pub(crate) acked: Counter,
+    pub(crate) archived: Counter,
+    dead_lettered: Counter,
+    dead_letters_refused: Counter,
+}
+
+impl OpenQueue {
+    /// Creates a queue without partitions.
+    pub(crate) fn new(broker: &Broker, membership: ExclusiveGroup, table: Arc<Table>) -> Self {
+        Self {
+            membership,
+            partitions: Arc::default(),
+            opening: Mutex::new(()),
+            groups: Arc::clone(broker.all_groups()),
+            context: Arc::clone(broker.registry().context()),
+            table,
+            changed: Notify::new(),
+            counters: Arc::new(Counters {
+                delivered: Counter::new(),
+                acked: Counter::new(),
+                archived: Counter::new(),
+                dead_lettered: Counter::new(),
+                dead_letters_refused: Counter::new(),
+            }),
+        }
+    }
+
+    /// Returns whether this node can no longer store the queue's state, for example because another has opened it.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.table.changelog().is_lost()
+    }
+
+    /// Returns a partition if it is open.
+    pub(crate) fn partition(&self, place: TopicIdPartition) -> Option<Arc<QueuePartition>> {
+        self.partitions.lock().get(&place).cloned()
+    }
+
+    /// Returns all open partitions, after closing those whose topic was deleted.
+    pub(crate) fn partitions(&self) -> Vec<Arc<QueuePartition>> {
+        let all = self.partitions.lock().clone();
+        let (deleted, kept): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|(_, line)| matches!(line.topic().check_open(), Err(Error::TopicDeleted { .. })));
+        for (place, _) in &deleted {
+            self.partitions.lock().remove(place);
+        }
+        kept.into_iter().map(|(_, line)| line).collect()
+    }
+
+    /// Opens all partitions of `topics` that are not open yet, applies `rules` to all, and returns them in order.
+    ///
+    /// `start` applies to a topic that the queue has never read. A partition that was added to a topic later starts at
+    /// its first record, because the queue would otherwise miss jobs.
+    ///
+    /// # Errors
+    /// Any error from opening a partition, or from storing where it starts.
+    pub(crate) fn open_topics(&self, topics: &[Topic], rules: &Rules, start: Start) -> Result<Vec<Arc<QueuePartition>>> {
+        let _one_at_a_time = self.opening.lock();
+        let (name, table) = (self.membership.group(), &self.table);
+        let committed = self.membership.committed().into_iter();
+        let committed: BTreeMap<_, _> =
+            committed.map(|(place, offset, metadata)| (place, (offset, metadata))).collect();
+        let own_commits = committed.iter().filter(|(_, (_, metadata))| metadata == BY_QUEUE);
+        let open = self.partitions();
+        let read_before: BTreeSet<_> =
+            own_commits.map(|((topic, _), _)| *topic).chain(open.iter().map(|line| line.topic().id())).collect();
+        let resume_points = LazyCell::new(|| self.groups.resume_points(name, REPAIR_WAIT));
+        let (mut taken_over, mut lines) = (Vec::new(), Vec::new());
+        for topic in topics {
+            // A new partition keeps the settings that workers have given to its topic.
+            let rules = match (rules, self.partition((topic.id(), 0)).map(|first| first.rules())) {
+                (Rules::Share { .. }, Some(inherited @ Rules::Workers { .. })) => inherited,
+                _ => rules.clone(),
+            };
+            for partition in 0..topic.partition_count() {
+                let place = (topic.id(), partition);
+                if let Some(line) = self.partition(place) {
+                    lines.push((place, line));
+                    continue;
+                }
+                let row = table.row(&Key { queue: name.into(), topic: topic.id(), partition });
+                let found = committed.get(&place);
+                let points = found.is_none().then(|| resume_points.as_ref().map_err(Error::clone)).transpose()?;
+                let resume_point = points.and_then(|points| points.of(place));
+                let is_new = || {
+                    let is_known = resume_point.is_some() || read_before.contains(&topic.id());
+                    !is_known && table.saved(row) == PersistedState::default()
+                };
+                let reset = match found {
+                    Some((offset, metadata)) => (metadata != BY_QUEUE).then_some(*offset),
+                    None if start != Start::Earliest && is_new() => {
+                        let log = topic.partition(partition)?.log();
+                        let offset = log.offset_of(start, Visibility::APPENDED)?;
+                        // After a power failure, new records could otherwise get offsets before the start.
+                        log.sync_to(offset)?;
+                        Some(offset)
+                    }
+                    None => None,
+                };
+                if let Some(offset) = reset {
+                    table.append(row, &[StateUpdate::Begin(offset)])?;
+                    taken_over.push(Commit { topic: topic.id(), partition, offset });
+                }
+                let spec = QueuePartitionSpec {
+                    queue: name.into(),
+                    topic: topic.clone(),
+                    partition,
+                    table: Arc::clone(table),
+                    row,
+                    committed: reset.or(found.map(|(offset, _)| *offset)),
+                    expired: if let Some(Start::Offset(offset)) = resume_point { Some(offset) } else { None },
+                    rules: rules.clone(),
+                };
+                lines.push((place, Arc::new(QueuePartition::open(spec)?)));
+            }
+        }
+        if !taken_over.is_empty() {
+            // Persist the reset before marking the commits as the queue's own. In the other order, a crash would
+            // restore the old state.
+            table.changelog().sync_to(table.changelog().end())?;
+            self.membership.commit_durably(&taken_over, BY_QUEUE)?;
+        }
+        for (_, line) in &lines {
+            line.set_rules(rules);
+            line.commit(&self.membership, CommitPolicy::Now);
+        }
+        self.partitions.lock().extend(lines.iter().cloned());
+        self.changed.notify_all();
+        Ok(lines.into_iter().map(|(_, line)| line).collect())
+    }
+
+    /// Writes a failed job of the partition `line` to the dead-letter topic, and marks the job as finished once the
+    /// copy is on disk. Picks the job at offset `wanted`, or the oldest if that is `None`. Returns the offset up to
+    /// which to fsync the queue's state topic, or `None` if no such job is due.
+    pub(crate) fn write_dead_letter(&self, line: &QueuePartition, wanted: Option<Offset>) -> Result<Option<Offset>> {
+        let Some(pending) = line.begin_dead_letter(wanted) else { return Ok(None) };
+        let PendingDeadLetter { topic, record, deliveries, reason } = pending;
+        let copied = topic.send(&DeadLetter { from: line.partition().name(), record: &record, deliveries, reason });
+        let ended = line.end_dead_letter(record.offset(), copied, DEAD_LETTER_RETRY);
+        match &ended {
+            Ok(_) => self.counters.dead_lettered.add(1),
+            Err(_) => self.counters.dead_letters_refused.add(1),
+        }
+        line.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
+        self.changed.notify_all();
+        ended.map(Some)
+    }
+
+    /// Writes all failed jobs of the partition `line` to the dead-letter topic, or archives them if there is none, and
+    /// commits the progress. Returns the offset up to which to fsync the queue's state topic.
+    ///
+    /// # Errors
+    /// The first write error. The remaining jobs stay failed, and a later call retries them.
+    pub(crate) fn remove_failed(&self, line: &QueuePartition) -> Result<Offset> {
+        let (mut end, archived) = line.archive_failed()?;
+        if archived > 0 {
+            self.counters.archived.add(archived);
+            self.changed.notify_all();
+        }
+        while let Some(written) = self.write_dead_letter(line, None)? {
+            end = written;
+        }
+        line.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
+        Ok(end)
+    }
+
+    /// Returns a handle that reads the queue's metrics without keeping the queue open.
+    pub(crate) fn gauge(&self) -> Gauge {
+        Gauge {
+            partitions: Arc::downgrade(&self.partitions),
+            counters: Arc::clone(&self.counters),
+            clock: self.context.clock.clone(),
+        }
+    }
+}
+
+impl Drop for OpenQueue {
+    /// Commits each partition's progress as a consumer group offset, so that lag metrics are current. The queue's acks
+    /// are stored separately, so recovery does not depend on this commit.
+    fn drop(&mut self) {
+        for line in self.partitions() {
+            line.commit(&self.membership, CommitPolicy::Now);
+        }
+    }
+}
+
+/// Weak handle for reading a queue's metrics. It does not keep the queue open, so the queue's name can be reused once
+/// the last `Queue` is dropped.
+#[derive(Clone)]
+pub(crate) struct Gauge {
+    partitions: Weak<Partitions>,
+    counters: Arc<Counters>,
+    clock: Clock,
+}
+
+impl Gauge {
+    /// Returns `false` once the queue has closed and released its group.
+    pub(crate) fn is_open(&self) -> bool {
+        self.partitions.strong_count() > 0
+    }
+
+    /// Returns the metrics, or `None` if the queue has closed. May read the log for the oldest record's timestamp.
+    pub(crate) fn read(&self) -> Option<QueueMetrics> {
+        let mut metrics = QueueMetrics {
+            delivered: self.counters.delivered.value(),
+            acked: self.counters.acked.value(),
+            dead_lettered: self.counters.dead_lettered.value(),
+            dead_letters_refused: self.counters.dead_letters_refused.value(),
+            archived: self.counters.archived.value(),
+            ..QueueMetrics::default()
+        };
+        let mut oldest = None;
+        let lines = self.partitions.upgrade()?.lock().clone();
+        for line in lines.values() {
+            let (count, unread) = line.count();
+            metrics.ready += count.ready + unread;
+            metrics.in_flight += count.taken;
+            metrics.delayed += count.delayed;
+            metrics.dead_waiting += count.failed;
+            metrics.done_beyond_prefix += count.done_beyond;
+            metrics.expired += count.expired;
+            metrics.skipped += line.skipped();
+            metrics.partitions_full += usize::from(line.is_full());
+            // Ignore read errors here; `take` reports them.
+            oldest = oldest.into_iter().chain(line.oldest().ok().flatten()).min();
+        }
+        metrics.oldest_age = oldest.map(|at| self.clock.since(at));
+        Some(metrics)
+    }
+}
