@@ -8,7 +8,8 @@
 //! - `raft`: the Raft log, state machine and snapshots, built on openraft.
 //! - `node` holds the state of a running node, `tasks` its background tasks, and `task_set` their runtime.
 //! - `proposals` queues writes for the shard leaders. `router` caches the leaders and routes reads to other nodes.
-//! - `group_forwarder` forwards consumer group RPCs to the coordinator.
+//! - `group_forwarder` forwards consumer group RPCs to the coordinator, and `queue_forwarder` the operations of share
+//!   consumers to the node that has their queue open.
 //! - `kafka_view`: the cluster metadata reported to Kafka clients.
 //! - `finish_recovery`: the last step of an unsafe recovery.
 //! - `client`: a broker that uses a cluster without being a member.
@@ -22,6 +23,7 @@ pub(crate) mod router;
 pub(crate) mod proposals;
 pub(crate) mod node;
 pub(crate) mod status;
+pub(crate) mod queue_forwarder;
 pub(crate) mod handlers;
 pub(crate) mod tasks;
 pub(crate) mod group_forwarder;
@@ -37,7 +39,9 @@ use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use crossbeam::channel;
 use tokio::runtime::Runtime;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 pub use client::ClusterClientBuilder;
@@ -52,6 +56,7 @@ use crate::cluster::client::ClusterClient;
 use crate::cluster::client::connection::ClusterConnection;
 use crate::cluster::node::Node;
 use crate::cluster::node::producer_ids::ClusterProducerIds;
+use crate::cluster::queue_forwarder::{QueueHosts, request_handover};
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::rpc::transport::{BoxFuture, Net, Sockets};
@@ -61,6 +66,8 @@ use crate::cluster::tasks::reassignment;
 use crate::cluster::tasks::repair;
 use crate::common::error::{Error, Result};
 use crate::kafka::cluster_view::Membership;
+use crate::kafka::share::messages::{QueueRequest, QueueResponse};
+use crate::kafka::share::service::{QueueTransport, ShareService};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
@@ -235,6 +242,7 @@ pub(crate) struct RunningNode {
     node: Arc<Node>,
     /// The RPC server and all background tasks of the node.
     tasks: TaskSet,
+    queue_hosts: Arc<QueueHosts>,
     /// A strong reference that keeps alive the cluster-wide table of named producers' IDs. The broker holds only a weak
     /// reference.
     _producers: Arc<ClusterProducerIds>,
@@ -267,13 +275,14 @@ impl RunningNode {
             let Err(error) = tasks::run(&running).await;
             running.fail(error).await;
         });
-        Ok(Self { node, tasks: crew, _producers: producers })
+        Ok(Self { node, tasks: crew, queue_hosts: Arc::default(), _producers: producers })
     }
 
     /// Attaches the node to the broker: the node stops when the broker closes, and the broker sends its consumer group
-    /// RPCs through the node.
+    /// and share group RPCs through the node.
     pub(crate) fn attach(self, broker: &Broker) {
         let transport: Weak<Self> = Arc::downgrade(&broker.service(|| self));
+        ShareService::of(broker).transport.get_or_init(|| transport.clone() as _);
         broker.cluster_hooks().set_group_transport(transport);
     }
 }
@@ -285,6 +294,24 @@ impl GroupTransport for RunningNode {
 
     fn ask(&self, request: GroupAdminRequest) -> Result<GroupAdminResponse> {
         self.tasks.ask(&self.node, request)
+    }
+
+    fn request_handover(&self, group: &str) -> bool {
+        let (node, group) = (Arc::clone(&self.node), group.to_owned());
+        let (sender, receiver) = channel::bounded(1);
+        // The send cannot fail, because this thread is blocked on the receiver.
+        self.tasks.spawn(async move { _ = sender.send(request_handover(&node, &group).await) });
+        receiver.recv().unwrap_or(false)
+    }
+}
+
+impl QueueTransport for RunningNode {
+    fn send(&self, request: QueueRequest) -> BoxFuture<'static, QueueResponse> {
+        let (node, hosts) = (Arc::clone(&self.node), Arc::clone(&self.queue_hosts));
+        let (sender, receiver) = oneshot::channel();
+        // The caller need not wait for the response.
+        self.tasks.spawn(async move { _ = sender.send(hosts.forward(&node, request).await) });
+        Box::pin(async { receiver.await.unwrap_or(QueueResponse::NotOpen) })
     }
 }
 

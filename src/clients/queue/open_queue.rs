@@ -110,7 +110,12 @@ impl OpenQueue {
     ///
     /// # Errors
     /// Any error from opening a partition, or from storing where it starts.
-    pub(crate) fn open_topics(&self, topics: &[Topic], rules: &Rules, start: Start) -> Result<Vec<Arc<QueuePartition>>> {
+    pub(crate) fn open_topics(
+        &self,
+        topics: &[Topic],
+        rules: &Rules,
+        start: Start,
+    ) -> Result<Vec<Arc<QueuePartition>>> {
         let _one_at_a_time = self.opening.lock();
         let (name, table) = (self.membership.group(), &self.table);
         let committed = self.membership.committed().into_iter();

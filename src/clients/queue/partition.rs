@@ -143,16 +143,7 @@ impl QueuePartition {
     /// Opens one partition of a queue, resuming from its stored acks and delivery counts and from the committed offset
     /// of the queue's consumer group.
     pub(crate) fn open(spec: QueuePartitionSpec) -> Result<Self> {
-        let QueuePartitionSpec {
-            queue,
-            topic,
-            partition,
-            table,
-            row,
-            committed,
-            expired,
-            rules,
-        } = spec;
+        let QueuePartitionSpec { queue, topic, partition, table, row, committed, expired, rules } = spec;
         let partition = Arc::clone(topic.partition(partition)?);
         let mut saved = table.saved(row);
         let start = partition.log().start();
@@ -169,18 +160,7 @@ impl QueuePartition {
         let jobs = Mutex::new(Jobs { state, rules, committed });
         let (reader, committing) = (Mutex::new(reader), Mutex::new(()));
         let skipped = Counter::new();
-        let line = Self {
-            queue,
-            topic,
-            partition,
-            table,
-            row,
-            clock,
-            committing,
-            reader,
-            jobs,
-            skipped,
-        };
+        let line = Self { queue, topic, partition, table, row, clock, committing, reader, jobs, skipped };
         line.report_skip(deleted, missed, DELETED);
         Ok(line)
     }

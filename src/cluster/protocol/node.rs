@@ -19,6 +19,7 @@ use crate::cluster::raft::command::{ApplyResult, Command, Item, RawPartitionKey}
 use crate::cluster::raft::shared_bytes::encode_into;
 use crate::cluster::raft::{LogId, NodeId, ShardId, Types, Vote};
 use crate::common::types::Offset;
+use crate::kafka::share::messages::QueueRequest;
 
 /// The timeout of one RPC attempt, after which the caller looks up the leader again.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -144,6 +145,9 @@ pub(crate) enum Request {
     /// Asks a node to create the partitions for an `Item::Create` that is about to be proposed. Response: `()`, which
     /// the caller only waits for. Older releases refuse the request, and create the partitions when they apply the item.
     PrepareTopic(Item),
+    /// Runs an operation of a share consumer on the node that has its queue open. Response:
+    /// `Result<QueueResponse, Fault>`. Older releases refuse the request.
+    Queue(QueueRequest),
 }
 
 impl Request {

@@ -1,1 +1,514 @@
-//! Tests of share groups.
+//! Tests of share groups without sockets: deliveries, sessions, members, admin calls, and sharing with in-process
+//! workers. Expected error codes come from Kafka's `SharePartition`, `SharePartitionManager`, `KafkaApis` and
+//! `GroupMetadataManager`.
+
+use std::time::Duration;
+
+use crate::batch::BatchView;
+use crate::broker::Broker;
+use crate::broker::auth::acl::Acl;
+use crate::broker::auth::principal::Principal;
+use crate::broker::auth::quota::{Quota, QuotaEntity};
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::clients::queue::builder::metrics;
+use crate::common::config::Start;
+use crate::common::record::Record;
+use crate::common::types::Timestamp;
+use crate::kafka::context::RequestContext;
+use crate::kafka::context::testing::run;
+use crate::kafka::handlers::share_fetch::{share_acknowledge, share_fetch};
+use crate::kafka::handlers::share_group::{self, share_group_describe, share_group_heartbeat};
+use crate::kafka::handlers::share_offsets::{
+    alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets,
+};
+use crate::kafka::protocol::error_code::*;
+use crate::kafka::protocol::messages::share_fetch::*;
+use crate::kafka::protocol::messages::share_group_admin::{DescribedGroup, ShareGroupDescribeRequest};
+use crate::kafka::protocol::messages::share_groups::*;
+use crate::kafka::share::service::ShareService;
+use crate::kafka::share::testing::*;
+use crate::platform::fs::Simulated;
+use crate::platform::time::Clock;
+
+/// A broker with the topic `t`, whose share group `g` starts at the earliest record.
+struct Setup {
+    fs: Simulated,
+    clock: Clock,
+    broker: Broker,
+}
+
+impl Setup {
+    fn new() -> Self {
+        let this = Self::open(Simulated::new(1));
+        this.broker.topic("t").create().expect("a topic");
+        this.configure(&[]);
+        this
+    }
+
+    fn open(fs: Simulated) -> Self {
+        let clock = Clock::manual(Timestamp(1_000_000));
+        let builder = Broker::builder().fs(fs.clone()).clock(clock.clone()).data_dir("/data").min_free_bytes(0);
+        Self { fs, clock, broker: builder.open().expect("a broker") }
+    }
+
+    fn configure(&self, settings: &[(&str, &str)]) {
+        let settings = [&[("share.auto.offset.reset", "earliest")], settings].concat();
+        self.broker.set_group_config("g", &settings);
+    }
+
+    /// Appends one batch of `count` records to a partition.
+    fn send_to(&self, partition: u32, count: usize) {
+        let records = vec![Record::new("job").partition(partition); count];
+        self.broker
+            .topic("t")
+            .open()
+            .expect("a topic")
+            .producer()
+            .expect("a producer")
+            .send_batch(&records)
+            .expect("sent");
+    }
+
+    fn send(&self, count: usize) {
+        self.send_to(0, count);
+    }
+
+    fn join(&self, id: &'static str) -> Member {
+        let topic = self.broker.topic("t").open().expect("a topic").id().0.to_be_bytes();
+        let member = Member { session: RequestContext::for_test(&self.broker), id, topic, epoch: 0 };
+        assert_eq!(member.heartbeat(heartbeat_of(id, 0)).error_code, 0);
+        member
+    }
+
+    fn session(&self) -> RequestContext {
+        RequestContext::for_test(&self.broker)
+    }
+
+    /// Returns the start offset and lag of each partition.
+    fn offsets(&self) -> Vec<(i64, i64)> {
+        let response = run(describe_share_group_offsets(&self.session(), offsets_request(), 1)).expect("a response");
+        assert_eq!(response.groups[0].error_code, 0);
+        response.groups[0].topics.iter().flat_map(|it| &it.partitions).map(|it| (it.start_offset, it.lag)).collect()
+    }
+
+    fn alter(&self, partition: i32, start: i64) -> AlterShareGroupOffsetsResponse<'static> {
+        run(alter_share_group_offsets(&self.session(), alter_request(partition, start), 0)).expect("a response")
+    }
+
+    fn delete_offsets(&self) -> DeleteShareGroupOffsetsResponse<'static> {
+        let topics = vec![DeleteShareGroupOffsetsRequestTopic { topic_name: "t".into(), ..Default::default() }];
+        let request = DeleteShareGroupOffsetsRequest { group_id: "g".into(), topics, ..Default::default() };
+        run(delete_share_group_offsets(&self.session(), request, 0)).expect("a response")
+    }
+
+    fn describe(&self) -> DescribedGroup<'static> {
+        let request = ShareGroupDescribeRequest { group_ids: vec!["g".into()], ..Default::default() };
+        run(share_group_describe(&self.session(), request, 1)).expect("a response").groups.remove(0)
+    }
+}
+
+/// A share consumer. Dropping it closes its connection.
+struct Member {
+    session: RequestContext,
+    id: &'static str,
+    topic: [u8; 16],
+    /// The epoch of the share session's next request.
+    epoch: i32,
+}
+
+impl Member {
+    fn heartbeat(&self, request: ShareGroupHeartbeatRequest<'_>) -> ShareGroupHeartbeatResponse<'static> {
+        run(share_group_heartbeat(&self.session, request, 1)).expect("a response")
+    }
+
+    fn fetch_with(&mut self, change: impl FnOnce(&mut ShareFetchRequest<'_>)) -> ShareFetchResponse<'static> {
+        let mut request = fetch_of(self.id, self.epoch, self.topic, &[0], &[]);
+        change(&mut request);
+        let response = run(share_fetch(&self.session, request, 2)).expect("a response");
+        self.epoch += i32::from(response.error_code == 0);
+        response
+    }
+
+    fn fetch(&mut self) -> Vec<Range> {
+        let response = self.fetch_with(|request| request.max_wait_ms = 500);
+        assert_eq!((response.error_code, response.responses[0].partitions[0].error_code), (0, 0));
+        ranges(&response)
+    }
+
+    fn acknowledge_at(&self, share_session_epoch: i32, acks: &[Ack<'_>]) -> ShareAcknowledgeResponse<'static> {
+        let partitions = vec![AcknowledgePartition { acknowledgement_batches: batches(acks), ..Default::default() }];
+        let request = ShareAcknowledgeRequest {
+            group_id: Some("g".into()),
+            member_id: Some(self.id.into()),
+            share_session_epoch,
+            is_renew_ack: acks.iter().any(|ack| ack.2 == [RENEW]),
+            topics: vec![AcknowledgeTopic { topic_id: self.topic, partitions, ..Default::default() }],
+            ..Default::default()
+        };
+        run(share_acknowledge(&self.session, request, 2)).expect("a response")
+    }
+
+    /// Returns the error code of the partition.
+    fn acknowledge(&mut self, acks: &[Ack<'_>]) -> i16 {
+        self.epoch += 1;
+        self.acknowledge_at(self.epoch - 1, acks).responses[0].partitions[0].error_code
+    }
+
+    /// Closes the share session with `acks`, and leaves the group.
+    fn close(self, acks: &[Ack<'_>]) {
+        assert_eq!(self.acknowledge_at(-1, acks).responses[0].partitions[0].error_code, 0);
+        assert_eq!(self.heartbeat(heartbeat_of(self.id, -1)).error_code, 0);
+    }
+}
+
+#[test]
+fn only_released_records_come_back() {
+    let setup = Setup::new();
+    setup.send(5);
+    let (mut a, mut b) = (setup.join("a"), setup.join("b"));
+    let response = a.fetch_with(|_| ());
+    assert_eq!((ranges(&response), response.acquisition_lock_timeout_ms), (vec![(0, 4, 1)], 30_000));
+    let bytes = response.responses[0].partitions[0].records.to_vec();
+    assert_eq!(BatchView::parse(&bytes).unwrap().records().count(), 5);
+    assert_eq!(b.fetch(), []);
+    assert_eq!(a.acknowledge(&[(0, 4, &[ACCEPT, RELEASE, REJECT, 0, RELEASE])]), 0);
+    assert_eq!(b.fetch(), [(1, 1, 2), (4, 4, 2)]);
+    assert_eq!(setup.offsets(), [(1, 2)]);
+    let counts = metrics(&setup.broker)[0].1;
+    assert_eq!((counts.delivered, counts.acked, counts.archived, counts.in_flight), (7, 1, 2, 2));
+}
+
+#[test]
+fn new_group_starts_at_the_latest_record_but_added_partition_at_its_first() {
+    let setup = Setup::new();
+    setup.broker.set_group_config("g", &[("share.auto.offset.reset", "latest")]);
+    setup.send(3);
+    let mut a = setup.join("a");
+    assert_eq!(a.fetch(), []);
+    setup.send(1);
+    assert_eq!(a.fetch(), [(3, 3, 1)]);
+    setup.broker.topic("t").open().unwrap().alter(|config| config.partitions = 2).unwrap();
+    setup.send_to(1, 2);
+    let assignment = a.heartbeat(heartbeat_of("a", 2)).assignment.unwrap();
+    assert_eq!(assignment.topic_partitions[0].partitions, [0, 1]);
+    assert_eq!(ranges(&a.fetch_with(|request| request.topics[0].partitions[0].partition_index = 1)), [(0, 1, 1)]);
+}
+
+#[test]
+fn reset_by_duration_skips_older_records() {
+    let setup = Setup::new();
+    setup.broker.set_group_config("g", &[("share.auto.offset.reset", "by_duration:PT1M")]);
+    setup.send(2);
+    setup.clock.advance(Duration::from_secs(61));
+    setup.send(1);
+    assert_eq!(setup.join("a").fetch(), [(2, 2, 1)]);
+}
+
+#[test]
+fn lock_times_out_unless_it_is_renewed() {
+    let setup = Setup::new();
+    setup.send(2);
+    let (mut a, mut b) = (setup.join("a"), setup.join("b"));
+    assert_eq!(a.fetch(), [(0, 1, 1)]);
+    setup.clock.advance(Duration::from_secs(29));
+    assert_eq!((b.fetch(), a.acknowledge(&[(1, 1, &[RENEW])])), (vec![], 0));
+    setup.clock.advance(Duration::from_secs(1));
+    assert_eq!(b.fetch(), [(0, 0, 2)]);
+    assert_eq!(a.acknowledge(&[(0, 1, &[ACCEPT])]), INVALID_RECORD_STATE);
+    setup.configure(&[("share.renew.acknowledge.enable", "false")]);
+    assert_eq!(a.acknowledge(&[(1, 1, &[RENEW])]), INVALID_RECORD_STATE);
+    assert_eq!(a.acknowledge(&[(1, 1, &[ACCEPT])]), 0, "the failed acknowledgements changed nothing");
+}
+
+#[test]
+fn failing_records_are_isolated_and_then_archived() {
+    let setup = Setup::new();
+    setup.send(4);
+    let mut a = setup.join("a");
+    let mut deliveries = Vec::new();
+    while let [(first, last, count)] = a.fetch()[..] {
+        deliveries.push((first, last, count));
+        assert_eq!(a.acknowledge(&[(first, last, &[RELEASE])]), 0);
+    }
+    assert_eq!(deliveries[..6], [(0, 3, 1), (0, 3, 2), (0, 3, 3), (0, 1, 4), (0, 0, 5), (1, 1, 5)]);
+    assert_eq!(deliveries.last(), Some(&(3, 3, 5)));
+    assert_eq!((setup.offsets(), metrics(&setup.broker)[0].1.archived), (vec![(4, 0)], 4));
+}
+
+#[test]
+fn fetch_keeps_to_its_limits() {
+    let setup = Setup::new();
+    setup.configure(&[("share.partition.max.record.locks", "600")]);
+    [300, 10, 10, 10, 10, 10, 400].into_iter().for_each(|count| setup.send(count));
+    let mut a = setup.join("a");
+    assert_eq!(ranges(&a.fetch_with(|it| it.max_records = 1)), [(0, 299, 1)], "a whole batch");
+    assert_eq!(ranges(&a.fetch_with(|it| (it.max_records, it.share_acquire_mode) = (3, 1))), [(300, 302, 1)]);
+    assert_eq!(ranges(&a.fetch_with(|it| it.max_bytes = 1)), [(303, 309, 1)], "the first batch, whatever its size");
+    assert_eq!(ranges(&a.fetch_with(|it| (it.max_records, it.batch_size) = (30, 15))), [(310, 329, 1), (330, 339, 1)]);
+    assert_eq!(ranges(&a.fetch_with(|it| it.max_records = 0)), []);
+    assert_eq!((a.fetch(), a.fetch()), (vec![(340, 599, 1)], vec![]), "the limit on locks");
+    assert_eq!((a.acknowledge(&[(0, 9, &[ACCEPT])]), a.fetch()), (0, vec![(600, 609, 1)]));
+}
+
+#[test]
+fn invalid_acknowledgements_are_refused() {
+    let setup = Setup::new();
+    setup.send(4);
+    let (mut a, mut b) = (setup.join("a"), setup.join("b"));
+    assert_eq!((a.fetch(), b.fetch()), (vec![(0, 3, 1)], vec![]));
+    let cases: [(&[Ack<'_>], i16); 9] = [
+        (&[(1, 0, &[ACCEPT])], INVALID_REQUEST),
+        (&[(2, 3, &[ACCEPT]), (0, 1, &[ACCEPT])], INVALID_REQUEST),
+        (&[(0, 0, &[])], INVALID_REQUEST),
+        (&[(0, 2, &[ACCEPT, ACCEPT])], INVALID_REQUEST),
+        (&[(-1, i64::MAX, &[ACCEPT, ACCEPT])], INVALID_REQUEST),
+        (&[(0, 0, &[5])], INVALID_REQUEST),
+        (&[(0, 1, &[ACCEPT, RENEW])], INVALID_REQUEST),
+        (&[(0, i64::MAX, &[ACCEPT])], INVALID_REQUEST),
+        (&[(0, 1, &[ACCEPT]), (1, 2, &[REJECT])], INVALID_RECORD_STATE),
+    ];
+    for (acks, code) in cases {
+        assert_eq!(a.acknowledge(acks), code, "{acks:?}");
+    }
+    assert_eq!(b.acknowledge(&[(0, 0, &[ACCEPT])]), INVALID_RECORD_STATE);
+    assert_eq!(a.acknowledge(&[(0, 0, &[ACCEPT]), (2, 2, &[ACCEPT])]), 0);
+    assert_eq!(a.acknowledge(&[(0, 0, &[ACCEPT])]), 0, "it is before the start offset");
+    assert_eq!(a.acknowledge(&[(2, 2, &[ACCEPT])]), INVALID_RECORD_STATE);
+}
+
+#[test]
+fn session_checks_epochs_and_partitions() {
+    let setup = Setup::new();
+    let mut a = setup.join("a");
+    assert_eq!(a.fetch_with(|it| it.share_session_epoch = 1).error_code, SHARE_SESSION_NOT_FOUND);
+    assert_eq!(a.acknowledge_at(-1, &[]).error_code, SHARE_SESSION_NOT_FOUND);
+    assert_eq!(a.acknowledge_at(0, &[]).error_code, INVALID_SHARE_SESSION_EPOCH);
+    let acks = batches(&[(0, 0, &[ACCEPT])]);
+    assert_eq!(
+        a.fetch_with(|it| it.topics[0].partitions[0].acknowledgement_batches = acks).error_code,
+        INVALID_REQUEST
+    );
+    assert_eq!(a.fetch_with(|it| it.group_id = None).error_code, INVALID_REQUEST);
+    assert_eq!(a.fetch_with(|it| it.member_id = Some("m".repeat(37).into())).error_code, INVALID_REQUEST);
+    assert_eq!(a.fetch_with(|it| it.is_renew_ack = true).error_code, INVALID_REQUEST);
+    assert_eq!(a.fetch(), []);
+    assert_eq!(a.fetch_with(|it| it.share_session_epoch = 2).error_code, INVALID_SHARE_SESSION_EPOCH);
+    setup.send(1);
+    assert_eq!(ranges(&a.fetch_with(|it| it.topics.clear())), [(0, 0, 1)], "the session has the partition");
+    setup.send(1);
+    let forgotten = vec![ForgottenTopic { topic_id: a.topic, partitions: vec![0], ..Default::default() }];
+    assert_eq!(ranges(&a.fetch_with(|it| it.forgotten_topics_data = forgotten)), []);
+    let code = |response: ShareFetchResponse<'_>| response.responses[0].partitions[0].error_code;
+    assert_eq!(code(a.fetch_with(|it| it.topics[0].partitions[0].partition_index = 1)), UNKNOWN_TOPIC_OR_PARTITION);
+    setup.broker.delete_topic("t").unwrap();
+    assert_eq!(code(a.fetch_with(|_| ())), UNKNOWN_TOPIC_ID);
+}
+
+#[test]
+fn end_of_session_or_connection_releases_records() {
+    let setup = Setup::new();
+    setup.send(3);
+    let (mut a, mut b, mut c) = (setup.join("a"), setup.join("b"), setup.join("c"));
+    assert_eq!(a.fetch(), [(0, 2, 1)]);
+    a.close(&[(0, 0, &[ACCEPT])]);
+    assert_eq!((b.fetch(), c.fetch()), (vec![(1, 2, 2)], vec![]));
+    drop(b);
+    ShareService::of(&setup.broker).tick(false);
+    assert_eq!(c.fetch(), [(1, 2, 3)]);
+    let consumer = || setup.broker.consumer("g", Start::Earliest).topics(["t"]).build().map(drop);
+    assert_eq!(consumer().unwrap_err().kind(), "group_in_use");
+    c.close(&[]);
+    assert_eq!(metrics(&setup.broker).len(), 0, "the queue closes with its last session");
+}
+
+#[test]
+fn acknowledgements_and_delivery_counts_survive_a_restart() {
+    let setup = Setup::new();
+    setup.send(4);
+    let mut a = setup.join("a");
+    assert_eq!((a.fetch(), a.acknowledge(&[(0, 0, &[ACCEPT]), (2, 2, &[REJECT])])), (vec![(0, 3, 1)], 0));
+    let fs = setup.fs.clone();
+    drop((a, setup));
+    let setup = Setup::open(fs);
+    assert_eq!(share_group::listed(&setup.session()).unwrap(), [("g".into(), "Empty")]);
+    assert_eq!(setup.offsets(), [(1, 2)]);
+    let returning = run(share_group_heartbeat(&setup.session(), heartbeat_of("a", 2), 1)).unwrap();
+    assert_eq!(returning.error_code, UNKNOWN_MEMBER_ID);
+    assert_eq!(setup.join("a").fetch(), [(1, 1, 2), (3, 3, 2)]);
+}
+
+#[test]
+fn deleted_records_are_skipped_and_counted() {
+    let setup = Setup::new();
+    setup.send(6);
+    let mut a = setup.join("a");
+    assert_eq!((a.fetch(), a.acknowledge(&[(1, 5, &[RELEASE])])), (vec![(0, 5, 1)], 0));
+    setup.broker.topic("t").open().unwrap().delete_records_before(0, 4).unwrap();
+    assert_eq!((a.fetch(), a.acknowledge(&[(0, 0, &[ACCEPT])])), (vec![(4, 5, 2)], 0));
+    assert_eq!(metrics(&setup.broker)[0].1.skipped, 3);
+}
+
+#[test]
+fn workers_join_and_leave_a_share_group_and_their_settings_rule() {
+    let setup = Setup::new();
+    setup.send(2);
+    let mut a = setup.join("a");
+    assert_eq!(a.fetch(), [(0, 1, 1)]);
+    let queue = setup.broker.queue("g").topic("t").max_deliveries(2).dead_letter("dead").build().unwrap();
+    assert!(queue.take(Duration::ZERO).unwrap().is_none(), "the member keeps its locks");
+    assert_eq!(a.acknowledge(&[(0, 1, &[REJECT, RELEASE])]), 0);
+    let job = queue.take(Duration::ZERO).unwrap().unwrap();
+    assert_eq!((job.offset(), job.delivery_count(), a.fetch()), (1, 2, vec![]));
+    assert_eq!(a.acknowledge(&[(1, 1, &[ACCEPT])]), INVALID_RECORD_STATE);
+    job.ack().unwrap();
+    drop(queue);
+    setup.send(1);
+    for delivery in [1, 2] {
+        assert_eq!((a.fetch(), a.acknowledge(&[(2, 2, &[RELEASE])])), (vec![(2, 2, delivery)], 0));
+    }
+    assert_eq!((a.fetch(), setup.broker.topic("dead").open().unwrap().offsets(0).unwrap()), (vec![], 0..2));
+    setup.broker.queue("g").topic("t").build().expect("later workers may have other settings");
+}
+
+#[test]
+fn member_joins_the_queue_of_workers() {
+    let setup = Setup::new();
+    setup.broker.set_group_config("g", &[("share.auto.offset.reset", "latest")]);
+    setup.send(2);
+    let queue = setup.broker.queue("g").topic("t").build().unwrap();
+    let job = queue.take(Duration::ZERO).unwrap().unwrap();
+    let mut a = setup.join("a");
+    for delivery in 1..=7 {
+        assert_eq!((a.fetch(), a.acknowledge(&[(1, 1, &[RELEASE])])), (vec![(1, 1, delivery)], 0), "no limit applies");
+    }
+    job.ack().unwrap();
+    a.close(&[]);
+    assert_eq!(setup.alter(0, 0).error_code, NON_EMPTY_GROUP);
+    drop(queue);
+    assert_eq!(setup.join("a").fetch(), [(1, 1, 8)], "a count above the group's limit does not archive the job");
+}
+
+#[test]
+fn heartbeats_keep_members_and_their_assignments() {
+    let setup = Setup::new();
+    let beat = |request| run(share_group_heartbeat(&setup.session(), request, 1)).unwrap();
+    assert_eq!(beat(heartbeat_of("a", 1)).error_code, GROUP_ID_NOT_FOUND);
+    for invalid in [
+        heartbeat_of("", 0),
+        heartbeat_of("a", -2),
+        ShareGroupHeartbeatRequest { group_id: " ".into(), ..heartbeat_of("a", 0) },
+        ShareGroupHeartbeatRequest { rack_id: Some("".into()), ..heartbeat_of("a", 0) },
+        ShareGroupHeartbeatRequest { subscribed_topic_names: None, ..heartbeat_of("a", 0) },
+    ] {
+        assert_eq!(beat(invalid).error_code, INVALID_REQUEST);
+    }
+    let joined = beat(heartbeat_of("a", 0));
+    assert_eq!((joined.member_epoch, joined.assignment.unwrap().topic_partitions.len()), (2, 1));
+    assert!(beat(heartbeat_of("a", 2)).assignment.is_none());
+    let changed =
+        beat(ShareGroupHeartbeatRequest { subscribed_topic_names: Some(vec!["u".into()]), ..heartbeat_of("a", 2) });
+    assert_eq!((changed.member_epoch, changed.assignment.unwrap().topic_partitions.len()), (3, 0));
+    assert!(beat(heartbeat_of("a", 2)).assignment.is_some(), "the last response was lost");
+    assert_eq!(beat(heartbeat_of("a", 4)).error_code, FENCED_MEMBER_EPOCH);
+    setup.broker.topic("u").partitions(2).create().unwrap();
+    assert_eq!(beat(heartbeat_of("a", 3)).assignment.unwrap().topic_partitions[0].partitions, [0, 1]);
+    let group = setup.describe();
+    assert_eq!((&*group.group_state, &*group.members[0].assignment.topic_partitions[0].topic_name), ("Stable", "u"));
+    setup.clock.advance(Duration::from_secs(45));
+    assert_eq!((&*setup.describe().group_state, beat(heartbeat_of("a", 4)).error_code), ("Empty", UNKNOWN_MEMBER_ID));
+    let ids: Vec<_> = (0..=200).map(|id| id.to_string()).collect();
+    let codes: Vec<_> = ids
+        .iter()
+        .map(|id| run(share_group_heartbeat(&setup.session(), heartbeat_of(id, 0), 1)).unwrap().error_code)
+        .collect();
+    assert_eq!(codes[199..], [0, GROUP_MAX_SIZE_REACHED]);
+}
+
+#[test]
+fn consumer_group_cannot_be_used_as_a_share_group() {
+    let setup = Setup::new();
+    setup.send(1);
+    setup.broker.group("g").reset(Start::Earliest, ["t"]).unwrap();
+    let topic = setup.broker.topic("t").open().unwrap().id().0.to_be_bytes();
+    let mut a = Member { session: setup.session(), id: "a", topic, epoch: 0 };
+    assert_eq!(a.heartbeat(heartbeat_of("a", 0)).error_code, GROUP_ID_NOT_FOUND);
+    assert_eq!(a.fetch_with(|_| ()).responses[0].partitions[0].error_code, UNKNOWN_TOPIC_OR_PARTITION);
+    let codes = [setup.describe().error_code, setup.alter(0, 1).error_code, setup.delete_offsets().error_code];
+    assert_eq!((codes, setup.offsets()), ([GROUP_ID_NOT_FOUND; 3], vec![]));
+}
+
+#[test]
+fn offsets_of_an_empty_group_can_be_changed_and_deleted() {
+    let setup = Setup::new();
+    setup.send(5);
+    assert_eq!(setup.delete_offsets().error_code, GROUP_ID_NOT_FOUND);
+    assert_eq!(setup.alter(1, 0).responses[0].partitions[0].error_code, UNKNOWN_TOPIC_OR_PARTITION);
+    assert_eq!((setup.alter(0, 2).error_code, setup.offsets()), (0, vec![(2, 3)]));
+    let mut a = setup.join("a");
+    assert_eq!(a.fetch(), [(2, 4, 1)]);
+    assert_eq!([setup.alter(0, 0).error_code, setup.delete_offsets().error_code], [NON_EMPTY_GROUP; 2]);
+    assert_eq!(share_group::delete(&setup.session(), "g"), Err(NON_EMPTY_GROUP));
+    a.close(&[(3, 3, &[ACCEPT])]);
+    assert_eq!((setup.alter(0, 1).error_code, setup.offsets()), (0, vec![(1, 4)]));
+    let mut a = setup.join("a");
+    assert_eq!(a.fetch(), [(1, 4, 1)]);
+    // The member leaves while its session still holds records.
+    assert_eq!(a.heartbeat(heartbeat_of("a", -1)).error_code, 0);
+    assert_eq!((setup.delete_offsets().responses[0].error_code, setup.offsets()), (0, vec![]));
+    assert_eq!(setup.delete_offsets().responses[0].error_code, UNKNOWN_TOPIC_OR_PARTITION);
+    let mut a = setup.join("a");
+    assert_eq!(a.fetch(), [(0, 4, 1)]);
+    a.close(&[(0, 4, &[ACCEPT])]);
+    assert_eq!(share_group::delete(&setup.session(), "g"), Ok(()));
+    assert_eq!((setup.describe().error_code, setup.join("a").fetch()), (GROUP_ID_NOT_FOUND, vec![(0, 4, 1)]));
+}
+
+#[test]
+fn throttled_member_acknowledges_but_acquires_nothing() {
+    let setup = Setup::new();
+    setup.broker.quotas().set(QuotaEntity::Topic(None), Quota { fetch_bytes: Some(100), ..Quota::default() }).unwrap();
+    setup.send(30);
+    let mut a = setup.join("a");
+    assert_eq!(a.fetch(), [(0, 29, 1)]);
+    assert!(!a.session.pause().is_zero());
+    let acks = batches(&[(0, 29, &[RELEASE])]);
+    let response = a.fetch_with(|it| it.topics[0].partitions[0].acknowledgement_batches = acks);
+    assert_eq!((response.responses[0].partitions[0].acknowledge_error_code, ranges(&response)), (0, vec![]));
+    setup.clock.advance(a.session.pause());
+    assert_eq!(a.fetch(), [(0, 29, 2)]);
+}
+
+#[test]
+fn denied_client_is_refused_by_every_api() {
+    let setup = Setup::new();
+    setup.send(1);
+    let mut a = setup.join("a");
+    assert_eq!(a.fetch(), [(0, 0, 1)]);
+    let everything = [Resource::group("g"), Resource::topic("t")];
+    setup.broker.acls().add(everything.map(|it| Acl::allow(Principal::anonymous(), Operation::All, it))).unwrap();
+    let deny =
+        |resource| setup.broker.acls().add([Acl::deny(Principal::anonymous(), Operation::All, resource)]).unwrap();
+    deny(Resource::topic("t"));
+    let codes = [
+        a.heartbeat(heartbeat_of("a", 0)).error_code,
+        a.fetch_with(|_| ()).responses[0].partitions[0].error_code,
+        a.acknowledge(&[(0, 0, &[ACCEPT])]),
+        setup.describe().error_code,
+    ];
+    assert_eq!((codes, setup.offsets()), ([TOPIC_AUTHORIZATION_FAILED; 4], vec![]));
+    assert_eq!(a.heartbeat(heartbeat_of("a", -1)).error_code, 0);
+    let codes =
+        [setup.alter(0, 1).responses[0].partitions[0].error_code, setup.delete_offsets().responses[0].error_code];
+    assert_eq!(codes, [TOPIC_AUTHORIZATION_FAILED; 2]);
+    deny(Resource::group("g"));
+    let codes = [
+        a.heartbeat(heartbeat_of("a", 0)).error_code,
+        a.fetch_with(|_| ()).error_code,
+        a.acknowledge_at(a.epoch, &[]).error_code,
+        setup.describe().error_code,
+        run(describe_share_group_offsets(&a.session, offsets_request(), 1)).unwrap().groups[0].error_code,
+        setup.alter(0, 1).error_code,
+        setup.delete_offsets().error_code,
+    ];
+    assert_eq!(codes, [GROUP_AUTHORIZATION_FAILED; 7]);
+}

@@ -1,0 +1,119 @@
+//! Forwards the operations of share consumers to the node that has their queue open.
+//!
+//! No node records where a queue is open. A node asks all others, and remembers the answer until it stops being true.
+//! A node of an older release refuses these requests, which counts as not having the queue.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::cluster::node::Node;
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Request};
+use crate::cluster::rpc::Lane;
+use crate::kafka::share::host::TaskContext;
+use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse};
+use crate::kafka::share::service::ShareService;
+use crate::platform::sync::plain::Mutex;
+
+/// The maximum size of the batches in a forwarded fetch, so that the response fits into an RPC frame.
+const FETCH_BYTES_MAX: usize = 4 << 20;
+/// The maximum number of queues whose node is remembered.
+const HOSTS_MAX: usize = 10_000;
+
+/// The address of the node that last had each queue open.
+#[derive(Debug, Default)]
+pub(crate) struct QueueHosts(Mutex<BTreeMap<String, String>>);
+
+impl QueueHosts {
+    /// Sends `request` to the other node that has its queue open, and returns `NotOpen` if none responds.
+    pub(crate) async fn forward(&self, node: &Arc<Node>, mut request: QueueRequest) -> QueueResponse {
+        let lane = match &mut request.operation {
+            QueueOperation::Acquire { budget, .. } => {
+                budget.bytes = budget.bytes.min(FETCH_BYTES_MAX);
+                Lane::Bulk
+            }
+            _ => Lane::LongPoll,
+        };
+        let (group, request) = (request.group.clone(), Request::Queue(request));
+        let known = self.0.lock().get(&group).cloned();
+        if let Some(address) = known {
+            match ask(node, &address, lane, &request, BULK_TIMEOUT).await {
+                QueueResponse::NotOpen => _ = self.0.lock().remove(&group),
+                response => return response,
+            }
+        }
+        let Some(address) = locate(node, &group).await else { return QueueResponse::NotOpen };
+        {
+            let mut hosts = self.0.lock();
+            if hosts.len() >= HOSTS_MAX {
+                hosts.clear();
+            }
+            hosts.insert(group, address.clone());
+        }
+        ask(node, &address, lane, &request, BULK_TIMEOUT).await
+    }
+}
+
+async fn locate(node: &Arc<Node>, group: &str) -> Option<String> {
+    let mut responses = ask_others(node, group, &QueueOperation::Locate);
+    while let Some(response) = responses.join_next().await {
+        if let Ok((address, QueueResponse::Done)) = response {
+            return Some(address);
+        }
+    }
+    None
+}
+
+/// Asks all nodes to close the queue of the share group `group`. Returns `false` if there is no such share group, or a
+/// node keeps the queue open for its in-process workers.
+pub(crate) async fn request_handover(node: &Arc<Node>, group: &str) -> bool {
+    let others = ask_others(node, group, &QueueOperation::HandOver);
+    let own = node.serve_queue(&QueueRequest { group: group.into(), operation: QueueOperation::HandOver }).await;
+    let all: Vec<_> = others.join_all().await.into_iter().map(|(_, response)| response).chain([own]).collect();
+    all.iter().any(|response| matches!(response, QueueResponse::Done))
+        && !all.iter().any(|response| matches!(response, QueueResponse::HasWorkers))
+}
+
+fn ask_others(node: &Arc<Node>, group: &str, operation: &QueueOperation) -> JoinSet<(String, QueueResponse)> {
+    let others = node.members().into_iter().filter(|(id, _)| !node.is(*id));
+    let calls = others.map(|(_, member)| {
+        let node = Arc::clone(node);
+        let request = Request::Queue(QueueRequest { group: group.into(), operation: operation.clone() });
+        async move {
+            let response = ask(&node, &member.address, Lane::Control, &request, ATTEMPT_TIMEOUT).await;
+            (member.address, response)
+        }
+    });
+    calls.collect()
+}
+
+async fn ask(node: &Node, address: &str, lane: Lane, request: &Request, timeout: Duration) -> QueueResponse {
+    let response: Option<Result<QueueResponse, Fault>> = node.ask(address, lane, request, timeout).await;
+    response.and_then(Result::ok).unwrap_or(QueueResponse::NotOpen)
+}
+
+impl Node {
+    /// Runs an operation of a share consumer if its queue is open on this node.
+    pub(crate) async fn serve_queue(&self, request: &QueueRequest) -> QueueResponse {
+        let service = ShareService::of(self.broker());
+        let response = service.host.serve(self.broker(), self, request).await;
+        if !service.host.is_empty() {
+            service.start_timer();
+        }
+        response
+    }
+}
+
+impl TaskContext for Node {
+    async fn block_on_work<R: Send>(&self, work: impl FnOnce() -> R + Send) -> R {
+        self.run_blocking(work).await
+    }
+
+    async fn completes(&self, time: Duration, future: impl Future<Output = ()> + Send) -> bool {
+        timeout(time, future).await.is_ok()
+    }
+}

@@ -1,0 +1,124 @@
+//! Reads, resets and deletes the positions of a share group, on the group coordinator.
+//!
+//! A position is the group's committed offset together with the stored state of its queue. Reading it needs no other
+//! node. Changing it works as for a consumer group, once the queue is closed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::group::remote::admin_messages::GroupAdminRequest;
+use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::clients::queue::builder::{QueueRegistry, pause, table_if_any};
+use crate::clients::queue::partition::BY_QUEUE;
+use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate};
+use crate::clients::queue::state_store::Table;
+use crate::common::config::{Start, Visibility};
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::kafka::context::RequestContext;
+use crate::kafka::protocol::error_code;
+use crate::kafka::share::groups::ShareGroups;
+use crate::kafka::share::messages::Refusal;
+use crate::kafka::share::service::ShareService;
+use crate::log::isolation::index::Counted;
+use crate::platform::time::Deadline;
+
+/// How long a change waits for the group's queue to close. It covers the session timeout of a node that has died.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The finished jobs of a share group, in each partition that it has a position in.
+#[derive(Default)]
+pub(crate) struct Positions(BTreeMap<TopicIdPartition, PersistedState>);
+
+impl Positions {
+    /// Reads the positions of `group`. Blocks.
+    ///
+    /// # Errors
+    /// [`Error::NotCoordinator`], or any error from reading the committed offsets or the queue's state.
+    pub(crate) fn read(session: &RequestContext, group: &str) -> Result<Self> {
+        session.groups().check_coordinates()?;
+        let commits = session.groups().offsets_if_any()?.map(|offsets| offsets.of_group(group)).unwrap_or_default();
+        let table = match session.cluster() {
+            _ if commits.is_empty() || !Table::exists(session.registry(), group) => None,
+            Some(_) => Some(Arc::new(Table::follow(session.registry(), group)?)),
+            None => table_if_any(session.broker(), group)?,
+        };
+        let positions = commits.into_iter().map(|(topic, partition, committed)| {
+            // Any other commit is a reset, which discards the queue's state.
+            let table = table.as_ref().filter(|_| committed.metadata == BY_QUEUE);
+            let key = Key { queue: group.into(), topic, partition };
+            let mut saved = table.map(|table| table.saved(table.row(&key))).unwrap_or_default();
+            saved.add(&StateUpdate::Base(committed.offset));
+            ((topic, partition), saved)
+        });
+        Ok(Self(positions.collect()))
+    }
+
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = TopicIdPartition> {
+        self.0.keys().copied()
+    }
+
+    /// Returns the offset of the oldest unfinished job in a partition and the number of unfinished jobs, or `None` if
+    /// the group has no position there. Blocks.
+    ///
+    /// # Errors
+    /// Any error from opening the partition or finding its end.
+    pub(crate) fn start_and_lag(
+        &self,
+        session: &RequestContext,
+        place: TopicIdPartition,
+    ) -> Result<Option<(Offset, u64)>> {
+        let Some(saved) = self.0.get(&place) else { return Ok(None) };
+        let topic = session.topic_by_id(place.0)?;
+        let partition = topic.partition(place.1)?;
+        let log = partition.log();
+        let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
+        let open = saved.base().max(log.start()).min(end)..end;
+        let finished = (open.end - open.start) - saved.undone_in(&open);
+        Ok(Some((saved.base(), partition.transactions().lag(log, open, Counted::NotAborted).saturating_sub(finished))))
+    }
+}
+
+/// Checks that a share group has no members.
+///
+/// # Errors
+/// `NON_EMPTY_GROUP` or `NOT_COORDINATOR`.
+pub(crate) fn check_empty(session: &RequestContext, group: &str) -> Result<(), Refusal> {
+    let members = ShareGroups::of(session.broker()).with_members(session.broker(), |members| {
+        members.group(group, session.clock().uptime()).map_or(0, |group| group.members.len())
+    })?;
+    if members == 0 { Ok(()) } else { Err(not_empty(&Error::GroupNotEmpty { group: group.into(), members })) }
+}
+
+/// Closes the queue of a share group without members, and runs `change` on its committed offsets. Blocks.
+///
+/// # Errors
+/// `NON_EMPTY_GROUP` if the group has members or in-process workers, or the coordinator's error.
+pub(crate) fn change(session: &RequestContext, change: &GroupAdminRequest) -> Result<(), Refusal> {
+    let (broker, group, deadline) = (session.broker(), change.group(), Deadline::after(CLOSE_TIMEOUT));
+    loop {
+        check_empty(session, group)?;
+        if !broker.extension(QueueRegistry::default).has_workers(group) {
+            ShareService::of(broker).host.close(group);
+        }
+        let error = match broker.handle_group_admin(change) {
+            Ok(_) => return Ok(()),
+            Err(error @ Error::GroupNotEmpty { .. }) => error,
+            Err(error) => return Err(error.into()),
+        };
+        let is_closing = session.groups().live(group).is_none()
+            && match session.cluster() {
+                Some(_) => session.groups().request_handover(group),
+                None => !broker.extension(QueueRegistry::default).has_workers(group),
+            };
+        if !is_closing || deadline.left().is_none() {
+            return Err(not_empty(&error));
+        }
+        pause();
+    }
+}
+
+fn not_empty(error: &Error) -> Refusal {
+    Refusal::new(error_code::NON_EMPTY_GROUP, error.to_string())
+}

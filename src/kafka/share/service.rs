@@ -1,0 +1,123 @@
+//! The share sessions and hosted queues of a node, their timer, and the route to the node that has a queue open.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::common::error::Result;
+use crate::kafka::context::RequestContext;
+use crate::kafka::share::host::QueueHost;
+use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse};
+use crate::kafka::share::sessions::Sessions;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Deadline;
+use crate::platform::worker::Worker;
+
+/// The interval at which the timer looks for closed connections.
+const TICK: Duration = Duration::from_millis(100);
+/// The number of ticks between two sweeps of the hosted queues.
+const TICKS_PER_SWEEP: u32 = 10;
+
+/// Sends requests to the other nodes of a cluster.
+pub(crate) trait QueueTransport: Send + Sync {
+    /// Sends `request` to the node that has its queue open, even if the result is dropped. The response is
+    /// [`QueueResponse::NotOpen`] if no such node responds.
+    fn send(&self, request: QueueRequest) -> Pin<Box<dyn Future<Output = QueueResponse> + Send>>;
+}
+
+pub(crate) struct ShareService {
+    pub(crate) host: QueueHost,
+    /// No other lock is taken while this one is held.
+    pub(crate) sessions: Mutex<Sessions>,
+    /// Set only on a cluster node.
+    pub(crate) transport: OnceLock<Weak<dyn QueueTransport>>,
+    /// The timer, whose jobs carry the number of the tick. It runs while there are sessions or hosted queues.
+    timer: Worker<(Weak<Self>, u32)>,
+    allows_threads: bool,
+    /// Whether a tick is scheduled. Lock order: this lock, then the sessions or the hosted queues.
+    is_ticking: Mutex<bool>,
+    /// Held during a tick, which keeps queues open.
+    ticking: Mutex<()>,
+}
+
+/// The broker's reference to its service. The timer may outlive the broker, but must not keep its directory locked.
+struct Owner(Arc<ShareService>);
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        let _no_tick = self.0.ticking.lock();
+        self.0.host.close_all();
+    }
+}
+
+impl ShareService {
+    pub(crate) fn of(broker: &Broker) -> Arc<Self> {
+        let new = || Self {
+            host: QueueHost::default(),
+            sessions: Mutex::default(),
+            transport: OnceLock::new(),
+            timer: Worker::new("headwater-share", |(this, number): (Weak<Self>, u32)| {
+                this.upgrade().iter().for_each(|this| this.on_timer(number));
+            }),
+            allows_threads: broker.registry().context().fs.allows_threads(),
+            is_ticking: Mutex::new(false),
+            ticking: Mutex::new(()),
+        };
+        Arc::clone(&broker.extension(|| Owner(Arc::new(new()))).0)
+    }
+
+    /// Runs an operation on the node that has its queue open. If there is none, an `Acquire` opens the queue here.
+    ///
+    /// # Errors
+    /// As [`QueueHost::open`].
+    pub(crate) async fn call(&self, session: &RequestContext, request: &QueueRequest) -> Result<QueueResponse> {
+        let broker = session.broker();
+        let mut response = self.host.serve(broker, session, request).await;
+        if matches!(response, QueueResponse::NotOpen)
+            && let Some(sending) = self.send(request)
+        {
+            response = sending.await;
+        }
+        if let (QueueResponse::NotOpen, QueueOperation::Acquire { member, .. }) = (&response, &request.operation) {
+            session.blocking(|| self.host.open(broker, &request.group, member)).await?;
+            return Ok(self.host.serve(broker, session, request).await);
+        }
+        Ok(response)
+    }
+
+    fn send(&self, request: &QueueRequest) -> Option<Pin<Box<dyn Future<Output = QueueResponse> + Send>>> {
+        Some(self.transport.get()?.upgrade()?.send(request.clone()))
+    }
+
+    /// Starts the timer unless it is running. Call this after opening a session or serving another node.
+    pub(crate) fn start_timer(self: &Arc<Self>) {
+        let mut is_ticking = self.is_ticking.lock();
+        *is_ticking = *is_ticking || self.schedule(1);
+    }
+
+    fn schedule(self: &Arc<Self>, number: u32) -> bool {
+        self.allows_threads && self.timer.submit_at(Deadline::after(TICK), (Arc::downgrade(self), number)).is_ok()
+    }
+
+    fn on_timer(self: &Arc<Self>, number: u32) {
+        self.tick(number.is_multiple_of(TICKS_PER_SWEEP));
+        let mut is_ticking = self.is_ticking.lock();
+        let has_sessions = !self.sessions.lock().is_empty();
+        *is_ticking = (has_sessions || !self.host.is_empty()) && self.schedule(number.wrapping_add(1));
+    }
+
+    /// Releases the jobs of members whose connection has closed, and optionally [sweeps](QueueHost::sweep) the queues.
+    pub(crate) fn tick(&self, sweeps: bool) {
+        let _ticking = self.ticking.lock();
+        let releases = self.sessions.lock().close_disconnected();
+        for release in releases.iter().filter(|release| !self.host.release(release)) {
+            // If the request is lost, the locks time out.
+            drop(self.send(release));
+        }
+        if sweeps {
+            self.host.sweep();
+        }
+    }
+}
