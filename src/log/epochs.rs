@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use crate::common::error::{Error, Result};
 use crate::common::types::{LeaderEpoch, Offset};
-use crate::log::{Cursor, Log};
+use crate::log::Log;
+use crate::log::cursor::Cursor;
 
 impl Log {
     /// Returns the leader epoch of the first batch in the range `offsets`, or `None` if there is none.

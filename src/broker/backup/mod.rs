@@ -26,6 +26,7 @@ use crate::broker::backup::partition::PartitionCopy;
 use crate::broker::partition::producer_state::ids::{NEXT_ID_MARKER, PRODUCERS};
 use crate::broker::topic::context::is_node_dir;
 use crate::broker::topic::data_dir::{self, BACKUP_UNFINISHED, LOCK, TOPICS};
+use crate::broker::topic::leader_epoch::EPOCH_MARKER;
 use crate::broker::topic::metadata::{INITIALIZED, META, MetadataStore};
 use crate::common::config::OnCorruption;
 use crate::common::error::{Corruption, Error, Result};
@@ -133,7 +134,7 @@ impl Backup<'_> {
             match &*name {
                 TOPICS => self.to.remove_dir(&target.join(name))?,
                 LOCK | META | INITIALIZED | PRODUCERS => self.to.remove(&target.join(name))?,
-                _ if name.starts_with(NEXT_ID_MARKER) => self.to.remove(&target.join(name))?,
+                _ if name.starts_with(NEXT_ID_MARKER) || name.starts_with(EPOCH_MARKER) => self.to.remove(&target.join(name))?,
                 _ => {}
             }
         }
@@ -306,6 +307,10 @@ impl<'a> DirectoryCopy<'a> {
             if let Some(marker) = names.iter().find(|name| name.starts_with(NEXT_ID_MARKER)) {
                 files.write(&target.join(marker), &[])?;
             }
+        }
+        // F-41: the copy's next leader epoch must exceed those of its batches, whatever the clock shows then.
+        for marker in names.iter().filter(|name| name.starts_with(EPOCH_MARKER)) {
+            files.write(&target.join(marker), &[])?;
         }
         // A topic that was deleted after the cut may have lost files and its producers' names.
         let listed = MetadataStore::open(Arc::clone(self.from), source.into())?.partition_counts();

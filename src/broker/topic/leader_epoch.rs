@@ -13,7 +13,7 @@ use crate::common::types::{LeaderEpoch, Timestamp};
 use crate::platform::fs::Fs;
 
 /// The name prefix of the empty file that records the last epoch. Renaming it needs no free space.
-const MARKER: &str = "leader-epoch-";
+pub(crate) const EPOCH_MARKER: &str = "leader-epoch-";
 /// The time from which seconds are counted: 2025-01-01 UTC.
 const ORIGIN_SECONDS: i64 = 1_735_689_600;
 /// The highest epoch that the clock can cause, so that a wrong clock cannot use up all epochs.
@@ -25,10 +25,10 @@ const CLOCK_EPOCH_MAX: i64 = 1 << 30;
 pub(super) fn advance(fs: &dyn Fs, dir: &Path, now: Timestamp) -> LeaderEpoch {
     let names = fs.list(dir).unwrap_or_default();
     let last =
-        names.iter().filter_map(|name| Some((name.strip_prefix(MARKER)?.parse::<LeaderEpoch>().ok()?, name))).max();
+        names.iter().filter_map(|name| Some((name.strip_prefix(EPOCH_MARKER)?.parse::<LeaderEpoch>().ok()?, name))).max();
     let by_clock = (now.0 / 1000 - ORIGIN_SECONDS).clamp(1, CLOCK_EPOCH_MAX) as LeaderEpoch;
     let epoch = last.map_or(by_clock, |(last, _)| by_clock.max(last.saturating_add(1)));
-    let marker = dir.join(format!("{MARKER}{epoch}"));
+    let marker = dir.join(format!("{EPOCH_MARKER}{epoch}"));
     let _ = match last {
         Some((_, name)) => fs.rename(&dir.join(name), &marker),
         None => fs.create(&marker).map(drop),

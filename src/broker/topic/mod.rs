@@ -2,7 +2,7 @@
 
 pub(crate) mod parallel;
 mod meta_format;
-mod leader_epoch;
+pub(crate) mod leader_epoch;
 pub(crate) mod metadata;
 pub(crate) mod maintenance;
 pub(crate) mod context;

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use super::support::{Cluster, Connection, TIMEOUT, until};
 use crate::batch::BatchView;
 use crate::broker::Broker;
+use crate::common::config::Acks;
 use crate::common::record::Record;
+use crate::common::types::Timestamp;
 use crate::kafka::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
 use crate::kafka::protocol::messages::metadata::{
     DescribeClusterRequest, DescribeClusterResponse, MetadataRequest, MetadataResponse, MetadataResponsePartition,
@@ -21,6 +23,7 @@ use crate::kafka::protocol::messages::replicas::{
     ElectLeadersRequest, ElectLeadersRequestTopicPartitions, ElectLeadersResponse,
 };
 use crate::platform::fs::Simulated;
+use crate::platform::time::Clock;
 
 /// Returns the metadata of all topics, after checking that it names no leader or controller that it does not list.
 fn metadata(connection: &mut Connection) -> MetadataResponse<'static> {
@@ -74,13 +77,16 @@ fn list_offset(connection: &mut Connection, timestamp: i64) -> (i64, i32) {
 }
 
 fn open(disk: &Simulated, dir: &str) -> Broker {
-    Broker::builder().fs(disk.clone()).data_dir(dir).min_free_bytes(0).open().expect("a broker")
+    // The clock stands still, so only the stored epoch can make the next one higher.
+    let builder = Broker::builder().clock(Clock::manual(Timestamp(1_800_000_000_000)));
+    builder.fs(disk.clone()).data_dir(dir).min_free_bytes(0).open().expect("a broker")
 }
 
 /// Appends `count` batches of one record to `t`, and returns the offset of the last one.
 fn send(broker: &Broker, count: usize) -> Option<i64> {
     let topic = broker.topic("t").open_or_create().ok()?;
-    let mut producer = topic.producer().ok()?;
+    let acks = if broker.cluster().is_ok() { Acks::Replicated } else { Acks::Appended };
+    let mut producer = topic.producer_builder().acks(acks).build().ok()?;
     (0..count).try_for_each(|_| producer.send(Record::new("v")).ok().map(drop))?;
     Some(topic.offsets(0).ok()?.end.cast_signed() - 1)
 }
@@ -128,8 +134,8 @@ fn consumer_detects_records_lost_in_restore() {
     broker.close(TIMEOUT).unwrap();
 
     let mut epochs = vec![0];
-    for _ in 0..2 {
-        let broker = open(&disk, "/copy");
+    for (dir, next_copy) in [("/copy", "/second"), ("/second", "/third")] {
+        let broker = open(&disk, dir);
         send(&broker, 4).unwrap();
         let listener = broker.listen("127.0.0.1:0").unwrap();
         let connection = &mut Connection::to(listener.addr());
@@ -137,6 +143,7 @@ fn consumer_detects_records_lost_in_restore() {
         for (epoch, end) in epochs.iter().zip([2, 6, 10]) {
             assert_eq!(epoch_end(connection, *epoch), (0, *epoch, end), "{epochs:?}");
         }
+        broker.backup(next_copy).unwrap();
         broker.close(TIMEOUT).unwrap();
     }
 }
