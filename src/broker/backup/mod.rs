@@ -134,7 +134,9 @@ impl Backup<'_> {
             match &*name {
                 TOPICS => self.to.remove_dir(&target.join(name))?,
                 LOCK | META | INITIALIZED | PRODUCERS => self.to.remove(&target.join(name))?,
-                _ if name.starts_with(NEXT_ID_MARKER) || name.starts_with(EPOCH_MARKER) => self.to.remove(&target.join(name))?,
+                _ if name.starts_with(NEXT_ID_MARKER) || name.starts_with(EPOCH_MARKER) => {
+                    self.to.remove(&target.join(name))?
+                }
                 _ => {}
             }
         }

@@ -24,8 +24,10 @@ const CLOCK_EPOCH_MAX: i64 = 1 << 30;
 /// I/O errors are ignored, because the broker must open on a full disk. The clock alone then keeps the epoch rising.
 pub(super) fn advance(fs: &dyn Fs, dir: &Path, now: Timestamp) -> LeaderEpoch {
     let names = fs.list(dir).unwrap_or_default();
-    let last =
-        names.iter().filter_map(|name| Some((name.strip_prefix(EPOCH_MARKER)?.parse::<LeaderEpoch>().ok()?, name))).max();
+    let last = names
+        .iter()
+        .filter_map(|name| Some((name.strip_prefix(EPOCH_MARKER)?.parse::<LeaderEpoch>().ok()?, name)))
+        .max();
     let by_clock = (now.0 / 1000 - ORIGIN_SECONDS).clamp(1, CLOCK_EPOCH_MAX) as LeaderEpoch;
     let epoch = last.map_or(by_clock, |(last, _)| by_clock.max(last.saturating_add(1)));
     let marker = dir.join(format!("{EPOCH_MARKER}{epoch}"));

@@ -130,6 +130,20 @@ impl MetadataStore {
         self.leader_epoch.get().copied().unwrap_or(0)
     }
 
+    /// Returns another topic whose name differs from `name` only in `.` against `_`. Kafka does not create such a pair,
+    /// because their metric names would be the same.
+    #[allow(dead_code, reason = "only the Kafka listener refuses such names")]
+    pub(crate) fn colliding(&self, name: &TopicName) -> Option<TopicName> {
+        let unified = |byte| if byte == b'.' { b'_' } else { byte };
+        let wanted = || name.as_str().bytes().map(unified);
+        let collides = |other: &&TopicName| {
+            other.as_str().len() == name.as_str().len()
+                && *other != name
+                && other.as_str().bytes().map(unified).eq(wanted())
+        };
+        name.as_str().contains(['.', '_']).then(|| self.list.read().topics().keys().find(collides).cloned()).flatten()
+    }
+
     /// Makes the appended changes durable. The process that wrote the last one may have died before its fsync, or seen
     /// that fsync fail. A broker calls this before it acts on the list.
     ///

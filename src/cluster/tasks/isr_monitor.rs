@@ -38,6 +38,9 @@ pub(crate) async fn run(node: Arc<Node>) {
             let ShardInfo { voters, learners, .. } = node.shard_info(shard);
             let are_all_in_sync = !in_sync.is_empty() && voters.iter().chain(&learners).all(|id| in_sync.contains(id));
             node.proposals().queue(shard).set_all_in_sync(are_all_in_sync);
+            let leader = node.leader_of(shard);
+            let count = voters.iter().filter(|id| in_sync.contains(id) || leader == Some(**id)).count();
+            node.proposals().queue(shard).set_in_sync_count(count, voters.len());
             *node.shard(shard).in_sync.lock() = in_sync;
         }
         let check = |id: &NodeId| {

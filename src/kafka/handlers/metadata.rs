@@ -266,7 +266,8 @@ fn find(session: &RequestContext, name: &str, may_create: bool, wanted: Range<i3
         if let Some(entry) = meta.find(&valid) {
             return Ok((valid, entry));
         }
-        if may_create {
+        // As in Kafka, a topic whose name collides with another stays unknown.
+        if may_create && meta.colliding(&valid).is_none() {
             session.registry().topic_on_demand(session.caller(), name)?;
         }
         let entry = meta.find(&valid).ok_or_else(|| Error::UnknownTopic { topic: name.into() })?;
