@@ -145,7 +145,7 @@ pub(crate) enum Item {
 /// A topic ID and partition number in serialized form.
 pub(crate) type RawPartitionKey = (u128, u32);
 
-/// A topic's settings as name and value pairs, as returned by [`TopicConfig::entries`].
+/// A topic's settings as name and value pairs, as returned by [`TopicConfig::stored`].
 pub(crate) type Settings = Vec<(String, String)>;
 
 /// The result of each operation in one applied Raft entry, in the order of the operations.
@@ -217,14 +217,13 @@ pub(crate) fn place((topic, partition): RawPartitionKey) -> PartitionKey {
 /// last.
 pub(crate) fn settings(config: &TopicConfig) -> Settings {
     let for_older = Some(config.for_older_nodes().segment_bytes).filter(|bytes| *bytes != config.segment_bytes);
-    let entries = config.entries().into_iter().chain(for_older.map(|bytes| ("segment.bytes", bytes.to_string())));
-    entries.map(|(name, value)| (name.into(), value)).collect()
+    config.stored().into_iter().chain(for_older.map(|bytes| ("segment.bytes".into(), bytes.to_string()))).collect()
 }
 
 pub(crate) fn config(settings: &Settings) -> Result<Arc<TopicConfig>> {
     let mut config = TopicConfig::default();
     // In reverse, so that the first entry of a name wins.
-    settings.iter().rev().try_for_each(|(name, value)| config.set(name, value))?;
+    settings.iter().rev().try_for_each(|(name, value)| config.load(name, value))?;
     Ok(Arc::new(config))
 }
 
@@ -397,7 +396,7 @@ mod tests {
             assert_eq!(*config(&settings(&real)).expect("known settings"), real);
             // An older node applies the entries in order, and then checks these limits.
             let mut older = TopicConfig::default();
-            settings(&real).iter().for_each(|(name, value)| older.set(name, value).expect("a known setting"));
+            settings(&real).iter().for_each(|(name, value)| older.load(name, value).expect("a known setting"));
             assert!(older.segment_bytes % 4096 == 0 && u64::from(max_message_bytes) <= older.segment_bytes / 4 - 64);
             assert_eq!(older, real.for_older_nodes());
             assert_eq!(older, older.for_older_nodes());
