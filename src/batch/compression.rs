@@ -3,7 +3,7 @@
 //! Decompression produces a complete uncompressed batch, whose header differs only in codec, length and CRC. Code that
 //! reads records therefore never deals with compression.
 //!
-//! Compaction also compresses: [`deflate`] compresses a rewritten batch with its original codec.
+//! The broker compresses too: for a topic with its own codec, and when compaction has rewritten a batch.
 //!
 //! The input is untrusted. The output limit is enforced during decompression, and does not rely on sizes declared in
 //! the input. Without the `compression` feature, every call returns an error that names the feature.
@@ -11,6 +11,9 @@
 use crate::batch::BatchError;
 use crate::batch::decode::BatchView;
 use crate::batch::header::Compression;
+
+/// The level that zlib uses by default, and therefore Kafka.
+pub(crate) const DEFAULT_GZIP_LEVEL: u32 = 6;
 
 /// Returns a copy of the batch with its records decompressed.
 ///
@@ -44,10 +47,18 @@ pub(crate) fn inflate_within(batch: &BatchView<'_>, _limit: usize) -> Result<Vec
 ///
 /// # Errors
 /// [`BatchError::Compressed`] if the gzip fallback also fails, or if the `compression` feature is disabled.
-#[cfg(feature = "compression")]
 pub(crate) fn deflate(plain: &[u8], codec: Compression) -> Result<Vec<u8>, BatchError> {
+    deflate_at(plain, codec, DEFAULT_GZIP_LEVEL)
+}
+
+/// Compresses a batch like [`deflate`], with `gzip_level` from 1 to 9 if the codec is gzip.
+///
+/// # Errors
+/// As [`deflate`].
+#[cfg(feature = "compression")]
+pub(crate) fn deflate_at(plain: &[u8], codec: Compression, gzip_level: u32) -> Result<Vec<u8>, BatchError> {
     let checked = |codec| {
-        let packed = codecs::deflate(plain, codec).ok()?;
+        let packed = codecs::deflate_at(plain, codec, gzip_level).ok()?;
         (inflate(&BatchView::parse(&packed).ok()?).ok()? == plain).then_some(packed)
     };
     checked(codec).or_else(|| checked(Compression::Gzip)).ok_or(BatchError::Compressed(codec))
@@ -55,7 +66,7 @@ pub(crate) fn deflate(plain: &[u8], codec: Compression) -> Result<Vec<u8>, Batch
 
 /// Returns [`BatchError::Compressed`], because this build has no codecs.
 #[cfg(not(feature = "compression"))]
-pub(crate) fn deflate(_plain: &[u8], codec: Compression) -> Result<Vec<u8>, BatchError> {
+pub(crate) fn deflate_at(_plain: &[u8], codec: Compression, _gzip_level: u32) -> Result<Vec<u8>, BatchError> {
     Err(BatchError::Compressed(codec))
 }
 
@@ -104,12 +115,16 @@ pub(crate) mod codecs {
 
     /// Compresses the records of an uncompressed batch, in the framing that Kafka's Java client writes and reads.
     pub(crate) fn deflate(plain: &[u8], codec: Compression) -> io::Result<Vec<u8>> {
+        deflate_at(plain, codec, super::DEFAULT_GZIP_LEVEL)
+    }
+
+    pub(super) fn deflate_at(plain: &[u8], codec: Compression, gzip_level: u32) -> io::Result<Vec<u8>> {
         let (head, records) = plain.split_at(HEADER_LEN);
         let mut out = head.to_vec();
         match codec {
             Compression::None => out.extend_from_slice(records),
             Compression::Gzip => {
-                let mut encoder = flate2::write::GzEncoder::new(&mut out, flate2::Compression::default());
+                let mut encoder = flate2::write::GzEncoder::new(&mut out, flate2::Compression::new(gzip_level));
                 encoder.write_all(records)?;
                 encoder.finish()?;
             }

@@ -222,10 +222,11 @@ impl<'a> Records<'a> {
 }
 
 const MORE_THAN_COUNTED: BatchError = BatchError::Malformed("there are bytes after its last record");
-const BAD_LENGTH: BatchError = BatchError::Malformed("a record extends beyond the batch or has an invalid length");
-const CUT_SHORT: BatchError = BatchError::Malformed("a record ends before its fields do");
+pub(super) const BAD_LENGTH: BatchError =
+    BatchError::Malformed("a record extends beyond the batch or has an invalid length");
+pub(super) const CUT_SHORT: BatchError = BatchError::Malformed("a record ends before its fields do");
 const LONGER_THAN_FIELDS: BatchError = BatchError::Malformed("a record is longer than its fields");
-const BAD_OFFSET_DELTA: BatchError = BatchError::Malformed("offset deltas are out of order or out of range");
+pub(crate) const BAD_OFFSET_DELTA: BatchError = BatchError::Malformed("offset deltas are out of order or out of range");
 const BAD_FIELD_LENGTH: BatchError =
     BatchError::Malformed("a key, value or header extends beyond its record or has an invalid length");
 const BAD_HEADER_COUNT: BatchError = BatchError::Malformed("a count of headers is negative or unreadable");

@@ -43,7 +43,8 @@ pub(crate) const BATCH_LEN_MAX: usize = i32::MAX as usize;
 
 /// The bits of a batch's attributes field that hold the compression codec.
 pub(crate) const CODEC_MASK: i16 = 0b111;
-const LOG_APPEND_TIME_BIT: i16 = 1 << 3;
+/// The attribute bit of a batch whose max timestamp is the broker's time, and applies to all its records.
+pub(crate) const LOG_APPEND_TIME_BIT: i16 = 1 << 3;
 /// The attribute bit of a transactional batch. A later transaction marker commits or aborts its records.
 pub(crate) const TRANSACTIONAL_BIT: i16 = 1 << 4;
 /// The attribute bit of a control batch, which holds a transaction marker instead of user records.

@@ -2,6 +2,7 @@
 //!
 //! A batch is the unit of encoding, checksumming and appending. The same bytes are used in memory, on disk, in the
 //! Kafka protocol and on replicas. Only the base offset and leader epoch are patched later, and the CRC excludes both.
+//! A topic can also ask for its own timestamps or codec; see [`rewrite`].
 //! All fixed-width integers are big-endian.
 //!
 //! ```text
@@ -25,6 +26,7 @@ pub(crate) mod decode;
 pub(crate) mod locate;
 pub(crate) mod compression;
 pub(crate) mod validate;
+pub(crate) mod rewrite;
 pub(crate) mod txn_marker;
 pub(crate) mod numbering;
 

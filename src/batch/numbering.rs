@@ -2,7 +2,9 @@
 //! F-22).
 
 use crate::batch::BatchError;
+use crate::batch::compression::inflate;
 use crate::batch::decode::BatchView;
+use crate::batch::header::Compression;
 use crate::common::record::RecordView;
 
 /// The name of the record header that holds the sequence number that the application gave the record, as eight
@@ -40,6 +42,9 @@ pub(crate) fn numbers(batch: &BatchView<'_>) -> Result<Option<(u64, u64)>, Batch
     if header.attributes & LAST_NUMBER_BIT != 0 {
         let last = header.base_timestamp.0.cast_unsigned();
         return Ok(Some((last, last)));
+    }
+    if header.compression() != Compression::None {
+        return numbers(&BatchView::parse(&inflate(batch)?)?);
     }
     // A named producer's numbers rise within a batch, so the headers of the records between the ends need not be read.
     let (mut first, mut last) = (None, None);

@@ -4,15 +4,16 @@
 //! accepted if and only if:
 //! 1. the input is exactly one complete batch, with magic 2 and a correct CRC;
 //! 2. it has as many records as offsets, and at least one;
-//! 3. a producer may send it: it is not a control batch, and has neither `LogAppendTime` nor an unknown attribute;
+//! 3. a producer may send it: it is not a control batch, and has a producer ID if it is transactional;
 //! 4. the decoder that consumers use can read its records, after decompression if necessary.
 //!
 //! A max timestamp that does not match the records is corrected, as in Kafka, because lookups by timestamp rely on it.
+//! Attributes that only a broker sets, such as `LogAppendTime` and the delete horizon, are cleared, as are unknown ones.
 
 use crate::batch::decode::BatchView;
 use crate::batch::header::{
-    CODEC_MASK, CONTROL_BIT, CRC_AT, Compression, HEADER_LEN, MAX_TIMESTAMP_AT, TRANSACTIONAL_BIT, crc_of, patch,
-    put_field,
+    ATTRIBUTES_AT, CODEC_MASK, CRC_AT, Compression, HEADER_LEN, MAX_TIMESTAMP_AT, TRANSACTIONAL_BIT, crc_of, patch,
+    put_field, reseal,
 };
 use crate::batch::{BatchError, compression};
 use crate::common::record::RecordView;
@@ -48,16 +49,21 @@ pub(crate) fn check(bytes: &mut [u8], unpacked_left: &mut usize) -> Result<Valid
         return Err(BatchError::Truncated { have: bytes.len(), need: HEADER_LEN });
     }
     patch(bytes, 0, 0);
-    let batch = BatchView::parse(bytes)?;
+    let batch = BatchView::parse(bytes).map_err(|error| {
+        // A header field that was corrupted in transit is no fault of the producer, which may send the batch again.
+        let stored = bytes[CRC_AT..].first_chunk().map_or(0, |crc| u32::from_be_bytes(*crc));
+        match (error, crc_of(bytes)) {
+            (BatchError::Malformed(_), computed) if computed != stored => BatchError::CrcMismatch { stored, computed },
+            _ => error,
+        }
+    })?;
     if batch.bytes().len() != bytes.len() {
         return Err(BatchError::Malformed("it has trailing bytes; send each partition one batch at a time"));
     }
     batch.verify()?;
     let header = *batch.header();
-    match header.attributes & !CODEC_MASK {
-        0 | TRANSACTIONAL_BIT => {}
-        bits if bits & CONTROL_BIT != 0 => return Err(BatchError::Malformed("only a broker writes control batches")),
-        _ => return Err(BatchError::Malformed("it has attributes that a producer may not set")),
+    if header.is_control() {
+        return Err(BatchError::Malformed("only a broker writes control batches"));
     }
     if header.records_count == 0 || u64::from(header.records_count) != header.end_offset() {
         return Err(BatchError::Malformed("it must have as many records as offsets, and at least one"));
@@ -66,7 +72,12 @@ pub(crate) fn check(bytes: &mut [u8], unpacked_left: &mut usize) -> Result<Valid
     if transaction && header.producer_id < 0 {
         return Err(BatchError::Malformed("it is part of a transaction, and has no producer id"));
     }
-    let mut checked = uncompressed(&batch, unpacked_left, read)?;
+    let attributes = header.attributes & (CODEC_MASK | TRANSACTIONAL_BIT);
+    if attributes != header.attributes {
+        put_field(bytes, ATTRIBUTES_AT, attributes.to_be_bytes());
+        reseal(bytes);
+    }
+    let mut checked = uncompressed(&BatchView::parse(bytes)?, unpacked_left, read)?;
     checked.compression = header.compression();
     checked.transaction = transaction.then_some((header.producer_id, header.producer_epoch));
     if checked.max_timestamp != header.max_timestamp {
@@ -77,17 +88,17 @@ pub(crate) fn check(bytes: &mut [u8], unpacked_left: &mut usize) -> Result<Valid
     Ok(checked)
 }
 
-/// Returns the indexes of the records for which `is_wanted` is true, stopping after `most` matches. The batch must have
-/// passed [`check`].
-pub(crate) fn find_records(
+/// Returns the index of each record for which `find` returns a value, with that value. Stops after `most` records. The
+/// batch must have passed [`check`].
+pub(crate) fn find_records<T>(
     bytes: &[u8],
     unpacked_left: &mut usize,
     most: usize,
-    is_wanted: impl Fn(&RecordView<'_>) -> bool,
-) -> Result<Vec<i32>, BatchError> {
+    find: impl Fn(&RecordView<'_>) -> Option<T>,
+) -> Result<Vec<(i32, T)>, BatchError> {
     uncompressed(&BatchView::parse(bytes)?, unpacked_left, |batch| {
         let found = (0..).zip(batch.records()).filter_map(|(place, record)| match record {
-            Ok(record) => is_wanted(&record).then_some(Ok(place)),
+            Ok(record) => find(&record).map(|found| Ok((place, found))),
             Err(error) => Some(Err(error)),
         });
         found.take(most).collect()
@@ -143,7 +154,7 @@ mod tests {
 
     use super::*;
     use crate::batch::encode::BatchBuilder;
-    use crate::batch::header::{ATTRIBUTES_AT, BATCH_LENGTH_AT, LAST_OFFSET_DELTA_AT, MAGIC_AT, RECORDS_COUNT_AT};
+    use crate::batch::header::{BATCH_LENGTH_AT, LAST_OFFSET_DELTA_AT, MAGIC_AT, RECORDS_COUNT_AT};
     use crate::common::record::Record;
 
     fn batch() -> Vec<u8> {
@@ -182,8 +193,6 @@ mod tests {
             (with(MAGIC_AT, [1]), "magic 1"),
             (with(ATTRIBUTES_AT, [0, 1 << 5]), "control"),
             (with(ATTRIBUTES_AT, [0, 1 << 4]), "no producer id"),
-            (with(ATTRIBUTES_AT, [0, 1 << 3]), "may not set"),
-            (with(ATTRIBUTES_AT, [0, 1 << 6]), "may not set"),
             (with(ATTRIBUTES_AT, [0, 5]), "codec is unknown"),
             (with(RECORDS_COUNT_AT, 0_i32.to_be_bytes()), "as many records as offsets"),
             (with(RECORDS_COUNT_AT, 1_i32.to_be_bytes()), "as many records as offsets"),
@@ -209,6 +218,15 @@ mod tests {
         let mut bytes = with(MAX_TIMESTAMP_AT, 999_i64.to_be_bytes());
         check(&mut bytes, &mut { usize::MAX }).expect("a good batch otherwise");
         assert_eq!(bytes, batch());
+    }
+
+    #[test]
+    fn attributes_that_only_a_broker_sets_are_cleared() {
+        for bit in [3, 6, 7, 14, 15] {
+            let mut bytes = with(ATTRIBUTES_AT, (1_u16 << bit).to_be_bytes());
+            check(&mut bytes, &mut { usize::MAX }).expect("a good batch otherwise");
+            assert_eq!(bytes, batch(), "bit {bit}");
+        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::batch::HEADER_LEN;
-use crate::broker::partition::append_request::{AppendRequest, Completion};
+use crate::broker::partition::append_request::{AppendRequest, Completion, FailureLatch};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, ReplicaCounts, Replication};
 use crate::cluster::protocol::node::Request;
@@ -171,6 +171,13 @@ impl Proposal {
     /// Delivers the result to the proposer.
     pub(crate) fn complete(mut self, result: Result<u64>) {
         self.answer(result);
+    }
+
+    /// Fails a batch if an earlier batch of its producer has failed, and returns whether it did.
+    fn fail_with_predecessor(&mut self) -> bool {
+        let Some(Responder::Batch { completion, .. }) = &self.responder else { return false };
+        let failure = completion.latch().and_then(FailureLatch::failure).cloned();
+        failure.map(|error| self.answer(Err(error))).is_some()
     }
 
     fn answer(&mut self, result: Result<u64>) {
@@ -391,11 +398,15 @@ impl ProposalQueue {
     /// Raft leader (about 1 MiB, and at least one proposal).
     pub(crate) async fn take(&self) -> Vec<Proposal> {
         loop {
-            let taken = self.take_some();
+            let mut taken = self.take_some();
+            if taken.is_empty() {
+                self.queued.notified().await;
+            }
+            // The previous request has its results by now, so a batch cannot get ahead of its predecessor's failure.
+            taken.retain_mut(|proposal| !proposal.fail_with_predecessor());
             if !taken.is_empty() {
                 return taken;
             }
-            self.queued.notified().await;
         }
     }
 
@@ -444,12 +455,12 @@ impl Replication for Proposals {
         self.put(0, Item::Atomic { expected, batches }, Responder::Batch { completion, count });
     }
 
-    fn change(&self, shard: u32, change: ControlCommand) -> Result<bool> {
+    fn change(&self, shard: u32, mut change: ControlCommand) -> Result<bool> {
         self.wait_open()?;
         if self.has_older_member()
-            && let ControlCommand::Create { config, .. } | ControlCommand::Alter { after: config, .. } = &change
+            && let ControlCommand::Create { config, .. } | ControlCommand::Alter { after: config, .. } = &mut change
         {
-            config.check_for_older_nodes()?;
+            *config = Arc::new(config.for_mixed_cluster()?);
         }
         // Nearly every send waits while the metadata shard applies an entry, so keep the slow part out of it.
         if matches!(&change, ControlCommand::Create { config, .. } if config.partitions >= PREPARED_PARTITIONS_MIN) {
@@ -508,6 +519,8 @@ impl Replication for Proposals {
 mod tests {
     use super::*;
     use crate::cluster::raft::snapshot::ShardSnapshot;
+    use crate::common::types::{Timestamp, TopicId};
+    use crate::kafka::context::testing::run;
 
     #[test]
     fn close_waits_for_records_but_not_writer_fence() {
@@ -519,6 +532,31 @@ mod tests {
                 Item::Append { place: (7, 0), expected: None, count: 9, max_timestamp: 0, batch: batch.into() },
             );
             assert_eq!(proposals.wait_answered(Deadline::after(Duration::ZERO)), !is_awaited);
+        }
+    }
+
+    #[test]
+    fn batch_behind_a_failed_one_of_its_producer_is_not_proposed() {
+        let invalid = Error::InvalidRecord { what: "a verdict".into() };
+        for (error, is_proposed) in [(quorum_timeout(Duration::ZERO), false), (invalid, true)] {
+            let proposals = Proposals::new(Router::nowhere());
+            proposals.open([(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local)]);
+            let submit = |latch: &FailureLatch| {
+                let completion = Arc::new(Completion::latched(latch.clone()));
+                let (bytes, max_timestamp, theirs) = (vec![0; 70], Timestamp(0), Arc::clone(&completion));
+                let request = AppendRequest { bytes, count: 1, max_timestamp, completion: theirs };
+                proposals.submit(0, (TopicId(7), 0), None, request);
+                completion
+            };
+            let (latch, take) = (FailureLatch::default(), || run(proposals.queue(0).take()));
+            submit(&latch);
+            let in_flight = take();
+            let (behind, unrelated) = (submit(&latch), submit(&FailureLatch::default()));
+            complete_all(in_flight, Err(error));
+            let next = take();
+            assert_eq!(next.len(), 1 + usize::from(is_proposed));
+            let failure = behind.end().and_then(Result::err).map(|error| error.kind());
+            assert_eq!((failure, unrelated.is_known()), ((!is_proposed).then_some("timeout"), false));
         }
     }
 

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::config::{SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MIN, TopicConfig};
+use crate::batch::rewrite::Compressor;
+use crate::common::config::{SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MIN, TimestampType, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Timestamp, TopicName};
 use crate::platform::sync::plain::RwLock;
@@ -72,6 +73,11 @@ pub(crate) struct Settings {
     compacts: AtomicU64,
     /// 1 if the topic has retention or compaction, otherwise 0.
     has_cleanup: AtomicU64,
+    /// 1 if the topic has `LogAppendTime`, otherwise 0.
+    stamps_append_time: AtomicU64,
+    /// 1 if the topic does not keep the producer's codec, otherwise 0.
+    has_codec: AtomicU64,
+    min_in_sync: AtomicU64,
     sizer: Option<Arc<SegmentSizer>>,
 }
 
@@ -88,6 +94,9 @@ impl Settings {
             timestamp_after_ms: AtomicU64::new(0),
             compacts: AtomicU64::new(0),
             has_cleanup: AtomicU64::new(0),
+            stamps_append_time: AtomicU64::new(0),
+            has_codec: AtomicU64::new(0),
+            min_in_sync: AtomicU64::new(0),
             sizer: None,
         };
         settings.alter(config);
@@ -125,6 +134,9 @@ impl Settings {
         set(&self.timestamp_after_ms, limit(config.timestamp_after_max));
         set(&self.compacts, u64::from(config.cleanup_policy.compacts()));
         set(&self.has_cleanup, u64::from(config.has_cleanup()));
+        set(&self.stamps_append_time, u64::from(config.timestamp_type == TimestampType::LogAppendTime));
+        set(&self.has_codec, u64::from(Compressor::of(&config).is_some()));
+        set(&self.min_in_sync, u64::from(config.min_insync_replicas));
         *self.config.write() = config;
     }
 
@@ -156,15 +168,33 @@ impl Settings {
         get(&self.compacts) != 0
     }
 
+    /// Returns whether records get the broker's time in place of the producer's (`LogAppendTime`).
+    #[inline]
+    pub(crate) fn stamps_append_time(&self) -> bool {
+        get(&self.stamps_append_time) != 0
+    }
+
+    /// Returns the compressor for the topic's `compression.type`, or `None` if it keeps the producer's codec.
+    #[inline]
+    pub(crate) fn compressor(&self) -> Option<Compressor> {
+        if get(&self.has_codec) == 0 { None } else { Compressor::of(&self.config.read()) }
+    }
+
+    /// Returns the topic's `min.insync.replicas`.
+    #[inline]
+    pub(crate) fn min_in_sync(&self) -> usize {
+        get(&self.min_in_sync) as usize
+    }
+
     /// Returns the age of a segment's first record at which the log rolls, in milliseconds.
     pub(crate) fn segment_age_ms(&self) -> u64 {
         get(&self.segment_age_ms)
     }
 
-    /// Returns the timestamps that records may have now, or `None` if the topic has no limit.
+    /// Returns the timestamps that records may have now, or `None` if the topic has no limit or replaces them.
     pub(crate) fn timestamp_window(&self, clock: &Clock) -> Option<TimestampWindow> {
         let (before, after) = (get(&self.timestamp_before_ms), get(&self.timestamp_after_ms));
-        (before != NEVER || after != NEVER).then(|| {
+        ((before != NEVER || after != NEVER) && !self.stamps_append_time()).then(|| {
             let now = clock.now().0;
             let (earliest, latest) = (now.saturating_sub_unsigned(before), now.saturating_add_unsigned(after));
             TimestampWindow { earliest: Timestamp(earliest), latest: Timestamp(latest) }

@@ -3,7 +3,8 @@
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
-use crate::batch::BatchView;
+use crate::batch::compression::inflate;
+use crate::batch::{BatchView, Compression};
 use crate::common::error::{Error, Result};
 use crate::common::record::{DeliveryError, OwnedRecord};
 use crate::common::types::{Offset, Timestamp};
@@ -29,6 +30,36 @@ pub(crate) struct Completion {
     done: Notify,
     /// The pool that gets the batch's buffer back after the append.
     pool: Weak<BufferPool>,
+    latch: Option<FailureLatch>,
+}
+
+/// The first failure among consecutive batches that an idempotent producer has in flight for one partition. The batches
+/// that are still queued then fail with it and are not proposed, because they would leave a gap in the sequences.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FailureLatch(Arc<OnceLock<Error>>);
+
+impl FailureLatch {
+    /// Returns the failure, if there has been one.
+    pub(crate) fn failure(&self) -> Option<&Error> {
+        self.0.get()
+    }
+
+    /// Returns whether no batch has failed, and none is left that could.
+    pub(crate) fn is_spent(&mut self) -> bool {
+        Arc::get_mut(&mut self.0).is_some_and(|failure| failure.get().is_none())
+    }
+
+    /// Records `error`, unless it is the partition's verdict on the batch. The producer does not simply resend such a
+    /// batch, so the next ones need verdicts of their own.
+    fn record(&self, error: &Error) {
+        use Error::{InvalidRecord, NoTransaction, OutOfOrderSequence, ProducerFenced};
+        if !matches!(
+            error,
+            OutOfOrderSequence { .. } | ProducerFenced { .. } | NoTransaction { .. } | InvalidRecord { .. }
+        ) {
+            self.0.get_or_init(|| error.clone());
+        }
+    }
 }
 
 /// The buffers of appended batches, which their producer fills again. All partitions of a producer share one pool, so an
@@ -61,7 +92,16 @@ pub(crate) type Outcome = std::result::Result<Range<Offset>, (Error, Vec<u8>)>;
 
 impl Completion {
     pub(crate) fn new() -> Self {
-        Self { outcome: OnceLock::new(), done: Notify::symmetric(), pool: Weak::new() }
+        Self { outcome: OnceLock::new(), done: Notify::symmetric(), pool: Weak::new(), latch: None }
+    }
+
+    /// Creates the completion of a batch that shares `latch` with the neighbouring batches of its producer.
+    pub(crate) fn latched(latch: FailureLatch) -> Self {
+        Self { latch: Some(latch), ..Self::new() }
+    }
+
+    pub(crate) fn latch(&self) -> Option<&FailureLatch> {
+        self.latch.as_ref()
     }
 
     /// Creates the completion of a batch whose buffer goes back to `pool` after the append.
@@ -106,6 +146,9 @@ impl Completion {
     /// Stores the result of the batch's append without waking the tasks that wait for it. The caller must notify
     /// [`done`](Self::done) once it holds no lock.
     pub(crate) fn complete(&self, outcome: Outcome) {
+        if let (Err((error, _)), Some(latch)) = (&outcome, &self.latch) {
+            latch.record(error);
+        }
         let is_first = self.outcome.set(outcome).is_ok();
         debug_assert!(is_first, "a batch was completed twice");
     }
@@ -114,6 +157,9 @@ impl Completion {
 /// Decodes the record at `index` from a batch that was not appended.
 fn record_of(batch: &[u8], index: u32) -> Option<OwnedRecord> {
     let batch = BatchView::parse(batch).ok()?;
+    if batch.header().compression() != Compression::None {
+        return record_of(&inflate(&batch).ok()?, index);
+    }
     let record = batch.records().nth(index as usize)?.ok()?;
     Some(record.to_owned_record())
 }

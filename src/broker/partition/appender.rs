@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::batch::rewrite::stamp_append_time;
 use crate::batch::{BatchError, BatchView, has_producer};
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::producer_state::snapshot::{Loaded, Snapshots};
@@ -12,6 +13,7 @@ use crate::log::isolation::index::TransactionIndex;
 use crate::log::writer::{EncodedBatch, LogWriter};
 use crate::log::{Cursor, Log};
 use crate::platform::counter::Counter;
+use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Clock;
 use crate::ring::{self, Notify};
 
@@ -30,6 +32,23 @@ pub(crate) struct Shared {
     pub(crate) skipped: Counter,
     pub(crate) bytes_read: Counter,
     pub(crate) transactions: TransactionIndex,
+    pub(crate) has_transactions: AtomicBool,
+}
+
+impl Shared {
+    /// Returns whether the producer state may have a producer that has written a transaction.
+    pub(crate) fn has_transactions(&self) -> bool {
+        // Relaxed: a client that knows of a transactional batch has received its response, which orders the two.
+        self.has_transactions.load(Ordering::Relaxed)
+    }
+
+    /// Records that the producer state has a producer that has written a transaction, if `has_one`.
+    pub(crate) fn note_transactions(&self, has_one: bool) {
+        if has_one {
+            // Relaxed: see `has_transactions`.
+            self.has_transactions.store(true, Ordering::Relaxed);
+        }
+    }
 }
 
 /// The single writer of a partition: its log and producer state, protected by the lock that serializes appends.
@@ -98,7 +117,7 @@ impl Appender {
     }
 
     #[inline]
-    fn write(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
+    fn write(&mut self, mut appending: EncodedBatch<'_>) -> Result<Offset> {
         let (count, len) = (appending.count, appending.bytes.len());
         // After a failed copy, the replay offset can equal the log end, and then the batch has to be written.
         if let Some(base) = self.replay_offset.take().filter(|base| *base != self.log.end()) {
@@ -106,6 +125,9 @@ impl Appender {
             assert!(end <= self.log.end(), "replayed batch ends at {end}, past the log end {}", self.log.end());
             self.replay_offset = Some(end).filter(|end| *end < self.log.end());
             return Ok(base);
+        }
+        if self.log.settings().stamps_append_time() {
+            self.stamp(&mut appending);
         }
         let base = self.writer.append(appending)?;
         // The append lock makes this the counters' only writer.
@@ -118,6 +140,16 @@ impl Appender {
         Ok(base)
     }
 
+    /// Gives a batch the broker's time. Under the append lock, the timestamps rise with the offsets. A replica stores the
+    /// time that the proposing node has set.
+    #[cold]
+    fn stamp(&self, appending: &mut EncodedBatch<'_>) {
+        let now = self.producers.clock.now();
+        if !self.log.is_replica() && stamp_append_time(appending.bytes, now) {
+            appending.max_timestamp = now;
+        }
+    }
+
     /// Appends an idempotent producer's batch. For a duplicate, returns the base offset of the original instead.
     #[cold]
     fn append_idempotent(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
@@ -128,7 +160,11 @@ impl Appender {
             self.producers.states.transactions.check_batch(&batch, self.log.partition())?;
         }
         // A batch without a sequence is a transaction marker, which needs no sequence check.
-        let Some(claim) = BatchSequence::of(&batch).map_err(invalid)? else { return self.write(appending) };
+        let Some(claim) = BatchSequence::of(&batch).map_err(invalid)? else {
+            let (producer_id, epoch) = (batch.header().producer_id, batch.header().producer_epoch);
+            return self.write(appending).inspect(|_| self.producers.states.end_transaction(producer_id, epoch));
+        };
+        self.shared.note_transactions(claim.is_transactional);
         let now = self.producers.clock.now();
         let checked = claim.check(&batch).and_then(|()| self.producers.states.check(&claim, now));
         match checked.map_err(|rejection| rejection.into_error(self.log.partition(), &claim))? {
@@ -202,9 +238,15 @@ fn replay(log: &Arc<Log>, from: Offset, states: &mut ProducerStates, now: Timest
             continue;
         }
         let batch = fetched.batch()?;
-        // A batch with unreadable records was not written by this crate, so it has no sequence numbers to track.
-        if let Ok(Some(claim)) = BatchSequence::of(&batch) {
-            states.apply(&claim, fetched.base_offset()..fetched.end_offset(), now);
+        match BatchSequence::of(&batch) {
+            Ok(Some(claim)) => states.apply(&claim, fetched.base_offset()..fetched.end_offset(), now),
+            Ok(None) => states.end_transaction(batch.header().producer_id, batch.header().producer_epoch),
+            // Without its sequence numbers, a named producer would store the records again.
+            Err(error @ BatchError::Compressed(_)) => {
+                return Err(Error::Unsupported { what: format!("{}: {error}", fetched.path().display()) });
+            }
+            // A batch with unreadable records was not written by this crate, so it has no sequence numbers to track.
+            Err(_) => {}
         }
     }
 }

@@ -11,6 +11,7 @@ pub(crate) mod replication;
 pub(crate) mod linger;
 mod appender;
 mod replica;
+pub(crate) mod active_producers;
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -22,7 +23,7 @@ use crate::broker::partition::linger::PendingBatch;
 use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::producer_state::snapshot::Snapshots;
 use crate::broker::partition::producer_state::state::{ProducerEntry, ProducerStates};
-use crate::broker::partition::replication::{Replica, ReplicaPoint, Replicated, Replication};
+use crate::broker::partition::replication::{Replica, ReplicaCounts, ReplicaPoint, Replicated, Replication};
 use crate::common::config::{Acks, Visibility};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::metrics::PartitionMetrics;
@@ -34,6 +35,7 @@ use crate::log::segments::Freed;
 use crate::log::writer::{EncodedBatch, LogWriter};
 use crate::log::{Log, LogSpec, TruncationListener};
 use crate::platform::counter::Counter;
+use crate::platform::sync::AtomicBool;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 use crate::ring::{Combiner, Notify};
@@ -114,6 +116,7 @@ impl Partition {
             skipped: Counter::new(),
             bytes_read: Counter::new(),
             transactions: TransactionIndex::new(),
+            has_transactions: AtomicBool::new(producers.states.has_transactions()),
         });
         let (log_too, shared_too) = (Arc::clone(&log), Arc::clone(&shared));
         let appender =
@@ -204,12 +207,47 @@ impl Partition {
         let count = appending.count;
         match &self.replicated {
             None => {
+                let mut compressed = self.compress(appending.bytes);
+                let bytes = compressed.as_deref_mut().unwrap_or(appending.bytes);
+                let appending = EncodedBatch { bytes, count, max_timestamp: appending.max_timestamp };
                 // With a boxed error, the result fits into registers on its way out of the combiner.
                 let append = |appender: &mut Appender| appender.append_at(expected, appending).map_err(Box::new);
                 self.appender.with(append).map_err(|error| *error)
             }
             Some(replicated) => self.wait_until_applied(replicated.append(expected, appending)?, count),
         }
+    }
+
+    /// Returns `batch` with the topic's codec, or `None` if it is stored as it is. In a cluster, the node that proposes a
+    /// batch compresses it.
+    #[inline]
+    fn compress(&self, batch: &[u8]) -> Option<Vec<u8>> {
+        let settings = self.log().settings();
+        settings.compressor()?.compress_within(batch, settings.max_message_bytes())
+    }
+
+    /// Checks that enough replicas are in sync for a send with `acks`. As in Kafka, `min.insync.replicas` counts at most
+    /// as the number of replicas, and does not apply to a sender that does not ask for durability.
+    ///
+    /// # Errors
+    /// [`Error::NotEnoughReplicas`].
+    #[inline]
+    pub(crate) fn check_in_sync(&self, acks: Acks) -> Result<()> {
+        match &self.replicated {
+            Some(replicated) if acks != Acks::Appended && self.log().settings().min_in_sync() > 1 => {
+                self.check_replica_counts(replicated.by.replica_counts(replicated.shard))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_replica_counts(&self, ReplicaCounts { in_sync, voters }: ReplicaCounts) -> Result<()> {
+        let required = self.log().settings().min_in_sync().min(voters);
+        // Every commit needs a quorum. Up to that size, the counts could only reject a send because they are stale.
+        if in_sync >= required || required <= voters / 2 + 1 {
+            return Ok(());
+        }
+        Err(Error::NotEnoughReplicas { partition: self.name().clone(), in_sync, required })
     }
 
     /// Blocks until this node has applied the committed batch of `count` offsets at `base`, and returns `base`. The
@@ -263,6 +301,7 @@ impl Partition {
         self.with_appender(|appender| {
             appender.replay_offset = Some(point.end).filter(|from| *from < log.end());
             appender.producers.is_used = !states.is_empty();
+            self.shared.note_transactions(states.has_transactions());
             appender.producers.states = states;
         });
         // Records that the cluster has deleted must not reappear on this replica.
@@ -362,7 +401,12 @@ impl Partition {
     /// The caller must call [`notify_waiters`](Self::notify_waiters) after releasing its own locks.
     pub(crate) fn submit(&self, mut submission: AppendRequest) {
         match &self.replicated {
-            None => self.appender.submit(submission),
+            None => {
+                if let Some(compressed) = self.compress(&submission.bytes) {
+                    submission.bytes = compressed;
+                }
+                self.appender.submit(submission);
+            }
             Some(replicated) => {
                 if seeded_bug!("cluster_ack_before_apply") {
                     let end = self.log().end();

@@ -72,7 +72,6 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     }
 
     /// Returns whether a member runs Headwater's first release, which does not know the newer messages and Raft items.
-    #[allow(dead_code, reason = "only the feature `network` asks")]
     fn has_older_member(&self) -> bool {
         false
     }

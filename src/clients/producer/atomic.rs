@@ -105,6 +105,7 @@ impl AtomicBatch {
             );
             return Err(Error::InvalidRecord { what });
         }
+        topic.partition(partition)?.check_in_sync(producer.collecting.acks)?;
         producer.charge_quota(std::slice::from_ref(record))?;
 
         let open = self.open.entry((id, partition)).or_insert_with(BatchBuilder::new);

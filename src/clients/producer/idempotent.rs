@@ -312,6 +312,7 @@ impl IdempotentProducer {
             let ProducerEntry { next: base_sequence, last_number, .. } = partition.producer_entry(&self.identity)?;
             if last_number.is_none_or(|last| last < number) {
                 self.topic.check_budget(|| builder.len())?;
+                partition.check_in_sync(self.acks)?;
                 builder.stamp(ProducerStamp { id: self.identity.id(), epoch: self.identity.epoch, base_sequence });
                 started.push((Append::start(&partition, builder)?, partition));
             }
@@ -438,6 +439,7 @@ impl IdempotentProducer {
     /// and returns how many fit.
     fn fill(&mut self, opened: &Partition, some: &[Numbered<'_, '_>]) -> Result<usize> {
         let (limit, now) = (batch_bytes_max(opened), self.topic.context().clock.now());
+        opened.check_in_sync(self.acks)?;
         self.builder.clear();
         for (count, Numbered { number, record, .. }) in some.iter().enumerate() {
             let number = number.to_be_bytes();
@@ -509,10 +511,11 @@ fn recent_offsets(opened: &Partition, standing: &ProducerEntry) -> BTreeMap<u64,
     let log = opened.log();
     let mut places = BTreeMap::new();
     for base in &standing.recent {
-        let Ok(Some(fetched)) = Cursor::new(Arc::clone(log), *base).next(log.visible_end(Visibility::APPENDED)) else {
+        let Ok(Some(mut fetched)) = Cursor::new(Arc::clone(log), *base).next(log.visible_end(Visibility::APPENDED))
+        else {
             continue;
         };
-        let Ok(batch) = fetched.batch() else { continue };
+        let Ok(Ok(batch)) = fetched.inflate().map(|()| fetched.batch()) else { continue };
         let records = batch.records().filter_map(std::result::Result::ok);
         places.extend(records.filter_map(|record| Some((number_of(&record)?, record.offset()))));
     }

@@ -217,6 +217,8 @@ impl Producer {
     /// - [`Error::Denied`] if the producer has lost permission to write.
     /// - [`Error::Throttled`] if the quota is exceeded and the producer is configured not to
     ///   [wait](ProducerBuilder::on_throttle).
+    /// - [`Error::NotEnoughReplicas`] if fewer replicas are in sync than the topic's `min.insync.replicas`, unless the
+    ///   producer has [`Acks::Appended`].
     /// - [`Error::Fenced`] if the partition has failed. The record may be in the log anyway, if the append succeeded
     ///   and the fsync failed.
     /// - [`Error::StorageFull`] or [`Error::Io`]. The record may be in the log anyway, if it was the fsync that ran out
@@ -235,6 +237,7 @@ impl Producer {
         self.charge_quota(std::slice::from_ref(record))?;
         let partition = self.topic.partition(id)?;
         check_size(partition, batch_bytes_max(partition), encoded_len(record))?;
+        partition.check_in_sync(self.collecting.acks)?;
         self.submit_buffered(id);
         self.builder.clear();
         self.builder.push(record, self.collecting.clock.now()).map_err(invalid)?;
@@ -265,6 +268,7 @@ impl Producer {
         let id = self.choose_partition(record)?;
         self.charge_quota(std::slice::from_ref(record))?;
         let partition = self.topic.partition(id)?;
+        partition.check_in_sync(self.collecting.acks)?;
         let accumulator = self.accumulator.get_or_insert_with(|| Accumulator::new(self.collecting.clone()));
         let Collected { receipt, index, has_sent } = accumulator.collect(id, partition, record)?;
         if has_sent && record.key.is_none() {
@@ -317,7 +321,9 @@ impl Producer {
         let started = routes.chunk_by(|one, next| one.partition == next.partition).try_for_each(|routes| {
             let id = routes[0].partition;
             self.accumulator.iter().for_each(|accumulator| accumulator.submit_partition(id));
-            batches.start(self.topic.partition(id)?, routes, &mut self.builder)
+            let partition = self.topic.partition(id)?;
+            partition.check_in_sync(self.collecting.acks)?;
+            batches.start(partition, routes, &mut self.builder)
         });
         let finished = batches.finish_from(0);
         // Wait for the acks of the appended records even if other records were rejected.
@@ -393,6 +399,7 @@ impl Producer {
         let partition = self.topic.partition(id)?;
         let size = records.iter().map(|record| encoded_len(record) - HEADER_LEN).sum::<usize>() + HEADER_LEN;
         check_size(partition, batch_bytes_max(partition), size)?;
+        partition.check_in_sync(self.collecting.acks)?;
         if records.is_empty() {
             return Err(Error::InvalidRecord { what: "cannot send a batch with no records".into() });
         }

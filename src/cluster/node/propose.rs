@@ -2,16 +2,21 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use openraft::error::ClientWriteError;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::batch::rewrite::{Compressor, stamp_append_time};
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, Request, attempt_timeout};
 use crate::cluster::raft::command::{ApplyResult, Command, Item};
+use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::{LogId, NodeId, ShardId, Vote};
 use crate::cluster::rpc::Lane;
+use crate::common::config::{TimestampType, TopicConfig};
 use crate::common::error::Result;
+use crate::common::types::{Timestamp, TopicId};
 use crate::net::task::unless;
 
 /// The delay before a Raft proposal is retried, for example while its shard has no leader.
@@ -32,9 +37,10 @@ impl Node {
     pub(crate) async fn commit_command(
         &self,
         shard: ShardId,
-        command: Command,
+        mut command: Command,
         late: Instant,
     ) -> Result<(LogId, ApplyResult)> {
+        self.apply_topic_settings(&mut command);
         while Instant::now() < late {
             let proposed = match self.leader_of(shard) {
                 None => None,
@@ -55,6 +61,34 @@ impl Node {
             }
         }
         Err(self.proposals().timeout_error())
+    }
+
+    /// Gives the batches of `command` the codec and the timestamp that their topics ask for. This happens before the
+    /// proposal, so all replicas store the same bytes. A node sends a shard one command at a time, so its timestamps rise
+    /// with the offsets.
+    fn apply_topic_settings(&self, command: &mut Command) {
+        let (meta, now) = (&self.registry().context().meta, Timestamp(command.at));
+        let (mut rewrites, mut last) = (Vec::new(), None);
+        let mut note = |topic: TopicId, batch, max_timestamp| {
+            last.take_if(|(id, _)| *id != topic);
+            let (_, config) = last.get_or_insert_with(|| {
+                let config = meta.name_of(topic).and_then(|name| meta.find(&name)).map(|entry| entry.config);
+                (topic, config.filter(|config| stamps_append_time(config) || Compressor::of(config).is_some()))
+            });
+            rewrites.extend(config.clone().map(|config| (config, batch, max_timestamp)));
+        };
+        for item in &mut command.items {
+            match item {
+                Item::Append { place, batch, max_timestamp, .. } => note(TopicId(place.0), batch, max_timestamp),
+                Item::Atomic { batches, .. } => {
+                    batches.iter_mut().for_each(|it| note(it.place.0, &mut it.batch, &mut it.max_timestamp));
+                }
+                _ => {}
+            }
+        }
+        if !rewrites.is_empty() {
+            blocking(|| rewrites.into_iter().for_each(|(config, batch, latest)| rewrite(&config, batch, latest, now)));
+        }
     }
 
     async fn propose_to(&self, leader: NodeId, shard: ShardId, command: Command) -> Option<Proposed> {
@@ -134,5 +168,24 @@ impl Node {
             Ok(Err(_)) => Err(Fault::NotLeader(None)),
             Err(_) => Err(Fault::NotReady),
         }
+    }
+}
+
+fn stamps_append_time(config: &TopicConfig) -> bool {
+    config.timestamp_type == TimestampType::LogAppendTime
+}
+
+/// Compresses `batch` and gives it the log append time `now`, as far as `config` asks for that.
+fn rewrite(config: &TopicConfig, batch: &mut Bytes, max_timestamp: &mut i64, now: Timestamp) {
+    let len_max = config.max_message_bytes as usize;
+    if let Some(compressed) = Compressor::of(config).and_then(|compressor| compressor.compress_within(batch, len_max)) {
+        *batch = compressed.into();
+    }
+    if stamps_append_time(config) {
+        let mut bytes = Vec::from(std::mem::take(batch));
+        if stamp_append_time(&mut bytes, now) {
+            *max_timestamp = now.0;
+        }
+        *batch = bytes.into();
     }
 }

@@ -1,12 +1,19 @@
 //! The state of one client connection.
 
 use std::any::Any;
+use std::collections::HashMap;
+use std::hash::BuildHasher;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::batch::ProducerStamp;
 use crate::broker::listener_stats::ClientSnapshot;
+use crate::broker::partition::append_request::FailureLatch;
 use crate::net::security::auth_state::AuthState;
 use crate::platform::sync::plain::Mutex;
+
+/// The maximum number of failed or undecided batches that a connection remembers. They take a few MiB.
+const PREVIOUS_BATCHES_MAX: usize = 32 << 10;
 
 /// Per-connection state that lasts across requests.
 #[derive(Debug)]
@@ -21,13 +28,16 @@ pub(crate) struct ConnectionState {
     /// A value that a request handler has cached for the connection's next request, such as the log segments that a
     /// fetch has open.
     pub(super) kept: Mutex<Option<Box<dyn Any + Send>>>,
+    /// The batches on which the client's next ones depend. This lock guards no other data.
+    pub(crate) produce_order: Mutex<ProduceOrder>,
 }
 
 impl ConnectionState {
     pub(crate) fn new(address: SocketAddr, reached: SocketAddr, standing: AuthState) -> Self {
         let reached = (reached.ip().to_canonical().to_string(), reached.port());
         let client_id = Mutex::new("".into());
-        Self { address, reached, client_id, auth_state: Mutex::new(standing), kept: Mutex::new(None) }
+        let (auth_state, kept, produce_order) = (Mutex::new(standing), Mutex::default(), Mutex::default());
+        Self { address, reached, client_id, auth_state, kept, produce_order }
     }
 
     /// Records the `client.id` of the latest request.
@@ -63,5 +73,73 @@ impl ConnectionState {
         let kept = self.kept.lock().take();
         // Drop the value outside the lock, because it may be large.
         drop(kept);
+    }
+}
+
+/// The last batch of each idempotent producer and partition on a connection, if it has failed or may still fail with a
+/// retriable error. The batch that directly follows it must then fail too.
+///
+/// No producer gets stuck: the batch that it sends again does not follow the last one, so it starts afresh.
+#[derive(Debug, Default)]
+pub(crate) struct ProduceOrder {
+    /// The sequence of the next batch, and the last batch's outcome. The key is a randomly keyed hash of the partition,
+    /// producer ID and epoch, so that a long topic name takes no space.
+    last: HashMap<u64, (i32, PreviousBatch)>,
+    /// The number of entries at which those of committed batches are removed.
+    prune_at: usize,
+}
+
+/// The outcome of the batch before the one that is being handled.
+#[derive(Debug)]
+pub(crate) enum PreviousBatch {
+    /// It was rejected with this retriable error code.
+    Rejected(i16),
+    /// It was proposed to Raft with this latch.
+    Proposed(FailureLatch),
+}
+
+/// A partition as a Produce request identifies it, which need not exist: the topic's name, its ID, and the index.
+type RequestedPartition<'a> = (&'a str, [u8; 16], i32);
+
+impl ProduceOrder {
+    /// Forgets the last batch of `producer` for `partition`, and returns its outcome if the batch with the base sequence
+    /// of `producer` directly follows it.
+    pub(crate) fn take_previous(
+        &mut self,
+        partition: RequestedPartition<'_>,
+        producer: ProducerStamp,
+    ) -> Option<PreviousBatch> {
+        if self.last.is_empty() {
+            return None;
+        }
+        let (next_sequence, outcome) = self.last.remove(&self.key(partition, producer))?;
+        (next_sequence == producer.base_sequence).then_some(outcome)
+    }
+
+    /// Records the `outcome` of a batch for the one that starts at `next_sequence`. Returns `false` if there is no room,
+    /// in which case the connection must close before it reads another request.
+    pub(crate) fn remember(
+        &mut self,
+        partition: RequestedPartition<'_>,
+        producer: ProducerStamp,
+        next_sequence: i32,
+        outcome: PreviousBatch,
+    ) -> bool {
+        if self.last.len() >= self.prune_at {
+            self.last.retain(|_, (_, last)| match last {
+                PreviousBatch::Rejected(_) => true,
+                PreviousBatch::Proposed(latch) => !latch.is_spent(),
+            });
+            self.prune_at = self.last.len() + self.last.len() / 4 + 64;
+        }
+        let has_room = self.last.len() < PREVIOUS_BATCHES_MAX;
+        if has_room {
+            self.last.insert(self.key(partition, producer), (next_sequence, outcome));
+        }
+        has_room
+    }
+
+    fn key(&self, partition: RequestedPartition<'_>, producer: ProducerStamp) -> u64 {
+        self.last.hasher().hash_one((partition, producer.id, producer.epoch))
     }
 }

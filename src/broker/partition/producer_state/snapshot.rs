@@ -35,6 +35,9 @@ const HEADER_LEN: usize = 48;
 const ENTRY_LEN: usize = 40; // F-20: without its batches
 const BATCH_LEN: usize = 16;
 const HAS_NUMBER: u8 = 1;
+/// The flags of a producer that has an open transaction, and of one that has had a transaction marker.
+const IN_TRANSACTION: u8 = 1 << 1; // F-45
+const HAS_MARKER: u8 = 1 << 2; // F-45
 
 /// The name of the temporary file to which a producer state snapshot is written before it is fsynced and renamed.
 const NEW: &str = "producers.new";
@@ -285,9 +288,18 @@ fn encode(states: &ProducerStates, offset: Offset, owner: Owner) -> Vec<u8> {
         bytes.extend_from_slice(&entry.end.to_le_bytes());
         bytes.extend_from_slice(&entry.last_number.unwrap_or(0).to_le_bytes());
         bytes.extend_from_slice(&entry.epoch.to_le_bytes());
-        bytes.push(if entry.last_number.is_some() { HAS_NUMBER } else { 0 });
+        let flag = |flag, is_set| if is_set { flag } else { 0 };
+        bytes.push(
+            flag(HAS_NUMBER, entry.last_number.is_some())
+                | flag(IN_TRANSACTION, entry.transaction_start.is_some())
+                | flag(HAS_MARKER, entry.marker_epoch.is_some()),
+        );
         bytes.push(u8::try_from(entry.batches.len()).expect("at most five batches are kept"));
-        bytes.extend_from_slice(&[0; 4]);
+        let transaction = match (entry.transaction_start, entry.marker_epoch) {
+            (Some(start), _) => u32::try_from(entry.end.saturating_sub(start)).unwrap_or(u32::MAX),
+            (None, epoch) => epoch.unwrap_or(0).cast_unsigned().into(),
+        };
+        bytes.extend_from_slice(&transaction.to_le_bytes());
         for batch in &entry.batches {
             bytes.extend_from_slice(&batch.first.to_le_bytes());
             bytes.extend_from_slice(&batch.last.to_le_bytes());
@@ -348,13 +360,16 @@ fn decode_body(mut bytes: ByteReader<'_>, version: u32, offset: Offset, owner: O
         let (seen, end) = (Timestamp(bytes.i64()?), bytes.u64()?);
         let (number, epoch) = (bytes.u64()?, bytes.i16()?);
         let [flags, count] = bytes.array()?;
-        bytes.u32()?;
+        let transaction = bytes.u32()?;
+        let transaction_start = (flags & IN_TRANSACTION != 0).then(|| end.saturating_sub(transaction.into()));
+        let marker_epoch = if transaction_start.is_some() { epoch } else { (transaction as u16).cast_signed() };
+        let marker_epoch = (flags & HAS_MARKER != 0).then_some(marker_epoch);
         let batches = (0..count).map(|_| decode_batch(&mut bytes)).collect::<Option<Vec<_>>>()?;
         let last_number = (flags & HAS_NUMBER != 0).then_some(number);
         if batches.len() > BATCHES_KEPT {
             return None;
         }
-        states.entries.insert(id, Entry { epoch, batches, seen, end, last_number });
+        states.entries.insert(id, Entry { epoch, batches, seen, end, last_number, transaction_start, marker_epoch });
     }
     if version > PLAIN_VERSION {
         states.transactions.coordinator = bytes.i32()?;
@@ -379,7 +394,8 @@ mod tests {
 
     fn sample() -> ProducerStates {
         let batches = (0..5).map(|i| KnownBatch { first: i * 10, last: i * 10 + 9, base_offset: i as u64 }).collect();
-        let full = Entry { epoch: 3, batches, seen: Timestamp(-5), end: 60, last_number: Some(u64::MAX) };
+        let full =
+            Entry { epoch: 3, batches, seen: Timestamp(-5), end: 60, last_number: Some(u64::MAX), ..Entry::default() };
         let entries = [(4, Entry::default()), (i64::MAX, full)].into();
         ProducerStates { entries, transactions: OpenTransactions::default() }
     }
@@ -392,6 +408,24 @@ mod tests {
         let fs = Simulated::memory();
         fs.create_dir(Path::new("/p")).expect("made");
         Arc::new(fs)
+    }
+
+    /// F-45.
+    #[test]
+    fn transaction_state_uses_the_spare_bytes_of_version_1() {
+        let cases = [
+            (None, None, [0, 0, 0, 0, 0, 0]),
+            (Some(42), None, [2, 0, 2, 1, 0, 0]),
+            (Some(299), Some(3), [6, 0, 1, 0, 0, 0]),
+            (None, Some(4), [4, 0, 4, 0, 0, 0]),
+        ];
+        for (transaction_start, marker_epoch, golden) in cases {
+            let entry = Entry { epoch: 3, end: 300, transaction_start, marker_epoch, ..Entry::default() };
+            let states = ProducerStates { entries: [(9, entry)].into(), ..ProducerStates::default() };
+            let bytes = encode(&states, 300, OWNER);
+            assert_eq!((bytes[8], &bytes[HEADER_LEN + 34..]), (1, &golden[..]));
+            assert!(matches!(decode(&bytes, 300, OWNER), Found::Whole(decoded) if decoded == states));
+        }
     }
 
     #[test]

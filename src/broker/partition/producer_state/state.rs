@@ -47,6 +47,7 @@ pub(crate) struct BatchSequence {
     /// The sequence numbers that the application gave to the first and last record. Only producers with an
     /// application-assigned name have them.
     pub(crate) numbers: Option<(u64, u64)>,
+    pub(crate) is_transactional: bool,
 }
 
 /// The verdict on an idempotent producer's batch whose epoch and sequence are valid: it is new or a duplicate.
@@ -104,6 +105,14 @@ pub(crate) struct Entry {
     /// The highest sequence number that the application assigned to a record of this producer, in any epoch. `None` if
     /// the producer has no name or has written nothing.
     pub(crate) last_number: Option<u64>,
+    /// The first offset of the producer's open transaction.
+    ///
+    /// An older release tracks neither this field nor the next, so the verdict on a replicated batch must not depend on
+    /// them.
+    pub(crate) transaction_start: Option<Offset>,
+    /// The epoch of the producer's last transaction marker, or of its last batch if that came later. `None` before its
+    /// first marker.
+    pub(crate) marker_epoch: Option<i16>,
 }
 
 /// The sequence range and base offset of a recent batch, kept to detect duplicates.
@@ -136,6 +145,7 @@ impl BatchSequence {
             first: header.base_sequence,
             last: sequence_after(header.base_sequence.max(0), header.last_offset_delta.unsigned_abs()),
             numbers: numbers(batch)?,
+            is_transactional: header.is_transactional(),
         }))
     }
 
@@ -230,6 +240,28 @@ impl ProducerStates {
         entry.seen = now;
         entry.end = offsets.end;
         entry.last_number = entry.last_number.max(claim.numbers.map(|(_, last)| last));
+        entry.marker_epoch = entry.marker_epoch.map(|_| claim.epoch);
+        if claim.is_transactional {
+            entry.transaction_start.get_or_insert(offsets.start);
+        }
+    }
+
+    /// Updates a producer's state for its transaction marker with `epoch`.
+    pub(crate) fn end_transaction(&mut self, producer_id: i64, epoch: i16) {
+        if let Some(entry) = self.entries.get_mut(&producer_id) {
+            (entry.transaction_start, entry.marker_epoch) = (None, Some(epoch));
+        }
+    }
+
+    /// Returns whether any producer has written a transaction.
+    pub(crate) fn has_transactions(&self) -> bool {
+        self.entries.values().any(|entry| entry.transaction_start.is_some() || entry.marker_epoch.is_some())
+    }
+
+    /// Returns the producers that have written a batch and have not expired.
+    pub(crate) fn active(&self, now: Timestamp) -> Vec<(i64, Entry)> {
+        let active = self.entries.iter().filter(|(id, entry)| entry.end > 0 && !is_expired(**id, entry, now));
+        active.map(|(id, entry)| (*id, entry.clone())).collect()
     }
 
     /// Fences all epochs of a producer before `epoch`.
@@ -286,7 +318,8 @@ impl ProducerStates {
         }
     }
 
-    fn known(&self, producer_id: i64, now: Timestamp) -> Option<&Entry> {
+    /// Returns the state of a producer, unless it has expired.
+    pub(crate) fn known(&self, producer_id: i64, now: Timestamp) -> Option<&Entry> {
         self.entries.get(&producer_id).filter(|entry| !is_expired(producer_id, entry, now))
     }
 }
@@ -326,7 +359,8 @@ mod tests {
     const DAY: i64 = 86_400_000;
 
     fn claim(producer_id: i64, epoch: i16, first: i32, count: u32) -> BatchSequence {
-        BatchSequence { producer_id, epoch, first, last: sequence_after(first, count - 1), numbers: None }
+        let last = sequence_after(first, count - 1);
+        BatchSequence { producer_id, epoch, first, last, numbers: None, is_transactional: false }
     }
 
     /// Checks a batch, records it at `*end` if it is new, and returns the result of the check.
@@ -463,7 +497,7 @@ mod tests {
         };
         let stamp = ProducerStamp { id: 5, epoch: 2, base_sequence: i32::MAX };
         assert_eq!(of(&batch(ProducerStamp::NONE, false)), (None, None));
-        let expected = BatchSequence { producer_id: 5, epoch: 2, first: i32::MAX, last: 0, numbers: None };
+        let expected = BatchSequence { last: 0, ..claim(5, 2, i32::MAX, 1) };
         assert_eq!(of(&batch(stamp, true)), (Some(expected), Some(Ok(()))));
         let named = ProducerStamp { id: NAMED_PRODUCER_ID_MIN, ..stamp };
         assert_eq!(of(&batch(named, true)).0.and_then(|claim| claim.numbers), Some((7, 40)));

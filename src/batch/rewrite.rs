@@ -1,0 +1,108 @@
+//! The changes that the broker makes to a valid batch before it is stored: the log append time, the topic's codec, and
+//! consecutive offset deltas.
+
+use crate::batch::compression::{DEFAULT_GZIP_LEVEL, deflate_at, inflate};
+use crate::batch::decode::{BAD_LENGTH, BatchView, CUT_SHORT};
+use crate::batch::header::{
+    ATTRIBUTES_AT, BatchHeader, Compression, HEADER_LEN, LOG_APPEND_TIME_BIT, MAX_TIMESTAMP_AT, put_field, reseal,
+};
+use crate::batch::varint::Reader;
+use crate::batch::{BatchError, varint};
+use crate::common::config::{TopicCompression, TopicConfig};
+use crate::common::types::Timestamp;
+
+/// Returns the header of `batch` if it holds a producer's records. Transaction markers and the batches that only skip
+/// offsets are stored unchanged.
+fn data_header(batch: &[u8]) -> Option<BatchHeader> {
+    BatchHeader::parse(batch).ok().filter(|header| !header.is_control() && header.records_count > 0)
+}
+
+/// Makes `now` the timestamp of all records of `batch`. As in Kafka, only the header changes: it gets the attribute
+/// `LogAppendTime`, and `now` as its max timestamp. Returns `false` if the batch has no records to stamp.
+pub(crate) fn stamp_append_time(batch: &mut [u8], now: Timestamp) -> bool {
+    let Some(header) = data_header(batch) else { return false };
+    put_field(batch, ATTRIBUTES_AT, (header.attributes | LOG_APPEND_TIME_BIT).to_be_bytes());
+    put_field(batch, MAX_TIMESTAMP_AT, now.0.to_be_bytes());
+    reseal(batch);
+    true
+}
+
+/// Returns an uncompressed copy of `batch` whose records have the offset deltas 0, 1, 2 and so on.
+///
+/// # Errors
+/// [`BatchError`] if the records cannot be decompressed or delimited.
+pub(crate) fn renumber(batch: &[u8]) -> Result<Vec<u8>, BatchError> {
+    let plain = inflate(&BatchView::parse(batch)?)?;
+    let (header, records) = plain.split_at(HEADER_LEN);
+    let (mut out, mut records, mut delta) = (header.to_vec(), Reader::new(records), 0);
+    let put = |out: &mut Vec<u8>, value| {
+        let mut bytes = [0; varint::I64_LEN_MAX];
+        let len = varint::put(&mut bytes, 0, value);
+        out.extend_from_slice(&bytes[..len]);
+    };
+    while !records.rest().is_empty() {
+        let record = records.i32().and_then(|length| records.take(length)).ok_or(BAD_LENGTH)?;
+        let mut fields = Reader::new(record);
+        // The attributes and the timestamp delta precede the offset delta.
+        fields.byte().and_then(|_| fields.i64()).ok_or(CUT_SHORT)?;
+        let before = &record[..record.len() - fields.rest().len()];
+        fields.i32().ok_or(CUT_SHORT)?;
+        put(&mut out, (before.len() + varint::len(delta) + fields.rest().len()) as i64);
+        out.extend_from_slice(before);
+        put(&mut out, delta);
+        out.extend_from_slice(fields.rest());
+        delta += 1;
+    }
+    reseal(&mut out);
+    Ok(out)
+}
+
+/// The codec with which batches are stored, and its level. Only the gzip encoder has levels.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Compressor {
+    pub(crate) codec: Compression,
+    gzip_level: u32,
+}
+
+impl Compressor {
+    pub(crate) fn new(codec: Compression) -> Self {
+        Self { codec, gzip_level: DEFAULT_GZIP_LEVEL }
+    }
+
+    /// Returns the compressor for a topic's `compression.type`, or `None` if the topic keeps the producer's codec.
+    pub(crate) fn of(config: &TopicConfig) -> Option<Self> {
+        let codec = match config.compression {
+            TopicCompression::Producer => return None,
+            TopicCompression::Uncompressed => Compression::None,
+            TopicCompression::Gzip => Compression::Gzip,
+            TopicCompression::Snappy => Compression::Snappy,
+            TopicCompression::Lz4 => Compression::Lz4,
+            TopicCompression::Zstd => Compression::Zstd,
+        };
+        Some(Self { codec, gzip_level: config.gzip_level.try_into().unwrap_or(DEFAULT_GZIP_LEVEL) })
+    }
+
+    /// Returns a copy of `batch` with this codec.
+    ///
+    /// # Errors
+    /// The errors of [`inflate`] and [`deflate_at`].
+    pub(crate) fn recompress(self, batch: &[u8]) -> Result<Vec<u8>, BatchError> {
+        let view = BatchView::parse(batch)?;
+        match (view.header().compression(), self.codec) {
+            (_, Compression::None) => inflate(&view),
+            (Compression::None, codec) => deflate_at(batch, codec, self.gzip_level),
+            (_, codec) => deflate_at(&inflate(&view)?, codec, self.gzip_level),
+        }
+    }
+
+    /// Compresses the batch of an in-process producer. Returns `None` if the batch is to be stored as it is: it is
+    /// already compressed, it would then exceed `len_max`, or this build has no codecs.
+    ///
+    /// Such a producer fills its batches up to `max.message.bytes` and cannot split them later, so incompressible
+    /// records must not make the send fail.
+    pub(crate) fn compress_within(self, batch: &[u8], len_max: usize) -> Option<Vec<u8>> {
+        data_header(batch).filter(|header| header.compression() == Compression::None)?;
+        let compressed = (self.codec != Compression::None).then(|| self.recompress(batch))?;
+        compressed.ok().filter(|compressed| compressed.len() <= len_max)
+    }
+}

@@ -1,0 +1,245 @@
+//! Stores the batches of a Produce request: appends each to its log, or proposes it to Raft in a cluster.
+
+use std::sync::Arc;
+
+use crate::batch::header::{BatchHeader, TimestampType};
+use crate::batch::rewrite::Compressor;
+use crate::batch::validate::ValidatedBatch;
+use crate::broker::partition::Partition;
+use crate::broker::partition::append_request::{AppendRequest, Completion, FailureLatch};
+use crate::broker::topic::handle::Topic;
+use crate::common::config::{Acks, Visibility};
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::kafka::context::RequestContext;
+use crate::kafka::handlers::produce::error::ProduceError;
+use crate::kafka::handlers::produce::validation::{RawBatch, check_content, check_stored_size};
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::produce::{PartitionProduceResponse, ProduceRequest};
+use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
+use crate::kafka::txn::metadata::ProducerIdAndEpoch;
+use crate::log::writer::EncodedBatch;
+
+/// The value of `acks` with which a client asks for durability.
+pub(super) const ACKS_ALL: i16 = -1;
+/// Number of buffers for copying produced batches that are pooled between requests, and the maximum size of a pooled
+/// buffer.
+const BUFFERS_KEPT: usize = 8;
+const BUFFER_KEPT_BYTES: usize = 4 << 20;
+
+/// The state of a produced batch that passed validation: appended to the local log, or proposed to its partition's Raft
+/// group.
+pub(super) enum Stored {
+    Here { batch: SubmittedBatch, base_offset: Offset },
+    Undecided(ProposedBatch),
+}
+
+/// What the response needs to know about a batch that was handed to its partition.
+pub(super) struct SubmittedBatch {
+    pub(super) partition: Arc<Partition>,
+    pub(super) count: u32,
+    /// The log end offset before the append. A batch that gets a lower offset is a duplicate.
+    end_before: Offset,
+}
+
+impl SubmittedBatch {
+    /// Returns the response for the batch, which is in the log at `base_offset`.
+    ///
+    /// The log append time is read from the log, so a duplicate gets that of its original. As in Kafka, a duplicate
+    /// gets the original's max timestamp even if the topic has `CreateTime`.
+    pub(super) fn accepted(&self, index: i32, base_offset: Offset) -> PartitionProduceResponse<'static> {
+        let (log, is_duplicate) = (self.partition.log(), base_offset < self.end_before);
+        let is_reported =
+            |header: &BatchHeader| is_duplicate || header.timestamp_type() == TimestampType::LogAppendTime;
+        let header = match is_duplicate || log.settings().stamps_append_time() {
+            true => self.partition.header_at(base_offset).filter(is_reported),
+            false => None,
+        };
+        PartitionProduceResponse {
+            index,
+            base_offset: base_offset.cast_signed(),
+            log_append_time_ms: header.map_or(-1, |header| header.max_timestamp.0),
+            log_start_offset: log.start().cast_signed(),
+            ..Default::default()
+        }
+    }
+}
+
+/// A produced batch that has been proposed to its partition's Raft group, but is not committed yet.
+pub(super) struct ProposedBatch {
+    batch: SubmittedBatch,
+    completion: Arc<Completion>,
+    version: i16,
+}
+
+impl ProposedBatch {
+    /// Waits asynchronously until a quorum has committed or rejected the batch, and returns the response for it.
+    pub(super) async fn response(&self, index: i32) -> PartitionProduceResponse<'static> {
+        let partition = &self.batch.partition;
+        let end = match self.completion.done().until(|| self.completion.end()).await {
+            Ok(end) => end,
+            Err(error) => {
+                return ProduceError::from(error)
+                    .in_partition(partition)
+                    .for_version(self.version)
+                    .into_response(index);
+            }
+        };
+        if partition.log().settings().stamps_append_time() {
+            // After a leader change, this node may learn of the commit before it has the batch and its timestamp.
+            let has_batch = || (partition.log().end() >= end || partition.log().remote().is_some()).then_some(());
+            partition.visibility_notify(Visibility::APPENDED).until(has_batch).await;
+        }
+        self.batch.accepted(index, end - u64::from(self.batch.count))
+    }
+
+    /// Returns the latch that fails the producer's later batches if this one fails.
+    pub(super) fn latch(&self) -> Option<FailureLatch> {
+        self.completion.latch().cloned()
+    }
+}
+
+/// State shared by the batches of one Produce request.
+pub(super) struct Storing<'a> {
+    session: &'a RequestContext,
+    writer: Writer<'a>,
+    buffers: Arc<Buffers>,
+    buffer: Vec<u8>,
+    acks: Acks,
+    version: i16,
+    /// Number of bytes to which the remaining batches of this Produce request may decompress in total.
+    pub(super) unpacked_left: usize,
+}
+
+impl<'a> Storing<'a> {
+    pub(super) async fn new(session: &'a RequestContext, request: &'a ProduceRequest<'_>, version: i16) -> Self {
+        let writer = Writer::of(session, request.transactional_id.as_deref()).await;
+        let buffers = session.of_broker(Buffers::default);
+        let (buffer, unpacked_left) = (buffers.0.pop().unwrap_or_default(), session.limits().unpacked_bytes);
+        let acks = if request.acks == ACKS_ALL { Acks::Synced } else { Acks::Appended };
+        Self { session, writer, buffers, buffer, acks, version, unpacked_left }
+    }
+
+    /// Validates `batch` and gives it the topic's codec. Then appends it to the log of `partition` or, in a cluster,
+    /// proposes it to the partition's Raft group. `latch` is that of the producer's previous batch, if it is in flight.
+    pub(super) async fn store(
+        &mut self,
+        topic: &Topic,
+        partition: &Arc<Partition>,
+        batch: RawBatch<'_>,
+        latch: Option<FailureLatch>,
+    ) -> Result<Stored, ProduceError> {
+        partition.check_in_sync(self.acks)?;
+        let settings = partition.log().settings();
+        let checked = check_content(topic, settings, batch, &mut self.buffer, &mut self.unpacked_left)?;
+        let producers = || BatchHeader::parse(batch.0).map(|header| Compressor::new(header.compression()));
+        let compressor = settings.compressor().map_or_else(producers, Ok)?;
+        if compressor.codec != checked.compression {
+            let buffer = &self.buffer;
+            self.buffer = self.session.blocking(|| compressor.recompress(buffer)).await?;
+        }
+        check_stored_size(topic, settings, self.buffer.len())?;
+        topic.check_budget(|| self.buffer.len())?;
+        let producer = batch.producer();
+        if let Some(producer) = producer.filter(|_| checked.transaction.is_none()) {
+            partition.check_outside_transaction(producer.id, producer.epoch).map_err(|error| match error {
+                Error::NoTransaction { .. } => {
+                    let message = "the producer has an open transaction, but the batch is not transactional";
+                    ProduceError::of_all(error_code::INVALID_TXN_STATE, message)
+                }
+                error => error.into(),
+            })?;
+        }
+        let latch = producer.filter(|_| partition.is_replicated()).map(|_| latch.unwrap_or_default());
+        self.submit(partition, &checked, latch).map_err(|error| error.for_version(self.version))
+    }
+
+    /// Appends or proposes the batch in the buffer.
+    fn submit(
+        &mut self,
+        partition: &Arc<Partition>,
+        checked: &ValidatedBatch,
+        latch: Option<FailureLatch>,
+    ) -> Result<Stored, ProduceError> {
+        let Self { writer, buffer, version, .. } = self;
+        let (count, max_timestamp) = (checked.count, checked.max_timestamp);
+        let batch = SubmittedBatch { partition: Arc::clone(partition), count, end_before: partition.log().end() };
+        if partition.is_replicated() {
+            if let Some((id, _)) = checked.transaction {
+                writer.check(id)?;
+            }
+            let completion = Arc::new(latch.map_or_else(Completion::new, Completion::latched));
+            let (bytes, theirs) = (std::mem::take(buffer), Arc::clone(&completion));
+            // The partition's replicas check that the transaction is open.
+            partition.submit(AppendRequest { bytes, count, max_timestamp, completion: theirs });
+            return Ok(Stored::Undecided(ProposedBatch { batch, completion, version: *version }));
+        }
+        // The guard keeps the transaction from ending until the batch is appended.
+        let open = match checked.transaction {
+            Some((id, epoch)) => Some(writer.may_write(id, epoch, partition)?),
+            None => None,
+        };
+        let appended = partition.append(EncodedBatch { bytes: buffer, count, max_timestamp });
+        drop(open);
+        partition.notify_waiters();
+        Ok(Stored::Here { batch, base_offset: appended? })
+    }
+}
+
+impl Drop for Storing<'_> {
+    fn drop(&mut self) {
+        if self.buffer.capacity() <= BUFFER_KEPT_BYTES {
+            // If the pool is full, the buffer is dropped.
+            let _ = self.buffers.0.push(std::mem::take(&mut self.buffer));
+        }
+    }
+}
+
+/// The transactional ID of a Produce request, if it has one, and the state needed to check it.
+struct Writer<'a> {
+    name: Option<&'a str>,
+    book: Result<Option<Arc<TransactionCoordinator>>, Error>,
+}
+
+impl<'a> Writer<'a> {
+    async fn of(session: &RequestContext, name: Option<&'a str>) -> Self {
+        let transactions = Transactions::of(session.broker());
+        let known = || if transactions.needs_reload() { None } else { transactions.coordinator().ok().flatten() };
+        let book = match name.map(|_| known()) {
+            // The transaction state may have to be loaded first.
+            Some(None) => session.blocking(|| Transactions::if_any(session.broker())).await,
+            known => Ok(known.flatten()),
+        };
+        Self { name, book }
+    }
+
+    /// Returns the Produce request's transactional ID, after checking that it matches the producer ID `id`.
+    fn check(&self, id: i64) -> Result<&'a str, ProduceError> {
+        let name = self.name.ok_or_else(|| no_transaction(error_code::INVALID_TXN_STATE))?;
+        let checked = self.book.iter().flatten().next().map_or(Ok(()), |book| book.check_name(name, id));
+        checked
+            .map(|()| name)
+            .map_err(|code| ProduceError::of_all(code, "the producer ID belongs to another transactional ID"))
+    }
+
+    fn may_write(&self, id: i64, epoch: i16, partition: &Partition) -> Result<impl Drop + '_, ProduceError> {
+        let name = self.check(id)?;
+        // If the transaction changelog cannot be read, the transaction may still be open, so the producer must retry.
+        let book = self.book.as_ref().map_err(Error::clone)?;
+        let book = book.as_ref().ok_or_else(|| no_transaction(error_code::INVALID_TXN_STATE))?;
+        book.writing(ProducerIdAndEpoch { name, id, epoch }, partition.log().partition_key()).map_err(no_transaction)
+    }
+}
+
+fn no_transaction(code: i16) -> ProduceError {
+    ProduceError::of_all(code, "the producer has no open transaction that includes this partition")
+}
+
+/// Pool of buffers for copying batches from a request frame to a log. Each request in progress uses one.
+struct Buffers(crossbeam::queue::ArrayQueue<Vec<u8>>);
+
+impl Default for Buffers {
+    fn default() -> Self {
+        Self(crossbeam::queue::ArrayQueue::new(BUFFERS_KEPT))
+    }
+}
