@@ -15,7 +15,8 @@ const FOR_TOPIC: &[Operation] = &[
     Operation::DescribeConfigs,
     Operation::AlterConfigs,
 ];
-const FOR_GROUP: &[Operation] = &[Operation::Read, Operation::Delete, Operation::Describe];
+const FOR_GROUP: &[Operation] =
+    &[Operation::Read, Operation::Delete, Operation::Describe, Operation::DescribeConfigs, Operation::AlterConfigs];
 const FOR_CLUSTER: &[Operation] = &[
     Operation::Create,
     Operation::Alter,

@@ -82,6 +82,8 @@ struct State {
     /// The state machine's change counter at the time when the group's members were last persisted. `None` forces the
     /// next save to write.
     saved: Option<u64>,
+    /// Whether a leader client has taken over the group's assignment, so that no member can join.
+    is_retired: bool,
 }
 
 impl ActiveGroup {
@@ -107,6 +109,7 @@ impl ActiveGroup {
             evicted: Vec::new(),
             session_ids: BTreeMap::new(),
             saved: None,
+            is_retired: false,
         };
         Self {
             name: name.into(),
@@ -141,6 +144,9 @@ impl ActiveGroup {
         join: impl FnOnce(&mut GroupStateMachine, Duration, &Topics) -> Result<MemberId>,
     ) -> Result<Arc<LocalMember>> {
         let id = self.with(|state, now| {
+            if state.is_retired {
+                return Err(Error::GroupInUse { group: self.name.clone() });
+            }
             // Evict timed-out members first, so that they cannot make the join fail.
             state.tick(now);
             self.refresh_topics(state, now);
@@ -152,8 +158,8 @@ impl ActiveGroup {
     /// Puts the members that were persisted before a restart or a change of coordinator back into the group. For each
     /// member, `lease` returns how long the member has to reconnect, or `None` to drop the member.
     ///
-    /// Returns the handle of each restored member, with its session ID if it has one. A static member that has left
-    /// gets no handle.
+    /// Returns the handle of each restored member, with its session ID if it has one. A static Headwater consumer that
+    /// has left gets no handle.
     pub(crate) fn restore(
         self: &Arc<Self>,
         stored: Ownership,
@@ -164,7 +170,7 @@ impl ActiveGroup {
             for (id, owner) in stored.members {
                 let Some(lease) = lease(id, &owner) else { continue };
                 state.session_ids.extend(owner.session_id.map(|session| (id, session)));
-                if !owner.member.is_away {
+                if !owner.member.is_away || owner.member.spec.is_kafka_client {
                     handles.push((owner.session_id, Arc::new(LocalMember { group: Arc::clone(self), id })));
                 }
                 members.push((id, owner.member, lease));
@@ -216,6 +222,23 @@ impl ActiveGroup {
         self.store.put_ownership(&self.name, ownership)?;
         *saved = Some(coordinator.revision());
         Ok(())
+    }
+
+    /// Returns whether any member is a Headwater `Consumer`.
+    pub(crate) fn has_native_members(&self) -> bool {
+        self.state.lock().coordinator.has_native_members()
+    }
+
+    /// Refuses all further joins, unless a member is a Headwater `Consumer`. Returns whether it did.
+    pub(super) fn retire(&self) -> bool {
+        let mut state = self.state.lock();
+        state.is_retired = !state.coordinator.has_native_members();
+        state.is_retired
+    }
+
+    /// Sets the preferred assignor of these Kafka clients.
+    pub(crate) fn set_assignor(&self, ids: &[MemberId], assignor: Assignor) {
+        self.with(|state, now| state.coordinator.set_assignor(now, ids, assignor));
     }
 
     /// Evicts all members. Called when the Raft term in which this node coordinated the group has ended.
@@ -473,6 +496,19 @@ impl LocalMember {
         })
     }
 
+    /// Sets the session timeout of a KIP-848 client, and its rebalance timeout if one is given.
+    pub(crate) fn set_timeouts(&self, session: Duration, rebalance: Option<Duration>) {
+        self.group.state.lock().coordinator.set_timeouts(self.id, session, rebalance);
+    }
+
+    /// Takes ownership of those of `partitions` that have no owner, and returns them. See [`GroupStateMachine::claim`].
+    ///
+    /// # Errors
+    /// [`Error::Evicted`].
+    pub(crate) fn claim(&self, partitions: &BTreeSet<TopicIdPartition>) -> Result<BTreeSet<TopicIdPartition>> {
+        self.group.with(|state, now| state.coordinator.claim(now, self.id, partitions))
+    }
+
     /// Releases revoked partitions, so that other members can be assigned them.
     pub(crate) fn release(&self, partitions: &[TopicIdPartition]) {
         if !partitions.is_empty() {
@@ -573,6 +609,11 @@ impl LocalMember {
     /// Returns whether the member is still in the group, that is, it has neither left nor been evicted.
     pub(crate) fn is_active(&self) -> bool {
         self.group.state.lock().coordinator.is_active(self.id)
+    }
+
+    /// Returns whether the member is active, or is a static member that has left and whose assignment is kept.
+    pub(crate) fn is_known(&self) -> bool {
+        self.group.state.lock().coordinator.contains(self.id)
     }
 
     /// Evicts the group's timed-out members, without needing a poll.

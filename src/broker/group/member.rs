@@ -41,7 +41,8 @@ pub(crate) struct JoinSpec {
     pub(crate) topics: BTreeSet<TopicId>,
     /// Longest time between polls before the member is evicted (`max.poll.interval.ms`).
     pub(crate) poll_timeout: Duration,
-    /// How long a static member's assignment is kept after it leaves (`session.timeout.ms`).
+    /// How long a static member's assignment is kept after it leaves (`session.timeout.ms`). Zero for a classic Kafka
+    /// client, whose own protocol keeps it in the group for that time.
     pub(crate) session_timeout: Duration,
     /// Longest time to release revoked partitions before the member is evicted (`rebalance.timeout.ms`).
     pub(crate) rebalance_timeout: Duration,
@@ -68,6 +69,10 @@ impl JoinSpec {
     }
 
     pub(crate) fn check(&self) -> Result<()> {
+        // Kafka's protocols have their own, laxer rules.
+        if self.is_kafka_client {
+            return Ok(());
+        }
         if let Some(name) = &self.instance {
             check_name("static name (group.instance.id)", name)?;
         }
@@ -137,6 +142,7 @@ pub(crate) enum Presence {
 
 #[derive(Clone, Copy, Debug)]
 struct Revocation {
+    /// The start of the rebalance timeout. For a Kafka client it is the time of the notification, as in Kafka.
     since: Duration,
     /// Whether a poll has reported the revocation to the member. From then on, the revocation cannot be cancelled and
     /// the member must release the partition.
@@ -229,11 +235,14 @@ impl Member {
     }
 
     /// Returns the revoked partitions that the member has not been notified of yet, and marks them as notified.
-    pub(crate) fn take_new_revocations(&mut self) -> Vec<TopicIdPartition> {
+    pub(crate) fn take_new_revocations(&mut self, now: Duration) -> Vec<TopicIdPartition> {
         let untold = self.revoked.iter_mut().filter(|(_, revocation)| !revocation.is_notified);
         untold
             .map(|(partition, revocation)| {
                 revocation.is_notified = true;
+                if self.spec.is_kafka_client {
+                    revocation.since = now;
+                }
                 *partition
             })
             .collect()
@@ -262,7 +271,8 @@ impl Member {
             return (lease_ends, TimeoutKind::Lease);
         }
         let poll_by = last_poll.saturating_add(self.spec.poll_timeout);
-        let oldest = self.revoked.values().map(|revocation| revocation.since).min();
+        let is_running = |revocation: &&Revocation| revocation.is_notified || !self.spec.is_kafka_client;
+        let oldest = self.revoked.values().filter(is_running).map(|revocation| revocation.since).min();
         match oldest.map(|since| since.saturating_add(self.spec.rebalance_timeout)) {
             Some(release_by) if release_by < poll_by => (release_by, TimeoutKind::Release),
             _ => (poll_by, TimeoutKind::Poll),

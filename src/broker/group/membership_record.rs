@@ -1,4 +1,4 @@
-//! The persisted state of one consumer group, and its encoding as incremental updates (format rule F-35).
+//! The persisted state of one consumer group, and its encoding as incremental updates (format rules F-35 and F-44).
 //!
 //! The state has two halves that are written separately, because two locks guard them. [`Ownership`] is the authority
 //! on which member owns each partition. [`Clients`] holds the extra state of Kafka's two group protocols. After a crash
@@ -51,6 +51,7 @@ pub(crate) struct ClassicGroup {
     /// False while a rebalance is in progress.
     pub(crate) is_stable: bool,
     pub(crate) protocol_type: String,
+    /// The selected protocol. Without classic members it is [`CONSUMER_GROUP`] in a KIP-848 group.
     pub(crate) protocol: String,
     /// The ID of the member that computes the partition assignments, or `None` if the broker does.
     pub(crate) leader: Option<String>,
@@ -90,12 +91,33 @@ pub(crate) struct ConsumerMember {
     pub(crate) instance: Option<String>,
     pub(crate) client_id: String,
     pub(crate) client_host: String,
-    pub(crate) topics: BTreeSet<String>,
+    pub(crate) subscription: ConsumerSubscription,
+    /// The member epoch, or -2 for a static member that has left and may return.
     pub(crate) epoch: i32,
     pub(crate) previous_epoch: i32,
     /// The partitions that the client may still be processing.
     pub(crate) in_use: BTreeSet<TopicIdPartition>,
 }
+
+/// What a KIP-848 client has subscribed to, and its preferences.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct ConsumerSubscription {
+    pub(crate) topics: BTreeSet<String>,
+    /// The regular expression for the names of further topics. Never empty.
+    pub(crate) pattern: Option<String>,
+    pub(crate) rack: Option<String>,
+    /// The name of the assignor that the client has asked for.
+    pub(crate) assignor: Option<String>,
+}
+
+/// The protocol name that marks a group without classic members as a KIP-848 group (F-44).
+pub(crate) const CONSUMER_GROUP: &str = "/consumer";
+
+// The prefixes of the entries in a KIP-848 member's topic list that hold its other settings (F-44). No topic name has
+// a slash, so a node that does not know these entries can still read the member.
+const ASSIGNOR_PREFIX: &str = "/assignor/";
+const PATTERN_PREFIX: &str = "/pattern/";
+const RACK_PREFIX: &str = "/rack/";
 
 // The operations of an update (F-35).
 const RESET: u8 = 0;
@@ -152,6 +174,12 @@ impl Clients {
     /// Returns whether any Kafka client is stored.
     pub(crate) fn has_members(&self) -> bool {
         !self.classic_members.is_empty() || !self.consumer_members.is_empty()
+    }
+
+    /// Returns whether the group has KIP-848 members, or had them when its last Kafka client left.
+    pub(crate) fn is_consumer_group(&self) -> bool {
+        !self.consumer_members.is_empty()
+            || (self.classic_members.is_empty() && self.classic.protocol == CONSUMER_GROUP)
     }
 
     /// Encodes a changelog update that turns this Kafka client state into `new`. The update is empty if they are equal.
@@ -243,7 +271,24 @@ struct_fields! {
         instance, client_id, client_host, session_timeout, rebalance_timeout, protocols, topics, assignment, adapted
     }
     StoredAdaptedMember { owner, assigned, in_use }
-    ConsumerMember { owner, instance, client_id, client_host, topics, epoch, previous_epoch, in_use }
+    ConsumerMember { owner, instance, client_id, client_host, subscription, epoch, previous_epoch, in_use }
+}
+
+impl Field for ConsumerSubscription {
+    fn encode(&self, output: &mut Vec<u8>) {
+        let settings = [(ASSIGNOR_PREFIX, &self.assignor), (PATTERN_PREFIX, &self.pattern), (RACK_PREFIX, &self.rack)];
+        let settings = settings.into_iter().filter_map(|(prefix, value)| Some(format!("{prefix}{}", value.as_ref()?)));
+        let topics = self.topics.iter().filter(|name| !name.starts_with('/')).cloned();
+        settings.chain(topics).collect::<BTreeSet<_>>().encode(output);
+    }
+
+    fn decode(input: &mut ByteReader<'_>) -> Option<Self> {
+        let (settings, topics): (BTreeSet<String>, _) =
+            Vec::<String>::decode(input)?.into_iter().partition(|name| name.starts_with('/'));
+        let setting = |prefix| settings.iter().find_map(|entry| entry.strip_prefix(prefix)).map(str::to_owned);
+        let (assignor, pattern, rack) = (setting(ASSIGNOR_PREFIX), setting(PATTERN_PREFIX), setting(RACK_PREFIX));
+        Some(Self { topics, pattern, rack, assignor })
+    }
 }
 
 impl Field for bool {

@@ -303,22 +303,32 @@ impl GroupCoordinator {
     /// # Errors
     /// The errors of [`join`](Self::join), and [`Error::GroupInUse`] if the group is reserved.
     pub(crate) fn admit(&self, group: &str, spec: JoinSpec, arrival: JoinKind) -> Result<Arc<LocalMember>> {
-        let caretaker = self.cached_state()?;
-        caretaker.expire_restored();
-        let group = {
-            let mut state = self.state.lock();
-            caretaker.store.check_open()?;
-            if state.reserved.contains_key(group) {
-                return Err(Error::GroupInUse { group: group.into() });
-            }
-            state.live.retain(|_, group| group.strong_count() > 0);
-            let live = state.live.get(group).and_then(Weak::upgrade);
-            live.unwrap_or_else(|| self.activate_group(&caretaker, &mut state, group))
-        };
+        let group = self.joinable(group, false)?;
         match arrival {
             JoinKind::Rejoin => group.rejoin(spec),
             JoinKind::First | JoinKind::Exclusive => group.join(spec),
         }
+    }
+
+    /// Returns the group that the holder of `reservation` can add members to, before any other member can join.
+    ///
+    /// # Errors
+    /// [`Error::NotCoordinator`].
+    pub(crate) fn reserved_group(&self, reservation: &GroupReservation) -> Result<Arc<ActiveGroup>> {
+        if reservation.is_valid() { self.joinable(reservation.group(), true) } else { Err(not_coordinator()) }
+    }
+
+    fn joinable(&self, group: &str, holds_reservation: bool) -> Result<Arc<ActiveGroup>> {
+        let caretaker = self.cached_state()?;
+        caretaker.expire_restored();
+        let mut state = self.state.lock();
+        caretaker.store.check_open()?;
+        if state.reserved.contains_key(group) && !holds_reservation {
+            return Err(Error::GroupInUse { group: group.into() });
+        }
+        state.live.retain(|_, group| group.strong_count() > 0);
+        let live = state.live.get(group).and_then(Weak::upgrade);
+        Ok(live.unwrap_or_else(|| self.activate_group(&caretaker, &mut state, group)))
     }
 
     /// Creates the in-memory state of a group, without members. Its generation starts no lower than the last one that
@@ -354,14 +364,31 @@ impl GroupCoordinator {
     /// # Errors
     /// [`Error::GroupInUse`] if the group has members or is reserved, or [`Error::NotCoordinator`].
     pub(crate) fn reserve(self: &Arc<Self>, group: &str) -> Result<GroupReservation> {
+        self.reserve_if(group, |live| live.strong_count() == 0)
+    }
+
+    /// Reserves a group for its Kafka clients, which compute their own assignments from now on. The caller must drop
+    /// their [`LocalMember`]s.
+    ///
+    /// # Errors
+    /// [`Error::GroupInUse`] if the group has a Headwater consumer or is reserved, or [`Error::NotCoordinator`].
+    pub(crate) fn reserve_for_clients(self: &Arc<Self>, group: &str) -> Result<GroupReservation> {
+        self.reserve_if(group, |live| live.upgrade().is_none_or(|live| live.retire()))
+    }
+
+    fn reserve_if(
+        self: &Arc<Self>,
+        group: &str,
+        is_free: impl FnOnce(&Weak<ActiveGroup>) -> bool,
+    ) -> Result<GroupReservation> {
         let caretaker = self.cached_state()?;
         caretaker.expire_restored();
         let mut state = self.state.lock();
         caretaker.store.check_open()?;
-        let is_live = state.live.get(group).is_some_and(|live| live.strong_count() > 0);
-        if is_live || state.reserved.contains_key(group) {
+        if state.reserved.contains_key(group) || !state.live.get(group).is_none_or(is_free) {
             return Err(Error::GroupInUse { group: group.into() });
         }
+        state.live.remove(group);
         state.reserved.insert(group.into(), caretaker.term);
         Ok(GroupReservation::new(Arc::clone(self), Arc::clone(&caretaker.offsets), group.into(), caretaker.term))
     }

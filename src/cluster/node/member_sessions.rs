@@ -22,7 +22,7 @@ use crate::broker::group::remote::member_messages::{
 use crate::broker::group::restored::{MEMBER_SESSION_TIMEOUT, NODE_SHIFT, PROCESS_SHIFT, is_predecessor};
 use crate::broker::group::state_machine::MOVED;
 use crate::cluster::raft::runtime::blocking;
-use crate::common::error::{Error, Result};
+use crate::common::error::Result;
 use crate::platform::sync::plain::Mutex;
 
 /// The sessions of the consumer group members that this node serves as the group coordinator.

@@ -5,6 +5,10 @@ use super::error::ClientError;
 use crate::broker::group::state_machine::GroupState;
 use crate::clients::admin::{GroupListing, GroupMember};
 use crate::common::types::{Offset, TopicName, TopicPartition};
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::consumer_groups::{
+    self, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse,
+};
 use crate::kafka::protocol::messages::consumer_protocol::ConsumerProtocolAssignment;
 use crate::kafka::protocol::messages::group_admin::{
     DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup,
@@ -32,9 +36,23 @@ impl Client {
             let answer = self.request(Some(node), &ListGroupsRequest::default(), 5)?;
             let response: ListGroupsResponse<'_> = answer.read()?;
             ClientError::check(response.error_code, None, || "listing groups".into())?;
-            let names: Vec<String> = response.groups.into_iter().map(|group| group.group_id.into_owned()).collect();
+            let (modern, classic): (Vec<_>, Vec<_>) =
+                response.groups.iter().partition(|group| group.group_type.eq_ignore_ascii_case("consumer"));
+            let names: Vec<String> = classic.into_iter().map(|group| group.group_id.to_string()).collect();
             for (group, state, members) in self.describe_on(node, &names)? {
-                listed.push(GroupListing { group, state, members: members.len() });
+                listed.push(GroupListing { group, state: group_state(&state), members: members.len() });
+            }
+            for group in modern {
+                let members = match self.consumer_group_members(node, &group.group_id) {
+                    // The members are hidden from a client that may not describe their topics.
+                    Err(error) if error.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED) => 0,
+                    members => members?.len(),
+                };
+                listed.push(GroupListing {
+                    group: group.group_id.to_string(),
+                    state: group_state(&group.group_state),
+                    members,
+                });
             }
         }
         listed.sort_by(|a, b| a.group.cmp(&b.group));
@@ -47,15 +65,30 @@ impl Client {
     /// [`ClientError`].
     pub fn members(&mut self, group: &str) -> Result<Vec<GroupMember>, ClientError> {
         let node = self.coordinator(group)?;
-        let described = self.describe_on(node, &[group.to_owned()])?.pop();
-        Ok(described.map(|(.., members)| members).unwrap_or_default())
+        match self.describe_on(node, &[group.to_owned()])?.pop() {
+            Some((_, state, members)) if state != "Dead" => Ok(members),
+            _ => self.consumer_group_members(node, group),
+        }
+    }
+
+    /// Returns the members of a KIP-848 group, which DescribeGroups reports as dead. Any other group has none.
+    fn consumer_group_members(&mut self, node: i32, group: &str) -> Result<Vec<GroupMember>, ClientError> {
+        let request = ConsumerGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
+        let answer = self.request(Some(node), &request, 0)?;
+        let response: ConsumerGroupDescribeResponse<'_> = answer.read()?;
+        let mut members = Vec::new();
+        for described in response.groups.iter().filter(|group| group.error_code != error_code::GROUP_ID_NOT_FOUND) {
+            ClientError::check(described.error_code, described.error_message.as_deref(), || format!("group {group}"))?;
+            members.extend(described.members.iter().map(consumer_group_member));
+        }
+        Ok(members)
     }
 
     fn describe_on(
         &mut self,
         node: i32,
         groups: &[String],
-    ) -> Result<Vec<(String, GroupState, Vec<GroupMember>)>, ClientError> {
+    ) -> Result<Vec<(String, String, Vec<GroupMember>)>, ClientError> {
         if groups.is_empty() {
             return Ok(Vec::new());
         }
@@ -65,11 +98,7 @@ impl Client {
         let mut described = Vec::new();
         for DescribedGroup { error_code, group_id, group_state, members, .. } in response.groups {
             ClientError::check(error_code, None, || format!("group {group_id}"))?;
-            let state = match &*group_state {
-                "Empty" | "Dead" => GroupState::Empty,
-                "Stable" => GroupState::Stable,
-                _ => GroupState::Rebalancing,
-            };
+            let state = group_state.into_owned();
             let members = members.iter().map(member).collect::<Result<_, _>>();
             described.push((group_id.into_owned(), state, members.map_err(|e| answer.unexpected(e.to_string()))?));
         }
@@ -203,16 +232,36 @@ impl Client {
     }
 }
 
+fn group_state(name: &str) -> GroupState {
+    match name {
+        "Empty" | "Dead" => GroupState::Empty,
+        "Stable" => GroupState::Stable,
+        _ => GroupState::Rebalancing,
+    }
+}
+
+fn consumer_group_member(described: &consumer_groups::Member<'_>) -> GroupMember {
+    let topics = described.assignment.topic_partitions.iter();
+    let mut partitions: Vec<_> = topics.flat_map(|topic| places(&topic.topic_name, &topic.partitions)).collect();
+    partitions.sort();
+    let instance = described.instance_id.as_deref().map(Into::into);
+    GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None }
+}
+
+/// Returns the partitions of a topic, or none if its name is invalid in Headwater.
+fn places(topic: &str, partitions: &[i32]) -> Vec<TopicPartition> {
+    let Ok(topic) = TopicName::new(topic) else { return Vec::new() };
+    let place = |partition: &i32| TopicPartition { topic: topic.clone(), partition: partition.cast_unsigned() };
+    partitions.iter().map(place).collect()
+}
+
 fn member(described: &DescribedGroupMember<'_>) -> Result<GroupMember, WireError> {
     let mut partitions = Vec::new();
     if !described.member_assignment.is_empty() {
         let mut reader = Reader::new(&described.member_assignment);
         let version = reader.i16()?;
         for topic in ConsumerProtocolAssignment::read_field(&mut reader, version)?.assigned_partitions {
-            // Skip topics whose names are invalid in Headwater.
-            let Ok(name) = TopicName::new(&topic.topic) else { continue };
-            let place = |partition: &i32| TopicPartition { topic: name.clone(), partition: partition.cast_unsigned() };
-            partitions.extend(topic.partitions.iter().map(place));
+            partitions.extend(places(&topic.topic, &topic.partitions));
         }
     }
     partitions.sort();

@@ -71,9 +71,13 @@ impl Client {
             topic_partitions: (!member.is_acknowledged).then(|| by_topic(&member.owned, &names)),
             ..Default::default()
         };
+        // If the response is lost, the coordinator accepts the old epoch only together with the owned partitions.
+        member.is_acknowledged = false;
         let answer = self.request(Some(node), &request, 0)?;
         let response: ConsumerGroupHeartbeatResponse<'_> = answer.read()?;
-        if !joins && matches!(response.error_code, error_code::UNKNOWN_MEMBER_ID | error_code::FENCED_MEMBER_EPOCH) {
+        let must_rejoin =
+            [error_code::UNKNOWN_MEMBER_ID, error_code::FENCED_MEMBER_EPOCH, error_code::GROUP_ID_NOT_FOUND];
+        if !joins && must_rejoin.contains(&response.error_code) {
             // The session timed out, or a new coordinator does not know this member. Rejoin.
             *member = Member::new(&member.group, std::mem::take(&mut member.topics));
             return Ok(Some(Vec::new()));

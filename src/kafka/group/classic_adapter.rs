@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use crate::broker::group::GroupCoordinator;
 use crate::broker::group::active::LocalMember;
+use crate::broker::group::exclusive::GroupReservation;
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::membership_record::{ClassicMember, StoredAdaptedMember};
 use crate::broker::group::offsets::OffsetAndMetadata;
@@ -86,6 +87,28 @@ pub(crate) fn assignor(protocol: &str) -> Option<Assignor> {
     })
 }
 
+/// The protocol type of consumers, as opposed to Kafka Connect's workers, for example.
+pub(crate) const CONSUMER_TYPE: &str = "consumer";
+
+/// Returns whether the broker implements the protocol that `classic` has selected, and can read every subscription.
+pub(crate) fn broker_can_assign(classic: &Classic) -> bool {
+    assignor(classic.protocol()).is_some() && has_consumer_subscriptions(classic)
+}
+
+/// Returns whether a group that a leader client assigns can become a KIP-848 group. It cannot if the assignments have
+/// user data, which the broker's assignments would lack.
+pub(crate) fn can_upgrade(classic: &Classic) -> bool {
+    let is_plain = |assignment: ConsumerProtocolAssignment<'_>| assignment.user_data.is_none_or(|data| data.is_empty());
+    let mut assignments = classic.members().map(|(_, member)| &member.assignment);
+    has_consumer_subscriptions(classic)
+        && assignments.all(|bytes| bytes.is_empty() || read_assignment(bytes).is_ok_and(is_plain))
+}
+
+fn has_consumer_subscriptions(classic: &Classic) -> bool {
+    let is_readable = |member: &Member| Subscription::of(&member.protocols).is_some();
+    classic.protocol_type() == CONSUMER_TYPE && classic.members().all(|(_, member)| is_readable(member))
+}
+
 impl ClassicAdapter {
     /// Creates an adapter with no members.
     pub(crate) fn new(groups: Arc<GroupCoordinator>, registry: Arc<Registry>, group: &str) -> Self {
@@ -98,6 +121,40 @@ impl ClassicAdapter {
             seen: None,
             members: BTreeMap::new(),
         }
+    }
+
+    /// Takes over the assignment of a group from its leader client. Each member owns the partitions that it may be
+    /// processing before the caller drops the `reservation`, so no other member can get them early.
+    ///
+    /// # Errors
+    /// Fails if this node is no longer the coordinator.
+    pub(crate) fn take_over(&mut self, classic: &Classic, reservation: &GroupReservation) -> Result<()> {
+        let (group, ids) = (self.groups.reserved_group(reservation)?, self.ids());
+        let assignor = assignor(classic.protocol()).unwrap_or_default();
+        for (_, member) in classic.members() {
+            let assigned = read_assignment(&member.assignment).map(|assignment| assignment.assigned_partitions);
+            let sent = by_id(places(assigned.unwrap_or_default()), &ids);
+            let in_use = &sent | &owned_partitions(member, classic.protocol(), assignor, &ids);
+            let membership = group.join(join_spec(member, assignor, &ids))?;
+            let share = membership.claim(&in_use)?;
+            let adapted = AdaptedMember { share, sent, ..AdaptedMember::new(membership, member, assignor, in_use) };
+            self.members.insert(member.number, adapted);
+        }
+        Ok(())
+    }
+
+    /// Forgets the static members whose `group.instance.id` a KIP-848 client or an in-process consumer has taken.
+    /// Returns those that the caller must remove from `classic`, or `None` if there was no such member.
+    pub(crate) fn remove_replaced(&mut self, classic: &Classic) -> Option<Vec<String>> {
+        let replaced: BTreeMap<_, _> =
+            self.members.extract_if(.., |_, adapted| !adapted.membership.is_active()).collect();
+        let members = classic.members().filter(|(_, member)| replaced.contains_key(&member.number));
+        (!replaced.is_empty()).then(|| members.map(|(id, _)| id.to_owned()).collect())
+    }
+
+    /// Returns a member's ID in the [`GroupCoordinator`], or `None` if it has not taken part in an assignment yet.
+    pub(crate) fn owner(&self, member: &Member) -> Option<MemberId> {
+        self.members.get(&member.number).map(|adapted| adapted.membership.id())
     }
 
     /// Reconnects the members of a restored group to the partitions that they owned. Each member's entry is removed
@@ -242,40 +299,11 @@ impl ClassicAdapter {
                 adapted.membership.release(&Vec::<TopicIdPartition>::from_iter::<BTreeSet<_>>(given_up));
                 adapted.membership.subscribe_with_assignor(adapted.wanted(&ids), assignor)?;
             } else {
-                let adapted = self.register_member(member, assignor, in_hand, &ids)?;
-                self.members.insert(member.number, adapted);
+                let membership = self.groups.admit(&self.group, join_spec(member, assignor, &ids), JoinKind::First)?;
+                self.members.insert(member.number, AdaptedMember::new(membership, member, assignor, in_hand));
             }
         }
         Ok(())
-    }
-
-    fn register_member(
-        &self,
-        member: &Member,
-        assignor: Assignor,
-        in_hand: BTreeSet<TopicIdPartition>,
-        ids: &BTreeMap<String, TopicId>,
-    ) -> Result<AdaptedMember> {
-        // The classic state machine enforces the timeouts.
-        let never = Duration::MAX;
-        let spec = JoinSpec {
-            instance: None,
-            topics: wanted(&member.topics, ids),
-            poll_timeout: never,
-            session_timeout: never,
-            rebalance_timeout: never,
-            assignor,
-            is_kafka_client: true,
-        };
-        Ok(AdaptedMember {
-            membership: self.groups.admit(&self.group, spec, JoinKind::First)?,
-            assignor,
-            topics: member.topics.clone(),
-            share: BTreeSet::new(),
-            sent: BTreeSet::new(),
-            in_use: in_hand,
-            leaving: BTreeSet::new(),
-        })
     }
 
     /// Fetches each member's newly assigned and revoked partitions from the [`GroupCoordinator`], and updates the
@@ -294,6 +322,16 @@ impl ClassicAdapter {
 }
 
 impl AdaptedMember {
+    fn new(
+        membership: Arc<LocalMember>,
+        member: &Member,
+        assignor: Assignor,
+        in_use: BTreeSet<TopicIdPartition>,
+    ) -> Self {
+        let (share, sent, leaving) = Default::default();
+        Self { membership, assignor, topics: member.topics.clone(), share, sent, in_use, leaving }
+    }
+
     fn poll_assignment(&mut self) -> Result<bool> {
         let heard = self.membership.sync()?;
         let is_news = !heard.assigned.is_empty() || !heard.revoke.is_empty();
@@ -320,6 +358,19 @@ impl AdaptedMember {
     }
 }
 
+fn join_spec(member: &Member, assignor: Assignor, ids: &BTreeMap<String, TopicId>) -> JoinSpec {
+    // The classic state machine enforces the timeouts, and keeps a static member that is away.
+    JoinSpec {
+        instance: member.instance.clone(),
+        topics: wanted(&member.topics, ids),
+        poll_timeout: Duration::MAX,
+        session_timeout: Duration::ZERO,
+        rebalance_timeout: Duration::MAX,
+        assignor,
+        is_kafka_client: true,
+    }
+}
+
 /// Returns the IDs of the subscribed `topics`, using the name-to-ID map `ids`. Topics that do not exist are skipped,
 /// and looked up again when the topic registry changes.
 fn wanted(topics: &BTreeSet<String>, ids: &BTreeMap<String, TopicId>) -> BTreeSet<TopicId> {
@@ -336,9 +387,26 @@ fn owned_partitions(
     if assignor.is_eager() {
         return BTreeSet::new();
     }
-    let subscription = Subscription::read(member.metadata(protocol)).unwrap_or_default();
-    let owned = subscription.owned.into_iter();
-    owned.filter_map(|(topic, partition)| Some((*ids.get(&topic)?, partition))).collect()
+    by_id(Subscription::read(member.metadata(protocol)).unwrap_or_default().owned, ids)
+}
+
+fn by_id(places: Vec<(String, PartitionId)>, ids: &BTreeMap<String, TopicId>) -> BTreeSet<TopicIdPartition> {
+    places.into_iter().filter_map(|(topic, partition)| Some((*ids.get(&topic)?, partition))).collect()
+}
+
+fn places(topics: Vec<OfTopic<'_>>) -> Vec<(String, PartitionId)> {
+    let mut places = Vec::new();
+    for OfTopic { topic, partitions, .. } in topics {
+        let valid = partitions.into_iter().filter_map(|partition| u32::try_from(partition).ok());
+        places.extend(valid.map(|partition| (topic.to_string(), partition)));
+    }
+    places
+}
+
+fn read_assignment(bytes: &[u8]) -> Result<ConsumerProtocolAssignment<'_>, WireError> {
+    let mut reader = Reader::new(bytes);
+    let version = reader.i16()?.clamp(0, PROTOCOL_VERSION_MAX);
+    ConsumerProtocolAssignment::read_field(&mut reader, version)
 }
 
 /// The subscription metadata in a consumer's JoinGroup request.
@@ -346,9 +414,17 @@ fn owned_partitions(
 pub(crate) struct Subscription {
     pub(crate) topics: BTreeSet<String>,
     pub(crate) owned: Vec<(String, PartitionId)>,
+    pub(crate) rack: Option<String>,
 }
 
 impl Subscription {
+    /// Decodes the subscription among a member's `protocols`: that of the first protocol which the broker implements,
+    /// or else that of the first protocol. Returns `None` if it is malformed.
+    pub(crate) fn of(protocols: &[(String, Vec<u8>)]) -> Option<Self> {
+        let (_, metadata) = protocols.iter().find(|(name, _)| assignor(name).is_some()).or(protocols.first())?;
+        Self::read(metadata).ok()
+    }
+
     /// Decodes the metadata of a JoinGroup request with protocol type `consumer`.
     ///
     /// # Errors
@@ -358,13 +434,8 @@ impl Subscription {
         let version = reader.i16()?.clamp(0, PROTOCOL_VERSION_MAX);
         let subscription = ConsumerProtocolSubscription::read_field(&mut reader, version)?;
         let topics = subscription.topics.into_iter().map(|name| name.into_owned()).collect();
-        let of_topic = |owned: OfTopic<'_>| {
-            let places: Vec<_> =
-                owned.partitions.iter().filter_map(|partition| u32::try_from(*partition).ok()).collect();
-            let topic = owned.topic.into_owned();
-            places.into_iter().map(move |partition| (topic.clone(), partition))
-        };
-        Ok(Self { topics, owned: subscription.owned_partitions.into_iter().flat_map(of_topic).collect() })
+        let rack = subscription.rack_id.map(|rack| rack.into_owned());
+        Ok(Self { topics, owned: places(subscription.owned_partitions), rack })
     }
 
     /// Returns the consumer protocol version at the start of a member's JoinGroup `metadata`, capped at the highest

@@ -6,22 +6,25 @@
 //! If the broker implements a group's assignors, the [adapter](super::classic_adapter) registers the clients with the
 //! `GroupCoordinator`, and in-process consumers can join the same group. Other clients (Kafka Connect, Streams, custom
 //! assignors) compute assignments themselves. The broker treats those assignments as opaque bytes and reserves the
-//! group for these clients.
+//! group for these clients. Each generation decides anew, so a rolling change of the assignor moves a group from one
+//! kind to the other. A group with in-process consumers or KIP-848 members is always assigned by the broker.
 //!
 //! A generation, epoch or assignment is sent to a client only after it is durable in the
 //! [store](crate::broker::group::store). Each coordinator term starts from the stored state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::GroupCoordinator;
 use crate::broker::group::exclusive::GroupReservation;
-use crate::broker::group::membership_record::Clients;
+use crate::broker::group::member::MemberId;
+use crate::broker::group::membership_record::{CONSUMER_GROUP, Clients};
 use crate::broker::group::offsets::OffsetAndMetadata;
 use crate::broker::group::restored::RestoredClients;
 use crate::broker::group::store::{MEMBERS_TOPIC, MembershipStore, not_coordinator};
+use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
@@ -33,8 +36,8 @@ use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::platform::worker::Worker;
 use crate::ring::Notify;
 
-use super::classic::{Caller, Classic, ENTRY_BYTES, GroupError, Joined, Joining, Leader, Phase, Ticket};
-use super::classic_adapter::{ClassicAdapter, assignor};
+use super::classic::{Caller, Classic, ENTRY_BYTES, GroupError, Joined, Joining, Leader, Member, Phase, Ticket};
+use super::classic_adapter::{CONSUMER_TYPE, ClassicAdapter, assignor, broker_can_assign, can_upgrade};
 use super::consumer_protocol::{ConsumerProtocolGroup, HeartbeatResult, MemberError, MemberHeartbeat};
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::server_state::ServerState;
@@ -196,6 +199,16 @@ impl ClientGroups {
         }
     }
 
+    /// Resets the generation and the pending members of a group that was deleted, unless a client has joined since.
+    pub(crate) fn forget(self: &Arc<Self>, name: &str) {
+        let Some(group) = self.find(name) else { return };
+        group.with(|state, _| {
+            if state.classic.members().len() == 0 {
+                (state.classic, state.backed_generation) = (Classic::new(Leader::Server), None);
+            }
+        });
+    }
+
     /// Returns all groups that Kafka clients use, by name.
     pub(crate) fn all(self: &Arc<Self>) -> BTreeMap<String, Arc<ClientGroup>> {
         self.current_table().groups.clone()
@@ -260,6 +273,8 @@ pub(crate) struct State {
     pub(crate) classic: Classic,
     pub(crate) consumer_protocol: ConsumerProtocolGroup,
     backing: Backing,
+    /// The classic generation for which `backing` was last chosen.
+    backed_generation: Option<i32>,
     groups: Arc<GroupCoordinator>,
     registry: Arc<Registry>,
     name: String,
@@ -278,7 +293,7 @@ enum Backing {
     BrokerAssigned(ClassicAdapter),
     /// The group's leader member computes the partition assignments. The reservation keeps in-process consumers out of
     /// the group.
-    ClientAssigned(#[allow(dead_code, reason = "dropping it releases the reservation")] GroupReservation),
+    ClientAssigned(GroupReservation),
 }
 
 impl ClientGroup {
@@ -290,6 +305,7 @@ impl ClientGroup {
             classic: Classic::restore(Duration::ZERO, &stored, &BTreeMap::new()),
             consumer_protocol: ConsumerProtocolGroup::default(),
             backing: Backing::Unused,
+            backed_generation: None,
             groups: Arc::clone(&all.groups),
             registry: Arc::clone(&all.registry),
             name: name.into(),
@@ -347,9 +363,9 @@ impl ClientGroup {
     ///
     /// # Errors
     /// The outer error means that the group is unavailable to Kafka clients. The inner error rejects only this member.
-    pub(crate) async fn join(&self, mut joining: Joining) -> Result<Result<Joined, GroupError>> {
+    pub(crate) async fn join(&self, joining: Joining) -> Result<Result<Joined, GroupError>> {
         let ticket = self.request(|state, now| {
-            state.prepare(&mut joining)?;
+            state.prepare(&joining)?;
             Ok::<_, Error>(state.classic.join(now, joining))
         })??;
         self.await_response(ticket, Classic::joined).await
@@ -383,20 +399,72 @@ impl ClientGroup {
             Ok((end, noted.into_iter().map(|is_noted| if is_noted { 0 } else { refusal }).collect()))
         };
         // Commit under the group lock, so that the partitions cannot be reassigned in the meantime.
-        self.request(|state, now| match state.consumer_protocol.check(caller.member, caller.generation) {
-            Ok(member) => member
-                .membership
-                .commit_for_kafka_client(notes)
-                .map(|noted| codes(noted, error_code::STALE_MEMBER_EPOCH)),
-            Err(MemberError::UnknownMember) => match state.classic.may_commit(now, caller) {
-                Ok(()) => {
-                    let noted = state.commit_offsets(caller.member, notes)?;
-                    Ok(codes(noted, error_code::REBALANCE_IN_PROGRESS))
+        self.request(|state, now| match state.consumer_protocol.get(caller.member) {
+            Some(member) => {
+                let places = notes.iter().map(|note| (note.commit.topic, note.commit.partition));
+                if !member.may_commit(caller.generation, places) {
+                    return Ok(Err(error_code::STALE_MEMBER_EPOCH));
                 }
+                Ok(codes(member.membership.commit_for_kafka_client(notes)?, error_code::STALE_MEMBER_EPOCH))
+            }
+            None => match state.classic.may_commit(now, caller) {
+                Ok(()) => Ok(codes(state.commit_offsets(caller.member, notes)?, error_code::REBALANCE_IN_PROGRESS)),
                 Err(refusal) => Ok(Err(refusal.code())),
             },
-            Err(_) => Ok(Err(error_code::STALE_MEMBER_EPOCH)),
         })?
+    }
+
+    /// Checks that a member may commit offsets for `places` in a transaction. Stores nothing.
+    ///
+    /// # Errors
+    /// The outer error is that of [`request`](Self::request). The inner error is the Kafka code.
+    pub(crate) fn check_txn_commit(&self, caller: Caller<'_>, places: &[TopicIdPartition]) -> Result<Result<(), i16>> {
+        self.request(|state, _| match state.consumer_protocol.get(caller.member) {
+            Some(member) if member.may_commit(caller.generation, places.iter().copied()) => Ok(()),
+            Some(_) => Err(error_code::ILLEGAL_GENERATION),
+            None => state.classic.check_generation(caller).map_err(|refusal| refusal.code()),
+        })
+    }
+
+    /// Checks the member ID and epoch of an OffsetFetch request. Only a KIP-848 group has such a check.
+    ///
+    /// # Errors
+    /// The outer error is that of [`request`](Self::request). The inner error is the Kafka code.
+    pub(crate) fn check_offset_fetch(&self, member: Option<&str>, epoch: i32) -> Result<Result<(), i16>> {
+        self.request(|State { classic, consumer_protocol, .. }, _| {
+            if consumer_protocol.is_empty() || (member.is_none() && epoch < 0) {
+                return Ok(());
+            }
+            let member = member.unwrap_or_default();
+            match consumer_protocol.get(member) {
+                Some(member) if member.epoch == epoch => Ok(()),
+                Some(_) => Err(error_code::STALE_MEMBER_EPOCH),
+                None => {
+                    let caller = Caller { member, instance: None, generation: epoch };
+                    classic.check_generation(caller).map_err(|refusal| refusal.code())
+                }
+            }
+        })
+    }
+
+    /// Returns whether `member` is a KIP-848 member.
+    pub(crate) fn uses_consumer_protocol(&self, member: &str) -> bool {
+        self.state.lock().consumer_protocol.get(member).is_some()
+    }
+
+    /// Returns the names of the topics that the Kafka clients subscribe to, or `None` if the members are not consumers.
+    pub(crate) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
+        let State { classic, consumer_protocol, registry, .. } = &*self.state.lock();
+        if classic.members().len() > 0 && classic.protocol_type() != CONSUMER_TYPE {
+            return None;
+        }
+        let mut topics: BTreeSet<String> = classic.members().flat_map(|(_, member)| &member.topics).cloned().collect();
+        for (_, member) in consumer_protocol.members() {
+            topics.extend(member.subscription.topics.iter().cloned());
+            let matched = member.matched_topics().filter_map(|id| registry.context().meta.name_of(id));
+            topics.extend(matched.map(|name| name.to_string()));
+        }
+        Some(topics)
     }
 
     /// Handles a KIP-848 heartbeat without persisting the result.
@@ -404,9 +472,7 @@ impl ClientGroup {
     /// # Errors
     /// As [`ConsumerProtocolGroup::heartbeat`].
     pub(crate) fn heartbeat(&self, beat: MemberHeartbeat) -> Result<Result<HeartbeatResult, MemberError>> {
-        self.request(|State { consumer_protocol: modern, groups, registry, name, .. }, _| {
-            modern.heartbeat(groups, registry, name, beat)
-        })?
+        self.request(|state, _| state.heartbeat(beat))?
     }
 
     /// Handles a KIP-848 heartbeat, and waits until its changes are durable. A heartbeat that changes nothing is
@@ -454,7 +520,7 @@ impl State {
         self.consumer_protocol = ConsumerProtocolGroup::restore(stored.consumer_members, &mut owners);
         self.backing = reserved.map_or(Backing::Unused, Backing::ClientAssigned);
         if !restored.is_client_led && !self.classic.is_empty() {
-            let mut adapter = ClassicAdapter::new(Arc::clone(&self.groups), Arc::clone(&self.registry), &self.name);
+            let mut adapter = self.new_adapter();
             for evicted in adapter.restore(&self.classic, &stored.classic_members, &mut owners) {
                 self.classic.leave(now, &evicted, None).expect("the member was just restored");
             }
@@ -475,8 +541,15 @@ impl State {
                 Backing::BrokerAssigned(adapter) => adapter.snapshot(member),
                 Backing::ClientAssigned(_) | Backing::Unused => None,
             });
-            let clients = Clients { classic, classic_members, consumer_members: self.consumer_protocol.snapshot() };
-            self.store.update(&self.name, |stored| stored.clients.update_to(&clients))?;
+            let mut clients = Clients { classic, classic_members, consumer_members: self.consumer_protocol.snapshot() };
+            self.store.update(&self.name, |stored| {
+                // A KIP-848 group keeps its type when it becomes empty (F-44).
+                let is_consumer_group = clients.is_consumer_group() || stored.clients.is_consumer_group();
+                if is_consumer_group && clients.classic_members.is_empty() {
+                    clients.classic.protocol = CONSUMER_GROUP.into();
+                }
+                stored.clients.update_to(&clients)
+            })?;
             self.is_unsaved = false;
         }
         Ok(self.store.end_of(&self.name))
@@ -495,36 +568,85 @@ impl State {
         self.classic.is_empty() && self.consumer_protocol.is_empty()
     }
 
-    /// Prepares the group for a JoinGroup request. The first member's assignors determine whether the broker or a
-    /// client assigns partitions. In a group that the broker assigns, unsupported assignors are removed from `joining`.
+    /// Returns the ID that a classic member has in the [`GroupCoordinator`], if the broker has assigned it partitions.
+    pub(crate) fn owner(&self, member: &Member) -> Option<MemberId> {
+        if let Backing::BrokerAssigned(adapter) = &self.backing { adapter.owner(member) } else { None }
+    }
+
+    /// Prepares the group for a JoinGroup request. A first member that needs a leader client reserves the group.
     ///
     /// # Errors
     /// Fails if the group is in use in a way that excludes this client.
-    pub(crate) fn prepare(&mut self, joining: &mut Joining) -> Result<()> {
-        let is_known = |(protocol, _): &(String, Vec<u8>)| assignor(protocol).is_some();
+    pub(crate) fn prepare(&mut self, joining: &Joining) -> Result<()> {
+        let has_kip_848_members = !self.consumer_protocol.is_empty();
         // Pending members do not count, because they may never join.
-        if self.classic.members().len() == 0 {
-            // Release the previous reservation first.
-            self.backing = Backing::Unused;
-            self.backing = if joining.protocol_type == "consumer" && joining.protocols.iter().all(is_known) {
-                if self.groups.reserved_groups().contains(&self.name) {
-                    return Err(Error::GroupInUse { group: self.name.clone() });
-                }
-                self.classic.set_leader_kind(Leader::Server);
-                Backing::BrokerAssigned(ClassicAdapter::new(
-                    Arc::clone(&self.groups),
-                    Arc::clone(&self.registry),
-                    &self.name,
-                ))
-            } else {
-                self.classic.set_leader_kind(Leader::Member);
-                Backing::ClientAssigned(self.groups.reserve(&self.name)?)
-            };
+        if self.classic.members().len() > 0 {
+            let has_consumers = || self.groups.live(&self.name).is_some_and(|live| live.has_native_members());
+            if !has_kip_848_members && !self.classic.is_compatible(joining, is_implemented) && has_consumers() {
+                return Err(Error::GroupInUse { group: self.name.clone() });
+            }
+            return Ok(());
         }
-        if matches!(self.backing, Backing::BrokerAssigned(_)) {
-            joining.protocols.retain(is_known);
+        // Release the previous reservation first.
+        self.backing = Backing::Unused;
+        let suits_broker = has_kip_848_members || self.classic.is_compatible(joining, is_implemented);
+        if joining.protocol_type != CONSUMER_TYPE || !suits_broker {
+            self.set_backing(Backing::ClientAssigned(self.groups.reserve(&self.name)?));
+        } else if self.groups.reserved_groups().contains(&self.name) {
+            return Err(Error::GroupInUse { group: self.name.clone() });
+        } else {
+            self.set_backing(Backing::BrokerAssigned(self.new_adapter()));
         }
         Ok(())
+    }
+
+    /// Decides whether the broker or the leader assigns the partitions of a generation that has just formed. If
+    /// in-process consumers rule out a leader, the members vote again among the protocols that the broker implements.
+    fn choose_backing(&mut self) -> Result<()> {
+        if !self.consumer_protocol.is_empty() || broker_can_assign(&self.classic) {
+            return self.take_over_assignment();
+        }
+        if matches!(self.backing, Backing::BrokerAssigned(_)) {
+            match self.groups.reserve_for_clients(&self.name) {
+                Ok(reservation) => self.set_backing(Backing::ClientAssigned(reservation)),
+                Err(_) if self.classic.select_among(is_implemented) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the broker assign the classic members' partitions, if their leader has done so far.
+    fn take_over_assignment(&mut self) -> Result<()> {
+        let Backing::ClientAssigned(reservation) = &self.backing else { return Ok(()) };
+        let mut adapter = self.new_adapter();
+        adapter.take_over(&self.classic, reservation)?;
+        self.set_backing(Backing::BrokerAssigned(adapter));
+        Ok(())
+    }
+
+    fn set_backing(&mut self, backing: Backing) {
+        let is_client_assigned = matches!(backing, Backing::ClientAssigned(_));
+        self.classic.set_leader_kind(if is_client_assigned { Leader::Member } else { Leader::Server });
+        self.backing = backing;
+    }
+
+    fn new_adapter(&self) -> ClassicAdapter {
+        ClassicAdapter::new(Arc::clone(&self.groups), Arc::clone(&self.registry), &self.name)
+    }
+
+    /// Handles a KIP-848 heartbeat. The first member upgrades a classic group, which the broker then assigns.
+    fn heartbeat(&mut self, beat: MemberHeartbeat) -> Result<Result<HeartbeatResult, MemberError>> {
+        if beat.epoch == 0 && matches!(self.backing, Backing::ClientAssigned(_)) {
+            if self.classic.members().len() > 0 && !can_upgrade(&self.classic) {
+                return Ok(Err(MemberError::NotConsumerGroup));
+            }
+            self.take_over_assignment()?;
+        }
+        if beat.epoch != 0 && beat.instance.as_ref().is_some_and(|instance| self.classic.has_instance(instance)) {
+            return Ok(Err(MemberError::FencedInstance));
+        }
+        self.consumer_protocol.heartbeat(&self.groups, &self.registry, &self.name, beat)
     }
 
     /// Evicts the group's timed-out members: classic-protocol, KIP-848 and in-process consumers.
@@ -555,6 +677,15 @@ impl State {
         if self.classic.is_empty() {
             self.backing = Backing::Unused;
         }
+        let generation = Some(self.classic.generation());
+        if self.classic.phase() == Phase::CompletingRebalance && self.backed_generation != generation {
+            self.backed_generation = generation;
+            if self.choose_backing().is_err() {
+                // The clients get the error when they rejoin.
+                self.classic.dismiss_all();
+                self.backing = Backing::Unused;
+            }
+        }
         let Backing::BrokerAssigned(adapter) = &mut self.backing else { return };
         let moved = if self.classic.awaits_server() {
             adapter.assign(now, &self.classic).map(|shares| {
@@ -567,7 +698,13 @@ impl State {
                 }
             })
         };
-        if moved.is_err() {
+        if moved.is_ok() {
+            return;
+        }
+        if let Some(replaced) = adapter.remove_replaced(&self.classic) {
+            // A member that timed out in an earlier call is gone already.
+            replaced.iter().for_each(|member| _ = self.classic.leave(now, member, None));
+        } else {
             // A queue holds the group, or its offsets are unreadable. The clients get that error when they rejoin.
             self.classic.dismiss_all();
             self.backing = Backing::Unused;
@@ -582,4 +719,8 @@ impl State {
             }
         }
     }
+}
+
+fn is_implemented(protocol: &str) -> bool {
+    assignor(protocol).is_some()
 }

@@ -4,6 +4,9 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
 
@@ -12,7 +15,8 @@ use crate::kafka::cluster_view::Node;
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::{Caller, Client, GroupError, Joined, Joining};
 use crate::kafka::group::classic_adapter::Subscription;
-use crate::kafka::group::registry::{ClientGroup, ClientGroups};
+use crate::kafka::group::consumer_protocol::MemberError;
+use crate::kafka::group::registry::{ClientGroup, ClientGroups, State};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::groups::{
     Coordinator, FindCoordinatorRequest, FindCoordinatorResponse, HeartbeatRequest, HeartbeatResponse,
@@ -26,20 +30,13 @@ pub(crate) async fn find_coordinator(
     request: FindCoordinatorRequest<'_>,
     version: i16,
 ) -> Option<FindCoordinatorResponse<'static>> {
-    const TRANSACTION: i8 = 1;
     let id = session.coordinator();
     let found =
         session.nodes().into_iter().find(|node| Some(node.id) == id).ok_or(error_code::COORDINATOR_NOT_AVAILABLE);
     let is_found = found.as_ref().map(drop).map_err(|code| *code);
     let (node_id, host, port) = found.map_or((-1, String::new(), 0), |Node { id, host, port, .. }| (id, host, port));
     let port = i32::from(port);
-    let check = |key: &str| {
-        let resource = match request.key_type {
-            TRANSACTION => Resource::transactional_id(key),
-            _ => Resource::group(key),
-        };
-        check(session, Operation::Describe, &resource).and(is_found)
-    };
+    let check = |key: &str| check_key(session, request.key_type, key, version).and(is_found);
     if version < 4 {
         return Some(match check(&request.key) {
             Ok(()) => FindCoordinatorResponse { node_id, host: host.into(), port, ..Default::default() },
@@ -47,20 +44,44 @@ pub(crate) async fn find_coordinator(
         });
     }
     let coordinator = |key: Cow<'_, str>| match check(&key) {
-        Ok(()) => Coordinator {
-            key: key.into_owned().into(),
-            node_id,
-            host: host.clone().into(),
-            port,
-            error_message: None,
-            ..Default::default()
-        },
+        Ok(()) => {
+            Coordinator { key: key.into_owned().into(), node_id, host: host.clone().into(), port, ..Default::default() }
+        }
         Err(error_code) => {
             Coordinator { key: key.into_owned().into(), error_code, node_id: -1, port: -1, ..Default::default() }
         }
     };
     let coordinators = request.coordinator_keys.into_iter().map(coordinator).collect();
     Some(FindCoordinatorResponse { coordinators, ..Default::default() })
+}
+
+/// Checks that the client may look up the coordinator of `key`.
+fn check_key(session: &RequestContext, key_type: i8, key: &str, version: i16) -> Result<(), i16> {
+    const GROUP: i8 = 0;
+    const TRANSACTION: i8 = 1;
+    const SHARE_PARTITION: i8 = 2;
+    match key_type {
+        GROUP => check(session, Operation::Describe, &Resource::group(key)),
+        TRANSACTION => check(session, Operation::Describe, &Resource::transactional_id(key)),
+        SHARE_PARTITION if version >= 6 => {
+            check(session, Operation::ClusterAction, &Resource::CLUSTER)?;
+            if is_share_partition(key) { Ok(()) } else { Err(error_code::INVALID_REQUEST) }
+        }
+        _ => Err(error_code::INVALID_REQUEST),
+    }
+}
+
+/// Returns whether `key` has the form `group:topic ID:partition`, with the ID in URL-safe Base64.
+fn is_share_partition(key: &str) -> bool {
+    let [partition, topic, group] = key.rsplitn(3, ':').collect::<Vec<_>>()[..] else { return false };
+    let is_id = URL_SAFE_NO_PAD.decode(topic.trim_end_matches('=')).is_ok_and(|id| id.len() == 16);
+    !group.trim().is_empty() && is_id && partition.parse::<i32>().is_ok()
+}
+
+/// Checks that the client may be a member of `group`, and that the group ID is valid.
+fn check_group(session: &RequestContext, group: &str) -> Result<(), i16> {
+    check(session, Operation::Read, &Resource::group(group))?;
+    if group.is_empty() { Err(error_code::INVALID_GROUP_ID) } else { Ok(()) }
 }
 
 /// Handles JoinGroup. The response is held until the other members have joined.
@@ -71,13 +92,13 @@ pub(crate) async fn join_group(
 ) -> Option<JoinGroupResponse<'static>> {
     let member_id = request.member_id.to_string();
     let refused = |error_code, member_id: String| {
-        Some(JoinGroupResponse { error_code, member_id: member_id.into(), ..Default::default() })
+        let protocol_name = (version < 7).then(Cow::default);
+        Some(JoinGroupResponse { error_code, protocol_name, member_id: member_id.into(), ..Default::default() })
     };
-    if let Err(code) = check(session, Operation::Read, &Resource::group(&*request.group_id)) {
-        return refused(code, member_id);
-    }
-    if request.group_id.is_empty() {
-        return refused(error_code::INVALID_GROUP_ID, member_id);
+    match check_group(session, &request.group_id) {
+        Ok(()) => {}
+        Err(code @ error_code::INVALID_GROUP_ID) => return refused(code, member_id),
+        Err(code) => return refused(code, String::new()),
     }
     let Some(session_timeout) = timeout(request.session_timeout_ms).filter(|timeout| *timeout <= SESSION_TIMEOUT_MAX)
     else {
@@ -88,7 +109,7 @@ pub(crate) async fn join_group(
     }
     let protocols: Vec<(String, Vec<u8>)> =
         request.protocols.iter().map(|protocol| (protocol.name.to_string(), protocol.metadata.to_vec())).collect();
-    let subscription = protocols.first().and_then(|(_, metadata)| Subscription::read(metadata).ok());
+    let subscription = Subscription::of(&protocols);
     let joining = Joining {
         member: member_id.clone(),
         fresh: fresh_id(session, request.group_instance_id.as_deref()),
@@ -111,7 +132,8 @@ pub(crate) async fn join_group(
         return refused(rejection.code(), member_id);
     }
     match async { groups.find_or_make(&request.group_id)?.join(joining).await }.await {
-        Ok(Ok(joined)) => Some(joined.into()),
+        Ok(Ok(joined)) => Some(join_response(joined, version)),
+        Ok(Err(rejection @ GroupError::Full)) => refused(rejection.code(), String::new()),
         Ok(Err(GroupError::MemberIdRequired(fresh))) => refused(error_code::MEMBER_ID_REQUIRED, fresh),
         Ok(Err(rejection)) => refused(rejection.code(), member_id),
         Err(error) => refused(code(&error), member_id),
@@ -122,11 +144,8 @@ pub(crate) async fn join_group(
 pub(crate) async fn sync_group(
     session: &RequestContext,
     request: SyncGroupRequest<'_>,
-    _: i16,
+    version: i16,
 ) -> Option<SyncGroupResponse<'static>> {
-    if let Err(error_code) = check(session, Operation::Read, &Resource::group(&*request.group_id)) {
-        return Some(SyncGroupResponse { error_code, ..Default::default() });
-    }
     let (kind, name) = (request.protocol_type.as_deref(), request.protocol_name.as_deref());
     let shares = request.assignments.iter().map(|share| (share.member_id.to_string(), share.assignment.to_vec()));
     let caller = Caller {
@@ -135,18 +154,21 @@ pub(crate) async fn sync_group(
         generation: request.generation_id,
     };
     let synced = async {
+        if version >= 5 && kind.zip(name).is_none() {
+            return Err(error_code::INCONSISTENT_GROUP_PROTOCOL);
+        }
+        check_group(session, &request.group_id)?;
         let group = find_group(session, &request.group_id).await?;
         if !request.assignments.is_empty() {
             ClientGroups::of(session).check_room().map_err(|rejection| rejection.code())?;
         }
         outcome(group.sync(|classic, now| classic.sync(now, caller, kind.zip(name), shares.collect())).await)
     };
-    let (error_code, assignment) = match synced.await {
-        Ok(share) => (0, share),
-        Err(code) => (code, Vec::new()),
+    let assignment = match synced.await {
+        Ok(share) => share,
+        Err(error_code) => return Some(SyncGroupResponse { error_code, ..Default::default() }),
     };
     Some(SyncGroupResponse {
-        error_code,
         protocol_type: request.protocol_type.map(|kind| kind.into_owned().into()),
         protocol_name: request.protocol_name.map(|name| name.into_owned().into()),
         assignment: assignment.into(),
@@ -160,7 +182,7 @@ pub(crate) async fn heartbeat(
     request: HeartbeatRequest<'_>,
     _: i16,
 ) -> Option<HeartbeatResponse<'static>> {
-    if let Err(error_code) = check(session, Operation::Read, &Resource::group(&*request.group_id)) {
+    if let Err(error_code) = check_group(session, &request.group_id) {
         return Some(HeartbeatResponse { error_code, ..Default::default() });
     }
     let caller = Caller {
@@ -169,17 +191,21 @@ pub(crate) async fn heartbeat(
         generation: request.generation_id,
     };
     let group = find_group(session, &request.group_id).await;
-    let heard = group.and_then(|group| outcome(group.request(|state, now| state.classic.heartbeat(now, caller))));
+    let beat = |state: &mut State, now| {
+        let is_taken = caller.instance.and_then(|instance| state.consumer_protocol.holder(instance)).is_some();
+        if is_taken { Err(GroupError::FencedInstance) } else { state.classic.heartbeat(now, caller) }
+    };
+    let heard = group.and_then(|group| outcome(group.request(beat)));
     Some(HeartbeatResponse { error_code: heard.err().unwrap_or(0), ..Default::default() })
 }
 
-/// Handles LeaveGroup for one or more members.
+/// Handles LeaveGroup for one or more members. Admin clients also remove KIP-848 members with it.
 pub(crate) async fn leave_group(
     session: &RequestContext,
     request: LeaveGroupRequest<'_>,
     version: i16,
 ) -> Option<LeaveGroupResponse<'static>> {
-    if let Err(error_code) = check(session, Operation::Read, &Resource::group(&*request.group_id)) {
+    if let Err(error_code) = check_group(session, &request.group_id) {
         return Some(LeaveGroupResponse { error_code, ..Default::default() });
     }
     let group = match find_group(session, &request.group_id).await {
@@ -190,9 +216,12 @@ pub(crate) async fn leave_group(
     };
     let leave = |member: &str, instance: Option<&str>| {
         let group = group.as_ref().map_err(|code| *code);
-        let left =
-            group.and_then(|group| outcome(group.request(|state, now| state.classic.leave(now, member, instance))));
-        left.err().unwrap_or(0)
+        let leave = |state: &mut State, now| match state.consumer_protocol.leave(member, instance, true) {
+            Ok(()) => Ok(()),
+            Err(MemberError::FencedInstance) => Err(GroupError::FencedInstance),
+            Err(_) => state.classic.leave(now, member, instance),
+        };
+        group.and_then(|group| outcome(group.request(leave))).err().unwrap_or(0)
     };
     let left = |member: MemberIdentity<'_>| MemberResponse {
         error_code: leave(&member.member_id, member.group_instance_id.as_deref()),
@@ -272,24 +301,26 @@ impl GroupError {
     }
 }
 
-impl From<Joined> for JoinGroupResponse<'static> {
-    fn from(joined: Joined) -> Self {
-        let members = joined.members.into_iter().map(|member| JoinGroupResponseMember {
-            member_id: member.member.into(),
-            group_instance_id: member.instance.map(Into::into),
-            metadata: member.metadata.into(),
-            ..Default::default()
-        });
-        Self {
-            generation_id: joined.generation,
-            protocol_type: Some(joined.protocol_type.into()),
-            protocol_name: Some(joined.protocol.into()),
-            leader: joined.leader.into(),
-            // Older clients lack this field and compute an assignment, which the broker ignores.
-            skip_assignment: joined.skip_assignment,
-            member_id: joined.member.into(),
-            members: members.collect(),
-            ..Default::default()
-        }
+fn join_response(mut joined: Joined, version: i16) -> JoinGroupResponse<'static> {
+    if joined.skip_assignment && version < 9 {
+        // This client cannot be told to skip the assignment, so it must not learn that it is the leader (KIP-814).
+        joined.members.clear();
+        joined.leader = joined.replaced.unwrap_or_default();
+    }
+    let members = joined.members.into_iter().map(|member| JoinGroupResponseMember {
+        member_id: member.member.into(),
+        group_instance_id: member.instance.map(Into::into),
+        metadata: member.metadata.into(),
+        ..Default::default()
+    });
+    JoinGroupResponse {
+        generation_id: joined.generation,
+        protocol_type: Some(joined.protocol_type.into()),
+        protocol_name: Some(joined.protocol.into()),
+        leader: joined.leader.into(),
+        skip_assignment: joined.skip_assignment && version >= 9,
+        member_id: joined.member.into(),
+        members: members.collect(),
+        ..Default::default()
     }
 }

@@ -1,57 +1,29 @@
 //! Handlers for ListGroups, DescribeGroups and DeleteGroups.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::state_machine::{GroupState, MemberDescription};
-use crate::common::error::Error;
+use crate::broker::group::membership_record::{Clients, StoredGroup};
+use crate::broker::group::state_machine::GroupState;
+use crate::common::error::{Error, Result};
 
 use super::classic_group::code;
 use super::metadata::names;
 use crate::kafka::authorize::{check, operations};
 use crate::kafka::context::RequestContext;
-use crate::kafka::group::classic::{Classic, Phase};
-use crate::kafka::group::classic_adapter::{encode_assignment, encode_topics};
-use crate::kafka::group::registry::{ClientGroup, ClientGroups};
+use crate::kafka::group::classic::Phase;
+use crate::kafka::group::classic_adapter::{CONSUMER_TYPE, encode_assignment, encode_topics};
+use crate::kafka::group::registry::{ClientGroups, State};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::group_admin::{
     DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
     DescribedGroup, DescribedGroupMember, ListGroupsRequest, ListGroupsResponse, ListedGroup,
 };
 
-/// Handles ListGroups, listing the groups that have members or committed offsets. In a cluster, clients merge the lists
-/// of all nodes, and the coordinator's list contains every group.
-pub(crate) async fn list_groups(
-    session: &RequestContext,
-    request: ListGroupsRequest<'_>,
-    _: i16,
-) -> Option<ListGroupsResponse<'static>> {
-    if !session.coordinates() {
-        return Some(ListGroupsResponse::default());
-    }
-    let groups = match session.blocking(|| session.broker().groups()).await {
-        Ok(groups) => groups,
-        Err(error) => return Some(ListGroupsResponse { error_code: code(&error), ..Default::default() }),
-    };
-    let is_listed = |group: &str| {
-        session.caller().may(Operation::Describe, &Resource::CLUSTER)
-            || session.caller().may(Operation::Describe, &Resource::group(group))
-    };
-    let clients = ClientGroups::of(session).all();
-    let mut listed: BTreeMap<String, ListedGroup<'static>> = BTreeMap::new();
-    for group in groups.into_iter().filter(|group| is_listed(&group.group)) {
-        let seen = GroupSummary::new(clients.get(&group.group).map(|group| &**group), group.state);
-        listed.insert(group.group.clone(), seen.listed(group.group));
-    }
-    let is_asked_for = |filter: &[std::borrow::Cow<'_, str>], value: &str| {
-        filter.is_empty() || filter.iter().any(|asked| asked.eq_ignore_ascii_case(value))
-    };
-    let groups = listed.into_values().filter(|group| {
-        is_asked_for(&request.states_filter, &group.group_state)
-            && is_asked_for(&request.types_filter, &group.group_type)
-    });
-    Some(ListGroupsResponse { groups: groups.collect(), ..Default::default() })
-}
+// Kafka's names of the group types.
+const CLASSIC: &str = "classic";
+const CONSUMER: &str = "consumer";
 
 /// The summary of a group that admin requests report.
 struct GroupSummary {
@@ -61,87 +33,140 @@ struct GroupSummary {
 }
 
 impl GroupSummary {
-    fn new(clients: Option<&ClientGroup>, state: GroupState) -> Self {
-        let by_classic = |classic: &Classic| (classic.members().len() > 0).then(|| classic.phase());
-        let seen = clients.map(|group| {
-            group.with(|state, _| {
-                let protocol_type = state.classic.protocol_type().to_owned();
-                (by_classic(&state.classic), protocol_type, !state.consumer_protocol.is_empty())
-            })
-        });
-        let (phase, protocol_type, is_modern) = seen.unwrap_or_default();
-        let state = match (phase, state) {
-            (Some(Phase::PreparingRebalance), _) => "PreparingRebalance",
-            (Some(Phase::CompletingRebalance), _) => "CompletingRebalance",
-            (Some(Phase::Stable), _) => "Stable",
-            (_, GroupState::Empty) => "Empty",
-            (_, GroupState::Stable) => "Stable",
-            (_, GroupState::Rebalancing) if is_modern => "Reconciling",
-            (_, GroupState::Rebalancing) => "PreparingRebalance",
-        };
-        let protocol_type = if phase.is_some() { protocol_type } else { "consumer".into() };
-        Self { protocol_type, state, kind: if is_modern { "consumer" } else { "classic" } }
+    /// Summarizes a group, or returns `None` if it does not exist. `ownership` is the state that the broker's own admin
+    /// API reports, which knows a group only while it has members or committed offsets.
+    fn of(session: &RequestContext, name: &str, ownership: Option<GroupState>) -> Option<Self> {
+        let group = ClientGroups::of(session).find(name);
+        let of_clients = group.as_ref().and_then(|group| group.with(|state, _| Self::of_clients(state, ownership)));
+        of_clients.or_else(|| match ownership {
+            Some(GroupState::Stable) => Some(Self::classic(CONSUMER_TYPE, "Stable")),
+            Some(GroupState::Rebalancing) => Some(Self::classic(CONSUMER_TYPE, "PreparingRebalance")),
+            Some(GroupState::Empty) | None => {
+                let stored = session.groups().store_if_loaded().and_then(|store| store.read(name, Self::of_stored));
+                let has_pending_member = group.is_some_and(|group| group.with(|state, _| !state.is_empty()));
+                stored
+                    .flatten()
+                    .or_else(|| (ownership.is_some() || has_pending_member).then(|| Self::classic("", "Empty")))
+            }
+        })
     }
 
-    fn listed(self, group: String) -> ListedGroup<'static> {
-        ListedGroup {
-            group_id: group.into(),
-            protocol_type: self.protocol_type.into(),
-            group_state: self.state.into(),
-            group_type: self.kind.into(),
-            ..Default::default()
+    /// Summarizes a group that has Kafka clients as members.
+    fn of_clients(state: &State, ownership: Option<GroupState>) -> Option<Self> {
+        if !state.consumer_protocol.is_empty() {
+            return Some(Self::consumer(
+                state.consumer_protocol.state_name(ownership.unwrap_or(GroupState::Rebalancing)),
+            ));
         }
+        let phase = match state.classic.phase() {
+            _ if state.classic.members().len() == 0 => return None,
+            Phase::Empty => return None,
+            Phase::PreparingRebalance => "PreparingRebalance",
+            Phase::CompletingRebalance => "CompletingRebalance",
+            Phase::Stable => "Stable",
+        };
+        Some(Self::classic(state.classic.protocol_type(), phase))
+    }
+
+    /// Summarizes an empty group that has had Kafka clients as members.
+    fn of_stored(StoredGroup { clients, .. }: &StoredGroup) -> Option<Self> {
+        if clients.is_consumer_group() {
+            return Some(Self::consumer("Empty"));
+        }
+        // An earlier release stored no protocol type for an empty group.
+        let protocol_type = Some(&*clients.classic.protocol_type).filter(|name| !name.is_empty());
+        (*clients != Clients::default()).then(|| Self::classic(protocol_type.unwrap_or(CONSUMER_TYPE), "Empty"))
+    }
+
+    fn classic(protocol_type: &str, state: &'static str) -> Self {
+        Self { protocol_type: protocol_type.into(), state, kind: CLASSIC }
+    }
+
+    fn consumer(state: &'static str) -> Self {
+        Self { protocol_type: CONSUMER_TYPE.into(), state, kind: CONSUMER }
     }
 }
 
-/// Handles DescribeGroups, including the members of every protocol.
+/// Handles ListGroups. In a cluster, clients merge the lists of all nodes, and the coordinator's list contains every
+/// group.
+pub(crate) async fn list_groups(
+    session: &RequestContext,
+    request: ListGroupsRequest<'_>,
+    _: i16,
+) -> Option<ListGroupsResponse<'static>> {
+    if !session.coordinates() {
+        return Some(ListGroupsResponse::default());
+    }
+    let summaries = match session.blocking(|| summarize_all(session)).await {
+        Ok(summaries) => summaries,
+        Err(error) => return Some(ListGroupsResponse { error_code: code(&error), ..Default::default() }),
+    };
+    let may_list_all = session.caller().may(Operation::Describe, &Resource::CLUSTER);
+    let (states, kinds) = (&request.states_filter, &request.types_filter);
+    let is_listed = |(name, summary): &(String, GroupSummary)| {
+        (states.is_empty() || states.iter().any(|state| state.trim().eq_ignore_ascii_case(summary.state)))
+            && (kinds.is_empty() || kinds.iter().any(|kind| kind.eq_ignore_ascii_case(summary.kind)))
+            && (may_list_all || session.caller().may(Operation::Describe, &Resource::group(name.as_str())))
+    };
+    let listed = |(name, summary): (String, GroupSummary)| ListedGroup {
+        group_id: name.into(),
+        protocol_type: summary.protocol_type.into(),
+        group_state: summary.state.into(),
+        group_type: summary.kind.into(),
+        ..Default::default()
+    };
+    let groups = summaries.into_iter().filter(is_listed).map(listed).collect();
+    Some(ListGroupsResponse { groups, ..Default::default() })
+}
+
+/// Summarizes all groups, by name. May block.
+fn summarize_all(session: &RequestContext) -> Result<BTreeMap<String, GroupSummary>> {
+    let listed = session.broker().groups()?;
+    let stored = session.groups().store_if_loaded().map(|store| store.names()).unwrap_or_default();
+    let others = stored.into_iter().chain(ClientGroups::of(session).all().into_keys());
+    let mut states: BTreeMap<String, Option<GroupState>> = others.map(|name| (name, None)).collect();
+    states.extend(listed.into_iter().map(|group| (group.group, Some(group.state))));
+    let summarize = |(name, state): (String, _)| GroupSummary::of(session, &name, state).map(|summary| (name, summary));
+    Ok(states.into_iter().filter_map(summarize).collect())
+}
+
+/// Handles DescribeGroups for classic groups. In-process consumers appear as classic members.
 pub(crate) async fn describe_groups(
     session: &RequestContext,
     request: DescribeGroupsRequest<'_>,
     version: i16,
 ) -> Option<DescribeGroupsResponse<'static>> {
-    let is_asked = request.include_authorized_operations;
-    let names: Vec<String> = request.groups.into_iter().map(|group| group.into_owned()).collect();
-    let described =
-        session.blocking(|| names.into_iter().map(|group| describe(session, group, version)).collect::<Vec<_>>());
-    let groups = described.await.into_iter().map(|group| DescribedGroup {
-        authorized_operations: operations(session, is_asked, &Resource::group(&*group.group_id)),
-        ..group
-    });
-    Some(DescribeGroupsResponse { groups: groups.collect(), ..Default::default() })
+    let group = |name: &Cow<'_, str>| {
+        let resource = Resource::group(&**name);
+        let described = check(session, Operation::Describe, &resource)
+            .and_then(|()| describe(session, name, version).map_err(|error| code(&error)));
+        let mut group = described.unwrap_or_else(|error_code| DescribedGroup { error_code, ..Default::default() });
+        let is_asked = request.include_authorized_operations && group.error_code == 0;
+        group.authorized_operations = operations(session, is_asked, &resource);
+        DescribedGroup { group_id: name.to_string().into(), ..group }
+    };
+    let mut groups: Vec<_> = session.blocking(|| request.groups.iter().map(group).collect()).await;
+    groups.sort_by_key(|group| group.error_code != error_code::GROUP_AUTHORIZATION_FAILED);
+    Some(DescribeGroupsResponse { groups, ..Default::default() })
 }
 
-fn describe(session: &RequestContext, group: String, version: i16) -> DescribedGroup<'static> {
-    if let Err(error_code) = check(session, Operation::Describe, &Resource::group(&*group)) {
-        return DescribedGroup { error_code, group_id: group.into(), ..Default::default() };
-    }
-    let description = match session.broker().group(&group).describe() {
-        Ok(description) => description,
-        Err(Error::UnknownGroup { .. }) => {
-            // Before version 6, an unknown group is indicated only by its state.
-            let (error_code, error_message) = match version {
-                6.. => (error_code::GROUP_ID_NOT_FOUND, Some(format!("group {group} not found").into())),
-                _ => (0, None),
-            };
-            let group_state = "Dead".into();
-            return DescribedGroup {
-                error_code,
-                error_message,
-                group_id: group.into(),
-                group_state,
-                ..Default::default()
-            };
-        }
-        Err(error) => return DescribedGroup { error_code: code(&error), group_id: group.into(), ..Default::default() },
+fn describe(session: &RequestContext, name: &str, version: i16) -> Result<DescribedGroup<'static>> {
+    let description = match session.broker().group(name).describe() {
+        Err(Error::UnknownGroup { .. }) => None,
+        description => Some(description?),
     };
-    let clients = ClientGroups::of(session).find(&group);
-    let seen = GroupSummary::new(clients.as_deref(), description.state);
-    let mut protocol = description.assignor.map(|assignor| assignor.to_string()).unwrap_or_default();
+    let summary = match GroupSummary::of(session, name, description.as_ref().map(|description| description.state)) {
+        Some(summary) if summary.kind == CLASSIC => summary,
+        Some(_) => return Ok(dead(format!("Group {name} is not a classic group."), version)),
+        None => return Ok(dead(format!("Group {name} not found."), version)),
+    };
+    let assignor = description.and_then(|description| description.assignor);
+    let mut protocol = assignor.map(|assignor| assignor.to_string()).unwrap_or_default();
     let mut members = Vec::new();
-    let mut modern = BTreeMap::new();
-    if let Some(clients) = &clients {
-        clients.with(|state, _| {
-            let classic = &state.classic;
+    // Kafka reports the protocol and its metadata only for a stable group.
+    let is_stable = summary.state == "Stable";
+    if let Some(clients) = ClientGroups::of(session).find(name) {
+        clients.with(|State { classic, .. }, _| {
             if classic.members().len() > 0 {
                 classic.protocol().clone_into(&mut protocol);
             }
@@ -150,47 +175,38 @@ fn describe(session: &RequestContext, group: String, version: i16) -> DescribedG
                 group_instance_id: member.instance.clone().map(Into::into),
                 client_id: member.client.id.clone().into(),
                 client_host: member.client.host.clone().into(),
-                member_metadata: member.metadata(classic.protocol()).to_vec().into(),
+                member_metadata: if is_stable { member.metadata(&protocol).to_vec().into() } else { Cow::default() },
                 member_assignment: member.assignment.clone().into(),
                 ..Default::default()
             }));
-            modern.extend(
-                state
-                    .consumer_protocol
-                    .members()
-                    .map(|(id, member)| (member.membership.id(), (id.to_owned(), member.client.clone()))),
-            );
         });
     }
     let names = names(session);
-    let others = session.groups().live(&group).map(|live| live.describe().members).unwrap_or_default();
-    let is_classic = |member: &MemberDescription| member.is_kafka_client && !modern.contains_key(&member.id);
-    members.extend(others.iter().filter(|member| !is_classic(member)).map(|member| {
-        let own = || {
-            (
-                member.id.to_string(),
-                crate::kafka::group::classic::Client { id: "headwater".into(), host: "/in-process".into() },
-            )
-        };
-        let (id, client) = modern.get(&member.id).cloned().unwrap_or_else(own);
-        DescribedGroupMember {
-            member_id: id.into(),
-            group_instance_id: member.instance.clone().map(Into::into),
-            client_id: client.id.into(),
-            client_host: client.host.into(),
-            member_metadata: encode_topics(member.topics.iter().filter_map(|topic| names.get(topic))).into(),
-            member_assignment: encode_assignment(&member.owned.iter().copied().collect::<BTreeSet<_>>(), &names, 0)
-                .into(),
-            ..Default::default()
-        }
+    let all = session.groups().live(name).map(|live| live.describe().members).unwrap_or_default();
+    members.extend(all.iter().filter(|member| !member.is_kafka_client).map(|member| DescribedGroupMember {
+        member_id: member.id.to_string().into(),
+        group_instance_id: member.instance.clone().map(Into::into),
+        client_id: "headwater".into(),
+        client_host: "/in-process".into(),
+        member_metadata: encode_topics(member.topics.iter().filter_map(|topic| names.get(topic))).into(),
+        member_assignment: encode_assignment(&member.owned.iter().copied().collect(), &names, 0).into(),
+        ..Default::default()
     }));
-    DescribedGroup {
-        group_id: group.into(),
-        group_state: seen.state.into(),
-        protocol_type: seen.protocol_type.into(),
-        protocol_data: protocol.into(),
+    Ok(DescribedGroup {
+        group_state: summary.state.into(),
+        protocol_type: summary.protocol_type.into(),
+        protocol_data: if is_stable { protocol.into() } else { Cow::default() },
         members,
         ..Default::default()
+    })
+}
+
+/// Describes a name that is not that of a classic group. Before version 6, only the state tells so.
+fn dead(why: String, version: i16) -> DescribedGroup<'static> {
+    let dead = DescribedGroup { group_state: "Dead".into(), ..Default::default() };
+    match version {
+        6.. => DescribedGroup { error_code: error_code::GROUP_ID_NOT_FOUND, error_message: Some(why.into()), ..dead },
+        _ => dead,
     }
 }
 
@@ -200,20 +216,35 @@ pub(crate) async fn delete_groups(
     request: DeleteGroupsRequest<'_>,
     _: i16,
 ) -> Option<DeleteGroupsResponse<'static>> {
-    let delete = |group: &str| -> Result<(), i16> {
-        check(session, Operation::Delete, &Resource::group(group))?;
-        session.broker().group(group).delete().map_err(|error| match error {
-            Error::GroupNotEmpty { .. } => error_code::NON_EMPTY_GROUP,
-            Error::UnknownGroup { .. } => error_code::GROUP_ID_NOT_FOUND,
-            error => code(&error),
-        })
+    let delete_all = || {
+        let mut seen = BTreeSet::new();
+        let result = |name: &Cow<'_, str>| DeletableGroupResult {
+            error_code: delete(session, name).err().unwrap_or(0),
+            group_id: name.to_string().into(),
+            ..Default::default()
+        };
+        request.groups_names.iter().filter(|name| seen.insert(*name)).map(result).collect()
     };
-    let result = |group: String| DeletableGroupResult {
-        error_code: delete(&group).err().unwrap_or(0),
-        group_id: group.into(),
-        ..Default::default()
-    };
-    let names: Vec<String> = request.groups_names.into_iter().map(|group| group.into_owned()).collect();
-    let results = session.blocking(|| names.into_iter().map(result).collect()).await;
+    let mut results: Vec<_> = session.blocking(delete_all).await;
+    results.sort_by_key(|result| result.error_code == error_code::GROUP_AUTHORIZATION_FAILED);
     Some(DeleteGroupsResponse { results, ..Default::default() })
+}
+
+fn delete(session: &RequestContext, name: &str) -> Result<(), i16> {
+    check(session, Operation::Delete, &Resource::group(name))?;
+    session.groups().offsets_if_any().map_err(|error| code(&error))?;
+    // The broker's own check misses clients that own no partitions: new members, and static ones that are away.
+    let summary = GroupSummary::of(session, name, None);
+    if summary.as_ref().is_some_and(|summary| summary.state != "Empty") {
+        return Err(error_code::NON_EMPTY_GROUP);
+    }
+    match session.broker().group(name).delete() {
+        Err(Error::UnknownGroup { .. }) if summary.is_none() => Err(error_code::GROUP_ID_NOT_FOUND),
+        Ok(()) | Err(Error::UnknownGroup { .. }) => {
+            ClientGroups::of(session).forget(name);
+            Ok(())
+        }
+        Err(Error::GroupNotEmpty { .. }) => Err(error_code::NON_EMPTY_GROUP),
+        Err(error) => Err(code(&error)),
+    }
 }

@@ -115,7 +115,7 @@ impl Classic {
         let mut metadata = Writer::new();
         metadata.i16(1);
         subscription.write_field(&mut metadata, 1);
-        let mut joining = Joining {
+        let joining = Joining {
             member: self.id.clone(),
             fresh: format!("{}-{given}", self.name),
             instance: None,
@@ -129,7 +129,7 @@ impl Classic {
             topics: ["orders".into(), "bills".into()].into(),
         };
         let joined = self.group.with(|state, now| {
-            state.prepare(&mut joining).expect("no queue has the group");
+            state.prepare(&joining).expect("no queue has the group");
             state.classic.join(now, joining)
         });
         match joined {
@@ -178,12 +178,10 @@ impl ConsumerProtocolClient {
         let beat = MemberHeartbeat {
             member: self.id.clone(),
             epoch: self.epoch,
-            instance: None,
-            client: Client::default(),
             rebalance_timeout: joins.then_some(REBALANCE),
             topics: joins.then(|| ["orders".into(), "bills".into()].into()),
-            assignor: None,
             owned: (joins || has_news).then(|| self.owned.clone()),
+            ..MemberHeartbeat::default()
         };
         match self.group.heartbeat(beat).expect("no queue has the group") {
             Ok(heard) => {
@@ -195,7 +193,7 @@ impl ConsumerProtocolClient {
     }
 
     fn leave(&mut self) {
-        let _ = self.group.with(|state, _| state.consumer_protocol.leave(&self.id, true));
+        let _ = self.group.with(|state, _| state.consumer_protocol.leave(&self.id, None, true));
         self.forget();
     }
 

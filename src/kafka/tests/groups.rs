@@ -31,7 +31,7 @@ use crate::kafka::protocol::messages::header::{RequestHeader, read_response, req
 use crate::kafka::protocol::wire::{Message, Reader};
 
 /// Encodes a request, dispatches it, and decodes the response.
-async fn ask<Request, Response>(session: &RequestContext, request: Request, version: i16) -> Response
+pub(super) async fn ask<Request, Response>(session: &RequestContext, request: Request, version: i16) -> Response
 where
     Request: Message<'static>,
     Response: Message<'static>,
@@ -46,7 +46,7 @@ where
     response
 }
 
-fn poll<T>(waiting: &mut Pin<Box<impl Future<Output = T>>>) -> Option<T> {
+pub(super) fn poll<T>(waiting: &mut Pin<Box<impl Future<Output = T>>>) -> Option<T> {
     match waiting.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(answer) => Some(answer),
         Poll::Pending => None,
@@ -54,7 +54,7 @@ fn poll<T>(waiting: &mut Pin<Box<impl Future<Output = T>>>) -> Option<T> {
 }
 
 /// Runs a request that waits only for disk I/O, and returns its response.
-fn run<T>(asking: impl Future<Output = T>) -> T {
+pub(super) fn run<T>(asking: impl Future<Output = T>) -> T {
     struct Thread(std::thread::Thread);
     impl Wake for Thread {
         fn wake(self: Arc<Self>) {
@@ -75,7 +75,7 @@ fn run<T>(asking: impl Future<Output = T>) -> T {
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates a broker with a manual clock and topic `orders`, which has two partitions with one record each.
-fn broker() -> (Broker, Clock) {
+pub(super) fn broker() -> (Broker, Clock) {
     let clock = Clock::manual(Timestamp(0));
     let broker = Broker::builder().fs(Simulated::memory()).data_dir("/memory").min_free_bytes(0).clock(clock.clone());
     let broker = broker.open().expect("a broker");
@@ -85,7 +85,7 @@ fn broker() -> (Broker, Clock) {
     (broker, clock)
 }
 
-fn joining(member: &str, protocol: &'static str) -> JoinGroupRequest<'static> {
+pub(super) fn joining(member: &str, protocol: &'static str) -> JoinGroupRequest<'static> {
     let metadata = encode_topics(["orders".to_owned()].iter()).into();
     JoinGroupRequest {
         group_id: "billing".into(),
@@ -98,12 +98,12 @@ fn joining(member: &str, protocol: &'static str) -> JoinGroupRequest<'static> {
     }
 }
 
-fn syncing(joined: &JoinGroupResponse<'static>) -> SyncGroupRequest<'static> {
+pub(super) fn syncing(joined: &JoinGroupResponse<'static>) -> SyncGroupRequest<'static> {
     let (generation_id, member_id) = (joined.generation_id, joined.member_id.clone());
     SyncGroupRequest { group_id: "billing".into(), generation_id, member_id, ..Default::default() }
 }
 
-fn beat(session: &RequestContext, joined: &JoinGroupResponse<'static>) -> i16 {
+pub(super) fn beat(session: &RequestContext, joined: &JoinGroupResponse<'static>) -> i16 {
     let (generation_id, member_id) = (joined.generation_id, joined.member_id.clone());
     let request = HeartbeatRequest { group_id: "billing".into(), generation_id, member_id, ..Default::default() };
     run(ask::<_, HeartbeatResponse<'_>>(session, request, 3)).error_code
@@ -143,7 +143,7 @@ fn fetched(session: &RequestContext, group: &'static str, partition: i32) -> (i6
     (found.committed_offset, found.committed_leader_epoch, metadata, found.error_code)
 }
 
-fn consumer(broker: &Broker) -> Consumer {
+pub(super) fn consumer(broker: &Broker) -> Consumer {
     broker.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member")
 }
 
@@ -388,8 +388,9 @@ fn pending_member_does_not_determine_assignment_mode() {
 }
 
 #[test]
-fn broker_side_assignment_selects_only_known_assignors() {
+fn group_with_local_consumer_selects_only_known_assignors() {
     let (broker, _) = broker();
+    let _here = consumer(&broker);
     let session = RequestContext::for_test(&broker);
     let two_ways = |member: &str| {
         let mut joining = joining(member, "range");
@@ -537,7 +538,7 @@ fn consumer_protocol_member_reconciles_its_assignment() {
             member_epoch: epoch,
             rebalance_timeout_ms: if epoch == 0 { 60_000 } else { -1 },
             subscribed_topic_names: (epoch == 0).then(|| vec!["orders".into()]),
-            topic_partitions: owned.map(|owned| vec![owned]),
+            topic_partitions: owned.map(|owned| if epoch == 0 { Vec::new() } else { vec![owned] }),
             ..Default::default()
         };
         run(ask(&session, request, 1))

@@ -132,3 +132,18 @@ impl CoordinatorError {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn lagging_or_closing_coordinator_asks_for_a_retry() {
+        let timeout = Error::Timeout { what: "loading the offsets", after: Duration::from_secs(1), way_out: "retry" };
+        for error in [timeout, Error::Closed { what: "the broker" }] {
+            assert_eq!(CoordinatorError::from(error), CoordinatorError::NotCoordinator);
+        }
+    }
+}

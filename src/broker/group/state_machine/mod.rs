@@ -7,7 +7,8 @@
 //! 1. The member learns which partitions are revoked. It owns them, and may commit for them, until it releases them.
 //! 2. Once it has released them all, it advances to the group's generation.
 //! 3. In this and later polls, it is granted the partitions of its target that have no owner. With an eager assignor,
-//!    nothing is granted until every member has released its revoked partitions.
+//!    nothing is granted until every member has released its revoked partitions. An assignor is eager only for
+//!    Headwater consumers: a Kafka client is asked to release only the partitions that move.
 //!
 //! These steps give each partition a single owner (guarantee P10). An owned partition is never granted, so no partition
 //! has two owners at one time. A member owns nothing outside its target for its current generation, so no partition has
@@ -233,8 +234,10 @@ impl GroupStateMachine {
         let target = match predecessor {
             Some(id) => {
                 // The partitions change owner, so this is a new generation even though no other member's target
-                // changes.
-                self.next_generation();
+                // changes. Kafka keeps the epoch when a static client returns, and fences by member ID.
+                if !(spec.is_kafka_client && self.members[&id].spec.is_kafka_client) {
+                    self.next_generation();
+                }
                 self.remove(id, REPLACED).target
             }
             None => Vec::new(),
@@ -276,7 +279,11 @@ impl GroupStateMachine {
             return Ok(Heartbeat { generation: member.generation, ..Heartbeat::default() });
         }
         member.seen_version = Some(version);
-        let (revoke, before) = (member.take_new_revocations(), member.generation);
+        let (revoke, before) = (member.take_new_revocations(now), member.generation);
+        if !revoke.is_empty() {
+            let deadline = member.deadline().0;
+            self.tick_at = self.tick_at.min(deadline);
+        }
         let assigned = self.grant(id);
         let generation = self.members[&id].generation;
         self.member_changes += u64::from(generation != before || !assigned.is_empty() || !revoke.is_empty());
@@ -342,6 +349,51 @@ impl GroupStateMachine {
         Ok(())
     }
 
+    /// Sets the preferred assignor of these Kafka clients, and rebalances if it changed. Unknown IDs are ignored.
+    pub(crate) fn set_assignor(&mut self, now: Duration, ids: &[MemberId], assignor: Assignor) {
+        let mut is_other = false;
+        for id in ids {
+            let Some(member) = self.members.get_mut(id) else { continue };
+            is_other |= std::mem::replace(&mut member.spec.assignor, assignor) != assignor;
+        }
+        if is_other {
+            self.rebalance(now);
+        }
+    }
+
+    /// Sets the session timeout of a KIP-848 client, and its rebalance timeout if one is given.
+    pub(crate) fn set_timeouts(&mut self, id: MemberId, session: Duration, rebalance: Option<Duration>) {
+        let Some(member) = self.members.get_mut(&id) else { return };
+        let spec = &mut member.spec;
+        let rebalance = rebalance.unwrap_or(spec.rebalance_timeout);
+        if (spec.session_timeout, spec.rebalance_timeout) != (session, rebalance) {
+            (spec.poll_timeout, spec.session_timeout, spec.rebalance_timeout) = (session, session, rebalance);
+            self.tick_at = self.tick_at.min(member.deadline().0);
+            self.member_changes += 1;
+        }
+    }
+
+    /// Makes a Kafka client the owner of partitions that a leader client has assigned to it, when the broker takes over
+    /// the assignment of its group. Returns those of `partitions` that had no other owner.
+    ///
+    /// # Errors
+    /// [`Error::Evicted`] if the member is no longer in the group.
+    pub(crate) fn claim(
+        &mut self,
+        now: Duration,
+        id: MemberId,
+        partitions: &BTreeSet<TopicIdPartition>,
+    ) -> Result<BTreeSet<TopicIdPartition>> {
+        self.active_member(id)?;
+        let mut claimed = partitions.clone();
+        claimed.retain(|partition| *self.owners.entry(*partition).or_insert(id) == id);
+        let member = self.active_member(id)?;
+        member.owned.extend(&claimed);
+        member.revoke_moved(now);
+        self.rebalance(now);
+        Ok(claimed)
+    }
+
     /// Updates the topic metadata, and rebalances if the metadata changed. Partitions of deleted topics are revoked
     /// like any others: their owners must still release them.
     pub(crate) fn topics_changed(&mut self, now: Duration, topics: &Topics) {
@@ -356,7 +408,7 @@ impl GroupStateMachine {
     /// once. An unknown ID is ignored.
     pub(crate) fn leave(&mut self, now: Duration, id: MemberId) {
         let Ok(member) = self.active_member(id) else { return };
-        if member.spec.instance.is_none() {
+        if member.spec.instance.is_none() || member.spec.session_timeout.is_zero() {
             self.dismiss(now, id);
             return;
         }
@@ -429,6 +481,16 @@ impl GroupStateMachine {
     /// Returns whether `id` is an active member. A static member that has left is not.
     pub(crate) fn is_active(&self, id: MemberId) -> bool {
         self.members.get(&id).is_some_and(Member::is_active)
+    }
+
+    /// Returns whether `id` is an active member, or a static member that has left and whose assignment is kept.
+    pub(crate) fn contains(&self, id: MemberId) -> bool {
+        self.members.contains_key(&id)
+    }
+
+    /// Returns whether any member is a Headwater `Consumer`.
+    pub(crate) fn has_native_members(&self) -> bool {
+        self.members.values().any(|member| !member.spec.is_kafka_client)
     }
 
     /// Returns whether the member may be waiting for a Headwater `Consumer` to release partitions. That is the case if
@@ -566,8 +628,8 @@ impl GroupStateMachine {
     /// Does nothing while the member still has revoked partitions to release. With an eager assignor, no partitions are
     /// granted until all members have released theirs.
     fn grant(&mut self, id: MemberId) -> Vec<TopicIdPartition> {
-        let is_barred =
-            self.assignor().is_some_and(Assignor::is_eager) && self.members.values().any(Member::is_revoking);
+        let is_eager = self.assignor().is_some_and(Assignor::is_eager) && self.has_native_members();
+        let is_barred = is_eager && self.members.values().any(Member::is_revoking);
         let member = self.members.get_mut(&id).expect("the caller checked that the member exists");
         if seeded_bug!("group_generation_too_early") {
             member.generation = self.generation;
@@ -628,7 +690,8 @@ impl GroupStateMachine {
                 self.next_generation();
                 for (member, share) in self.members.values_mut().zip(shares) {
                     member.target = share;
-                    if assignor.is_eager() { member.revoke_all(now) } else { member.revoke_moved(now) }
+                    let is_eager = assignor.is_eager() && !member.spec.is_kafka_client;
+                    if is_eager { member.revoke_all(now) } else { member.revoke_moved(now) }
                 }
             }
         }

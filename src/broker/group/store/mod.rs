@@ -127,6 +127,11 @@ impl MembershipStore {
         groups.map(|(name, entry)| (name.clone(), entry.group.clone())).collect()
     }
 
+    /// Returns the names of the stored groups.
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.table.lock().groups.keys().cloned().collect()
+    }
+
     /// Calls `read` with the stored state of the named group. Returns `None` if the group is not stored.
     pub(crate) fn read<R>(&self, name: &str, read: impl FnOnce(&StoredGroup) -> R) -> Option<R> {
         self.table.lock().groups.get(name).map(|entry| read(&entry.group))

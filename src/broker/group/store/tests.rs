@@ -3,7 +3,7 @@
 use super::*;
 use crate::broker::group::member::{JoinSpec, MemberId, MemberSnapshot};
 use crate::broker::group::membership_record::{
-    ClassicGroup, ClassicMember, Clients, ConsumerMember, Owner, StoredAdaptedMember,
+    ClassicGroup, ClassicMember, Clients, ConsumerMember, ConsumerSubscription, Owner, StoredAdaptedMember,
 };
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::config::Assignor;
@@ -53,7 +53,7 @@ fn golden_group() -> StoredGroup {
         instance: Some("j".into()),
         client_id: "d".into(),
         client_host: "/k".into(),
-        topics: ["t".into()].into(),
+        subscription: ConsumerSubscription { topics: ["t".into()].into(), ..ConsumerSubscription::default() },
         epoch: 10,
         previous_epoch: 6,
         in_use: partitions(&[2]),
@@ -90,6 +90,24 @@ fn golden_record_is_read_and_written() {
     let golden = [Change { key: GOLDEN_KEY.into(), value: Some(golden_value()) }];
     assert_eq!(replay(&golden), Ok(Some(golden_group())));
     assert_eq!(records("billing", &golden_group().full_update()), golden);
+}
+
+/// Format rule F-44.
+#[test]
+fn settings_of_consumer_member_are_entries_of_its_topic_list() {
+    let mut group = golden_group();
+    let subscription = &mut group.clients.consumer_members.get_mut("b").unwrap().subscription;
+    (subscription.pattern, subscription.rack) = (Some("o.*".into()), Some("r".into()));
+    subscription.assignor = Some("range".into());
+    let written = records("billing", &group.full_update());
+    let golden: &[u8] = b"\x04\0\0\0\x0f\0\0\0/assignor/range\x0c\0\0\0/pattern/o.*\x07\0\0\0/rack/r\x01\0\0\0t";
+    assert!(written[0].value.as_ref().unwrap().windows(golden.len()).any(|part| part == golden));
+    assert_eq!(replay(&written), Ok(Some(group.clone())));
+
+    // A subscribed name cannot pose as a setting.
+    let mut posing = group.clone();
+    posing.clients.consumer_members.get_mut("b").unwrap().subscription.topics.insert("/pattern/.*".into());
+    assert_eq!(replay(&records("billing", &posing.full_update())), Ok(Some(group)));
 }
 
 #[test]

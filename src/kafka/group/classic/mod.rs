@@ -97,6 +97,8 @@ pub(crate) struct Ticket {
     instance: Option<String>,
     number: u64,
     generation: i32,
+    /// The member ID that a static member had before this JoinGroup request replaced it.
+    replaced: Option<String>,
 }
 
 /// The contents of a JoinGroup response.
@@ -112,6 +114,8 @@ pub(crate) struct Joined {
     pub(crate) members: Vec<JoinedMember>,
     /// Whether the leader must skip assignment, because it is a static member that has rejoined a stable group.
     pub(crate) skip_assignment: bool,
+    /// The member ID that a returning static member had before.
+    pub(crate) replaced: Option<String>,
 }
 
 /// An entry of the member list in the leader's JoinGroup response.
@@ -130,7 +134,8 @@ pub(crate) struct Classic {
     generation: i32,
     protocol_type: String,
     protocol: String,
-    /// The leader's member ID. `None` if the broker computes the assignments or the group is empty.
+    /// The leader's member ID, or `None` if the group is empty. While the broker computes the assignments, no member is
+    /// told of it.
     leader: Option<String>,
     members: BTreeMap<String, Member>,
     /// The current member ID of each `group.instance.id`.
@@ -214,7 +219,7 @@ impl Classic {
     /// # Errors
     /// [`GroupError`]. The group is then unchanged, except that a pending member ID may have been issued.
     pub(crate) fn join(&mut self, now: Duration, joining: Joining) -> Result<Ticket, GroupError> {
-        if !self.is_compatible(&joining) {
+        if !self.is_compatible(&joining, |_| true) {
             return Err(GroupError::InconsistentProtocol);
         }
         if self.initial_delay.is_some() {
@@ -256,7 +261,7 @@ impl Classic {
             Some(number) if number == ticket.number => None,
             // A newer JoinGroup request of the member has replaced this one.
             Some(number) if number > ticket.number => Some(Err(GroupError::RebalanceInProgress)),
-            _ => Some(Ok(self.describe_to(&ticket.member))),
+            _ => Some(Ok(self.describe_to(ticket))),
         }
     }
 
@@ -285,12 +290,12 @@ impl Classic {
         member.alive_until = now.saturating_add(member.session_timeout);
         if self.phase == Phase::CompletingRebalance {
             member.syncing = Some(number);
-            if self.leader.as_deref() == Some(caller.member) {
+            if self.leader() == Some(caller.member) {
                 self.set_assignments(now, shares);
             }
         }
         let (member, instance) = (caller.member.into(), caller.instance.map(Into::into));
-        Ok(Ticket { member, instance, number, generation: caller.generation })
+        Ok(Ticket { member, instance, number, generation: caller.generation, replaced: None })
     }
 
     /// Returns the member's assignment for `ticket`, or `None` while the group waits for the leader.
@@ -396,16 +401,34 @@ impl Classic {
         self.leads == Leader::Server && self.phase == Phase::CompletingRebalance
     }
 
-    /// Sets whether the broker or a leader member computes the group's partition assignments. The group must be empty.
+    /// Sets whether the broker or a leader member computes the group's partition assignments. A member can take over
+    /// only before the JoinGroup responses of a generation are read.
     pub(crate) fn set_leader_kind(&mut self, leads: Leader) {
-        debug_assert!(self.members.is_empty(), "cannot change the leader kind of a group with members");
+        self.is_changed |= self.leads != leads && !self.members.is_empty();
         self.leads = leads;
+    }
+
+    /// Repeats the selection of the new generation's protocol, among those that `is_allowed` accepts. Returns `false`,
+    /// and changes nothing, if the members have none of them in common.
+    pub(crate) fn select_among(&mut self, is_allowed: impl Fn(&str) -> bool) -> bool {
+        self.vote(is_allowed).map(|protocol| self.protocol = protocol).is_some()
+    }
+
+    /// Returns whether a member has this `group.instance.id`.
+    pub(crate) fn has_instance(&self, instance: &str) -> bool {
+        self.names.contains_key(instance)
+    }
+
+    /// Returns the member that computes the assignments, or `None` if the broker does.
+    fn leader(&self) -> Option<&str> {
+        self.leader.as_deref().filter(|_| self.leads == Leader::Member)
     }
 
     /// Removes all members. Their clients can rejoin as new members.
     pub(crate) fn dismiss_all(&mut self) {
         let Self { generation, last_number, leads, .. } = *self;
-        *self = Self { generation, last_number, is_changed: true, ..Self::new(leads) };
+        let protocol_type = std::mem::take(&mut self.protocol_type);
+        *self = Self { generation, last_number, protocol_type, is_changed: true, ..Self::new(leads) };
     }
 
     /// Sets every member's partition assignment from `shares`, the encoded assignments by member ID, and makes the
@@ -456,16 +479,14 @@ impl Classic {
         self.members.is_empty() && self.pending.is_empty()
     }
 
-    /// Returns whether the joining member has the group's protocol type and a protocol that all other members support.
-    fn is_compatible(&self, joining: &Joining) -> bool {
-        let is_itself = |id: &str, member: &Member| {
-            id == joining.member || (member.instance.is_some() && member.instance == joining.instance)
-        };
-        let others: Vec<&Member> =
-            self.members.iter().filter(|(id, member)| !is_itself(id, member)).map(|(_, member)| member).collect();
-        let is_known_to_all = |(name, _): &(String, Vec<u8>)| others.iter().all(|member| member.knows(name));
-        let is_of_their_kind = others.is_empty() || joining.protocol_type == self.protocol_type;
-        !joining.protocol_type.is_empty() && is_of_their_kind && joining.protocols.iter().any(is_known_to_all)
+    /// Returns whether the joining member has the group's protocol type, and a protocol that all members support and
+    /// `is_allowed` accepts. As in Kafka, the protocols that a rejoining member had before count too.
+    pub(crate) fn is_compatible(&self, joining: &Joining, is_allowed: impl Fn(&str) -> bool) -> bool {
+        let is_common = |name: &str| is_allowed(name) && self.members.values().all(|member| member.knows(name));
+        let is_of_their_kind = self.members.is_empty() || joining.protocol_type == self.protocol_type;
+        !joining.protocol_type.is_empty()
+            && is_of_their_kind
+            && joining.protocols.iter().any(|(name, _)| is_common(name))
     }
 
     /// Returns the group member with the ID `member`. If the request has a `group.instance.id` (`instance`), checks
@@ -484,7 +505,11 @@ impl Classic {
         Ok(found)
     }
 
-    fn check_generation(&self, caller: Caller<'_>) -> Result<(), GroupError> {
+    /// Checks that the caller is a member of the current generation.
+    ///
+    /// # Errors
+    /// [`GroupError`] if the member or generation does not match.
+    pub(crate) fn check_generation(&self, caller: Caller<'_>) -> Result<(), GroupError> {
         let member = self.check(caller.member, caller.instance)?;
         // A new member has no valid generation yet.
         let is_current = caller.generation == self.generation && !member.is_new;
@@ -502,10 +527,8 @@ impl Classic {
         if let Some(name) = &joining.instance {
             self.names.insert(name.clone(), id.clone());
         }
-        if self.leads == Leader::Member {
-            self.leader.get_or_insert_with(|| id.clone());
-        }
-        let ticket = Ticket { member: id.clone(), instance: joining.instance.clone(), number, generation: 0 };
+        self.leader.get_or_insert_with(|| id.clone());
+        let ticket = Ticket::for_join(&id, &joining, number);
         let member = Member {
             number,
             instance: joining.instance,
@@ -534,15 +557,15 @@ impl Classic {
         let wants_the_same = member.topics == joining.topics;
         member.syncing = None;
         member.joining = None;
+        let ticket = Ticket { replaced: Some(old.into()), ..Ticket::for_join(&id, &joining, number) };
         member.update(now, joining);
-        let ticket = Ticket { member: id.clone(), instance: member.instance.clone(), number, generation: 0 };
         let name = member.instance.clone().expect("the member was found by its instance ID");
         self.names.insert(name, id.clone());
         if self.leader.as_deref() == Some(old) {
             self.leader = Some(id.clone());
         }
         self.members.insert(id.clone(), member);
-        if !(self.phase == Phase::Stable && wants_the_same && self.vote() == self.protocol) {
+        if !(self.phase == Phase::Stable && wants_the_same && self.vote(|_| true).as_ref() == Some(&self.protocol)) {
             self.wait_to_join(now, &id, number);
         }
         ticket
@@ -555,12 +578,13 @@ impl Classic {
         let is_leader = self.leader.as_deref() == Some(&*id);
         let member = self.members.get_mut(&id).expect("the member was just checked");
         let says_the_same = member.protocols == joining.protocols;
+        let ticket = Ticket::for_join(&id, &joining, number);
         member.update(now, joining);
-        let ticket = Ticket { member: id.clone(), instance: member.instance.clone(), number, generation: 0 };
         let has_its_answer = match self.phase {
             Phase::CompletingRebalance => says_the_same,
-            // A leader rejoins to request a new assignment.
-            Phase::Stable => says_the_same && !is_leader,
+            // A leader rejoins to request a new assignment. If the broker assigns, the group can be stable before the
+            // leader has its JoinGroup response.
+            Phase::Stable => says_the_same && !(is_leader && (self.leads == Leader::Member || member.has_synced)),
             Phase::Empty | Phase::PreparingRebalance => false,
         };
         if !has_its_answer {
@@ -617,14 +641,12 @@ impl Classic {
             self.step_ends = now.saturating_add(self.rebalance_timeout());
             return;
         };
-        if self.leads == Leader::Member {
-            let is_here = |leader: &String| self.members.get(leader).is_some_and(|member| member.joining.is_some());
-            if !self.leader.as_ref().is_some_and(is_here) {
-                self.leader = Some(joined.0.clone());
-            }
+        let is_here = |leader: &String| self.members.get(leader).is_some_and(|member| member.joining.is_some());
+        if !self.leader.as_ref().is_some_and(is_here) {
+            self.leader = Some(joined.0.clone());
         }
         self.generation += 1;
-        self.protocol = self.vote();
+        self.protocol = self.vote(|_| true).unwrap_or_default();
         self.phase = Phase::CompletingRebalance;
         self.step_ends = now.saturating_add(self.rebalance_timeout());
         for member in self.members.values_mut() {
@@ -637,22 +659,22 @@ impl Classic {
         }
     }
 
-    /// Selects the group's protocol. Each member votes for its most preferred protocol that all members support. The
-    /// first member's preference breaks ties.
-    fn vote(&self) -> String {
-        let is_known_to_all = |name: &&str| self.members.values().all(|member| member.knows(name));
+    /// Selects the group's protocol. Each member votes for its most preferred protocol that all members support and
+    /// `is_allowed` accepts. The first member's preference breaks ties.
+    fn vote(&self, is_allowed: impl Fn(&str) -> bool) -> Option<String> {
+        let is_known_to_all = |name: &&str| is_allowed(name) && self.members.values().all(|member| member.knows(name));
         let first = self.members.values().next().into_iter().flat_map(Member::names);
         let known: Vec<&str> = first.filter(is_known_to_all).collect();
         let vote = |member: &Member| member.names().find_map(|name| known.iter().position(|known| *known == name));
         let mut votes = vec![0_usize; known.len()];
         self.members.values().filter_map(vote).for_each(|place| votes[place] += 1);
         let winner = known.iter().zip(votes).rev().max_by_key(|(_, votes)| *votes);
-        winner.map(|(name, _)| (*name).to_owned()).unwrap_or_default()
+        winner.map(|(name, _)| (*name).to_owned())
     }
 
-    /// Builds the JoinGroup response for member `id`.
-    fn describe_to(&self, id: &str) -> Joined {
-        let is_leader = self.leader.as_deref() == Some(id);
+    /// Builds the JoinGroup response for `ticket`.
+    fn describe_to(&self, ticket: &Ticket) -> Joined {
+        let is_leader = self.leader() == Some(&*ticket.member);
         let members = self.members.iter().filter(|_| is_leader);
         let members = members.map(|(id, member)| JoinedMember {
             member: id.clone(),
@@ -661,12 +683,13 @@ impl Classic {
         });
         Joined {
             generation: self.generation,
-            member: id.into(),
-            leader: self.leader.clone().unwrap_or_default(),
+            member: ticket.member.clone(),
+            leader: self.leader().unwrap_or_default().into(),
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             members: members.collect(),
             skip_assignment: is_leader && self.phase == Phase::Stable,
+            replaced: ticket.replaced.clone(),
         }
     }
 
@@ -687,6 +710,12 @@ pub(crate) struct Caller<'a> {
     pub(crate) member: &'a str,
     pub(crate) instance: Option<&'a str>,
     pub(crate) generation: i32,
+}
+
+impl Ticket {
+    fn for_join(member: &str, joining: &Joining, number: u64) -> Self {
+        Self { member: member.into(), instance: joining.instance.clone(), number, generation: 0, replaced: None }
+    }
 }
 
 impl Member {

@@ -12,7 +12,8 @@ impl Classic {
     /// member gets a fresh session timeout. A rebalance that was in progress starts again.
     pub(crate) fn restore(now: Duration, group: &ClassicGroup, members: &BTreeMap<String, ClassicMember>) -> Self {
         let leads = if group.leader.is_some() { Leader::Member } else { Leader::Server };
-        let mut this = Self { generation: group.generation, ..Self::new(leads) };
+        let protocol_type = group.protocol_type.clone();
+        let mut this = Self { generation: group.generation, protocol_type, ..Self::new(leads) };
         for (id, stored) in members {
             let ClassicMember { instance, client_id, client_host, protocols, topics, assignment, .. } = stored.clone();
             this.names.extend(instance.clone().map(|name| (name, id.clone())));
@@ -34,10 +35,9 @@ impl Classic {
             this.members.insert(id.clone(), member);
         }
         if !members.is_empty() {
-            this.protocol_type.clone_from(&group.protocol_type);
             this.protocol.clone_from(&group.protocol);
             // If the leader is not among the members, a rebalance was in progress and chooses another.
-            this.leader.clone_from(&group.leader);
+            this.leader = group.leader.clone().or_else(|| members.keys().next().cloned());
             this.phase = Phase::Stable;
             if !group.is_stable {
                 this.rebalance(now);
@@ -68,14 +68,15 @@ impl Classic {
         };
         let members: BTreeMap<_, _> = self.members.iter().filter(|(_, member)| !member.is_new).map(member).collect();
         if members.is_empty() {
-            return (ClassicGroup { generation: self.generation, ..ClassicGroup::default() }, members);
+            let protocol_type = self.protocol_type.clone();
+            return (ClassicGroup { generation: self.generation, protocol_type, ..ClassicGroup::default() }, members);
         }
         let group = ClassicGroup {
             generation: self.generation,
             is_stable: self.phase == Phase::Stable,
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
-            leader: self.leader.clone(),
+            leader: self.leader().map(str::to_owned),
         };
         (group, members)
     }
