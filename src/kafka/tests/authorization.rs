@@ -195,7 +195,7 @@ fn cases() -> Vec<Case> {
             protocol_type: text("consumer"),
             protocols: vec![groups::JoinGroupRequestProtocol { name: text("range"), ..Default::default() }],
         }, 4, [(Read, group())];
-        group_handlers::sync_group, groups::SyncGroupRequest { group_id: text("billing") }, 5, [(Read, group())];
+        group_handlers::sync_group, groups::SyncGroupRequest { group_id: text("billing") }, 4, [(Read, group())];
         group_handlers::heartbeat, groups::HeartbeatRequest { group_id: text("billing") }, 4, [(Read, group())];
         group_handlers::leave_group, groups::LeaveGroupRequest { group_id: text("billing") }, 5, [(Read, group())];
         offset_commit::offset_delete, group_offsets::OffsetDeleteRequest {
