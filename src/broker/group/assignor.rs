@@ -184,7 +184,10 @@ fn pools(table: &Table<'_>, loads: &mut [usize]) -> Vec<Pool> {
     let places: Vec<Vec<Option<usize>>> = pools.iter().map(|pool| pool.places(table.claims.len())).collect();
     for is_held in [true, false] {
         for (reader, claim) in table.claims.iter().enumerate() {
-            for partition in if is_held { &claim.held } else { &claim.pending } {
+            // Balancing takes from the end, so this order spreads each topic over the members.
+            let mut partitions: Vec<_> = if is_held { &claim.held } else { &claim.pending }.iter().collect();
+            partitions.sort_by_key(|(_, partition)| *partition);
+            for partition in partitions {
                 let Some((pool, taken)) = rows.get_mut(&partition.0) else { continue };
                 let (Some(place), Some(taken)) = (places[*pool][reader], taken.get_mut(partition.1 as usize)) else {
                     continue; // the member unsubscribed, or the partition no longer exists

@@ -351,10 +351,7 @@ impl GroupCoordinator {
     /// the committed offsets.
     pub(crate) fn take(self: &Arc<Self>, group: &str) -> Result<ExclusiveGroup> {
         check_name("group name", group)?;
-        let Some(transport) = self.transport.get() else { return self.reserve(group).map(ExclusiveGroup::Local) };
-        let away = self.join_remote(transport, group, JoinSpec::exclusive(), JoinKind::Exclusive)?;
-        away.wait_joined()?;
-        Ok(ExclusiveGroup::Remote(away))
+        self.take_any_name(group)
     }
 
     /// Reserves a group that this node coordinates for exclusive use, for example by Kafka clients that compute their

@@ -36,8 +36,9 @@ impl Client {
             let answer = self.request(Some(node), &ListGroupsRequest::default(), 5)?;
             let response: ListGroupsResponse<'_> = answer.read()?;
             ClientError::check(response.error_code, None, || "listing groups".into())?;
-            let (modern, classic): (Vec<_>, Vec<_>) =
-                response.groups.iter().partition(|group| group.group_type.eq_ignore_ascii_case("consumer"));
+            let is_classic = |kind: &str| kind.is_empty() || kind.eq_ignore_ascii_case("classic");
+            let (classic, modern): (Vec<_>, Vec<_>) =
+                response.groups.iter().partition(|group| is_classic(&group.group_type));
             let names: Vec<String> = classic.into_iter().map(|group| group.group_id.to_string()).collect();
             for (group, state, members) in self.describe_on(node, &names)? {
                 listed.push(GroupListing { group, state: group_state(&state), members: members.len() });

@@ -51,6 +51,8 @@ pub(crate) struct ClassicAdapter {
     /// The change counters of the group and of the topic registry when `needs_rebalance` last ran. While both are
     /// unchanged, no member's partition assignment has changed.
     seen: Option<(u64, u64)>,
+    /// The time at which the group rebalances because a client was assigned a topic that has been deleted.
+    deletion_deadline: Option<Duration>,
     /// The partition ownership of each classic-protocol member, by its [`Member::number`].
     members: BTreeMap<u64, AdaptedMember>,
 }
@@ -74,6 +76,9 @@ struct AdaptedMember {
 /// Maximum time that a rebalance waits for in-process consumers to release partitions. It is below the ten seconds that
 /// Kafka clients wait at least for a response.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that clients get to notice the deletion of their topic. In Kafka they learn of it from Metadata, and report its
+/// partitions as lost instead of revoked. Some clients leave that to their leader, so the broker must rebalance later.
+const DELETION_DELAY: Duration = Duration::from_secs(5);
 
 /// Returns the broker-side assignor for a classic protocol name, or `None` if the broker does not implement it.
 pub(crate) fn assignor(protocol: &str) -> Option<Assignor> {
@@ -119,6 +124,7 @@ impl ClassicAdapter {
             generation: -1,
             release_deadline: Duration::ZERO,
             seen: None,
+            deletion_deadline: None,
             members: BTreeMap::new(),
         }
     }
@@ -217,6 +223,7 @@ impl ClassicAdapter {
         let names: BTreeMap<TopicId, String> =
             self.registry.names_with_ids().into_iter().map(|(name, id)| (id, name.to_string())).collect();
         let mut shares = BTreeMap::new();
+        self.deletion_deadline = None;
         for (id, member) in classic.members() {
             let Some(adapted) = self.members.get_mut(&member.number) else { continue };
             adapted.sent.clone_from(&adapted.share);
@@ -232,14 +239,14 @@ impl ClassicAdapter {
     ///
     /// # Errors
     /// As [`assign`](Self::assign).
-    pub(crate) fn needs_rebalance(&mut self, classic: &Classic) -> Result<bool> {
+    pub(crate) fn needs_rebalance(&mut self, now: Duration, classic: &Classic) -> Result<bool> {
         if classic.members().len() < self.members.len() {
             self.remove_departed(classic);
         }
         let Some(adapted) = self.members.values().next() else { return Ok(false) };
         let seen = (adapted.membership.version(), self.registry.version());
         if self.seen == Some(seen) {
-            return Ok(false);
+            return Ok(self.deletion_deadline.is_some_and(|deadline| now >= deadline));
         }
         if self.seen.is_none_or(|(_, topics)| topics != seen.1) {
             let ids = self.ids();
@@ -249,7 +256,14 @@ impl ClassicAdapter {
         }
         while self.poll_assignments()? {}
         self.seen = Some(seen);
-        Ok(self.members.values().any(|adapted| adapted.share != adapted.sent))
+        let changes = self.members.values().flat_map(|adapted| adapted.share.symmetric_difference(&adapted.sent));
+        let changed: BTreeSet<TopicId> = changes.map(|(topic, _)| *topic).collect();
+        if changed.is_empty() {
+            return Ok(false);
+        }
+        let exists = |topic: &TopicId| self.registry.context().meta.name_of(*topic).is_some();
+        Ok(changed.iter().any(exists)
+            || now >= *self.deletion_deadline.get_or_insert(now.saturating_add(DELETION_DELAY)))
     }
 
     /// Evicts timed-out in-process consumers, even if no other consumer is polling.

@@ -218,11 +218,8 @@ impl ClientGroups {
     pub(crate) fn tick(&self) {
         let groups = self.table.lock().groups.clone();
         let bytes = groups.into_values().map(|group| {
-            group.with(State::tick);
-            let mut state = group.state.lock();
-            // Persist the evictions here, because no request does it. A failure is retried at the next tick.
-            let _ = state.save();
-            state.bytes()
+            group.evict_expired();
+            group.state.lock().bytes()
         });
         let is_full = bytes.sum::<usize>() > BYTES_MAX;
         // Relaxed: the flag does not guard other data.
@@ -334,6 +331,13 @@ impl ClientGroup {
         };
         self.response_ready.notify_all();
         result
+    }
+
+    /// Evicts the timed-out members.
+    pub(crate) fn evict_expired(&self) {
+        self.with(State::tick);
+        // Persist the evictions here, because no request does it. A failure is retried at the next tick.
+        let _ = self.state.lock().save();
     }
 
     /// Runs a member's request through [`with`](Self::with), if this node is still the coordinator.
@@ -692,7 +696,7 @@ impl State {
                 shares.into_iter().for_each(|shares| self.classic.set_assignments(now, shares));
             })
         } else {
-            adapter.needs_rebalance(&self.classic).map(|is_news| {
+            adapter.needs_rebalance(now, &self.classic).map(|is_news| {
                 if is_news && self.classic.phase() == Phase::Stable {
                     self.classic.rebalance(now);
                 }

@@ -23,6 +23,7 @@ use crate::kafka::protocol::messages::groups::{
     JoinGroupRequest, JoinGroupResponse, JoinGroupResponseMember, LeaveGroupRequest, LeaveGroupResponse,
     MemberIdentity, MemberResponse, SyncGroupRequest, SyncGroupResponse,
 };
+use crate::kafka::share::groups::ShareGroups;
 
 /// Handles FindCoordinator. A single node coordinates all groups and transactions.
 pub(crate) async fn find_coordinator(
@@ -123,9 +124,10 @@ pub(crate) async fn join_group(
         protocols,
         topics: subscription.unwrap_or_default().topics,
     };
-    // The first request loads the group state from disk.
-    if let Err(error) = session.blocking(|| session.groups().prepare_store()).await {
-        return refused(code(&error), member_id);
+    match prepare_join(session, &request.group_id).await {
+        Ok(true) => {}
+        Ok(false) => return refused(error_code::INCONSISTENT_GROUP_PROTOCOL, String::new()),
+        Err(error) => return refused(code(&error), member_id),
     }
     let groups = ClientGroups::of(session);
     if let Err(rejection) = groups.check_room() {
@@ -238,6 +240,17 @@ pub(crate) async fn leave_group(
         let _ = group.persist().await;
     }
     Some(response)
+}
+
+/// Loads the group state from disk if this is the first request. Returns whether consumers can join the group `name`,
+/// which they cannot if it is a share group.
+pub(crate) async fn prepare_join(session: &RequestContext, name: &str) -> Result<bool> {
+    let prepare = || {
+        session.groups().prepare_store()?;
+        // Consumer groups keep working if the names of the share groups cannot be read.
+        Ok(!ShareGroups::of(session.broker()).contains(name).unwrap_or(false))
+    };
+    session.blocking(prepare).await
 }
 
 /// Returns the group with this name, after loading the persisted groups if needed. The error is a Kafka error code.

@@ -13,8 +13,9 @@ use crate::common::error::Error;
 use crate::common::types::TopicId;
 
 use super::api_error::{ApiError, denied};
-use super::classic_group::{client, code, fresh_id};
+use super::classic_group::{client, code, fresh_id, prepare_join};
 use super::metadata::may_describe;
+use super::share_group::is_share_group;
 use crate::kafka::authorize::{check, operations};
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Client;
@@ -48,8 +49,9 @@ pub(crate) async fn consumer_group_heartbeat(
             check(session, Operation::Describe, &Resource::topic(&**name)).map_err(denied)?;
         }
         validate(&request, version)?;
-        // The first request loads the group state from disk.
-        session.blocking(|| session.groups().prepare_store()).await.map_err(unavailable)?;
+        if !prepare_join(session, &request.group_id).await.map_err(unavailable)? {
+            return Err(not_consumer_group(&request.group_id));
+        }
         if request.member_epoch < 0 { leave(session, request).await } else { heartbeat(session, request).await }
     };
     Some(answered.await.unwrap_or_else(|ApiError { code, message }| ConsumerGroupHeartbeatResponse {
@@ -253,7 +255,7 @@ pub(crate) async fn consumer_group_describe(
         };
         DescribedGroup { group_id: name.to_string().into(), ..described }
     };
-    let mut groups: Vec<_> = request.group_ids.into_iter().map(group).collect();
+    let mut groups: Vec<_> = session.blocking(|| request.group_ids.into_iter().map(group).collect()).await;
     groups.sort_by_key(|group| group.error_code != error_code::GROUP_AUTHORIZATION_FAILED);
     Some(ConsumerGroupDescribeResponse { groups, ..Default::default() })
 }
@@ -295,7 +297,7 @@ fn describe(
 /// Describes a KIP-848 group that has no members any more.
 fn describe_empty(session: &RequestContext, name: &str) -> Result<DescribedGroup<'static>, ApiError> {
     let is_empty = session.groups().live(name).is_none_or(|live| live.describe().members.is_empty());
-    let store = session.groups().store_if_loaded().filter(|_| is_empty);
+    let store = session.groups().store_if_loaded().filter(|_| is_empty && !is_share_group(session, name));
     let stored = store.and_then(|store| {
         store.read(name, |stored| stored.clients.is_consumer_group().then_some(stored.ownership.generation))
     });

@@ -10,6 +10,7 @@ use crate::common::error::{Error, Result};
 
 use super::classic_group::code;
 use super::metadata::names;
+use super::share_group::{self, is_share_group};
 use crate::kafka::authorize::{check, operations};
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Phase;
@@ -24,6 +25,7 @@ use crate::kafka::protocol::messages::group_admin::{
 // Kafka's names of the group types.
 const CLASSIC: &str = "classic";
 const CONSUMER: &str = "consumer";
+const SHARE: &str = "share";
 
 /// The summary of a group that admin requests report.
 struct GroupSummary {
@@ -127,7 +129,10 @@ fn summarize_all(session: &RequestContext) -> Result<BTreeMap<String, GroupSumma
     let mut states: BTreeMap<String, Option<GroupState>> = others.map(|name| (name, None)).collect();
     states.extend(listed.into_iter().map(|group| (group.group, Some(group.state))));
     let summarize = |(name, state): (String, _)| GroupSummary::of(session, &name, state).map(|summary| (name, summary));
-    Ok(states.into_iter().filter_map(summarize).collect())
+    let share = |(name, state)| (name, GroupSummary { protocol_type: SHARE.into(), state, kind: SHARE });
+    let mut summaries: BTreeMap<_, _> = states.into_iter().filter_map(summarize).collect();
+    summaries.extend(share_group::listed(session)?.into_iter().map(share));
+    Ok(summaries)
 }
 
 /// Handles DescribeGroups for classic groups. In-process consumers appear as classic members.
@@ -151,13 +156,17 @@ pub(crate) async fn describe_groups(
 }
 
 fn describe(session: &RequestContext, name: &str, version: i16) -> Result<DescribedGroup<'static>> {
+    let other_type = || Ok(dead(format!("Group {name} is not a classic group."), version));
+    if is_share_group(session, name) {
+        return other_type();
+    }
     let description = match session.broker().group(name).describe() {
         Err(Error::UnknownGroup { .. }) => None,
         description => Some(description?),
     };
     let summary = match GroupSummary::of(session, name, description.as_ref().map(|description| description.state)) {
         Some(summary) if summary.kind == CLASSIC => summary,
-        Some(_) => return Ok(dead(format!("Group {name} is not a classic group."), version)),
+        Some(_) => return other_type(),
         None => return Ok(dead(format!("Group {name} not found."), version)),
     };
     let assignor = description.and_then(|description| description.assignor);
@@ -233,6 +242,10 @@ pub(crate) async fn delete_groups(
 fn delete(session: &RequestContext, name: &str) -> Result<(), i16> {
     check(session, Operation::Delete, &Resource::group(name))?;
     session.groups().offsets_if_any().map_err(|error| code(&error))?;
+    if is_share_group(session, name) {
+        return share_group::delete(session, name);
+    }
+    ClientGroups::of(session).find(name).iter().for_each(|group| group.evict_expired());
     // The broker's own check misses clients that own no partitions: new members, and static ones that are away.
     let summary = GroupSummary::of(session, name, None);
     if summary.as_ref().is_some_and(|summary| summary.state != "Empty") {

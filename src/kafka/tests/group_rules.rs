@@ -25,6 +25,7 @@ use crate::kafka::protocol::messages::consumer_protocol::{
 };
 use crate::kafka::protocol::messages::group_admin::*;
 use crate::kafka::protocol::messages::groups::*;
+use crate::kafka::protocol::messages::share_groups::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
 use crate::kafka::protocol::wire::{Field, Reader, Writer};
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
@@ -514,4 +515,69 @@ fn empty_group_keeps_its_type_until_it_is_deleted() {
     let commit = Commit { topic: session.topic("orders").unwrap().id(), partition: 0, offset: 1 };
     session.groups().offsets().unwrap().commit("manual", &[commit]).unwrap();
     assert_eq!(listed(&session)[1], "classic//Empty");
+}
+
+#[test]
+fn share_group_is_not_a_consumer_group() {
+    let (broker, _) = broker();
+    let session = RequestContext::for_test(&broker);
+    let share = |member_epoch| {
+        let request = ShareGroupHeartbeatRequest {
+            group_id: "billing".into(),
+            member_id: "s".into(),
+            member_epoch,
+            subscribed_topic_names: Some(vec!["orders".into()]),
+            ..Default::default()
+        };
+        assert_eq!(run(ask::<_, ShareGroupHeartbeatResponse<'_>>(&session, request, 1)).error_code, 0);
+    };
+    share(0);
+    assert_eq!((listed(&session), delete(&session)), (vec!["share/share/Stable".into()], vec![code::NON_EMPTY_GROUP]));
+    share(-1);
+    assert_eq!(join(&session, joining("", "range")).error_code, code::INCONSISTENT_GROUP_PROTOCOL);
+    let codes = [
+        send(&session, first("a")).error_code,
+        described(&session).error_code,
+        described_classic(&session, 6).error_code,
+    ];
+    assert_eq!(codes, [code::GROUP_ID_NOT_FOUND; 3]);
+    assert_eq!((delete(&session), listed(&session).len()), (vec![0], 0));
+}
+
+#[test]
+fn late_sync_still_gets_the_assignment_of_its_generation() {
+    let (broker, _) = broker();
+    let session = RequestContext::for_test(&broker);
+    let protocol = ["cooperative-sticky"];
+    let a = join(&session, offering("", &protocol, &[]));
+    sync(&session, &a, &[]);
+    let [b, a] = join_both(&session, [offering("", &protocol, &[]), offering(&a.member_id, &protocol, &[0, 1])]);
+    let mut rejoining =
+        Box::pin(ask::<_, Joined>(&session, offering(&a.member_id, &protocol, &sync(&session, &a, &[])), 3));
+    assert_eq!(poll(&mut rejoining), None);
+    assert_eq!((sync(&session, &b, &[]), beat(&session, &b)), (vec![], code::REBALANCE_IN_PROGRESS));
+}
+
+#[test]
+fn clients_get_time_to_notice_a_deleted_topic() {
+    let (broker, clock) = broker();
+    let session = RequestContext::for_test(&broker);
+    let a = join(&session, joining("", "range"));
+    sync(&session, &a, &[]);
+    broker.delete_topic("orders").unwrap();
+    assert_eq!(beat(&session, &a), 0);
+    clock.advance(Duration::from_secs(5));
+    assert_eq!(beat(&session, &a), code::REBALANCE_IN_PROGRESS);
+    let a = join(&session, joining(&a.member_id, "range"));
+    assert_eq!(beat(&session, &a), 0);
+}
+
+#[test]
+fn sticky_assignor_spreads_each_topic() {
+    let (broker, _) = broker();
+    broker.topic("bills").partitions(2).create().unwrap();
+    let session = RequestContext::for_test(&broker);
+    let mut a = Client::join(&session, "a", |request| matching("bills", request));
+    Client::join(&session, "b", |request| matching("bills", request));
+    assert_eq!((a.topics(&session).len(), a.partitions().len()), (2, 2));
 }

@@ -145,6 +145,8 @@ pub(crate) struct Classic {
     /// Deadline for the members to send their JoinGroup or SyncGroup requests in the current phase of a rebalance.
     step_ends: Duration,
     last_number: u64,
+    /// Whether the members of the current generation have been given their assignments.
+    is_assigned: bool,
     /// The timer that makes the first rebalance of an empty group wait for more members. `None` at all other times.
     initial_delay: Option<InitialDelay>,
     /// Whether the group may have changed, and needs to be persisted, since the last
@@ -203,6 +205,7 @@ impl Classic {
             pending: BTreeMap::new(),
             step_ends: Duration::MAX,
             last_number: 0,
+            is_assigned: false,
             initial_delay: None,
             is_changed: false,
         }
@@ -281,7 +284,12 @@ impl Classic {
         if protocol.is_some_and(|(kind, name)| (kind, name) != (&*self.protocol_type, &*self.protocol)) {
             return Err(GroupError::InconsistentProtocol);
         }
-        if self.phase == Phase::PreparingRebalance {
+        // The broker assigns so quickly that one member can start the next rebalance before another has sent SyncGroup.
+        // That member still gets its assignment, as it would while a leader client was computing.
+        let member = &self.members[caller.member];
+        let is_owed =
+            self.leads == Leader::Server && self.is_assigned && !member.has_synced && member.joining.is_none();
+        if self.phase == Phase::PreparingRebalance && !is_owed {
             return Err(GroupError::RebalanceInProgress);
         }
         let number = self.next_number();
@@ -440,7 +448,7 @@ impl Classic {
                 member.alive_until = now.saturating_add(member.session_timeout);
             }
         }
-        (self.phase, self.is_changed) = (Phase::Stable, true);
+        (self.phase, self.is_assigned, self.is_changed) = (Phase::Stable, true, true);
     }
 
     /// Returns the group's state.
@@ -647,7 +655,7 @@ impl Classic {
         }
         self.generation += 1;
         self.protocol = self.vote(|_| true).unwrap_or_default();
-        self.phase = Phase::CompletingRebalance;
+        (self.phase, self.is_assigned) = (Phase::CompletingRebalance, false);
         self.step_ends = now.saturating_add(self.rebalance_timeout());
         for member in self.members.values_mut() {
             member.joining = None;
