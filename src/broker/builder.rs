@@ -15,7 +15,7 @@ use crate::broker::handle::Broker;
 use crate::broker::partition;
 use crate::broker::partition::producer_state::ids::ProducerIds;
 use crate::broker::state_store::acls::AclTable;
-use crate::broker::state_store::group_configs::GroupConfigTable;
+use crate::broker::state_store::config_table::ConfigTable;
 use crate::broker::state_store::quotas::QuotaTable;
 use crate::broker::state_store::table::StateStore;
 use crate::broker::topic::context::{BrokerContext, is_node_dir};
@@ -438,7 +438,8 @@ impl BrokerBuilder {
         let acls = Arc::new(StateStore::open(Arc::clone(&registry), rulebook)?);
         let tariff = QuotaTable(Arc::clone(&registry.context().limiter));
         let quotas = Arc::new(StateStore::open(Arc::clone(&registry), tariff)?);
-        let group_configs = Arc::new(StateStore::open(Arc::clone(&registry), GroupConfigTable::default())?);
+        let group_configs = Arc::new(StateStore::open(Arc::clone(&registry), ConfigTable::new())?);
+        let broker_configs = Arc::new(StateStore::open(Arc::clone(&registry), ConfigTable::new())?);
         let groups = Arc::new(GroupCoordinator::new(Arc::clone(&registry), offsets_retention));
         let broker = Broker {
             caller: Caller::default(),
@@ -446,6 +447,7 @@ impl BrokerBuilder {
             acls,
             quotas,
             group_configs,
+            broker_configs,
             groups,
             memory: Arc::default(),
             extensions: Arc::default(),

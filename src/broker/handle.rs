@@ -16,13 +16,14 @@ use crate::broker::extensions::{BrokerService, Extensions};
 use crate::broker::group::GroupCoordinator;
 use crate::broker::listener_stats::ListenerStats;
 use crate::broker::state_store::acls::{AclTable, Acls};
-use crate::broker::state_store::group_configs::GroupConfigTable;
+use crate::broker::state_store::config_table::ConfigTable;
 use crate::broker::state_store::quotas::{QuotaTable, Quotas};
 use crate::broker::state_store::table::{ReplicatedStore, StateStore};
 use crate::broker::topic::builder::TopicBuilder;
 use crate::broker::topic::maintenance::HousekeepingReport;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::group::GroupConfig;
+use crate::common::config::resource::BrokerConfig;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::memory;
@@ -72,7 +73,8 @@ pub struct Broker {
     pub(super) registry: Arc<Registry>,
     pub(super) acls: Arc<StateStore<AclTable>>,
     pub(super) quotas: Arc<StateStore<QuotaTable>>,
-    pub(super) group_configs: Arc<StateStore<GroupConfigTable>>,
+    pub(super) group_configs: Arc<StateStore<ConfigTable<GroupConfig>>>,
+    pub(super) broker_configs: Arc<StateStore<ConfigTable<BrokerConfig>>>,
     pub(super) groups: Arc<GroupCoordinator>,
     pub(super) memory: Arc<memory::MemoryRegistry>,
     /// State of features built on the broker, such as queues, users and transactions. The handles that background
@@ -387,8 +389,13 @@ impl Broker {
     }
 
     /// Returns the persistent table of group settings.
-    pub(crate) fn group_configs(&self) -> &Arc<StateStore<GroupConfigTable>> {
+    pub(crate) fn group_configs(&self) -> &Arc<StateStore<ConfigTable<GroupConfig>>> {
         &self.group_configs
+    }
+
+    /// Returns the persistent table of broker settings, by node ID. The empty name holds those of all nodes.
+    pub(crate) fn broker_configs(&self) -> &Arc<StateStore<ConfigTable<BrokerConfig>>> {
+        &self.broker_configs
     }
 
     /// Returns the settings of `group`, whether or not it exists. Does not block, and works on every node of a cluster.
@@ -399,8 +406,9 @@ impl Broker {
     /// Overrides some settings of `group`.
     #[cfg(test)]
     pub(crate) fn set_group_config(&self, group: &str, settings: &[(&str, &str)]) {
-        let find = crate::common::config::group::GroupSetting::find;
-        let set = |own: &mut _| settings.iter().try_for_each(|(name, value)| find(name)?.set(own, value));
+        use crate::common::config::resource::ResourceConfig;
+        let find = |name: &str| GroupConfig::setting(name).expect("a group setting");
+        let set = |own: &mut _| settings.iter().try_for_each(|(name, value)| find(name).set(own, value));
         self.group_configs.alter(group, set).expect("the group settings should be stored");
     }
 

@@ -181,8 +181,8 @@ impl Directory {
         (&*self.fs, &self.dir)
     }
 
-    /// Returns the topics with their settings, sorted by name. Names that start with two underscores are internal
-    /// topics.
+    /// Returns the topics with their settings, sorted by name. Includes the
+    /// [internal](crate::TopicName::is_internal) topics.
     pub fn topics(&self) -> Vec<(TopicName, Arc<TopicConfig>)> {
         self.topics.iter().map(|(name, entry)| (name.clone(), Arc::clone(&entry.config))).collect()
     }

@@ -49,7 +49,7 @@ pub struct MetricsSnapshot {
     pub unready: Vec<NotReadyReason>,
     /// Free disk space and disk budget usage.
     pub disk: DiskSnapshot,
-    /// All topics, sorted by name. Includes the internal topics, whose names start with two underscores.
+    /// All topics, sorted by name. Includes the [internal](crate::TopicName::is_internal) topics.
     pub topics: Vec<TopicSnapshot>,
     /// All consumer groups that have members, or committed offsets for an existing topic, sorted by name. Each work
     /// queue also appears as a group, and so does each sink, as `__pipeline.NAME`.

@@ -69,6 +69,7 @@ impl Transport {
     ) -> ListenerState {
         // A larger request could never reserve its memory.
         settings.limits.request_bytes = settings.limits.request_bytes.min(self.memory.longest);
+        settings.is_encrypted = encryption.is_on();
         ListenerState {
             server: Arc::downgrade(served),
             settings: Arc::new(settings),

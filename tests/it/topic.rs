@@ -76,7 +76,6 @@ fn invalid_setting_is_rejected_with_name_value_and_limit() {
         (topic().partitions(PARTITIONS_MAX + 1), "partitions = 100001", "1 to 100000"),
         (topic().segment_bytes(SEGMENT_BYTES_MIN - 4096), "segment.bytes = 61440", "65536"),
         (topic().segment_bytes(SEGMENT_BYTES_MAX + 4096), "segment.bytes = 1073745920", "1073741824"),
-        (topic().max_message_bytes(1023), "max.message.bytes = 1023", "1024"),
         (topic().max_message_bytes(256 << 20), "max.message.bytes = 268435456", "268435392"),
         (topic().flush_messages(0), "flush.messages = 0", "at least 1"),
         (topic().flush_interval(Duration::from_micros(999)), "flush.ms", "at least 1"),
@@ -277,7 +276,7 @@ fn invalid_alter_is_rejected_and_changes_nothing() {
         ),
         (|config| config.partitions = 100_001, "1 to 100000"),
         (|config| config.segment_bytes = 1, "segment.bytes = 1"),
-        (|config| config.max_message_bytes = 1, "max.message.bytes = 1"),
+        (|config| config.min_insync_replicas = 0, "min.insync.replicas = 0"),
     ];
     for (change, words) in cases {
         let refusal = topic.alter(change).expect_err(words);

@@ -92,6 +92,26 @@ fn record_with_one_empty_field_round_trips_through_csv() {
 }
 
 #[test]
+fn topic_settings_behave_alike_on_directory_and_broker() {
+    on_both(|headwater| {
+        let run = |line: &str| headwater(&line.split(' ').collect::<Vec<_>>());
+        for refused in ["--partitions 3 --set partitions=2", "--set segment.bytes=1", "--set compression.type=banana"] {
+            assert_eq!(run(&format!("topics create t {refused}")).0, 2, "{refused}");
+        }
+        let settings = "--set partitions=3 --set flush.ms=-1 --set preallocate=TRUE --set segment.ms=1 --set segment.ms=9";
+        assert_eq!(run(&format!("topics create t {settings}")).1, "topic t created; partitions: 3\n");
+        assert_eq!(run("topics alter t --partitions 2 --set retention.ms=5").0, 2);
+        assert_eq!(run("topics alter t --partitions 4 --set retention.ms=soon").0, 2);
+        assert_eq!(run("topics alter t --partitions 3 --set min.insync.replicas=2").1, "topic t altered; partitions: 3\n");
+        let described = run("topics describe t").1;
+        for line in ["flush.ms = never", "preallocate = true", "segment.ms = 9", "retention.ms = never", "replicas = 2"] {
+            assert!(described.contains(&format!("{line}\n")), "{line}: {described}");
+        }
+        assert!(!described.contains("segment.jitter.ms"), "{described}");
+    });
+}
+
+#[test]
 fn topics_can_be_created_altered_described_and_deleted() {
     on_both(|headwater| {
         let said = |arguments: &[&str]| headwater(arguments).1;

@@ -170,7 +170,7 @@ fn wrong_file_is_refused_with_line_and_cause() {
         ("[sink.b]\ntype = 'files'\npth = 'x'", 7, "unknown key `pth` in [sink.b]; the keys are type, path, format"),
         ("[sink.b]\ntype = 'files'\npath = 'x'\ntopics = 't'", 8, "must be an array"),
         ("[sink.b]\ntype = 'files'\npath = 'x'\ntopics = ['t', 'a b']", 8, "number 2"),
-        ("[sink.b]\ntype = 'files'\npath = 'x'\ntopics = ['__pipelines']", 8, "two underscores"),
+        ("[sink.b]\ntype = 'files'\npath = 'x'\ntopics = ['__pipelines']", 8, "reserved for internal topics"),
         ("[sink.'b c']\ntype = 'files'", 5, "is not a valid name"),
         ("[sink.b.c]\ntype = 'files'", 5, "needs quotes: [sink.\"b.c\"]"),
         ("format = 'xml'", 5, "must be one of \"jsonl\""),

@@ -1,9 +1,9 @@
-//! Key-value tables that persist in internal changelog topics, and the tables of ACLs, quotas and group
-//! settings built on them.
+//! Key-value tables that persist in internal changelog topics, and the tables of ACLs, quotas, and group
+//! and broker settings built on them.
 
 pub(crate) mod writer_fence;
 pub(crate) mod changelog;
 pub(crate) mod table;
 pub(crate) mod acls;
 pub(crate) mod quotas;
-pub(crate) mod group_configs;
+pub(crate) mod config_table;

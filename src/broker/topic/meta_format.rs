@@ -276,6 +276,30 @@ mod tests {
     }
 
     #[test]
+    fn given_settings_match_format_spec() {
+        // The expected text is taken from F-40, not from the encoder.
+        let line = "topic t id=00000000000000000000000000000007 partitions=1 segment.bytes=1073741824 \
+            max.message.bytes=1048576 flush.messages=never flush.ms=5000 retention.bytes=never retention.ms=never \
+            retention.records=never retention.consumed=false cleanup.policy= segment.ms=9 min.cleanable.dirty.ratio=0.5 \
+            min.compaction.lag.ms=0 delete.retention.ms=86400000 disk.priority=0 compression.type=zstd \
+            given.segment.bytes=2000000000 given.retention.ms=-1 given.preallocate=true";
+        let settings = [
+            ("segment.bytes", "2000000000"),
+            ("retention.ms", "-1"),
+            ("cleanup.policy", ""),
+            ("segment.ms", "9"),
+            ("compression.type", "zstd"),
+            ("preallocate", "true"),
+        ];
+        let mut config = TopicConfig::default();
+        settings.iter().for_each(|(name, value)| config.set(name, value).expect("a valid setting"));
+        let entry = Entry { id: TopicId(7), config: Arc::new(config) };
+        assert_eq!(print_change(&Change::Put(TopicName::new("t").expect("valid name"), entry)), line);
+        let Some(Change::Put(_, read)) = parse_change(line) else { panic!("the line should parse") };
+        assert_eq!(read.config.overrides(), settings.map(|(name, value)| (name, value.to_owned())));
+    }
+
+    #[test]
     fn parse_rejects_any_changed_byte_and_newer_versions() {
         for (text, _) in [print(&sample(), false), print(&sample(), true)] {
             for at in 0..text.len() {

@@ -127,7 +127,6 @@ impl Subscription {
         self.topics.iter().filter(|topic| !is_gone(topic) && is_readable(topic)).for_each(|it| found.add(it.clone()));
         if self.has_rules() {
             for name in registry.names() {
-                // Skip internal topics, whose names start with two underscores.
                 let is_theirs = !name.is_internal() && self.may_read(&name);
                 if is_theirs && self.rules.iter().any(|rule| rule(&name)) {
                     match registry.topic(&name, OpenMode::Open, &TopicConfig::default()) {

@@ -13,6 +13,7 @@ use crate::batch::validate;
 use crate::broker::partition::Partition;
 use crate::broker::partition::atomic_batch::check_partition_batches;
 use crate::broker::partition::producer_state::state::ProducerEntry;
+use crate::broker::topic::metadata::Entry;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, FetchResponse, ITEMS_MAX, TopicListVersion};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, attempt_timeout, encode};
@@ -105,8 +106,9 @@ impl Node {
         // Read these before the list, so that the list covers `applied` and is at least as new as `version`.
         let (applied, version) = (ledger.applied().index(), self.registry().version());
         let seen_now = now(version);
-        let topics =
-            || self.registry().context().meta.topics().iter().map(|(name, entry)| listed(name, entry)).collect();
+        // A client of the first release skips a topic with a setting that it does not know, so send only what matters.
+        let for_client = |(name, Entry { id, config })| listed(&name, &Entry { id, config: Arc::new(config.fields_only()) });
+        let topics = || self.registry().context().meta.topics().into_iter().map(for_client).collect();
         let topics = (seen != Some(seen_now)).then(|| blocking(topics));
         // PLACE-2: the list must not be ahead of `applied` either.
         ledger.catalog().horizon().filter(|horizon| *horizon <= applied)?;

@@ -18,8 +18,8 @@ pub(crate) struct AccessCache {
     guard: Arc<AccessControl>,
     /// The ACL and user tables, on which authorization depends.
     auth_stores: [Arc<dyn ReplicatedStore>; 2],
-    /// The tables of quotas and of group settings.
-    other_stores: [Arc<dyn ReplicatedStore>; 2],
+    /// The tables of quotas, group settings and broker settings.
+    other_stores: [Arc<dyn ReplicatedStore>; 3],
 }
 
 impl AccessCache {
@@ -30,7 +30,7 @@ impl AccessCache {
     pub(crate) fn of(broker: &Broker) -> Result<Self> {
         let [acls, quotas] = broker.access_stores();
         let guard = Arc::clone(&broker.registry().context().guard);
-        let other_stores = [quotas, Arc::clone(broker.group_configs()) as _];
+        let other_stores = [quotas, Arc::clone(broker.group_configs()) as _, Arc::clone(broker.broker_configs()) as _];
         Ok(Self { guard, auth_stores: [acls, users::credential_store(broker)?], other_stores })
     }
 

@@ -1,10 +1,9 @@
 //! The settings of a group: Kafka's config resource of type `GROUP`.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::common::config::resource::{Overrides, ResourceConfig, ResourceSetting};
 use crate::common::config::syntax::{Syntax, ValueType};
-use crate::common::error::{Error, Result};
 
 /// The settings of one group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,22 +32,6 @@ pub(crate) enum ShareOffsetReset {
     ByDuration(Duration),
 }
 
-/// The settings that a group overrides, by name, with their values in Kafka's notation.
-pub(crate) type GroupOverrides = BTreeMap<&'static str, String>;
-
-/// One group setting.
-#[derive(Debug)]
-pub(crate) struct GroupSetting {
-    pub(crate) name: &'static str,
-    pub(crate) syntax: Syntax,
-    pub(crate) default: &'static str,
-    pub(crate) doc: &'static str,
-}
-
-const fn setting(name: &'static str, syntax: Syntax, default: &'static str, doc: &'static str) -> GroupSetting {
-    GroupSetting { name, syntax, default, doc }
-}
-
 // The bounds are the defaults of Kafka's `group.*.min.*` and `group.*.max.*` broker settings, except that a
 // heartbeat interval or a record lock may be as short as a second. They keep every heartbeat interval below every
 // session timeout.
@@ -67,57 +50,38 @@ const ASSIGNMENT_DOC: &str = "The longest time by which a new assignment may be 
 const STREAMS_DOC: &str = "Has no effect: Streams groups are not supported.";
 
 #[rustfmt::skip]
-pub(crate) static GROUP_SETTINGS: [GroupSetting; 17] = [
-    setting("consumer.session.timeout.ms", SESSION, "45000", SESSION_DOC),
-    setting("consumer.heartbeat.interval.ms", HEARTBEAT, "1000", HEARTBEAT_DOC),
-    setting("consumer.assignment.interval.ms", ASSIGNMENT, "0", ASSIGNMENT_DOC),
-    setting("share.session.timeout.ms", SESSION, "45000", SESSION_DOC),
-    setting("share.heartbeat.interval.ms", HEARTBEAT, "5000", HEARTBEAT_DOC),
-    setting("share.assignment.interval.ms", ASSIGNMENT, "1000", ASSIGNMENT_DOC),
-    setting("share.record.lock.duration.ms", Syntax::Int(1000, 60_000), "30000",
+const GROUP_SETTINGS: &[ResourceSetting] = &[
+    ResourceSetting::new("consumer.session.timeout.ms", SESSION, "45000", SESSION_DOC),
+    ResourceSetting::new("consumer.heartbeat.interval.ms", HEARTBEAT, "1000", HEARTBEAT_DOC),
+    ResourceSetting::new("consumer.assignment.interval.ms", ASSIGNMENT, "0", ASSIGNMENT_DOC),
+    ResourceSetting::new("share.session.timeout.ms", SESSION, "45000", SESSION_DOC),
+    ResourceSetting::new("share.heartbeat.interval.ms", HEARTBEAT, "5000", HEARTBEAT_DOC),
+    ResourceSetting::new("share.assignment.interval.ms", ASSIGNMENT, "1000", ASSIGNMENT_DOC),
+    ResourceSetting::new("share.record.lock.duration.ms", Syntax::Int(1000, 60_000), "30000",
         "How long a member holds a record before it is delivered again."),
-    setting("share.delivery.count.limit", Syntax::Int(2, 10), "5", "How often a record is delivered at most."),
-    setting("share.partition.max.record.locks", Syntax::Int(100, 4000), "2000",
+    ResourceSetting::new("share.delivery.count.limit", Syntax::Int(2, 10), "5", "How often a record is delivered at most."),
+    ResourceSetting::new("share.partition.max.record.locks", Syntax::Int(100, 4000), "2000",
         "The most records of one partition that members may hold at a time."),
-    setting("share.auto.offset.reset", OFFSET_RESET, "latest", "Where the group starts in a partition that is new to it."),
-    setting("share.isolation.level", Syntax::OneOf(&["read_committed", "read_uncommitted"]), "read_uncommitted",
+    ResourceSetting::new("share.auto.offset.reset", OFFSET_RESET, "latest",
+        "Where the group starts in a partition that is new to it."),
+    ResourceSetting::new("share.isolation.level", Syntax::OneOf(&["read_committed", "read_uncommitted"]), "read_uncommitted",
         "Whether the records of open and aborted transactions are delivered."),
-    setting("share.renew.acknowledge.enable", Syntax::Boolean, "true", "Whether a member may renew its lock on a record."),
-    setting("streams.session.timeout.ms", SESSION, "45000", STREAMS_DOC),
-    setting("streams.heartbeat.interval.ms", HEARTBEAT, "5000", STREAMS_DOC),
-    setting("streams.assignment.interval.ms", ASSIGNMENT, "1000", STREAMS_DOC),
-    setting("streams.num.standby.replicas", Syntax::Int(0, 2), "0", STREAMS_DOC),
-    setting("streams.initial.rebalance.delay.ms", Syntax::Int(0, i32::MAX), "3000", STREAMS_DOC),
+    ResourceSetting::new("share.renew.acknowledge.enable", Syntax::Boolean, "true",
+        "Whether a member may renew its lock on a record."),
+    ResourceSetting::new("streams.session.timeout.ms", SESSION, "45000", STREAMS_DOC),
+    ResourceSetting::new("streams.heartbeat.interval.ms", HEARTBEAT, "5000", STREAMS_DOC),
+    ResourceSetting::new("streams.assignment.interval.ms", ASSIGNMENT, "1000", STREAMS_DOC),
+    ResourceSetting::new("streams.num.standby.replicas", Syntax::Int(0, 2), "0", STREAMS_DOC),
+    ResourceSetting::new("streams.initial.rebalance.delay.ms", Syntax::Int(0, i32::MAX), "3000", STREAMS_DOC),
 ];
 
-impl GroupSetting {
-    /// Returns the setting called `name`.
-    ///
-    /// # Errors
-    /// [`Error::InvalidConfig`] if there is none.
-    pub(crate) fn find(name: &str) -> Result<&'static Self> {
-        GROUP_SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(|| Error::InvalidConfig {
-            setting: "group setting",
-            value: name.chars().take(100).collect(),
-            limit: "no group setting has this name".into(),
-        })
-    }
+impl ResourceConfig for GroupConfig {
+    const TOPIC: &str = "__headwater_group_configs";
+    const SETTINGS: &[ResourceSetting] = GROUP_SETTINGS;
 
-    /// Parses `text` and stores it in `overrides`.
-    ///
-    /// # Errors
-    /// [`Error::InvalidConfig`].
-    pub(crate) fn set(&self, overrides: &mut GroupOverrides, text: &str) -> Result<()> {
-        overrides.insert(self.name, self.syntax.parse(self.name, text)?);
-        Ok(())
-    }
-}
-
-impl GroupConfig {
-    /// Returns the settings of a group with these overrides, which [`GroupSetting::set`] has validated.
-    pub(crate) fn new(overrides: &GroupOverrides) -> Self {
+    fn new(overrides: &Overrides) -> Self {
         let text = |name: &str| {
-            let default = || GroupSetting::find(name).expect("the setting is in the table").default;
+            let default = || Self::setting(name).expect("the setting is in the table").default;
             overrides.get(name).map_or_else(default, String::as_str)
         };
         let number = |name: &str| text(name).parse::<u32>().expect("the value was validated");
@@ -143,7 +107,7 @@ impl GroupConfig {
 
 impl Default for GroupConfig {
     fn default() -> Self {
-        Self::new(&GroupOverrides::new())
+        Self::new(&Overrides::new())
     }
 }
 

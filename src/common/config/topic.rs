@@ -290,7 +290,7 @@ pub const MAX_MESSAGE_BYTES_DEFAULT: u32 = 1 << 20;
 /// The maximum number of partitions in a topic of a standalone broker. In a cluster, the maximum is 10,000.
 pub const PARTITIONS_MAX: u32 = 100_000;
 /// The maximum number of partitions in a topic of a cluster. Nodes of every release must accept a committed topic.
-const PARTITIONS_MAX_IN_CLUSTER: u32 = 10_000;
+pub(crate) const PARTITIONS_MAX_IN_CLUSTER: u32 = 10_000;
 /// The page size in bytes. The size of a segment file is a multiple of it.
 pub(crate) const PAGE: u64 = 4096;
 

@@ -200,7 +200,7 @@ impl TopicConfig {
     /// Returns the nearest configuration that the first release can read. It lacks the newer settings, and
     /// `segment_bytes` is rounded up to whole pages, and to at least four batches of `max_message_bytes`.
     pub(crate) fn for_older_nodes(&self) -> Self {
-        let mut older = Self { given: Given::default(), ..self.clone() };
+        let mut older = self.fields_only();
         SETTINGS[FIRST_RELEASE_COUNT..].iter().for_each(|setting| setting.reset(&mut older));
         older.max_message_bytes = self.max_message_bytes.max(FIRST_RELEASE_MESSAGE_BYTES_MIN);
         if self.cleanup_policy == CleanupPolicy::None {
@@ -229,7 +229,12 @@ impl TopicConfig {
     /// # Errors
     /// See [`check_for_older_nodes`](Self::check_for_older_nodes).
     pub(crate) fn for_mixed_cluster(&self) -> Result<Self> {
-        self.check_for_older_nodes().map(|()| Self { given: Given::default(), ..self.clone() })
+        self.check_for_older_nodes().map(|()| self.fields_only())
+    }
+
+    /// Returns this configuration without the values that only matter for describing it.
+    pub(crate) fn fields_only(&self) -> Self {
+        Self { given: Given::default(), ..self.clone() }
     }
 
     /// Applies a request to alter the topic from `seen` to `wanted`, and returns the new configuration. Returns `None`
@@ -249,5 +254,74 @@ impl TopicConfig {
         // An older node keeps the rounded size, so this node must take it too.
         after.segment_bytes = wanted.segment_bytes;
         after.check().map(|()| Some(after))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn with(settings: &[(&str, &str)]) -> TopicConfig {
+        let mut config = TopicConfig::default();
+        settings.iter().for_each(|(name, value)| config.set(name, value).expect("a valid setting"));
+        config
+    }
+
+    #[test]
+    fn assigned_field_replaces_given_value() {
+        let mut config = with(&[("retention.ms", "never"), ("min.cleanable.dirty.ratio", "0.005")]);
+        assert_eq!(config.overrides(), [("retention.ms", "-1".into()), ("min.cleanable.dirty.ratio", "0.005".into())]);
+        (config.retention.age, config.min_dirty_percent) = (Some(Duration::from_secs(1)), 50);
+        assert_eq!(config.overrides(), [("retention.ms", "1000".into())]);
+        assert!(config.stored().iter().all(|(name, _)| !name.starts_with(GIVEN)), "{:?}", config.stored());
+    }
+
+    #[test]
+    fn value_beyond_field_acts_as_nearest() {
+        let config = with(&[
+            ("flush.ms", "0"),
+            ("segment.bytes", "2147483647"),
+            ("max.message.bytes", "2147483647"),
+            ("min.cleanable.dirty.ratio", "0.299"),
+            ("retention.bytes", "-7"),
+            ("internal.segment.bytes", "100"),
+        ]);
+        config.check().expect("the nearest values are valid");
+        assert_eq!((config.flush_interval, config.retention.bytes), (Some(Duration::from_millis(1)), None));
+        assert_eq!((config.segment_bytes, config.max_message_bytes), (1 << 30, (256 << 20) - 64));
+        assert_eq!((config.min_dirty_percent, config.segment_file_bytes()), (29, 64 << 10));
+    }
+
+    #[test]
+    fn mixed_cluster_stores_only_what_first_release_reads() {
+        let harmless = with(&[("retention.ms", "-1"), ("message.timestamp.type", "CreateTime"), ("preallocate", "false")]);
+        assert_eq!(harmless.for_mixed_cluster().expect("all defaults").stored(), TopicConfig::default().stored());
+        let newer = [
+            ("message.timestamp.type", "LogAppendTime"),
+            ("compression.type", "gzip"),
+            ("min.insync.replicas", "2"),
+            ("max.compaction.lag.ms", "5"),
+            ("cleanup.policy", ""),
+            ("max.message.bytes", "1023"),
+            ("preallocate", "true"),
+        ];
+        for (name, value) in newer {
+            let refusal = with(&[(name, value)]).for_mixed_cluster().expect_err(name);
+            assert!(matches!(refusal, Error::InvalidConfig { setting, .. } if setting == name), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn alteration_keeps_what_its_proposer_did_not_see() {
+        let current = with(&[("retention.ms", "-1"), ("min.insync.replicas", "2"), ("preallocate", "true")]);
+        for seen in [current.fields_only(), current.for_older_nodes()] {
+            let wanted = TopicConfig { partitions: 4, ..seen.clone() };
+            let after = current.altered(&seen, &wanted).expect("valid").expect("not outdated");
+            assert_eq!((after.partitions, after.overrides()), (4, current.overrides()));
+        }
+        let emptied = current.altered(&current, &TopicConfig::default()).expect("valid").expect("not outdated");
+        assert_eq!(emptied.overrides(), []);
     }
 }

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use super::Client;
 use super::error::ClientError;
 use super::isolation::wire_value;
-use crate::common::config::Start;
+use crate::common::config::topic_settings::Setting;
+use crate::common::config::{Start, TopicConfig};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::configs::{
@@ -24,6 +25,8 @@ use crate::kafka::protocol::messages::topics::{
 
 /// Kafka's resource type code for topics in the config APIs.
 const TOPIC: i8 = 2;
+/// Kafka's code for the source of a value that a topic overrides.
+const SET_ON_TOPIC: i8 = 1;
 /// The first version of CreateTopics in which -1 selects the broker's default partition count and replication factor.
 const CREATE_DEFAULTS_FROM: i16 = 4;
 /// The replication factor of a new topic on an older broker, unless the cluster has fewer nodes.
@@ -74,6 +77,29 @@ impl Client {
         partitions: Option<PartitionId>,
         settings: &[(String, String)],
     ) -> Result<(), ClientError> {
+        self.request_topic(topic, partitions, settings, false)
+    }
+
+    /// Asks whether [`create_topic`](Self::create_topic) would succeed, without creating the topic.
+    ///
+    /// # Errors
+    /// The [`ClientError`] that creating the topic would give.
+    pub fn validate_topic(
+        &mut self,
+        topic: &str,
+        partitions: Option<PartitionId>,
+        settings: &[(String, String)],
+    ) -> Result<(), ClientError> {
+        self.request_topic(topic, partitions, settings, true)
+    }
+
+    fn request_topic(
+        &mut self,
+        topic: &str,
+        partitions: Option<PartitionId>,
+        settings: &[(String, String)],
+        validate_only: bool,
+    ) -> Result<(), ClientError> {
         let config = |(name, value): &(String, String)| CreatableTopicConfig {
             name: name.clone().into(),
             value: Some(value.clone().into()),
@@ -90,7 +116,7 @@ impl Client {
             ..Default::default()
         };
         let (timeout_ms, controller) = (self.broker_timeout_ms(), self.controller);
-        let request = CreateTopicsRequest { topics: vec![wanted], timeout_ms, ..Default::default() };
+        let request = CreateTopicsRequest { topics: vec![wanted], timeout_ms, validate_only, ..Default::default() };
         let mut create = |node: Option<i32>| {
             let answer = self.request(node, &request, 7)?;
             let response: CreateTopicsResponse<'_> = answer.read()?;
@@ -136,9 +162,21 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn add_partitions(&mut self, topic: &str, partitions: PartitionId) -> Result<(), ClientError> {
+        self.request_partitions(topic, partitions, false)
+    }
+
+    /// Asks whether [`add_partitions`](Self::add_partitions) would succeed, without changing the topic.
+    ///
+    /// # Errors
+    /// The [`ClientError`] that adding the partitions would give.
+    pub fn validate_partitions(&mut self, topic: &str, partitions: PartitionId) -> Result<(), ClientError> {
+        self.request_partitions(topic, partitions, true)
+    }
+
+    fn request_partitions(&mut self, topic: &str, partitions: PartitionId, validate_only: bool) -> Result<(), ClientError> {
         let count = wire_count(partitions);
         let topics = vec![CreatePartitionsTopic { name: topic.into(), count, assignments: None, ..Default::default() }];
-        let request = CreatePartitionsRequest { topics, timeout_ms: self.broker_timeout_ms(), ..Default::default() };
+        let request = CreatePartitionsRequest { topics, timeout_ms: self.broker_timeout_ms(), validate_only, ..Default::default() };
         let answer = self.request(None, &request, 3)?;
         let response: CreatePartitionsResponse<'_> = answer.read()?;
         response.results.iter().try_for_each(|grown| {
@@ -151,6 +189,26 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn settings(&mut self, topic: &str) -> Result<Vec<(String, String)>, ClientError> {
+        Ok(self.describe_settings(topic)?.into_iter().map(|(name, value, _)| (name, value)).collect())
+    }
+
+    /// Returns a topic's partition count and settings. Leaves out the settings and values that Headwater does not know,
+    /// which Apache Kafka may report.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn topic_config(&mut self, topic: &TopicName) -> Result<TopicConfig, ClientError> {
+        let mut config = TopicConfig { partitions: self.partitions(topic)?, ..TopicConfig::default() };
+        for (name, value, is_own) in self.describe_settings(topic.as_str())? {
+            if let Some(setting) = Setting::find(&name).filter(|setting| is_own || setting.default_value() != value) {
+                let _ = setting.set(&mut config, &value);
+            }
+        }
+        Ok(config)
+    }
+
+    /// Returns the name and value of each setting of a topic, and whether the topic overrides it.
+    fn describe_settings(&mut self, topic: &str) -> Result<Vec<(String, String, bool)>, ClientError> {
         let resource = DescribeConfigsResource {
             resource_type: TOPIC,
             resource_name: topic.into(),
@@ -165,7 +223,8 @@ impl Client {
             let reason = described.error_message.as_deref();
             ClientError::check(described.error_code, reason, || format!("topic {topic}"))?;
             let entry = |config: crate::kafka::protocol::messages::configs::DescribeConfigsResourceResult<'_>| {
-                (config.name.into_owned(), config.value.map_or_else(String::new, Cow::into_owned))
+                let is_own = config.config_source == SET_ON_TOPIC;
+                (config.name.into_owned(), config.value.map_or_else(String::new, Cow::into_owned), is_own)
             };
             settings.extend(described.configs.into_iter().map(entry));
         }

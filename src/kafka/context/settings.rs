@@ -11,9 +11,23 @@ use crate::net::security::sasl::Sasl;
 pub(crate) struct ListenerSettings {
     pub(crate) advertised: Option<(String, u16)>,
     pub(crate) sasl: Option<Sasl>,
+    /// Whether the listener uses TLS.
+    pub(crate) is_encrypted: bool,
     pub(crate) limits: Limits,
     /// The handler of an HTTP listener, or `None` for a Kafka listener.
     pub(crate) pages: Option<Arc<dyn HttpHandler>>,
+}
+
+impl super::RequestContext {
+    /// Returns Kafka's name for the listener's security protocol.
+    pub(crate) fn security_protocol(&self) -> &'static str {
+        match (self.port.sasl.is_some(), self.port.is_encrypted) {
+            (false, false) => "PLAINTEXT",
+            (false, true) => "SSL",
+            (true, false) => "SASL_PLAINTEXT",
+            (true, true) => "SASL_SSL",
+        }
+    }
 }
 
 /// A listener's limits on requests.

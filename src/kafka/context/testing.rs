@@ -55,7 +55,7 @@ impl RequestContext {
 
     fn at(broker: &Broker, limits: Limits, sasl: Option<Sasl>) -> Self {
         let standing = if sasl.is_some() { AuthState::default() } else { AuthState::known(Principal::anonymous()) };
-        let port = ListenerSettings { advertised: None, limits, sasl, pages: None };
+        let port = ListenerSettings { limits, sasl, ..ListenerSettings::default() };
         let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let peer = ConnectionState::new(at(50_000), at(9092), standing);
         let served = ServerState::new(broker, Box::new(Inline));

@@ -1,23 +1,27 @@
 //! Handlers for CreateTopics, DeleteTopics and CreatePartitions.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::future::pending;
 use std::time::Duration;
 
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::common::config::{OpenMode, PARTITIONS_MAX, TopicConfig};
+use crate::common::config::{OpenMode, PARTITIONS_MAX, PARTITIONS_MAX_IN_CLUSTER, TopicConfig};
 use crate::common::error::Error;
 use crate::common::types::{TopicId, TopicName};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::handlers::api_error::{ApiError, denied, outcome};
-use crate::kafka::handlers::configs::{self, Change};
+use crate::kafka::handlers::configs;
+use crate::kafka::handlers::configs::change::{Change, changed, repeated};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::topics::{
     CreatableTopic, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic,
     CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, DeleteTopicState,
     DeleteTopicsRequest, DeleteTopicsResponse,
 };
+
+/// The name of Kafka's metadata log, which no topic may have.
+const METADATA_LOG: &str = "__cluster_metadata";
 
 /// Handles CreateTopics. Each topic succeeds or fails independently.
 pub(crate) async fn create_topics(
@@ -27,10 +31,19 @@ pub(crate) async fn create_topics(
 ) -> Option<CreateTopicsResponse<'static>> {
     let twice = repeated(request.topics.iter().map(|topic| topic.name.as_ref()));
     let mut seen = HashSet::new();
-    let mut topics = Vec::with_capacity(request.topics.len());
-    for topic in request.topics.iter().filter(|topic| seen.insert(topic.name.as_ref())) {
-        let made = if twice.contains(topic.name.as_ref()) {
-            Err(duplicate("topic name"))
+    let admit = |topic: &CreatableTopic<'_>| match topic.name.as_ref() {
+        name if twice.contains(name) => Err(duplicate("topic name")),
+        METADATA_LOG => Err(invalid_request(format!("The name {METADATA_LOG} is reserved for Kafka's metadata log."))),
+        _ if session.caller().may(Operation::Create, &Resource::CLUSTER) => Ok(()),
+        name => check(session, Operation::Create, &Resource::topic(name)).map_err(denied),
+    };
+    let wanted = request.topics.iter().filter(|topic| seen.insert(topic.name.as_ref()));
+    let wanted: Vec<_> = wanted.map(|topic| (topic, admit(topic))).collect();
+    let fits = check_total(session, wanted.iter().filter(|(_, admitted)| admitted.is_ok()).map(|(topic, _)| *topic));
+    let mut topics = Vec::with_capacity(wanted.len());
+    for (topic, admitted) in wanted {
+        let made = if let Err(refused) = fits.clone().and(admitted) {
+            Err(refused)
         } else {
             until_known(session, topic.replication_factor).await;
             session.blocking(|| create(session, topic, request.validate_only)).await
@@ -68,29 +81,57 @@ pub(crate) async fn create_topics(
     Some(CreateTopicsResponse { topics, ..Default::default() })
 }
 
-/// Creates one topic. If `is_trial` is set, only validates the request and returns no real topic ID.
+/// Returns the most partitions that a topic can have, and that one request can create.
+fn partitions_max(session: &RequestContext) -> u32 {
+    if session.cluster().is_some() { PARTITIONS_MAX_IN_CLUSTER } else { PARTITIONS_MAX }
+}
+
+/// Checks the number of partitions that a request creates in all.
+fn check_total<'a>(
+    session: &RequestContext,
+    topics: impl Iterator<Item = &'a CreatableTopic<'a>>,
+) -> Result<(), ApiError> {
+    let default = session.registry().policy().on_demand.as_ref().map_or(1, |config| config.partitions);
+    let count = |topic: &CreatableTopic<'_>| match topic.num_partitions {
+        _ if !topic.assignments.is_empty() => topic.assignments.len() as u64,
+        -1 => default.into(),
+        count => u64::try_from(count).unwrap_or(0),
+    };
+    let (total, limit) = (topics.map(count).sum::<u64>(), partitions_max(session));
+    if total <= u64::from(limit) {
+        return Ok(());
+    }
+    let message = format!("One request can create 1 to {limit} partitions, not {total}.");
+    Err(ApiError::new(error_code::POLICY_VIOLATION, message))
+}
+
+/// Creates one topic. If `is_trial` is set, only validates the request, and returns an ID that no topic has.
 fn create(
     session: &RequestContext,
     wanted: &CreatableTopic<'_>,
     is_trial: bool,
 ) -> Result<(TopicId, TopicConfig), ApiError> {
-    let registry = session.registry();
-    if !session.caller().may(Operation::Create, &Resource::CLUSTER) {
-        check(session, Operation::Create, &Resource::topic(&*wanted.name)).map_err(denied)?;
-    }
+    let (registry, context) = (session.registry(), session.registry().context());
     let name = TopicName::new_for_users(&wanted.name).map_err(Error::from)?;
-    if registry.context().meta.find(&name).is_some() {
+    if context.meta.find(&name).is_some() {
         return Err(ApiError::new(error_code::TOPIC_ALREADY_EXISTS, format!("Topic '{name}' already exists.")));
     }
+    if let Some(other) = context.meta.colliding(&name) {
+        let message = format!("Topic '{name}' collides with existing topic: {other}");
+        return Err(ApiError::new(error_code::INVALID_TOPIC_EXCEPTION, message));
+    }
+    // The last value of a setting counts.
+    let mut changes = BTreeMap::new();
+    for config in &wanted.configs {
+        let null = || format!("Null value not supported for topic configs: {:.100}", config.name);
+        let value = config.value.as_deref().ok_or_else(|| ApiError::new(error_code::INVALID_CONFIG, null()))?;
+        changes.insert(&*config.name, Change::set(&config.name, value));
+    }
     let default = registry.policy().on_demand.clone().unwrap_or_default();
-    let partitions = partitions(session, wanted, default.partitions)?;
-    let settings = wanted.configs.iter().map(|config| {
-        let value = config.value.as_deref();
-        (config.name.as_ref(), value.map_or(Change::Reset, |value| Change::Set(value.into())))
-    });
-    let config = TopicConfig { partitions, ..configs::changed(&default, settings)? };
+    let mut config = changed(&default, &Vec::from_iter(changes.into_values()))?;
+    config.partitions = partitions(session, wanted, default.partitions)?;
     if is_trial {
-        return Ok((TopicId(0), config));
+        return Ok((config.id_from((u128::from(context.fs.random()) << 64) | u128::from(context.fs.random())), config));
     }
     let topic = registry.topic(&name, OpenMode::Create, &config)?;
     Ok((topic.id(), config))
@@ -116,20 +157,18 @@ fn partitions(session: &RequestContext, wanted: &CreatableTopic<'_>, default: u3
     if !wanted.assignments.is_empty() {
         return assigned(session, wanted);
     }
-    check_replicas(session, wanted.replication_factor)?;
-    match wanted.num_partitions {
-        -1 => Ok(default),
-        ..=0 => {
-            let message = "Number of partitions was set to an invalid non-positive value.";
-            Err(ApiError::new(error_code::INVALID_PARTITIONS, message))
-        }
-        count => check_count(count),
+    if wanted.replication_factor < -1 || wanted.replication_factor == 0 {
+        let message = "The replication factor must be positive, or -1 for the default.";
+        return Err(ApiError::new(error_code::INVALID_REPLICATION_FACTOR, message));
     }
+    let count = if wanted.num_partitions == -1 { default } else { check_count(session, wanted.num_partitions)? };
+    check_replicas(session, wanted.replication_factor).map(|()| count)
 }
 
-fn check_count(count: i32) -> Result<u32, ApiError> {
-    let allowed = u32::try_from(count).ok().filter(|count| (1..=PARTITIONS_MAX).contains(count));
-    let message = || format!("A topic has 1 to {PARTITIONS_MAX} partitions, not {count}.");
+fn check_count(session: &RequestContext, count: i32) -> Result<u32, ApiError> {
+    let limit = partitions_max(session);
+    let allowed = u32::try_from(count).ok().filter(|count| (1..=limit).contains(count));
+    let message = || format!("A topic has 1 to {limit} partitions, not {count}.");
     allowed.ok_or_else(|| ApiError::new(error_code::INVALID_PARTITIONS, message()))
 }
 
@@ -142,7 +181,6 @@ fn check_replicas(session: &RequestContext, factor: i16) -> Result<(), ApiError>
     let (nodes, replicas) = (session.nodes().len(), session.replicas());
     let message = match factor {
         -1 | 1 => return Ok(()),
-        ..=0 => "Replication factor was set to an invalid non-positive value.".into(),
         _ if session.limits().any_replication_factor || factor.unsigned_abs() as usize <= replicas => return Ok(()),
         _ if replicas < nodes => format!("This cluster keeps {replicas} replicas of each partition, not {factor}."),
         _ => format!(
@@ -169,25 +207,31 @@ fn assigned(session: &RequestContext, wanted: &CreatableTopic<'_>) -> Result<u32
     if !(0..).zip(&numbers).all(|(place, number)| place == *number) {
         return invalid("Partitions should be a consecutive 0-based integer sequence".into());
     }
-    for partition in &wanted.assignments {
-        check_brokers(session, &partition.broker_ids)?;
-    }
-    check_count(i32::try_from(numbers.len()).unwrap_or(i32::MAX))
+    check_assignments(session, wanted.assignments.iter().map(|partition| &partition.broker_ids[..]))?;
+    check_count(session, i32::try_from(numbers.len()).unwrap_or(i32::MAX))
 }
 
-fn check_brokers(session: &RequestContext, brokers: &[i32]) -> Result<(), ApiError> {
+/// Validates the replica lists of a manual assignment. The cluster places the partitions itself, whatever they say.
+fn check_assignments<'a>(session: &RequestContext, lists: impl Iterator<Item = &'a [i32]>) -> Result<(), ApiError> {
     let known: HashSet<i32> = session.nodes().iter().map(|node| node.id).collect();
-    let is_known = |broker: &i32| known.contains(broker);
-    let message = match brokers {
-        [] => "The manual partition assignment includes an empty replica list.".into(),
-        all if all.len() <= known.len() && all.iter().all(is_known) => return Ok(()),
-        several if several.iter().any(is_known) && session.limits().any_replication_factor => return Ok(()),
-        [first, ..] => {
-            let untrusted = brokers.iter().find(|broker| !is_known(broker)).unwrap_or(first);
-            format!("The manual partition assignment includes broker {untrusted}, but no such broker is registered.")
-        }
-    };
-    Err(ApiError::new(error_code::INVALID_REPLICA_ASSIGNMENT, message))
+    let mut first_len = None;
+    for brokers in lists {
+        let is_excused = session.limits().any_replication_factor && brokers.iter().any(|id| known.contains(id));
+        let problem = if brokers.is_empty() {
+            "an empty replica list".into()
+        } else if let Some(id) = brokers.iter().find(|id| !is_excused && !known.contains(id)) {
+            format!("broker {id}, but no such broker is registered")
+        } else if let Some(id) = repeated(brokers.iter()).into_iter().min() {
+            format!("the broker {id} more than once")
+        } else if *first_len.get_or_insert(brokers.len()) != brokers.len() {
+            "partitions with different numbers of replicas".into()
+        } else {
+            continue;
+        };
+        let message = format!("The manual partition assignment includes {problem}.");
+        return Err(ApiError::new(error_code::INVALID_REPLICA_ASSIGNMENT, message));
+    }
+    Ok(())
 }
 
 /// Handles DeleteTopics, which names topics by name or, from version 6, also by ID.
@@ -201,31 +245,35 @@ pub(crate) async fn delete_topics(
     let wanted: Vec<_> = request.topics.into_iter().chain(request.topic_names.into_iter().map(by_name)).collect();
     let twice = repeated(wanted.iter().map(identity));
     let mut seen = HashSet::new();
-    let mut responses = Vec::with_capacity(wanted.len());
+    let mut responses: Vec<DeletableTopicResult<'static>> = Vec::with_capacity(wanted.len());
+    let mut targets = Vec::new();
     for topic in wanted.iter().filter(|topic| seen.insert(identity(topic))) {
-        let deleted = if twice.contains(&identity(topic)) {
-            Err(duplicate(if topic.name.is_some() { "topic name" } else { "topic id" }))
-        } else {
-            session.blocking(|| delete(session, topic)).await
+        let mut name = topic.name.as_ref().map(ToString::to_string);
+        let found = match twice.contains(&identity(topic)) {
+            true => Err(duplicate(if name.is_some() { "topic name" } else { "topic id" })),
+            false => find_deletable(session, &mut name, TopicId(u128::from_be_bytes(topic.topic_id))),
         };
-        let name = topic.name.as_ref().map(|name| name.to_string());
-        let id = topic.topic_id;
-        responses.push(match deleted {
-            Ok((name, id)) => DeletableTopicResult {
-                name: Some(name.to_string().into()),
-                topic_id: id.0.to_be_bytes(),
-                ..Default::default()
-            },
-            Err(ApiError { code, message }) => DeletableTopicResult {
-                name: name.map(Into::into),
-                topic_id: id,
-                error_code: code,
-                error_message: Some(message.into()),
-                ..Default::default()
-            },
-        });
+        match found {
+            Ok((name, id)) => targets.push((name, id, topic.name.is_some())),
+            Err(refused) => responses.push(deleted(name, topic.topic_id, Err(refused))),
+        }
+    }
+    // A topic that the request gives both by name and by ID is not deleted, and gets one result.
+    let twice = repeated(targets.iter().map(|(_, id, _)| *id));
+    for (name, id, is_by_name) in targets {
+        let done = match (twice.contains(&id), is_by_name) {
+            (true, false) => continue,
+            (true, true) => Err(invalid_request("The request also gives this topic by its ID.")),
+            (false, _) => session.blocking(|| delete(session, &name, id)).await,
+        };
+        responses.push(deleted(Some(name.to_string()), id.0.to_be_bytes(), done));
     }
     Some(DeleteTopicsResponse { responses, ..Default::default() })
+}
+
+fn deleted(name: Option<String>, topic_id: [u8; 16], done: Result<(), ApiError>) -> DeletableTopicResult<'static> {
+    let (error_code, error_message) = outcome(done);
+    DeletableTopicResult { name: name.map(Into::into), topic_id, error_code, error_message, ..Default::default() }
 }
 
 /// Returns the name and ID by which a DeleteTopics request identifies a topic.
@@ -233,33 +281,53 @@ fn identity<'a>(topic: &'a DeleteTopicState<'_>) -> (Option<&'a str>, [u8; 16]) 
     (topic.name.as_deref(), topic.topic_id)
 }
 
-fn delete(session: &RequestContext, topic: &DeleteTopicState<'_>) -> Result<(TopicName, TopicId), ApiError> {
-    let registry = session.registry();
-    let id = TopicId(u128::from_be_bytes(topic.topic_id));
-    let name = match (&topic.name, id) {
-        (Some(name), TopicId(0)) => TopicName::new_for_users(name).map_err(Error::from)?,
-        (Some(_), _) => {
-            let message = "You may not specify both topic name and topic id.";
-            return Err(ApiError::new(error_code::INVALID_REQUEST, message));
+/// Finds the topic that a request gives by `name` or by `id`, and checks that the client may delete it. Fills in `name`
+/// if the client may know it.
+fn find_deletable(
+    session: &RequestContext,
+    name: &mut Option<String>,
+    id: TopicId,
+) -> Result<(TopicName, TopicId), ApiError> {
+    let may = |operation, name: &str| match session.caller().may(Operation::Delete, &Resource::CLUSTER) {
+        true => Ok(()),
+        false => check(session, operation, &Resource::topic(name)).map_err(denied),
+    };
+    let (topic, id) = match (name.as_deref(), id) {
+        (Some(name), TopicId(0)) => {
+            // Authorize before the lookup, so that the error does not reveal whether the topic exists.
+            may(Operation::Describe, name)?;
+            find(session, name)?
         }
-        (None, TopicId(0)) => {
-            let message = "Neither topic name nor id were specified.";
-            return Err(ApiError::new(error_code::INVALID_REQUEST, message));
-        }
+        (Some(_), _) => return Err(invalid_request("You may not specify both topic name and topic id.")),
+        (None, TopicId(0)) => return Err(invalid_request("Neither topic name nor id were specified.")),
         (None, id) => {
-            let unknown = |_| ApiError::new(error_code::UNKNOWN_TOPIC_ID, "This server does not host this topic ID.");
-            TopicName::new_for_users(session.name_of(id).map_err(unknown)?.as_str()).map_err(Error::from)?
+            let topic = session.name_of(id).map_err(|_| unknown_id())?;
+            *name = may(Operation::Describe, topic.as_str()).ok().map(|()| topic.to_string());
+            (topic, id)
         }
     };
-    // Authorize before looking up the name, so that the error does not reveal whether the topic exists.
-    check(session, Operation::Delete, &Resource::topic(name.as_str())).map_err(denied)?;
-    let unknown = || {
-        let message = "This server does not host this topic-partition.";
-        ApiError::new(error_code::UNKNOWN_TOPIC_OR_PARTITION, message)
-    };
-    let entry = registry.context().meta.find(&name).ok_or_else(unknown)?;
-    registry.delete(&name)?;
-    Ok((name, entry.id))
+    may(Operation::Delete, topic.as_str())?;
+    Ok((TopicName::new_for_users(topic.as_str()).map_err(Error::from)?, id))
+}
+
+/// Looks up a topic. As in Kafka, an invalid name is only an unknown one here.
+fn find(session: &RequestContext, name: &str) -> Result<(TopicName, TopicId), ApiError> {
+    let meta = &session.registry().context().meta;
+    let found = TopicName::new(name).ok().and_then(|name| meta.find(&name).map(|entry| (name, entry.id)));
+    let message = "This server does not host this topic-partition.";
+    found.ok_or_else(|| ApiError::new(error_code::UNKNOWN_TOPIC_OR_PARTITION, message))
+}
+
+fn unknown_id() -> ApiError {
+    ApiError::new(error_code::UNKNOWN_TOPIC_ID, "This server does not host this topic ID.")
+}
+
+fn delete(session: &RequestContext, name: &TopicName, id: TopicId) -> Result<(), ApiError> {
+    // The name may have passed to a new topic while the request's earlier topics were deleted.
+    if find(session, name.as_str())?.1 != id {
+        return Err(unknown_id());
+    }
+    Ok(session.registry().delete(name)?)
 }
 
 /// Handles CreatePartitions, which increases a topic's partition count.
@@ -286,10 +354,10 @@ pub(crate) async fn create_partitions(
 
 fn grow(session: &RequestContext, wanted: &CreatePartitionsTopic<'_>, is_trial: bool) -> Result<(), ApiError> {
     check(session, Operation::Alter, &Resource::topic(&*wanted.name)).map_err(denied)?;
-    let topic = session.topic(&wanted.name)?;
+    let topic = session.topic(find(session, &wanted.name)?.0.as_str())?;
     let has = topic.config().partitions;
     let invalid = |message| Err(ApiError::new(error_code::INVALID_PARTITIONS, message));
-    let count = check_count(wanted.count)?;
+    let count = check_count(session, wanted.count)?;
     if count == has {
         return invalid(format!("Topic already has {has} partition(s)."));
     }
@@ -307,9 +375,7 @@ fn grow(session: &RequestContext, wanted: &CreatePartitionsTopic<'_>, is_trial: 
             );
             return Err(ApiError::new(error_code::INVALID_REPLICA_ASSIGNMENT, message));
         }
-        for partition in assignments {
-            check_brokers(session, &partition.broker_ids)?;
-        }
+        check_assignments(session, assignments.iter().map(|partition| &partition.broker_ids[..]))?;
     }
     if !is_trial {
         topic.alter(|config| config.partitions = config.partitions.max(count))?;
@@ -317,14 +383,12 @@ fn grow(session: &RequestContext, wanted: &CreatePartitionsTopic<'_>, is_trial: 
     Ok(())
 }
 
-/// Returns the items that occur more than once.
-fn repeated<T: Eq + std::hash::Hash + Clone>(items: impl Iterator<Item = T>) -> HashSet<T> {
-    let mut seen = HashSet::new();
-    items.filter(|item| !seen.insert(item.clone())).collect()
+fn invalid_request(message: impl Into<String>) -> ApiError {
+    ApiError::new(error_code::INVALID_REQUEST, message)
 }
 
 fn duplicate(what: &str) -> ApiError {
-    ApiError::new(error_code::INVALID_REQUEST, format!("Duplicate {what}."))
+    invalid_request(format!("Duplicate {what}."))
 }
 
 #[cfg(test)]
@@ -333,6 +397,8 @@ mod tests {
     use std::borrow::Cow;
 
     use crate::broker::Broker;
+    use crate::broker::auth::acl::Acl;
+    use crate::broker::auth::principal::Principal;
     use crate::kafka::context::settings::Limits;
     use crate::kafka::context::testing::run;
     use crate::kafka::protocol::messages::topics::{
@@ -382,20 +448,26 @@ mod tests {
     #[test]
     fn invalid_topic_gets_kafka_code_and_empty_configs() {
         let session = RequestContext::for_test(&Broker::in_memory().unwrap());
-        assert_eq!(make_one(&session, wanted("there")).error_code, 0);
+        assert_eq!(make_one(&session, wanted("is.there")).error_code, 0);
+        let null = CreatableTopicConfig { name: "retention.ms".into(), value: None, ..Default::default() };
         let cases = [
-            (wanted("there"), error_code::TOPIC_ALREADY_EXISTS),
+            (wanted("is.there"), error_code::TOPIC_ALREADY_EXISTS),
             (wanted("no/name"), error_code::INVALID_TOPIC_EXCEPTION),
             (wanted("__headwater_own"), error_code::INVALID_TOPIC_EXCEPTION),
             (CreatableTopic { num_partitions: 0, ..wanted("a") }, error_code::INVALID_PARTITIONS),
-            (CreatableTopic { num_partitions: 100_001, ..wanted("a") }, error_code::INVALID_PARTITIONS),
+            (CreatableTopic { num_partitions: 100_001, ..wanted("a") }, error_code::POLICY_VIOLATION),
+            (CreatableTopic { num_partitions: 0, replication_factor: 3, ..wanted("a") }, error_code::INVALID_PARTITIONS),
+            (CreatableTopic { num_partitions: 0, ..with(wanted("a"), "flush.ms", "x") }, error_code::INVALID_CONFIG),
+            (CreatableTopic { configs: vec![null], ..wanted("a") }, error_code::INVALID_CONFIG),
+            (wanted("is_there"), error_code::INVALID_TOPIC_EXCEPTION),
+            (wanted("__cluster_metadata"), error_code::INVALID_REQUEST),
             (CreatableTopic { replication_factor: 0, ..wanted("a") }, error_code::INVALID_REPLICATION_FACTOR),
             (CreatableTopic { replication_factor: 3, ..wanted("a") }, error_code::INVALID_REPLICATION_FACTOR),
             (with(wanted("a"), "no.such.setting", "1"), error_code::INVALID_CONFIG),
             (with(wanted("a"), "partitions", "7"), error_code::INVALID_CONFIG),
             (with(wanted("a"), "retention.ms", "soon"), error_code::INVALID_CONFIG),
             (with(wanted("a"), "segment.bytes", "18446744073709551615"), error_code::INVALID_CONFIG),
-            (with(wanted("a"), "message.timestamp.type", "LogAppendTime"), error_code::INVALID_CONFIG),
+            (with(wanted("a"), "message.timestamp.type", "logappendtime"), error_code::INVALID_CONFIG),
         ];
         for (topic, code) in cases {
             let refused = make_one(&session, topic.clone());
@@ -422,7 +494,7 @@ mod tests {
         let session = RequestContext::for_test(&Broker::in_memory().unwrap());
         let request = CreateTopicsRequest { topics: vec![wanted("a")], validate_only: true, ..Default::default() };
         let tried = run(create_topics(&session, request, 7)).expect("an answer").topics.remove(0);
-        assert_eq!((tried.error_code, tried.topic_id), (0, [0; 16]));
+        assert!(tried.error_code == 0 && tried.topic_id != [0; 16], "{tried:?}");
         let made = make(&session, vec![wanted("b"), wanted("c"), wanted("b")]);
         let codes: Vec<_> = made.iter().map(|topic| (topic.name.as_ref(), topic.error_code)).collect();
         assert_eq!(codes, [("b", error_code::INVALID_REQUEST), ("c", 0)]);
@@ -452,6 +524,9 @@ mod tests {
             let refused = make_one(&session, assigned("b".into(), strange));
             assert_eq!(refused.error_code, error_code::INVALID_REPLICA_ASSIGNMENT, "{strange:?}");
         }
+        let mut doubled = assigned("b".into(), &[(0, 0)]);
+        doubled.assignments[0].broker_ids.push(0);
+        assert!(make_one(&session, doubled).error_message.is_some_and(|message| message.contains("more than once")));
         let both = CreatableTopic { num_partitions: 1, ..assigned("b".into(), &[(0, 0)]) };
         assert_eq!(make_one(&session, both).error_code, error_code::INVALID_REQUEST);
     }
@@ -473,10 +548,31 @@ mod tests {
         let twice = (error_code::INVALID_REQUEST, Some("b".into()));
         assert_eq!(gone, [unknown, twice, (error_code::INVALID_REQUEST, None)]);
 
-        make_one(&session, wanted("old"));
+        let old = make_one(&session, wanted("old")).topic_id;
+        let refused = delete_all(&session, vec![by_name("no/name"), by_id(old), by_name("old")]);
+        let unknown = (error_code::UNKNOWN_TOPIC_OR_PARTITION, Some("no/name".into()));
+        assert_eq!(refused, [unknown, (error_code::INVALID_REQUEST, Some("old".into()))]);
         let request = DeleteTopicsRequest { topic_names: vec!["old".into()], ..Default::default() };
         let deleted = run(delete_topics(&session, request, 1)).expect("an answer").responses;
         assert_eq!((deleted[0].name.as_deref(), deleted[0].error_code), (Some("old"), 0));
+    }
+
+    /// The expected results follow `ControllerApis.deleteTopics`.
+    #[test]
+    fn deletion_reveals_only_what_the_client_may_describe() {
+        let broker = Broker::builder().in_memory().deny_by_default().open().unwrap();
+        let [seen, hidden] = ["seen", "hidden"].map(|name| broker.topic(name).create().unwrap().id().0.to_be_bytes());
+        let allow = |operation, resource| broker.acls().add([Acl::allow(Principal::anonymous(), operation, resource)]);
+        allow(Operation::Describe, Resource::topic("seen")).unwrap();
+        allow(Operation::Describe, Resource::topic("missing")).unwrap();
+        let session = RequestContext::for_test(&broker);
+        let by_name = |name| DeleteTopicState { name: Some(Cow::Borrowed(name)), ..Default::default() };
+        let by_id = |topic_id| DeleteTopicState { topic_id, ..Default::default() };
+        let results = delete_all(&session, vec![by_id(seen), by_id(hidden), by_name("missing"), by_name("other")]);
+        let named = |code, name: &str| (code, Some(name.to_owned()));
+        assert_eq!(results, [named(29, "seen"), (29, None), named(3, "missing"), named(29, "other")]);
+        allow(Operation::Delete, Resource::CLUSTER).unwrap();
+        assert_eq!(delete_all(&session, vec![by_id(hidden)]), [named(0, "hidden")]);
     }
 
     #[test]

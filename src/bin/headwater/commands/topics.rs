@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 
 use clap::{Args, Subcommand};
-use headwater::{Offset, PartitionId, TopicName};
+use headwater::{Offset, PartitionId, TopicConfig, TopicName};
 use serde::Serialize;
 
 use crate::backend::Backend;
@@ -65,6 +65,31 @@ pub(crate) struct Change {
     settings: Vec<(String, String)>,
 }
 
+impl Change {
+    /// Returns the same change in the form that every backend accepts: with `--set partitions=N` as the partition count,
+    /// and with only the last value of each setting, in Kafka's notation.
+    fn normalized(&self) -> Result<Self, Failure> {
+        let mut settings: BTreeMap<_, _> = self.settings.iter().cloned().collect();
+        let mut config = TopicConfig::default();
+        config.partitions = self.partitions.unwrap_or(config.partitions);
+        let is_set = settings.remove("partitions").map(|count| config.set("partitions", &count)).transpose()?.is_some();
+        if let Some(count) = self.partitions.filter(|count| *count != config.partitions) {
+            let other = config.partitions;
+            return Err(Failure::usage(format!("--partitions {count} conflicts with --set partitions={other}; pass one")));
+        }
+        config.check()?;
+        for (name, value) in &mut settings {
+            // The backend judges what this table refuses, because Apache Kafka may accept it.
+            let mut parsed = TopicConfig::default();
+            if let Some((_, normal)) = parsed.set(name, value).ok().and_then(|()| parsed.overrides().pop()) {
+                *value = normal;
+            }
+        }
+        let partitions = self.partitions.or(is_set.then_some(config.partitions));
+        Ok(Self { partitions, settings: settings.into_iter().collect() })
+    }
+}
+
 #[derive(Serialize)]
 struct TopicRow {
     topic: String,
@@ -122,7 +147,7 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
         }
         Command::Describe { topic } => describe(&mut *store, &parse(topic)?, output)?,
         Command::Create { topic, change } => {
-            let topic = parse(topic)?;
+            let (topic, change) = (parse(topic)?, change.normalized()?);
             store.create(&topic, change.partitions, &change.settings)?;
             print_change(&mut *store, &topic, "made", output)?;
         }
@@ -130,7 +155,7 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
             if change.partitions.is_none() && change.settings.is_empty() {
                 return Err(Failure::usage("no change was given; pass --partitions NUMBER or --set NAME=VALUE"));
             }
-            let topic = parse(topic)?;
+            let (topic, change) = (parse(topic)?, change.normalized()?);
             store.alter(&topic, change.partitions, &change.settings)?;
             print_change(&mut *store, &topic, "altered", output)?;
         }
