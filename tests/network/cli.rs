@@ -98,13 +98,18 @@ fn topic_settings_behave_alike_on_directory_and_broker() {
         for refused in ["--partitions 3 --set partitions=2", "--set segment.bytes=1", "--set compression.type=banana"] {
             assert_eq!(run(&format!("topics create t {refused}")).0, 2, "{refused}");
         }
-        let settings = "--set partitions=3 --set flush.ms=-1 --set preallocate=TRUE --set segment.ms=1 --set segment.ms=9";
+        let settings =
+            "--set partitions=3 --set flush.ms=-1 --set preallocate=TRUE --set segment.ms=1 --set segment.ms=9";
         assert_eq!(run(&format!("topics create t {settings}")).1, "topic t created; partitions: 3\n");
         assert_eq!(run("topics alter t --partitions 2 --set retention.ms=5").0, 2);
         assert_eq!(run("topics alter t --partitions 4 --set retention.ms=soon").0, 2);
-        assert_eq!(run("topics alter t --partitions 3 --set min.insync.replicas=2").1, "topic t altered; partitions: 3\n");
+        assert_eq!(
+            run("topics alter t --partitions 3 --set min.insync.replicas=2").1,
+            "topic t altered; partitions: 3\n"
+        );
         let described = run("topics describe t").1;
-        for line in ["flush.ms = never", "preallocate = true", "segment.ms = 9", "retention.ms = never", "replicas = 2"] {
+        for line in ["flush.ms = never", "preallocate = true", "segment.ms = 9", "retention.ms = never", "replicas = 2"]
+        {
             assert!(described.contains(&format!("{line}\n")), "{line}: {described}");
         }
         assert!(!described.contains("segment.jitter.ms"), "{described}");

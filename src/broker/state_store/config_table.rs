@@ -46,18 +46,16 @@ impl<C: ResourceConfig> ConfigTable<C> {
     ///
     /// # Errors
     /// The error of `change`, or [`Error::InvalidConfig`] if the row or the table would be too large.
-    pub(crate) fn changed(
-        &self,
-        resource: &str,
-        change: impl Fn(&mut Overrides) -> Result<()>,
-    ) -> Result<Overrides> {
+    pub(crate) fn changed(&self, resource: &str, change: impl Fn(&mut Overrides) -> Result<()>) -> Result<Overrides> {
         let mut overrides = self.overrides(resource);
         let is_new = overrides.is_empty();
         change(&mut overrides)?;
         let limit = match resource.len() + overrides.values().map(String::len).sum::<usize>() {
             _ if overrides.is_empty() => return Ok(overrides),
             bytes if bytes > ROW_BYTES_MAX => format!("the name and the values may take at most {ROW_BYTES_MAX} bytes"),
-            _ if is_new && self.len() >= ROWS_MAX => format!("at most {ROWS_MAX} resources of one type can have settings"),
+            _ if is_new && self.len() >= ROWS_MAX => {
+                format!("at most {ROWS_MAX} resources of one type can have settings")
+            }
             _ => return Ok(overrides),
         };
         Err(Error::InvalidConfig { setting: "resource", value: resource.chars().take(100).collect(), limit })
@@ -135,9 +133,6 @@ mod tests {
         assert_eq!(GroupTable::decode(key, Some(value)), Ok(entry));
         assert_eq!(GroupTable::decode(key, None), Ok(("jobs".into(), Overrides::new())));
         assert_eq!(GroupTable::decode(key, Some(b"\x01\0share.delivery.count.limit=x\n")), Err(MALFORMED));
-        assert_eq!(
-            GroupTable::decode(b"\x02\0", None),
-            Err(RecordDecodeError::Version { found: 2, supported: 1 })
-        );
+        assert_eq!(GroupTable::decode(b"\x02\0", None), Err(RecordDecodeError::Version { found: 2, supported: 1 }));
     }
 }

@@ -1,9 +1,8 @@
 //! The configuration of a durable topic, with its defaults and limits.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::common::config::topic_settings::Setting;
-use crate::common::config::topic_text::Given;
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
 
@@ -105,6 +104,19 @@ pub struct TopicConfig {
     pub(crate) internal_segment_bytes: Option<u64>,
     pub(crate) given: Given,
 }
+
+/// The values that were set by name and cannot be derived from the fields, in Kafka's notation.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Given(pub(super) BTreeMap<&'static str, String>);
+
+/// These values do not change how a topic behaves, so they do not make two configurations differ.
+impl PartialEq for Given {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Given {}
 
 /// The source of the timestamps of a topic's records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -377,13 +389,15 @@ impl TopicConfig {
             return refuse("internal.segment.bytes", bytes.to_string(), limit);
         }
         let numbers = [
-            ("compression.gzip.level", i64::from(self.gzip_level)),
-            ("compression.lz4.level", self.lz4_level.into()),
-            ("compression.zstd.level", self.zstd_level.into()),
-            ("min.insync.replicas", self.min_insync_replicas.into()),
+            ("compression.gzip.level", if self.gzip_level == -1 { 1 } else { i64::from(self.gzip_level) }, 1, 9),
+            ("compression.lz4.level", self.lz4_level.into(), 1, 17),
+            ("compression.zstd.level", self.zstd_level.into(), -131_072, 22),
+            ("min.insync.replicas", self.min_insync_replicas.into(), 1, i64::from(i32::MAX)),
         ];
-        for (name, number) in numbers {
-            Setting::find(name).expect("the setting is in the table").syntax.parse(name, &number.to_string())?;
+        for (setting, number, min, max) in numbers {
+            if !(min..=max).contains(&number) {
+                return refuse(setting, number.to_string(), format!("the allowed range is {min} to {max}"));
+            }
         }
         Ok(())
     }

@@ -4,10 +4,8 @@
 //! it is the default or has no effect. [`Given`] keeps the values that the fields cannot tell. Such a value counts only
 //! while it agrees with its field, so assigning the field in Rust replaces it.
 
-use std::collections::BTreeMap;
-
 use crate::common::config::syntax::{Syntax, trim};
-use crate::common::config::topic::{CleanupPolicy, PAGE, TopicConfig};
+use crate::common::config::topic::{CleanupPolicy, Given, PAGE, TopicConfig};
 use crate::common::config::topic_settings::{
     ATOMIC_BATCHES, Effect, FIRST_RELEASE_COUNT, LONG_MAX, NEVER, PARTITIONS, SETTINGS, Setting,
 };
@@ -17,19 +15,6 @@ use crate::common::error::{Error, Result};
 const GIVEN: &str = "given."; // F-40
 /// The lowest `max.message.bytes` that the first release accepts.
 const FIRST_RELEASE_MESSAGE_BYTES_MIN: u32 = 1024;
-
-/// The values that were set by name and cannot be derived from the fields, in Kafka's notation.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Given(BTreeMap<&'static str, String>);
-
-/// These values do not change how a topic behaves, so they do not make two configurations differ.
-impl PartialEq for Given {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for Given {}
 
 impl Setting {
     /// Returns the value that a topic has unless it overrides this setting, in Kafka's notation.
@@ -296,7 +281,8 @@ mod tests {
 
     #[test]
     fn mixed_cluster_stores_only_what_first_release_reads() {
-        let harmless = with(&[("retention.ms", "-1"), ("message.timestamp.type", "CreateTime"), ("preallocate", "false")]);
+        let harmless =
+            with(&[("retention.ms", "-1"), ("message.timestamp.type", "CreateTime"), ("preallocate", "false")]);
         assert_eq!(harmless.for_mixed_cluster().expect("all defaults").stored(), TopicConfig::default().stored());
         let newer = [
             ("message.timestamp.type", "LogAppendTime"),

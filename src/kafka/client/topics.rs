@@ -173,10 +173,20 @@ impl Client {
         self.request_partitions(topic, partitions, true)
     }
 
-    fn request_partitions(&mut self, topic: &str, partitions: PartitionId, validate_only: bool) -> Result<(), ClientError> {
+    fn request_partitions(
+        &mut self,
+        topic: &str,
+        partitions: PartitionId,
+        validate_only: bool,
+    ) -> Result<(), ClientError> {
         let count = wire_count(partitions);
         let topics = vec![CreatePartitionsTopic { name: topic.into(), count, assignments: None, ..Default::default() }];
-        let request = CreatePartitionsRequest { topics, timeout_ms: self.broker_timeout_ms(), validate_only, ..Default::default() };
+        let request = CreatePartitionsRequest {
+            topics,
+            timeout_ms: self.broker_timeout_ms(),
+            validate_only,
+            ..Default::default()
+        };
         let answer = self.request(None, &request, 3)?;
         let response: CreatePartitionsResponse<'_> = answer.read()?;
         response.results.iter().try_for_each(|grown| {

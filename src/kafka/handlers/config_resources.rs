@@ -28,7 +28,11 @@ pub(crate) async fn list_config_resources(
     let mut config_resources = Vec::new();
     for &resource_type in known.iter().filter(|known| asked.is_empty() || asked.contains(known)) {
         config_resources.extend(names(session, resource_type).into_iter().map(|name| {
-            ListConfigResourcesResponseConfigResource { resource_name: name.into(), resource_type, ..Default::default() }
+            ListConfigResourcesResponseConfigResource {
+                resource_name: name.into(),
+                resource_type,
+                ..Default::default()
+            }
         }));
     }
     Some(ListConfigResourcesResponse { config_resources, ..Default::default() })
@@ -36,7 +40,9 @@ pub(crate) async fn list_config_resources(
 
 fn names(session: &RequestContext, resource_type: i8) -> Vec<String> {
     match resource_type {
-        TOPIC => session.registry().names().iter().filter(|name| !name.is_internal()).map(ToString::to_string).collect(),
+        TOPIC => {
+            session.registry().names().iter().filter(|name| !name.is_internal()).map(ToString::to_string).collect()
+        }
         BROKER | BROKER_LOGGER => {
             session.nodes().iter().filter(|node| !node.is_fenced).map(|node| node.id.to_string()).collect()
         }

@@ -456,7 +456,10 @@ mod tests {
             (wanted("__headwater_own"), error_code::INVALID_TOPIC_EXCEPTION),
             (CreatableTopic { num_partitions: 0, ..wanted("a") }, error_code::INVALID_PARTITIONS),
             (CreatableTopic { num_partitions: 100_001, ..wanted("a") }, error_code::POLICY_VIOLATION),
-            (CreatableTopic { num_partitions: 0, replication_factor: 3, ..wanted("a") }, error_code::INVALID_PARTITIONS),
+            (
+                CreatableTopic { num_partitions: 0, replication_factor: 3, ..wanted("a") },
+                error_code::INVALID_PARTITIONS,
+            ),
             (CreatableTopic { num_partitions: 0, ..with(wanted("a"), "flush.ms", "x") }, error_code::INVALID_CONFIG),
             (CreatableTopic { configs: vec![null], ..wanted("a") }, error_code::INVALID_CONFIG),
             (wanted("is_there"), error_code::INVALID_TOPIC_EXCEPTION),

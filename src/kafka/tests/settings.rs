@@ -260,13 +260,16 @@ fn broker_accepts_only_settings_that_cannot_matter() {
     let (session, node, all) = (session(), (BROKER, "0"), (BROKER, ""));
     assert_eq!(value(&session, node, "log.cleanup.policy"), ("delete".into(), 5));
     let listeners = entry(&session, node, "advertised.listeners");
-    assert!(listeners.read_only && listeners.config_source == 4 && listeners.value.unwrap().starts_with("PLAINTEXT://"));
+    assert!(
+        listeners.read_only && listeners.config_source == 4 && listeners.value.unwrap().starts_with("PLAINTEXT://")
+    );
     assert_eq!(described(&session, all).configs, []);
     assert_eq!(set(&session, all, "background.threads", "12"), 0);
     assert_eq!([all, node].map(|it| value(&session, it, "background.threads")), [("12".into(), 3), ("12".into(), 3)]);
     assert_eq!(set(&session, node, "background.threads", "9"), 0);
     assert_eq!(value(&session, node, "background.threads"), ("9".into(), 2));
-    let refused = [(node, "background.threads", "x"), (node, "log.retention.ms", "1"), ((BROKER, "7"), "num.io.threads", "9")];
+    let refused =
+        [(node, "background.threads", "x"), (node, "log.retention.ms", "1"), ((BROKER, "7"), "num.io.threads", "9")];
     assert_eq!(refused.map(|(target, name, value)| set(&session, target, name, value)), [INVALID_REQUEST; 3]);
 }
 

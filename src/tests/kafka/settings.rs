@@ -41,11 +41,13 @@ fn set_all(connection: &mut Connection) {
 /// Returns whether the node describes the overrides, and no others.
 fn has_all(connection: &mut Connection) -> bool {
     [(TOPIC, "t"), (GROUP, "jobs"), (BROKER, "")].into_iter().all(|target| {
-        let resource = DescribeConfigsResource { resource_type: target.0, resource_name: target.1.into(), ..Default::default() };
+        let resource =
+            DescribeConfigsResource { resource_type: target.0, resource_name: target.1.into(), ..Default::default() };
         let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
         let response: DescribeConfigsResponse<'_> = connection.ask(&request, 4);
         let own = response.results[0].configs.iter().filter(|entry| entry.config_source != 5);
-        let own: Vec<_> = own.map(|it| (target, &*it.name, it.value.as_deref().unwrap_or(""), it.config_source)).collect();
+        let own: Vec<_> =
+            own.map(|it| (target, &*it.name, it.value.as_deref().unwrap_or(""), it.config_source)).collect();
         let mut expected: Vec<_> = OVERRIDES.into_iter().filter(|(its, ..)| *its == target).collect();
         expected.sort_unstable();
         own == expected

@@ -75,7 +75,9 @@ impl Change {
         let is_set = settings.remove("partitions").map(|count| config.set("partitions", &count)).transpose()?.is_some();
         if let Some(count) = self.partitions.filter(|count| *count != config.partitions) {
             let other = config.partitions;
-            return Err(Failure::usage(format!("--partitions {count} conflicts with --set partitions={other}; pass one")));
+            return Err(Failure::usage(format!(
+                "--partitions {count} conflicts with --set partitions={other}; pass one"
+            )));
         }
         config.check()?;
         for (name, value) in &mut settings {

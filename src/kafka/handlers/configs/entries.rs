@@ -83,7 +83,8 @@ pub(super) fn broker_name(setting: &ResourceSetting) -> Option<String> {
 
 /// Returns what Kafka describes for a telemetry subscription that does not exist. None can exist here.
 pub(super) fn of_client_metrics() -> Vec<Entry> {
-    let settings = [("interval.ms", ValueType::Int, "300000"), ("match", ValueType::List, ""), ("metrics", ValueType::List, "")];
+    let settings =
+        [("interval.ms", ValueType::Int, "300000"), ("match", ValueType::List, ""), ("metrics", ValueType::List, "")];
     let doc = "Cannot be set: client telemetry is not supported.";
     settings.map(|(name, value_type, default)| entry((name, value_type, doc), default, [])).into()
 }

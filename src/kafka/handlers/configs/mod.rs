@@ -62,7 +62,9 @@ pub(crate) async fn describe_configs(
     // As in Kafka, one unknown type fails the whole request.
     let refusal = match request.resources.iter().find(|it| !RESOURCE_TYPES.contains(&it.resource_type)) {
         Some(unknown) => Some(unknown_type(unknown.resource_type)),
-        None => (request.resources.len() > limit).then(|| invalid(format!("Describe at most {limit} resources at once."))),
+        None => {
+            (request.resources.len() > limit).then(|| invalid(format!("Describe at most {limit} resources at once.")))
+        }
     };
     let mut results = Vec::with_capacity(request.resources.len());
     for resource in request.resources {
