@@ -153,7 +153,7 @@ impl Broker {
     }
 
     /// Runs an admin request on the group coordinator, which is either this broker or another node.
-    fn send_group_admin(&self, request: GroupAdminRequest) -> Result<GroupAdminResponse> {
+    pub(crate) fn send_group_admin(&self, request: GroupAdminRequest) -> Result<GroupAdminResponse> {
         self.registry().context().check_not_cluster_client()?;
         match self.handle_group_admin(&request) {
             Err(Error::NotCoordinator { .. }) if self.registry().context().replication.get().is_some() => {
@@ -189,6 +189,11 @@ impl Broker {
                 offsets.rewrite_if_due();
                 offsets.changelog().sync_to(end)?;
                 GroupAdminResponse::Set
+            }
+            GroupAdminRequest::AbortTransaction { place, producer_id, epoch } => {
+                let coordinator = self.registry().context().transaction_coordinator();
+                let coordinator = coordinator.ok_or(Error::Closed { what: "the broker" })?;
+                GroupAdminResponse::AbortTransaction(coordinator.abort(*place, *producer_id, *epoch)?)
             }
         })
     }
@@ -293,7 +298,7 @@ impl GroupHandle {
         let GroupAdminResponse::Described { live, now, is_reserved: is_taken } = found else {
             return Err(unexpected_response());
         };
-        if live.is_none() && !is_taken && offsets.is_empty() {
+        if live.is_none() && !is_taken && offsets.is_empty() && !self.has_negative_commit()? {
             return Err(self.unknown());
         }
         let (group, names) = (self.name.clone(), self.topic_names());
@@ -427,7 +432,7 @@ impl GroupHandle {
     /// Sets the group's committed offsets for the given partitions, and blocks until they are on disk. Other partitions
     /// are unchanged.
     ///
-    /// `note` is stored as each offset's [`metadata`](GroupOffset::metadata) and can be up to 4096 bytes long.
+    /// `note` is stored as each offset's [`metadata`](GroupOffset::metadata) and can be up to 4096 characters long.
     ///
     /// # Errors
     /// Returns [`Error::InvalidConfig`] if `note` is too long, and the errors of [`reset`](Self::reset).
@@ -498,6 +503,13 @@ impl GroupHandle {
         self.broker.registry().context().check_open()
     }
 
+    /// Returns whether a Kafka client has committed a negative offset, which [`offsets`](Self::offsets) omits.
+    fn has_negative_commit(&self) -> Result<bool> {
+        let Some(offsets) = self.broker.all_groups().read_only_offsets()? else { return Ok(false) };
+        let (commits, topics) = (offsets.of_group_with_negative(&self.name), self.broker.registry().ids());
+        Ok(commits.iter().any(|(topic, _, committed)| committed.negative.is_some() && topics.contains(topic)))
+    }
+
     /// Opens a topic after checking that the caller may read it.
     fn topic(&self, name: &TopicName) -> Result<Topic> {
         self.broker.caller().check(Operation::Read, &Resource::topic(name.as_str()))?;
@@ -559,7 +571,7 @@ impl GroupOffset {
         let partition = topic.partition(partition)?;
         let log = partition.log();
         let start = log.start();
-        let Committed { offset, leader_epoch, metadata, committed_at } = committed;
+        let Committed { offset, leader_epoch, metadata, committed_at, .. } = committed;
         let end = log.visible_end(Visibility::APPENDED).max(start);
         let lag = partition.transactions().lag(log, offset..end, Counted::NotAborted);
         Ok(Self {

@@ -1,4 +1,4 @@
-//! Encoding and decoding of the records in the committed-offsets changelog (format rule F-16).
+//! Encoding and decoding of the records in the committed-offsets changelog (format rules F-16 and F-43).
 
 use std::sync::Arc;
 
@@ -12,6 +12,11 @@ const COMMIT_VALUE_BARE: u16 = 1; // F-16: written by format version 1, and stil
 const COMMIT_VALUE: u16 = 2; // F-16
 const ALIVE_VALUE: u16 = 1; // F-16
 const NO_EPOCH: LeaderEpoch = -1; // F-16
+/// The first characters of the group names under which other records are stored as group records. Older releases
+/// preserve such records without interpreting them.
+const RESUME_TAG: char = '\0'; // F-16
+const NEGATIVE_TAG: char = '\u{1}'; // F-43
+const PENDING_TAG: char = '\u{2}'; // F-43
 
 /// Key of a committed offset. It sorts by partition first, so all groups' commits for one partition are adjacent.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -30,11 +35,20 @@ impl Key {
 /// A committed offset with its leader epoch, metadata and timestamp.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Committed {
-    /// The next offset that the group will process.
+    /// The next offset that the group will process, or 0 if the commit is negative.
     pub(crate) offset: Offset,
+    /// The negative offset that a Kafka client committed. Only Kafka clients can read it back.
+    pub(crate) negative: Option<i64>,
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     pub(crate) metadata: String,
     pub(crate) committed_at: Timestamp,
+}
+
+/// The identity of one transaction of a Kafka producer.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct TransactionKey {
+    pub(crate) producer_id: i64,
+    pub(crate) began: Timestamp,
 }
 
 /// A resume point: the offset at which a group continues in a partition for which it has no committed offset.
@@ -59,6 +73,13 @@ pub(crate) enum Entry {
     ///
     /// It is encoded like the `Alive` variant, so that older releases preserve it without interpreting it.
     Resume { key: Key, resume: Option<Resume> },
+    /// A negative commit, which applies only if the key has no `Commit`. `None` deletes it.
+    ///
+    /// It is encoded like the `Alive` variant, so older releases find no commit instead of a very large offset.
+    Negative { key: Key, committed: Option<Committed> },
+    /// The rank of an offset that a transaction has sent but not committed yet. A later offset has a higher rank, and 0
+    /// means that it has been superseded. `None` deletes the record. It is encoded like the `Alive` variant.
+    Pending { key: Key, transaction: TransactionKey, rank: Option<u64> },
 }
 
 impl Entry {
@@ -70,12 +91,19 @@ impl Entry {
             }
             Self::Alive { group, until } => Change { key: alive_key(group), value: until.map(alive_value) },
             Self::Resume { key, resume } => {
-                // F-16
-                let name = format!("\0{:032x}{:08x}{}", key.topic.0, key.partition, key.group);
+                let name = format!("{RESUME_TAG}{}", key_text(key));
                 let number =
                     |it: Resume| if it.is_expired { it.offset.cast_signed() } else { !it.offset.cast_signed() };
                 Change { key: alive_key(&name), value: resume.map(number).map(Timestamp).map(alive_value) }
             }
+            Self::Negative { key, committed } => Change {
+                key: alive_key(&format!("{NEGATIVE_TAG}{}", key_text(key))),
+                value: committed.as_ref().map(negative_value),
+            },
+            Self::Pending { key, transaction: TransactionKey { producer_id, began }, rank } => Change {
+                key: alive_key(&format!("{PENDING_TAG}{producer_id:016x}{:016x}{}", began.0, key_text(key))),
+                value: rank.map(|rank| alive_value(Timestamp(rank.cast_signed()))),
+            },
         }
     }
 
@@ -96,18 +124,28 @@ impl Entry {
             ALIVE_KEY => {
                 let group = key.rest_text().ok_or(RecordDecodeError::Malformed("the group name is not valid UTF-8"))?;
                 let until = value.map(decode_alive_value).transpose()?;
-                let resume = until.map(|Timestamp(number)| Resume {
-                    offset: number.max(!number).cast_unsigned(),
-                    is_expired: number >= 0,
-                });
-                Ok(match decode_resume_key(group) {
-                    Some(key) => Self::Resume { key, resume },
-                    None => Self::Alive { group: group.into(), until },
+                Ok(if let Some(key) = group.strip_prefix(RESUME_TAG).and_then(decode_key_text) {
+                    let resume = until.map(|Timestamp(number)| Resume {
+                        offset: number.max(!number).cast_unsigned(),
+                        is_expired: number >= 0,
+                    });
+                    Self::Resume { key, resume }
+                } else if let Some(key) = group.strip_prefix(NEGATIVE_TAG).and_then(decode_key_text) {
+                    Self::Negative { key, committed: value.map(|value| decode_negative_value(value, now)).transpose()? }
+                } else if let Some((transaction, key)) = group.strip_prefix(PENDING_TAG).and_then(decode_pending_key) {
+                    Self::Pending { key, transaction, rank: until.map(|Timestamp(rank)| rank.cast_unsigned()) }
+                } else {
+                    Self::Alive { group: group.into(), until }
                 })
             }
             found => Err(RecordDecodeError::Version { found, supported: ALIVE_KEY }),
         }
     }
+}
+
+/// Returns whether the group record of a group with this name could be mistaken for another kind of record.
+pub(crate) fn is_reserved_name(group: &str) -> bool {
+    group.starts_with([RESUME_TAG, NEGATIVE_TAG, PENDING_TAG])
 }
 
 /// Encodes the record key of a committed offset (format rule F-16): version, topic ID and partition, with the group
@@ -124,9 +162,18 @@ fn commit_key(key: &Key) -> Vec<u8> {
 /// Encodes the record value of a committed offset (format rule F-16): version, offset, leader epoch and timestamp, with
 /// the metadata in the remaining bytes.
 fn commit_value(committed: &Committed) -> Vec<u8> {
+    commit_fields(COMMIT_VALUE, committed.offset, committed)
+}
+
+/// Encodes the record value of a negative commit (format rule F-43). It starts like the value of a group record.
+fn negative_value(committed: &Committed) -> Vec<u8> {
+    commit_fields(ALIVE_VALUE, committed.negative.unwrap_or(-1).cast_unsigned(), committed)
+}
+
+fn commit_fields(version: u16, offset: u64, committed: &Committed) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(22 + committed.metadata.len());
-    bytes.extend_from_slice(&COMMIT_VALUE.to_le_bytes());
-    bytes.extend_from_slice(&committed.offset.to_le_bytes());
+    bytes.extend_from_slice(&version.to_le_bytes());
+    bytes.extend_from_slice(&offset.to_le_bytes());
     bytes.extend_from_slice(&committed.leader_epoch.unwrap_or(NO_EPOCH).to_le_bytes());
     bytes.extend_from_slice(&committed.committed_at.0.to_le_bytes());
     bytes.extend_from_slice(committed.metadata.as_bytes());
@@ -149,12 +196,34 @@ fn decode_commit_key(mut reader: ByteReader<'_>) -> Option<Key> {
     Some(Key::new(TopicId(reader.u128()?), reader.u32()?, reader.rest_text()?))
 }
 
-/// Decodes the key of a resume point, a group's saved position in a partition without a commit (format rule F-16). The
-/// key is a NUL, the topic ID and partition in hex, then the group name. Returns `None` for any other text.
-fn decode_resume_key(name: &str) -> Option<Key> {
-    let (topic, rest) = name.strip_prefix('\0')?.split_at_checked(32)?;
+/// Encodes a key as part of a group name (format rule F-16): the topic ID and partition in hex, then the group name.
+fn key_text(key: &Key) -> String {
+    format!("{:032x}{:08x}{}", key.topic.0, key.partition, key.group)
+}
+
+fn decode_key_text(text: &str) -> Option<Key> {
+    let (topic, rest) = text.split_at_checked(32)?;
     let (partition, group) = rest.split_at_checked(8)?;
     Some(Key::new(TopicId(u128::from_str_radix(topic, 16).ok()?), u32::from_str_radix(partition, 16).ok()?, group))
+}
+
+fn decode_pending_key(text: &str) -> Option<(TransactionKey, Key)> {
+    let number = |digits| u64::from_str_radix(digits, 16).ok().map(u64::cast_signed);
+    let (producer_id, rest) = text.split_at_checked(16)?;
+    let (began, rest) = rest.split_at_checked(16)?;
+    Some((
+        TransactionKey { producer_id: number(producer_id)?, began: Timestamp(number(began)?) },
+        decode_key_text(rest)?,
+    ))
+}
+
+/// Decodes a negative commit. If an older release has rewritten the changelog, the value ends after the offset, and the
+/// commit counts as made `now`.
+fn decode_negative_value(value: &[u8], now: Timestamp) -> Result<Committed, RecordDecodeError> {
+    let negative = Some(decode_alive_value(value)?.0.min(-1));
+    let bare = Committed { offset: 0, negative, leader_epoch: None, metadata: String::new(), committed_at: now };
+    let whole = value.get(2..).map(ByteReader::new).and_then(decode_commit_fields);
+    Ok(whole.map_or(bare, |whole| Committed { offset: 0, negative, ..whole }))
 }
 
 fn decode_commit_value(value: &[u8], now: Timestamp) -> Result<Committed, RecordDecodeError> {
@@ -163,6 +232,7 @@ fn decode_commit_value(value: &[u8], now: Timestamp) -> Result<Committed, Record
     let committed = match reader.u16().ok_or(malformed)? {
         COMMIT_VALUE_BARE => reader.u64().map(|offset| Committed {
             offset,
+            negative: None,
             leader_epoch: None,
             metadata: String::new(),
             committed_at: now,
@@ -176,6 +246,7 @@ fn decode_commit_value(value: &[u8], now: Timestamp) -> Result<Committed, Record
 fn decode_commit_fields(mut reader: ByteReader<'_>) -> Option<Committed> {
     Some(Committed {
         offset: reader.u64()?,
+        negative: None,
         leader_epoch: Some(reader.i32()?).filter(|epoch| *epoch != NO_EPOCH),
         committed_at: Timestamp(reader.i64()?),
         metadata: reader.rest_text()?.into(),
@@ -199,6 +270,7 @@ mod tests {
         let committed = (any::<u64>(), proptest::option::of(0..i32::MAX), ".{0,9}", any::<i64>()).prop_map(
             |(offset, leader_epoch, metadata, ms)| Committed {
                 offset,
+                negative: None,
                 leader_epoch,
                 metadata,
                 committed_at: Timestamp(ms),
@@ -235,8 +307,13 @@ mod tests {
     fn entry_encoding_matches_the_format_spec() {
         // The expected bytes follow the text of F-16, not the encoder's output.
         let key = Key::new(TopicId(0x0102), 3, "g");
-        let committed =
-            Committed { offset: 4, leader_epoch: Some(5), metadata: "m".into(), committed_at: Timestamp(-2) };
+        let committed = Committed {
+            offset: 4,
+            negative: None,
+            leader_epoch: Some(5),
+            metadata: "m".into(),
+            committed_at: Timestamp(-2),
+        };
         let mut expected = vec![1, 0, 2, 1];
         expected.extend([0; 14]);
         expected.extend([3, 0, 0, 0, b'g']);
@@ -261,6 +338,28 @@ mod tests {
             assert_eq!(Entry::decode(name, Some(&value), Timestamp(0)), Ok(entry.clone()));
             assert_eq!(entry.encode(), Change { key: name.to_vec(), value: Some(value) });
         }
+    }
+
+    #[test]
+    fn negative_and_pending_commits_have_the_form_of_alive_entries() {
+        // The expected bytes follow the text of F-43, not the encoder's output.
+        let (key, place) = (Key::new(TopicId(0x0102), 3, "g"), &b"0000000000000000000000000000010200000003g"[..]);
+        let (metadata, committed_at) = ("m".into(), Timestamp(9));
+        let whole = Committed { offset: 0, negative: Some(-2), leader_epoch: Some(5), metadata, committed_at };
+        let bare = Committed { leader_epoch: None, metadata: String::new(), committed_at: Timestamp(7), ..whole };
+        let negative = |committed| Entry::Negative { key: key.clone(), committed: Some(committed) };
+        let name = [b"\x02\x00\x01", place].concat();
+        let value = [&[1, 0, 0xfe][..], &[0xff; 7], &[5, 0, 0, 0, 9], &[0; 7], b"m"].concat();
+        assert_eq!(Entry::decode(&name, Some(&value[..10]), Timestamp(7)), Ok(negative(bare)));
+        assert_eq!(Entry::decode(&name, Some(&value), Timestamp(7)), Ok(negative(whole.clone())));
+        assert_eq!(negative(whole).encode(), Change { key: name, value: Some(value) });
+
+        let transaction = TransactionKey { producer_id: 10, began: Timestamp(-1) };
+        let pending = Entry::Pending { key, transaction, rank: Some(2) };
+        let name = [b"\x02\x00\x02000000000000000affffffffffffffff", place].concat();
+        let value = vec![1, 0, 2, 0, 0, 0, 0, 0, 0, 0];
+        assert_eq!(Entry::decode(&name, Some(&value), Timestamp(7)), Ok(pending.clone()));
+        assert_eq!(pending.encode(), Change { key: name, value: Some(value) });
     }
 
     #[test]

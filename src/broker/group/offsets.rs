@@ -1,12 +1,20 @@
 //! The committed offsets of all groups: an in-memory table backed by a
 //! [changelog](crate::broker::state_store::changelog).
+//!
+//! Kafka clients add two cases (F-43):
+//!
+//! - A client can commit a negative offset, and reads it back. All other readers find no commit in that partition, and
+//!   `until_consumed` retention counts nothing there as consumed.
+//! - A transaction's offsets are *pending* until it commits. Of two offsets for one partition, the one that was sent
+//!   later wins. The transaction coordinator stores a pending offset, and this table stores its rank. A plain commit
+//!   can therefore supersede it in the same write, even if the coordinator has not loaded its state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::group::offset_record::{Entry, Key, Resume};
+use crate::broker::group::offset_record::{Entry, Key, Resume, TransactionKey, is_reserved_name};
 use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
@@ -25,8 +33,12 @@ pub(crate) use crate::broker::group::offset_record::Committed;
 
 /// Name of the internal topic that stores committed offsets.
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
-/// Maximum size of a commit's metadata, in bytes.
-pub(crate) const METADATA_BYTES_MAX: usize = 4096;
+/// Maximum length of a commit's metadata, in UTF-16 code units as in Kafka.
+pub(crate) const METADATA_LEN_MAX: usize = 4096;
+/// The rank of a pending offset that a later commit or a deletion has superseded.
+const SUPERSEDED: u64 = 0;
+/// The age of a transaction at which its ranks are deleted, in case a crash has kept its coordinator from doing so.
+const PENDING_AGE_MAX_MS: i64 = 7 * 86_400_000;
 /// The number of entries copied per lock acquisition when the offsets changelog is compacted by rewriting it. This
 /// bounds how long an offset commit can be blocked.
 const ENTRIES_PER_CHUNK: usize = 256;
@@ -49,6 +61,8 @@ struct Table {
     /// For each group that was seen with members, the time until which it counts as active for offset expiry.
     alive_until: BTreeMap<Arc<str>, Timestamp>,
     resumes: BTreeMap<Key, Resume>,
+    /// The rank of each pending offset among those of the same key, or [`SUPERSEDED`].
+    pending: BTreeMap<(Key, TransactionKey), u64>,
     /// The latest commit timestamp so far, which is the lower bound for the timestamps of new commits. Without this
     /// bound, a commit made while the clock is set back would expire early once the clock is corrected.
     latest: Timestamp,
@@ -67,6 +81,8 @@ pub(crate) struct Commit {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct OffsetAndMetadata<'a> {
     pub(crate) commit: Commit,
+    /// The negative offset that a Kafka client commits. The offset in `commit` is then 0.
+    pub(crate) negative: Option<i64>,
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     /// Free-form text from the committer. The offsets table does not interpret it.
     pub(crate) metadata: &'a str,
@@ -74,8 +90,13 @@ pub(crate) struct OffsetAndMetadata<'a> {
 
 impl From<Commit> for OffsetAndMetadata<'_> {
     fn from(commit: Commit) -> Self {
-        Self { commit, leader_epoch: None, metadata: "" }
+        Self { commit, negative: None, leader_epoch: None, metadata: "" }
     }
+}
+
+/// Returns whether a commit's metadata exceeds [`METADATA_LEN_MAX`].
+pub(crate) fn is_metadata_too_long(metadata: &str) -> bool {
+    metadata.len() > METADATA_LEN_MAX && metadata.encode_utf16().nth(METADATA_LEN_MAX).is_some()
 }
 
 /// The result of deleting committed offsets.
@@ -123,7 +144,7 @@ impl Offsets {
 
     /// Returns a group's committed offset in a partition.
     pub(crate) fn committed(&self, group: &str, topic: TopicId, partition: PartitionId) -> Option<Offset> {
-        self.table.lock().commits.get(&Key::new(topic, partition, group)).map(|committed| committed.offset)
+        self.table.lock().commit(&Key::new(topic, partition, group)).map(|committed| committed.offset)
     }
 
     /// Returns a group's committed offset in a partition, with its epoch, metadata and timestamp.
@@ -132,7 +153,19 @@ impl Offsets {
         group: &str,
         (topic, partition): TopicIdPartition,
     ) -> Option<Committed> {
+        self.table.lock().commit(&Key::new(topic, partition, group)).cloned()
+    }
+
+    /// Returns a group's commit in a partition, even if it is negative.
+    pub(crate) fn committed_or_negative(&self, group: &str, (topic, partition): TopicIdPartition) -> Option<Committed> {
         self.table.lock().commits.get(&Key::new(topic, partition, group)).cloned()
+    }
+
+    /// Returns whether a group has a commit, even a negative or pending one. Scans the entries of all groups.
+    pub(crate) fn has_group(&self, group: &str) -> bool {
+        let table = self.table.lock();
+        let pending = table.pending.iter().filter(|(_, rank)| **rank != SUPERSEDED).map(|((key, _), _)| key);
+        table.commits.keys().chain(pending).any(|key| &*key.group == group)
     }
 
     /// Returns the positions at which a group continues in partitions where it has no committed offset. Scans the
@@ -159,7 +192,7 @@ impl Offsets {
         let (key, resume) = (Key::new(topic, partition, group), Resume { offset, is_expired: false });
         let mut table = self.table.lock();
         let is_known = table.resumes.get(&key).is_some_and(|known| known.is_expired || *known == resume);
-        if !is_known && !table.commits.contains_key(&key) {
+        if !is_known && table.commit(&key).is_none() {
             let _ = self.apply(&mut table, vec![Entry::Resume { key, resume: Some(resume) }]);
         }
     }
@@ -174,7 +207,7 @@ impl Offsets {
     /// Returns every committed offset, with its group and partition.
     pub(crate) fn all(&self) -> Vec<(Arc<str>, TopicIdPartition, Offset)> {
         let table = self.table.lock();
-        let all = table.commits.iter();
+        let all = table.commits.iter().filter(|(_, committed)| committed.negative.is_none());
         all.map(|(key, committed)| (Arc::clone(&key.group), (key.topic, key.partition), committed.offset)).collect()
     }
 
@@ -187,6 +220,13 @@ impl Offsets {
 
     /// Returns all committed offsets of `group`. Scans the entries of all groups.
     pub(crate) fn of_group(&self, group: &str) -> Vec<(TopicId, PartitionId, Committed)> {
+        let mut theirs = self.of_group_with_negative(group);
+        theirs.retain(|(_, _, committed)| committed.negative.is_none());
+        theirs
+    }
+
+    /// Returns all commits of `group`, including the negative ones. Scans the entries of all groups.
+    pub(crate) fn of_group_with_negative(&self, group: &str) -> Vec<(TopicId, PartitionId, Committed)> {
         let table = self.table.lock();
         let theirs = table.commits.iter().filter(|(key, _)| &*key.group == group);
         theirs.map(|(key, committed)| (key.topic, key.partition, committed.clone())).collect()
@@ -224,6 +264,7 @@ impl Offsets {
             let table = self.table.lock();
             let from = table.commits.range(Key::new(topic, number, "")..);
             let here = from.take_while(|(key, _)| (key.topic, key.partition) == (topic, number));
+            let here = here.filter(|(_, committed)| committed.negative.is_none());
             here.map(|(key, committed)| (key.clone(), committed.clone())).collect()
         };
         for (key, committed) in commits {
@@ -263,18 +304,76 @@ impl Offsets {
     /// # Errors
     /// [`Error::InvalidConfig`] if the metadata is too long, or an append error.
     pub(crate) fn commit_with_metadata(&self, group: &str, notes: &[OffsetAndMetadata<'_>]) -> Result<Offset> {
-        if let Some(note) = notes.iter().find(|note| note.metadata.len() > METADATA_BYTES_MAX) {
+        if let Some(note) = notes.iter().find(|note| is_metadata_too_long(note.metadata)) {
             return Err(Error::InvalidConfig {
                 setting: "offset.metadata.max.bytes",
-                value: note.metadata.len().to_string(),
-                limit: format!("commit metadata must be at most {METADATA_BYTES_MAX} bytes"),
+                value: note.metadata.encode_utf16().count().to_string(),
+                limit: format!("commit metadata must be at most {METADATA_LEN_MAX} characters"),
             });
         }
         let group: Arc<str> = group.into();
         let mut table = self.table.lock();
         let committed_at = self.clock.now().max(table.latest);
-        let entries: Vec<_> = notes.iter().map(|note| note.entry(&group, committed_at)).collect();
+        let mut entries: Vec<_> = notes.iter().map(|note| note.entry(&group, committed_at)).collect();
+        table.supersede_pending(&mut entries);
         self.apply(&mut table, entries)
+    }
+
+    /// Ranks the offsets that a transaction sends above all earlier offsets for the same partitions.
+    ///
+    /// Returns the offset in the offsets topic that must be durable before they are acknowledged, if any. The first rank
+    /// of a key needs no fsync: it is lost only with all later commits, and [`restore_pending`](Self::restore_pending)
+    /// adds it again. A replica always waits, because consumers can commit at a new coordinator before that call.
+    ///
+    /// # Errors
+    /// An append error.
+    pub(crate) fn add_pending(&self, transaction: TransactionKey, keys: Vec<Key>) -> Result<Option<Offset>> {
+        let mut table = self.table.lock();
+        let needs_sync = self.changelog.log().is_replica() || keys.iter().any(|key| table.ranks(key).next().is_some());
+        let entries = keys.into_iter().map(|key| table.rank_last(key, transaction)).collect();
+        self.apply(&mut table, entries).map(|end| needs_sync.then_some(end))
+    }
+
+    /// Ranks the pending offsets of a transaction that have no rank, after a power failure or an upgrade.
+    ///
+    /// # Errors
+    /// An append error.
+    pub(crate) fn restore_pending(&self, transaction: TransactionKey, keys: Vec<Key>) -> Result<()> {
+        let mut table = self.table.lock();
+        let missing = keys.into_iter().filter(|key| !table.pending.contains_key(&(key.clone(), transaction)));
+        let entries = missing.map(|key| table.rank_last(key, transaction)).collect();
+        self.apply(&mut table, entries).map(drop)
+    }
+
+    /// Commits the pending offsets of a transaction, each given with its group, except those that have been superseded.
+    /// Repeating the call changes nothing. Returns the offset in the offsets topic that must be durable.
+    ///
+    /// # Errors
+    /// An append error.
+    pub(crate) fn commit_pending<'a>(
+        &self,
+        transaction: TransactionKey,
+        notes: impl IntoIterator<Item = (&'a str, OffsetAndMetadata<'a>)>,
+    ) -> Result<Offset> {
+        let mut table = self.table.lock();
+        let (committed_at, mut entries) = (self.clock.now().max(table.latest), Vec::new());
+        for (group, note) in notes {
+            let key = Key::new(note.commit.topic, note.commit.partition, group);
+            let rank = table.pending.get(&(key.clone(), transaction)).copied();
+            if rank != Some(SUPERSEDED) {
+                entries.push(note.entry(&key.group, committed_at));
+                entries.extend(table.superseded(&key, rank.unwrap_or(SUPERSEDED)));
+            }
+        }
+        self.apply(&mut table, entries)
+    }
+
+    /// Deletes the ranks of the transactions that `has_ended` selects. A failure leaves them for [`expire`](Self::expire).
+    pub(crate) fn forget_pending(&self, has_ended: impl Fn(TransactionKey) -> bool) {
+        let mut table = self.table.lock();
+        let ended = table.pending.keys().filter(|(_, transaction)| has_ended(*transaction)).cloned();
+        let entries = ended.map(|(key, transaction)| Entry::Pending { key, transaction, rank: None }).collect();
+        let _ = self.apply(&mut table, entries);
     }
 
     /// Commits offsets and appends the given record batches atomically, in one Raft entry. Returns the offset in the
@@ -286,8 +385,10 @@ impl Offsets {
         let group: Arc<str> = group.into();
         let mut table = self.table.lock();
         let committed_at = self.clock.now().max(table.latest);
-        let entries: Vec<_> =
+        let mut entries: Vec<_> =
             commits.iter().map(|commit| OffsetAndMetadata::from(*commit).entry(&group, committed_at)).collect();
+        table.supersede_pending(&mut entries);
+        table.separate_negative(&mut entries);
         let end = self.changelog.append_with(entries.iter().map(Entry::encode), batches)?;
         entries.into_iter().for_each(|entry| table.read(entry));
         Ok(end)
@@ -301,6 +402,7 @@ impl Offsets {
     pub(crate) fn remove_group(&self, group: &str) -> Result<Removed> {
         let mut table = self.table.lock();
         self.remove_resumes(&mut table, |key, _| &*key.group == group)?;
+        self.cancel_pending(&mut table, |key| &*key.group == group)?;
         let all = table.commits.keys().filter(|key| &*key.group == group).cloned().collect();
         self.remove_keys(&mut table, all)
     }
@@ -314,9 +416,11 @@ impl Offsets {
         let mut table = self.table.lock();
         let topics: BTreeSet<TopicId> = partitions.iter().map(|(topic, _)| *topic).collect();
         self.remove_resumes(&mut table, |key, _| &*key.group == group && topics.contains(&key.topic))?;
-        let keys = partitions.iter().map(|(topic, partition)| Key::new(*topic, *partition, group));
-        let there: BTreeSet<Key> = keys.filter(|key| table.commits.contains_key(key)).collect();
-        self.remove_keys(&mut table, there.into_iter().collect())
+        let keys: BTreeSet<Key> =
+            partitions.iter().map(|(topic, partition)| Key::new(*topic, *partition, group)).collect();
+        self.cancel_pending(&mut table, |key| keys.contains(key))?;
+        let there = keys.into_iter().filter(|key| table.commits.contains_key(key)).collect();
+        self.remove_keys(&mut table, there)
     }
 
     /// Deletes every group's committed offsets and resume points (saved positions without a commit) for a deleted
@@ -347,6 +451,7 @@ impl Offsets {
     /// An append error. Some groups may have expired by then, each of them completely.
     pub(crate) fn expire(&self, now: Timestamp, retention: Duration, is_live: impl Fn(&str) -> bool) -> Result<usize> {
         let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
+        self.forget_pending(|transaction| now.0.saturating_sub(transaction.began.0) > PENDING_AGE_MAX_MS);
         let seen = self.table.lock().last_activity();
         let (live, silent): (Vec<_>, Vec<_>) = seen.into_iter().partition(|(group, _)| is_live(group));
         let mut unused: BTreeSet<_> = self.table.lock().resumes.keys().map(|key| Arc::clone(&key.group)).collect();
@@ -355,7 +460,7 @@ impl Offsets {
 
         let mut table = self.table.lock();
         let ahead = |sixteenths: i64| Timestamp(now.0.saturating_add(retention_ms / 16 * sixteenths));
-        let due = live.into_iter().filter(|(_, sign)| *sign < ahead(1));
+        let due = live.into_iter().filter(|(group, sign)| *sign < ahead(1) && !is_reserved_name(group));
         let renewed = due.map(|(group, _)| Entry::Alive { group, until: Some(ahead(2)) }).collect();
         self.apply(&mut table, renewed)?;
 
@@ -372,9 +477,9 @@ impl Offsets {
             if excess > 0 {
                 self.remove_resumes(&mut table, |_, rank| rank < excess)?;
             }
-            let resumes = theirs.iter().map(|key| {
-                let resume = Resume { offset: table.commits[key].offset, is_expired: true };
-                Entry::Resume { key: key.clone(), resume: Some(resume) }
+            let resumes = theirs.iter().filter_map(|key| {
+                let resume = Resume { offset: table.commit(key)?.offset, is_expired: true };
+                Some(Entry::Resume { key: key.clone(), resume: Some(resume) })
             });
             let resumes = resumes.collect();
             self.apply(&mut table, resumes)?;
@@ -412,7 +517,7 @@ impl Offsets {
     fn is_mostly_old(&self) -> bool {
         let live = {
             let table = self.table.lock();
-            table.commits.len() + table.alive_until.len() + table.resumes.len()
+            table.commits.len() + table.alive_until.len() + table.resumes.len() + table.pending.len()
         };
         self.changelog.needs_rewrite(live)
     }
@@ -421,7 +526,7 @@ impl Offsets {
     /// records. Calls `let_others_go` before each chunk, so that commits can run in between.
     pub(crate) fn rewrite(&self, mut let_others_go: impl FnMut()) -> Result<()> {
         let (mut commit, mut group): (Option<Key>, Option<Arc<str>>) = (None, None);
-        let mut resume: Option<Key> = None;
+        let (mut resume, mut rank): (Option<Key>, Option<(Key, TransactionKey)>) = (None, None);
         self.changelog.rewrite(|| {
             let_others_go();
             let table = self.table.lock();
@@ -429,14 +534,21 @@ impl Offsets {
             let groups = next_chunk(&table.alive_until, &mut group, ENTRIES_PER_CHUNK - commits.len());
             let room = ENTRIES_PER_CHUNK - commits.len() - groups.len();
             let resumes = next_chunk(&table.resumes, &mut resume, room);
-            let is_last = resumes.len() < room;
+            let ranks = next_chunk(&table.pending, &mut rank, room - resumes.len());
+            let is_last = resumes.len() + ranks.len() < room;
+            let ranks = ranks.into_iter().map(|((key, transaction), rank)| Entry::Pending {
+                key: key.clone(),
+                transaction: *transaction,
+                rank: Some(*rank),
+            });
             let resumes = resumes.into_iter().map(|(key, it)| Entry::Resume { key: key.clone(), resume: Some(*it) });
-            let commits = commits
-                .into_iter()
-                .map(|(key, committed)| Entry::Commit { key: key.clone(), committed: Some(committed.clone()) });
+            let commits = commits.into_iter().map(|(key, committed)| match committed.negative {
+                None => Entry::Commit { key: key.clone(), committed: Some(committed.clone()) },
+                Some(_) => Entry::Negative { key: key.clone(), committed: Some(committed.clone()) },
+            });
             let groups =
                 groups.into_iter().map(|(group, until)| Entry::Alive { group: Arc::clone(group), until: Some(*until) });
-            self.changelog.append(commits.chain(groups).chain(resumes).map(|entry| entry.encode()))?;
+            self.changelog.append(commits.chain(groups).chain(resumes).chain(ranks).map(|entry| entry.encode()))?;
             // Unlock fairly, or this thread would retake the lock before a waiting committer wakes up.
             MutexGuard::unlock_fair(table);
             Ok(if is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
@@ -445,10 +557,19 @@ impl Offsets {
 
     /// Appends `entries` to the offsets changelog and applies them to the in-memory `table`. Returns the changelog's
     /// end offset.
-    fn apply(&self, table: &mut Table, entries: Vec<Entry>) -> Result<Offset> {
+    fn apply(&self, table: &mut Table, mut entries: Vec<Entry>) -> Result<Offset> {
+        table.separate_negative(&mut entries);
         let end = self.changelog.append(entries.iter().map(Entry::encode))?;
         entries.into_iter().for_each(|entry| table.read(entry));
         Ok(end)
+    }
+
+    /// Supersedes the pending offsets whose keys `is_chosen` selects, so that their transactions do not commit them.
+    fn cancel_pending(&self, table: &mut Table, is_chosen: impl Fn(&Key) -> bool) -> Result<()> {
+        let chosen = table.pending.keys().filter(|(key, _)| is_chosen(key)).cloned();
+        let entries = chosen.map(|(key, transaction)| Entry::Pending { key, transaction, rank: Some(SUPERSEDED) });
+        let entries = entries.collect();
+        self.apply(table, entries).map(drop)
     }
 
     /// Removes the resume points (saved positions in partitions without a commit) that `is_chosen` selects. The
@@ -477,12 +598,23 @@ impl Offsets {
     }
 }
 
-impl OffsetAndMetadata<'_> {
+impl<'a> OffsetAndMetadata<'a> {
+    /// Returns the commit of a Kafka client, whose offset may be negative.
+    pub(crate) fn signed(
+        (topic, partition): TopicIdPartition,
+        offset: i64,
+        leader_epoch: Option<LeaderEpoch>,
+        metadata: &'a str,
+    ) -> Self {
+        let commit = Commit { topic, partition, offset: offset.max(0).cast_unsigned() };
+        Self { commit, negative: (offset < 0).then_some(offset), leader_epoch, metadata }
+    }
+
     fn entry(&self, group: &Arc<str>, committed_at: Timestamp) -> Entry {
         let Commit { topic, partition, offset } = self.commit;
         let key = Key { topic, partition, group: Arc::clone(group) };
-        let (leader_epoch, metadata) = (self.leader_epoch, self.metadata.to_owned());
-        Entry::Commit { key, committed: Some(Committed { offset, leader_epoch, metadata, committed_at }) }
+        let (negative, leader_epoch, metadata) = (self.negative, self.leader_epoch, self.metadata.to_owned());
+        Entry::Commit { key, committed: Some(Committed { offset, negative, leader_epoch, metadata, committed_at }) }
     }
 }
 
@@ -498,7 +630,66 @@ impl Table {
             Entry::Alive { group, until: None } => _ = self.alive_until.remove(&group),
             Entry::Resume { key, resume: Some(resume) } => _ = self.resumes.insert(key, resume),
             Entry::Resume { key, resume: None } => _ = self.resumes.remove(&key),
+            // An older release does not delete a negative commit when it commits again.
+            Entry::Negative { key, .. } if self.commit(&key).is_some() => {}
+            Entry::Negative { key, committed } => self.read(Entry::Commit { key, committed }),
+            Entry::Pending { key, transaction, rank: Some(rank) } => _ = self.pending.insert((key, transaction), rank),
+            Entry::Pending { key, transaction, rank: None } => _ = self.pending.remove(&(key, transaction)),
         }
+    }
+
+    /// Returns the commit of `key`, unless it is negative.
+    fn commit(&self, key: &Key) -> Option<&Committed> {
+        self.commits.get(key).filter(|committed| committed.negative.is_none())
+    }
+
+    /// Converts the negative commits in `entries` to their stored form, and deletes those that `entries` replace.
+    fn separate_negative(&self, entries: &mut Vec<Entry>) {
+        let mut more = Vec::new();
+        for entry in &mut *entries {
+            let Entry::Commit { key, committed } = entry else { continue };
+            let negative = committed.take_if(|committed| committed.negative.is_some());
+            if negative.is_some() && self.resumes.contains_key(key) {
+                more.push(Entry::Resume { key: key.clone(), resume: None });
+            }
+            if negative.is_some() || self.commits.get(key).is_some_and(|old| old.negative.is_some()) {
+                more.push(Entry::Negative { key: key.clone(), committed: negative });
+            }
+        }
+        entries.append(&mut more);
+    }
+
+    /// Returns the transactions that have a pending offset for `key`, with its rank.
+    fn ranks<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = (TransactionKey, u64)> + 'a {
+        let first = TransactionKey { producer_id: i64::MIN, began: Timestamp(i64::MIN) };
+        let theirs = self.pending.range((key.clone(), first)..).take_while(move |((other, _), _)| other == key);
+        theirs.map(|((_, transaction), rank)| (*transaction, *rank))
+    }
+
+    /// Returns the entry that ranks a transaction's offset above the other pending offsets for `key`.
+    fn rank_last(&self, key: Key, transaction: TransactionKey) -> Entry {
+        let highest = self.ranks(&key).map(|(_, rank)| rank).max().unwrap_or(SUPERSEDED);
+        Entry::Pending { key, transaction, rank: Some(highest.saturating_add(1)) }
+    }
+
+    /// Returns the entries that supersede the pending offsets for `key` with a rank of at most `highest`.
+    fn superseded<'a>(&'a self, key: &'a Key, highest: u64) -> impl Iterator<Item = Entry> + 'a {
+        let earlier = self.ranks(key).filter(move |(_, rank)| *rank != SUPERSEDED && *rank <= highest);
+        earlier.map(|(transaction, _)| Entry::Pending { key: key.clone(), transaction, rank: Some(SUPERSEDED) })
+    }
+
+    /// Adds the entries that supersede all pending offsets for the keys that `entries` commit.
+    fn supersede_pending(&self, entries: &mut Vec<Entry>) {
+        if self.pending.is_empty() {
+            return;
+        }
+        let mut more = Vec::new();
+        for entry in &*entries {
+            if let Entry::Commit { key, .. } = entry {
+                more.extend(self.superseded(key, u64::MAX));
+            }
+        }
+        entries.append(&mut more);
     }
 
     /// Returns the last known activity time of each group that has committed offsets.

@@ -33,7 +33,7 @@ impl ResumePoints {
             return Self::default();
         }
         let mut oldest_commits: BTreeMap<TopicId, Timestamp> = BTreeMap::new();
-        for (key, committed) in commits.iter().filter(|(key, _)| &*key.group == group) {
+        for (key, committed) in commits.iter().filter(|(key, it)| &*key.group == group && it.negative.is_none()) {
             let oldest = oldest_commits.entry(key.topic).or_insert(committed.committed_at);
             *oldest = committed.committed_at.min(*oldest);
         }

@@ -12,6 +12,7 @@ mod isolation;
 pub(crate) mod topics;
 mod groups;
 pub(crate) mod transaction;
+mod transaction_admin;
 pub(crate) mod send_queue;
 pub(crate) mod producer;
 pub(crate) mod fetch;
@@ -25,6 +26,7 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::time::Duration;
 
+pub use crate::kafka::txn::admin::TransactionDescription;
 pub use cluster::{ClusterListing, ClusterNode};
 pub use connection::Stream;
 pub use error::{ClientError, Mismatch};

@@ -7,6 +7,7 @@ use super::Client;
 use super::connection::RawResponse;
 use super::error::ClientError;
 use crate::common::types::{Offset, TopicPartition};
+use crate::kafka::protocol::error_code::OPERATION_NOT_ATTEMPTED;
 use crate::kafka::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
 use crate::kafka::protocol::messages::transactions::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse,
@@ -17,8 +18,6 @@ use crate::kafka::protocol::wire::Message;
 
 /// The last version of the transaction APIs before KIP-890, in which the client adds the partitions itself.
 const VERSION: i16 = 3;
-/// The error code of a partition that was not added because another in the same request failed.
-const OPERATION_NOT_ATTEMPTED: i16 = 55;
 
 /// A producer ID and its epoch.
 #[derive(Clone, Copy, Debug)]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::broker::auth::resource::{Operation, Resource, ResourceKind};
+use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
@@ -20,23 +21,23 @@ pub(crate) async fn init_producer_id(
     version: i16,
 ) -> Option<InitProducerIdResponse<'static>> {
     let refused = |error_code| Some(InitProducerIdResponse { error_code, producer_epoch: -1, ..Default::default() });
+    if let Err(code) = authorize(session, request.transactional_id.as_deref()) {
+        return refused(code);
+    }
     // An existing producer sends both its ID and its epoch, and a new one sends neither.
-    if (request.producer_id < 0) != (request.producer_epoch < 0) {
+    if (request.producer_id == -1) != (request.producer_epoch == -1) {
         return refused(error_code::INVALID_REQUEST);
     }
     if let Some(name) = &request.transactional_id {
-        if !session.coordinates() {
-            return refused(error_code::NOT_COORDINATOR);
-        }
         if name.is_empty() {
             return refused(error_code::INVALID_REQUEST);
-        }
-        if !session.caller().may(Operation::Write, &Resource::transactional_id(&**name)) {
-            return refused(error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
         }
         let timeout = Duration::from_millis(u64::try_from(request.transaction_timeout_ms).unwrap_or(0));
         if timeout.is_zero() || timeout > TRANSACTION_TIMEOUT_MAX {
             return refused(error_code::INVALID_TRANSACTION_TIMEOUT);
+        }
+        if !session.coordinates() {
+            return refused(error_code::NOT_COORDINATOR);
         }
         let claim = ProducerIdAndEpoch { name, id: request.producer_id, epoch: request.producer_epoch };
         let begun = session.blocking(|| {
@@ -52,12 +53,6 @@ pub(crate) async fn init_producer_id(
             Err(code) => refused(code),
         };
     }
-    // Write permission on any topic is enough, because an idempotent producer needs an ID to write.
-    if !session.caller().may(Operation::IdempotentWrite, &Resource::CLUSTER)
-        && !session.caller().may_with_any(Operation::Write, ResourceKind::Topic)
-    {
-        return refused(error_code::CLUSTER_AUTHORIZATION_FAILED);
-    }
     // A cluster node cannot issue producer IDs until it has a node ID.
     if session.node_id() < 0 {
         return refused(error_code::COORDINATOR_LOAD_IN_PROGRESS);
@@ -67,5 +62,15 @@ pub(crate) async fn init_producer_id(
         Ok(producer_id) => Some(InitProducerIdResponse { producer_id, producer_epoch: 0, ..Default::default() }),
         // Kafka sends this code when it has no producer IDs ready to allocate, so every client retries it.
         Err(_) => refused(error_code::COORDINATOR_LOAD_IN_PROGRESS),
+    }
+}
+
+fn authorize(session: &RequestContext, transactional_id: Option<&str>) -> Result<(), i16> {
+    match transactional_id {
+        Some(name) => check(session, Operation::Write, &Resource::transactional_id(name)),
+        // Write permission on any topic is enough, because an idempotent producer needs an ID to write.
+        None => check(session, Operation::IdempotentWrite, &Resource::CLUSTER).or_else(|code| {
+            session.caller().may_with_any(Operation::Write, ResourceKind::Topic).then_some(()).ok_or(code)
+        }),
     }
 }

@@ -7,29 +7,31 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::offsets::{Commit, Committed, METADATA_BYTES_MAX, OffsetAndMetadata, Offsets};
+use crate::broker::group::membership_record::Clients;
+use crate::broker::group::offsets::{Commit, Committed, OffsetAndMetadata, Offsets, is_metadata_too_long};
 use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, TopicId, TopicName};
+use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::log::Log;
 use crate::log::sync_many::request_sync;
 use crate::log::until_durable::until_durable;
 
-use super::classic_group::code;
 use crate::kafka::authorize;
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
-use crate::kafka::group::registry::ClientGroups;
-use crate::kafka::protocol::error_code;
+use crate::kafka::group::registry::{ClientGroup, ClientGroups};
+use crate::kafka::protocol::error_code::{self, coordinator_code as code};
 use crate::kafka::protocol::messages::group_offsets::{
-    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitResponse, OffsetCommitResponsePartition,
-    OffsetCommitResponseTopic, OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition,
-    OffsetDeleteResponseTopic, OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopic,
-    OffsetFetchRequestTopics, OffsetFetchResponse, OffsetFetchResponseGroup, OffsetFetchResponsePartition,
-    OffsetFetchResponsePartitions, OffsetFetchResponseTopic, OffsetFetchResponseTopics,
+    OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponsePartition, OffsetCommitResponseTopic,
+    OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
+    OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchRequestTopics,
+    OffsetFetchResponse, OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
+    OffsetFetchResponseTopic, OffsetFetchResponseTopics,
 };
 use crate::kafka::resolve::open_topic;
+use crate::kafka::share::groups::ShareGroups;
 use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 
 /// One partition's validated offset from an OffsetCommit request, with the topic and partition index of its entry in
@@ -49,6 +51,7 @@ impl<'a> ValidatedCommit<'a> {
     fn keep_in_range(&self, offsets: &Offsets, group: &str) -> OffsetAndMetadata<'a> {
         let (Commit { topic, partition, offset }, start) = (self.note.commit, self.log.start());
         let was_moved = offset < start
+            && self.note.negative.is_none()
             && self.log.settings().config().retention.until_consumed
             && offsets.committed(group, topic, partition) >= Some(start);
         OffsetAndMetadata {
@@ -64,86 +67,122 @@ pub(crate) async fn offset_commit(
     request: OffsetCommitRequest<'_>,
     version: i16,
 ) -> Option<OffsetCommitResponse<'static>> {
+    let is_allowed = authorize::check(session, Operation::Read, &Resource::group(&*request.group_id));
     let mut topics = Vec::with_capacity(request.topics.len());
-    let mut wanted = Vec::new();
+    let (mut wanted, mut too_long) = (Vec::new(), Vec::new());
     for (at, asked) in request.topics.iter().enumerate() {
-        // `find` reports the errors, with the codes of this API.
-        let indexes: Vec<_> = asked.partitions.iter().map(|commit| commit.partition_index).collect();
-        let _ = open_topic(session, Operation::Read, &asked.name, asked.topic_id, indexes).await;
-        let topic = find(session, &asked.name, asked.topic_id, version >= 10);
+        if is_allowed.is_ok() {
+            // `find` reports the errors, with the codes of this API.
+            let indexes: Vec<_> = asked.partitions.iter().map(|commit| commit.partition_index).collect();
+            let _ = open_topic(session, Operation::Read, &asked.name, asked.topic_id, indexes).await;
+        }
+        let topic = is_allowed.and_then(|()| find(session, &asked.name, asked.topic_id, version >= 10));
         let mut partitions = Vec::with_capacity(asked.partitions.len());
         for (place, commit) in asked.partitions.iter().enumerate() {
-            let checked = topic.as_ref().map_err(|code| *code).and_then(|topic| check(topic, commit));
-            let error_code = match checked {
-                Ok((note, log)) => {
-                    wanted.push(ValidatedCommit { at: (at, place), note, log });
-                    0
+            let (at, partition_index) = ((at, place), commit.partition_index);
+            let metadata = commit.committed_metadata.as_deref().unwrap_or_default();
+            let found = partition_of(&topic, partition_index);
+            match &found {
+                Ok(_) if is_metadata_too_long(metadata) => too_long.push(at),
+                Ok(partition) => {
+                    let (log, epoch) = (Arc::clone(partition.log()), leader_epoch(commit.committed_leader_epoch));
+                    let note = OffsetAndMetadata::signed(log.partition_key(), commit.committed_offset, epoch, metadata);
+                    wanted.push(ValidatedCommit { at, note, log });
                 }
-                Err(code) => code,
-            };
-            let partition_index = commit.partition_index;
+                Err(_) => {}
+            }
+            let error_code = found.err().unwrap_or(0);
             partitions.push(OffsetCommitResponsePartition { partition_index, error_code, ..Default::default() });
         }
         let name = asked.name.to_string().into();
         topics.push(OffsetCommitResponseTopic { name, topic_id: asked.topic_id, partitions, ..Default::default() });
     }
-    let codes = match note(session, &request, &wanted).await {
-        Ok(codes) => codes,
-        Err(code) => vec![code; wanted.len()],
-    };
-    for (wanted, code) in wanted.iter().zip(codes) {
-        let (topic, partition) = wanted.at;
-        topics[topic].partitions[partition].error_code = code;
+    if !wanted.is_empty() || !too_long.is_empty() {
+        // An error of the group takes precedence over the length of the metadata.
+        let (codes, if_too_long) = match store(session, &request, &wanted, version).await {
+            Ok(codes) => (codes, error_code::OFFSET_METADATA_TOO_LARGE),
+            Err(code) => (vec![code; wanted.len()], code),
+        };
+        let stored = wanted.iter().map(|wanted| wanted.at).zip(codes);
+        for ((topic, partition), code) in stored.chain(too_long.into_iter().map(|at| (at, if_too_long))) {
+            topics[topic].partitions[partition].error_code = code;
+        }
     }
     Some(OffsetCommitResponse { topics, ..Default::default() })
 }
 
 /// Authorizes reading a topic given by name or ID, and opens it.
-fn find(session: &RequestContext, name: &str, id: [u8; 16], is_by_id: bool) -> Result<Topic, i16> {
+pub(super) fn find(session: &RequestContext, name: &str, id: [u8; 16], is_by_id: bool) -> Result<Topic, i16> {
     let may_read = |name: &str| authorize::check(session, Operation::Read, &Resource::topic(name));
     if !is_by_id {
         may_read(name)?;
+        return session.topic(name).map_err(|error| lookup_code(&error));
     }
-    let found = if is_by_id { session.topic_by_id(topic_id(id)) } else { session.topic(name) };
-    let found = found.map_err(|error| match error {
-        Error::UnknownTopic { .. } if is_by_id => error_code::UNKNOWN_TOPIC_ID,
-        Error::UnknownTopic { .. } | Error::InvalidName(_) => error_code::UNKNOWN_TOPIC_OR_PARTITION,
-        error => code(&error),
+    let found = session.topic_by_id(topic_id(id)).map_err(|error| match lookup_code(&error) {
+        error_code::UNKNOWN_TOPIC_OR_PARTITION => error_code::UNKNOWN_TOPIC_ID,
+        code => code,
     })?;
     may_read(found.name().as_str())?;
     Ok(found)
 }
 
-fn check<'a>(
-    topic: &Topic,
-    commit: &'a OffsetCommitRequestPartition<'_>,
-) -> Result<(OffsetAndMetadata<'a>, Arc<Log>), i16> {
-    let partition = u32::try_from(commit.partition_index).map_err(|_| error_code::UNKNOWN_TOPIC_OR_PARTITION)?;
-    let open = topic.partition(partition).map_err(|error| match error {
-        Error::UnknownPartition { .. } => error_code::UNKNOWN_TOPIC_OR_PARTITION,
-        error => code(&error),
-    })?;
-    let offset = Offset::try_from(commit.committed_offset).map_err(|_| error_code::INVALID_REQUEST)?;
-    let metadata = commit.committed_metadata.as_deref().unwrap_or_default();
-    if metadata.len() > METADATA_BYTES_MAX {
-        return Err(error_code::OFFSET_METADATA_TOO_LARGE);
+/// Returns a coordinator's error code for a topic or partition that it cannot open.
+pub(super) fn lookup_code(error: &Error) -> i16 {
+    match error {
+        Error::UnknownTopic { .. } | Error::UnknownPartition { .. } | Error::InvalidName(_) => {
+            error_code::UNKNOWN_TOPIC_OR_PARTITION
+        }
+        error => code(error),
     }
-    let leader_epoch = Some(commit.committed_leader_epoch).filter(|epoch| *epoch >= 0);
-    let commit = Commit { topic: topic.id(), partition, offset };
-    Ok((OffsetAndMetadata { commit, leader_epoch, metadata }, Arc::clone(open.log())))
+}
+
+/// Returns a partition of a topic that has been looked up, or the error code of the lookup.
+pub(super) fn partition_of(topic: &Result<Topic, i16>, index: i32) -> Result<Arc<Partition>, i16> {
+    let topic = topic.as_ref().map_err(|code| *code)?;
+    topic.partition(index.cast_unsigned()).cloned().map_err(|error| lookup_code(&error))
+}
+
+/// Converts a commit's leader epoch. Only -1 means that there is none.
+pub(super) fn leader_epoch(epoch: i32) -> Option<i32> {
+    (epoch != -1).then_some(epoch)
+}
+
+/// Returns whether a group exists in Kafka's sense: it has members or offsets, or has recently had Kafka clients.
+///
+/// # Errors
+/// A retriable code if this node has lost the coordinator role, and with it the members.
+pub(super) fn group_exists(session: &RequestContext, group: &str) -> Result<bool, i16> {
+    let groups = session.groups();
+    let is_known = groups.live(group).is_some()
+        || groups.reserved_groups().contains(group)
+        || groups.store_if_loaded().and_then(|store| store.read(group, |it| it.clients != Clients::default()))
+            == Some(true);
+    let offsets = groups.cached_offsets().map_err(|error| code(&error))?;
+    Ok(is_known || offsets.has_group(group))
+}
+
+/// Rejects a share group, whose offsets have their own APIs. If the names of the share groups cannot be read, consumer
+/// groups keep working.
+pub(super) fn check_not_share_group(session: &RequestContext, group: &str) -> Result<(), i16> {
+    match ShareGroups::of(session.broker()).contains(group) {
+        Ok(true) => Err(error_code::GROUP_ID_NOT_FOUND),
+        Ok(false) | Err(_) => Ok(()),
+    }
+}
+
+/// Returns the named group if it has Kafka clients as members. The offsets must have been loaded.
+pub(super) fn with_clients(session: &RequestContext, group: &str) -> Option<Arc<ClientGroup>> {
+    ClientGroups::of(session).find(group).filter(|group| !group.with(|state, _| state.is_empty()))
 }
 
 /// Stores `wanted`, the validated offsets of an OffsetCommit request, and waits until they are durable. Returns a Kafka
 /// error code per offset, or one error code for the whole request.
-async fn note(
+async fn store(
     session: &RequestContext,
     request: &OffsetCommitRequest<'_>,
     wanted: &[ValidatedCommit<'_>],
+    version: i16,
 ) -> Result<Vec<i16>, i16> {
-    authorize::check(session, Operation::Read, &Resource::group(&*request.group_id))?;
-    if request.group_id.is_empty() {
-        return Err(error_code::INVALID_GROUP_ID);
-    }
     let failed = |error: Error| code(&error);
     // Clients may commit an offset beyond the end of the log.
     let ends = wanted.iter().map(|wanted| (&wanted.log, wanted.note.commit.offset.min(wanted.log.end())));
@@ -153,27 +192,35 @@ async fn note(
         until_durable(log, end).await.map_err(failed)?;
     }
     let opened = session.blocking(|| {
-        // Complete decided transactions first, or their offsets would later overwrite this commit.
+        // Loading the transactions ranks the pending offsets that have no rank, so that this commit supersedes them.
         transactions(session)?;
         session.groups().offsets()
     });
     let offsets = opened.await.map_err(failed)?;
-    let group = &*request.group_id;
-    let notes: Vec<OffsetAndMetadata<'_>> = wanted.iter().map(|wanted| wanted.keep_in_range(&offsets, group)).collect();
-    let epoch = request.generation_id_or_member_epoch;
-    let (end, codes) = if epoch < 0 {
+    let name = &*request.group_id;
+    check_not_share_group(session, name)?;
+    let notes: Vec<OffsetAndMetadata<'_>> = wanted.iter().map(|wanted| wanted.keep_in_range(&offsets, name)).collect();
+    let (member, instance) = (&*request.member_id, request.group_instance_id.as_deref());
+    let caller = Caller { member, instance, generation: request.generation_id_or_member_epoch };
+    let as_member = || match ClientGroups::of(session).find(name) {
+        Some(group) if version < 9 && group.uses_consumer_protocol(member) => Err(error_code::UNSUPPORTED_VERSION),
+        Some(group) => group.commit(caller, &notes).map_err(failed)?,
+        None if group_exists(session, name)? => Err(error_code::UNKNOWN_MEMBER_ID),
+        None if version >= 9 => Err(error_code::GROUP_ID_NOT_FOUND),
+        None => Err(error_code::ILLEGAL_GENERATION),
+    };
+    let (end, codes) = if caller.generation < 0 {
         // A consumer with manually assigned partitions may commit only while the group has no members.
-        let noted = session.groups().while_empty(group, || offsets.commit_with_metadata(group, &notes));
-        let end = noted.map_err(|error| match error {
-            Error::GroupNotEmpty { .. } => error_code::UNKNOWN_MEMBER_ID,
-            error => code(&error),
-        })?;
-        (end, vec![0; notes.len()])
+        match session.groups().while_empty(name, || offsets.commit_with_metadata(name, &notes)) {
+            Ok(end) => (end, vec![0; notes.len()]),
+            Err(Error::GroupNotEmpty { .. }) if member.is_empty() && instance.is_none() => {
+                return Err(error_code::UNKNOWN_MEMBER_ID);
+            }
+            Err(Error::GroupNotEmpty { .. }) => as_member()?,
+            Err(error) => return Err(failed(error)),
+        }
     } else {
-        let group = ClientGroups::of(session).find(group).ok_or(error_code::ILLEGAL_GENERATION)?;
-        let instance = request.group_instance_id.as_deref();
-        let caller = Caller { member: &request.member_id, instance, generation: epoch };
-        group.commit(caller, &notes).map_err(failed)??
+        as_member()?
     };
     offsets.schedule_rewrite_if_due();
     offsets.changelog().until_synced(end).await.map_err(failed)?;
@@ -214,22 +261,27 @@ pub(crate) async fn offset_fetch(
     // List the topics once, because a request may name many groups.
     let listed = Listed::new(session.registry().names_with_ids());
     let reader = Reader { session, listed: &listed, unstable: &unstable, is_by_id: version >= 10 };
-    if version >= 8 {
-        let answer = |group| match &offsets {
-            Ok(offsets) => reader.fetch_group(offsets.as_deref(), group),
-            Err(error) => OffsetFetchResponseGroup {
-                group_id: group.group_id.into_owned().into(),
-                error_code: code(error),
-                ..Default::default()
-            },
+    let offsets = offsets.as_ref().map(|offsets| offsets.as_deref()).map_err(code);
+    let answer = |mut group: OffsetFetchRequestGroup<'_>| {
+        let (topics, error_code) = match reader.fetch_group(offsets, &mut group) {
+            Ok(topics) => (topics, 0),
+            // Version 1 has no error code for the group.
+            Err(code) if version < 2 => {
+                (group.topics.into_iter().flatten().map(|it| refused(it, code)).collect(), code)
+            }
+            Err(code) => (Vec::new(), code),
         };
+        OffsetFetchResponseGroup {
+            group_id: group.group_id.into_owned().into(),
+            topics,
+            error_code,
+            ..Default::default()
+        }
+    };
+    if version >= 8 {
         let groups = request.groups.into_iter().map(answer).collect();
         return Some(OffsetFetchResponse { groups, ..Default::default() });
     }
-    let offsets = match offsets {
-        Ok(offsets) => offsets,
-        Err(error) => return Some(OffsetFetchResponse { error_code: code(&error), ..Default::default() }),
-    };
     let topics = request.topics.map(|topics| {
         let topic = |topic: OffsetFetchRequestTopic<'_>| OffsetFetchRequestTopics {
             name: topic.name.into_owned().into(),
@@ -239,7 +291,7 @@ pub(crate) async fn offset_fetch(
         topics.into_iter().map(topic).collect()
     });
     let group = OffsetFetchRequestGroup { group_id: request.group_id, topics, ..Default::default() };
-    let fetched = reader.fetch_group(offsets.as_deref(), group);
+    let fetched = answer(group);
     let topic = |topic: OffsetFetchResponseTopics<'static>| OffsetFetchResponseTopic {
         name: topic.name,
         partitions: topic.partitions.into_iter().map(Into::into).collect(),
@@ -271,82 +323,86 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    /// Returns a group's offsets, or its error code. `offsets` is the result of loading the offsets of all groups.
     fn fetch_group(
         &self,
-        offsets: Option<&Offsets>,
-        asked: OffsetFetchRequestGroup<'_>,
-    ) -> OffsetFetchResponseGroup<'static> {
+        offsets: Result<Option<&Offsets>, i16>,
+        asked: &mut OffsetFetchRequestGroup<'_>,
+    ) -> Result<Vec<OffsetFetchResponseTopics<'static>>, i16> {
         let Self { session, listed, unstable, is_by_id } = *self;
-        let group = asked.group_id.into_owned();
-        if let Err(error_code) = authorize::check(session, Operation::Describe, &Resource::group(&*group)) {
-            return OffsetFetchResponseGroup { group_id: group.into(), error_code, ..Default::default() };
+        let group = &*asked.group_id;
+        authorize::check(session, Operation::Describe, &Resource::group(group))?;
+        let offsets = offsets?;
+        if let Some(clients) = ClientGroups::of(session).find(group) {
+            clients
+                .check_offset_fetch(asked.member_id.as_deref(), asked.member_epoch)
+                .map_err(|error| code(&error))??;
         }
         let may_describe = |name: &str| session.caller().may(Operation::Describe, &Resource::topic(name));
-        let unstable = unstable(&group);
-        let committed =
-            |place: TopicIdPartition| offsets.and_then(|offsets| offsets.committed_with_metadata(&group, place));
-        let topics = match asked.topics {
-            Some(topics) => topics
-                .into_iter()
-                .map(|asked| {
-                    let id = if is_by_id {
-                        let id = topic_id(asked.topic_id);
-                        listed.names.contains_key(&id).then_some(id)
-                    } else {
-                        listed.ids.get(&*asked.name).copied()
-                    };
-                    let name = match is_by_id {
-                        true => id.and_then(|id| listed.names.get(&id)).map(TopicName::as_str),
-                        false => Some(&*asked.name),
-                    };
-                    let is_allowed = name.is_none_or(may_describe);
-                    let partition = |index: &i32| match (id, u32::try_from(*index)) {
-                        _ if !is_allowed => OffsetFetchResponsePartitions {
-                            error_code: error_code::TOPIC_AUTHORIZATION_FAILED,
-                            ..fetched(*index, None)
-                        },
-                        (None, _) if is_by_id => OffsetFetchResponsePartitions {
-                            error_code: error_code::UNKNOWN_TOPIC_ID,
-                            ..fetched(*index, None)
-                        },
-                        (Some(id), Ok(partition)) if unstable.contains(&(id, partition)) => {
-                            OffsetFetchResponsePartitions {
-                                error_code: error_code::UNSTABLE_OFFSET_COMMIT,
-                                ..fetched(*index, None)
-                            }
-                        }
-                        (Some(id), Ok(partition)) => fetched(*index, committed((id, partition))),
-                        _ => fetched(*index, None),
-                    };
-                    OffsetFetchResponseTopics {
-                        name: asked.name.into_owned().into(),
-                        topic_id: asked.topic_id,
-                        partitions: asked.partition_indexes.iter().map(partition).collect(),
-                        ..Default::default()
-                    }
-                })
-                .collect(),
-            None => {
-                let all = offsets.map(|offsets| offsets.of_group(&group)).unwrap_or_default();
-                let partition = |(_, partition, committed): &(TopicId, u32, Committed)| {
-                    fetched(i32::try_from(*partition).unwrap_or(i32::MAX), Some(committed.clone()))
-                };
-                // The offsets are sorted, so the partitions of a topic are adjacent.
-                let topic = |theirs: &[(TopicId, u32, Committed)]| {
-                    let (id, _, _) = theirs.first()?;
-                    let name = listed.names.get(id).filter(|name| may_describe(name.as_str()))?;
-                    Some(OffsetFetchResponseTopics {
-                        name: name.to_string().into(),
-                        topic_id: id.0.to_be_bytes(),
-                        partitions: theirs.iter().map(partition).collect(),
-                        ..Default::default()
-                    })
-                };
-                all.chunk_by(|one, next| one.0 == next.0).filter_map(topic).collect()
-            }
+        // Read this first: a transaction stores its offsets before they become stable.
+        let unstable = unstable(group);
+        let if_stable = |place: TopicIdPartition, committed| match unstable.contains(&place) {
+            true => failed_partition(place.1.cast_signed(), error_code::UNSTABLE_OFFSET_COMMIT),
+            false => fetched(place.1.cast_signed(), committed),
         };
-        OffsetFetchResponseGroup { group_id: group.into(), topics, ..Default::default() }
+        let Some(topics) = asked.topics.take() else {
+            let all = offsets.map(|offsets| offsets.of_group_with_negative(group)).unwrap_or_default();
+            let partition = |(id, partition, committed): &(TopicId, PartitionId, Committed)| {
+                if_stable((*id, *partition), Some(committed.clone()))
+            };
+            // The offsets are sorted, so the partitions of a topic are adjacent.
+            let topic = |theirs: &[(TopicId, PartitionId, Committed)]| {
+                let (id, _, _) = theirs.first()?;
+                let name = listed.names.get(id).filter(|name| may_describe(name.as_str()))?;
+                Some(OffsetFetchResponseTopics {
+                    name: name.to_string().into(),
+                    topic_id: id.0.to_be_bytes(),
+                    partitions: theirs.iter().map(partition).collect(),
+                    ..Default::default()
+                })
+            };
+            return Ok(all.chunk_by(|one, next| one.0 == next.0).filter_map(topic).collect());
+        };
+        let (mut found, mut rejected) = (Vec::with_capacity(topics.len()), Vec::new());
+        for asked in topics {
+            let (id, name) = match is_by_id {
+                true => {
+                    (Some(topic_id(asked.topic_id)), listed.names.get(&topic_id(asked.topic_id)).map(TopicName::as_str))
+                }
+                false => (listed.ids.get(&*asked.name).copied(), Some(&*asked.name)),
+            };
+            match name.map(may_describe) {
+                None => rejected.push(refused(asked, error_code::UNKNOWN_TOPIC_ID)),
+                Some(false) => rejected.push(refused(asked, error_code::TOPIC_AUTHORIZATION_FAILED)),
+                Some(true) => found.push(answer_topic(asked, |index| match id.map(|id| (id, index.cast_unsigned())) {
+                    Some(place) => if_stable(place, offsets.and_then(|it| it.committed_or_negative(group, place))),
+                    None => fetched(index, None),
+                })),
+            }
+        }
+        found.append(&mut rejected);
+        Ok(found)
     }
+}
+
+fn answer_topic(
+    asked: OffsetFetchRequestTopics<'_>,
+    partition: impl Fn(i32) -> OffsetFetchResponsePartitions<'static>,
+) -> OffsetFetchResponseTopics<'static> {
+    OffsetFetchResponseTopics {
+        name: asked.name.into_owned().into(),
+        topic_id: asked.topic_id,
+        partitions: asked.partition_indexes.into_iter().map(partition).collect(),
+        ..Default::default()
+    }
+}
+
+fn refused(asked: OffsetFetchRequestTopics<'_>, code: i16) -> OffsetFetchResponseTopics<'static> {
+    answer_topic(asked, |index| failed_partition(index, code))
+}
+
+fn failed_partition(index: i32, error_code: i16) -> OffsetFetchResponsePartitions<'static> {
+    OffsetFetchResponsePartitions { error_code, ..fetched(index, None) }
 }
 
 fn fetched(partition_index: i32, committed: Option<Committed>) -> OffsetFetchResponsePartitions<'static> {
@@ -356,7 +412,7 @@ fn fetched(partition_index: i32, committed: Option<Committed>) -> OffsetFetchRes
     };
     OffsetFetchResponsePartitions {
         partition_index,
-        committed_offset: i64::try_from(committed.offset).unwrap_or(i64::MAX),
+        committed_offset: committed.negative.unwrap_or(i64::try_from(committed.offset).unwrap_or(i64::MAX)),
         committed_leader_epoch: committed.leader_epoch.unwrap_or(-1),
         metadata: Some(committed.metadata.into()),
         ..Default::default()
@@ -395,27 +451,33 @@ fn delete(
     let failed = |error: Error| code(&error);
     let group = &*request.group_id;
     authorize::check(session, Operation::Delete, &Resource::group(group))?;
-    let live = session.groups().live(group).map(|live| live.describe());
-    let has_group_for_itself = session.groups().reserved_groups().contains(group);
-    let offsets = session.groups().offsets_if_any().map_err(failed)?;
-    let is_known = live.as_ref().is_some_and(|live| !live.members.is_empty())
-        || offsets.as_ref().is_some_and(|offsets| !offsets.of_group(group).is_empty());
-    if has_group_for_itself {
-        return Err(error_code::NON_EMPTY_GROUP);
+    if group.is_empty() {
+        return Err(error_code::INVALID_GROUP_ID);
     }
-    let Some(offsets) = offsets.filter(|_| is_known) else { return Err(error_code::GROUP_ID_NOT_FOUND) };
-    let subscribed: BTreeSet<TopicId> =
-        live.into_iter().flat_map(|live| live.members).flat_map(|member| member.topics).collect();
+    check_not_share_group(session, group)?;
+    let offsets = session.groups().offsets_if_any().map_err(failed)?;
+    let offsets = offsets.ok_or(error_code::GROUP_ID_NOT_FOUND)?;
+    if !group_exists(session, group)? {
+        return Err(error_code::GROUP_ID_NOT_FOUND);
+    }
+    let subscribed_names = match with_clients(session, group) {
+        Some(clients) => clients.subscribed_topics().ok_or(error_code::NON_EMPTY_GROUP)?,
+        None if session.groups().reserved_groups().contains(group) => return Err(error_code::NON_EMPTY_GROUP),
+        None => BTreeSet::new(),
+    };
+    let members = session.groups().live(group).into_iter().flat_map(|live| live.describe().members);
+    let subscribed: BTreeSet<TopicId> = members.flat_map(|member| member.topics).collect();
     let (mut places, mut topics) = (Vec::new(), Vec::new());
     for asked in &request.topics {
         let topic = find(session, &asked.name, [0; 16], false);
         let mut partition = |index: i32| {
             let topic = topic.as_ref().map_err(|code| *code)?;
-            if subscribed.contains(&topic.id()) {
+            let known = u32::try_from(index).ok().filter(|index| *index < topic.partition_count());
+            let known = known.ok_or(error_code::UNKNOWN_TOPIC_OR_PARTITION)?;
+            if subscribed.contains(&topic.id()) || subscribed_names.contains(&*asked.name) {
                 return Err(error_code::GROUP_SUBSCRIBED_TO_TOPIC);
             }
-            let known = u32::try_from(index).ok().filter(|index| *index < topic.partition_count());
-            places.push((topic.id(), known.ok_or(error_code::UNKNOWN_TOPIC_OR_PARTITION)?));
+            places.push((topic.id(), known));
             Ok(())
         };
         let partitions = asked.partitions.iter().map(|asked| OffsetDeleteResponsePartition {

@@ -1,42 +1,48 @@
 //! Handlers for AddPartitionsToTxn, AddOffsetsToTxn, TxnOffsetCommit and EndTxn.
+//!
+//! The broker announces version 1 of the transaction protocol, in which a client adds each partition itself. As in
+//! Kafka, EndTxn and TxnOffsetCommit nevertheless follow version 2 (KIP-890) if a client sends them in version 5.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 
 use crate::batch::txn_marker::Outcome;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::offsets::METADATA_BYTES_MAX;
-use crate::broker::partition::Partition;
-use crate::broker::topic::handle::Topic;
+use crate::broker::group::offsets::is_metadata_too_long;
+use crate::broker::group::topic_metadata::TopicIdPartition;
 
+use super::offset_commit::{
+    check_not_share_group, find, group_exists, leader_epoch, lookup_code, partition_of, with_clients,
+};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
-use crate::kafka::group::registry::ClientGroups;
-use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::error_code::{self, coordinator_code};
 use crate::kafka::protocol::messages::transactions::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnPartitionResult, AddPartitionsToTxnRequest,
     AddPartitionsToTxnResponse, AddPartitionsToTxnResult, AddPartitionsToTxnTopic, AddPartitionsToTxnTopicResult,
-    EndTxnRequest, EndTxnResponse, TxnOffsetCommitRequest, TxnOffsetCommitRequestTopic, TxnOffsetCommitResponse,
-    TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
+    EndTxnRequest, EndTxnResponse, TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition,
+    TxnOffsetCommitResponseTopic,
 };
-use crate::kafka::resolve::{open_topic, topic_of};
+use crate::kafka::resolve::open_topic;
 use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions, failed};
 use crate::kafka::txn::metadata::{PendingCommit, ProducerIdAndEpoch};
 
-/// Kafka's error code for a partition that was not added to a transaction because another partition in the same
-/// AddPartitionsToTxn request failed.
-const OPERATION_NOT_ATTEMPTED: i16 = 55;
+/// Kafka's internal topics, which no client may add to a transaction.
+const KAFKA_INTERNAL_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];
 
-/// Checks that the client may use the transactional ID `name`, and then calls `act` with the transaction coordinator.
-/// `act` may block. Returns the Kafka error code, or 0 on success.
-async fn with(
+/// Checks that the client may use the transactional ID `name`.
+fn authorize(session: &RequestContext, name: &str) -> Result<(), i16> {
+    check(session, Operation::Write, &Resource::transactional_id(name))
+}
+
+/// Calls `act`, which may block, with the coordinator of the transactional ID `name`.
+async fn with<R: Send>(
     session: &RequestContext,
     name: &str,
-    act: impl FnOnce(&TransactionCoordinator) -> Result<(), i16> + Send,
-) -> i16 {
-    if let Err(code) = check(session, Operation::Write, &Resource::transactional_id(name)) {
-        return code;
+    act: impl FnOnce(&TransactionCoordinator) -> Result<R, i16> + Send,
+) -> Result<R, i16> {
+    if name.is_empty() {
+        return Err(error_code::INVALID_REQUEST);
     }
     let done = session.blocking(|| match Transactions::if_any(session.broker()) {
         Ok(Some(book)) => {
@@ -47,7 +53,7 @@ async fn with(
         Ok(None) => Err(error_code::INVALID_PRODUCER_ID_MAPPING),
         Err(error) => Err(failed(error)),
     });
-    done.await.err().unwrap_or(0)
+    done.await
 }
 
 /// Maps `PRODUCER_FENCED` to `INVALID_PRODUCER_EPOCH` for request versions before 2, whose clients do not know it.
@@ -55,7 +61,8 @@ fn code_for_version(code: i16, version: i16) -> i16 {
     if code == error_code::PRODUCER_FENCED && version < 2 { error_code::INVALID_PRODUCER_EPOCH } else { code }
 }
 
-/// Handles AddPartitionsToTxn. Either all partitions of a transaction are added, or none.
+/// Handles AddPartitionsToTxn. Either all partitions of a transaction are added, or none. Versions from 4 are for brokers,
+/// and need only the ClusterAction permission.
 pub(crate) async fn add_partitions_to_txn(
     session: &RequestContext,
     request: AddPartitionsToTxnRequest<'_>,
@@ -67,66 +74,78 @@ pub(crate) async fn add_partitions_to_txn(
             id: request.v3_and_below_producer_id,
             epoch: request.v3_and_below_producer_epoch,
         };
-        let results_by_topic_v3_and_below = add(session, claim, &request.v3_and_below_topics, version).await;
+        let results_by_topic_v3_and_below = add(session, claim, &request.v3_and_below_topics, false, version).await;
         return Some(AddPartitionsToTxnResponse { results_by_topic_v3_and_below, ..Default::default() });
+    }
+    if let Err(error_code) = check(session, Operation::ClusterAction, &Resource::CLUSTER) {
+        return Some(AddPartitionsToTxnResponse { error_code, ..Default::default() });
     }
     let mut results_by_transaction = Vec::with_capacity(request.transactions.len());
     for asked in &request.transactions {
         let claim =
             ProducerIdAndEpoch { name: &asked.transactional_id, id: asked.producer_id, epoch: asked.producer_epoch };
-        let topic_results = add(session, claim, &asked.topics, version).await;
+        let topic_results = add(session, claim, &asked.topics, asked.verify_only, version).await;
         let transactional_id = Cow::Owned(asked.transactional_id.to_string());
         results_by_transaction.push(AddPartitionsToTxnResult { transactional_id, topic_results, ..Default::default() });
     }
     Some(AddPartitionsToTxnResponse { results_by_transaction, ..Default::default() })
 }
 
+/// Adds partitions to a transaction. With `verify_only`, it reports whether they have been added instead.
 async fn add(
     session: &RequestContext,
     claim: ProducerIdAndEpoch<'_>,
     topics: &[AddPartitionsToTxnTopic<'_>],
+    verify_only: bool,
     version: i16,
 ) -> Vec<AddPartitionsToTxnTopicResult<'static>> {
-    for topic in topics {
-        // `find` reports the errors.
-        let _ = open_topic(session, Operation::Write, &topic.name, [0; 16], topic.partitions.clone()).await;
-    }
-    let find = |name: &str, index: i32| -> Result<Arc<Partition>, i16> {
-        let topic = topic_of(session, Operation::Write, name, [0; 16])?;
-        topic.partition(index.cast_unsigned()).cloned().map_err(|error| error_code::code(&error))
-    };
+    let is_allowed = if version < 4 { authorize(session, claim.name) } else { Ok(()) };
     let mut found = Vec::new();
-    let mut results: Vec<_> = topics
-        .iter()
-        .map(|topic| {
-            let result = |index: &i32| {
-                let partition = find(&topic.name, *index);
-                let partition_error_code = partition.as_ref().err().copied().unwrap_or(0);
-                found.extend(partition);
-                AddPartitionsToTxnPartitionResult {
-                    partition_index: *index,
-                    partition_error_code,
-                    ..Default::default()
-                }
-            };
-            let results_by_partition = topic.partitions.iter().map(result).collect();
-            let name = Cow::Owned(topic.name.to_string());
-            AddPartitionsToTxnTopicResult { name, results_by_partition, ..Default::default() }
-        })
-        .collect();
-    let all = || topics.iter().map(|topic| topic.partitions.len()).sum::<usize>();
-    let code = match found.len() == all() {
-        true => {
-            code_for_version(with(session, claim.name, |book| book.add(session.broker(), claim, &found)).await, version)
-        }
-        false => OPERATION_NOT_ATTEMPTED,
-    };
-    for partition in results.iter_mut().flat_map(|topic| &mut topic.results_by_partition) {
-        if partition.partition_error_code == 0 {
-            partition.partition_error_code = code;
+    for AddPartitionsToTxnTopic { name, partitions, .. } in topics {
+        let look_up = || {
+            let topic = session.topic(name).map_err(|error| lookup_code(&error));
+            partitions.iter().map(|index| partition_of(&topic, *index)).collect::<Vec<_>>()
+        };
+        let may_write = is_allowed.and_then(|()| match version {
+            4.. => Ok(()),
+            _ if KAFKA_INTERNAL_TOPICS.contains(&&**name) => Err(error_code::TOPIC_AUTHORIZATION_FAILED),
+            _ => check(session, Operation::Write, &Resource::topic(&**name)),
+        });
+        match may_write {
+            Err(code) => found.extend(partitions.iter().map(|_| Err(code))),
+            Ok(()) if version >= 4 => found.extend(session.blocking(look_up).await),
+            Ok(()) => {
+                // `look_up` reports the errors.
+                let _ = open_topic(session, Operation::Write, name, [0; 16], partitions.clone()).await;
+                found.extend(look_up());
+            }
         }
     }
-    results
+    let codes: Vec<i16> = match found.iter().cloned().collect::<Result<Vec<_>, i16>>() {
+        Err(_) => found.into_iter().map(|found| found.err().unwrap_or(error_code::OPERATION_NOT_ATTEMPTED)).collect(),
+        Ok(_) if is_allowed.is_err() => Vec::new(),
+        Ok(partitions) => {
+            let codes = with(session, claim.name, |book| match verify_only {
+                true => {
+                    let verified = partitions.iter().map(|it| book.verify(claim, Some(it.log().partition_key())));
+                    Ok(verified.map(|verified| verified.err().unwrap_or(0)).collect())
+                }
+                false => book.add(session.broker(), claim, &partitions).map(|()| vec![0; partitions.len()]),
+            });
+            codes.await.unwrap_or_else(|code| vec![code_for_version(code, version); partitions.len()])
+        }
+    };
+    let mut codes = codes.into_iter();
+    let result = |topic: &AddPartitionsToTxnTopic<'_>| {
+        let results = topic.partitions.iter().zip(&mut codes).map(|(index, code)| AddPartitionsToTxnPartitionResult {
+            partition_index: *index,
+            partition_error_code: code,
+            ..Default::default()
+        });
+        let name = Cow::Owned(topic.name.to_string());
+        AddPartitionsToTxnTopicResult { name, results_by_partition: results.collect(), ..Default::default() }
+    };
+    topics.iter().map(result).collect()
 }
 
 /// Handles AddOffsetsToTxn. It only starts the transaction if needed; the group requires no preparation.
@@ -137,11 +156,18 @@ pub(crate) async fn add_offsets_to_txn(
 ) -> Option<AddOffsetsToTxnResponse<'static>> {
     let claim =
         ProducerIdAndEpoch { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
-    let code = match check(session, Operation::Read, &Resource::group(&*request.group_id)) {
+    let added = match authorize_offsets(session, claim.name, &request.group_id) {
         Ok(()) => with(session, claim.name, |book| book.add(session.broker(), claim, &[])).await,
-        Err(code) => code,
+        denied => denied,
     };
-    Some(AddOffsetsToTxnResponse { error_code: code_for_version(code, version), ..Default::default() })
+    let error_code = code_for_version(added.err().unwrap_or(0), version);
+    Some(AddOffsetsToTxnResponse { error_code, ..Default::default() })
+}
+
+/// Checks that the client may commit offsets of `group` with the transactional ID `name`.
+fn authorize_offsets(session: &RequestContext, name: &str, group: &str) -> Result<(), i16> {
+    authorize(session, name)?;
+    check(session, Operation::Read, &Resource::group(group))
 }
 
 /// Handles TxnOffsetCommit. The offsets take effect if the transaction commits.
@@ -150,72 +176,87 @@ pub(crate) async fn txn_offset_commit(
     request: TxnOffsetCommitRequest<'_>,
     version: i16,
 ) -> Option<TxnOffsetCommitResponse<'static>> {
-    let claim =
-        ProducerIdAndEpoch { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
-    let mut commits = Vec::new();
+    let is_allowed = authorize_offsets(session, &request.transactional_id, &request.group_id);
+    let (mut commits, mut has_partition) = (Vec::new(), false);
     let mut topics = Vec::with_capacity(request.topics.len());
     for asked in &request.topics {
-        let indexes: Vec<_> = asked.partitions.iter().map(|partition| partition.partition_index).collect();
-        let topic = open_topic(session, Operation::Read, &asked.name, [0; 16], indexes).await;
-        topics.push(note(&topic, asked, &mut commits));
+        if is_allowed.is_ok() {
+            // `find` reports the errors, with the codes of this API.
+            let indexes: Vec<_> = asked.partitions.iter().map(|partition| partition.partition_index).collect();
+            let _ = open_topic(session, Operation::Read, &asked.name, [0; 16], indexes).await;
+        }
+        let topic = is_allowed.and_then(|()| find(session, &asked.name, [0; 16], false));
+        let mut partitions = Vec::with_capacity(asked.partitions.len());
+        for commit in &asked.partitions {
+            let (partition_index, metadata) =
+                (commit.partition_index, commit.committed_metadata.as_deref().unwrap_or_default());
+            let found = partition_of(&topic, partition_index);
+            has_partition |= found.is_ok();
+            let error_code = match found {
+                Ok(_) if is_metadata_too_long(metadata) => error_code::OFFSET_METADATA_TOO_LARGE,
+                Ok(partition) => {
+                    let (offset, leader_epoch) = (commit.committed_offset, leader_epoch(commit.committed_leader_epoch));
+                    let pending = PendingCommit { offset, leader_epoch, metadata: metadata.into() };
+                    commits.push((partition.log().partition_key(), pending));
+                    0
+                }
+                Err(code) => code,
+            };
+            partitions.push(TxnOffsetCommitResponsePartition { partition_index, error_code, ..Default::default() });
+        }
+        let name = Cow::Owned(asked.name.to_string());
+        topics.push(TxnOffsetCommitResponseTopic { name, partitions, ..Default::default() });
     }
-    let code = match may_commit(session, &request).await {
-        Ok(()) => {
-            with(session, claim.name, |book| book.commit_later(session.broker(), claim, &request.group_id, commits))
-                .await
-        }
-        Err(code) => code,
-    };
-    for partition in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-        if partition.error_code == 0 {
-            partition.error_code = code_for_version(code, version);
-        }
+    if has_partition && let Err(code) = add_commits(session, &request, commits, version).await {
+        let code = match code {
+            // Kafka's group coordinator verifies the transaction as it does for Produce, and has the same codes.
+            error_code::PRODUCER_FENCED => error_code::INVALID_PRODUCER_EPOCH,
+            error_code::TRANSACTION_ABORTABLE if version < 4 => error_code::INVALID_TXN_STATE,
+            code => code,
+        };
+        let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+        let known = partitions.filter(|it| matches!(it.error_code, 0 | error_code::OFFSET_METADATA_TOO_LARGE));
+        known.for_each(|partition| partition.error_code = code);
     }
     Some(TxnOffsetCommitResponse { topics, ..Default::default() })
 }
 
-fn note(
-    topic: &Result<Topic, i16>,
-    asked: &TxnOffsetCommitRequestTopic<'_>,
-    commits: &mut Vec<((crate::common::types::TopicId, u32), PendingCommit)>,
-) -> TxnOffsetCommitResponseTopic<'static> {
-    let mut partitions = Vec::with_capacity(asked.partitions.len());
-    for partition in &asked.partitions {
-        let metadata = partition.committed_metadata.as_deref().unwrap_or_default();
-        let checked = topic.as_ref().map_err(|code| *code).and_then(|topic| {
-            let index = partition.partition_index.cast_unsigned();
-            topic.partition(index).map_err(|error| error_code::code(&error))?;
-            let offset = u64::try_from(partition.committed_offset).map_err(|_| error_code::INVALID_REQUEST)?;
-            let is_too_long = metadata.len() > METADATA_BYTES_MAX;
-            if is_too_long { Err(error_code::OFFSET_METADATA_TOO_LARGE) } else { Ok(((topic.id(), index), offset)) }
-        });
-        let error_code = checked.err().unwrap_or(0);
-        if let Ok((place, offset)) = checked {
-            let leader_epoch = Some(partition.committed_leader_epoch).filter(|epoch| *epoch >= 0);
-            commits.push((place, PendingCommit { offset, leader_epoch, metadata: metadata.into() }));
-        }
-        let partition_index = partition.partition_index;
-        partitions.push(TxnOffsetCommitResponsePartition { partition_index, error_code, ..Default::default() });
-    }
-    TxnOffsetCommitResponseTopic { name: Cow::Owned(asked.name.to_string()), partitions, ..Default::default() }
-}
-
-/// Checks that the client may commit offsets for the consumer group in a TxnOffsetCommit request. Group membership is
-/// checked only if the request names a member or generation.
-async fn may_commit(session: &RequestContext, request: &TxnOffsetCommitRequest<'_>) -> Result<(), i16> {
-    check(session, Operation::Read, &Resource::group(&*request.group_id))?;
-    if request.group_id.is_empty() {
+/// Checks the producer and the group member of a TxnOffsetCommit request, and adds `commits` to the transaction.
+async fn add_commits(
+    session: &RequestContext,
+    request: &TxnOffsetCommitRequest<'_>,
+    commits: Vec<(TopicIdPartition, PendingCommit)>,
+    version: i16,
+) -> Result<(), i16> {
+    let (group, instance) = (&*request.group_id, request.group_instance_id.as_deref());
+    if group.is_empty() {
         return Err(error_code::INVALID_GROUP_ID);
     }
-    if request.generation_id < 0 && request.member_id.is_empty() {
-        return Ok(());
-    }
-    let groups = ClientGroups::loaded(session).await.map_err(|error| super::classic_group::code(&error))?;
-    let group = groups.find(&request.group_id).ok_or(error_code::ILLEGAL_GENERATION)?;
-    let instance = request.group_instance_id.as_deref();
+    let claim =
+        ProducerIdAndEpoch { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
     let caller = Caller { member: &request.member_id, instance, generation: request.generation_id };
-    // An empty commit runs the membership checks without storing anything.
-    group.commit(caller, &[]).map_err(|error| error_code::coordinator_code(&error))?.map(drop)
+    let places: Vec<_> = commits.iter().map(|(place, _)| *place).collect();
+    let added = with(session, claim.name, |book| {
+        match book.verify(claim, None) {
+            // From version 5, a client sends no AddOffsetsToTxn.
+            Err(error_code::TRANSACTION_ABORTABLE) if version >= 5 => book.add(session.broker(), claim, &[])?,
+            verified => verified?,
+        }
+        session.groups().offsets().map_err(|error| coordinator_code(&error))?;
+        check_not_share_group(session, group)?;
+        // A producer that does not know its consumer's group metadata sends none of the three fields.
+        let is_anonymous = caller.generation < 0 && caller.member.is_empty() && instance.is_none();
+        let clients = if is_anonymous { None } else { with_clients(session, group) };
+        if clients.is_none() && caller.generation >= 0 {
+            let exists = group_exists(session, group)?;
+            return Err(if exists { error_code::UNKNOWN_MEMBER_ID } else { error_code::ILLEGAL_GENERATION });
+        }
+        book.commit_later(session.broker(), claim, group, commits, || match &clients {
+            Some(clients) => clients.check_txn_commit(caller, &places).map_err(|error| coordinator_code(&error))?,
+            None => Ok(()),
+        })
+    });
+    added.await
 }
 
 /// Handles EndTxn, which commits or aborts a transaction.
@@ -227,12 +268,16 @@ pub(crate) async fn end_txn(
     let claim =
         ProducerIdAndEpoch { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
     let outcome = if request.committed { Outcome::Committed } else { Outcome::Aborted };
-    let code = with(session, claim.name, |book| book.end(session.broker(), claim, outcome)).await;
-    let (producer_id, producer_epoch) = (request.producer_id, request.producer_epoch);
-    Some(EndTxnResponse {
-        error_code: code_for_version(code, version),
-        producer_id,
-        producer_epoch,
-        ..Default::default()
+    let end = |book: &TransactionCoordinator| match version {
+        5.. => book.end_with_epoch_bump(session.broker(), claim, outcome),
+        _ => book.end(session.broker(), claim, outcome).map(|()| (-1, -1)),
+    };
+    let ended = match authorize(session, claim.name) {
+        Ok(()) => with(session, claim.name, end).await,
+        Err(code) => Err(code),
+    };
+    Some(match ended {
+        Ok((producer_id, producer_epoch)) => EndTxnResponse { producer_id, producer_epoch, ..Default::default() },
+        Err(code) => EndTxnResponse { error_code: code_for_version(code, version), ..Default::default() },
     })
 }

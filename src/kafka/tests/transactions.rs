@@ -15,6 +15,9 @@ use std::time::Duration;
 use crate::batch::header::{ATTRIBUTES_AT, CRC_AT, TRANSACTIONAL_BIT, crc_of, put_field};
 use crate::batch::{BatchView, ProducerStamp};
 use crate::broker::Broker;
+use crate::broker::auth::acl::Acl;
+use crate::broker::auth::principal::Principal;
+use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::config::{CleanupPolicy, OpenMode, Start, TopicConfig};
 use crate::common::record::Record;
 use crate::common::types::{Timestamp, TopicId, TopicName};
@@ -39,8 +42,8 @@ use crate::kafka::protocol::messages::offsets::{ListOffsetsPartition, ListOffset
 use crate::kafka::protocol::messages::produce::ProduceRequest;
 use crate::kafka::protocol::messages::producers::InitProducerIdRequest;
 use crate::kafka::protocol::messages::transactions::{
-    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, EndTxnRequest, TxnOffsetCommitRequest,
-    TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction,
+    EndTxnRequest, TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
 use crate::kafka::txn::coordinator::Transactions;
 use crate::kafka::txn::metadata::TransactionState;
@@ -48,9 +51,11 @@ use crate::kafka::txn::metadata::TransactionState;
 const NAME: &str = "loader";
 
 /// A transactional producer for one partition, as a client library would implement it.
+#[derive(Clone, Copy)]
 pub(super) struct Loader {
-    id: i64,
-    epoch: i16,
+    pub(super) name: &'static str,
+    pub(super) id: i64,
+    pub(super) epoch: i16,
     sequence: i32,
 }
 
@@ -60,17 +65,21 @@ fn name() -> Cow<'static, str> {
 
 impl Loader {
     pub(super) fn begin(session: &RequestContext) -> Self {
-        let transactional_id = Some(name());
+        Self::named(session, NAME)
+    }
+
+    pub(super) fn named(session: &RequestContext, name: &'static str) -> Self {
+        let transactional_id = Some(name.into());
         let request = InitProducerIdRequest { transactional_id, transaction_timeout_ms: 60_000, ..Default::default() };
         let begun = run(init_producer_id(session, request, 4)).expect("an answer");
         assert_eq!(begun.error_code, 0);
-        Self { id: begun.producer_id, epoch: begun.producer_epoch, sequence: 0 }
+        Self { name, id: begun.producer_id, epoch: begun.producer_epoch, sequence: 0 }
     }
 
     /// Adds partition 0 to the transaction, and returns the error code.
     pub(super) fn add(&self, session: &RequestContext) -> i16 {
         let request = AddPartitionsToTxnRequest {
-            v3_and_below_transactional_id: name(),
+            v3_and_below_transactional_id: self.name.into(),
             v3_and_below_producer_id: self.id,
             v3_and_below_producer_epoch: self.epoch,
             v3_and_below_topics: vec![AddPartitionsToTxnTopic {
@@ -85,9 +94,9 @@ impl Loader {
     }
 
     /// Adds the offsets of group `g` to the transaction, and returns the error code.
-    fn add_offsets(&self, session: &RequestContext) -> i16 {
+    pub(super) fn add_offsets(&self, session: &RequestContext) -> i16 {
         let request = AddOffsetsToTxnRequest {
-            transactional_id: name(),
+            transactional_id: self.name.into(),
             producer_id: self.id,
             producer_epoch: self.epoch,
             group_id: Cow::Borrowed("g"),
@@ -103,7 +112,7 @@ impl Loader {
         put_field(&mut bytes, ATTRIBUTES_AT, TRANSACTIONAL_BIT.to_be_bytes());
         let crc = crc_of(&bytes);
         put_field(&mut bytes, CRC_AT, crc.to_be_bytes());
-        let request = ProduceRequest { transactional_id: Some(name()), ..produce_to("t", &[(0, &bytes)]) };
+        let request = ProduceRequest { transactional_id: Some(self.name.into()), ..produce_to("t", &[(0, &bytes)]) };
         let answer = run(produce(session, request, 9)).expect("an answer");
         let code = answer.responses[0].partition_responses[0].error_code;
         if code == 0 {
@@ -114,9 +123,37 @@ impl Loader {
 
     pub(super) fn end(&self, session: &RequestContext, committed: bool) -> i16 {
         let (producer_id, producer_epoch) = (self.id, self.epoch);
-        let request =
-            EndTxnRequest { transactional_id: name(), producer_id, producer_epoch, committed, ..Default::default() };
+        let request = EndTxnRequest {
+            transactional_id: self.name.into(),
+            producer_id,
+            producer_epoch,
+            committed,
+            ..Default::default()
+        };
         run(end_txn(session, request, 3)).expect("an answer").error_code
+    }
+
+    /// Sends EndTxn in version 5, and returns the next producer ID and epoch, or the error code.
+    fn end_and_bump(&self, session: &RequestContext, committed: bool) -> Result<(i64, i16), i16> {
+        let (transactional_id, producer_id, producer_epoch) = (self.name.into(), self.id, self.epoch);
+        let request = EndTxnRequest { transactional_id, producer_id, producer_epoch, committed, ..Default::default() };
+        let ended = run(end_txn(session, request, 5)).expect("an answer");
+        let next = (ended.producer_id, ended.producer_epoch);
+        assert!(ended.error_code == 0 || next == (-1, -1), "{ended:?}");
+        if ended.error_code == 0 { Ok(next) } else { Err(ended.error_code) }
+    }
+
+    /// Sends InitProducerId with the current producer ID and epoch, and returns the error code and the new epoch.
+    fn renew(&self, session: &RequestContext) -> (i16, i16) {
+        let request = InitProducerIdRequest {
+            transactional_id: Some(self.name.into()),
+            producer_id: self.id,
+            producer_epoch: self.epoch,
+            transaction_timeout_ms: 60_000,
+            ..Default::default()
+        };
+        let begun = run(init_producer_id(session, request, 4)).expect("an answer");
+        (begun.error_code, begun.producer_epoch)
     }
 
     /// Runs a complete transaction with one batch.
@@ -126,7 +163,7 @@ impl Loader {
 }
 
 /// Returns the values that a Kafka consumer with this isolation level would read.
-fn read(session: &RequestContext, isolation_level: i8) -> Vec<String> {
+pub(super) fn read(session: &RequestContext, isolation_level: i8) -> Vec<String> {
     let request = FetchRequest { isolation_level, ..fetch_from("t", &[(0, 0)]) };
     let mut response = run(fetch(session, request, 12)).expect("an answer");
     let answer = response.responses.remove(0).partitions.remove(0);
@@ -162,7 +199,7 @@ fn is_abort(batch: &[u8]) -> bool {
 }
 
 const ALL: i8 = 0;
-const COMMITTED: i8 = 1;
+pub(super) const COMMITTED: i8 = 1;
 
 #[test]
 fn read_committed_sees_committed_and_never_aborted_records() {
@@ -215,7 +252,7 @@ fn latest(session: &RequestContext, isolation_level: i8) -> i64 {
 fn transactional_write_outside_transaction_is_rejected() {
     let broker = broker();
     let session = RequestContext::for_test(&broker);
-    let mut nobody = Loader { id: 5, epoch: 0, sequence: 0 };
+    let mut nobody = Loader { name: NAME, id: 5, epoch: 0, sequence: 0 };
     assert_eq!(nobody.add(&session), error_code::INVALID_PRODUCER_ID_MAPPING);
     assert_eq!(nobody.send(&session, &["x"]), error_code::INVALID_TXN_STATE);
     let mut loader = Loader::begin(&session);
@@ -251,6 +288,7 @@ fn open_transaction_is_aborted_on_timeout() {
     clock.advance(Duration::from_millis(1));
     assert_eq!(read(&session, COMMITTED), ["plain"]);
     assert_eq!(loader.end(&session, true), error_code::PRODUCER_FENCED, "it is too late");
+    assert_eq!(loader.renew(&session), (0, loader.epoch + 1), "no other producer has taken over");
 }
 
 #[test]
@@ -282,6 +320,7 @@ fn open_and_decided_transactions_survive_restart() {
         Transactions::open(session.broker()).expect("they are").decide(NAME, stage);
         if stage == TransactionState::Committing {
             assert_eq!(loader.add(&session), error_code::CONCURRENT_TRANSACTIONS);
+            assert_eq!(loader.end(&session, false), error_code::INVALID_TXN_STATE);
             assert_eq!(loader.end(&session, true), 0, "a retry completes the transaction");
         }
     }
@@ -490,24 +529,13 @@ fn transaction_completes_after_topic_becomes_available() {
 fn init_producer_id_retry_succeeds_only_for_same_producer() {
     let broker = broker();
     let session = RequestContext::for_test(&broker);
-    let renew = |Loader { id: producer_id, epoch: producer_epoch, .. }: &Loader| {
-        let (producer_id, producer_epoch, transactional_id) = (*producer_id, *producer_epoch, Some(name()));
-        let request = InitProducerIdRequest {
-            transactional_id,
-            producer_id,
-            producer_epoch,
-            transaction_timeout_ms: 60_000,
-            ..Default::default()
-        };
-        let begun = run(init_producer_id(&session, request, 4)).expect("an answer");
-        (begun.error_code, begun.producer_epoch)
-    };
+    let renew = |loader: &Loader| loader.renew(&session);
     let fenced = (error_code::PRODUCER_FENCED, -1);
     let loader = Loader::begin(&session);
     // Renew with an open transaction, and without one.
     assert_eq!(loader.add(&session), 0);
     let (code, epoch) = renew(&loader);
-    assert!(code == 0 && epoch > loader.epoch);
+    assert_eq!((code, epoch), (0, loader.epoch + 1));
     assert_eq!(renew(&loader), (0, epoch), "it has had no answer");
     let loader = Loader { epoch, ..loader };
     let (code, epoch) = renew(&loader);
@@ -565,4 +593,110 @@ fn aborted_transaction_is_reported_only_with_its_data_and_pruned_with_its_marker
     let next = slow.poll(Duration::ZERO).expect("a poll").expect("a record");
     assert_eq!(next.iter().next().map(|record| record.value()), Some(&b"a"[..]));
     assert_eq!(aborted(&open(&machine.crash(0)).expect("opens")), 0);
+}
+
+/// The expected values follow the table for version 2 in Kafka's `TransactionCoordinator`.
+#[test]
+fn end_txn_version_5_bumps_the_epoch_and_recognizes_retries() {
+    const INVALID: Result<(i64, i16), i16> = Err(error_code::INVALID_TXN_STATE);
+    let broker = broker();
+    let session = RequestContext::for_test(&broker);
+    let first = Loader::begin(&session);
+    let at = |epoch| Loader { epoch, ..first };
+    let end = |epoch, committed| at(epoch).end_and_bump(&session, committed);
+    assert_eq!((end(0, true), end(0, false)), (INVALID, Ok((first.id, 1))), "Empty");
+    assert_eq!((end(0, false), end(0, true), end(1, true)), (Ok((first.id, 1)), INVALID, INVALID), "CompleteAbort");
+    assert_eq!((at(1).add(&session), at(1).send(&session, &["a"])), (0, 0));
+    assert_eq!((end(0, false), end(1, true)), (Err(error_code::PRODUCER_FENCED), Ok((first.id, 2))), "Ongoing");
+    assert_eq!((end(1, true), end(1, false), end(2, true)), (Ok((first.id, 2)), INVALID, INVALID), "CompleteCommit");
+    assert_eq!(at(1).add(&session), error_code::PRODUCER_FENCED);
+    assert_eq!(end(2, false), Ok((first.id, 3)));
+    assert_eq!(read(&session, COMMITTED), ["a"]);
+}
+
+#[test]
+fn exhausted_epoch_gives_a_new_producer_id() {
+    let broker = broker();
+    let session = RequestContext::for_test(&broker);
+    let book = Transactions::open(session.broker()).expect("they are");
+    let exhausted = || {
+        let loader = Loader { epoch: i16::MAX - 1, ..Loader::begin(&session) };
+        book.set_epoch(NAME, loader.epoch);
+        assert_eq!(loader.add(&session), 0);
+        loader
+    };
+    let loader = exhausted();
+    let (id, epoch) = loader.end_and_bump(&session, true).expect("committed");
+    assert!(id != loader.id && epoch == 0, "{id} {epoch}");
+    assert_eq!(loader.end_and_bump(&session, true), Ok((id, 0)), "a retry");
+    Loader { id, epoch, ..loader }.load(&session, &["a"], true);
+    let loader = exhausted();
+    assert_eq!([loader.renew(&session), loader.renew(&session)], [(0, 0); 2]);
+    assert_eq!(loader.add(&session), error_code::INVALID_PRODUCER_ID_MAPPING);
+}
+
+/// Sends AddPartitionsToTxn for partition 0 of each topic, and returns the error codes, or that of the whole request.
+fn add_topics(session: &RequestContext, loader: Loader, names: &[&str], verify_only: bool, version: i16) -> Vec<i16> {
+    let topic = |name: &&str| AddPartitionsToTxnTopic {
+        name: name.to_string().into(),
+        partitions: vec![0],
+        ..Default::default()
+    };
+    let topics: Vec<_> = names.iter().map(topic).collect();
+    let request = AddPartitionsToTxnRequest {
+        v3_and_below_transactional_id: loader.name.into(),
+        v3_and_below_producer_id: loader.id,
+        v3_and_below_producer_epoch: loader.epoch,
+        v3_and_below_topics: topics.clone(),
+        transactions: vec![AddPartitionsToTxnTransaction {
+            transactional_id: loader.name.into(),
+            producer_id: loader.id,
+            producer_epoch: loader.epoch,
+            verify_only,
+            topics,
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let added = run(add_partitions_to_txn(session, request, version)).expect("an answer");
+    let topics = added.results_by_transaction.iter().flat_map(|it| &it.topic_results);
+    let codes =
+        topics.chain(&added.results_by_topic_v3_and_below).map(|it| it.results_by_partition[0].partition_error_code);
+    if added.error_code == 0 { codes.collect() } else { vec![added.error_code] }
+}
+
+#[test]
+fn add_partitions_checks_in_kafkas_order() {
+    use error_code::{OPERATION_NOT_ATTEMPTED, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_OR_PARTITION as UNKNOWN};
+    let broker = broker();
+    let session = RequestContext::for_test(&broker);
+    let loader = Loader::begin(&session);
+    let codes = add_topics(&session, loader, &["t", "gone", "bad name", "", "__consumer_offsets"], false, 3);
+    assert_eq!(codes, [OPERATION_NOT_ATTEMPTED, UNKNOWN, UNKNOWN, UNKNOWN, TOPIC_AUTHORIZATION_FAILED]);
+    let unnamed = Loader { name: "", ..loader };
+    let codes = [unnamed.add(&session), unnamed.add_offsets(&session), unnamed.end(&session, true)];
+    assert_eq!(codes, [error_code::INVALID_REQUEST; 3]);
+
+    broker.topic("u").create().expect("created");
+    assert_eq!(add_topics(&session, loader, &["t"], false, 4), [0]);
+    for _ in 0..2 {
+        assert_eq!(add_topics(&session, loader, &["t", "u"], true, 4), [0, error_code::TRANSACTION_ABORTABLE]);
+    }
+}
+
+#[test]
+fn transactional_id_is_authorized_first_and_broker_versions_need_cluster_action() {
+    const DENIED: i16 = error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
+    let broker = Broker::builder().in_memory().deny_by_default().open().expect("opens");
+    broker.topic("t").create().expect("created");
+    let session = RequestContext::for_test(&broker);
+    let loader = Loader { name: NAME, id: 5, epoch: -1, sequence: 0 };
+    assert_eq!([loader.renew(&session).0, loader.add(&session), loader.add_offsets(&session)], [DENIED; 3]);
+    assert_eq!(add_topics(&session, loader, &["t", "t"], false, 4), [error_code::CLUSTER_AUTHORIZATION_FAILED]);
+    broker
+        .acls()
+        .add([Acl::allow(Principal::anonymous(), Operation::ClusterAction, Resource::CLUSTER)])
+        .expect("added");
+    let session = RequestContext::for_test(&broker);
+    assert_eq!(add_topics(&session, loader, &["t"], false, 4), [error_code::INVALID_PRODUCER_ID_MAPPING]);
 }

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use crate::batch::txn_marker::{Outcome, marker};
 use crate::broker::Broker;
-use crate::broker::group::offsets::{Commit, OffsetAndMetadata};
+use crate::broker::group::offsets::OffsetAndMetadata;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
@@ -40,7 +40,7 @@ use crate::log::{Cursor, Log};
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::time::Deadline;
 
-use super::metadata::{PendingCommit, TransactionMetadata, TransactionState};
+use super::metadata::{TransactionMetadata, TransactionState};
 use super::state_store::{Table, TxnRecord, metadata_record};
 use crate::kafka::protocol::error_code;
 
@@ -290,12 +290,26 @@ impl TransactionCoordinator {
         if book.is_alone() {
             book.correct(registry)?;
         }
-        // Apply pending offset commits before the groups can commit again, or newer offsets would be overwritten.
+        book.restore_pending(broker);
+        // Apply the offsets of committing transactions before the groups read their offsets.
         let names: Vec<_> = book.table.read().deadlines.keys().cloned().collect();
         for name in names {
             book.commit(broker, &name)?;
         }
         Ok(book)
+    }
+
+    /// Makes sure that the offsets table knows every pending offset, so that later commits supersede it.
+    fn restore_pending(&self, broker: &Broker) {
+        let pending: Vec<_> = {
+            let table = self.table.read();
+            let with_offsets = table.producers.values().filter(|producer| !producer.commits.is_empty());
+            with_offsets.map(|producer| (producer.key(), producer.commit_keys())).collect()
+        };
+        for (transaction, keys) in pending {
+            // Readers must not depend on the offsets topic. After a failure, the offsets count as sent at the commit.
+            let _ = broker.all_groups().offsets().and_then(|offsets| offsets.restore_pending(transaction, keys));
+        }
     }
 
     /// Loads a read-only copy of the transaction state, on a node that is not the coordinator.
@@ -333,9 +347,10 @@ impl TransactionCoordinator {
     /// coordinator may have stale state.
     pub(crate) fn refuse(&self, code: i16) -> i16 {
         match code {
-            error_code::PRODUCER_FENCED | error_code::INVALID_PRODUCER_ID_MAPPING | error_code::INVALID_TXN_STATE => {
-                self.changelog.confirm().map_or_else(failed, |()| code)
-            }
+            error_code::PRODUCER_FENCED
+            | error_code::INVALID_PRODUCER_ID_MAPPING
+            | error_code::INVALID_TXN_STATE
+            | error_code::TRANSACTION_ABORTABLE => self.changelog.confirm().map_or_else(failed, |()| code),
             code => code,
         }
     }
@@ -417,34 +432,43 @@ impl TransactionCoordinator {
     /// Aborts the open transaction of the transactional ID `name`, and bumps the epoch to fence its producer. If a
     /// commit or abort has already been decided, that decision is completed instead.
     ///
-    /// Does nothing unless `wants` returns true for the transactional ID's current metadata. `before` is the producer's
-    /// ID and epoch if the producer itself requested the bump.
+    /// Does nothing unless `wants` returns true for the transactional ID's current metadata. With `may_resume`, the
+    /// producer can obtain the new epoch by presenting its old one, as long as no other producer has taken over.
+    ///
+    /// # Errors
+    /// Fails if the abort cannot be persisted or completed.
     pub(super) fn fence(
         &self,
         broker: &Broker,
         name: &str,
-        before: Option<(i64, i16)>,
-        wants: impl FnOnce(&TransactionMetadata) -> Result<bool, i16>,
-    ) -> Result<(), i16> {
+        may_resume: bool,
+        wants: impl FnOnce(&TransactionMetadata) -> bool,
+    ) -> Result<()> {
         {
             let mut table = self.table.write();
             let Some(producer) = table.producers.get(name) else { return Ok(()) };
-            if !wants(producer)? || !producer.is_in_progress() {
+            if !wants(producer) || !producer.is_in_progress() {
                 return Ok(());
             }
             if producer.stage == TransactionState::Open {
-                let epoch = producer.epoch.saturating_add(1);
+                let (epoch, before) =
+                    (producer.epoch.saturating_add(1), may_resume.then_some((producer.id, producer.epoch)));
                 let fenced =
                     TransactionMetadata { stage: TransactionState::Aborting, epoch, before, ..producer.clone() };
-                self.write_metadata(&mut table, name, fenced).map_err(failed)?;
+                self.write_metadata(&mut table, name, fenced)?;
             }
         }
-        self.complete(broker, name).map(drop).map_err(failed)
+        self.complete(broker, name).map(drop)
     }
 
     /// Stores `producer` as the metadata of the transactional ID `name`, both in the in-memory `table` and in the
     /// transaction changelog, without fsync. Returns the changelog offset up to which the caller must fsync.
-    pub(super) fn write_metadata(&self, table: &mut Table, name: &str, producer: TransactionMetadata) -> Result<Offset> {
+    pub(super) fn write_metadata(
+        &self,
+        table: &mut Table,
+        name: &str,
+        producer: TransactionMetadata,
+    ) -> Result<Offset> {
         let end = self.changelog.append([metadata_record(name, &producer)])?;
         table.put(name, Some(producer));
         Ok(end)
@@ -460,6 +484,12 @@ impl TransactionCoordinator {
     #[cfg(test)]
     pub(crate) fn ending(&self, name: &str) -> Arc<Mutex<()>> {
         Arc::clone(&self.table.read().producers.get(name).expect("the transactional ID exists").ending)
+    }
+
+    /// Sets the epoch of the transactional ID `name` in memory, so that a test can exhaust it.
+    #[cfg(test)]
+    pub(crate) fn set_epoch(&self, name: &str, epoch: i16) {
+        self.table.write().producers.get_mut(name).expect("the transactional ID exists").epoch = epoch;
     }
 
     /// Persists the decision `stage` (committing or aborting) for the transactional ID `name` without executing it, so
@@ -514,6 +544,10 @@ impl TransactionCoordinator {
         self.changelog.sync_to(end)?;
         // The last stable offset has advanced, so wake `read_committed` readers.
         marked.iter().for_each(|(partition, _)| partition.notify_waiters());
+        if let Some(offsets) = broker.all_groups().offsets_if_open() {
+            offsets.forget_pending(|transaction| transaction == producer.key());
+            offsets.schedule_rewrite_if_due();
+        }
         self.compact_changelog(broker);
         Ok(CompletionResult::Completed)
     }
@@ -526,7 +560,7 @@ impl TransactionCoordinator {
             return Ok(());
         }
         commit_offsets(broker, &producer)?;
-        // Clear the offsets, so that a retry of the remaining steps cannot overwrite newer commits of the group.
+        // The offsets are stable now, even if the remaining steps must be retried.
         let committed = TransactionMetadata { commits: BTreeMap::new(), ..producer };
         self.write_metadata(&mut self.table.write(), name, committed).map(drop)
     }
@@ -642,7 +676,7 @@ impl TransactionCoordinator {
         };
         for name in late {
             // A failure is retried on the next call.
-            let _ = self.fence(broker, &name, None, |producer| Ok(producer.deadline() <= now));
+            let _ = self.fence(broker, &name, true, |producer| producer.deadline() <= now);
         }
     }
 
@@ -687,22 +721,9 @@ fn may_have_marker(log: &Arc<Log>, offset: Offset) -> bool {
 
 fn commit_offsets(broker: &Broker, producer: &TransactionMetadata) -> Result<()> {
     let offsets = broker.all_groups().offsets()?;
-    let groups: BTreeSet<_> = producer.commits.keys().map(|(group, _)| group).collect();
-    let mut end = 0;
-    for group in groups {
-        let theirs = producer.commits.iter().filter(|((of, _), _)| of == group);
-        let note = |((_, place), commit): (&(String, TopicIdPartition), &'_ PendingCommit)| (*place, commit.clone());
-        let theirs: Vec<_> = theirs.map(note).collect();
-        let notes: Vec<_> = theirs
-            .iter()
-            .map(|((topic, partition), commit)| OffsetAndMetadata {
-                commit: Commit { topic: *topic, partition: *partition, offset: commit.offset },
-                leader_epoch: commit.leader_epoch,
-                metadata: &commit.metadata,
-            })
-            .collect();
-        end = offsets.commit_with_metadata(group, &notes)?;
-    }
-    offsets.schedule_rewrite_if_due();
+    let notes = producer.commits.iter().map(|((group, place), commit)| {
+        (group.as_str(), OffsetAndMetadata::signed(*place, commit.offset, commit.leader_epoch, &commit.metadata))
+    });
+    let end = offsets.commit_pending(producer.key(), notes)?;
     offsets.changelog().sync_to(end)
 }

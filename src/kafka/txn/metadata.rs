@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::broker::group::offset_record::{Key, TransactionKey};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::common::byte_reader::ByteReader;
@@ -31,10 +32,29 @@ pub(crate) enum TransactionState {
     Aborted = 5,
 }
 
+impl TransactionState {
+    /// Kafka's names of the states, in the order of the variants. The last two states are never stored.
+    pub(crate) const NAMES: [&str; 8] = [
+        "Empty",
+        "Ongoing",
+        "PrepareCommit",
+        "PrepareAbort",
+        "CompleteCommit",
+        "CompleteAbort",
+        "Dead",
+        "PrepareEpochFence",
+    ];
+
+    pub(crate) fn name(self) -> &'static str {
+        Self::NAMES[self as usize]
+    }
+}
+
 /// A consumer group offset that was sent as part of a transaction. It takes effect only if the transaction commits.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct PendingCommit {
-    pub(crate) offset: Offset,
+    /// The offset as the client sent it, which may be negative (F-43).
+    pub(crate) offset: i64,
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     pub(crate) metadata: String,
 }
@@ -52,7 +72,7 @@ pub(crate) struct TransactionMetadata {
     /// Pending offset commits, by group and partition.
     pub(crate) commits: BTreeMap<(String, TopicIdPartition), PendingCommit>,
     /// The producer ID and epoch from before the last epoch bump, kept until the next transaction starts. They identify
-    /// a retried InitProducerId request whose first response was lost.
+    /// a retried request whose first response was lost, and a producer that may continue after a timeout.
     pub(crate) before: Option<(i64, i16)>,
     /// Lock held by the thread that is completing the transaction.
     pub(crate) ending: Arc<Mutex<()>>,
@@ -82,6 +102,16 @@ impl TransactionMetadata {
     /// Returns whether a transaction is open, or is in the middle of committing or aborting.
     pub(crate) fn is_in_progress(&self) -> bool {
         matches!(self.stage, TransactionState::Open | TransactionState::Committing | TransactionState::Aborting)
+    }
+
+    /// Returns the identity under which the offsets table ranks the transaction's pending offsets.
+    pub(crate) fn key(&self) -> TransactionKey {
+        TransactionKey { producer_id: self.id, began: self.began }
+    }
+
+    /// Returns the keys of the transaction's pending offsets.
+    pub(crate) fn commit_keys(&self) -> Vec<Key> {
+        self.commits.keys().map(|(group, (topic, partition))| Key::new(*topic, *partition, group)).collect()
     }
 
     /// Returns the time at which the transaction times out.
@@ -167,7 +197,7 @@ fn decode_producer(mut reader: ByteReader<'_>, version: u16) -> Option<Transacti
     }
     for _ in 0..reader.u32()? {
         let key = (reader.prefixed_text()?.into(), decode_place(&mut reader)?);
-        let offset = reader.u64()?;
+        let offset = reader.i64()?;
         let leader_epoch = Some(reader.i32()?).filter(|epoch| *epoch != NO_EPOCH);
         producer.commits.insert(key, PendingCommit { offset, leader_epoch, metadata: reader.prefixed_text()?.into() });
     }

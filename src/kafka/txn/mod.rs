@@ -4,4 +4,5 @@ pub(crate) mod metadata;
 pub(crate) mod state_store;
 pub(crate) mod coordinator;
 mod requests;
+pub(crate) mod admin;
 pub(crate) mod timer;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::batch::txn_marker::Outcome;
 use crate::broker::Broker;
+use crate::broker::group::offset_record::Key;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication;
@@ -31,24 +32,24 @@ impl TransactionCoordinator {
     ) -> Result<(i64, i16), i16> {
         let fresh = broker.registry().context().producer_ids.unnamed().map_err(failed)?;
         // A producer that reinitializes sends its current ID and epoch.
-        let before = (claim.id >= 0).then_some((claim.id, claim.epoch));
+        let before = (claim.id != -1).then_some((claim.id, claim.epoch));
         let check = |producer: &TransactionMetadata| match before {
             Some(before) if before != (producer.id, producer.epoch) && Some(before) != producer.before => {
                 Err(error_code::PRODUCER_FENCED)
             }
-            _ => Ok(true),
+            _ => Ok(()),
         };
-        self.fence(broker, claim.name, before, check)?;
+        self.fence(broker, claim.name, before.is_some(), |producer| check(producer).is_ok()).map_err(failed)?;
         let (end, id, epoch) = {
             let mut table = self.table.write();
             let known = table.producers.get(claim.name);
-            known.map_or(Ok(true), check)?;
+            known.map_or(Ok(()), check)?;
             let (id, epoch) = match known {
                 Some(producer) if producer.is_in_progress() => return Err(error_code::CONCURRENT_TRANSACTIONS),
-                // A retry: the producer missed the previous response.
-                Some(TransactionMetadata {
-                    id, epoch, stage: TransactionState::Fresh, before: Some(known), ..
-                }) if Some(*known) == before => (*id, *epoch),
+                // The epoch was bumped for this producer, and has not been used. `i16::MAX` is only for fencing.
+                Some(producer) if before.is_some() && producer.before == before && producer.epoch < i16::MAX => {
+                    (producer.id, producer.epoch)
+                }
                 Some(producer) if producer.epoch < i16::MAX - 1 => (producer.id, producer.epoch + 1),
                 _ => (fresh, 0),
             };
@@ -65,13 +66,13 @@ impl TransactionCoordinator {
     /// to it (invariant TXN-1).
     ///
     /// # Errors
-    /// A Kafka error code if the producer is unknown or fenced, its last transaction is still completing, or the write
-    /// fails.
+    /// A Kafka error code if the producer is unknown or fenced, its last transaction is still completing, or `change`
+    /// or the write fails.
     fn change(
         &self,
         broker: &Broker,
         claim: ProducerIdAndEpoch<'_>,
-        change: impl FnOnce(&mut TransactionMetadata),
+        change: impl FnOnce(&mut TransactionMetadata) -> Result<(), i16>,
     ) -> Result<(), i16> {
         let end = {
             let mut table = self.table.write();
@@ -88,7 +89,7 @@ impl TransactionCoordinator {
                     producer.before = None;
                 }
             }
-            change(&mut producer);
+            change(&mut producer)?;
             let is_same = known.stage == producer.stage
                 && known.partitions == producer.partitions
                 && known.commits == producer.commits;
@@ -118,6 +119,7 @@ impl TransactionCoordinator {
                 let log = partition.log();
                 producer.partitions.entry(log.partition_key()).or_insert_with(|| log.known_end());
             }
+            Ok(())
         })?;
         if replicated.is_empty() { Ok(()) } else { self.admit(claim, &replicated) }
     }
@@ -148,28 +150,56 @@ impl TransactionCoordinator {
         replication::admit(&replicated, claim.id, claim.epoch, self.coordinator_epoch()).map_err(failed)
     }
 
-    /// Adds group offsets to the transaction. They are committed if the transaction commits.
+    /// Checks that the producer has an open transaction, which includes the partition `place` if one is given.
     ///
     /// # Errors
-    /// As [`change`](Self::change).
+    /// `TRANSACTION_ABORTABLE` if it has none, or another code if the producer is unknown or fenced, or its transaction
+    /// is completing.
+    pub(crate) fn verify(&self, claim: ProducerIdAndEpoch<'_>, place: Option<TopicIdPartition>) -> Result<(), i16> {
+        let table = self.table.read();
+        let producer = table.find(claim)?;
+        match producer.stage {
+            TransactionState::Open if place.is_none_or(|place| producer.partitions.contains_key(&place)) => Ok(()),
+            TransactionState::Committing | TransactionState::Aborting => Err(error_code::CONCURRENT_TRANSACTIONS),
+            _ => Err(error_code::TRANSACTION_ABORTABLE),
+        }
+    }
+
+    /// Adds group offsets to the transaction. They are committed if the transaction commits, unless the group has
+    /// committed other offsets for the same partitions since this call.
+    ///
+    /// `check_member` runs under the lock that makes the offsets pending. If it succeeds just before a rebalance, the next
+    /// owner of a partition therefore finds its offset unstable.
+    ///
+    /// # Errors
+    /// As [`change`](Self::change), or the error of `check_member`.
     pub(crate) fn commit_later(
         &self,
         broker: &Broker,
         claim: ProducerIdAndEpoch<'_>,
         group: &str,
         commits: Vec<(TopicIdPartition, PendingCommit)>,
+        check_member: impl FnOnce() -> Result<(), i16>,
     ) -> Result<(), i16> {
         // Sync the records first. If a power failure lost them but kept the offset, the group would skip new records.
         let mut consumed = Vec::with_capacity(commits.len());
         for (place, commit) in &commits {
             let partition = broker.registry().partition(*place).map_err(failed)?;
-            let end = commit.offset.min(partition.log().end());
+            let end = commit.offset.max(0).cast_unsigned().min(partition.log().end());
             consumed.push((partition, end));
         }
         let ends: Vec<_> = consumed.iter().map(|(partition, end)| (partition.log(), *end)).collect();
         sync_all(&ends).into_iter().try_for_each(|synced| synced.map_err(failed))?;
-        let commits = commits.into_iter().map(|(place, commit)| ((group.to_owned(), place), commit));
-        self.change(broker, claim, |producer| producer.commits.extend(commits))
+        let offsets = broker.all_groups().offsets().map_err(failed)?;
+        let keys = commits.iter().map(|((topic, partition), _)| Key::new(*topic, *partition, group)).collect();
+        let mut ranked_to = None;
+        self.change(broker, claim, |producer| {
+            check_member()?;
+            ranked_to = offsets.add_pending(producer.key(), keys).map_err(failed)?;
+            producer.commits.extend(commits.into_iter().map(|(place, commit)| ((group.to_owned(), place), commit)));
+            Ok(())
+        })?;
+        ranked_to.map_or(Ok(()), |end| offsets.changelog().sync_to(end)).map_err(failed)
     }
 
     /// Returns a guard that keeps the producer's transaction open while the caller appends to the partition `place`, so
@@ -212,10 +242,7 @@ impl TransactionCoordinator {
     /// # Errors
     /// A Kafka error code if the producer is unknown or fenced, the outcome conflicts with the state, or a write fails.
     pub(crate) fn end(&self, broker: &Broker, claim: ProducerIdAndEpoch<'_>, outcome: Outcome) -> Result<(), i16> {
-        let (stage, done) = match outcome {
-            Outcome::Committed => (TransactionState::Committing, TransactionState::Committed),
-            Outcome::Aborted => (TransactionState::Aborting, TransactionState::Aborted),
-        };
+        let (stage, done) = states_of(outcome);
         {
             let mut table = self.table.write();
             let producer = table.find(claim)?.clone();
@@ -227,18 +254,79 @@ impl TransactionCoordinator {
                 }
                 // A retry: an earlier attempt has finished, has failed midway, or is still running.
                 known if known == stage || known == done => {}
-                TransactionState::Committing | TransactionState::Aborting => {
-                    return Err(error_code::CONCURRENT_TRANSACTIONS);
-                }
-                TransactionState::Fresh | TransactionState::Committed | TransactionState::Aborted => {
-                    return Err(error_code::INVALID_TXN_STATE);
-                }
+                _ => return Err(error_code::INVALID_TXN_STATE),
             }
         }
-        match self.complete(broker, claim.name).map_err(failed)? {
+        self.finish(broker, claim.name)
+    }
+
+    /// Ends the transaction as version 2 of the transaction protocol does (KIP-890), and returns the producer ID and
+    /// epoch of the next one. A retry presents the old epoch. An abort succeeds even if no transaction is open.
+    ///
+    /// # Errors
+    /// As [`end`](Self::end).
+    pub(crate) fn end_with_epoch_bump(
+        &self,
+        broker: &Broker,
+        claim: ProducerIdAndEpoch<'_>,
+        outcome: Outcome,
+    ) -> Result<(i64, i16), i16> {
+        let ((stage, done), before) = (states_of(outcome), Some((claim.id, claim.epoch)));
+        let (id, epoch) = {
+            let mut table = self.table.write();
+            let known = table.producers.get(claim.name);
+            match known.filter(|known| known.before == before && known.stage != TransactionState::Fresh) {
+                Some(retried) if retried.stage == stage || retried.stage == done => (retried.id, retried.epoch),
+                Some(_) => return Err(error_code::INVALID_TXN_STATE),
+                None => {
+                    let producer = table.find(claim)?.clone();
+                    let began = match producer.stage {
+                        TransactionState::Open => producer.began,
+                        _ if producer.is_in_progress() => return Err(error_code::PRODUCER_FENCED),
+                        _ if outcome == Outcome::Aborted => broker.registry().context().clock.now(),
+                        _ => return Err(error_code::INVALID_TXN_STATE),
+                    };
+                    let epoch = claim.epoch.saturating_add(1);
+                    let decided = TransactionMetadata { stage, epoch, before, began, ..producer };
+                    self.write_metadata(&mut table, claim.name, decided).map_err(failed)?;
+                    (claim.id, epoch)
+                }
+            }
+        };
+        self.finish(broker, claim.name)?;
+        let next = if epoch < i16::MAX { (id, epoch) } else { (self.replace_producer_id(broker, claim)?, 0) };
+        // A concurrent attempt may have replaced the producer ID without having synced it yet.
+        self.changelog.sync_to(self.changelog.end()).map_err(failed)?;
+        Ok(next)
+    }
+
+    /// Gives a producer whose last transaction has exhausted its epochs a new producer ID, without fsync.
+    fn replace_producer_id(&self, broker: &Broker, claim: ProducerIdAndEpoch<'_>) -> Result<i64, i16> {
+        let id = broker.registry().context().producer_ids.unnamed().map_err(failed)?;
+        let mut table = self.table.write();
+        let known = table.producers.get(claim.name).filter(|known| known.before == Some((claim.id, claim.epoch)));
+        let known = known.cloned().ok_or(error_code::PRODUCER_FENCED)?;
+        if known.id != claim.id {
+            return Ok(known.id);
+        }
+        self.write_metadata(&mut table, claim.name, TransactionMetadata { id, epoch: 0, ..known }).map_err(failed)?;
+        Ok(id)
+    }
+
+    /// Completes the decided transaction of the transactional ID `name` for its producer.
+    fn finish(&self, broker: &Broker, name: &str) -> Result<(), i16> {
+        match self.complete(broker, name).map_err(failed)? {
             CompletionResult::Completed => Ok(()),
             // The last transaction had this outcome, but a newer coordinator may know of a later one.
             CompletionResult::AlreadyComplete => self.changelog.confirm().map_err(failed),
         }
+    }
+}
+
+/// Returns the states of a transaction after `outcome` has been decided, and after it has been carried out.
+fn states_of(outcome: Outcome) -> (TransactionState, TransactionState) {
+    match outcome {
+        Outcome::Committed => (TransactionState::Committing, TransactionState::Committed),
+        Outcome::Aborted => (TransactionState::Aborting, TransactionState::Aborted),
     }
 }

@@ -11,9 +11,9 @@ use crate::broker::extensions::BrokerService;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::context::BrokerContext;
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
-use crate::log::isolation::{TRANSACTION_TOPIC, TransactionCoordinator};
+use crate::log::isolation::{AbortResult, TRANSACTION_TOPIC, TransactionCoordinator};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{ClockObserver, Deadline};
 use crate::platform::worker::Worker;
@@ -119,6 +119,13 @@ impl TransactionCoordinator for TransactionTimer {
             return Ok(end);
         }
         Ok(self.transactions.coordinator()?.map_or(end, |book| book.stable_end(partition, end)))
+    }
+
+    fn abort(&self, partition: TopicIdPartition, producer_id: i64, epoch: i16) -> Result<AbortResult> {
+        let broker = self.ticker.state.lock().as_ref().map(|state| state.broker.clone());
+        let broker = broker.ok_or(Error::Closed { what: "the broker" })?;
+        let Some(book) = Transactions::if_any(&broker)? else { return Ok(AbortResult::NotOpen) };
+        book.abort_in_partition(&broker, partition, producer_id, epoch)
     }
 
     fn start_timer(&self) {

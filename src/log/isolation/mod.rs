@@ -28,6 +28,20 @@ pub enum IsolationLevel {
     ReadCommitted,
 }
 
+/// The result of an operator's request to abort a producer's transaction in a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+pub(crate) enum AbortResult {
+    /// This request or an earlier one has aborted the transaction.
+    Aborted,
+    /// The producer has no unfinished transaction in the partition.
+    NotOpen,
+    /// The transaction belongs to a later epoch of the producer.
+    StaleEpoch,
+    /// The transaction's commit has been decided.
+    Committing,
+}
+
 /// The interface through which lower layers use the transaction coordinator. The coordinator keeps aborting timed-out
 /// transactions as long as a reference to it exists.
 pub(crate) trait TransactionCoordinator: Send + Sync {
@@ -36,6 +50,12 @@ pub(crate) trait TransactionCoordinator: Send + Sync {
     /// # Errors
     /// Fails if the transaction log cannot be read.
     fn last_stable_offset(&self, partition: (TopicId, PartitionId), end: Offset) -> Result<Offset>;
+
+    /// Aborts the transaction that a producer has open in `partition`, in all its partitions, and fences the producer.
+    ///
+    /// # Errors
+    /// Fails if another node is the coordinator, or if the abort cannot be written.
+    fn abort(&self, partition: (TopicId, PartitionId), producer_id: i64, epoch: i16) -> Result<AbortResult>;
 
     /// Starts the timer for transaction timeouts if it is not already running.
     fn start_timer(&self);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::state_machine::{GroupDescription, GroupState};
 use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::log::isolation::AbortResult;
 
 rpc_messages!(
     /// An admin request to the group coordinator. Every request is idempotent.
@@ -19,6 +20,8 @@ rpc_messages!(
         DeleteOffsets { group: String, places: Option<Vec<TopicIdPartition>> },
         /// Overwrites the group's committed offsets, and stores `metadata` with each.
         Set { group: String, commits: Vec<Commit>, metadata: String },
+        /// Aborts the transaction that a producer has open in a partition. The first release lacks this request.
+        AbortTransaction { place: TopicIdPartition, producer_id: i64, epoch: i16 },
     }
 
     /// The coordinator's response to an admin request.
@@ -36,14 +39,15 @@ rpc_messages!(
         /// The number of committed offsets that were deleted.
         OffsetsDeleted(usize),
         Set,
+        AbortTransaction(AbortResult),
     }
 );
 
 impl GroupAdminRequest {
-    /// Returns the name of the group that the request is for, or an empty string for `List`.
+    /// Returns the name of the group that the request is for, or an empty string if there is none.
     pub(crate) fn group(&self) -> &str {
         match self {
-            Self::List => "",
+            Self::List | Self::AbortTransaction { .. } => "",
             Self::Describe(group) | Self::DeleteOffsets { group, .. } | Self::Set { group, .. } => group,
         }
     }
