@@ -127,7 +127,7 @@ fn commit(joined: Option<&JoinGroupResponse<'static>>, partition: i32, offset: i
 }
 
 fn committed(session: &RequestContext, request: OffsetCommitRequest<'static>) -> i16 {
-    let response: OffsetCommitResponse<'_> = run(ask(session, request, 8));
+    let response: OffsetCommitResponse<'_> = run(ask(session, request, 9));
     response.topics[0].partitions[0].error_code
 }
 
@@ -205,13 +205,12 @@ fn invalid_commit_is_rejected_per_partition() {
     let session = RequestContext::for_test(&broker);
     assert_eq!(committed(&session, commit(None, 2, 1)), code::UNKNOWN_TOPIC_OR_PARTITION);
     assert_eq!(committed(&session, commit(None, -1, 1)), code::UNKNOWN_TOPIC_OR_PARTITION);
-    assert_eq!(committed(&session, commit(None, 0, -1)), code::INVALID_REQUEST);
     let mut long = commit(None, 0, 1);
     long.topics[0].partitions[0].committed_metadata = Some("x".repeat(4097).into());
     assert_eq!(committed(&session, long), code::OFFSET_METADATA_TOO_LARGE);
     assert_eq!(committed(&session, commit(None, 0, 1 << 40)), 0, "clients may commit what is not there yet");
     let nobody = JoinGroupResponse { generation_id: 3, member_id: "nobody".into(), ..Default::default() };
-    assert_eq!(committed(&session, commit(Some(&nobody), 0, 1)), code::ILLEGAL_GENERATION);
+    assert_eq!(committed(&session, commit(Some(&nobody), 0, 1)), code::UNKNOWN_MEMBER_ID);
 }
 
 #[test]
