@@ -321,11 +321,23 @@ impl QueuePartition {
     /// Returns whether [`take`](Self::take) may find a job or an error, or a failed job is due to be written to the
     /// dead-letter topic.
     pub(crate) fn has_work(&self) -> bool {
-        let is_waiting = match self.partition.log().remote() {
-            Some(_) => self.reader.lock().is_waiting(),
-            // Do not block: the lock holder may be waiting for an fsync.
-            None => self.reader.try_lock().is_some_and(|reader| reader.is_waiting()),
-        };
+        match self.partition.log().remote() {
+            Some(_) => {
+                let is_waiting = self.reader.lock().is_waiting();
+                self.has_work_if(is_waiting)
+            }
+            None => self.may_have_work(),
+        }
+    }
+
+    /// Like [`has_work`](Self::has_work), but may err on the side of `true` instead of waiting for the reader's lock.
+    /// Its holder may be waiting for an fsync, or for an RPC that needs the calling thread.
+    pub(crate) fn may_have_work(&self) -> bool {
+        let is_waiting = self.reader.try_lock().is_some_and(|reader| reader.is_waiting());
+        self.has_work_if(is_waiting)
+    }
+
+    fn has_work_if(&self, is_waiting: bool) -> bool {
         let jobs = self.jobs.lock();
         let is_due = jobs.state.next_tick().is_some_and(|due| due <= self.clock.uptime());
         let is_gone = self.topic.check_open().is_err();

@@ -257,7 +257,7 @@ impl QueueHost {
         let news = poll_fn(|cx| {
             arm_all(&mut waiting, cx.waker());
             let is_closing = !self.hosted.lock().contains_key(queue.membership.group());
-            let has_news = is_closing || next_tick() < tick || lines.iter().any(|line| line.has_work());
+            let has_news = is_closing || next_tick() < tick || lines.iter().any(|line| line.may_have_work());
             if has_news { Poll::Ready(()) } else { Poll::Pending }
         });
         if task.completes(timeout, news).await { Duration::ZERO } else { timeout }

@@ -4,14 +4,16 @@
 
 use std::time::Duration;
 
-use crate::batch::BatchView;
+use super::transactions::Loader;
+use crate::batch::compression::packed::pack;
+use crate::batch::{BatchBuilder, BatchView, Compression};
 use crate::broker::Broker;
 use crate::broker::auth::acl::Acl;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::{Quota, QuotaEntity};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::clients::queue::builder::metrics;
-use crate::common::config::Start;
+use crate::common::config::{CleanupPolicy, Start, TopicConfig};
 use crate::common::record::Record;
 use crate::common::types::Timestamp;
 use crate::kafka::context::RequestContext;
@@ -27,6 +29,7 @@ use crate::kafka::protocol::messages::share_group_admin::{DescribedGroup, ShareG
 use crate::kafka::protocol::messages::share_groups::*;
 use crate::kafka::share::service::ShareService;
 use crate::kafka::share::testing::*;
+use crate::log::writer::EncodedBatch;
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
 
@@ -346,6 +349,74 @@ fn deleted_records_are_skipped_and_counted() {
     setup.broker.topic("t").open().unwrap().delete_records_before(0, 4).unwrap();
     assert_eq!((a.fetch(), a.acknowledge(&[(0, 0, &[ACCEPT])])), (vec![(4, 5, 2)], 0));
     assert_eq!(metrics(&setup.broker)[0].1.skipped, 3);
+}
+
+#[test]
+fn isolation_level_decides_on_aborted_and_open_transactions() {
+    let setup = Setup::new();
+    let (session, mut a) = (setup.session(), setup.join("a"));
+    let mut loader = Loader::begin(&session);
+    loader.load(&session, &["aborted"], false);
+    loader.load(&session, &["committed", "too"], true);
+    assert_eq!((loader.add(&session), loader.send(&session, &["open"])), (0, 0));
+    assert_eq!(a.fetch(), [(0, 0, 1), (2, 3, 1), (5, 5, 1)], "everything but the markers");
+    assert_eq!(a.acknowledge(&[(0, 0, &[RELEASE]), (2, 3, &[ACCEPT, RELEASE]), (5, 5, &[RELEASE])]), 0);
+    setup.configure(&[("share.isolation.level", "read_committed")]);
+    assert_eq!((a.fetch(), a.acknowledge(&[(3, 3, &[ACCEPT])])), (vec![(3, 3, 2)], 0));
+    assert_eq!((loader.end(&session, true), a.fetch()), (0, vec![(5, 5, 2)]));
+    assert_eq!((a.acknowledge(&[(5, 5, &[ACCEPT])]), setup.offsets()[0].1), (0, 0));
+}
+
+#[test]
+fn worker_gets_no_aborted_record_that_a_member_has_released() {
+    let setup = Setup::new();
+    let (session, mut a) = (setup.session(), setup.join("a"));
+    Loader::begin(&session).load(&session, &["aborted"], false);
+    setup.send(1);
+    assert_eq!((a.fetch(), a.acknowledge(&[(0, 0, &[RELEASE])])), (vec![(0, 0, 1), (2, 2, 1)], 0));
+    let queue = setup.broker.queue("g").topic("t").build().unwrap();
+    let offsets: Vec<_> = queue.take_batch(9, Duration::ZERO).unwrap().iter().map(|job| job.offset()).collect();
+    assert_eq!(offsets, [2]);
+}
+
+#[test]
+fn compressed_batch_is_sent_as_it_is_stored() {
+    let setup = Setup::new();
+    let topic = setup.broker.topic("t").open().unwrap();
+    let mut plain = BatchBuilder::new();
+    (0..50).for_each(|_| _ = plain.push(&Record::new(&[7; 100]), Timestamp(1)).unwrap());
+    let bytes = &mut pack(&plain.take(), Compression::Lz4);
+    topic.partition(0).unwrap().append(EncodedBatch { bytes, count: 50, max_timestamp: Timestamp(1) }).unwrap();
+    let response = setup.join("a").fetch_with(|_| ());
+    let bytes = response.responses[0].partitions[0].records.to_vec();
+    let batch = BatchView::parse(&bytes).unwrap();
+    batch.verify().unwrap();
+    assert_eq!((ranges(&response), batch.header().compression()), (vec![(0, 49, 1)], Compression::Lz4));
+}
+
+#[test]
+fn offsets_that_compaction_removed_are_not_acquired() {
+    let setup = Setup::open(Simulated::new(1));
+    setup.configure(&[]);
+    let config = TopicConfig {
+        segment_bytes: 64 << 10,
+        max_message_bytes: 16_000,
+        cleanup_policy: CleanupPolicy::Compact,
+        min_dirty_percent: 0,
+        ..TopicConfig::default()
+    };
+    let topic = setup.broker.topic("t").config(config).create().unwrap();
+    for key in 0..100 {
+        let key = key.to_string();
+        topic.producer().unwrap().send_batch(&["old", &key].map(|key| Record::new(&[7; 1000]).key(key))).unwrap();
+    }
+    topic.partition(0).unwrap().log().sync_to(200).unwrap();
+    assert!(setup.broker.housekeep().unwrap().records_compacted > 2);
+    let mut a = setup.join("a");
+    let acquired = a.fetch();
+    assert_eq!(acquired[..2], [(1, 1, 1), (3, 3, 1)]);
+    let acks: Vec<Ack<'_>> = acquired.iter().map(|range| (range.0, range.1, &[ACCEPT][..])).collect();
+    assert_eq!((a.acknowledge(&acks), setup.offsets()), (0, vec![(200, 0)]));
 }
 
 #[test]
