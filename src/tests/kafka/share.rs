@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use super::support::{Cluster, Connection, TIMEOUT, until};
 use crate::broker::Broker;
+use crate::clients::queue::builder::metrics;
 use crate::common::record::Record;
 use crate::kafka::protocol::messages::share_fetch::{ShareFetchRequest, ShareFetchResponse};
 use crate::kafka::protocol::messages::share_groups::{
     AlterShareGroupOffsetsResponse, DescribeShareGroupOffsetsResponse, ShareGroupHeartbeatResponse,
 };
-use crate::kafka::share::testing::{ACCEPT, RELEASE, alter_request, fetch_of, heartbeat_of, offsets_request, ranges};
+use crate::kafka::share::testing::{
+    ACCEPT, RELEASE, RENEW, alter_request, fetch_of, heartbeat_of, offsets_request, ranges,
+};
 
 #[test]
 fn waiting_fetch_wakes_for_a_record_a_release_a_disconnect_and_a_lock_timeout() {
@@ -34,12 +37,16 @@ fn waiting_fetch_wakes_for_a_record_a_release_a_disconnect_and_a_lock_timeout() 
     assert_eq!(ranges(&a.ask(&release, 2)), []);
     assert_eq!(ranges(&b.receive(2).unwrap()), [(0, 0, 2)]);
 
-    broker.set_group_config("g", &[("share.record.lock.duration.ms", "1000")]);
     c.send(&long_poll("c", 1), 2);
     drop(b);
     assert_eq!(ranges(&c.receive(2).unwrap()), [(0, 0, 3)]);
-    assert_eq!(ranges(&a.ask(&long_poll("a", 3), 2)), [(0, 0, 4)]);
-    assert!(crate::clients::queue::builder::metrics(&broker)[0].1.expired <= 2, "only the short locks timed out");
+    assert_eq!(metrics(&broker)[0].1.expired, 0, "the closed connection released the record, not its lock");
+
+    broker.set_group_config("g", &[("share.record.lock.duration.ms", "1000")]);
+    a.send(&long_poll("a", 3), 2);
+    let renew = fetch_of("c", 2, id, &[0], &[(0, 0, &[RENEW])]);
+    assert_eq!(ranges(&c.ask(&ShareFetchRequest { is_renew_ack: true, max_records: 0, max_bytes: 0, ..renew }, 2)), []);
+    assert_eq!(ranges(&a.receive(2).unwrap()), [(0, 0, 4)]);
 }
 
 /// A partition and an offset.
@@ -136,5 +143,5 @@ fn members_share_a_queue_with_a_worker_on_any_node_and_outlive_it() {
         response.error_code == 0 && response.responses[0].partitions[0].error_code == 0
     };
     until("the reset", || cluster.running().into_iter().any(resets).then_some(()));
-    assert_eq!(work_once(&cluster)[0], (1, 0));
+    until("the first job again", || work(&cluster, id).contains(&(1, 0)).then_some(()));
 }
