@@ -59,11 +59,14 @@ impl Client {
         for broker in &told.brokers {
             let id = broker.broker_id;
             let replicas = || self.topics.values().flat_map(|topic| &topic.replicas).filter(|(node, _)| *node == id);
+            let address = format_address(&broker.host, broker.port);
+            // A standalone broker's advertised address may be unreachable from here.
+            let is_up = self.probe(if told.brokers.len() > 1 { &address } else { &self.seed }).is_ok();
             nodes.push(ClusterNode {
                 id,
                 name: broker.rack.as_deref().map(str::to_owned),
-                address: format_address(&broker.host, broker.port),
-                is_up: self.nodes.contains_key(&id) && self.is_reachable(id),
+                address,
+                is_up,
                 leads: leaders.iter().filter(|leader| **leader == id).count(),
                 replicas: replicas().count(),
                 in_sync: replicas().filter(|(_, is_in_sync)| *is_in_sync).count(),

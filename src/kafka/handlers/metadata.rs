@@ -505,6 +505,13 @@ mod tests {
     }
 
     #[test]
+    fn colliding_topic_is_not_auto_created() {
+        let broker = Broker::builder().in_memory().create_topics_on_demand(TopicConfig::default()).open().unwrap();
+        let response = ask(&broker, Some(vec![named("a.b"), named("a_b")]), 12);
+        assert_eq!(response.topics.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [0, 3]);
+    }
+
+    #[test]
     fn auto_created_topic_appears_in_first_response() {
         let builder = Broker::builder().fs(Simulated::memory()).data_dir("/data").min_free_bytes(0);
         let config = TopicConfig { partitions: 3, ..TopicConfig::default() };
