@@ -87,8 +87,7 @@ fn send(broker: &Broker, count: usize) -> Option<i64> {
     let topic = broker.topic("t").open_or_create().ok()?;
     let acks = if broker.cluster().is_ok() { Acks::Replicated } else { Acks::Appended };
     let mut producer = topic.producer_builder().acks(acks).build().ok()?;
-    (0..count).try_for_each(|_| producer.send(Record::new("v")).ok().map(drop))?;
-    Some(topic.offsets(0).ok()?.end.cast_signed() - 1)
+    (0..count).try_fold(-1, |_, _| Some(producer.send(Record::new("v")).ok()?.offset.cast_signed()))
 }
 
 // F-41
@@ -170,6 +169,10 @@ fn elect(connection: &mut Connection) -> i16 {
 #[test]
 fn stopped_leader_is_fenced_and_its_epoch_ends() {
     let mut cluster = Cluster::start(1);
+    for node in 0..3 {
+        let shards = || cluster.broker(node).cluster().unwrap().status().shards;
+        until("the assignment", || shards().iter().all(|shard| shard.preferred.len() == 3).then_some(()));
+    }
     let preferred = ask_any(&cluster, "the preferred leader", |connection| {
         let is_ready = metadata(connection).brokers.len() == 3 && elect(connection) == 84;
         let partition = first_partition(connection);
@@ -185,7 +188,10 @@ fn stopped_leader_is_fenced_and_its_epoch_ends() {
                 .filter(|(_, epoch)| *epoch > 0)
         })
     };
-    let (old_offset, old_epoch) = append(&cluster);
+    let (old_offset, old_epoch) = until("a batch from the preferred leader", || {
+        let ((offset, epoch), partition) = (append(&cluster), first_partition(&mut cluster.connect(other)));
+        ((partition.leader_id, partition.leader_epoch) == (preferred, epoch)).then_some((offset, epoch))
+    });
 
     cluster.stop_node(stopped);
     let connection = &mut cluster.connect(other);
