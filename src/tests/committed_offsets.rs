@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::broker::group::offsets::{Commit, METADATA_LEN_MAX, OffsetAndMetadata, Offsets};
+use crate::broker::group::offsets::{Commit, METADATA_BYTES_MAX, OffsetAndMetadata, Offsets};
 use crate::common::error::Result;
 use crate::common::types::{Timestamp, TopicId};
 use crate::platform::fs::Simulated;
@@ -215,7 +215,7 @@ fn removal_affects_only_named_offsets_and_is_durable() {
 #[test]
 fn commit_persists_epoch_and_size_limited_metadata() {
     let (fs, world) = world();
-    let longest = "ä".repeat(METADATA_LEN_MAX);
+    let longest = "ä".repeat(METADATA_BYTES_MAX);
     let note =
         |metadata| OffsetAndMetadata { leader_epoch: Some(3), metadata, ..OffsetAndMetadata::from(commit(0, 5)) };
     world.offsets.commit_with_metadata("g", &[note(&longest)]).expect("at the limit");

@@ -33,8 +33,8 @@ pub(crate) use crate::broker::group::offset_record::Committed;
 
 /// Name of the internal topic that stores committed offsets.
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
-/// Maximum length of a commit's metadata, in UTF-16 code units as in Kafka.
-pub(crate) const METADATA_LEN_MAX: usize = 4096;
+/// Kafka's `offset.metadata.max.bytes`. Despite its name, it limits a commit's metadata in UTF-16 code units.
+pub(crate) const METADATA_BYTES_MAX: usize = 4096;
 /// The rank of a pending offset that a later commit or a deletion has superseded.
 const SUPERSEDED: u64 = 0;
 /// The age of a transaction at which its ranks are deleted, in case a crash has kept its coordinator from doing so.
@@ -94,9 +94,9 @@ impl From<Commit> for OffsetAndMetadata<'_> {
     }
 }
 
-/// Returns whether a commit's metadata exceeds [`METADATA_LEN_MAX`].
+/// Returns whether a commit's metadata exceeds [`METADATA_BYTES_MAX`].
 pub(crate) fn is_metadata_too_long(metadata: &str) -> bool {
-    metadata.len() > METADATA_LEN_MAX && metadata.encode_utf16().nth(METADATA_LEN_MAX).is_some()
+    metadata.len() > METADATA_BYTES_MAX && metadata.encode_utf16().nth(METADATA_BYTES_MAX).is_some()
 }
 
 /// The result of deleting committed offsets.
@@ -308,7 +308,7 @@ impl Offsets {
             return Err(Error::InvalidConfig {
                 setting: "offset.metadata.max.bytes",
                 value: note.metadata.encode_utf16().count().to_string(),
-                limit: format!("commit metadata must be at most {METADATA_LEN_MAX} characters"),
+                limit: format!("commit metadata must be at most {METADATA_BYTES_MAX} characters"),
             });
         }
         let group: Arc<str> = group.into();
