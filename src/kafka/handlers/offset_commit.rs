@@ -203,7 +203,6 @@ async fn store(
     let (member, instance) = (&*request.member_id, request.group_instance_id.as_deref());
     let caller = Caller { member, instance, generation: request.generation_id_or_member_epoch };
     let as_member = || match ClientGroups::of(session).find(name) {
-        Some(group) if version < 9 && group.uses_consumer_protocol(member) => Err(error_code::UNSUPPORTED_VERSION),
         Some(group) => group.commit(caller, &notes).map_err(failed)?,
         None if group_exists(session, name)? => Err(error_code::UNKNOWN_MEMBER_ID),
         None if version >= 9 => Err(error_code::GROUP_ID_NOT_FOUND),
