@@ -8,13 +8,11 @@ use crate::common::config::syntax::{Syntax, ValueType};
 /// The settings of one group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct GroupConfig {
-    /// `None` unless the group overrides the coordinator's value. So are the next two.
+    /// `None` unless the group overrides the coordinator's value. So is the next.
     pub(crate) consumer_session_timeout: Option<Duration>,
     pub(crate) consumer_heartbeat_interval: Option<Duration>,
-    pub(crate) consumer_assignment_interval: Option<Duration>,
     pub(crate) share_session_timeout: Duration,
     pub(crate) share_heartbeat_interval: Duration,
-    pub(crate) share_assignment_interval: Duration,
     pub(crate) share_record_lock_duration: Duration,
     pub(crate) share_delivery_count_limit: u32,
     pub(crate) share_partition_max_record_locks: u32,
@@ -46,7 +44,7 @@ const OFFSET_RESET: Syntax = Syntax::Checked {
 
 const SESSION_DOC: &str = "The time without a heartbeat after which a member is removed.";
 const HEARTBEAT_DOC: &str = "The heartbeat interval that members are told to use.";
-const ASSIGNMENT_DOC: &str = "The longest time by which a new assignment may be delayed after the previous one.";
+const ASSIGNMENT_DOC: &str = "Has no effect: a new assignment is always computed at once.";
 const STREAMS_DOC: &str = "Has no effect: Streams groups are not supported.";
 
 #[rustfmt::skip]
@@ -56,7 +54,7 @@ const GROUP_SETTINGS: &[ResourceSetting] = &[
     ResourceSetting::new("consumer.assignment.interval.ms", ASSIGNMENT, "0", ASSIGNMENT_DOC),
     ResourceSetting::new("share.session.timeout.ms", SESSION, "45000", SESSION_DOC),
     ResourceSetting::new("share.heartbeat.interval.ms", HEARTBEAT, "5000", HEARTBEAT_DOC),
-    ResourceSetting::new("share.assignment.interval.ms", ASSIGNMENT, "1000", ASSIGNMENT_DOC),
+    ResourceSetting::new("share.assignment.interval.ms", ASSIGNMENT, "0", ASSIGNMENT_DOC),
     ResourceSetting::new("share.record.lock.duration.ms", Syntax::Int(1000, 60_000), "30000",
         "How long a member holds a record before it is delivered again."),
     ResourceSetting::new("share.delivery.count.limit", Syntax::Int(2, 10), "5", "How often a record is delivered at most."),
@@ -90,10 +88,8 @@ impl ResourceConfig for GroupConfig {
         Self {
             consumer_session_timeout: own_time("consumer.session.timeout.ms"),
             consumer_heartbeat_interval: own_time("consumer.heartbeat.interval.ms"),
-            consumer_assignment_interval: own_time("consumer.assignment.interval.ms"),
             share_session_timeout: time("share.session.timeout.ms"),
             share_heartbeat_interval: time("share.heartbeat.interval.ms"),
-            share_assignment_interval: time("share.assignment.interval.ms"),
             share_record_lock_duration: time("share.record.lock.duration.ms"),
             share_delivery_count_limit: number("share.delivery.count.limit"),
             share_partition_max_record_locks: number("share.partition.max.record.locks"),
