@@ -1,6 +1,6 @@
 //! The entries with which DescribeConfigs describes a broker: the Kafka settings that have a true value here.
 
-use crate::broker::group::offsets::METADATA_LEN_MAX;
+use crate::broker::group::offsets::METADATA_BYTES_MAX;
 use crate::common::config::group::GroupConfig;
 use crate::common::config::resource::{BrokerConfig, ResourceConfig, ResourceSetting};
 use crate::common::config::syntax::ValueType;
@@ -78,7 +78,7 @@ fn own_settings(session: &RequestContext) -> Vec<Entry> {
         ("offsets.topic.num.partitions", Int, "1".into(), "One coordinator serves all groups."),
         ("transaction.state.log.num.partitions", Int, "1".into(), "One coordinator serves all transactions."),
         ("offsets.topic.replication.factor", Short, session.nodes().len().to_string(), "Every node stores the offsets."),
-        ("offset.metadata.max.bytes", Int, METADATA_LEN_MAX.to_string(), "The longest metadata of an offset commit."),
+        ("offset.metadata.max.bytes", Int, METADATA_BYTES_MAX.to_string(), "The longest metadata of an offset commit."),
         ("socket.request.max.bytes", Int, limits.request_bytes.to_string(), "The largest request."),
         ("fetch.max.bytes", Int, limits.fetch_bytes.to_string(), "The most bytes of records in a Fetch response."),
         ("group.initial.rebalance.delay.ms", Int, limits.initial_rebalance_delay.as_millis().to_string(),
