@@ -451,11 +451,6 @@ impl ClientGroup {
         })
     }
 
-    /// Returns whether `member` is a KIP-848 member.
-    pub(crate) fn uses_consumer_protocol(&self, member: &str) -> bool {
-        self.state.lock().consumer_protocol.get(member).is_some()
-    }
-
     /// Returns the names of the topics that the Kafka clients subscribe to, or `None` if the members are not consumers.
     pub(crate) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
         let State { classic, consumer_protocol, registry, .. } = &*self.state.lock();
