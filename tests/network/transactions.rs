@@ -221,3 +221,34 @@ fn transaction_is_atomic_when_leader_is_not_coordinator() {
     wait_until("all records to be read", || reader.read());
     assert_eq!(reader.numbers, [1, 2, 5, 6]);
 }
+
+#[cfg(feature = "cli")]
+#[test]
+fn cli_lists_describes_and_aborts_transactions() {
+    let dir = crate::support::directory();
+    let broker = headwater::Broker::builder().data_dir(dir.path()).min_free_bytes(0).open().expect("open the broker");
+    broker.topic("orders").create().expect("create the topic");
+    let listener = broker.listen("127.0.0.1:0").expect("open the listener");
+    let begin = |name| TransactionalProducer::new(&[listener.addr()], name, Duration::from_secs(900));
+    let [remote, local, _idle] = ["remote", "local", "idle"].map(begin);
+    assert_eq!([remote.add("orders"), local.add("orders")], [0, 0]);
+
+    let check = |target: [&str; 2], id: &str, open: usize| {
+        let run = |arguments: &[&str]| crate::cli::run(&[&["transactions"], arguments, &target].concat());
+        assert_eq!(run(&["list", "--json"]).1.lines().count(), 3);
+        assert_eq!(run(&["list", "--open", "--json"]).1.lines().count(), open);
+        let text = run(&["describe", id]).1;
+        assert!(text.contains("Ongoing") && text.ends_with("\nTOPIC   PARTITION\norders          0\n"), "{text}");
+        let json = run(&["describe", id, "--json"]).1;
+        assert!(json.starts_with(&format!(r#"{{"transactional_id":"{id}","state":"Ongoing","producer_id":"#)), "{json}");
+        assert!(json.contains(r#""producer_epoch":0,"timeout_ms":900000,"started":"2"#), "{json}");
+        assert!(json.ends_with("\"partitions\":[{\"topic\":\"orders\",\"partition\":0}]}\n"), "{json}");
+        assert_eq!(run(&["abort", id]), (0, format!("transaction of {id} aborted\n"), String::new()));
+        assert_eq!(run(&["list", "--open", "--json"]).1.lines().count(), open - 1);
+        assert_eq!([run(&["abort", id]).0, run(&["abort", "idle"]).0, run(&["describe", "gone"]).0], [4, 4, 3]);
+    };
+    check(["--broker", &listener.addr().to_string()], "remote", 2);
+    assert_eq!(remote.end(true), 47, "INVALID_PRODUCER_EPOCH");
+    broker.close(Duration::from_secs(60)).expect("close the broker");
+    check(["--dir", dir.path().to_str().expect("the path is UTF-8")], "local", 1);
+}

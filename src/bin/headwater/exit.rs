@@ -15,8 +15,9 @@ Exit codes:
   0  success, or the output pipe was closed by its reader
   1  any other failure, or a confirmation prompt was declined
   2  invalid arguments, or an invalid pipeline file
-  3  a topic, group, partition, ACL, user, quota, pipeline, node, file or directory was not found
-  4  conflict: the directory is in use, the topic exists, the group has members, or the pipeline is running
+  3  a topic, group, partition, transactional ID, ACL, user, quota, pipeline, node, file or directory was not found
+  4  conflict: the directory is in use, the topic exists, the group has members, the pipeline is running, or no
+     transaction is open
   5  corrupt data was found
   6  the broker or a pipeline's other system is unreachable, or sent an invalid response
   7  authentication failed or permission was denied
@@ -227,6 +228,7 @@ fn kind_of(code: ErrorCode) -> &'static str {
         ErrorCode::KAFKA_STORAGE_ERROR => "io",
         ErrorCode::TOPIC_AUTHORIZATION_FAILED
         | ErrorCode::GROUP_AUTHORIZATION_FAILED
+        | ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED
         | ErrorCode::CLUSTER_AUTHORIZATION_FAILED
         | ErrorCode::SASL_AUTHENTICATION_FAILED => "denied",
         _ => "refused",

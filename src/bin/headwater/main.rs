@@ -35,6 +35,7 @@ use crate::commands::produce;
 use crate::commands::quotas;
 use crate::commands::serve;
 use crate::commands::topics;
+use crate::commands::transactions;
 use crate::commands::users;
 use crate::exit::{EXIT_CODES, Failure};
 use crate::output::{COMMON_HEADING, Output};
@@ -69,6 +70,8 @@ enum Command {
     Consume(consume::Consume),
     /// List, describe, reset and delete consumer groups
     Groups(WithTarget<groups::Command>),
+    /// List, describe and abort the transactions of Kafka producers
+    Transactions(WithTarget<transactions::Command>),
     /// List, add and remove access control lists (ACLs)
     Acls(WithTarget<acls::Command>),
     /// List, add and remove the users that can authenticate with SASL
@@ -122,6 +125,7 @@ fn run(command: &Command, output: &mut Output) -> Result<(), Failure> {
         Command::Produce(options) => produce::produce(options, output),
         Command::Consume(options) => consume::consume(options, output),
         Command::Groups(options) => groups::groups(options, output),
+        Command::Transactions(options) => transactions::transactions(options, output),
         Command::Acls(options) => acls::acls(options, output),
         Command::Users(options) => users::users(options, output),
         Command::Quotas(options) => quotas::quotas(options, output),

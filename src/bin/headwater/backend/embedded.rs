@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use headwater::client::Positions;
+use headwater::client::{Positions, TransactionDescription};
 use headwater::memory;
 use headwater::{
     Acks, Acl, Alert, Broker, BrokerBuilder, Consumer, Error, GroupListing, GroupMember, IsolationLevel, Offset,
@@ -167,6 +167,18 @@ impl Backend for Embedded {
 
     fn delete_group(&mut self, group: &str) -> Result<(), Failure> {
         Ok(self.broker.group(group).delete()?)
+    }
+
+    fn transactions(&mut self) -> Result<Vec<TransactionDescription>, Failure> {
+        Ok(self.broker.transactions()?)
+    }
+
+    fn transaction(&mut self, id: &str) -> Result<Option<TransactionDescription>, Failure> {
+        Ok(self.broker.transactions()?.into_iter().find(|it| it.transactional_id == id))
+    }
+
+    fn abort_transaction(&mut self, open: &TransactionDescription) -> Result<bool, Failure> {
+        Ok(self.broker.abort_transaction(&open.transactional_id)?)
     }
 
     fn acls(&mut self) -> Result<Vec<Acl>, Failure> {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use headwater::client::Positions;
+use headwater::client::{Positions, TransactionDescription};
 use headwater::{
     Acks, Acl, GroupListing, GroupMember, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record,
     RecordMetadata, RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
@@ -61,6 +61,13 @@ pub(crate) trait Backend {
     fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure>;
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure>;
     fn delete_group(&mut self, group: &str) -> Result<(), Failure>;
+
+    /// Describes all transactional IDs, sorted.
+    fn transactions(&mut self) -> Result<Vec<TransactionDescription>, Failure>;
+    /// Describes a transactional ID, or returns `None` if it does not exist.
+    fn transaction(&mut self, id: &str) -> Result<Option<TransactionDescription>, Failure>;
+    /// Aborts a transaction and fences its producer. Returns false if the transaction has ended since it was described.
+    fn abort_transaction(&mut self, open: &TransactionDescription) -> Result<bool, Failure>;
 
     /// Lists all ACLs, ordered by resource.
     fn acls(&mut self) -> Result<Vec<Acl>, Failure>;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use headwater::client::{Client, ClientError, Member, Positions, Sending};
+use headwater::client::{Client, ClientError, Member, Positions, Sending, TransactionDescription};
 use headwater::{
     Acks, Acl, GroupListing, GroupMember, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record,
     RecordMetadata, RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
@@ -47,6 +47,19 @@ impl Retry {
 
 /// The `--broker` implementation of the commands' operations: it sends Kafka requests to a running broker.
 pub(crate) struct Remote(pub(crate) Client);
+
+impl Remote {
+    /// Calls `attempt` until it succeeds, or fails with an error that is not retriable or has lasted too long.
+    fn retrying<T>(&mut self, mut attempt: impl FnMut(&mut Client) -> Result<T, ClientError>) -> Result<T, Failure> {
+        let mut retry = Retry::default();
+        loop {
+            match attempt(&mut self.0) {
+                Ok(value) => return Ok(value),
+                Err(error) => retry.back_off(&mut self.0, error)?,
+            }
+        }
+    }
+}
 
 impl Backend for Remote {
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure> {
@@ -155,6 +168,18 @@ impl Backend for Remote {
 
     fn delete_group(&mut self, group: &str) -> Result<(), Failure> {
         Ok(self.0.delete_group(group)?)
+    }
+
+    fn transactions(&mut self) -> Result<Vec<TransactionDescription>, Failure> {
+        self.retrying(Client::transactions)
+    }
+
+    fn transaction(&mut self, id: &str) -> Result<Option<TransactionDescription>, Failure> {
+        self.retrying(|client| client.transaction(id))
+    }
+
+    fn abort_transaction(&mut self, open: &TransactionDescription) -> Result<bool, Failure> {
+        self.retrying(|client| client.abort_transaction(open))
     }
 
     fn acls(&mut self) -> Result<Vec<Acl>, Failure> {
