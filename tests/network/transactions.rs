@@ -240,7 +240,10 @@ fn cli_lists_describes_and_aborts_transactions() {
         let text = run(&["describe", id]).1;
         assert!(text.contains("Ongoing") && text.ends_with("\nTOPIC   PARTITION\norders          0\n"), "{text}");
         let json = run(&["describe", id, "--json"]).1;
-        assert!(json.starts_with(&format!(r#"{{"transactional_id":"{id}","state":"Ongoing","producer_id":"#)), "{json}");
+        assert!(
+            json.starts_with(&format!(r#"{{"transactional_id":"{id}","state":"Ongoing","producer_id":"#)),
+            "{json}"
+        );
         assert!(json.contains(r#""producer_epoch":0,"timeout_ms":900000,"started":"2"#), "{json}");
         assert!(json.ends_with("\"partitions\":[{\"topic\":\"orders\",\"partition\":0}]}\n"), "{json}");
         assert_eq!(run(&["abort", id]), (0, format!("transaction of {id} aborted\n"), String::new()));

@@ -11,7 +11,7 @@ use crate::kafka::txn::coordinator::{Transactions, failed};
 use crate::kafka::txn::metadata::ProducerIdAndEpoch;
 
 /// Maximum transaction timeout. Kafka's `transaction.max.timeout.ms`.
-const TRANSACTION_TIMEOUT_MAX: Duration = Duration::from_secs(15 * 60);
+pub(super) const TRANSACTION_TIMEOUT_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Handles InitProducerId. An idempotent producer gets an ID that was never used before. A transactional producer gets
 /// the producer ID of its transactional ID, with a new epoch.

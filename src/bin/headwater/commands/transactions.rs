@@ -59,7 +59,8 @@ struct PartitionRow {
 
 impl From<TransactionDescription> for TransactionRow {
     fn from(it: TransactionDescription) -> Self {
-        let partitions = it.partitions.iter().map(|it| PartitionRow { topic: it.topic.to_string(), partition: it.partition });
+        let partitions =
+            it.partitions.iter().map(|it| PartitionRow { topic: it.topic.to_string(), partition: it.partition });
         Self {
             partitions: partitions.collect(),
             transactional_id: it.transactional_id,
@@ -121,7 +122,11 @@ pub(crate) fn transactions(options: &WithTarget<Command>, output: &mut Output) -
         }
         Command::Abort { id, consent } => {
             let not_open = |why: &str| {
-                Failure::new(Exit::Conflict, "no_transaction", format!("transactional ID {id:?} has no open transaction: {why}"))
+                Failure::new(
+                    Exit::Conflict,
+                    "no_transaction",
+                    format!("transactional ID {id:?} has no open transaction: {why}"),
+                )
             };
             let open = find(&mut *store, id)?;
             if open.state != "Ongoing" {
@@ -131,7 +136,10 @@ pub(crate) fn transactions(options: &WithTarget<Command>, output: &mut Output) -
             if !store.abort_transaction(&open)? {
                 return Err(not_open("it has just ended; restart its producer, which may have been fenced"));
             }
-            output.print(&Aborted { transactional_id: id, done: "aborted" }, format_args!("transaction of {id} aborted"))?;
+            output.print(
+                &Aborted { transactional_id: id, done: "aborted" },
+                format_args!("transaction of {id} aborted"),
+            )?;
         }
     }
     store.close()
