@@ -30,8 +30,8 @@ pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     fn target_replicas(&self, shard: u32) -> Vec<i32>;
     /// Returns the progress of every member in the metadata shard, as of this node's last check.
     fn quorum(&self) -> Vec<QuorumMember>;
-    /// Returns whether every member can look up the end of a leader epoch. Until then, batches and offsets get the
-    /// epoch 0, which is the only one that Headwater's first release knows (format rule F-41).
+    /// Returns whether every member can look up the end of a leader epoch. Until then, batches get no epoch, and
+    /// offsets get the epoch 0, which is the only one that Headwater's first release knows (format rule F-41).
     fn has_batch_epochs(&self) -> bool;
     /// Returns the configured number of replicas per partition. A cluster with fewer nodes has fewer replicas.
     fn replication_factor(&self) -> u32;

@@ -180,8 +180,8 @@ impl Leaders {
         epoch: i32,
         current: i32,
     ) -> Result<Option<(i32, Offset)>, i16> {
-        // F-41: in a cluster, the epoch 0 stands for an unknown one, and can follow any other.
-        let is_unknown = |epoch| epoch == 0 && self.nodes.is_some();
+        // F-41: in a cluster, the epochs -1 and 0 stand for an unknown one, and can follow any other.
+        let is_unknown = |epoch: i32| epoch <= 0 && self.nodes.is_some();
         if !(0..=current).contains(&epoch) {
             return Ok(None);
         }

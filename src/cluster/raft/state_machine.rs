@@ -573,10 +573,12 @@ impl ShardState {
                     let buffer = &mut state.buffer;
                     buffer.clear();
                     buffer.extend_from_slice(&batch);
-                    // F-41: a proposer asks for the term with a nonzero leader epoch.
-                    let field = buffer.get_mut(LEADER_EPOCH_AT..LEADER_EPOCH_AT + 4);
-                    if let Some(epoch) = field.filter(|epoch| **epoch != [0; 4]) {
-                        epoch.copy_from_slice(&state.epoch.to_be_bytes());
+                    // F-41: a proposer asks for the term with a nonzero leader epoch. Other batches get -1, Kafka's
+                    // "no epoch". With 0, librdkafka would rank their offsets below those of earlier batches, and
+                    // would not commit them.
+                    if let Some(field) = buffer.get_mut(LEADER_EPOCH_AT..LEADER_EPOCH_AT + 4) {
+                        let epoch = if *field == [0; 4] { -1 } else { state.epoch };
+                        field.copy_from_slice(&epoch.to_be_bytes());
                     }
                     let max_timestamp = Timestamp(max_timestamp);
                     partition.apply(expected, EncodedBatch { bytes: buffer, count, max_timestamp })

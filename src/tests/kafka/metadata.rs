@@ -180,7 +180,7 @@ fn stopped_leader_is_fenced_and_its_epoch_ends() {
     });
     let stopped = (0..3).find(|node| node_id(&cluster, *node) == preferred).unwrap();
     let other = (stopped + 1) % 3;
-    // The first batches have the epoch 0, until the node has learned that no member runs an older release.
+    // The first batches have no epoch, until the node has learned that no member runs an older release.
     let append = |cluster: &Cluster| {
         until("a batch with an epoch", || {
             let offset = send(cluster.broker(other), 1)?;
@@ -243,4 +243,19 @@ fn stopped_leader_is_fenced_and_its_epoch_ends() {
         let partition = first_partition(connection);
         (is_elected && partition.leader_id == preferred && partition.offline_replicas.is_empty()).then_some(())
     });
+}
+
+// F-41
+#[test]
+fn batch_has_no_epoch_if_its_proposer_has_not_heard_from_every_member() {
+    let mut cluster = Cluster::start(1);
+    for node in 0..3 {
+        let shards = || cluster.broker(node).cluster().unwrap().status().shards;
+        until("the assignment", || shards().iter().all(|shard| shard.preferred.len() == 3).then_some(()));
+    }
+    cluster.stop_node(2);
+    cluster.stop_node(1);
+    cluster.start_node(1);
+    let offset = until("a batch", || send(cluster.broker(1), 1));
+    assert_eq!(ask_any(&cluster, "the batch", |connection| batch_epoch(connection, offset)), -1);
 }
