@@ -167,6 +167,18 @@ impl Leaders {
         check_epoch(epoch, current)
     }
 
+    /// Returns the epoch that a client may store with an offset at the log end, if the leader has the `current` epoch.
+    ///
+    /// A simulated leader change does not count, because each client sees it separately. Java's consumer ignores
+    /// metadata whose epoch is below that of a committed offset, so the next member of its group would never fetch.
+    pub(crate) fn offset_epoch(&self, current: i32) -> i32 {
+        match &self.nodes {
+            Some(nodes) if nodes.has_batch_epochs() => current,
+            Some(_) => 0,
+            None => self.first_epoch,
+        }
+    }
+
     /// Returns the answer to a client that asks where `epoch` ends in `log`, whose leader has the `current` epoch: the
     /// highest epoch that is not above it, and its end offset. Returns `None` for an epoch that has not begun. This may
     /// block to read the log.
@@ -223,6 +235,7 @@ mod tests {
         assert_eq!(check("a", 0), Err(error_code::FENCED_LEADER_EPOCH));
         assert_eq!(check("b", -1), Err(error_code::NOT_LEADER_OR_FOLLOWER));
         assert_eq!(strikes.count(), 2);
+        assert_eq!(leaders.offset_epoch(1), 0, "\"b\" must be able to use an offset that \"a\" commits");
         // The leader of the other partition has not changed.
         assert_eq!(leaders.check((TopicId(1), 1), "b", 0), Ok(()));
 

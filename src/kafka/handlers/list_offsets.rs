@@ -116,7 +116,7 @@ fn find(
     let log = topic.partition(asked.partition_index.cast_unsigned()).map_err(code)?.log();
     let current =
         session.leaders().current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
-    let current = if session.cluster().is_none_or(|cluster| cluster.has_batch_epochs()) { current } else { 0 };
+    let current = session.leaders().offset_epoch(current);
     let visible = log.visible_end(VISIBILITY);
     let book = transactions.map_or(Ok(None), Transactions::coordinator).map_err(code)?;
     let visible = book.map_or(visible, |book| book.stable_end(log.partition_key(), visible));
