@@ -1,7 +1,7 @@
 //! Handlers for ListOffsets, OffsetForLeaderEpoch and DeleteRecords.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::handle::Topic;
@@ -145,6 +145,8 @@ pub(crate) async fn offset_for_leader_epoch(
     _version: i16,
 ) -> Option<OffsetForLeaderEpochResponse<'static>> {
     let mut topics = Vec::with_capacity(request.topics.len());
+    // Each entry can cost a search of the log, so a request may ask about a partition only once.
+    let mut seen = BTreeSet::new();
     for asked in request.topics {
         let indexes = asked.partitions.iter().map(|partition| partition.partition).collect();
         let topic = match open_named(session, Operation::Describe, &asked.topic, indexes).await {
@@ -157,7 +159,11 @@ pub(crate) async fn offset_for_leader_epoch(
             topic => topic,
         };
         let place = |partition: &OffsetForLeaderPartition<'_>| {
-            let ended = topic.as_ref().map_err(|code| *code).and_then(|topic| epoch_end(session, topic, partition));
+            let ended = match &topic {
+                Err(code) => Err(*code),
+                Ok(topic) if seen.insert((topic.id(), partition.partition)) => epoch_end(session, topic, partition),
+                Ok(_) => Err(error_code::INVALID_REQUEST),
+            };
             let partition = partition.partition;
             match ended {
                 Err(error_code) => EpochEndOffset { partition, error_code, ..Default::default() },

@@ -691,6 +691,13 @@ fn only_leader_epoch_ends_at_log_end() {
     };
     assert_eq!((end(0, -1), end(0, 0), end(1, -1)), ((0, 0, 2), (0, 0, 2), (0, -1, -1)));
     assert_eq!(end(0, 1).0, error_code::UNKNOWN_LEADER_EPOCH);
+
+    let partitions = vec![OffsetForLeaderPartition::default(); 2];
+    let topics = vec![OffsetForLeaderTopic { topic: Cow::Borrowed("t"), partitions, ..Default::default() }];
+    let request = OffsetForLeaderEpochRequest { topics, ..Default::default() };
+    let response = run(offset_for_leader_epoch(&session, request, 4)).expect("an answer");
+    let codes: Vec<_> = response.topics[0].partitions.iter().map(|one| one.error_code).collect();
+    assert_eq!(codes, [error_code::NONE, error_code::INVALID_REQUEST], "named twice");
 }
 
 #[test]
