@@ -67,13 +67,7 @@ impl Backend for Remote {
     }
 
     fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure> {
-        let mut config = TopicConfig::default();
-        config.partitions = self.0.partitions(topic)?;
-        for (name, value) in self.0.settings(topic.as_str())? {
-            // Apache Kafka reports additional settings that Headwater does not have; ignore them.
-            let _ = config.set(&name, &value);
-        }
-        Ok(config)
+        Ok(self.0.topic_config(topic)?)
     }
 
     fn create(
@@ -82,6 +76,11 @@ impl Backend for Remote {
         partitions: Option<PartitionId>,
         settings: &Settings,
     ) -> Result<(), Failure> {
+        // Find out first whether the topic exists, because the response to a retry cannot tell who created it.
+        let mut retry = Retry::default();
+        while let Err(error) = self.0.validate_topic(topic.as_str(), partitions, settings) {
+            retry.back_off(&mut self.0, error)?;
+        }
         let mut retry = Retry::default();
         loop {
             match self.0.create_topic(topic.as_str(), partitions, settings) {
@@ -101,13 +100,19 @@ impl Backend for Remote {
         partitions: Option<PartitionId>,
         settings: &Settings,
     ) -> Result<(), Failure> {
+        // The change takes two requests, so validate the second before sending the first.
+        let current = partitions.map(|_| self.0.partitions(topic)).transpose()?;
+        let partitions = partitions.filter(|_| partitions != current);
+        if let Some(partitions) = partitions {
+            self.0.validate_partitions(topic.as_str(), partitions)?;
+        }
         if !settings.is_empty() {
             self.0.alter_settings(topic.as_str(), settings)?;
         }
-        if let Some(partitions) = partitions {
-            self.0.add_partitions(topic.as_str(), partitions)?;
+        match partitions.map_or(Ok(()), |partitions| self.0.add_partitions(topic.as_str(), partitions)) {
+            Err(error) if !settings.is_empty() => Err(Failure::from(error).with_detail("the settings were changed")),
+            added => Ok(added?),
         }
-        Ok(())
     }
 
     fn delete(&mut self, topic: &TopicName) -> Result<(), Failure> {

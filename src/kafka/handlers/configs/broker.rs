@@ -7,6 +7,7 @@ use crate::common::config::syntax::ValueType;
 use crate::common::config::topic_settings::{SETTINGS, Setting};
 use crate::kafka::context::RequestContext;
 use crate::kafka::handlers::configs::entries::{Entry, Source, broker_name, entry, synonym};
+use crate::kafka::handlers::init_producer_id::TRANSACTION_TIMEOUT_MAX;
 
 /// Returns the settings that were changed at run time for all brokers.
 pub(super) fn cluster_defaults(session: &RequestContext) -> Vec<Entry> {
@@ -79,6 +80,8 @@ fn own_settings(session: &RequestContext) -> Vec<Entry> {
         ("transaction.state.log.num.partitions", Int, "1".into(), "One coordinator serves all transactions."),
         ("offsets.topic.replication.factor", Short, session.nodes().len().to_string(), "Every node stores the offsets."),
         ("offset.metadata.max.bytes", Int, METADATA_BYTES_MAX.to_string(), "The longest metadata of an offset commit."),
+        ("transaction.max.timeout.ms", Int, TRANSACTION_TIMEOUT_MAX.as_millis().to_string(),
+            "The longest transaction timeout."),
         ("socket.request.max.bytes", Int, limits.request_bytes.to_string(), "The largest request."),
         ("fetch.max.bytes", Int, limits.fetch_bytes.to_string(), "The most bytes of records in a Fetch response."),
         ("group.initial.rebalance.delay.ms", Int, limits.initial_rebalance_delay.as_millis().to_string(),
