@@ -21,7 +21,8 @@ final class AdminCluster extends Checks {
         test("scram_credentials", AdminCluster::scramCredentials);
         test("unsupported_apis_are_refused", AdminCluster::unsupportedApis);
         test("client_telemetry_is_refused", AdminCluster::telemetry);
-        test("unregister_unknown_broker", () -> fails(admin.unregisterBroker(999).all(), BrokerIdNotRegisteredException.class));
+        test("unregister_unknown_broker",
+            () -> fails(admin.unregisterBroker(999).all(), BrokerIdNotRegisteredException.class));
         if (addresses().size() > 1) {
             test("node_down", AdminCluster::nodeDown);
         }
@@ -38,7 +39,8 @@ final class AdminCluster extends Checks {
 
             var quorum = admin.describeMetadataQuorum().quorumInfo().get();
             equal(setOf(quorum.voters(), QuorumInfo.ReplicaState::replicaId), brokers);
-            check(brokers.contains(quorum.leaderId()) && quorum.leaderEpoch() >= 0 && quorum.highWatermark() >= 0, quorum);
+            check(brokers.contains(quorum.leaderId()) && quorum.leaderEpoch() >= 0 && quorum.highWatermark() >= 0,
+                quorum);
             check(quorum.voters().stream().allMatch(voter -> voter.logEndOffset() >= quorum.highWatermark()), quorum);
         });
     }
@@ -51,7 +53,8 @@ final class AdminCluster extends Checks {
         }
         var upgrade = new FeatureUpdate((short) 99, FeatureUpdate.UpgradeType.UPGRADE);
         for (var name : List.of("group.version", "no.such.feature")) {
-            fails(admin.updateFeatures(Map.of(name, upgrade), new UpdateFeaturesOptions()).all(), InvalidUpdateVersionException.class);
+            fails(admin.updateFeatures(Map.of(name, upgrade), new UpdateFeaturesOptions()).all(),
+                InvalidUpdateVersionException.class);
         }
     }
 
@@ -61,22 +64,31 @@ final class AdminCluster extends Checks {
         var prefixed = new AclBinding(new ResourcePattern(ResourceType.TOPIC, "ord", PatternType.PREFIXED), entry);
         var other = new AclBinding(new ResourcePattern(ResourceType.GROUP, "orders", PatternType.LITERAL), entry);
         admin.createAcls(List.of(literal, prefixed, other)).all().get();
-        var matching = new AclBindingFilter(new ResourcePatternFilter(ResourceType.TOPIC, "orders", PatternType.MATCH), AccessControlEntryFilter.ANY);
+        var matching = new AclBindingFilter(
+            new ResourcePatternFilter(ResourceType.TOPIC, "orders", PatternType.MATCH), AccessControlEntryFilter.ANY);
         eventually(() -> equal(Set.copyOf(admin.describeAcls(matching).values().get()), Set.of(literal, prefixed)));
-        eventually(() -> equal(Set.copyOf(admin.describeAcls(AclBindingFilter.ANY).values().get()), Set.of(literal, prefixed, other)));
+        eventually(() -> {
+            equal(
+                Set.copyOf(admin.describeAcls(AclBindingFilter.ANY).values().get()), Set.of(literal, prefixed, other));
+        });
         equal(Set.copyOf(admin.deleteAcls(List.of(matching)).all().get()), Set.of(literal, prefixed));
         eventually(() -> equal(only(admin.describeAcls(AclBindingFilter.ANY).values().get()), other));
     }
 
     private static KafkaFuture<Void> setQuota(ClientQuotaEntity entity, String name, Double value) {
-        return admin.alterClientQuotas(List.of(new ClientQuotaAlteration(entity, List.of(new ClientQuotaAlteration.Op(name, value))))).all();
+        var change = new ClientQuotaAlteration(entity, List.of(new ClientQuotaAlteration.Op(name, value)));
+        return admin.alterClientQuotas(List.of(change)).all();
     }
 
     private static void quotas() throws Exception {
         var alice = new ClientQuotaEntity(Map.of(ClientQuotaEntity.USER, "alice"));
-        var filter = ClientQuotaFilter.containsOnly(List.of(ClientQuotaFilterComponent.ofEntity(ClientQuotaEntity.USER, "alice")));
+        var filter = ClientQuotaFilter.containsOnly(
+            List.of(ClientQuotaFilterComponent.ofEntity(ClientQuotaEntity.USER, "alice")));
         setQuota(alice, "producer_byte_rate", 1e6).get();
-        eventually(() -> equal(admin.describeClientQuotas(filter).entities().get(), Map.of(alice, Map.of("producer_byte_rate", 1e6))));
+        eventually(() -> {
+            equal(
+                admin.describeClientQuotas(filter).entities().get(), Map.of(alice, Map.of("producer_byte_rate", 1e6)));
+        });
         fails(setQuota(alice, "no_such_quota", 1.0), InvalidRequestException.class);
         setQuota(alice, "producer_byte_rate", null).get();
         eventually(() -> equal(admin.describeClientQuotas(ClientQuotaFilter.all()).entities().get(), Map.of()));
@@ -87,11 +99,16 @@ final class AdminCluster extends Checks {
         admin.alterUserScramCredentials(List.of(new UserScramCredentialUpsertion("alice", info, "secret"))).all().get();
         var expected = Map.of("alice", new UserScramCredentialsDescription("alice", List.of(info)));
         eventually(() -> equal(admin.describeUserScramCredentials().all().get(), expected));
-        var weak = new UserScramCredentialUpsertion("bob", new ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 1), "secret");
+        var weak =
+            new UserScramCredentialUpsertion("bob", new ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 1), "secret");
         fails(admin.alterUserScramCredentials(List.of(weak)).all(), UnacceptableCredentialException.class);
-        List<UserScramCredentialAlteration> deletion = List.of(new UserScramCredentialDeletion("alice", ScramMechanism.SCRAM_SHA_256));
+        List<UserScramCredentialAlteration> deletion =
+            List.of(new UserScramCredentialDeletion("alice", ScramMechanism.SCRAM_SHA_256));
         admin.alterUserScramCredentials(deletion).all().get();
-        eventually(() -> fails(admin.describeUserScramCredentials(List.of("alice")).description("alice"), ResourceNotFoundException.class));
+        eventually(() -> {
+            fails(admin.describeUserScramCredentials(List.of("alice")).description("alice"),
+                ResourceNotFoundException.class);
+        });
         fails(admin.alterUserScramCredentials(deletion).all(), ResourceNotFoundException.class);
     }
 
@@ -116,12 +133,14 @@ final class AdminCluster extends Checks {
     private static void telemetry() throws Exception {
         var subscription = new ConfigResource(ConfigResource.Type.CLIENT_METRICS, "all");
         var failure = failure(alter(subscription, AlterConfigOp.OpType.SET, "interval.ms", "1000"));
-        check(!(failure instanceof RetriableException) && failure.getMessage().matches("(?is).*(telemetry|metrics).*"), failure);
+        check(!(failure instanceof RetriableException) && failure.getMessage().matches("(?is).*(telemetry|metrics).*"),
+            failure);
         equal(List.copyOf(admin.listClientMetricsResources().all().get()), List.of());
 
         // These calls stay in the client, where telemetry is off by default.
         Measurable one = (config, now) -> 1;
-        var metric = new KafkaMetric(new Object(), new MetricName("one", "test", "", Map.of()), one, new MetricConfig(), Time.SYSTEM);
+        var metric = new KafkaMetric(
+            new Object(), new MetricName("one", "test", "", Map.of()), one, new MetricConfig(), Time.SYSTEM);
         admin.registerMetricForSubscription(metric);
         admin.unregisterMetricFromSubscription(metric);
         check(setOf(admin.metrics().keySet(), MetricName::name).contains("connection-count"), "no connection-count");
@@ -137,7 +156,9 @@ final class AdminCluster extends Checks {
         }
     }
 
-    /** Listing groups or transactions asks every broker in the metadata, so it works only once a dead one has left it. */
+    /**
+     * Listing groups or transactions asks every broker in the metadata, so it works only once a dead one has left it.
+     */
     private static void nodeDown() throws Exception {
         var partition = createTopic("outage", 1);
         admin.alterConsumerGroupOffsets("outage", Map.of(partition, new OffsetAndMetadata(1))).all().get();
@@ -159,7 +180,9 @@ final class AdminCluster extends Checks {
             var transactions = admin.listTransactions(new ListTransactionsOptions().timeoutMs(10_000)).all().get();
             check(setOf(transactions, TransactionListing::transactionalId).contains("described"), transactions);
             var info = only(admin.describeTopics(List.of("outage")).allTopicNames().get().get("outage").partitions());
-            check(setOf(info.replicas(), Node::id).contains(victim.id()) && !setOf(info.isr(), Node::id).contains(victim.id()), info);
+            check(setOf(info.replicas(), Node::id).contains(victim.id())
+                    && !setOf(info.isr(), Node::id).contains(victim.id()),
+                info);
         });
         control("start", address(victim));
         check(brokerIds().contains(victim.id()), "the node has returned with another ID");

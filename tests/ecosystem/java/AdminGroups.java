@@ -8,8 +8,8 @@ import org.apache.kafka.common.serialization.StringDeserializer;
 
 /** Admin's methods for classic, consumer, share and Streams groups. */
 final class AdminGroups extends Checks {
-    private static final Set<AclOperation> GROUP_OPERATIONS = Set.of(
-        AclOperation.READ, AclOperation.DESCRIBE, AclOperation.DELETE, AclOperation.DESCRIBE_CONFIGS, AclOperation.ALTER_CONFIGS);
+    private static final Set<AclOperation> GROUP_OPERATIONS = Set.of(AclOperation.READ, AclOperation.DESCRIBE,
+        AclOperation.DELETE, AclOperation.DESCRIBE_CONFIGS, AclOperation.ALTER_CONFIGS);
 
     static void run() {
         test("classic_group", () -> consumerGroup(GroupType.CLASSIC, "range"));
@@ -21,7 +21,8 @@ final class AdminGroups extends Checks {
     }
 
     private static GroupListing listing(String group, ListGroupsOptions options) throws Exception {
-        return only(admin.listGroups(options).all().get().stream().filter(listed -> listed.groupId().equals(group)).toList());
+        return only(
+            admin.listGroups(options).all().get().stream().filter(listed -> listed.groupId().equals(group)).toList());
     }
 
     private static ConsumerGroupDescription describeGroup(String group) throws Exception {
@@ -38,13 +39,15 @@ final class AdminGroups extends Checks {
         var group = type.name().toLowerCase(Locale.ROOT);
         var partition = createTopic(group, 1);
         produce(partition, "a", "b");
-        var settings = settings("group.id", group, "group.protocol", group, "client.id", "reader", "group.instance.id", "static");
+        var settings =
+            settings("group.id", group, "group.protocol", group, "client.id", "reader", "group.instance.id", "static");
         settings.putAll(Map.of("enable.auto.commit", "false", "auto.offset.reset", "earliest"));
         try (var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {
             consumer.subscribe(List.of(group));
             eventually(() -> {
                 consumer.poll(POLL);
-                check(!consumer.assignment().isEmpty() && consumer.position(partition) == 2, "the records have not arrived");
+                check(!consumer.assignment().isEmpty() && consumer.position(partition) == 2,
+                    "the records have not arrived");
             });
             consumer.commitSync(Map.of(partition, new OffsetAndMetadata(2, "note")));
             eventually(() -> {
@@ -59,8 +62,10 @@ final class AdminGroups extends Checks {
                 equal(member.groupInstanceId(), Optional.of("static"));
                 equal(member.assignment().topicPartitions(), Set.of(partition));
                 var filter = new ListGroupsOptions().withTypes(Set.of(type)).inGroupStates(Set.of(GroupState.STABLE));
-                equal(listing(group, filter), new GroupListing(group, Optional.of(type), "consumer", Optional.of(GroupState.STABLE)));
-                check(setOf(admin.listConsumerGroups().all().get(), listed -> listed.groupId()).contains(group), "not listed");
+                equal(listing(group, filter),
+                    new GroupListing(group, Optional.of(type), "consumer", Optional.of(GroupState.STABLE)));
+                check(setOf(admin.listConsumerGroups().all().get(), listed -> listed.groupId()).contains(group),
+                    "not listed");
             });
             if (type == GroupType.CLASSIC) {
                 var description = admin.describeClassicGroups(List.of(group)).all().get().get(group);
@@ -71,15 +76,18 @@ final class AdminGroups extends Checks {
 
             fails(admin.describeShareGroups(List.of(group)).all(), GroupIdNotFoundException.class);
             fails(admin.deleteConsumerGroups(List.of(group)).all(), GroupNotEmptyException.class);
-            fails(admin.deleteConsumerGroupOffsets(group, Set.of(partition)).all(), GroupSubscribedToTopicException.class);
-            fails(admin.alterConsumerGroupOffsets(group, Map.of(partition, new OffsetAndMetadata(0))).all(), UnknownMemberIdException.class);
+            fails(admin.deleteConsumerGroupOffsets(group, Set.of(partition)).all(),
+                GroupSubscribedToTopicException.class);
+            fails(admin.alterConsumerGroupOffsets(group, Map.of(partition, new OffsetAndMetadata(0))).all(),
+                UnknownMemberIdException.class);
         }
 
         // A static member stays in its group when it closes.
         equal(describeGroup(group).members().size(), 1);
         var stranger = new RemoveMembersFromConsumerGroupOptions(List.of(new MemberToRemove("stranger")));
         fails(admin.removeMembersFromConsumerGroup(group, stranger).all(), UnknownMemberIdException.class);
-        admin.removeMembersFromConsumerGroup(group, new RemoveMembersFromConsumerGroupOptions(List.of(new MemberToRemove("static")))).all().get();
+        var member = new RemoveMembersFromConsumerGroupOptions(List.of(new MemberToRemove("static")));
+        admin.removeMembersFromConsumerGroup(group, member).all().get();
         eventually(() -> equal(describeGroup(group).groupState(), GroupState.EMPTY));
         admin.deleteConsumerGroups(List.of(group)).all().get();
         equal(offsets(group), Map.of());
@@ -96,8 +104,9 @@ final class AdminGroups extends Checks {
         admin.alterConsumerGroupOffsets("simple", committed).all().get();
         equal(offsets("simple"), committed);
         check(describeGroup("simple").isSimpleConsumerGroup(), "not a simple group");
-        equal(admin.describeClassicGroups(List.of("simple")).all().get().get("simple").state(), ClassicGroupState.EMPTY);
-        eventually(() -> check(listing("simple", new ListGroupsOptions()).isSimpleConsumerGroup(), "not listed as a simple group"));
+        equal(
+            admin.describeClassicGroups(List.of("simple")).all().get().get("simple").state(), ClassicGroupState.EMPTY);
+        eventually(() -> check(listing("simple", new ListGroupsOptions()).isSimpleConsumerGroup(), "not simple"));
 
         var deleted = admin.deleteConsumerGroupOffsets("simple", Set.of(first, unknown));
         deleted.partitionResult(first).get();
@@ -119,7 +128,8 @@ final class AdminGroups extends Checks {
                 var member = only(description.members());
                 equal(member.clientId(), "share-client");
                 equal(member.assignment().topicPartitions(), partitions);
-                var expected = new GroupListing("share", Optional.of(GroupType.SHARE), "share", Optional.of(GroupState.STABLE));
+                var expected =
+                    new GroupListing("share", Optional.of(GroupType.SHARE), "share", Optional.of(GroupState.STABLE));
                 equal(listing("share", ListGroupsOptions.forShareGroups()), expected);
                 equal(shareOffsets("share").keySet(), partitions);
             });
@@ -157,19 +167,22 @@ final class AdminGroups extends Checks {
         produce(partition, "d");
         eventually(() -> equal(shareOffsets("rewound").get(partition).lag(), Optional.of(1L)));
 
-        eventually(() -> equal(listing("rewound", new ListGroupsOptions()).groupState(), Optional.of(GroupState.EMPTY)));
+        eventually(
+            () -> equal(listing("rewound", new ListGroupsOptions()).groupState(), Optional.of(GroupState.EMPTY)));
         var deleted = admin.deleteShareGroupOffsets("rewound", Set.of("rewound", "unknown"));
         deleted.topicResult("rewound").get();
         fails(deleted.topicResult("unknown"), UnknownTopicOrPartitionException.class);
         var spec = new ListShareGroupOffsetsSpec().topicPartitions(List.of(partition));
-        equal(admin.listShareGroupOffsets(Map.of("rewound", spec)).partitionsToOffsetInfo("rewound").get(), Collections.singletonMap(partition, null));
+        equal(admin.listShareGroupOffsets(Map.of("rewound", spec)).partitionsToOffsetInfo("rewound").get(),
+            Collections.singletonMap(partition, null));
     }
 
     /** These methods send the same requests as those for consumer groups, so they work without Streams groups. */
     private static void streamsGroupOffsets() throws Exception {
         var first = createTopic("streams", 2);
         var second = new TopicPartition("streams", 1);
-        admin.alterStreamsGroupOffsets("streams", Map.of(first, new OffsetAndMetadata(1), second, new OffsetAndMetadata(2))).all().get();
+        var committed = Map.of(first, new OffsetAndMetadata(1), second, new OffsetAndMetadata(2));
+        admin.alterStreamsGroupOffsets("streams", committed).all().get();
         admin.deleteStreamsGroupOffsets("streams", Set.of(first)).all().get();
         var listed = admin.listStreamsGroupOffsets(Map.of("streams", new ListStreamsGroupOffsetsSpec()));
         equal(listed.partitionsToOffsetAndMetadata("streams").get(), Map.of(second, new OffsetAndMetadata(2)));

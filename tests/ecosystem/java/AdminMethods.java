@@ -23,14 +23,15 @@ final class AdminMethods extends Checks {
         }
         int methods = uncalled.size();
         var client = Admin.create(settings());
-        admin = (Admin) Proxy.newProxyInstance(Admin.class.getClassLoader(), new Class<?>[] {Admin.class}, (proxy, method, values) -> {
-            uncalled.remove(method.getName());
-            try {
-                return method.invoke(client, values);
-            } catch (InvocationTargetException failure) {
-                throw failure.getCause();
-            }
-        });
+        admin = (Admin) Proxy.newProxyInstance(
+            Admin.class.getClassLoader(), new Class<?>[] {Admin.class}, (proxy, method, values) -> {
+                uncalled.remove(method.getName());
+                try {
+                    return method.invoke(client, values);
+                } catch (InvocationTargetException failure) {
+                    throw failure.getCause();
+                }
+            });
 
         AdminTopics.run();
         AdminTransactions.run();

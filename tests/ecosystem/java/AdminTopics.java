@@ -36,11 +36,13 @@ final class AdminTopics extends Checks {
 
         eventually(() -> equal(setOf(admin.listTopics().listings().get(), TopicListing::topicId), Set.of(id)));
         admin.createPartitions(Map.of("__mine", NewPartitions.increaseTo(3))).all().get();
-        fails(admin.createPartitions(Map.of("__mine", NewPartitions.increaseTo(3))).all(), InvalidPartitionsException.class);
+        fails(admin.createPartitions(Map.of("__mine", NewPartitions.increaseTo(3))).all(),
+            InvalidPartitionsException.class);
         eventually(() -> {
             var byId = admin.describeTopics(TopicCollection.ofTopicIds(List.of(id))).allTopicIds().get().get(id);
             for (var description : List.of(byId, describeTopic("__mine"))) {
-                equal(List.of(description.name(), description.topicId(), description.isInternal()), List.of("__mine", id, false));
+                equal(List.of(description.name(), description.topicId(), description.isInternal()),
+                    List.of("__mine", id, false));
                 equal(description.partitions().size(), 3);
                 for (var partition : description.partitions()) {
                     equal(setOf(partition.replicas(), Node::id), brokers);
@@ -53,23 +55,26 @@ final class AdminTopics extends Checks {
         var ids = TopicCollection.ofTopicIds(List.of(id));
         admin.deleteTopics(ids).all().get();
         eventually(() -> fails(admin.describeTopics(ids).allTopicIds(), UnknownTopicIdException.class));
-        eventually(() -> fails(admin.describeTopics(List.of("__mine")).allTopicNames(), UnknownTopicOrPartitionException.class));
+        eventually(() -> {
+            fails(admin.describeTopics(List.of("__mine")).allTopicNames(), UnknownTopicOrPartitionException.class);
+        });
         fails(admin.deleteTopics(ids).all(), UnknownTopicIdException.class);
         fails(admin.deleteTopics(List.of("__mine")).all(), UnknownTopicOrPartitionException.class);
     }
 
     private static void invalidTopics() throws Exception {
         short tooMany = (short) (addresses().size() + 1);
-        var results = admin.createTopics(List.of(
-            new NewTopic("x".repeat(250), 1, (short) 1),
-            new NewTopic("partitions", 0, (short) 1),
+        var topics = List.of(new NewTopic("x".repeat(250), 1, (short) 1), new NewTopic("partitions", 0, (short) 1),
             new NewTopic("replicas", 1, tooMany),
-            new NewTopic("config", 1, (short) 1).configs(Map.of("no.such.config", "1")))).values();
+            new NewTopic("config", 1, (short) 1).configs(Map.of("no.such.config", "1")));
+        var results = admin.createTopics(topics).values();
         fails(results.get("x".repeat(250)), InvalidTopicException.class);
         fails(results.get("partitions"), InvalidPartitionsException.class);
         fails(results.get("replicas"), InvalidReplicationFactorException.class);
         fails(results.get("config"), InvalidConfigurationException.class);
-        admin.createTopics(List.of(new NewTopic("dry-run", 1, (short) 1)), new CreateTopicsOptions().validateOnly(true)).all().get();
+        admin.createTopics(List.of(new NewTopic("dry-run", 1, (short) 1)), new CreateTopicsOptions().validateOnly(true))
+            .all()
+            .get();
         fails(admin.deleteTopics(List.of("dry-run")).all(), UnknownTopicOrPartitionException.class);
     }
 
@@ -96,10 +101,12 @@ final class AdminTopics extends Checks {
         equal(deleted.lowWatermarks().get(partition).get().lowWatermark(), 3L);
         eventually(() -> equal(offset(partition, OffsetSpec.earliest()), 3L));
         equal(offset(partition, OffsetSpec.earliestLocal()), 3L);
-        fails(admin.deleteRecords(Map.of(partition, RecordsToDelete.beforeOffset(20))).all(), OffsetOutOfRangeException.class);
+        fails(admin.deleteRecords(Map.of(partition, RecordsToDelete.beforeOffset(20))).all(),
+            OffsetOutOfRangeException.class);
     }
 
-    private static void awaitConfig(ConfigResource resource, String name, String value, ConfigSource source) throws Exception {
+    private static void awaitConfig(ConfigResource resource, String name, String value, ConfigSource source)
+        throws Exception {
         eventually(() -> {
             var entry = describe(resource, name);
             equal(entry.value() + " from " + entry.source(), value + " from " + source);
@@ -109,8 +116,8 @@ final class AdminTopics extends Checks {
     private static void topicConfigs() throws Exception {
         var topic = new ConfigResource(ConfigResource.Type.TOPIC, createTopic("configs", 1).topic());
         awaitConfig(topic, "cleanup.policy", "delete", ConfigSource.DEFAULT_CONFIG);
-        var values = Map.of(
-            "message.timestamp.type", "LogAppendTime", "compression.type", "lz4", "min.insync.replicas", "1", "segment.ms", "600000");
+        var values = Map.of("message.timestamp.type", "LogAppendTime", "compression.type", "lz4", "min.insync.replicas",
+            "1", "segment.ms", "600000");
         for (var value : values.entrySet()) {
             alter(topic, OpType.SET, value.getKey(), value.getValue()).get();
             awaitConfig(topic, value.getKey(), value.getValue(), ConfigSource.DYNAMIC_TOPIC_CONFIG);
@@ -141,7 +148,8 @@ final class AdminTopics extends Checks {
         eventually(() -> {
             var all = admin.listConfigResources().all().get();
             check(all.contains(topic) && all.contains(group) && all.containsAll(brokers), all);
-            var chosen = admin.listConfigResources(Set.of(ConfigResource.Type.BROKER), new ListConfigResourcesOptions());
+            var chosen =
+                admin.listConfigResources(Set.of(ConfigResource.Type.BROKER), new ListConfigResourcesOptions());
             equal(Set.copyOf(chosen.all().get()), brokers);
         });
         for (var broker : brokers) {
@@ -154,7 +162,8 @@ final class AdminTopics extends Checks {
         produce(partition, "x".repeat(1000));
         for (int broker : brokerIds()) {
             var path = await(() -> {
-                var directory = only(admin.describeLogDirs(List.of(broker)).allDescriptions().get().get(broker).entrySet());
+                var directory =
+                    only(admin.describeLogDirs(List.of(broker)).allDescriptions().get().get(broker).entrySet());
                 var description = directory.getValue();
                 equal(description.error(), null);
                 check(description.totalBytes().orElse(-1) >= description.usableBytes().orElse(0), description);
@@ -182,7 +191,8 @@ final class AdminTopics extends Checks {
             });
             var results = admin.electLeaders(type, unknown).partitions().get();
             equal(results.keySet(), unknown);
-            equal(setOf(results.values(), result -> result.orElseThrow().getClass()), Set.of(UnknownTopicOrPartitionException.class));
+            equal(setOf(results.values(), result -> result.orElseThrow().getClass()),
+                Set.of(UnknownTopicOrPartitionException.class));
         }
         // An election for all partitions reports only those that needed one.
         eventually(() -> equal(admin.electLeaders(ElectionType.PREFERRED, null).partitions().get(), Map.of()));
@@ -199,7 +209,8 @@ final class AdminTopics extends Checks {
 
     private static void reassignments() throws Exception {
         var partition = createTopic("reassignments", 1);
-        var replicas = await(() -> only(describeTopic("reassignments").partitions()).replicas().stream().map(Node::id).toList());
+        var replicas =
+            await(() -> only(describeTopic("reassignments").partitions()).replicas().stream().map(Node::id).toList());
         var unknown = new TopicPartition("unknown", 0);
         reassign(partition, replicas).get();
         equal(admin.listPartitionReassignments().reassignments().get(), Map.of());

@@ -24,7 +24,8 @@ final class AdminTransactions extends Checks {
         return producer;
     }
 
-    private static void begin(KafkaProducer<String, String> producer, TopicPartition partition, String value) throws Exception {
+    private static void begin(KafkaProducer<String, String> producer, TopicPartition partition, String value)
+        throws Exception {
         producer.beginTransaction();
         producer.send(new ProducerRecord<>(partition.topic(), value)).get();
     }
@@ -58,7 +59,8 @@ final class AdminTransactions extends Checks {
         var partition = createTopic("described", 1);
         fails(admin.describeTransactions(List.of("described")).all(), TransactionalIdNotFoundException.class);
         produce(partition, "a", "b");
-        var plain = await(() -> only(admin.describeProducers(List.of(partition)).partitionResult(partition).get().activeProducers()));
+        var plain = await(
+            () -> only(admin.describeProducers(List.of(partition)).partitionResult(partition).get().activeProducers()));
         equal(List.of(plain.producerEpoch(), plain.lastSequence()), List.of(0, 1));
         check(plain.coordinatorEpoch().isEmpty() && plain.currentTransactionStartOffset().isEmpty(), plain);
 
@@ -73,9 +75,15 @@ final class AdminTransactions extends Checks {
             var ongoing = awaitState("described", TransactionState.ONGOING);
             equal(ongoing.topicPartitions(), Set.of(partition));
             check(ongoing.transactionStartTimeMs().orElse(0) >= before, ongoing);
-            eventually(() -> equal(producerState(partition, ongoing.producerId()).currentTransactionStartOffset(), OptionalLong.of(2)));
+            eventually(() -> {
+                equal(
+                    producerState(partition, ongoing.producerId()).currentTransactionStartOffset(), OptionalLong.of(2));
+            });
             var committed = new ListOffsetsOptions(IsolationLevel.READ_COMMITTED);
-            eventually(() -> equal(admin.listOffsets(Map.of(partition, OffsetSpec.latest()), committed).all().get().get(partition).offset(), 2L));
+            eventually(() -> {
+                var offsets = admin.listOffsets(Map.of(partition, OffsetSpec.latest()), committed).all().get();
+                equal(offsets.get(partition).offset(), 2L);
+            });
 
             producer.commitTransaction();
             equal(awaitState("described", TransactionState.COMPLETE_COMMIT).topicPartitions(), Set.of());
@@ -109,7 +117,8 @@ final class AdminTransactions extends Checks {
             awaitListed(new ListTransactionsOptions().filterOnDuration(1), "listed-1", "listed-2");
             awaitListed(new ListTransactionsOptions().filterOnDuration(Duration.ofDays(1).toMillis()));
             awaitListed(new ListTransactionsOptions().filterOnTransactionalIdPattern("l.*-2"), "listed-2");
-            fails(admin.listTransactions(new ListTransactionsOptions().filterOnTransactionalIdPattern("(")).all(), InvalidRegularExpression.class);
+            fails(admin.listTransactions(new ListTransactionsOptions().filterOnTransactionalIdPattern("(")).all(),
+                InvalidRegularExpression.class);
             second.abortTransaction();
         }
     }
@@ -124,7 +133,8 @@ final class AdminTransactions extends Checks {
             awaitCommitted(partition, "committed");
             long id = awaitState("aborted", TransactionState.ONGOING).producerId();
             var state = await(() -> producerState(partition, id));
-            var spec = new AbortTransactionSpec(partition, id, (short) state.producerEpoch(), state.coordinatorEpoch().getAsInt());
+            var spec = new AbortTransactionSpec(
+                partition, id, (short) state.producerEpoch(), state.coordinatorEpoch().getAsInt());
             admin.abortTransaction(spec).all().get();
             awaitCommitted(partition, "committed", "blocked");
         }

@@ -27,8 +27,10 @@ import org.apache.kafka.common.serialization.*;
 /** Assertions, clients and node control for the test programs. harness.py starts them, and serves their requests. */
 class Checks {
     static final Duration POLL = Duration.ofMillis(100);
-    private static final Duration PATIENCE = Duration.ofSeconds(Long.parseLong(System.getenv().getOrDefault("PATIENCE", "120")));
-    private static final BufferedReader HARNESS = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
+    private static final Duration PATIENCE =
+        Duration.ofSeconds(Long.parseLong(System.getenv().getOrDefault("PATIENCE", "120")));
+    private static final BufferedReader HARNESS =
+        new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
     private static final AtomicInteger FAILURES = new AtomicInteger();
 
     static String bootstrap;
@@ -85,8 +87,8 @@ class Checks {
     }
 
     /**
-     * Repeats the body until its assertions hold. As in Kafka, a change reaches the nodes one after the other, and a leader can
-     * change at any time.
+     * Repeats the body until its assertions hold. As in Kafka, a change reaches the nodes one after the other, and a
+     * leader can change at any time.
      */
     static void eventually(Body body) throws Exception {
         await(() -> {
@@ -166,10 +168,10 @@ class Checks {
         admin.createTopics(List.of(new NewTopic(name, partitions, (short) addresses().size()))).all().get();
         var first = new TopicPartition(name, 0);
         for (int broker : brokerIds()) {
-            eventually(() -> check(
-                admin.describeLogDirs(List.of(broker)).allDescriptions().get().get(broker).values().stream()
-                    .anyMatch(directory -> directory.replicaInfos().containsKey(first)),
-                "broker " + broker + " has no replica of " + first));
+            eventually(() -> {
+                var directories = admin.describeLogDirs(List.of(broker)).allDescriptions().get().get(broker);
+                check(only(directories.values()).replicaInfos().containsKey(first), first + " is not on " + broker);
+            });
         }
         return first;
     }
@@ -204,7 +206,9 @@ class Checks {
     }
 
     static Map<TopicPartition, SharePartitionOffsetInfo> shareOffsets(String group) throws Exception {
-        return admin.listShareGroupOffsets(Map.of(group, new ListShareGroupOffsetsSpec())).partitionsToOffsetInfo(group).get();
+        return admin.listShareGroupOffsets(Map.of(group, new ListShareGroupOffsetsSpec()))
+            .partitionsToOffsetInfo(group)
+            .get();
     }
 
     /** Waits until a share group has finished all records below `offset`, and no others. */

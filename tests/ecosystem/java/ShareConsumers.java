@@ -8,8 +8,8 @@ import org.apache.kafka.common.errors.InvalidRecordStateException;
 /**
  * Tests {@link KafkaShareConsumer}. The argument lists the addresses of all brokers.
  *
- * <p>The expected results are those of KIP-932 and Kafka 4.3's ShareConsumerTest. A change of leader releases the records that
- * consumers hold, so the exact delivery counts are checked only on a standalone broker.
+ * <p>The expected results are those of KIP-932 and Kafka 4.3's ShareConsumerTest. A change of leader releases the
+ * records that consumers hold, so the exact delivery counts are checked only on a standalone broker.
  */
 final class ShareConsumers extends Checks {
     public static void main(String[] arguments) throws Exception {
@@ -23,7 +23,8 @@ final class ShareConsumers extends Checks {
         tests.put("close_releases_records", ShareConsumers::closeReleasesRecords);
         tests.put("lock_timeout", ShareConsumers::lockTimeout);
         // These tests mostly wait, and each has its own topic and group.
-        var threads = tests.entrySet().stream().map(test -> new Thread(() -> test(test.getKey(), test.getValue()))).toList();
+        var threads =
+            tests.entrySet().stream().map(test -> new Thread(() -> test(test.getKey(), test.getValue()))).toList();
         threads.forEach(Thread::start);
         for (var thread : threads) {
             thread.join();
@@ -49,7 +50,8 @@ final class ShareConsumers extends Checks {
     }
 
     private static void checkCount(ConsumerRecord<String, String> record, int expected) {
-        check(isStandalone() ? deliveryCount(record) == expected : deliveryCount(record) >= 1, record + ", expected delivery " + expected);
+        check(isStandalone() ? deliveryCount(record) == expected : deliveryCount(record) >= 1,
+            record + ", expected delivery " + expected);
     }
 
     private static ConsumerRecord<String, String> take(KafkaShareConsumer<String, String> consumer) throws Exception {
@@ -71,7 +73,9 @@ final class ShareConsumers extends Checks {
         AcknowledgeType decide(ConsumerRecord<String, String> record);
     }
 
-    /** Acknowledges records until the group's start offset is `end`, and returns each delivery as VALUE/COUNT, sorted. */
+    /**
+     * Acknowledges records until the group's start offset is `end`, and returns each delivery as VALUE/COUNT, sorted.
+     */
     private static List<String> drain(TopicPartition partition, long end, Decision decision) throws Exception {
         var deliveries = new ArrayList<String>();
         try (var consumer = shareConsumer(partition.topic(), partition.topic(), "explicit")) {
@@ -93,7 +97,8 @@ final class ShareConsumers extends Checks {
         if (isStandalone()) {
             equal(found, List.of(expected));
         }
-        equal(setOf(found, delivery -> delivery.split("/")[0]), setOf(List.of(expected), delivery -> delivery.split("/")[0]));
+        equal(setOf(found, delivery -> delivery.split("/")[0]),
+            setOf(List.of(expected), delivery -> delivery.split("/")[0]));
     }
 
     private static void implicitAcknowledgement() throws Exception {
@@ -138,7 +143,8 @@ final class ShareConsumers extends Checks {
 
     private static void deliveryCountLimit() throws Exception {
         var partition = createQueue("limit", "poison");
-        checkDeliveries(drain(partition, 1, record -> AcknowledgeType.RELEASE), "poison/1", "poison/2", "poison/3", "poison/4", "poison/5");
+        checkDeliveries(drain(partition, 1, record -> AcknowledgeType.RELEASE), "poison/1", "poison/2", "poison/3",
+            "poison/4", "poison/5");
     }
 
     private static void closeReleasesRecords() throws Exception {
@@ -162,11 +168,15 @@ final class ShareConsumers extends Checks {
 
             slow.acknowledge(record, AcknowledgeType.ACCEPT);
             var error = only(slow.commitSync().values());
-            check(!isStandalone() || error.orElse(null) instanceof InvalidRecordStateException, "the late acknowledgement gave " + error);
+            check(!isStandalone() || error.orElse(null) instanceof InvalidRecordStateException,
+                "the late acknowledgement gave " + error);
         }
     }
 
-    /** Acknowledgements above the start offset, and the delivery counts of released records, survive SIGKILL of all brokers. */
+    /**
+     * Acknowledgements above the start offset, and the delivery counts of released records, survive SIGKILL of all
+     * brokers.
+     */
     private static void restart() throws Exception {
         var partition = createQueue("restart", "released");
         produce(partition, "accepted", "rejected");
@@ -194,6 +204,7 @@ final class ShareConsumers extends Checks {
             }
         }
         var deliveries = drain(partition, 3, record -> AcknowledgeType.ACCEPT);
-        check(!deliveries.isEmpty() && deliveries.stream().allMatch(delivery -> delivery.matches("released/[2-5]")), deliveries);
+        check(!deliveries.isEmpty() && deliveries.stream().allMatch(delivery -> delivery.matches("released/[2-5]")),
+            deliveries);
     }
 }

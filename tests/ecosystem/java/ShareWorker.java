@@ -27,7 +27,8 @@ final class ShareWorker extends Checks {
             exit();
         }
         boolean hangs = arguments[1].equals("hang");
-        var settings = settings("group.id", "workers", "share.acknowledgement.mode", "explicit", "max.poll.records", "10");
+        var settings =
+            settings("group.id", "workers", "share.acknowledgement.mode", "explicit", "max.poll.records", "10");
         var consumer = new KafkaShareConsumer<>(settings, new StringDeserializer(), new StringDeserializer());
         consumer.subscribe(List.of("jobs"));
         while (true) {
