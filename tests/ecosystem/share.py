@@ -41,6 +41,7 @@ class Queue:
                     self.sent.add(str(number))
                     self.producer.produce("jobs", str(number), partition=number % 3, on_delivery=self.on_delivery)
             self.producer.poll(0)
+            self.brokers.check()
             return probe()
 
         return until(what, feed, 0.1)

@@ -158,18 +158,26 @@ final class ShareConsumers extends Checks {
     private static void lockTimeout() throws Exception {
         configureGroup("timeout", "share.record.lock.duration.ms", "15000");
         var partition = createQueue("timeout", "a");
-        try (var slow = shareConsumer("timeout", "timeout", "explicit")) {
+        try (var slow = shareConsumer("timeout", "timeout", "explicit");
+            var other = shareConsumer("timeout", "timeout", "explicit")) {
             long start = System.nanoTime();
-            var record = take(slow);
+            var first = take(slow);
             equal(slow.acquisitionLockTimeoutMs(), Optional.of(15_000));
-            checkDeliveries(drain(partition, 1, again -> AcknowledgeType.ACCEPT), "a/2");
+            var second = take(other);
+            // The slow consumer may have had another fetch in flight, which then held the record for a second period.
+            int expiries = deliveryCount(second) - 1;
             var held = Duration.ofNanos(System.nanoTime() - start);
-            check(!isStandalone() || held.toMillis() >= 15_000, "the lock ended after " + held);
+            check(!isStandalone() || expiries >= 1 && held.toMillis() >= 15_000L * expiries,
+                expiries + " locks expired in " + held);
 
-            slow.acknowledge(record, AcknowledgeType.ACCEPT);
-            var error = only(slow.commitSync().values());
-            check(!isStandalone() || error.orElse(null) instanceof InvalidRecordStateException,
-                "the late acknowledgement gave " + error);
+            slow.acknowledge(first, AcknowledgeType.ACCEPT);
+            var late = only(slow.commitSync().values());
+            check(isStandalone() ? late.orElse(null) instanceof InvalidRecordStateException : late.isPresent(),
+                "the late acknowledgement gave " + late);
+            other.acknowledge(second, AcknowledgeType.ACCEPT);
+            if (commit(other)) {
+                awaitStartOffset("timeout", partition, 1);
+            }
         }
     }
 
