@@ -1,9 +1,9 @@
 //! Tracks the in-sync replicas (ISR): once per second, each node asks all members for their applied indexes.
 //! The same check finds the members that are down.
 //!
-//! The ISR is reported to operators and tools, and tombstone removal waits for it. Acks and elections do not depend on
-//! it. As in Kafka, a replica is in sync by time and not by record count: it must have applied everything that any
-//! replica had applied at the previous check.
+//! The ISR is reported to operators and tools, tombstone removal waits for it, and `min.insync.replicas` is compared
+//! with it before a send. Commits and elections do not depend on it. As in Kafka, a replica is in sync by time and not by
+//! record count: it must have applied everything that any replica had applied at the previous check.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

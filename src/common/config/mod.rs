@@ -1,7 +1,7 @@
 //! Configuration types, with each setting's default, limits, text form and Kafka name, if it has one.
 
 pub(crate) mod syntax;
-mod topic;
+pub(crate) mod topic;
 pub(crate) mod topic_settings;
 mod topic_text;
 pub(crate) mod resource;
@@ -11,11 +11,11 @@ mod client;
 
 pub use client::{Acks, Assignor, OnThrottle, Start, Visibility};
 pub use memory::{MemoryRetention, OnFull, SlotLayout, WaitStrategy};
+pub(crate) use topic::PAGE;
 pub use topic::{
     CleanupPolicy, MAX_MESSAGE_BYTES_DEFAULT, PARTITIONS_MAX, Retention, SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MAX,
     SEGMENT_BYTES_MIN, TimestampType, TopicCompression, TopicConfig,
 };
-pub(crate) use topic::{PAGE, PARTITIONS_MAX_IN_CLUSTER};
 
 // Former names, which keep working.
 #[doc(hidden)]

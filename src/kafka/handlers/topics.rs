@@ -5,7 +5,8 @@ use std::future::pending;
 use std::time::Duration;
 
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::common::config::{OpenMode, PARTITIONS_MAX, PARTITIONS_MAX_IN_CLUSTER, TopicConfig};
+use crate::common::config::topic::PARTITIONS_MAX_IN_CLUSTER;
+use crate::common::config::{OpenMode, PARTITIONS_MAX, TopicConfig};
 use crate::common::error::Error;
 use crate::common::types::{TopicId, TopicName};
 use crate::kafka::authorize::check;

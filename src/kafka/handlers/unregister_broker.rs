@@ -22,8 +22,9 @@ pub(crate) async fn unregister_broker(
 
 fn dismiss(session: &RequestContext, node: i32) -> Result<(), ApiError> {
     check(session, Operation::Alter, &Resource::CLUSTER).map_err(denied)?;
-    let alone = || ApiError::new(error_code::INVALID_REQUEST, "this broker is not part of a cluster");
-    if session.cluster().ok_or_else(alone)?.dismiss(node)? {
+    if let Some(cluster) = session.cluster()
+        && cluster.dismiss(node)?
+    {
         return Ok(());
     }
     Err(if session.nodes().iter().any(|known| known.id == node) {
