@@ -34,6 +34,8 @@ pub mod operations {}
 
 #[cfg(feature = "network")]
 #[doc = include_str!("kafka.md")]
+#[doc = ""]
+#[doc = include_str!("kafka_differences.md")]
 pub mod kafka {}
 
 #[cfg(feature = "cli")]
@@ -58,6 +60,8 @@ pub mod timers {}
 pub mod performance {}
 
 #[doc = include_str!("format.md")]
+#[doc = ""]
+#[doc = include_str!("format_kafka.md")]
 #[doc = ""]
 #[doc = include_str!("format_versions.md")]
 pub mod format {}
