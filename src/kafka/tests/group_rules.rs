@@ -247,8 +247,8 @@ fn range_revokes_only_what_moves_and_old_epochs_stay_valid_for_the_rest() {
     let (broker, _) = broker();
     let session = RequestContext::for_test(&broker);
     let range = |request| Beat { server_assignor: Some("range".into()), ..request };
-    let mut a = Client::join(&session, "a", |request| request);
-    let (old, mut b) = (a.epoch, Client::join(&session, "b", range));
+    let mut a = Client::join(&session, "a", range);
+    let (old, mut b) = (a.epoch, Client::join(&session, "b", |request| request));
     assert_eq!((a.beat(&session), b.beat(&session)), (vec![0], vec![]));
     assert_eq!((a.beat(&session), b.beat(&session)), (vec![0], vec![1]));
     assert_eq!(described(&session).assignor_name, "range", "only one member has a preference");
