@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use crate::broker::Broker;
 use crate::broker::group::PIPELINE_GROUP_PREFIX;
+use crate::broker::group::membership_record::Clients;
 use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_version};
 use crate::broker::state_store::table::{ReplicatedStore, StateStore, Table};
 use crate::broker::topic::registry::Registry;
@@ -96,11 +97,13 @@ impl ShareGroups {
         let commits = groups.offsets_if_any()?.map(|offsets| offsets.of_group(name)).unwrap_or_default();
         let has_clients = ClientGroups::of(session).find(name).is_some_and(|it| it.with(|state, _| !state.is_empty()));
         let has_members = groups.live(name).is_some_and(|live| !live.describe().members.is_empty());
+        let had_clients =
+            groups.store_if_loaded().and_then(|store| store.read(name, |it| it.clients != Clients::default()));
         Ok(if has_clients || has_members || name.starts_with(PIPELINE_GROUP_PREFIX) {
             NameUse::Other
         } else if commits.iter().any(|(_, _, committed)| committed.metadata == BY_QUEUE) {
             NameUse::Queue
-        } else if commits.is_empty() {
+        } else if commits.is_empty() && had_clients != Some(true) {
             NameUse::Unused
         } else {
             NameUse::Other

@@ -18,12 +18,16 @@ use crate::common::record::Record;
 use crate::common::types::Timestamp;
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::testing::run;
+use crate::kafka::handlers::consumer_group::consumer_group_heartbeat;
+use crate::kafka::handlers::group_admin::{delete_groups, list_groups};
 use crate::kafka::handlers::share_fetch::{share_acknowledge, share_fetch};
 use crate::kafka::handlers::share_group::{self, share_group_describe, share_group_heartbeat};
 use crate::kafka::handlers::share_offsets::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets,
 };
 use crate::kafka::protocol::error_code::*;
+use crate::kafka::protocol::messages::group_admin::{DeleteGroupsRequest, ListGroupsRequest};
+use crate::kafka::protocol::messages::groups::ConsumerGroupHeartbeatRequest;
 use crate::kafka::protocol::messages::share_fetch::*;
 use crate::kafka::protocol::messages::share_group_admin::{DescribedGroup, ShareGroupDescribeRequest};
 use crate::kafka::protocol::messages::share_groups::*;
@@ -506,6 +510,35 @@ fn consumer_group_cannot_be_used_as_a_share_group() {
     assert_eq!(a.fetch_with(|_| ()).responses[0].partitions[0].error_code, UNKNOWN_TOPIC_OR_PARTITION);
     let codes = [setup.describe().error_code, setup.alter(0, 1).error_code, setup.delete_offsets().error_code];
     assert_eq!((codes, setup.offsets()), ([GROUP_ID_NOT_FOUND; 3], vec![]));
+}
+
+#[test]
+fn share_group_is_listed_and_keeps_consumers_out_until_it_is_deleted() {
+    let setup = Setup::new();
+    let (session, mut a) = (setup.session(), setup.join("a"));
+    assert_eq!(a.fetch(), []);
+    a.close(&[]);
+    let listed = run(list_groups(&session, ListGroupsRequest::default(), 5)).unwrap().groups;
+    let listed: Vec<_> =
+        listed.iter().map(|it| [&*it.group_id, &*it.group_type, &*it.protocol_type, &*it.group_state]).collect();
+    assert_eq!(listed, [["g", "share", "share", "Empty"]]);
+    let consume = |member_epoch| {
+        let request = ConsumerGroupHeartbeatRequest {
+            group_id: "g".into(),
+            member_id: "c".into(),
+            member_epoch,
+            rebalance_timeout_ms: 1000,
+            subscribed_topic_names: Some(vec!["t".into()]),
+            topic_partitions: Some(Vec::new()),
+            ..Default::default()
+        };
+        run(consumer_group_heartbeat(&session, request, 1)).unwrap().error_code
+    };
+    assert_eq!(consume(0), GROUP_ID_NOT_FOUND);
+    let deletion = DeleteGroupsRequest { groups_names: vec!["g".into()], ..Default::default() };
+    assert_eq!((run(delete_groups(&session, deletion, 2)).unwrap().results[0].error_code, consume(0)), (0, 0));
+    let share = || run(share_group_heartbeat(&session, heartbeat_of("a", 0), 1)).unwrap().error_code;
+    assert_eq!((share(), consume(-1), share()), (GROUP_ID_NOT_FOUND, 0, GROUP_ID_NOT_FOUND));
 }
 
 #[test]
