@@ -234,7 +234,10 @@ impl Broker {
         // Delete a queue's delivery state only after the fsync. Until then, a power failure could restore the offsets
         // without that state.
         if let Some(queues) = table_if_any(self, group)? {
-            let end = groups.while_empty(group, || queues.reset_partitions(group, &meant))?;
+            let end = groups.while_empty(group, || {
+                let forgotten = if places.is_none() { queues.forget_worker_settings(group)? } else { 0 };
+                queues.reset_partitions(group, &meant).map(|end| end.max(forgotten))
+            })?;
             queues.changelog().sync_to(end)?;
         }
         Ok(removed.offsets)

@@ -85,6 +85,10 @@ impl DeadLetters {
         Ok(Self { registry, name, queue, sources, table, opened, redriving })
     }
 
+    pub(crate) fn name(&self) -> &TopicName {
+        &self.name
+    }
+
     /// Returns the dead-letter topic. Recreates it if it was deleted, because failed jobs would otherwise wait forever.
     fn opened(&self) -> Result<Arc<Opened>> {
         let mut opened = self.opened.lock();

@@ -64,7 +64,8 @@ use crate::ring::{Waiting, wait_any};
 /// have no guaranteed order.
 ///
 /// Kafka's share consumers take jobs from the same queue if their group has its name. The queue's `max_deliveries`,
-/// `dead_letter` and `max_in_flight` then apply to them too. A job that they reject is dropped and
+/// `dead_letter` and `max_in_flight` then apply to them too, even while no worker has the queue open, until workers
+/// open it with other settings or its group is deleted. A job that share consumers reject is dropped and
 /// [counted](QueueMetrics::archived) if the queue has no dead-letter topic.
 ///
 /// Timeouts and retry delays are processed by the next `take`. A queue starts a timer thread only to dead-letter jobs

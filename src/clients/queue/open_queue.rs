@@ -16,13 +16,14 @@ use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::REPAIR_WAIT;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
-use crate::clients::queue::dead_letter::DeadLetter;
+use crate::broker::topic::registry::Registry;
+use crate::clients::queue::dead_letter::{DeadLetter, DeadLetters};
 use crate::clients::queue::metrics::QueueMetrics;
 use crate::clients::queue::partition::{
     BY_QUEUE, CommitPolicy, PendingDeadLetter, QueuePartition, QueuePartitionSpec, Rules,
 };
 use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate};
-use crate::clients::queue::state_store::Table;
+use crate::clients::queue::state_store::{Table, WorkerSettings};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
@@ -45,6 +46,7 @@ pub(crate) struct OpenQueue {
     /// Held while partitions are opened, so that none is opened twice. It is the outermost lock of the queue.
     opening: Mutex<()>,
     groups: Arc<GroupCoordinator>,
+    registry: Arc<Registry>,
     pub(crate) context: Arc<BrokerContext>,
     pub(crate) table: Arc<Table>,
     /// Notifier that wakes waiting consumers when a job is put back for redelivery, or a partition drops below
@@ -69,6 +71,7 @@ impl OpenQueue {
             partitions: Arc::default(),
             opening: Mutex::new(()),
             groups: Arc::clone(broker.all_groups()),
+            registry: Arc::clone(broker.registry()),
             context: Arc::clone(broker.registry().context()),
             table,
             changed: Notify::new(),
@@ -105,11 +108,13 @@ impl OpenQueue {
 
     /// Opens all partitions of `topics` that are not open yet, applies `rules` to all, and returns them in order.
     ///
+    /// The rules of workers are stored, and prevail over those of a share group.
+    ///
     /// `start` applies to a topic that the queue has never read. A partition that was added to a topic later starts at
     /// its first record, because the queue would otherwise miss jobs.
     ///
     /// # Errors
-    /// Any error from opening a partition, or from storing where it starts.
+    /// Any error from opening a partition or the dead-letter topic, or from storing the rules or a start offset.
     pub(crate) fn open_topics(
         &self,
         topics: &[Topic],
@@ -131,8 +136,11 @@ impl OpenQueue {
             // A new partition keeps the settings that workers have given to its topic.
             let rules = match (rules, self.partition((topic.id(), 0)).map(|first| first.rules())) {
                 (Rules::Share { .. }, Some(inherited @ Rules::Workers { .. })) => inherited,
+                (Rules::Share { .. }, None) => self.stored_rules(topic)?.unwrap_or_else(|| rules.clone()),
                 _ => rules.clone(),
             };
+            // Workers start at the first record. Their commits may not say so, because they are not fsynced.
+            let start = if matches!(rules, Rules::Workers { .. }) { Start::Earliest } else { start };
             for partition in 0..topic.partition_count() {
                 let place = (topic.id(), partition);
                 if let Some(line) = self.partition(place) {
@@ -175,6 +183,7 @@ impl OpenQueue {
                 lines.push((place, Arc::new(QueuePartition::open(spec)?)));
             }
         }
+        self.store_rules(topics, rules)?;
         if !taken_over.is_empty() {
             // Persist the reset before marking the commits as the queue's own. In the other order, a crash would
             // restore the old state.
@@ -188,6 +197,33 @@ impl OpenQueue {
         self.partitions.lock().extend(lines.iter().cloned());
         self.changed.notify_all();
         Ok(lines.into_iter().map(|(_, line)| line).collect())
+    }
+
+    /// Stores `rules` for `topics` if they are those of workers, and waits until a change is durable.
+    fn store_rules(&self, topics: &[Topic], rules: &Rules) -> Result<()> {
+        let Rules::Workers { max_in_flight, dead_letters } = rules else { return Ok(()) };
+        let dead_letter = dead_letters.as_ref().map(|(max, topic)| (*max, topic.name().clone()));
+        let settings = WorkerSettings { max_in_flight: *max_in_flight, dead_letter };
+        let mut is_changed = false;
+        for topic in topics {
+            is_changed |= self.table.store_worker_settings(self.membership.group(), topic.id(), &settings)?;
+        }
+        let changelog = self.table.changelog();
+        if is_changed { changelog.sync_to(changelog.end()) } else { Ok(()) }
+    }
+
+    /// Returns the rules with which workers last opened `topic`, after opening their dead-letter topic.
+    fn stored_rules(&self, topic: &Topic) -> Result<Option<Rules>> {
+        let queue = self.membership.group();
+        let Some(settings) = self.table.worker_settings(queue, topic.id()) else { return Ok(None) };
+        let dead_letters = match settings.dead_letter {
+            Some((max, name)) => {
+                let (sources, table) = (vec![topic.clone()], Arc::clone(&self.table));
+                Some((max, Arc::new(DeadLetters::open(&self.registry, name, queue, sources, table)?)))
+            }
+            None => None,
+        };
+        Ok(Some(Rules::Workers { max_in_flight: settings.max_in_flight, dead_letters }))
     }
 
     /// Writes a failed job of the partition `line` to the dead-letter topic, and marks the job as finished once the

@@ -54,8 +54,8 @@ pub(crate) struct QueuePartition {
 /// The settings that apply to the jobs of a partition.
 #[derive(Clone)]
 pub(crate) enum Rules {
-    /// The settings of in-process workers. They apply to share consumers too, and stay in force after the workers have
-    /// left, so that a job that fails then still reaches the dead-letter topic.
+    /// The settings of in-process workers. They apply to share consumers too, and are stored, so that a job that
+    /// fails while no worker has the queue open still reaches the dead-letter topic.
     Workers {
         max_in_flight: usize,
         /// The delivery limit, and the topic for the jobs that reach it.

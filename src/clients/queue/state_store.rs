@@ -2,6 +2,14 @@
 //!
 //! Each row holds the state of one queue in one partition. An update is appended and applied to its row under one lock,
 //! as the changelog requires. Only the changelog's append lock is taken under that lock.
+//!
+//! The settings of a queue's workers for one topic are stored as a row too, which older releases keep and ignore:
+//!
+//! ```text
+//! key    partition  0xffffffff
+//!        queue      the queue's name, `/`, and the name of its dead-letter topic if it has one
+//! base   bits 0-31  max_in_flight         bits 32-63  max_deliveries, or 0         A base of 0 withdraws the row.
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -14,7 +22,7 @@ use crate::clients::queue::state_record::{
     Key, PersistedState, StateUpdate, decode_key, decode_value, encode_key, encode_values,
 };
 use crate::common::error::Result;
-use crate::common::types::{Offset, TopicId, TopicName};
+use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
 use crate::platform::sync::plain::Mutex;
 
 /// Name of the internal topic (the changelog) that stores the work queues' acks and delivery counts. In a cluster each
@@ -23,6 +31,16 @@ const QUEUE_TOPIC: &str = "__queue_state";
 /// Number of queue partitions whose state is copied in one step of compaction, which rewrites the current state to the
 /// internal topic that stores it.
 const ROWS_AT_ONCE: usize = 16;
+/// The partition in the key of a row that holds [`WorkerSettings`].
+const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
+
+/// The settings of in-process workers that also apply to share consumers.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct WorkerSettings {
+    pub(crate) max_in_flight: usize,
+    /// The delivery limit, and the topic for the jobs that reach it.
+    pub(crate) dead_letter: Option<(u32, TopicName)>,
+}
 
 /// The store for work queues' acks and delivery counts. It keeps one row in memory per queue partition, and appends
 /// every update to an internal topic, the changelog.
@@ -58,6 +76,15 @@ impl Rows {
         self.rows.push(Row { key: encode_key(key), saved: PersistedState::default() });
         self.by_key.insert(key.clone(), id);
         id
+    }
+
+    /// Returns the rows that hold settings of the workers of `queue`, each with its key and base.
+    fn settings(&self, queue: &str) -> Vec<(Key, RowId, Offset)> {
+        let prefix = format!("{queue}/");
+        let first = Key { queue: prefix.clone(), topic: TopicId(0), partition: 0 };
+        let rows = self.by_key.range(first..).take_while(|(key, _)| key.queue.starts_with(&prefix));
+        let rows = rows.map(|(key, row)| (key.clone(), *row, self.rows[row.0].saved.base()));
+        rows.filter(|(key, _, base)| key.partition == SETTINGS_PARTITION && *base > 0).collect()
     }
 
     /// Keeps only the queue state of partitions in `topics`, and so discards the state for deleted topics. This is safe
@@ -126,6 +153,47 @@ impl Table {
             }
         }
         Ok(end)
+    }
+
+    /// Returns the settings with which workers of `queue` last opened `topic`.
+    pub(crate) fn worker_settings(&self, queue: &str, topic: TopicId) -> Option<WorkerSettings> {
+        let stored = self.rows.lock().settings(queue);
+        let (key, _, base) = stored.into_iter().find(|(key, _, _)| key.topic == topic)?;
+        let dead_letter = key.queue.rsplit_once('/').and_then(|(_, name)| TopicName::new(name).ok());
+        Some(WorkerSettings {
+            max_in_flight: usize::try_from(base & u64::from(u32::MAX)).ok()?,
+            dead_letter: u32::try_from(base >> 32).ok().zip(dead_letter),
+        })
+    }
+
+    /// Stores the settings with which workers of `queue` open `topic`, without an fsync, unless they are unchanged.
+    /// Returns whether it has appended anything.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn store_worker_settings(&self, queue: &str, topic: TopicId, settings: &WorkerSettings) -> Result<bool> {
+        let (deliveries, dead) = settings.dead_letter.as_ref().map_or((0, ""), |(max, name)| (*max, name.as_str()));
+        let row = self.row(&Key { queue: format!("{queue}/{dead}"), topic, partition: SETTINGS_PARTITION });
+        let base = (u64::from(deliveries) << 32) | settings.max_in_flight as u64;
+        // The new row comes first, so that a crash cannot leave the topic without settings.
+        let mut changes = if self.saved(row).base() == base { Vec::new() } else { vec![(row, base)] };
+        let stored = self.rows.lock().settings(queue);
+        let replaced = stored.into_iter().filter(|(key, other, _)| key.topic == topic && *other != row);
+        changes.extend(replaced.map(|(_, other, _)| (other, 0)));
+        for &(row, base) in &changes {
+            self.append(row, &[StateUpdate::Begin(base)])?;
+        }
+        Ok(!changes.is_empty())
+    }
+
+    /// Discards the stored settings of the workers of `queue`. Returns the offset up to which the caller must fsync the
+    /// [changelog](Self::changelog) to make that durable.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn forget_worker_settings(&self, queue: &str) -> Result<Offset> {
+        let stored = self.rows.lock().settings(queue);
+        stored.into_iter().try_fold(0, |_, (_, row, _)| self.append(row, &[StateUpdate::Begin(0)]))
     }
 
     /// Returns the ID of the row that holds the state of the queue partition `key`. Creates an empty row if needed.
@@ -242,6 +310,24 @@ mod tests {
         broker.delete_topic("a").expect("deleted");
         drop(broker);
         let table = Table::open(open().registry(), "q").expect("the changelog exists");
-        assert_eq!(table.rows.lock().rows.len(), 1);
+        assert_eq!(table.rows.lock().rows.len(), 2, "the partition of b, and the settings for b");
+    }
+
+    #[test]
+    fn worker_settings_match_documented_format() {
+        // F-21
+        let broker = Broker::in_memory().unwrap();
+        let (table, topic) = (Table::open(broker.registry(), "q").unwrap(), TopicId(7));
+        let base =
+            |queue: &str| table.saved(table.row(&Key { queue: queue.into(), topic, partition: u32::MAX })).base();
+        let limited = WorkerSettings { max_in_flight: 3, dead_letter: Some((5, TopicName::new("dead").unwrap())) };
+        assert!(table.store_worker_settings("q", topic, &limited).unwrap());
+        assert!(!table.store_worker_settings("q", topic, &limited).unwrap());
+        assert_eq!((base("q/dead"), table.worker_settings("q", topic)), (0x5_0000_0003, Some(limited)));
+        let unlimited = WorkerSettings { max_in_flight: 4, dead_letter: None };
+        assert!(table.store_worker_settings("q", topic, &unlimited).unwrap());
+        assert_eq!((base("q/dead"), base("q/"), table.worker_settings("q", topic)), (0, 4, Some(unlimited)));
+        table.forget_worker_settings("q").unwrap();
+        assert_eq!(table.worker_settings("q", topic), None);
     }
 }

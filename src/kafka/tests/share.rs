@@ -446,6 +446,20 @@ fn workers_join_and_leave_a_share_group_and_their_settings_rule() {
 }
 
 #[test]
+fn settings_of_workers_survive_a_power_failure() {
+    let setup = Setup::new();
+    setup.broker.set_group_config("g", &[("share.auto.offset.reset", "latest")]);
+    setup.send(2);
+    let queue = setup.broker.queue("g").topic("t").max_deliveries(1).dead_letter("dead").build().unwrap();
+    let fs = setup.fs.crash(0);
+    drop((queue, setup));
+    let setup = Setup::open(fs);
+    let mut a = setup.join("a");
+    assert_eq!((a.fetch(), a.acknowledge(&[(0, 1, &[REJECT, RELEASE])])), (vec![(0, 1, 1)], 0));
+    assert_eq!(setup.broker.topic("dead").open().unwrap().offsets(0).unwrap(), 0..2);
+}
+
+#[test]
 fn member_joins_the_queue_of_workers() {
     let setup = Setup::new();
     setup.broker.set_group_config("g", &[("share.auto.offset.reset", "latest")]);
