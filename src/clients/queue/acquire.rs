@@ -145,6 +145,9 @@ impl QueuePartition {
         let is_final = |verdict| verdict == Verdict::Accept || (verdict == Verdict::Reject && archives);
         let finished = verdicts.iter().filter(|(_, verdict)| is_final(*verdict)).map(|(offset, _)| *offset);
         let end = self.finish(&mut jobs, finished)?;
+        // An ignored offset may come from a resent request, whose first copy is applied but not yet durable.
+        let has_ignored = acknowledgements.iter().any(|it| it.first < start);
+        let end = if has_ignored { self.table.changelog().end() } else { end };
         let (mut accepted, mut archived) = (0, 0);
         for (offset, verdict) in verdicts {
             match verdict {

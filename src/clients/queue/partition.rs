@@ -40,7 +40,7 @@ pub(crate) struct QueuePartition {
     queue: String,
     topic: Topic,
     partition: Arc<Partition>,
-    table: Arc<Table>,
+    pub(super) table: Arc<Table>,
     row: RowId,
     clock: Clock,
     /// Serializes offset commits, so that an older offset cannot overwrite a newer one. Lock order: take this lock
