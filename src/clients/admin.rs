@@ -221,7 +221,8 @@ impl Broker {
         let Some(offsets) = groups.offsets_if_any()? else { return Ok(0) };
         let committed = offsets.of_group(group).into_iter().map(|(topic, partition, _)| (topic, partition));
         let is_meant = |place: &TopicIdPartition| places.is_none_or(|places| places.contains(place));
-        let meant: Vec<_> = committed.filter(is_meant).collect();
+        let mut meant: Vec<_> = committed.filter(is_meant).collect();
+        let resume_points = offsets.resume_points(group);
         let removed = groups.while_empty(group, || match places {
             None => offsets.remove_group(group),
             Some(places) => offsets.remove(group, places),
@@ -234,6 +235,9 @@ impl Broker {
         // Delete a queue's delivery state only after the fsync. Until then, a power failure could restore the offsets
         // without that state.
         if let Some(queues) = table_if_any(self, group)? {
+            // A queue also has state where its committed offset has expired.
+            let has_expired = |place: &TopicIdPartition| matches!(resume_points.of(*place), Some(Start::Offset(_)));
+            meant.extend(queues.partitions_of(group).into_iter().filter(is_meant).filter(has_expired));
             let end = groups.while_empty(group, || {
                 let forgotten = if places.is_none() { queues.forget_worker_settings(group)? } else { 0 };
                 queues.reset_partitions(group, &meant).map(|end| end.max(forgotten))

@@ -155,6 +155,12 @@ impl Table {
         Ok(end)
     }
 
+    /// Returns the partitions for which `queue` has a row.
+    pub(crate) fn partitions_of(&self, queue: &str) -> Vec<TopicIdPartition> {
+        let rows = self.rows.lock();
+        rows.by_key.keys().filter(|key| key.queue == queue).map(|key| (key.topic, key.partition)).collect()
+    }
+
     /// Returns the settings with which workers of `queue` last opened `topic`.
     pub(crate) fn worker_settings(&self, queue: &str, topic: TopicId) -> Option<WorkerSettings> {
         let stored = self.rows.lock().settings(queue);
