@@ -396,8 +396,13 @@ fn acknowledge_partition(
         Acknowledged::Applied { end, accepted, archived } => {
             queue.counters.acked.add(accepted);
             queue.counters.archived.add(archived);
-            let removed = queue.remove_failed(line).map_err(|error| Refusal::in_partition(&error))?;
-            Ok(end.max(removed))
+            let has_reject = acknowledgements.iter().any(|it| it.verdict == Verdict::Reject);
+            match queue.remove_failed(line) {
+                Ok(removed) => Ok(end.max(removed)),
+                // A reject is not durable without its dead letter. The write is retried in any case.
+                Err(error) if has_reject => Err(Refusal::in_partition(&error)),
+                Err(_) => Ok(end),
+            }
         }
         Acknowledged::NotHeld(offset) => {
             let message =

@@ -345,6 +345,44 @@ fn acknowledgements_and_delivery_counts_survive_a_restart() {
 }
 
 #[test]
+fn last_delivery_that_a_restart_interrupts_is_repeated() {
+    let setup = Setup::new();
+    setup.configure(&[("share.delivery.count.limit", "2")]);
+    setup.send(1);
+    let mut a = setup.join("a");
+    assert_eq!((a.fetch(), a.acknowledge(&[(0, 0, &[RELEASE])]), a.fetch()), (vec![(0, 0, 1)], 0, vec![(0, 0, 2)]));
+    let fs = setup.fs.clone();
+    drop((a, setup));
+    assert_eq!(Setup::open(fs).join("a").fetch(), [(0, 0, 3)]);
+}
+
+#[test]
+fn deleted_group_forgets_its_jobs_after_its_offsets_have_expired() {
+    let setup = Setup::new();
+    setup.send(2);
+    let mut a = setup.join("a");
+    assert_eq!(a.fetch(), [(0, 1, 1)]);
+    a.close(&[(0, 1, &[ACCEPT])]);
+    setup.clock.advance(Duration::from_secs(30 * 24 * 3600));
+    setup.broker.housekeep().unwrap();
+    assert_eq!((setup.offsets(), share_group::delete(&setup.session(), "g")), (vec![], Ok(())));
+    assert_eq!(setup.join("a").fetch(), [(0, 1, 1)]);
+}
+
+#[test]
+fn refused_dead_letter_fails_a_reject_but_no_accept() {
+    let setup = Setup::new();
+    let queue = setup.broker.queue("g").topic("t").max_deliveries(1).dead_letter("dead").build().unwrap();
+    // A compacted topic refuses records without a key.
+    setup.broker.topic("dead").open().unwrap().alter(|config| config.cleanup_policy = CleanupPolicy::Compact).unwrap();
+    setup.send(3);
+    let mut a = setup.join("a");
+    assert_eq!((a.fetch(), a.acknowledge(&[(0, 1, &[ACCEPT, RELEASE])])), (vec![(0, 2, 1)], 0));
+    assert_ne!(a.acknowledge(&[(2, 2, &[REJECT])]), 0);
+    assert_eq!((queue.metrics().dead_waiting, queue.metrics().archived), (2, 0));
+}
+
+#[test]
 fn deleted_records_are_skipped_and_counted() {
     let setup = Setup::new();
     setup.send(6);
@@ -474,7 +512,7 @@ fn member_joins_the_queue_of_workers() {
     a.close(&[]);
     assert_eq!(setup.alter(0, 0).error_code, NON_EMPTY_GROUP);
     drop(queue);
-    assert_eq!(setup.join("a").fetch(), [(1, 1, 8)], "a count above the group's limit does not archive the job");
+    assert_eq!(setup.join("a").fetch(), [(1, 1, 8)], "the workers' settings still apply");
 }
 
 #[test]
