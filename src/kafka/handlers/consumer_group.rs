@@ -178,11 +178,19 @@ fn existing_group(session: &RequestContext, name: &str) -> Result<Arc<ClientGrou
     match group {
         Some(group) => Ok(group),
         None => {
-            let is_known = may_rejoin() == Some(true);
+            let is_known = may_rejoin().unwrap_or_else(|| may_have_unstored_members(session, name));
             store.check_open().map_err(unavailable)?;
             Err(if is_known { rejected(MemberError::UnknownMember) } else { not_consumer_group(name) })
         }
     }
+}
+
+/// Returns whether a group that the store lacks may have had members under the first release, which stored none. They
+/// must be told to rejoin, because clients stop for good at `GROUP_ID_NOT_FOUND`.
+fn may_have_unstored_members(session: &RequestContext, name: &str) -> bool {
+    let replication = session.registry().context().replication.get();
+    replication.is_some_and(|replication| replication.has_older_member())
+        || session.groups().offsets_if_open().is_some_and(|offsets| offsets.has_group(name))
 }
 
 fn not_consumer_group(name: &str) -> ApiError {

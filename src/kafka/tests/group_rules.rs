@@ -214,6 +214,15 @@ fn invalid_heartbeats_are_refused() {
 }
 
 #[test]
+fn member_that_the_first_release_did_not_store_is_told_to_rejoin() {
+    let (broker, _) = broker();
+    let session = RequestContext::for_test(&broker);
+    let commit = Commit { topic: session.topic("orders").unwrap().id(), partition: 0, offset: 1 };
+    session.groups().offsets().unwrap().commit("billing", &[commit]).unwrap();
+    assert_eq!(send(&session, plain("a", 2)).error_code, code::UNKNOWN_MEMBER_ID);
+}
+
+#[test]
 fn invalid_classic_requests_are_refused() {
     let (broker, _) = broker();
     let session = RequestContext::for_test(&broker);
