@@ -688,6 +688,8 @@ impl State {
         let Backing::BrokerAssigned(adapter) = &mut self.backing else { return };
         let moved = if self.classic.awaits_server() {
             adapter.assign(now, &self.classic).map(|shares| {
+                // A static member may have replaced a KIP-848 member, which would otherwise fence its heartbeats.
+                self.consumer_protocol.tick();
                 shares.into_iter().for_each(|shares| self.classic.set_assignments(now, shares));
             })
         } else {

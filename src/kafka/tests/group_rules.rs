@@ -466,7 +466,16 @@ fn static_member_changes_its_protocol() {
     let request = HeartbeatRequest { group_id: "billing".into(), member_id, group_instance_id, ..Default::default() };
     assert_eq!(run(ask::<_, HeartbeatResponse<'_>>(&session, request, 3)).error_code, code::FENCED_INSTANCE_ID);
 
-    assert_eq!(sync(&session, &classic(), &[]), [0, 1]);
+    let c = classic();
+    assert_eq!(sync(&session, &c, &[]), [0, 1]);
+    let request = HeartbeatRequest {
+        group_id: "billing".into(),
+        generation_id: c.generation_id,
+        member_id: c.member_id,
+        group_instance_id: Some("till".into()),
+        ..Default::default()
+    };
+    assert_eq!(run(ask::<_, HeartbeatResponse<'_>>(&session, request, 3)).error_code, 0);
     assert_ne!(send(&session, named("till", plain("b", b.epoch))).error_code, 0);
 }
 
