@@ -104,6 +104,7 @@ impl Catalog {
     /// # Errors
     /// As [`Registry::apply`]; [`Error::InvalidConfig`].
     pub(crate) fn apply(&self, change: &ControlCommand) -> Result<bool> {
+        let mut resolved = None;
         let (name, entry) = match change {
             ControlCommand::Create { name, id, .. } if self.find(name, *id).is_some() => return Ok(true),
             ControlCommand::Create { name, id, config } => {
@@ -118,7 +119,12 @@ impl Catalog {
                 let config = self.find(name, *id).ok_or_else(|| Error::TopicDeleted { topic: name.to_string() })?;
                 after.check().and_then(|()| after.check_after(before, name))?;
                 let Some(after) = config.altered(before, after)? else { return Ok(false) };
-                (name, Some(Entry { id: *id, config: Arc::new(after) }))
+                let (id, after) = (*id, Arc::new(after));
+                // The broker's list may be ahead. Merging the request into it could give settings that the catalog
+                // never had, so it gets the catalog's own transition.
+                let (name_too, after_too) = (name.clone(), Arc::clone(&after));
+                resolved = Some(ControlCommand::Alter { name: name_too, id, before: config, after: after_too });
+                (name, Some(Entry { id, config: after }))
             }
             ControlCommand::Delete { name, id } => {
                 self.find(name, *id).ok_or_else(|| Error::UnknownTopic { topic: name.to_string() })?;
@@ -126,7 +132,7 @@ impl Catalog {
             }
             _ => return self.registry.apply(change),
         };
-        match self.registry.apply(change) {
+        match self.registry.apply(resolved.as_ref().unwrap_or(change)) {
             Ok(_) | Err(Error::TopicExists { .. } | Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -183,6 +189,27 @@ fn topics_of(checkpoint: &ShardSnapshot) -> Result<Topics> {
 mod tests {
     use super::*;
     use crate::broker::Broker;
+
+    #[test]
+    fn replayed_alterations_leave_the_latest_settings() {
+        let (broker, name) = (Broker::in_memory().expect("opened"), || TopicName::new("orders").expect("a name"));
+        let configs = [(-1, 1), (1, 1), (9, 1), (9, 2)].map(|(gzip_level, min_insync_replicas)| {
+            Arc::new(TopicConfig { gzip_level, min_insync_replicas, ..TopicConfig::default() })
+        });
+        let id = TopicId(1);
+        let mut entries = vec![ControlCommand::Create { name: name(), id, config: Arc::clone(&configs[0]) }];
+        for pair in configs.windows(2) {
+            let (before, after) = (Arc::clone(&pair[0]), Arc::clone(&pair[1]));
+            entries.push(ControlCommand::Alter { name: name(), id, before, after });
+        }
+        for start in ["first start", "restart"] {
+            let catalog = Catalog::open(broker.registry(), &ShardSnapshot::default()).expect("opened");
+            for change in &entries {
+                assert!(catalog.apply(change).expect("applied"), "{start}");
+            }
+            assert_eq!(broker.registry().context().meta.find(&name()).expect("listed").config, configs[3], "{start}");
+        }
+    }
 
     #[test]
     fn replay_gives_same_results_and_delays_horizon() {

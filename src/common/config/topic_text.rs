@@ -158,6 +158,13 @@ impl TopicConfig {
         self == other && (self.given.0 == other.given.0 || self.overrides() == other.overrides())
     }
 
+    /// Returns whether both configurations are equal, or differ only by the rounding of `segment_bytes` for an
+    /// [older release](Self::for_older_nodes).
+    pub(crate) fn equals_after_rounding(&self, other: &Self) -> bool {
+        let rounded = |config: &Self| Self { segment_bytes: config.for_older_nodes().segment_bytes, ..config.clone() };
+        rounded(self) == rounded(other)
+    }
+
     /// Returns the name-value pairs that are stored in `meta` and in the Raft log. No value contains white space.
     pub(crate) fn stored(&self) -> Vec<(String, String)> {
         let fields =
