@@ -21,6 +21,7 @@ use crate::cluster::raft::command::{ApplyResult, Item};
 use crate::cluster::raft::placement::shard_of;
 use crate::cluster::raft::state_machine::ResumePoints;
 use crate::cluster::router::Router;
+use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::sync::plain::Mutex;
@@ -37,6 +38,8 @@ const BATCH_BYTES_MAX: usize = 6 << 20;
 /// The number of partitions from which the nodes create a new topic's files before the topic is proposed. A smaller topic
 /// takes a few milliseconds, and its creation should not wait for a node that is down.
 const PREPARED_PARTITIONS_MIN: u32 = 32;
+/// The time after a node's start during which a topic change may wait for all members to report their feature level.
+const FEATURE_LEVELS_WAIT: Duration = Duration::from_secs(10);
 
 /// The queues of writes that a node or cluster client has yet to propose to the Raft leaders, one queue per shard (Raft
 /// group).
@@ -53,6 +56,11 @@ pub(crate) struct Proposals {
     /// True if any cluster member runs Headwater's first release, which lacks some topic settings. Members report their
     /// feature level in the periodic in-sync replica check.
     has_older_member: AtomicBool,
+    /// True once every member has reported a feature level. Until then, a silent one may run the first release.
+    knows_feature_levels: AtomicBool,
+    feature_levels_known: Notify,
+    /// The end of the wait for the feature levels. Not set in a cluster client, which never learns them.
+    feature_levels_due: OnceLock<Deadline>,
 }
 
 /// The number of proposals that have no result yet, with a notification for when it reaches zero.
@@ -227,6 +235,9 @@ impl Proposals {
             routes,
             open: Arc::new(PendingCount { count: AtomicUsize::new(0), none: Notify::new() }),
             has_older_member: AtomicBool::new(false),
+            knows_feature_levels: AtomicBool::new(false),
+            feature_levels_known: Notify::new(),
+            feature_levels_due: OnceLock::new(),
         }
     }
 
@@ -235,6 +246,42 @@ impl Proposals {
     pub(crate) fn set_has_older_member(&self, has_one: bool) {
         // Relaxed: the flag orders nothing else, and is set again every second.
         self.has_older_member.store(has_one, Ordering::Relaxed);
+    }
+
+    /// Records that this is a node that has just started, and that it will ask the members for their feature levels.
+    pub(crate) fn expect_feature_levels(&self) {
+        self.feature_levels_due.get_or_init(|| Deadline::after(FEATURE_LEVELS_WAIT));
+    }
+
+    /// Records that every member has reported its feature level. Call
+    /// [`set_has_older_member`](Self::set_has_older_member) first.
+    pub(crate) fn set_feature_levels_known(&self) {
+        // Release: pairs with the load in `wait_for_feature_levels`, and publishes `has_older_member`.
+        self.knows_feature_levels.store(true, Ordering::Release);
+        self.feature_levels_known.notify_all();
+    }
+
+    /// Returns whether every member has reported its feature level. Waits for that if the node has just started.
+    fn wait_for_feature_levels(&self) -> bool {
+        // Acquire: pairs with the store in `set_feature_levels_known`.
+        let are_known = || self.knows_feature_levels.load(Ordering::Acquire).then_some(());
+        let wait = || self.feature_levels_known.wait(*self.feature_levels_due.get()?, are_known);
+        are_known().or_else(wait).is_some()
+    }
+
+    /// Returns the form of `wanted` that the members can store. `before` holds the topic's settings, if it exists.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if a member is known to lack one of the settings.
+    fn for_members(&self, before: Option<&TopicConfig>, wanted: &TopicConfig) -> Result<TopicConfig> {
+        let suits_older = |config: &TopicConfig| config.for_mixed_cluster().is_ok_and(|it| it.is_identical(config));
+        // If the topic already has something that the first release cannot read, no member runs that release.
+        let is_in_doubt = !suits_older(wanted) && before.is_none_or(suits_older) && !self.wait_for_feature_levels();
+        match wanted.for_mixed_cluster() {
+            plain if self.has_older_member() => plain,
+            Ok(plain) if is_in_doubt => Ok(plain),
+            _ => Ok(wanted.clone()),
+        }
     }
 
     /// Creates one proposal queue per shard and starts accepting proposals. For each shard, `places` gives the saved
@@ -457,10 +504,10 @@ impl Replication for Proposals {
 
     fn change(&self, shard: u32, mut change: ControlCommand) -> Result<bool> {
         self.wait_open()?;
-        if self.has_older_member()
-            && let ControlCommand::Create { config, .. } | ControlCommand::Alter { after: config, .. } = &mut change
-        {
-            *config = Arc::new(config.for_mixed_cluster()?);
+        match &mut change {
+            ControlCommand::Create { config, .. } => *config = Arc::new(self.for_members(None, config)?),
+            ControlCommand::Alter { before, after, .. } => *after = Arc::new(self.for_members(Some(&**before), after)?),
+            _ => {}
         }
         // Nearly every send waits while the metadata shard applies an entry, so keep the slow part out of it.
         if matches!(&change, ControlCommand::Create { config, .. } if config.partitions >= PREPARED_PARTITIONS_MIN) {
@@ -521,6 +568,17 @@ mod tests {
     use crate::cluster::raft::snapshot::ShardSnapshot;
     use crate::common::types::{Timestamp, TopicId};
     use crate::kafka::context::testing::run;
+
+    #[test]
+    fn default_value_is_not_recorded_until_all_feature_levels_are_known() {
+        let (proposals, mut wanted) = (Proposals::new(Router::nowhere()), TopicConfig::default());
+        wanted.set("message.timestamp.type", "CreateTime").expect("a valid setting");
+        let stored = |before: Option<&TopicConfig>| proposals.for_members(before, &wanted).expect("storable").stored();
+        assert_eq!(stored(None), TopicConfig::default().stored());
+        assert_eq!(stored(Some(&wanted)), wanted.stored());
+        proposals.set_feature_levels_known();
+        assert_eq!(stored(None), wanted.stored());
+    }
 
     #[test]
     fn close_waits_for_records_but_not_writer_fence() {

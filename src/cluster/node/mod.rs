@@ -148,6 +148,7 @@ impl Node {
         let seeds = vec![settings.address.clone()];
         let routes = Router::new(peers.clone(), seeds, settings.request_timeout, READ_AHEAD_DEFAULT as usize);
         let proposals = Arc::new(Proposals::new(Arc::clone(&routes)));
+        proposals.expect_feature_levels();
         let mut known = Identity::read(context)?;
         if let Some(lost) = &settings.lost {
             known = Some(recover(context, known, lost, random_id(context))?);

@@ -32,6 +32,9 @@ pub(crate) async fn run(node: Arc<Node>) {
         levels.extend(answers.iter().map(|(id, _, level)| (*id, *level)));
         levels.retain(|id, _| members.contains_key(id));
         node.proposals().set_has_older_member(levels.values().any(|level| *level < FEATURE_LEVEL));
+        if levels.len() == members.len().max(1) {
+            node.proposals().set_feature_levels_known();
+        }
         for (shard, mark) in node.shard_ids().zip(&mut marks) {
             let applied = answers.iter().filter_map(|(id, applied, _)| Some((*id, *applied.get(&shard)?))).collect();
             let in_sync = mark.check_in_sync(&applied, node.leader_of(shard));
