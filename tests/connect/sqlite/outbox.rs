@@ -76,7 +76,7 @@ fn bad_row_stays_in_the_outbox_or_becomes_a_dead_letter() {
     run(
         &app,
         r#"INSERT INTO headwater_outbox (topic, headers, value) VALUES (NULL, NULL, 'a'),
-           ('no such name', NULL, 'b'), ('__internal', NULL, 'c'), (NULL, '[]', 'd'),
+           ('no such name', NULL, 'b'), ('__acls', NULL, 'c'), (NULL, '[]', 'd'),
            (NULL, '{"hw-more":""}', 'e'), (NULL, NULL, NULL), (NULL, NULL, 'f')"#,
     );
     assert_contains(failure(&site.read_outbox()), "row 2 of the table \"headwater_outbox\" is invalid");
