@@ -84,7 +84,7 @@ pub struct TopicConfig {
     /// [`TimestampType::CreateTime`].
     #[doc(alias = "message.timestamp.type")]
     pub timestamp_type: TimestampType,
-    /// The codec in which batches from Kafka clients are stored. Default: [`TopicCompression::Producer`].
+    /// The codec in which batches are stored. Default: [`TopicCompression::Producer`].
     #[doc(alias = "compression.type")]
     pub compression: TopicCompression,
     /// The level for [`TopicCompression::Gzip`]. 1 to 9; default -1, which leaves the choice to the codec.
@@ -96,8 +96,9 @@ pub struct TopicConfig {
     /// The level for [`TopicCompression::Zstd`]. -131,072 to 22; default 3. The broker's encoder has only one level.
     #[doc(alias = "compression.zstd.level")]
     pub zstd_level: i32,
-    /// The number of in-sync replicas below which a Kafka client's write with `acks=all` is refused. At least 1, which
-    /// is the default. A cluster commits every write on a quorum, whatever this value is.
+    /// The number of in-sync replicas below which a write is refused, unless it has
+    /// [`Acks::Appended`](crate::Acks::Appended) or, from a Kafka client, `acks` 0 or 1. Writes of cluster clients are
+    /// not checked. At least 1, which is the default. A cluster commits every write on a quorum in any case.
     #[doc(alias = "min.insync.replicas")]
     pub min_insync_replicas: u32,
     /// Kafka's `internal.segment.bytes`, which replaces `segment_bytes`.
@@ -130,8 +131,8 @@ pub enum TimestampType {
     LogAppendTime,
 }
 
-/// The codec in which a topic stores the batches of Kafka clients. The broker recompresses a batch that arrives in
-/// another codec.
+/// The codec in which a topic stores its batches. The broker recompresses a batch that arrives in another codec. It
+/// also compresses those of in-process producers, so reading them then needs the feature `compression`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 #[doc(alias = "compression.type")]

@@ -269,7 +269,7 @@ pub(crate) static SETTINGS: [Setting; 42] = [
         "Whether records keep the producer's timestamp or get the time of their append.")
         .broker("log.message.timestamp.type"),
     Setting::new("compression.type", Syntax::OneOf(COMPRESSION_TYPES), field!(compression),
-        "The codec in which batches from Kafka clients are stored. `producer` keeps them as they arrive.")
+        "The codec in which batches are stored. `producer` keeps them as they arrive.")
         .broker("compression.type"),
     Setting::new("compression.gzip.level", GZIP_LEVEL, field!(gzip_level),
         "The level at which the broker compresses with gzip.")
