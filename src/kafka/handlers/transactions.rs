@@ -4,6 +4,7 @@
 //! Kafka, EndTxn and TxnOffsetCommit nevertheless follow version 2 (KIP-890) if a client sends them in version 5.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use crate::batch::txn_marker::Outcome;
 use crate::broker::auth::resource::{Operation, Resource};
@@ -177,7 +178,8 @@ pub(crate) async fn txn_offset_commit(
     version: i16,
 ) -> Option<TxnOffsetCommitResponse<'static>> {
     let is_allowed = authorize_offsets(session, &request.transactional_id, &request.group_id);
-    let (mut commits, mut has_partition) = (Vec::new(), false);
+    // Keep only the last offset of a repeated partition, because each one is stored with a copy of the group's name.
+    let (mut commits, mut has_partition) = (BTreeMap::new(), false);
     let mut topics = Vec::with_capacity(request.topics.len());
     for asked in &request.topics {
         if is_allowed.is_ok() {
@@ -197,7 +199,7 @@ pub(crate) async fn txn_offset_commit(
                 Ok(partition) => {
                     let (offset, leader_epoch) = (commit.committed_offset, leader_epoch(commit.committed_leader_epoch));
                     let pending = PendingCommit { offset, leader_epoch, metadata: metadata.into() };
-                    commits.push((partition.log().partition_key(), pending));
+                    commits.insert(partition.log().partition_key(), pending);
                     0
                 }
                 Err(code) => code,
@@ -225,7 +227,7 @@ pub(crate) async fn txn_offset_commit(
 async fn add_commits(
     session: &RequestContext,
     request: &TxnOffsetCommitRequest<'_>,
-    commits: Vec<(TopicIdPartition, PendingCommit)>,
+    commits: BTreeMap<TopicIdPartition, PendingCommit>,
     version: i16,
 ) -> Result<(), i16> {
     let (group, instance) = (&*request.group_id, request.group_instance_id.as_deref());
@@ -235,7 +237,7 @@ async fn add_commits(
     let claim =
         ProducerIdAndEpoch { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
     let caller = Caller { member: &request.member_id, instance, generation: request.generation_id };
-    let places: Vec<_> = commits.iter().map(|(place, _)| *place).collect();
+    let places: Vec<_> = commits.keys().copied().collect();
     let added = with(session, claim.name, |book| {
         match book.verify(claim, None) {
             // From version 5, a client sends no AddOffsetsToTxn.

@@ -263,3 +263,17 @@ fn group_is_authorized_before_its_topics() {
     let fetched = codes(world.fetch(fetch_of(&["t", "u"]), 7));
     assert_eq!(fetched, [("u".into(), 0), ("t".into(), code::TOPIC_AUTHORIZATION_FAILED)]);
 }
+
+#[test]
+fn repeated_partition_in_a_transaction_is_stored_once() {
+    let world = World::new();
+    let loader = Loader::named(&world.session, "a");
+    let mut request = transactional(loader, 0);
+    let partition = |committed_offset| TxnOffsetCommitRequestPartition { committed_offset, ..Default::default() };
+    request.topics[0].partitions = (1..=100).map(partition).collect();
+    let offsets = world.broker.all_groups().offsets().expect("loaded");
+    let before = offsets.changelog().end();
+    assert_eq!(world.send_in_txn(request, 5), 0);
+    assert_eq!(offsets.changelog().end(), before + 1);
+    assert_eq!(world.committed_after(loader), 100);
+}

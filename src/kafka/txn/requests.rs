@@ -1,6 +1,7 @@
 //! The coordinator's side of a producer's requests: starting an epoch, adding partitions and offsets to a transaction,
 //! and ending it. The [coordinator](super::coordinator) states the invariants TXN-1 to TXN-4.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -178,7 +179,7 @@ impl TransactionCoordinator {
         broker: &Broker,
         claim: ProducerIdAndEpoch<'_>,
         group: &str,
-        commits: Vec<(TopicIdPartition, PendingCommit)>,
+        commits: BTreeMap<TopicIdPartition, PendingCommit>,
         check_member: impl FnOnce() -> Result<(), i16>,
     ) -> Result<(), i16> {
         // Sync the records first. If a power failure lost them but kept the offset, the group would skip new records.
@@ -191,7 +192,7 @@ impl TransactionCoordinator {
         let ends: Vec<_> = consumed.iter().map(|(partition, end)| (partition.log(), *end)).collect();
         sync_all(&ends).into_iter().try_for_each(|synced| synced.map_err(failed))?;
         let offsets = broker.all_groups().offsets().map_err(failed)?;
-        let keys = commits.iter().map(|((topic, partition), _)| Key::new(*topic, *partition, group)).collect();
+        let keys = commits.keys().map(|(topic, partition)| Key::new(*topic, *partition, group)).collect();
         let mut ranked_to = None;
         self.change(broker, claim, |producer| {
             check_member()?;
