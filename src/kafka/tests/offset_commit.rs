@@ -9,7 +9,9 @@ use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::config::Start;
 use crate::common::record::Record;
+use crate::common::types::Timestamp;
 use crate::platform::fs::Simulated;
+use crate::platform::time::Clock;
 
 use super::transactions::Loader;
 use crate::kafka::context::RequestContext;
@@ -276,4 +278,20 @@ fn repeated_partition_in_a_transaction_is_stored_once() {
     assert_eq!(world.send_in_txn(request, 5), 0);
     assert_eq!(offsets.changelog().end(), before + 1);
     assert_eq!(world.committed_after(loader), 100);
+}
+
+#[test]
+fn transactions_in_one_millisecond_keep_their_offsets_after_a_power_failure() {
+    let open = |fs: Simulated| {
+        let builder = Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0);
+        let broker = builder.clock(Clock::manual(Timestamp(1_000_000))).open().expect("opens");
+        broker.topic("t").open_or_create().expect("a topic");
+        World { session: RequestContext::for_test(&broker), broker, fs }
+    };
+    let world = open(Simulated::new(1).without_write_back());
+    let loader = Loader::named(&world.session, "a");
+    world.commit_in_txn(loader, 10);
+    assert_eq!(world.committed_after(loader), 10);
+    world.commit_in_txn(loader, 20);
+    assert_eq!(open(world.fs.crash(0)).committed_after(loader), 20);
 }

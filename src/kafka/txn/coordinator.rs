@@ -546,6 +546,13 @@ impl TransactionCoordinator {
         marked.iter().for_each(|(partition, _)| partition.notify_waiters());
         if let Some(offsets) = broker.all_groups().offsets_if_open() {
             offsets.forget_pending(|transaction| transaction == producer.key());
+            // The producer's next transaction has the same key if it begins in the same millisecond. A power failure
+            // must not replace its ranks with the deleted ones, or its offsets would count as superseded.
+            let may_repeat = broker.registry().context().clock.now() <= producer.began;
+            if may_repeat && self.is_alone() && !producer.commits.is_empty() {
+                // After a failure, the offsets topic rejects the next transaction's offsets.
+                let _ = offsets.changelog().sync_to(offsets.changelog().end());
+            }
             offsets.schedule_rewrite_if_due();
         }
         self.compact_changelog(broker);
