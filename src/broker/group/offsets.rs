@@ -66,6 +66,8 @@ struct Table {
     /// The latest commit timestamp so far, which is the lower bound for the timestamps of new commits. Without this
     /// bound, a commit made while the clock is set back would expire early once the clock is corrected.
     latest: Timestamp,
+    /// Whether a negative commit has been stored or replayed. Until then, a commit need not look for one to replace.
+    has_had_negative: bool,
 }
 
 /// An offset to commit for one partition: the next offset that the group will process.
@@ -623,6 +625,7 @@ impl Table {
         match entry {
             Entry::Commit { key, committed: Some(committed) } => {
                 self.latest = self.latest.max(committed.committed_at);
+                self.has_had_negative |= committed.negative.is_some();
                 self.commits.insert(key, committed);
             }
             Entry::Commit { key, committed: None } => _ = self.commits.remove(&key),
@@ -652,7 +655,8 @@ impl Table {
             if negative.is_some() && self.resumes.contains_key(key) {
                 more.push(Entry::Resume { key: key.clone(), resume: None });
             }
-            if negative.is_some() || self.commits.get(key).is_some_and(|old| old.negative.is_some()) {
+            let was_negative = self.has_had_negative && self.commits.get(key).is_some_and(|old| old.negative.is_some());
+            if negative.is_some() || was_negative {
                 more.push(Entry::Negative { key: key.clone(), committed: negative });
             }
         }

@@ -162,7 +162,7 @@ pub(super) fn group_exists(session: &RequestContext, group: &str) -> Result<bool
 }
 
 /// Rejects a share group, whose offsets have their own APIs. If the names of the share groups cannot be read, consumer
-/// groups keep working.
+/// groups keep working. May block.
 pub(super) fn check_not_share_group(session: &RequestContext, group: &str) -> Result<(), i16> {
     match ShareGroups::of(session.broker()).contains(group) {
         Ok(true) => Err(error_code::GROUP_ID_NOT_FOUND),
@@ -191,14 +191,13 @@ async fn store(
     for (log, end) in unsynced {
         until_durable(log, end).await.map_err(failed)?;
     }
+    let name = &*request.group_id;
     let opened = session.blocking(|| {
         // Loading the transactions ranks the pending offsets that have no rank, so that this commit supersedes them.
-        transactions(session)?;
-        session.groups().offsets()
+        let offsets = transactions(session).and_then(|_| session.groups().offsets()).map_err(|error| code(&error))?;
+        check_not_share_group(session, name).map(|()| offsets)
     });
-    let offsets = opened.await.map_err(failed)?;
-    let name = &*request.group_id;
-    check_not_share_group(session, name)?;
+    let offsets = opened.await?;
     let notes: Vec<OffsetAndMetadata<'_>> = wanted.iter().map(|wanted| wanted.keep_in_range(&offsets, name)).collect();
     let (member, instance) = (&*request.member_id, request.group_instance_id.as_deref());
     let caller = Caller { member, instance, generation: request.generation_id_or_member_epoch };
