@@ -133,6 +133,11 @@ pub(crate) fn transactions(options: &WithTarget<Command>, output: &mut Output) -
                 return Err(not_open(&format!("its state is {}", open.state)));
             }
             consent.ask(&format!("abort the transaction of {id} and fence its producer"))?;
+            // The answer may have taken long, and the producer must not be fenced for a transaction that has ended.
+            let current = find(&mut *store, id)?;
+            if (&current.state, current.started) != (&open.state, open.started) {
+                return Err(not_open("it has just ended"));
+            }
             if !store.abort_transaction(&open)? {
                 return Err(not_open("it has just ended; restart its producer, which may have been fenced"));
             }
