@@ -190,7 +190,7 @@ fn new_coordinator_completes_prepared_transactions() {
     let place = partition(&nodes[at], 0).log().partition_key();
     let commit = PendingCommit { offset: 7, leader_epoch: None, metadata: String::new() };
     let book = book(&nodes[at]);
-    book.commit_later(&nodes[at], kept.claim(), "readers", vec![(place, commit)], || Ok(())).expect("it may");
+    book.commit_later(&nodes[at], kept.claim(), "readers", [(place, commit)].into(), || Ok(())).expect("it may");
     // Hold these locks so that the coordinator persists the outcomes but cannot write the markers.
     let endings = [&kept, &dropped].map(|loader| book.ending(loader.name));
     let held = endings.each_ref().map(|ending| ending.lock());
