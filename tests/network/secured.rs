@@ -100,9 +100,9 @@ fn daemon_can_allow_everything_on_resources_without_acls() {
     let files = Files::new();
     let (_daemon, address) = files.serve("127.0.0.1:0 --allow-if-no-acl-found");
     let exit_code = |words: &str| files.run(words, &["--broker", &address]).0;
+    assert_eq!(exit_code("topics create salaries"), 0);
     assert_eq!(exit_code("acls add --allow billing --operation read --topic salaries"), 0);
-    assert_eq!(exit_code("topics create orders"), 0);
-    assert_eq!(exit_code("topics create salaries"), 0, "the cluster has no ACL, so everyone may create topics");
+    assert_eq!(exit_code("topics create orders"), 0, "the cluster has no ACL, so everyone may create topics");
     assert_eq!(exit_code("produce orders paid"), 0);
     assert_eq!(exit_code("produce salaries raised"), 7);
 }

@@ -227,7 +227,7 @@ fn hostile_input_neither_exhausts_memory_nor_starves_clients() {
     replica[..4].copy_from_slice(&1_i32.to_be_bytes());
     let mut stranger = Client::connect(open);
     stranger.send(FETCH, 4, 1, &replica);
-    assert_eq!(code_of(&stranger.receive().1, "victims"), 31, "CLUSTER_AUTHORIZATION_FAILED");
+    assert_eq!(code_of(&stranger.receive().1, "victims"), 6, "NOT_LEADER_OR_FOLLOWER, as for any unknown follower");
 
     // Each guess costs the server thousands of hash iterations.
     let handshake = frame(SASL_HANDSHAKE, 1, 1, b"\0\x05PLAIN");
