@@ -8,10 +8,7 @@ use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
 use crate::kafka::txn::coordinator::{Transactions, failed};
-use crate::kafka::txn::metadata::ProducerIdAndEpoch;
-
-/// Maximum transaction timeout. Kafka's `transaction.max.timeout.ms`.
-pub(super) const TRANSACTION_TIMEOUT_MAX: Duration = Duration::from_secs(15 * 60);
+use crate::kafka::txn::metadata::{ProducerIdAndEpoch, TRANSACTION_TIMEOUT_MAX};
 
 /// Handles InitProducerId. An idempotent producer gets an ID that was never used before. A transactional producer gets
 /// the producer ID of its transactional ID, with a new epoch.

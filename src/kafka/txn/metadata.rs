@@ -11,6 +11,9 @@ use crate::common::byte_reader::ByteReader;
 use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId};
 use crate::platform::sync::plain::Mutex;
 
+/// Maximum transaction timeout. Kafka's `transaction.max.timeout.ms`.
+pub(crate) const TRANSACTION_TIMEOUT_MAX: Duration = Duration::from_secs(15 * 60);
+
 /// The transactional ID, producer ID and epoch that a request presents.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProducerIdAndEpoch<'a> {

@@ -7,7 +7,7 @@ use crate::common::config::syntax::ValueType;
 use crate::common::config::topic_settings::{SETTINGS, Setting};
 use crate::kafka::context::RequestContext;
 use crate::kafka::handlers::configs::entries::{Entry, Source, broker_name, entry, synonym};
-use crate::kafka::handlers::init_producer_id::TRANSACTION_TIMEOUT_MAX;
+use crate::kafka::txn::metadata::TRANSACTION_TIMEOUT_MAX;
 
 /// Returns the settings that were changed at run time for all brokers.
 pub(super) fn cluster_defaults(session: &RequestContext) -> Vec<Entry> {
