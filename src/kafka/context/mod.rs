@@ -213,6 +213,11 @@ impl RequestContext {
         self.served.nodes.as_ref().is_none_or(|nodes| nodes.leads(FIRST_SHARD).is_some())
     }
 
+    /// Returns whether another node is known to be the coordinator, so that a client can ask that node instead.
+    pub(crate) fn has_other_coordinator(&self) -> bool {
+        self.coordinator().is_some_and(|other| other != self.node_id())
+    }
+
     /// Returns the object that determines which partition leaders are reported to clients. It includes the leader
     /// changes that fault injection simulates.
     pub(crate) fn leaders(&self) -> &Leaders {

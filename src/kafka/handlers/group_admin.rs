@@ -97,7 +97,9 @@ pub(crate) async fn list_groups(
     _: i16,
 ) -> Option<ListGroupsResponse<'static>> {
     if !session.coordinates() {
-        return Some(ListGroupsResponse::default());
+        // Clients merge the lists of all nodes. Without a coordinator, an empty list would hide every group.
+        let error_code = if session.has_other_coordinator() { 0 } else { error_code::COORDINATOR_LOAD_IN_PROGRESS };
+        return Some(ListGroupsResponse { error_code, ..Default::default() });
     }
     let summaries = match session.blocking(|| summarize_all(session)).await {
         Ok(summaries) => summaries,

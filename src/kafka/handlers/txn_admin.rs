@@ -179,7 +179,7 @@ pub(crate) async fn list_transactions(
     let list = || describe(session.broker(), None).ok().map(|all| all.into_iter().filter(is_listed).collect());
     let listed: Option<Vec<_>> = match session.coordinates() {
         true => session.blocking(list).await,
-        false => session.coordinator().is_some_and(|other| other != session.node_id()).then(Vec::new),
+        false => session.has_other_coordinator().then(Vec::new),
     };
     // Without a coordinator, an empty list would hide transactions. Clients retry only this code.
     let Some(listed) = listed else { return refused(error_code::COORDINATOR_LOAD_IN_PROGRESS) };

@@ -2,6 +2,7 @@
 
 use super::support::{Cluster, until};
 use crate::kafka::protocol::error_code as code;
+use crate::kafka::protocol::messages::group_admin::{ListGroupsRequest, ListGroupsResponse};
 use crate::kafka::protocol::messages::groups::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
 
 /// Sends the heartbeat to each node until the coordinator accepts it. Returns that node and its response.
@@ -41,5 +42,16 @@ fn pattern_survives_coordinator_change() {
         let response = send(&cluster, &request).1;
         request.member_epoch = response.member_epoch;
         response.assignment.filter(|assignment| assignment.topic_partitions.len() == 2)
+    });
+}
+
+#[test]
+fn node_without_a_coordinator_does_not_report_that_there_are_no_groups() {
+    let mut cluster = Cluster::start(1);
+    cluster.stop_node(1);
+    cluster.stop_node(2);
+    until("an error", || {
+        let response: ListGroupsResponse<'_> = cluster.connect(0).ask(&ListGroupsRequest::default(), 5);
+        (response.error_code == code::COORDINATOR_LOAD_IN_PROGRESS).then_some(())
     });
 }
