@@ -33,7 +33,10 @@ impl TopicName {
     /// Parses a topic name supplied by the application. Also rejects the names of [internal](Self::is_internal) topics.
     pub(crate) fn new_for_users(name: &str) -> Result<Self, InvalidName> {
         if is_internal(name) {
-            let reason = "it is reserved for the broker's own topics, like every name that begins with `__headwater`";
+            let reason = match name.starts_with("__headwater") {
+                true => "names that begin with `__headwater` are reserved for the broker's own topics",
+                false => "it is reserved for one of the broker's own topics",
+            };
             return Err(InvalidName { what: "topic name", name: name.chars().take(300).collect(), reason });
         }
         Self::new(name)

@@ -356,7 +356,11 @@ impl TopicConfig {
             );
         }
         let segment = self.segment_bytes;
-        if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&segment) {
+        if segment < SEGMENT_BYTES_MIN {
+            return refuse("segment.bytes", segment.to_string(), format!("it must be at least {SEGMENT_BYTES_MIN}"));
+        }
+        // Only the field can exceed the maximum: `set` accepts Kafka's larger values, and stores the maximum.
+        if segment > SEGMENT_BYTES_MAX {
             let limit = format!("the allowed range is {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}");
             return refuse("segment.bytes", segment.to_string(), limit);
         }
@@ -464,7 +468,7 @@ mod tests {
         let cases: [(Change, &str, &str); 8] = [
             (|c| c.partitions = 0, "partitions = 0", "1 to 100000"),
             (|c| c.partitions = 100_001, "partitions = 100001", "1 to 100000"),
-            (|c| c.segment_bytes = 1000, "segment.bytes = 1000", "65536 to 1073741824"),
+            (|c| c.segment_bytes = 1000, "segment.bytes = 1000", "at least 65536"),
             (|c| c.segment_bytes = (1 << 30) + 1, "segment.bytes = 1073741825", "65536 to 1073741824"),
             (|c| c.max_message_bytes = 256 << 20, "max.message.bytes = 268435456", "0 to 268435392"),
             (|c| c.flush_messages = Some(0), "flush.messages = 0", "at least 1"),

@@ -176,6 +176,12 @@ const GZIP_LEVEL: Syntax = Syntax::Checked {
     is_valid: |text| matches!(text.parse(), Ok(-1 | 1..=9_i32)),
 };
 
+/// The syntax of `segment.bytes`. [`TopicConfig::check`] enforces the lower limit.
+const SEGMENT_SIZE: Syntax = Syntax::Checked {
+    value_type: ValueType::Int,
+    expected: "a whole number of bytes from 65536 to 2147483647; a value above 1073741824 acts as 1073741824",
+    is_valid: |text| !text.starts_with('-'),
+};
 const REPLICA_LIST: Syntax = Syntax::Checked {
     value_type: ValueType::List,
     expected: "`*`, or a list of the form `partition:broker,partition:broker`",
@@ -210,7 +216,7 @@ pub(super) const FIRST_RELEASE_COUNT: usize = 16;
 #[rustfmt::skip]
 pub(crate) static SETTINGS: [Setting; 42] = [
     Setting::new(PARTITIONS, Syntax::Int(0, INT_MAX), field!(partitions), "The number of partitions."),
-    Setting::new("segment.bytes", Syntax::Int(0, INT_MAX), field!(segment_bytes),
+    Setting::new("segment.bytes", SEGMENT_SIZE, field!(segment_bytes),
         "The size of a segment file. At least 64 KiB. A value above 1 GiB acts as 1 GiB.")
         .broker("log.segment.bytes").usable(0, SEGMENT_BYTES_MAX),
     Setting::new("max.message.bytes", Syntax::Int(0, INT_MAX), field!(max_message_bytes),
