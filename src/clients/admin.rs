@@ -33,6 +33,8 @@ pub struct GroupListing {
     pub state: GroupState,
     /// The number of members. A work queue counts as one member.
     pub members: usize,
+    /// Whether the group is a share group: a queue that Kafka's share consumers have joined.
+    pub is_share_group: bool,
 }
 
 /// A consumer group's members and committed offsets, returned by [`GroupHandle::describe`].
@@ -148,7 +150,10 @@ impl Broker {
         if !self.caller().may(Operation::Describe, &Resource::CLUSTER) {
             listed.retain(|group, _| self.caller().may(Operation::Describe, &Resource::group(group.as_str())));
         }
-        let listing = |(group, (state, members))| GroupListing { group, state, members };
+        let listing = |(group, (state, members)): (String, _)| {
+            let is_share_group = self.all_groups().share_groups.is_known(&group);
+            GroupListing { group, state, members, is_share_group }
+        };
         Ok(listed.into_iter().map(listing).collect())
     }
 
@@ -179,7 +184,10 @@ impl Broker {
                 is_reserved: groups.reserved_groups().contains(group),
             },
             GroupAdminRequest::DeleteOffsets { group, places } => {
-                GroupAdminResponse::OffsetsDeleted(self.delete_group_offsets(group, places.as_deref())?)
+                GroupAdminResponse::OffsetsDeleted(match places.is_none() && groups.share_groups.is_known(group) {
+                    true => self.delete_share_group(group)?,
+                    false => self.delete_group_offsets(group, places.as_deref())?,
+                })
             }
             GroupAdminRequest::Set { group, commits, metadata } => {
                 let offsets = groups.offsets()?;
@@ -212,6 +220,18 @@ impl Broker {
         }
         listed.extend(self.all_groups().reserved_groups().into_iter().map(|group| (group, (GroupState::Stable, 1))));
         Ok(listed)
+    }
+
+    /// Deletes a share group and frees its name. Returns the number of deleted offsets, but at least 1, because a share
+    /// group exists even without offsets.
+    fn delete_share_group(&self, group: &str) -> Result<usize> {
+        let groups = self.all_groups();
+        let members = groups.share_groups.count_members(group, groups.check_coordinates()?);
+        if members > 0 {
+            return Err(Error::GroupNotEmpty { group: group.into(), members });
+        }
+        let offsets = self.delete_group_offsets(group, None)?;
+        groups.share_groups.remove(group).map(|()| offsets.max(1))
     }
 
     /// Deletes the group's committed offsets for the given partitions, or for all partitions if `None`. Waits for the

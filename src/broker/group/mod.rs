@@ -44,6 +44,7 @@ use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::store::{MembershipStore, not_coordinator};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::Changelog;
+use crate::broker::state_store::share_groups::ShareGroupNames;
 use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
@@ -69,6 +70,8 @@ pub(crate) struct GroupCoordinator {
     pub(in crate::broker) transport: OnceLock<Weak<dyn GroupTransport>>,
     /// The groups that have members, and the groups that are reserved for exclusive use by one reader.
     state: Arc<Mutex<State>>,
+    /// The groups that consumers cannot join, because a consumer's commit would discard their unfinished jobs.
+    pub(crate) share_groups: Arc<ShareGroupNames>,
 }
 
 /// The committed offsets and stored members that a coordinator loaded for one Raft term. This type also implements the
@@ -115,7 +118,8 @@ impl GroupCoordinator {
     pub(crate) fn new(registry: Arc<Registry>, retention: Duration) -> Self {
         let timer = Arc::new(active::timer());
         let (caretaker, opening, carrier, state) = Default::default();
-        Self { registry, timer, retention, loaded_state: caretaker, opening, transport: carrier, state }
+        let share_groups = Arc::new(ShareGroupNames::new(Arc::clone(&registry)));
+        Self { registry, timer, retention, loaded_state: caretaker, opening, transport: carrier, state, share_groups }
     }
 
     /// Returns the committed offsets of all groups, loading them on first use. Loading may block on other nodes.
@@ -249,8 +253,8 @@ impl GroupCoordinator {
     /// Joins `group` and returns the membership. Dropping the membership leaves the group.
     ///
     /// # Errors
-    /// [`Error::InconsistentGroup`] if the members use another assignor, [`Error::InvalidName`], or the error from
-    /// loading the committed offsets.
+    /// [`Error::InconsistentGroup`] if the members use another assignor or the group is a share group,
+    /// [`Error::InvalidName`], or the error from loading the committed offsets.
     pub(crate) fn join(&self, group: &str, spec: JoinSpec) -> Result<Arc<Membership>> {
         check_name("group name", group)?;
         let Some(transport) = self.transport.get() else {
@@ -303,6 +307,12 @@ impl GroupCoordinator {
     /// # Errors
     /// The errors of [`join`](Self::join), and [`Error::GroupInUse`] if the group is reserved.
     pub(crate) fn admit(&self, group: &str, spec: JoinSpec, arrival: JoinKind) -> Result<Arc<LocalMember>> {
+        // The Kafka handlers make this check themselves, with Kafka's error codes.
+        if !spec.is_kafka_client && self.share_groups.is_known(group) {
+            let reason = "it is a share group, whose unfinished jobs a consumer's commits would discard; use a queue \
+                          or a share consumer, choose another name, or delete the group";
+            return Err(Error::InconsistentGroup { group: group.into(), reason: reason.into() });
+        }
         let group = self.joinable(group, false)?;
         match arrival {
             JoinKind::Rejoin => group.rejoin(spec),

@@ -303,7 +303,7 @@ impl ConsumerBuilder {
     /// # Errors
     /// - [`Error::UnknownTopic`] if a named topic does not exist, or the underlying error if one cannot be opened.
     /// - [`Error::Denied`] if the caller may not read a named topic or the group.
-    /// - [`Error::InconsistentGroup`] if the group's members use a different assignor.
+    /// - [`Error::InconsistentGroup`] if the group's members use a different assignor, or it is a share group.
     /// - [`Error::InvalidConfig`] if a limit is zero or no topic was given.
     /// - [`Error::OffsetOutOfRange`] if the start offset is outside a partition's log.
     /// - [`Error::NoCluster`] if [`Acks::Replicated`] is used on a standalone broker.

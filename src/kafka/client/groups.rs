@@ -1,4 +1,4 @@
-//! Client calls that list, describe, reset and delete consumer groups.
+//! Client calls that list, describe, reset and delete consumer groups and share groups.
 
 use super::Client;
 use super::error::ClientError;
@@ -19,20 +19,39 @@ use crate::kafka::protocol::messages::group_offsets::{
     OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse,
 };
 use crate::kafka::protocol::messages::groups::{FindCoordinatorRequest, FindCoordinatorResponse};
+use crate::kafka::protocol::messages::share_group_admin::{self, ShareGroupDescribeRequest, ShareGroupDescribeResponse};
+use crate::kafka::protocol::messages::share_groups::{
+    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
+    AlterShareGroupOffsetsResponse, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup,
+    DescribeShareGroupOffsetsResponse,
+};
 use crate::kafka::protocol::wire::{Field, Reader, WireError};
+
+/// A share group's position in one partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ShareOffset {
+    /// The partition.
+    pub partition: TopicPartition,
+    /// The offset of the oldest unfinished job.
+    pub start: Offset,
+    /// The number of unfinished jobs, if the broker reports it.
+    pub lag: Option<u64>,
+}
 
 impl Client {
     /// Returns all groups, sorted by name.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// [`ClientError`], also if any node in the metadata is unreachable, because it may coordinate groups. Retry after
+    /// [`look_elsewhere`](Self::look_elsewhere) if the error [may pass](ClientError::may_pass).
     pub fn groups(&mut self) -> Result<Vec<GroupListing>, ClientError> {
         let nodes: Vec<i32> = self.nodes.keys().copied().collect();
-        // Skip unreachable nodes: they no longer coordinate any group.
-        let there: Vec<i32> =
-            nodes.iter().copied().filter(|node| nodes.len() == 1 || self.is_reachable(*node)).collect();
         let mut listed = Vec::new();
-        for node in there {
+        for &node in &nodes {
+            if nodes.len() > 1 {
+                // A probe detects a hung node sooner than a request does.
+                self.probe(self.address_of(Some(node)))?;
+            }
             let answer = self.request(Some(node), &ListGroupsRequest::default(), 5)?;
             let response: ListGroupsResponse<'_> = answer.read()?;
             ClientError::check(response.error_code, None, || "listing groups".into())?;
@@ -41,10 +60,16 @@ impl Client {
                 response.groups.iter().partition(|group| is_classic(&group.group_type));
             let names: Vec<String> = classic.into_iter().map(|group| group.group_id.to_string()).collect();
             for (group, state, members) in self.describe_on(node, &names)? {
-                listed.push(GroupListing { group, state: group_state(&state), members: members.len() });
+                let (state, members) = (group_state(&state), members.len());
+                listed.push(GroupListing { group, state, members, is_share_group: false });
             }
             for group in modern {
-                let members = match self.consumer_group_members(node, &group.group_id) {
+                let is_share_group = group.group_type.eq_ignore_ascii_case("share");
+                let members = match is_share_group {
+                    true => self.share_group_members(node, &group.group_id).map(Option::unwrap_or_default),
+                    false => self.consumer_group_members(node, &group.group_id),
+                };
+                let members = match members {
                     // The members are hidden from a client that may not describe their topics.
                     Err(error) if error.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED) => 0,
                     members => members?.len(),
@@ -53,6 +78,7 @@ impl Client {
                     group: group.group_id.to_string(),
                     state: group_state(&group.group_state),
                     members,
+                    is_share_group,
                 });
             }
         }
@@ -68,8 +94,93 @@ impl Client {
         let node = self.coordinator(group)?;
         match self.describe_on(node, &[group.to_owned()])?.pop() {
             Some((_, state, members)) if state != "Dead" => Ok(members),
-            _ => self.consumer_group_members(node, group),
+            _ => match self.share_group_members(node, group)? {
+                Some(members) => Ok(members),
+                None => self.consumer_group_members(node, group),
+            },
         }
+    }
+
+    /// Returns the members of a share group, or `None` if there is no such share group.
+    fn share_group_members(&mut self, node: i32, group: &str) -> Result<Option<Vec<GroupMember>>, ClientError> {
+        let request = ShareGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
+        let answer = match self.request(Some(node), &request, 1) {
+            Err(error) if error.code() == Some(error_code::UNSUPPORTED_VERSION) => return Ok(None),
+            answer => answer?,
+        };
+        let response: ShareGroupDescribeResponse<'_> = answer.read()?;
+        // Kafka answers UNSUPPORTED_VERSION if share groups are disabled.
+        let absent = [error_code::GROUP_ID_NOT_FOUND, error_code::UNSUPPORTED_VERSION];
+        let Some(described) = response.groups.iter().find(|it| !absent.contains(&it.error_code)) else {
+            return Ok(None);
+        };
+        ClientError::check(described.error_code, described.error_message.as_deref(), || format!("group {group}"))?;
+        Ok(Some(described.members.iter().map(share_group_member).collect()))
+    }
+
+    /// Returns the positions of a share group, sorted by topic and partition, or `None` if `group` is not one.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn share_offsets(&mut self, group: &str) -> Result<Option<Vec<ShareOffset>>, ClientError> {
+        let node = self.coordinator(group)?;
+        // The share APIs also describe a queue that is not a share group, but DescribeGroups reports that as alive.
+        let is_classic = self.describe_on(node, &[group.to_owned()])?.iter().any(|(_, state, _)| state != "Dead");
+        if is_classic || self.share_group_members(node, group)?.is_none() {
+            return Ok(None);
+        }
+        let all = DescribeShareGroupOffsetsRequestGroup { group_id: group.into(), topics: None, ..Default::default() };
+        let request = DescribeShareGroupOffsetsRequest { groups: vec![all], ..Default::default() };
+        let answer = self.request(Some(node), &request, 1)?;
+        let response: DescribeShareGroupOffsetsResponse<'_> = answer.read()?;
+        let mut offsets = Vec::new();
+        for described in &response.groups {
+            ClientError::check(described.error_code, described.error_message.as_deref(), || format!("group {group}"))?;
+            for topic in &described.topics {
+                let name = TopicName::new(&topic.topic_name).map_err(|e| answer.unexpected(e.to_string()))?;
+                for it in &topic.partitions {
+                    let partition = TopicPartition { topic: name.clone(), partition: it.partition_index.cast_unsigned() };
+                    let place = || format!("group {group} at {partition}");
+                    ClientError::check(it.error_code, it.error_message.as_deref(), place)?;
+                    if let Ok(start) = Offset::try_from(it.start_offset) {
+                        offsets.push(ShareOffset { partition, start, lag: u64::try_from(it.lag).ok() });
+                    }
+                }
+            }
+        }
+        offsets.sort_by(|a, b| a.partition.cmp(&b.partition));
+        Ok(Some(offsets))
+    }
+
+    /// Sets the start offsets of a share group that has no members, and discards its acknowledgements in those
+    /// partitions. An unused name, or that of a queue, becomes a share group.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn set_share_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), ClientError> {
+        let node = self.coordinator(group)?;
+        let partition = |(place, offset): &(TopicPartition, Offset)| AlterShareGroupOffsetsRequestPartition {
+            partition_index: place.partition.cast_signed(),
+            start_offset: offset.cast_signed(),
+            ..Default::default()
+        };
+        let topic = |places: &[(TopicPartition, Offset)]| AlterShareGroupOffsetsRequestTopic {
+            topic_name: places[0].0.topic.to_string().into(),
+            partitions: places.iter().map(partition).collect(),
+            ..Default::default()
+        };
+        let topics = places.chunk_by(|(one, _), (next, _)| one.topic == next.topic).map(topic).collect();
+        let request = AlterShareGroupOffsetsRequest { group_id: group.into(), topics, ..Default::default() };
+        let answer = self.request(Some(node), &request, 0)?;
+        let response: AlterShareGroupOffsetsResponse<'_> = answer.read()?;
+        ClientError::check(response.error_code, response.error_message.as_deref(), || format!("group {group}"))?;
+        for topic in &response.responses {
+            for partition in &topic.partitions {
+                let place = || format!("group {group} at {}-{}", topic.topic_name, partition.partition_index);
+                ClientError::check(partition.error_code, partition.error_message.as_deref(), place)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the members of a KIP-848 group, which DescribeGroups reports as dead. Any other group has none.
@@ -247,6 +358,13 @@ fn consumer_group_member(described: &consumer_groups::Member<'_>) -> GroupMember
     partitions.sort();
     let instance = described.instance_id.as_deref().map(Into::into);
     GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None }
+}
+
+fn share_group_member(described: &share_group_admin::Member<'_>) -> GroupMember {
+    let topics = described.assignment.topic_partitions.iter();
+    let mut partitions: Vec<_> = topics.flat_map(|topic| places(&topic.topic_name, &topic.partitions)).collect();
+    partitions.sort();
+    GroupMember { id: described.member_id.to_string(), instance: None, partitions, idle: None }
 }
 
 /// Returns the partitions of a topic, or none if its name is invalid in Headwater.

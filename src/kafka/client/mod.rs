@@ -30,6 +30,7 @@ pub use crate::kafka::txn::admin::TransactionDescription;
 pub use cluster::{ClusterListing, ClusterNode};
 pub use connection::Stream;
 pub use error::{ClientError, Mismatch};
+pub use groups::ShareOffset;
 pub use member::Member;
 pub use records::{Positions, Sending};
 pub use sasl::Login;

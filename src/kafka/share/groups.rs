@@ -1,22 +1,13 @@
 //! The share groups of a broker: their names, which are stored, and their members, which are not.
-//!
-//! The names are the keys of the changelog `__headwater_share_groups` (F-42). They keep a group without members a share
-//! group. Its positions are those of the queue with its name.
-//!
-//! ```text
-//! key    0  2  version = 1              value  0  2  version = 1
-//!        2     group, UTF-8, to the end        A tombstone deletes the group.
-//! ```
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::PIPELINE_GROUP_PREFIX;
 use crate::broker::group::membership_record::Clients;
-use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_version};
-use crate::broker::state_store::table::{ReplicatedStore, StateStore, Table};
-use crate::broker::topic::registry::Registry;
+use crate::broker::state_store::share_groups::{ShareGroupNames, ShareMembers};
+use crate::broker::state_store::table::Table;
 use crate::clients::queue::partition::BY_QUEUE;
 use crate::common::error::Result;
 use crate::kafka::context::RequestContext;
@@ -26,18 +17,13 @@ use crate::kafka::share::members::Members;
 use crate::kafka::share::messages::Refusal;
 use crate::platform::sync::plain::Mutex;
 
-const VERSION: u16 = 1; // F-42
-const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("it is not a valid share group record");
-
 /// The maximum number of share groups.
 const GROUPS_MAX: usize = 10_000;
 /// The maximum length of a share group's name, in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 1024;
 
 pub(crate) struct ShareGroups {
-    registry: Arc<Registry>,
-    /// The stored names, which are loaded on first use.
-    store: Mutex<Option<Arc<StateStore<Names>>>>,
+    names: Arc<ShareGroupNames>,
     /// The members, and the Raft term of the coordinator that they joined.
     members: Mutex<(u64, Members)>,
 }
@@ -55,17 +41,10 @@ pub(crate) enum NameUse {
 
 impl ShareGroups {
     pub(crate) fn of(broker: &Broker) -> Arc<Self> {
-        let registry = broker.registry();
-        broker.extension(|| Self { registry: Arc::clone(registry), store: Mutex::default(), members: Mutex::default() })
-    }
-
-    /// Returns the stored names, with the changes that this node has received.
-    fn store(&self) -> Result<Arc<StateStore<Names>>> {
-        let store = match &mut *self.store.lock() {
-            Some(store) => Arc::clone(store),
-            none => Arc::clone(none.insert(Arc::new(StateStore::open(Arc::clone(&self.registry), Names::default())?))),
-        };
-        store.catch_up().map(|()| store)
+        let names = &broker.all_groups().share_groups;
+        let groups = broker.extension(|| Self { names: Arc::clone(names), members: Mutex::default() });
+        names.members.get_or_init(|| Arc::<Self>::downgrade(&groups) as _);
+        groups
     }
 
     /// Returns whether `name` is a share group. A node that is not the coordinator may not know of a new one yet.
@@ -73,7 +52,7 @@ impl ShareGroups {
     /// # Errors
     /// Any error from reading the changelog.
     pub(crate) fn contains(&self, name: &str) -> Result<bool> {
-        Ok(self.store()?.table().0.lock().contains(name))
+        self.names.contains(name)
     }
 
     /// Returns the names of all share groups, sorted.
@@ -81,7 +60,7 @@ impl ShareGroups {
     /// # Errors
     /// As [`contains`](Self::contains).
     pub(crate) fn names(&self) -> Result<Vec<String>> {
-        Ok(self.store()?.table().0.lock().iter().cloned().collect())
+        Ok(self.names.store()?.table().entries().into_iter().map(|(name, _)| name).collect())
     }
 
     /// Returns what `name` is used for. May block.
@@ -137,7 +116,7 @@ impl ShareGroups {
             let message = format!("the name of a share group must be at most {NAME_BYTES_MAX} bytes long");
             return Err(Refusal::new(error_code::INVALID_GROUP_ID, message));
         }
-        let store = self.store()?;
+        let store = self.names.store()?;
         if store.table().len() >= GROUPS_MAX {
             let message = format!("there can be at most {GROUPS_MAX} share groups; delete some");
             return Err(Refusal::new(error_code::GROUP_MAX_SIZE_REACHED, message));
@@ -150,7 +129,7 @@ impl ShareGroups {
     /// # Errors
     /// A storage error.
     pub(crate) fn remove(&self, name: &str) -> Result<()> {
-        self.store()?.change(|_| Ok(vec![(name.into(), false)]))?;
+        self.names.remove(name)?;
         self.members.lock().1.remove(name);
         Ok(())
     }
@@ -169,58 +148,13 @@ impl ShareGroups {
     }
 }
 
+impl ShareMembers for ShareGroups {
+    fn count(&self, group: &str, term: u64, now: Duration) -> usize {
+        let mut members = self.members.lock();
+        if members.0 == term { members.1.group(group, now).map_or(0, |group| group.members.len()) } else { 0 }
+    }
+}
+
 fn not_a_share_group(name: &str) -> Refusal {
     Refusal::new(error_code::GROUP_ID_NOT_FOUND, format!("Group {name} is not a share group."))
-}
-
-#[derive(Debug, Default)]
-struct Names(Mutex<BTreeSet<String>>);
-
-impl Table for Names {
-    /// A name, and whether the group exists.
-    type Entry = (String, bool);
-    const TOPIC: &str = "__headwater_share_groups";
-
-    fn encode((name, exists): &Self::Entry) -> Change {
-        let version = VERSION.to_le_bytes();
-        Change { key: [&version, name.as_bytes()].concat(), value: exists.then(|| version.to_vec()) }
-    }
-
-    fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Self::Entry, RecordDecodeError> {
-        let name = after_version(key, VERSION, MALFORMED)?.rest_text().ok_or(MALFORMED)?.to_owned();
-        let value = value.map(|value| after_version(value, VERSION, MALFORMED)).transpose()?;
-        Ok((name, value.is_some()))
-    }
-
-    fn apply(&self, entries: Vec<Self::Entry>) {
-        let mut names = self.0.lock();
-        for (name, exists) in entries {
-            _ = if exists { names.insert(name) } else { names.remove(&name) };
-        }
-    }
-
-    fn entries(&self) -> Vec<Self::Entry> {
-        self.0.lock().iter().map(|name| (name.clone(), true)).collect()
-    }
-
-    fn len(&self) -> usize {
-        self.0.lock().len()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn encoding_matches_documented_format() {
-        // F-42
-        let key = b"\x01\0mailers";
-        let stored = Names::encode(&("mailers".into(), true));
-        assert_eq!(stored, Change { key: key.to_vec(), value: Some(vec![1, 0]) });
-        assert_eq!(Names::decode(key, Some(&[1, 0])), Ok(("mailers".into(), true)));
-        assert_eq!(Names::decode(key, None), Ok(("mailers".into(), false)));
-        assert_eq!(Names::decode(key, Some(&[2, 0])), Err(RecordDecodeError::Version { found: 2, supported: 1 }));
-        assert_eq!(Names::decode(b"\x01\0\xff", None), Err(MALFORMED));
-    }
 }

@@ -323,7 +323,7 @@ fn end_of_session_or_connection_releases_records() {
     ShareService::of(&setup.broker).tick(false);
     assert_eq!(c.fetch(), [(1, 2, 3)]);
     let consumer = || setup.broker.consumer("g", Start::Earliest).topics(["t"]).build().map(drop);
-    assert_eq!(consumer().unwrap_err().kind(), "group_in_use");
+    assert_eq!(consumer().unwrap_err().kind(), "inconsistent_group");
     c.close(&[]);
     assert_eq!(metrics(&setup.broker).len(), 0, "the queue closes with its last session");
 }

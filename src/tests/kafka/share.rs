@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::support::{Cluster, Connection, TIMEOUT, until};
 use crate::broker::Broker;
 use crate::clients::queue::builder::metrics;
+use crate::common::config::Start;
 use crate::common::record::Record;
 use crate::kafka::protocol::messages::share_fetch::{ShareFetchRequest, ShareFetchResponse};
 use crate::kafka::protocol::messages::share_groups::{
@@ -144,4 +145,38 @@ fn members_share_a_queue_with_a_worker_on_any_node_and_outlive_it() {
     };
     until("the reset", || cluster.running().into_iter().any(resets).then_some(()));
     until("the first job again", || work(&cluster, id).contains(&(1, 0)).then_some(()));
+}
+
+#[test]
+fn consumer_on_any_node_cannot_join_a_share_group() {
+    let cluster = Cluster::start(1);
+    join(&cluster);
+    for node in 0..3 {
+        let error = until("a refusal", || {
+            let built = cluster.broker(node).consumer("g", Start::Earliest).topics(["t"]).build();
+            built.err().filter(|error| !error.is_retriable())
+        });
+        assert!(error.kind() == "inconsistent_group" && error.to_string().contains("it is a share group"), "{error}");
+    }
+}
+
+#[cfg(feature = "kafka")]
+#[test]
+fn listing_groups_fails_while_a_node_in_the_metadata_is_unreachable() {
+    use std::io::ErrorKind;
+    use std::net::TcpStream;
+
+    use crate::kafka::client::{Client, ClientError, Dial, Stream};
+
+    let cluster = Cluster::start(1);
+    let unreachable = cluster.address(1).to_string();
+    until("the listing to fail", || {
+        let refused = unreachable.clone();
+        let dial: Dial = Box::new(move |address, _| match address == refused {
+            true => Err(ErrorKind::ConnectionRefused.into()),
+            false => TcpStream::connect(address).map(|stream| Box::new(stream) as Box<dyn Stream>),
+        });
+        let error = Client::connect(vec![cluster.address(0).to_string()], dial, None).ok()?.groups().err()?;
+        (error.may_pass() && matches!(&error, ClientError::Io { address, .. } if *address == unreachable)).then_some(())
+    });
 }

@@ -110,6 +110,10 @@ impl Cluster {
     }
 
     pub(super) fn connect(&self, node: usize) -> Connection {
-        Connection::to(self.nodes[node].as_ref().expect("the node is running").0.addr())
+        Connection::to(self.address(node))
+    }
+
+    pub(super) fn address(&self, node: usize) -> SocketAddr {
+        self.nodes[node].as_ref().expect("the node is running").0.addr()
     }
 }
