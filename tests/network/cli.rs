@@ -117,6 +117,41 @@ fn topic_settings_behave_alike_on_directory_and_broker() {
 }
 
 #[test]
+fn unset_returns_a_topic_setting_to_its_default() {
+    on_both(|headwater| {
+        let run = |line: &str| headwater(&line.split(' ').collect::<Vec<_>>());
+        assert_eq!(run("topics create t --set retention.ms=5000 --set min.insync.replicas=1").0, 0);
+        for refused in ["--unset retention", "--unset partitions", "--unset retention.ms --set retention.ms=7"] {
+            assert_eq!(run(&format!("topics alter t {refused}")).0, 2, "{refused}");
+        }
+        assert!(run("topics describe t").1.contains("min.insync.replicas = 1\n"));
+        assert_eq!(run("topics alter t --unset min.insync.replicas --unset min.insync.replicas").0, 0);
+        assert_eq!(run("topics alter t --unset retention.ms --set segment.ms=9").0, 0);
+        let described = run("topics describe t").1;
+        assert!(
+            described.contains("\nretention.ms = never\n") && described.contains("segment.ms = 9\n"),
+            "{described}"
+        );
+        assert!(!described.contains("min.insync.replicas"), "{described}");
+    });
+}
+
+#[test]
+fn refused_topic_names_and_segment_sizes_state_the_rule() {
+    on_both(|headwater| {
+        for (arguments, rule) in [
+            ("__wal", "reserved for one of the broker's own topics"),
+            ("__headwater_x", "names that begin with `__headwater` are reserved"),
+            ("t --set segment.bytes=100", "at least 65536"),
+            ("t --set segment.bytes=2147483648", "from 65536 to 2147483647"),
+        ] {
+            let (code, _, errors) = headwater(&format!("topics create {arguments}").split(' ').collect::<Vec<_>>());
+            assert!(code == 2 && errors.contains(rule), "{arguments}: {code}: {errors}");
+        }
+    });
+}
+
+#[test]
 fn topics_can_be_created_altered_described_and_deleted() {
     on_both(|headwater| {
         let said = |arguments: &[&str]| headwater(arguments).1;

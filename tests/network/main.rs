@@ -40,6 +40,8 @@ mod observe;
 mod pipelines;
 mod pipelining;
 mod port;
+#[cfg(feature = "cli")]
+mod share_groups;
 mod siege;
 #[cfg(feature = "tls")]
 mod tls;

@@ -135,6 +135,18 @@ impl TopicConfig {
         setting.set(self, if is_unlimited { LONG_MAX } else { value })
     }
 
+    /// Returns the setting called `name` to its default. Kafka clients no longer see it as the topic's own.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if the name is unknown, or is `partitions`.
+    pub fn unset(&mut self, name: &str) -> Result<()> {
+        if name == PARTITIONS {
+            let limit = "the partition count cannot be unset, because it can only increase".into();
+            return Err(Error::InvalidConfig { setting: "setting", value: name.into(), limit });
+        }
+        find(name).map(|setting| setting.reset(self))
+    }
+
     /// Returns the settings as name-value pairs that [`set`](Self::set) accepts. Settings that older Headwater releases
     /// do not know are included only if they are set.
     pub fn entries(&self) -> Vec<(&'static str, String)> {

@@ -19,7 +19,9 @@ use crate::kafka::protocol::messages::group_offsets::{
     OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse,
 };
 use crate::kafka::protocol::messages::groups::{FindCoordinatorRequest, FindCoordinatorResponse};
-use crate::kafka::protocol::messages::share_group_admin::{self, ShareGroupDescribeRequest, ShareGroupDescribeResponse};
+use crate::kafka::protocol::messages::share_group_admin::{
+    self, ShareGroupDescribeRequest, ShareGroupDescribeResponse,
+};
 use crate::kafka::protocol::messages::share_groups::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
     AlterShareGroupOffsetsResponse, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup,
@@ -139,7 +141,8 @@ impl Client {
             for topic in &described.topics {
                 let name = TopicName::new(&topic.topic_name).map_err(|e| answer.unexpected(e.to_string()))?;
                 for it in &topic.partitions {
-                    let partition = TopicPartition { topic: name.clone(), partition: it.partition_index.cast_unsigned() };
+                    let partition =
+                        TopicPartition { topic: name.clone(), partition: it.partition_index.cast_unsigned() };
                     let place = || format!("group {group} at {partition}");
                     ClientError::check(it.error_code, it.error_message.as_deref(), place)?;
                     if let Ok(start) = Offset::try_from(it.start_offset) {

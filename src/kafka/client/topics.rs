@@ -25,6 +25,8 @@ use crate::kafka::protocol::messages::topics::{
 
 /// Kafka's resource type code for topics in the config APIs.
 const TOPIC: i8 = 2;
+/// Kafka's code for the operation that removes a topic's own value.
+const DELETE: i8 = 1;
 /// Kafka's code for the source of a value that a topic overrides.
 const SET_ON_TOPIC: i8 = 1;
 /// The first version of CreateTopics in which -1 selects the broker's default partition count and replication factor.
@@ -246,6 +248,25 @@ impl Client {
     /// # Errors
     /// [`ClientError`]: nothing was changed.
     pub fn alter_settings(&mut self, topic: &str, settings: &[(String, String)]) -> Result<(), ClientError> {
+        self.change_settings(topic, settings, &[])
+    }
+
+    /// Changes `settings` of a topic and returns those named in `unset` to their defaults, all or nothing.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn change_settings(
+        &mut self,
+        topic: &str,
+        settings: &[(String, String)],
+        unset: &[String],
+    ) -> Result<(), ClientError> {
+        let deletion = |name: &String| IncrementalAlterableConfig {
+            name: name.clone().into(),
+            config_operation: DELETE,
+            value: None,
+            ..Default::default()
+        };
         // The default `config_operation`, 0, means SET.
         let config = |(name, value): &(String, String)| IncrementalAlterableConfig {
             name: name.clone().into(),
@@ -255,7 +276,7 @@ impl Client {
         let resource = IncrementalAlterConfigsResource {
             resource_type: TOPIC,
             resource_name: topic.into(),
-            configs: settings.iter().map(config).collect(),
+            configs: settings.iter().map(config).chain(unset.iter().map(deletion)).collect(),
             ..Default::default()
         };
         let request = IncrementalAlterConfigsRequest { resources: vec![resource], ..Default::default() };

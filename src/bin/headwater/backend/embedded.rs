@@ -83,12 +83,17 @@ impl Backend for Embedded {
         topic: &TopicName,
         partitions: Option<PartitionId>,
         settings: &Settings,
+        unset: &[String],
     ) -> Result<(), Failure> {
         let topic = self.open_topic(topic)?;
+        let change = |config: &mut TopicConfig| -> Result<(), Error> {
+            unset.iter().try_for_each(|name| config.unset(name))?;
+            set(config, partitions, settings)
+        };
         // Validate on a copy first, because the closure passed to `alter` cannot return an error.
-        set(&mut TopicConfig::clone(&topic.config()), partitions, settings)?;
+        change(&mut TopicConfig::clone(&topic.config()))?;
         Ok(topic.alter(|config| {
-            let _ = set(config, partitions, settings);
+            let _ = change(config);
         })?)
     }
 

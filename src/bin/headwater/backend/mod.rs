@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use headwater::client::{Positions, TransactionDescription};
+use headwater::client::{Positions, ShareOffset, TransactionDescription};
 use headwater::{
     Acks, Acl, GroupListing, GroupMember, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record,
     RecordMetadata, RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
@@ -35,8 +35,14 @@ pub(crate) trait Backend {
         partitions: Option<PartitionId>,
         settings: &Settings,
     ) -> Result<(), Failure>;
-    fn alter(&mut self, topic: &TopicName, partitions: Option<PartitionId>, settings: &Settings)
-    -> Result<(), Failure>;
+    /// Adds partitions, changes `settings`, and returns the settings named in `unset` to their defaults.
+    fn alter(
+        &mut self,
+        topic: &TopicName,
+        partitions: Option<PartitionId>,
+        settings: &Settings,
+        unset: &[String],
+    ) -> Result<(), Failure>;
     fn delete(&mut self, topic: &TopicName) -> Result<(), Failure>;
     /// Resolves a start position (earliest, latest, a time or an offset) to one offset per partition. An explicit
     /// offset is returned unchanged, even if it is out of range.
@@ -59,6 +65,10 @@ pub(crate) trait Backend {
     /// Counts the transaction markers and aborted records after each committed offset of `group`, so that the lag can
     /// exclude them. Scans at most 16 MiB per partition, and omits partitions that the user may not read.
     fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure>;
+    /// Returns the positions of a share group, or `None` if the backend has only committed offsets for `group`.
+    fn share_offsets(&mut self, _group: &str) -> Result<Option<Vec<ShareOffset>>, Failure> {
+        Ok(None)
+    }
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure>;
     fn delete_group(&mut self, group: &str) -> Result<(), Failure>;
 

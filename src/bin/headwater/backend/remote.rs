@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use headwater::client::{Client, ClientError, Member, Positions, Sending, TransactionDescription};
+use headwater::client::{Client, ClientError, Member, Positions, Sending, ShareOffset, TransactionDescription};
 use headwater::{
     Acks, Acl, GroupListing, GroupMember, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record,
     RecordMetadata, RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
@@ -99,6 +99,7 @@ impl Backend for Remote {
         topic: &TopicName,
         partitions: Option<PartitionId>,
         settings: &Settings,
+        unset: &[String],
     ) -> Result<(), Failure> {
         // The change takes two requests, so validate the second before sending the first.
         let current = partitions.map(|_| self.0.partitions(topic)).transpose()?;
@@ -106,11 +107,12 @@ impl Backend for Remote {
         if let Some(partitions) = partitions {
             self.0.validate_partitions(topic.as_str(), partitions)?;
         }
-        if !settings.is_empty() {
-            self.0.alter_settings(topic.as_str(), settings)?;
+        let has_settings = !settings.is_empty() || !unset.is_empty();
+        if has_settings {
+            self.0.change_settings(topic.as_str(), settings, unset)?;
         }
         match partitions.map_or(Ok(()), |partitions| self.0.add_partitions(topic.as_str(), partitions)) {
-            Err(error) if !settings.is_empty() => Err(Failure::from(error).with_detail("the settings were changed")),
+            Err(error) if has_settings => Err(Failure::from(error).with_detail("the settings were changed")),
             added => Ok(added?),
         }
     }
@@ -149,7 +151,7 @@ impl Backend for Remote {
     }
 
     fn groups(&mut self) -> Result<Vec<GroupListing>, Failure> {
-        Ok(self.0.groups()?)
+        self.retrying(Client::groups)
     }
 
     fn members(&mut self, group: &str) -> Result<Vec<GroupMember>, Failure> {
@@ -167,7 +169,14 @@ impl Backend for Remote {
         Ok(committed.filter_map(count).collect())
     }
 
+    fn share_offsets(&mut self, group: &str) -> Result<Option<Vec<ShareOffset>>, Failure> {
+        Ok(self.0.share_offsets(group)?)
+    }
+
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure> {
+        if self.0.share_offsets(group)?.is_some() {
+            return Ok(self.0.set_share_offsets(group, places)?);
+        }
         Ok(self.0.set_offsets(group, places)?)
     }
 

@@ -1,10 +1,10 @@
 //! `headwater groups`: lists consumer groups, shows their lag, resets their offsets and deletes them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use clap::Subcommand;
-use headwater::client::Positions;
+use headwater::client::{Positions, ShareOffset};
 use headwater::{GroupListing, GroupState, Offset, PartitionId, Start, TopicName, TopicPartition};
 use serde::Serialize;
 
@@ -49,6 +49,8 @@ struct GroupRow {
     group: String,
     state: &'static str,
     members: usize,
+    #[serde(rename = "type")]
+    kind: &'static str,
 }
 
 impl Row for GroupRow {
@@ -68,10 +70,14 @@ struct Progress {
     /// The committed offset, or `None` if the group has not committed in this partition.
     committed: Option<Offset>,
     end: Offset,
-    /// The number of unread records, excluding transaction markers and aborted records.
+    /// The number of unread records, excluding transaction markers and aborted records. For a share group on a running
+    /// broker, the number of unfinished jobs.
     lag: u64,
     /// The ID of the member that the partition is assigned to.
     member: Option<String>,
+    /// The IDs of all members that a share group has assigned the partition to. `member` is the first of them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    members: Vec<String>,
 }
 
 impl Row for Progress {
@@ -86,7 +92,10 @@ impl Row for Progress {
             committed,
             self.end.to_string(),
             self.lag.to_string(),
-            self.member.clone().unwrap_or_else(|| "-".into()),
+            match self.members.is_empty() {
+                true => self.member.clone().unwrap_or_else(|| "-".into()),
+                false => self.members.join(","),
+            },
         ]
     }
 }
@@ -134,22 +143,25 @@ impl From<GroupListing> for GroupRow {
             GroupState::Stable => "stable",
             _ => "rebalancing",
         };
-        Self { group: group.group, state, members: group.members }
+        let kind = if group.is_share_group { "share" } else { "consumer" };
+        Self { group: group.group, state, members: group.members, kind }
     }
 }
 
 /// Returns the committed offset, log end offset and lag of `group` in each partition for which it has a committed
 /// offset or an assigned member.
 fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failure> {
-    let committed: Positions = store.committed(group)?.into_iter().collect();
+    let shared = store.share_offsets(group)?;
+    let committed = positions(store, group, shared.as_deref())?;
     let members = store.members(group)?;
     let read = members.iter().flat_map(|member| &member.partitions);
     let partitions: BTreeSet<TopicPartition> = committed.keys().chain(read).cloned().collect();
-    if partitions.is_empty() && members.is_empty() {
+    if partitions.is_empty() && members.is_empty() && shared.is_none() {
         let words = format!("group {group:?} does not exist: it has no members and no committed offsets");
         return Err(Failure::new(Exit::NotFound, "unknown_group", words));
     }
-    let unreadable = store.count_unreadable(group)?;
+    let unreadable = if shared.is_some() { BTreeMap::new() } else { store.count_unreadable(group)? };
+    let unfinished: BTreeMap<_, _> = shared.iter().flatten().filter_map(|it| Some((&it.partition, it.lag?))).collect();
     let mut progress = Vec::new();
     let mut topic: Option<(TopicName, Vec<Range<Offset>>)> = None;
     for place in partitions {
@@ -160,25 +172,37 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
         let range = topic.as_ref().and_then(|(_, ranges)| ranges.get(place.partition as usize));
         let Range { start, end } = range.cloned().unwrap_or_default();
         let offset = committed.get(&place).copied();
-        let member = members.iter().find(|member| member.partitions.contains(&place));
+        let owners = members.iter().filter(|member| member.partitions.contains(&place));
+        let owners: Vec<String> = owners.map(|member| member.id.clone()).collect();
+        let unread = end.saturating_sub(offset.unwrap_or(start) + unreadable.get(&place).unwrap_or(&0));
         progress.push(Progress {
             group: group.into(),
             topic: place.topic.to_string(),
             partition: place.partition,
             committed: offset,
             end,
-            lag: end.saturating_sub(offset.unwrap_or(start) + unreadable.get(&place).unwrap_or(&0)),
-            member: member.map(|member| member.id.clone()),
+            lag: unfinished.get(&place).copied().unwrap_or(unread),
+            member: owners.first().cloned(),
+            members: if shared.is_some() { owners } else { Vec::new() },
         });
     }
     Ok(progress)
+}
+
+/// Returns the start offsets in `shared` for a share group, and otherwise the committed offsets of `group`.
+fn positions(store: &mut dyn Backend, group: &str, shared: Option<&[ShareOffset]>) -> Result<Positions, Failure> {
+    Ok(match shared {
+        Some(offsets) => offsets.iter().map(|it| (it.partition.clone(), it.start)).collect(),
+        None => store.committed(group)?.into_iter().collect(),
+    })
 }
 
 fn reset(store: &mut dyn Backend, group: &str, to: Start, topics: &[String]) -> Result<Vec<Progress>, Failure> {
     let named = topics.iter().map(|name| TopicName::new(name).map_err(headwater::Error::from));
     let mut topics: Vec<TopicName> = named.collect::<Result<_, _>>()?;
     if topics.is_empty() {
-        topics.extend(store.committed(group)?.into_iter().map(|(place, _)| place.topic));
+        let shared = store.share_offsets(group)?;
+        topics.extend(positions(store, group, shared.as_deref())?.into_keys().map(|place| place.topic));
         topics.dedup();
     }
     if topics.is_empty() {

@@ -1,6 +1,6 @@
 //! `headwater topics`: lists, describes, creates, alters and deletes topics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 use clap::{Args, Subcommand};
@@ -44,6 +44,9 @@ pub(crate) enum Command {
         topic: String,
         #[command(flatten)]
         change: Change,
+        /// Return a setting to its default; can be repeated
+        #[arg(long, value_name = "NAME")]
+        unset: Vec<String>,
     },
     /// Delete a topic and all its records
     Delete {
@@ -90,6 +93,17 @@ impl Change {
         let partitions = self.partitions.or(is_set.then_some(config.partitions));
         Ok(Self { partitions, settings: settings.into_iter().collect() })
     }
+}
+
+/// Validates the names given to `--unset`, and returns each once. Kafka itself would ignore an unknown name.
+fn checked_unset(names: &[String], change: &Change) -> Result<Vec<String>, Failure> {
+    for name in names {
+        TopicConfig::default().unset(name)?;
+        if change.settings.iter().any(|(set, _)| set == name) {
+            return Err(Failure::usage(format!("--unset {name} conflicts with --set {name}; pass one")));
+        }
+    }
+    Ok(names.iter().collect::<BTreeSet<_>>().into_iter().cloned().collect())
 }
 
 #[derive(Serialize)]
@@ -153,12 +167,13 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
             store.create(&topic, change.partitions, &change.settings)?;
             print_change(&mut *store, &topic, "made", output)?;
         }
-        Command::Alter { topic, change } => {
-            if change.partitions.is_none() && change.settings.is_empty() {
-                return Err(Failure::usage("no change was given; pass --partitions NUMBER or --set NAME=VALUE"));
+        Command::Alter { topic, change, unset } => {
+            if change.partitions.is_none() && change.settings.is_empty() && unset.is_empty() {
+                let words = "no change was given; pass --partitions NUMBER, --set NAME=VALUE or --unset NAME";
+                return Err(Failure::usage(words));
             }
             let (topic, change) = (parse(topic)?, change.normalized()?);
-            store.alter(&topic, change.partitions, &change.settings)?;
+            store.alter(&topic, change.partitions, &change.settings, &checked_unset(unset, &change)?)?;
             print_change(&mut *store, &topic, "altered", output)?;
         }
         Command::Delete { topic, consent } => {
