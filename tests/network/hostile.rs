@@ -135,8 +135,8 @@ fn large_requests_wait_for_memory_shared_by_all_listeners() {
     const LONG: usize = 14 << 20;
     let broker = Broker::builder().in_memory().request_memory(16 << 20).open().unwrap();
     // The wait for memory exceeds the frame timeout, but must not count against the client.
-    let ports =
-        [(); 2].map(|()| broker.port().frame_timeout(Duration::from_millis(100)).listen("127.0.0.1:0").unwrap());
+    let frame_timeout = Duration::from_secs(3);
+    let ports = [(); 2].map(|()| broker.port().frame_timeout(frame_timeout).listen("127.0.0.1:0").unwrap());
     let long = frame(API_VERSIONS, 0, 1, &vec![0; LONG - 100]);
     let mut first = Client::connect(ports[0].addr());
     // This is more than the kernel buffers, so the broker has read some of it when the write returns. Each 64 KiB also
@@ -145,7 +145,8 @@ fn large_requests_wait_for_memory_shared_by_all_listeners() {
     first.0.write_all(most).unwrap();
 
     let others = ports.each_ref().map(|port| {
-        let (other, long) = (Client::connect(port.addr()), long.clone());
+        // Copy first: a new connection must send its first byte within the frame timeout.
+        let (long, other) = (long.clone(), Client::connect(port.addr()));
         let mut sending = other.0.try_clone().unwrap();
         (other, thread::spawn(move || sending.write_all(&long)))
     });
@@ -155,7 +156,7 @@ fn large_requests_wait_for_memory_shared_by_all_listeners() {
     short.send(API_VERSIONS, 0, 5, &vec![0; 300_000]);
     assert_eq!(short.receive().0, 5);
     for (other, _) in &others {
-        other.0.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
+        other.0.set_read_timeout(Some(frame_timeout * 2 / 3)).unwrap();
         let heard = other.0.peek(&mut [0]).expect_err("both requests got memory, or the connection was closed");
         assert!(matches!(heard.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "{heard}");
         other.0.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
