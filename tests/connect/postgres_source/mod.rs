@@ -132,7 +132,7 @@ impl Shop {
 
     /// Wraps a source so that `action` runs once between two polls, when the topic has grown by more than ten records.
     fn midway<F>(&self, source: PostgresSource, action: F) -> Midway<F> {
-        Midway { source, shop: self.clone(), start: self.end_offset(), action: Some(action) }
+        Midway { source, start: self.end_offset(), pending: Some((self.clone(), action)) }
     }
 
     fn end_offset(&self) -> u64 {
@@ -150,9 +150,9 @@ fn interrupt(_: &Shop) -> Result<(), ConnectorError> {
 
 struct Midway<F> {
     source: PostgresSource,
-    shop: Shop,
     start: u64,
-    action: Option<F>,
+    /// Dropped after the action. The shop holds the broker that runs this source, so neither it nor its server would end.
+    pending: Option<(Shop, F)>,
 }
 
 impl<F: FnOnce(&Shop) -> Result<(), ConnectorError> + Send> Source for Midway<F> {
@@ -165,8 +165,8 @@ impl<F: FnOnce(&Shop) -> Result<(), ConnectorError> + Send> Source for Midway<F>
     }
 
     fn poll(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, ConnectorError> {
-        if let Some(action) = self.action.take_if(|_| self.shop.end_offset() > self.start + 10) {
-            action(&self.shop)?;
+        if let Some((shop, action)) = self.pending.take_if(|(shop, _)| shop.end_offset() > self.start + 10) {
+            action(&shop)?;
         }
         self.source.poll(out, wait)
     }
