@@ -40,7 +40,11 @@ static MEMORY: PeakAlloc = PeakAlloc;
 
 /// Message versions that the oracle does not support. Like all other versions, they were compared with Kafka's Java
 /// classes outside this test.
-const NOT_KNOWN: [(&str, i16); 10] = [
+const NOT_KNOWN: [(&str, i16); 14] = [
+    ("WriteTxnMarkersRequest", 2),
+    ("WriteTxnMarkersResponse", 2),
+    ("DescribeLogDirsRequest", 5),
+    ("DescribeLogDirsResponse", 5),
     ("ListOffsetsRequest", 11),
     ("ListOffsetsResponse", 11),
     ("OffsetCommitRequest", 10),
