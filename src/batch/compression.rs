@@ -114,11 +114,7 @@ pub(crate) mod codecs {
     }
 
     /// Compresses the records of an uncompressed batch, in the framing that Kafka's Java client writes and reads.
-    pub(crate) fn deflate(plain: &[u8], codec: Compression) -> io::Result<Vec<u8>> {
-        deflate_at(plain, codec, super::DEFAULT_GZIP_LEVEL)
-    }
-
-    pub(super) fn deflate_at(plain: &[u8], codec: Compression, gzip_level: u32) -> io::Result<Vec<u8>> {
+    pub(crate) fn deflate_at(plain: &[u8], codec: Compression, gzip_level: u32) -> io::Result<Vec<u8>> {
         let (head, records) = plain.split_at(HEADER_LEN);
         let mut out = head.to_vec();
         match codec {

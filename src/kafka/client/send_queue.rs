@@ -122,7 +122,7 @@ impl<T: Copy> SendQueue<T> {
             codec if codec == Compression::Zstd || plain.len() > BATCH_BYTES => {
                 compression::deflate(&plain, codec).ok()
             }
-            codec => compression::codecs::deflate(&plain, codec).ok(),
+            codec => compression::codecs::deflate_at(&plain, codec, compression::DEFAULT_GZIP_LEVEL).ok(),
         };
         let plain_len = plain.len();
         let bytes = compressed.filter(|compressed| compressed.len() < plain_len).unwrap_or(plain);
