@@ -665,6 +665,26 @@ fn queue_protects_jobs_from_retention_before_first_ack() {
 }
 
 #[test]
+fn new_queue_protects_jobs_from_retention_after_a_power_cut() {
+    let fs = simulated_fs();
+    let broker = open_on(&fs);
+    let retention = Retention::forever().until_consumed();
+    let orders = broker.topic("orders").segment_bytes(SMALL).retention(retention).create().expect("a topic");
+    for _ in 0..20 {
+        orders.producer().expect("a producer").send(Record::new(&[0; 10_000])).expect("sent");
+    }
+    let _queue = broker.queue("mailers").topic("orders").build().expect("the queue opens");
+
+    let broker = open_on(&fs.crash(0));
+    let mut others = broker.consumer("others", Start::Earliest).topics(["orders"]).build().expect("a consumer");
+    while let Some(batch) = others.poll(Duration::ZERO).expect("a poll") {
+        batch.commit().expect("committed");
+    }
+    assert_eq!(broker.housekeep().expect("a pass").segments_deleted, 0);
+    assert_eq!(take_all(&broker.queue("mailers").topic("orders").build().expect("the queue opens")).len(), 20);
+}
+
+#[test]
 fn deleting_group_restarts_queue_but_does_not_repeat_redrive() {
     let fs = simulated_fs();
     let broker = open_on(&fs);

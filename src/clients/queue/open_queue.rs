@@ -139,7 +139,7 @@ impl OpenQueue {
                 (Rules::Share { .. }, None) => self.stored_rules(topic)?.unwrap_or_else(|| rules.clone()),
                 _ => rules.clone(),
             };
-            // Workers start at the first record. Their commits may not say so, because they are not fsynced.
+            // Workers start at the first record, even if the group has no commit that says so.
             let start = if matches!(rules, Rules::Workers { .. }) { Start::Earliest } else { start };
             for partition in 0..topic.partition_count() {
                 let place = (topic.id(), partition);
@@ -189,6 +189,15 @@ impl OpenQueue {
             // restore the old state.
             table.changelog().sync_to(table.changelog().end())?;
             self.membership.commit_durably(&taken_over, BY_QUEUE)?;
+        }
+        // Retention waits only for groups that have an offset, so a power failure must not lose the first one.
+        let first_commits: Vec<_> = lines.iter().filter_map(|(_, line)| line.first_commit()).collect();
+        if !first_commits.is_empty() {
+            match self.membership.commit_durably(&first_commits, BY_QUEUE) {
+                // Workers must be able to drain a full disk. The queue commits again as it advances.
+                Err(error) if error.is_full() => {}
+                committed => committed?,
+            }
         }
         for (_, line) in &lines {
             line.set_rules(rules);

@@ -505,6 +505,13 @@ impl QueuePartition {
         }
     }
 
+    /// Returns the commit that registers the queue in this partition, or `None` if its group has an offset there.
+    pub(crate) fn first_commit(&self) -> Option<Commit> {
+        let jobs = self.jobs.lock();
+        let offset = jobs.committed.is_none().then(|| jobs.state.first_unfinished())?;
+        Some(Commit { topic: self.topic.id(), partition: self.partition.name().partition, offset })
+    }
+
     /// Returns whether the partition's number of unfinished jobs has reached `max_in_flight`.
     pub(crate) fn is_full(&self) -> bool {
         self.jobs.lock().room() == 0
