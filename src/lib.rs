@@ -438,6 +438,10 @@
 pub(crate) mod common;
 #[macro_use]
 pub(crate) mod platform;
+// Used by the CLI. Not a stable API.
+#[cfg(feature = "files")]
+#[doc(hidden)]
+pub mod input;
 pub(crate) mod batch;
 pub(crate) mod ring;
 pub(crate) mod storage;

@@ -1,0 +1,1 @@
+//! Reads files as people save them. `headwater import` and the file tail source share this layer.

@@ -1,0 +1,9 @@
+//! Tests of the `headwater` binary as people use it: with their files, their options and their service manager.
+
+mod support;
+
+mod daemon;
+mod export;
+mod forms;
+mod import;
+mod parity;

@@ -1,0 +1,1 @@
+//! Tests of the async API on tokio runtimes.
