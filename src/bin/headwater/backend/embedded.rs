@@ -62,6 +62,10 @@ impl Backend for Embedded {
         Ok(self.broker.topics().into_iter().filter(|name| !name.is_internal()).collect())
     }
 
+    fn partitions(&mut self, topic: &TopicName) -> Result<PartitionId, Failure> {
+        Ok(self.open_topic(topic)?.config().partitions)
+    }
+
     fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure> {
         Ok(TopicConfig::clone(&self.open_topic(topic)?.config()))
     }
@@ -139,9 +143,9 @@ impl Backend for Embedded {
         Ok(Box::new(EmbeddedReader(consumer)))
     }
 
-    fn member(&mut self, group: &str, topic: &TopicName, start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
+    fn join(&mut self, group: &str, topics: &[TopicName], start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
         self.broker.group(group).evict_unreachable_members()?;
-        let member = self.broker.consumer(group, start).topics([topic.as_str()]);
+        let member = self.broker.consumer(group, start).topics(topics.iter().map(TopicName::as_str));
         Ok(Box::new(EmbeddedReader(member.isolation_level(self.isolation_level).build()?)))
     }
 

@@ -28,7 +28,18 @@ pub(crate) type RecordCallback<'a> = dyn FnMut(&TopicName, PartitionId, RecordVi
 pub(crate) trait Backend {
     /// Lists the topics, excluding internal ones.
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure>;
+    /// Returns the number of partitions. Any permission on the topic is enough for this.
+    fn partitions(&mut self, topic: &TopicName) -> Result<PartitionId, Failure>;
+    /// Returns the topic's settings, which needs the `DescribeConfigs` permission.
     fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure>;
+    /// Returns the topic's settings, or `None` if the broker does not tell them to this user.
+    fn config_if_permitted(&mut self, topic: &TopicName) -> Result<Option<TopicConfig>, Failure> {
+        self.partitions(topic)?;
+        match self.config(topic) {
+            Err(Failure::Error { kind: "denied" | "refused" | "unsupported", .. }) => Ok(None),
+            config => config.map(Some),
+        }
+    }
     fn create(
         &mut self,
         topic: &TopicName,
@@ -56,7 +67,10 @@ pub(crate) trait Backend {
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure>;
     /// Joins `group` and returns a reader that starts at the group's committed offsets, or at `start` where there are
     /// none.
-    fn member(&mut self, group: &str, topic: &TopicName, start: Start) -> Result<Box<dyn Reader + '_>, Failure>;
+    fn join(&mut self, group: &str, topics: &[TopicName], start: Start) -> Result<Box<dyn Reader + '_>, Failure>;
+    fn member(&mut self, group: &str, topic: &TopicName, start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
+        self.join(group, std::slice::from_ref(topic), start)
+    }
 
     fn groups(&mut self) -> Result<Vec<GroupListing>, Failure>;
     /// Returns the members of `group`, or an empty list if the group does not exist.

@@ -66,6 +66,10 @@ impl Backend for Remote {
         Ok(self.0.topics()?)
     }
 
+    fn partitions(&mut self, topic: &TopicName) -> Result<PartitionId, Failure> {
+        self.retrying(|client| client.partitions(topic))
+    }
+
     fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure> {
         Ok(self.0.topic_config(topic)?)
     }
@@ -142,8 +146,8 @@ impl Backend for Remote {
         Ok(Box::new(RemoteReader { client: &mut self.0, positions: from, membership: None, retry: patience }))
     }
 
-    fn member(&mut self, group: &str, topic: &TopicName, start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
-        let (group, member) = (group.into(), Member::new(group, vec![topic.clone()]));
+    fn join(&mut self, group: &str, topics: &[TopicName], start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
+        let (group, member) = (group.into(), Member::new(group, topics.to_vec()));
         let membership =
             Some(Membership { group, member, start, next_heartbeat: Instant::now(), pending_assignment: None });
         let (positions, patience) = Default::default();
