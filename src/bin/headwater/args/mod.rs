@@ -2,5 +2,6 @@
 
 pub(crate) mod units;
 pub(crate) mod position;
+pub(crate) mod topic;
 pub(crate) mod storage;
 pub(crate) mod node;

@@ -3,7 +3,7 @@
 use std::env::var;
 use std::fs::read_to_string;
 use std::io::{self, IsTerminal, stderr, stdin};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,6 +14,10 @@ use headwater::client::{Client, Dial, Login, Stream};
 
 use crate::exit::Failure;
 
+/// The names that rpk and Kafka's tools have for `--broker`.
+pub(crate) const BROKER_ALIASES: [&str; 3] = ["brokers", "bootstrap-server", "broker-list"];
+/// The port of a broker address that has none.
+const DEFAULT_PORT: u16 = 9092;
 /// The timeout for establishing a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The environment variable that holds the password when `--password-file` is not given.
@@ -44,13 +48,14 @@ pub(crate) struct SecurityOptions {
     #[arg(long, value_name = "FILE", requires = "tls_cert", global = true)]
     tls_key: Option<PathBuf>,
     /// Authenticate with SASL as this user
-    #[arg(long, value_name = "NAME", global = true)]
+    #[arg(long, alias = "username", value_name = "NAME", global = true)]
     user: Option<String>,
     /// Read the password from the first line of this file [default: `$HEADWATER_PASSWORD`, or else prompt]
     #[arg(long, value_name = "FILE", requires = "user", global = true)]
     password_file: Option<PathBuf>,
     /// SASL mechanism
-    #[arg(long, value_enum, default_value = "scram-sha-256", requires = "user", global = true)]
+    #[arg(long, alias = "sasl-mechanism", value_enum, ignore_case = true, default_value = "scram-sha-256")]
+    #[arg(requires = "user", global = true)]
     mechanism: Mechanism,
 }
 
@@ -68,17 +73,9 @@ enum Mechanism {
 type Wrap = Box<dyn Fn(&str, TcpStream) -> io::Result<Box<dyn Stream>> + Send>;
 
 impl SecurityOptions {
-    /// Connects to the first reachable broker in the comma-separated list `addresses`.
+    /// Connects to the first reachable broker in `addresses`, a list that [`parse_brokers`] returned.
     pub(crate) fn connect(&self, addresses: &str) -> Result<Client, Failure> {
         let addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
-        let has_port = |address: &String| {
-            address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
-        };
-        if let Some(address) = addresses.iter().find(|address| !has_port(address)) {
-            return Err(Failure::usage(format!(
-                "invalid broker address {address:?}; use HOST:PORT, such as localhost:9092"
-            )));
-        }
         let wrap = self.wrap()?;
         let dial: Dial = Box::new(move |address, timeout| {
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
@@ -158,6 +155,29 @@ impl SecurityOptions {
     }
 }
 
+/// Parses a comma-separated list of `HOST[:PORT]`, and returns it with a port in each address.
+pub(crate) fn parse_brokers(list: &str) -> Result<String, String> {
+    let complete = |address: &str| {
+        let address = match address.trim().split_once("://") {
+            Some((scheme, address)) if scheme.eq_ignore_ascii_case("plaintext") => address,
+            Some((scheme, _)) => return Err(format!("omit {scheme}://; pass --tls for TLS, and --user for SASL")),
+            None => address.trim(),
+        };
+        if let Ok(host) = address.trim_start_matches('[').trim_end_matches(']').parse::<Ipv6Addr>() {
+            // Without brackets, the last group of an IPv6 address is read as a port if the rest is an address too.
+            let has_port = address.rsplit_once(':').is_some_and(|(host, _)| host.parse::<Ipv6Addr>().is_ok());
+            return Ok(if has_port { address.into() } else { format!("[{host}]:{DEFAULT_PORT}") });
+        }
+        match address.rsplit_once(':') {
+            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(address.into()),
+            // A number is a port without a host. The resolver would read it as an IPv4 address.
+            None if !address.bytes().all(|byte| byte.is_ascii_digit()) => Ok(format!("{address}:{DEFAULT_PORT}")),
+            _ => Err(format!("invalid broker address {address:?}; use HOST:PORT, such as localhost:9092")),
+        }
+    };
+    Ok(list.split(',').map(complete).collect::<Result<Vec<String>, String>>()?.join(","))
+}
+
 fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     let mut failed = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve to any address");
     for address in address.to_socket_addrs()? {
@@ -206,4 +226,18 @@ fn terminal() -> io::Result<Term> {
     }
     #[cfg(not(unix))]
     Ok(Term::stdout())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broker_address_without_port_gets_the_default() {
+        let parsed = parse_brokers("a, b:1,PLAINTEXT://c,::1,[::1],[::1]:2");
+        assert_eq!(parsed.as_deref(), Ok("a:9092,b:1,c:9092,[::1]:9092,[::1]:9092,[::1]:2"));
+        for wrong in ["", "a,", "9092", ":9092", "a:", "a:65536", "SSL://a:1"] {
+            parse_brokers(wrong).expect_err(wrong);
+        }
+    }
 }

@@ -8,7 +8,7 @@ use headwater::BrokerBuilder;
 
 use crate::args::storage::Storage;
 use crate::backend::Backend;
-use crate::backend::connection::SecurityOptions;
+use crate::backend::connection::{BROKER_ALIASES, SecurityOptions, parse_brokers};
 use crate::backend::embedded::Embedded;
 use crate::backend::remote::Remote;
 use crate::exit::{Exit, Failure};
@@ -23,11 +23,12 @@ const NEVER: Duration = Duration::from_secs(365 * 86_400);
 #[derive(Args)]
 pub(crate) struct Target {
     /// Data directory to open. It must not be in use by a broker [default: data]
-    #[arg(long, value_name = "DIR", global = true, conflicts_with = "broker", help_heading = COMMON_HEADING)]
+    #[arg(long, alias = "data-dir", value_name = "DIR", global = true, conflicts_with = "broker", help_heading = COMMON_HEADING)]
     dir: Option<PathBuf>,
     /// Connect to a running broker: `headwater serve` or another Kafka-compatible broker. For a cluster, list several
-    /// nodes separated by commas; the first that responds is used
-    #[arg(long, value_name = "HOST:PORT,…", global = true, help_heading = COMMON_HEADING)]
+    /// nodes separated by commas; the first that responds is used. The default port is 9092
+    #[arg(long, short, visible_aliases = BROKER_ALIASES, value_name = "HOST:PORT,…", value_parser = parse_brokers)]
+    #[arg(global = true, help_heading = COMMON_HEADING)]
     broker: Option<String>,
     #[command(flatten)]
     secured: SecurityOptions,
