@@ -11,7 +11,7 @@ use headwater::{
     User,
 };
 
-use crate::backend::{Backend, Reader, RecordCallback, Settings};
+use crate::backend::{Backend, PartialSend, Reader, RecordCallback, Settings};
 use crate::exit::{Failure, escape_control_chars, print_stderr};
 
 /// The timeout for closing the broker. Acknowledged records are safe even if it expires.
@@ -116,14 +116,31 @@ impl Backend for Embedded {
         Ok(partitions.map(|partition| reader.seek_to(&named(partition), place)).collect::<Result<_, Error>>()?)
     }
 
-    fn send(&mut self, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, Failure> {
+    fn send_tracked(
+        &mut self,
+        topic: &TopicName,
+        acks: Acks,
+        records: &[Record<'_>],
+    ) -> Result<Vec<RecordMetadata>, PartialSend> {
         let last = self.producer.take().filter(|(name, theirs, _)| name == topic && *theirs == acks);
         let producer = match last {
             Some((.., producer)) => producer,
-            None => self.open_topic(topic)?.producer_builder().acks(acks).build()?,
+            None => {
+                let built = self.open_topic(topic).and_then(|topic| Ok(topic.producer_builder().acks(acks).build()?));
+                built.map_err(|failure| PartialSend {
+                    failure,
+                    stored: vec![false; records.len()],
+                    is_certain: true,
+                })?
+            }
         };
         let (.., producer) = self.producer.insert((topic.clone(), acks, producer));
-        Ok(producer.send_batch(records).map_err(Error::from)?)
+        producer.send_batch(records).map_err(|refused| {
+            // After a failed fsync, the records that were appended may not be on disk.
+            let is_certain = !matches!(*refused.error, Error::Fenced { .. });
+            let stored = refused.sent.iter().map(|sent| is_certain && sent.is_some()).collect();
+            PartialSend { failure: Error::from(refused).into(), stored, is_certain }
+        })
     }
 
     fn set_isolation_level(&mut self, level: IsolationLevel) {

@@ -23,6 +23,15 @@ pub(crate) type Settings = [(String, String)];
 /// The callback that receives each record from [`Reader::poll`].
 pub(crate) type RecordCallback<'a> = dyn FnMut(&TopicName, PartitionId, RecordView<'_>) -> Result<(), Failure> + 'a;
 
+/// A send that failed, with the records that it has stored.
+pub(crate) struct PartialSend {
+    pub(crate) failure: Failure,
+    /// Whether each record was acknowledged, in input order.
+    pub(crate) stored: Vec<bool>,
+    /// Whether the other records are known not to be stored.
+    pub(crate) is_certain: bool,
+}
+
 /// The broker operations that the command-line tool needs, implemented by an in-process broker (`--dir`) and by a Kafka
 /// client (`--broker`).
 pub(crate) trait Backend {
@@ -59,7 +68,16 @@ pub(crate) trait Backend {
     /// offset is returned unchanged, even if it is out of range.
     fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure>;
 
-    fn send(&mut self, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, Failure>;
+    /// Sends records, and returns the partition and offset of each. A failure tells which of them were stored.
+    fn send_tracked(
+        &mut self,
+        topic: &TopicName,
+        acks: Acks,
+        records: &[Record<'_>],
+    ) -> Result<Vec<RecordMetadata>, PartialSend>;
+    fn send(&mut self, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, Failure> {
+        self.send_tracked(topic, acks, records).map_err(|partial| partial.failure)
+    }
     /// Sets Kafka's `isolation.level` for the readers and offset lookups that follow this call.
     fn set_isolation_level(&mut self, level: IsolationLevel);
     /// Returns a reader of the partitions in `from`, each starting at its offset in that map. The reader joins no

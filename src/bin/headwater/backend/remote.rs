@@ -10,7 +10,7 @@ use headwater::{
     RecordMetadata, RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
-use crate::backend::{Backend, Reader, RecordCallback, Settings};
+use crate::backend::{Backend, PartialSend, Reader, RecordCallback, Settings};
 use crate::exit::Failure;
 use crate::signal;
 
@@ -129,10 +129,16 @@ impl Backend for Remote {
         Ok(self.0.offsets(topic, place)?)
     }
 
-    fn send(&mut self, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, Failure> {
+    fn send_tracked(
+        &mut self,
+        topic: &TopicName,
+        acks: Acks,
+        records: &[Record<'_>],
+    ) -> Result<Vec<RecordMetadata>, PartialSend> {
         let (mut sending, mut retry) = (Sending::new(topic, acks, records), Retry::default());
         while let Err(error) = self.0.send(&mut sending) {
-            retry.back_off(&mut self.0, error)?;
+            let partial = |failure| PartialSend { failure, stored: vec![false; records.len()], is_certain: false };
+            retry.back_off(&mut self.0, error).map_err(partial)?;
         }
         Ok(sending.into_metadata())
     }
