@@ -443,3 +443,40 @@ fn readers_of_many_partitions_wait_for_them_together() {
     check("a take", &mut || jobs.extend(queue.take_batch(1000, Duration::ZERO).expect("jobs")));
     assert_eq!(jobs.len(), 8 * PARTITIONS);
 }
+
+#[test]
+fn retry_loop_with_rewind_processes_every_record_once_and_in_order() {
+    let broker = Broker::in_memory().expect("a broker");
+    let topic = broker.topic("t").partitions(3).segment_bytes(SMALL).create().expect("created");
+    let mut producer = unsynced_producer(&topic);
+    let value = [7; 900];
+    for batch in 0..60 {
+        producer.send_batch(&vec![Record::new(&value).partition(batch % 3); 5]).expect("sent");
+    }
+    // Seven records per poll end in the middle of a stored batch, and at the end of a partition span two partitions.
+    let mut consumer = broker.consumer("g", Start::Earliest).topics(["t"]).max_poll_records(7).build().expect("built");
+    let (mut processed, mut polls) = (vec![Vec::new(); 3], 0);
+    while let Some(batch) = consumer.poll(Duration::ZERO).expect("polled") {
+        polls += 1;
+        if polls % 4 != 0 {
+            batch.rewind();
+            continue;
+        }
+        batch.iter().for_each(|record| processed[record.partition() as usize].push(record.offset()));
+        batch.commit().expect("committed");
+    }
+    assert_eq!(processed, vec![(0..100).collect::<Vec<_>>(); 3]);
+}
+
+#[test]
+fn rewind_returns_to_the_first_record_in_every_partition_of_the_batch() {
+    let topic = Broker::in_memory().expect("a broker").topic("t").partitions(2).create().expect("created");
+    for partition in [0, 1, 0, 1, 0, 1] {
+        unsynced_producer(&topic).send(Record::new("x").partition(partition)).expect("sent");
+    }
+    let mut consumer = topic.consumer(Start::Offset(1)).build().expect("built");
+    let batch = consumer.poll(Duration::ZERO).expect("polled").expect("records");
+    assert_eq!(batch.len(), 4);
+    batch.rewind();
+    assert_eq!(consumer.positions(), [(partition_of("t", 0), 1), (partition_of("t", 1), 1)]);
+}

@@ -12,10 +12,10 @@ use crate::common::types::{PartitionId, TopicName};
 
 /// The records returned by one poll, borrowed from the log.
 ///
-/// Call [`commit`](Self::commit) after processing them. Dropping the batch commits nothing and does not rewind the
-/// consumer: the next poll returns the records that follow. Iteration is zero-copy and cannot fail, because the poll
-/// has already validated the data.
-#[must_use = "the consumer has advanced past these records; the next poll will not return them"]
+/// Call [`commit`](Self::commit) after processing them, or [`rewind`](Self::rewind) to receive them again. Dropping the
+/// batch does neither: the next poll returns the records that follow, and their commit also covers these. Iteration is
+/// zero-copy and cannot fail, because the poll has already validated the data.
+#[must_use = "the consumer has advanced past these records; call `rewind` to receive them again"]
 pub struct Batch<'a> {
     pub(super) consumer: &'a mut Consumer,
 }
@@ -49,6 +49,27 @@ impl<'a> Batch<'a> {
     /// `Quarantine`.
     pub fn skipped(&self) -> &[Corruption] {
         self.consumer.fetcher.skipped()
+    }
+
+    /// Moves the consumer back to the start of this batch, so that later polls return its records again. Call this if
+    /// processing fails. It commits nothing and does not block.
+    ///
+    /// With several partitions, the next poll may return the records of other partitions first. If the group reassigns
+    /// a partition in the meantime, its next owner starts at the committed offset. If retention deletes the records in
+    /// the meantime, the next poll fails with [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange).
+    ///
+    /// ```
+    /// # use headwater::{Broker, Record, Start};
+    /// # use std::time::Duration;
+    /// # let orders = Broker::in_memory()?.topic("orders").create()?;
+    /// # orders.producer()?.send(Record::new("paid 19.90"))?;
+    /// let mut reader = orders.consumer(Start::Earliest).build()?;
+    /// reader.poll(Duration::ZERO)?.expect("one record").rewind();
+    /// assert_eq!(reader.poll(Duration::ZERO)?.expect("the same record").len(), 1);
+    /// # Ok::<(), headwater::Error>(())
+    /// ```
+    pub fn rewind(self) {
+        self.consumer.fetcher.rewind_fetched();
     }
 
     /// Commits the offsets after this batch, marking its records and all earlier records of their partitions as

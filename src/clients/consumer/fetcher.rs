@@ -561,6 +561,15 @@ impl Fetcher {
         }
     }
 
+    /// Rewinds each partition of the last fetch to its first record in that fetch.
+    pub(crate) fn rewind_fetched(&mut self) {
+        let mut runs = (0..).map_while(|index| self.run(index)).collect::<Vec<_>>();
+        runs.dedup_by_key(|run| run.partition.name());
+        let starts: Vec<_> = runs.iter().map(|run| (run.partition.name().clone(), run.records[0].offset)).collect();
+        self.release_fetched();
+        starts.iter().for_each(|(partition, offset)| self.rewind_to(partition, *offset));
+    }
+
     /// Resolves `start` to an offset, seeks to it and returns it.
     pub(crate) fn seek_to(&mut self, partition: &TopicPartition, start: Start) -> Result<Offset> {
         let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
