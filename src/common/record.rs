@@ -189,8 +189,9 @@ impl<'a> RecordView<'a> {
 
 /// A send that was rejected on submission, with the record and the reason.
 ///
-/// `?` converts this into an [`Error`] and drops the record. This error borrows the record's bytes, so in a function
-/// that returns `Box<dyn std::error::Error>`, write `.map_err(Error::from)?`.
+/// `?` converts this into an [`Error`] and drops the record. This error borrows the record's bytes, so it cannot become
+/// a `Box<dyn std::error::Error>` or an `anyhow::Error`. In a function that returns one of those, send with
+/// [`Producer::produce`](crate::Producer::produce), or write `.map_err(Error::from)?`.
 #[derive(Clone, Debug)]
 pub struct SendError<'a> {
     /// The rejected record, exactly as the caller passed it.

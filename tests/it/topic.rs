@@ -628,3 +628,34 @@ fn topics_are_auto_created_only_when_enabled() {
     let broker = builder_on(&fs).create_topics_on_demand(none).open().expect("a broker");
     assert!(matches!(consumer(&broker, "v"), Err(Error::InvalidConfig { .. })));
 }
+
+#[test]
+fn create_or_alter_applies_only_the_chosen_settings_and_persists_them() {
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    let created = broker.topic("t").partitions(4).retention(Retention::bytes(1 << 30)).flush_messages(9);
+    created.create_or_alter().expect("created");
+    let week = Duration::from_millis(604_800_000);
+    // A default value counts as chosen too.
+    broker.topic("t").retention_age(week).flush_interval(None).create_or_alter().expect("altered");
+    broker.topic("t").flush_interval(Duration::from_secs(5)).create_or_alter().expect("altered");
+    let fewer = broker.topic("t").partitions(1).flush_messages(1).create_or_alter().expect_err("partitions only grow");
+    assert!(matches!(fewer, Error::InvalidConfig { setting: "partitions", .. }), "{fewer}");
+    close(broker);
+
+    let config = open_dir(dir.path()).topic("t").open().expect("opened").config();
+    assert_eq!((config.partitions, config.flush_messages), (4, Some(9)));
+    assert_eq!(config.retention, Retention::bytes(1 << 30).age(week));
+    assert_eq!(config.flush_interval, Some(Duration::from_secs(5)));
+}
+
+#[test]
+fn strict_open_names_the_setting_that_differs_and_changes_nothing() {
+    let broker = Broker::in_memory().expect("a broker");
+    broker.topic("t").partitions(4).retention(Retention::days(7)).open_or_create_strict().expect("created");
+    broker.topic("t").partitions(4).open_or_create_strict().expect("the retention was not chosen");
+    let error = broker.topic("t").retention(Retention::days(1)).open_or_create_strict().expect_err("it differs");
+    let expected = "retention.ms = 86400000 is rejected: the topic t exists with retention.ms = 604800000";
+    assert!(error.to_string().starts_with(expected), "{error}");
+    assert_eq!(broker.topic("t").open().expect("opened").config().retention, Retention::days(7));
+}

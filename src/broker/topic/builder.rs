@@ -7,11 +7,17 @@ use crate::broker::auth::caller::Caller;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::{CleanupPolicy, OpenMode, Retention, TopicConfig};
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 
-/// Builder that opens or creates a topic. The settings apply only if the topic is created; an existing topic keeps its
-/// configuration.
+/// Builder that opens or creates a topic. The last call decides what happens if the topic exists with other
+/// settings than this builder's:
+///
+/// | Call | An existing topic |
+/// |---|---|
+/// | [`open`](Self::open), [`open_or_create`](Self::open_or_create) | keeps its settings |
+/// | [`open_or_create_strict`](Self::open_or_create_strict) | keeps its settings, and the call fails |
+/// | [`create_or_alter`](Self::create_or_alter) | gets this builder's settings |
 ///
 /// ```
 /// use headwater::Broker;
@@ -31,7 +37,12 @@ pub struct TopicBuilder {
     registry: Arc<Registry>,
     name: String,
     config: TopicConfig,
+    /// The settings that the caller has chosen. The others in `config` are defaults.
+    chosen: Vec<CopySetting>,
 }
+
+/// A function that copies one setting from the first configuration to the second.
+type CopySetting = fn(&TopicConfig, &mut TopicConfig);
 
 impl TopicBuilder {
     pub(crate) fn new(caller: &Caller, registry: &Arc<Registry>, name: &str) -> Self {
@@ -40,14 +51,20 @@ impl TopicBuilder {
             registry: Arc::clone(registry),
             name: name.into(),
             config: TopicConfig::default(),
+            chosen: Vec::new(),
         }
+    }
+
+    fn choosing(mut self, setting: CopySetting) -> Self {
+        self.chosen.push(setting);
+        self
     }
 
     /// Sets the number of partitions, from 1 to 100,000, or to 10,000 in a cluster. Default: 1.
     #[doc(alias = "num.partitions")]
     pub fn partitions(mut self, partitions: u32) -> Self {
         self.config.partitions = partitions;
-        self
+        self.choosing(|from, to| to.partitions = from.partitions)
     }
 
     /// Sets the segment file size in bytes, from 64 KiB to 1 GiB. This does not limit the batch size. Default: 64 MiB, or
@@ -55,7 +72,7 @@ impl TopicBuilder {
     #[doc(alias = "segment.bytes")]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.config.segment_bytes = bytes;
-        self
+        self.choosing(|from, to| to.segment_bytes = from.segment_bytes)
     }
 
     /// Sets the maximum encoded size of a batch in bytes, from 1 KiB to 256 MiB minus 64 bytes. Default: 1 MiB. The
@@ -63,14 +80,14 @@ impl TopicBuilder {
     #[doc(alias = "max.message.bytes")]
     pub fn max_message_bytes(mut self, bytes: u32) -> Self {
         self.config.max_message_bytes = bytes;
-        self
+        self.choosing(|from, to| to.max_message_bytes = from.max_message_bytes)
     }
 
     /// Triggers an fsync when a partition has this many unsynced records, regardless of the producers' `acks`.
     #[doc(alias = "flush.messages")]
     pub fn flush_messages(mut self, records: u64) -> Self {
         self.config.flush_messages = Some(records);
-        self
+        self.choosing(|from, to| to.flush_messages = from.flush_messages)
     }
 
     /// Triggers an fsync when a record has been unsynced for this long, regardless of the producer's `acks`. `None`
@@ -78,13 +95,20 @@ impl TopicBuilder {
     #[doc(alias = "flush.ms")]
     pub fn flush_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
         self.config.flush_interval = interval.into();
-        self
+        self.choosing(|from, to| to.flush_interval = from.flush_interval)
     }
 
     /// Sets when old records are deleted. By default, records are kept forever. See [`Retention`].
     pub fn retention(mut self, retention: Retention) -> Self {
         self.config.retention = retention;
-        self
+        self.choosing(|from, to| to.retention = from.retention)
+    }
+
+    /// Deletes records once they are older than `age`. The other [retention](Self::retention) limits stay as they are.
+    #[doc(alias = "retention.ms")]
+    pub fn retention_age(mut self, age: Duration) -> Self {
+        self.config.retention.age = Some(age);
+        self.choosing(|from, to| to.retention.age = from.retention.age)
     }
 
     /// Sets whether the topic is compacted, which removes superseded records of each key. Default:
@@ -92,7 +116,7 @@ impl TopicBuilder {
     #[doc(alias = "cleanup.policy")]
     pub fn cleanup_policy(mut self, policy: CleanupPolicy) -> Self {
         self.config.cleanup_policy = policy;
-        self
+        self.choosing(|from, to| to.cleanup_policy = from.cleanup_policy)
     }
 
     /// Rolls a new segment when the first record of the active segment reaches this age. Minimum: 1 ms. Default: 7
@@ -100,57 +124,57 @@ impl TopicBuilder {
     #[doc(alias = "segment.ms")]
     pub fn segment_age(mut self, age: Duration) -> Self {
         self.config.segment_age = age;
-        self
+        self.choosing(|from, to| to.segment_age = from.segment_age)
     }
 
     /// Limits how long a record of a compacted topic waits for compaction: see [`TopicConfig::max_compaction_lag`].
     #[doc(alias = "max.compaction.lag.ms")]
     pub fn max_compaction_lag(mut self, lag: Duration) -> Self {
         self.config.max_compaction_lag = Some(lag);
-        self
+        self.choosing(|from, to| to.max_compaction_lag = from.max_compaction_lag)
     }
 
     /// Rejects records whose timestamp is more than `limit` behind the broker's clock. Default: no limit.
     #[doc(alias = "message.timestamp.before.max.ms")]
     pub fn timestamp_before_max(mut self, limit: Duration) -> Self {
         self.config.timestamp_before_max = Some(limit);
-        self
+        self.choosing(|from, to| to.timestamp_before_max = from.timestamp_before_max)
     }
 
     /// Rejects records whose timestamp is more than `limit` ahead of the broker's clock. Default: no limit.
     #[doc(alias = "message.timestamp.after.max.ms")]
     pub fn timestamp_after_max(mut self, limit: Duration) -> Self {
         self.config.timestamp_after_max = Some(limit);
-        self
+        self.choosing(|from, to| to.timestamp_after_max = from.timestamp_after_max)
     }
 
     /// Sets the topic's priority for the [disk budget](crate::BrokerBuilder::disk_budget). When the budget is
     /// exhausted, topics with a lower number lose their old segments first. Default: 0.
     pub fn disk_priority(mut self, priority: u8) -> Self {
         self.config.disk_priority = priority;
-        self
+        self.choosing(|from, to| to.disk_priority = from.disk_priority)
     }
 
     /// Enables atomic batches; see [`TopicConfig::atomic_batches`]. This setting cannot be changed after creation.
     #[doc(alias = "atomic.batches")]
     pub fn atomic_batches(mut self) -> Self {
         self.config.atomic_batches = true;
-        self
+        self.choosing(|from, to| to.atomic_batches = from.atomic_batches)
     }
 
     /// Replaces the whole configuration, for example with one that was parsed from text.
     pub fn config(mut self, config: TopicConfig) -> Self {
         self.config = config;
-        self
+        self.choosing(|from, to| to.clone_from(from))
     }
 
     /// Creates the topic.
     ///
     /// # Errors
-    /// - [`TopicExists`](crate::Error::TopicExists) if the name is taken.
-    /// - [`InvalidName`](crate::Error::InvalidName) or [`InvalidConfig`](crate::Error::InvalidConfig), which state the
+    /// - [`TopicExists`](Error::TopicExists) if the name is taken.
+    /// - [`InvalidName`](Error::InvalidName) or [`InvalidConfig`](Error::InvalidConfig), which state the
     ///   violated limit.
-    /// - [`Denied`](crate::Error::Denied), [`StorageFull`](crate::Error::StorageFull) or [`Io`](crate::Error::Io).
+    /// - [`Denied`](Error::Denied), [`StorageFull`](Error::StorageFull) or [`Io`](Error::Io).
     pub fn create(self) -> Result<Topic> {
         self.get(OpenMode::Create)
     }
@@ -162,16 +186,17 @@ impl TopicBuilder {
     /// that use it get the error, and the other partitions work.
     ///
     /// # Errors
-    /// - [`Denied`](crate::Error::Denied) if the caller lacks permission, whether or not the topic exists.
-    /// - [`UnknownTopic`](crate::Error::UnknownTopic) if the topic does not exist.
-    /// - [`Damaged`](crate::Error::Damaged) if corruption hides the end of a partition and the broker is not configured
+    /// - [`Denied`](Error::Denied) if the caller lacks permission, whether or not the topic exists.
+    /// - [`UnknownTopic`](Error::UnknownTopic) if the topic does not exist.
+    /// - [`Damaged`](Error::Damaged) if corruption hides the end of a partition and the broker is not configured
     ///   to skip corrupt data.
-    /// - [`UnsupportedVersion`](crate::Error::UnsupportedVersion) or [`Io`](crate::Error::Io).
+    /// - [`UnsupportedVersion`](Error::UnsupportedVersion) or [`Io`](Error::Io).
     pub fn open(self) -> Result<Topic> {
         self.get(OpenMode::Open)
     }
 
-    /// Opens the topic, or creates it if it does not exist.
+    /// Opens the topic, or creates it if it does not exist. An existing topic keeps its settings, even if they differ
+    /// from this builder's.
     ///
     /// # Errors
     /// See [`open`](Self::open) and [`create`](Self::create).
@@ -179,7 +204,64 @@ impl TopicBuilder {
         self.get(OpenMode::OpenOrCreate)
     }
 
-    fn get(self, want: OpenMode) -> Result<Topic> {
+    /// Opens or creates the topic, and fails if it exists with other settings than this builder's. Only the settings
+    /// that were set on the builder are compared.
+    ///
+    /// ```
+    /// # let broker = headwater::Broker::in_memory()?;
+    /// broker.topic("orders").partitions(4).create()?;
+    /// let error = broker.topic("orders").partitions(8).open_or_create_strict().unwrap_err();
+    /// assert!(error.to_string().starts_with("partitions = 8 is rejected: the topic orders exists with partitions = 4"));
+    /// # Ok::<(), headwater::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](Error::InvalidConfig), which names the first setting that differs, and the errors of
+    /// [`open_or_create`](Self::open_or_create).
+    pub fn open_or_create_strict(self) -> Result<Topic> {
+        let topic = self.get(OpenMode::OpenOrCreate)?;
+        let Some((setting, value, stored)) = self.difference(&topic.config()) else { return Ok(topic) };
+        let limit = format!("the topic {} exists with {setting} = {stored}; alter the topic to change that", self.name);
+        Err(Error::InvalidConfig { setting, value, limit })
+    }
+
+    /// Creates the topic, or [alters](Topic::alter) an existing one so that it has this builder's settings. Settings
+    /// that were not set on the builder stay as they are, and nothing is written if none differs.
+    ///
+    /// A shorter retention deletes records. More partitions move keys to other partitions.
+    ///
+    /// ```
+    /// use headwater::{Broker, Retention};
+    /// # let broker = Broker::in_memory()?;
+    /// broker.topic("orders").partitions(4).create()?;
+    /// let orders = broker.topic("orders").retention(Retention::days(7)).create_or_alter()?;
+    /// assert_eq!((orders.config().retention, orders.config().partitions), (Retention::days(7), 4));
+    /// # Ok::<(), headwater::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`open_or_create`](Self::open_or_create) and [`Topic::alter`]. In particular,
+    /// [`InvalidConfig`](Error::InvalidConfig) if the topic has more partitions than this builder asks for.
+    pub fn create_or_alter(self) -> Result<Topic> {
+        let topic = self.get(OpenMode::OpenOrCreate)?;
+        if self.difference(&topic.config()).is_some() {
+            topic.alter(|config| self.apply_chosen(config))?;
+        }
+        Ok(topic)
+    }
+
+    fn apply_chosen(&self, config: &mut TopicConfig) {
+        self.chosen.iter().for_each(|copy| copy(&self.config, config));
+    }
+
+    /// Returns the first chosen setting that differs from `stored`, with its chosen and its stored value.
+    fn difference(&self, stored: &TopicConfig) -> Option<(&'static str, String, String)> {
+        let mut wanted = stored.clone();
+        self.apply_chosen(&mut wanted);
+        wanted.first_difference(stored)
+    }
+
+    fn get(&self, want: OpenMode) -> Result<Topic> {
         let name = TopicName::new_for_users(&self.name)?;
         self.registry.topic_for(&self.caller, &name, want, &self.config)
     }

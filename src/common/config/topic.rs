@@ -175,8 +175,9 @@ pub enum TopicCompression {
 /// ```
 /// use headwater::Retention;
 /// use std::time::Duration;
-/// let week_or_10_gib = Retention::bytes(10 << 30).age(Duration::from_secs(7 * 86_400));
-/// assert_eq!(week_or_10_gib.bytes, Some(10 << 30));
+/// assert_eq!(Retention::days(7).age, Some(Duration::from_millis(604_800_000)));
+/// let hour_or_10_gib = Retention::bytes(10 << 30).age(Duration::from_hours(1));
+/// assert_eq!(hour_or_10_gib.bytes, Some(10 << 30));
 /// assert_eq!(Retention::forever(), Retention::default());
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -213,6 +214,11 @@ impl Retention {
     /// Returns a retention that is limited by size. See [`bytes`](Self::bytes).
     pub const fn bytes(bytes: u64) -> Self {
         Self { bytes: Some(bytes), ..Self::forever() }
+    }
+
+    /// Returns a retention that keeps records for this many days. See [`age`](Self::age) for other durations.
+    pub const fn days(days: u32) -> Self {
+        Self::forever().age(Duration::from_secs(days as u64 * 86_400))
     }
 
     /// Adds a limit on the age of records. See [`age`](Self::age).

@@ -165,6 +165,12 @@ impl TopicConfig {
         settings.filter_map(|setting| Some((setting.name, setting.override_in(self)?))).collect()
     }
 
+    /// Returns the first setting that differs between the two configurations, with its values in `self` and in `other`.
+    pub(crate) fn first_difference(&self, other: &Self) -> Option<(&'static str, String, String)> {
+        let setting = SETTINGS.iter().find(|setting| setting.field_text(self) != setting.field_text(other))?;
+        Some((setting.name, setting.field_value(self), setting.field_value(other)))
+    }
+
     /// Returns whether both configurations behave alike and are also described alike.
     pub(crate) fn is_identical(&self, other: &Self) -> bool {
         self == other && (self.given.0 == other.given.0 || self.overrides() == other.overrides())
