@@ -31,6 +31,18 @@ struct Extension {
     value: Arc<dyn Any + Send + Sync>,
     /// A second reference to `value`, set if the value is a service that must be stopped.
     service: Option<Arc<dyn BrokerService>>,
+    /// Set if the service may outlive the map.
+    guard: Option<Arc<ServiceGuard>>,
+}
+
+/// A guard that stops a service when it is dropped.
+pub(crate) struct ServiceGuard(Arc<dyn BrokerService>);
+
+impl Drop for ServiceGuard {
+    fn drop(&mut self) {
+        self.0.end();
+        self.0.wait_ended();
+    }
 }
 
 impl Extensions {
@@ -42,6 +54,15 @@ impl Extensions {
     /// Returns the service of type `T`, starting it on the first call.
     pub(crate) fn get_or_start<T: BrokerService>(&self, start: impl FnOnce() -> T) -> Arc<T> {
         self.entry(start, |value| Some(Arc::clone(value) as _))
+    }
+
+    /// Adds a service that keeps running until both the map and the returned guard are dropped.
+    pub(crate) fn insert_guarded<T: BrokerService>(&self, service: T) -> (Arc<T>, Arc<ServiceGuard>) {
+        let value = Arc::new(service);
+        let guard = Arc::new(ServiceGuard(Arc::clone(&value) as _));
+        let service = Some(Arc::clone(&guard.0));
+        self.0.lock().push(Extension { value: Arc::clone(&value) as _, service, guard: Some(Arc::clone(&guard)) });
+        (value, guard)
     }
 
     pub(crate) fn get<T: Any + Send + Sync>(&self) -> Option<Arc<T>> {
@@ -66,7 +87,7 @@ impl Extensions {
         let mut all = self.0.lock();
         find(&all).unwrap_or_else(|| {
             let value = Arc::new(create());
-            all.push(Extension { service: service(&value), value: Arc::clone(&value) as _ });
+            all.push(Extension { service: service(&value), value: Arc::clone(&value) as _, guard: None });
             value
         })
     }
@@ -81,6 +102,8 @@ impl Drop for Extensions {
     /// Stops the background services and waits briefly for them, so that an application can drop a broker and reopen
     /// its directory without finding it locked.
     fn drop(&mut self) {
+        // Guarded services stop last, because the others may need them until they have stopped.
+        let _guarded: Vec<_> = self.0.lock().extract_if(.., |extension| extension.guard.is_some()).collect();
         self.stop_services();
         self.services().iter().for_each(|service| service.wait_ended());
     }

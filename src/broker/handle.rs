@@ -41,8 +41,8 @@ type OpenListener = (SocketAddr, Weak<dyn ListenerStats>);
 /// An event log that runs inside this process. It needs no daemon, network port or async runtime.
 ///
 /// Only one broker can have a data directory open at a time. Topics, producers and consumers keep the directory open
-/// after the `Broker` is dropped; [`close`](Self::close) shuts them all down. Dropping never blocks and loses no
-/// acknowledged record.
+/// after the `Broker` is dropped, and those of a cluster client keep its connection; [`close`](Self::close) shuts them all
+/// down. Pipelines and a cluster node stop with the last `Broker`. Dropping loses no acknowledged record.
 ///
 /// ```
 /// use headwater::{Broker, Record, Start};
@@ -159,7 +159,7 @@ impl Broker {
 
     /// Returns a handle to this broker that is authorized as `caller`.
     pub(crate) fn for_caller(&self, caller: Caller) -> Self {
-        Self { caller, ..self.clone() }
+        Self { caller: self.caller.acting_as(caller), ..self.clone() }
     }
 
     /// Returns the principal that this handle acts as, or `None` for the application's own unrestricted handle.
@@ -459,6 +459,14 @@ impl Broker {
     /// [detached](Self::detached) broker handles, or it would keep itself alive.
     pub(crate) fn service<T: BrokerService>(&self, make: impl FnOnce() -> T) -> Arc<T> {
         self.services.get_or_start(make)
+    }
+
+    /// Starts `service` as this broker's connection to a cluster. Unlike other services, it runs until the broker closes
+    /// or the last handle made from it is dropped.
+    pub(crate) fn attach_connection<T: BrokerService>(&mut self, service: T) -> Arc<T> {
+        let (service, guard) = self.services.insert_guarded(service);
+        self.caller.hold_connection(guard);
+        service
     }
 
     /// Returns this broker's service of type `T`, if it has been started.

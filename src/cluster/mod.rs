@@ -48,6 +48,7 @@ pub use client::ClusterClientBuilder;
 pub use config::ClusterConfig;
 pub use status::{ClusterStatus, MemberStatus, ShardStatus};
 
+use crate::broker::auth::caller::Caller as BrokerCaller;
 use crate::broker::extensions::BrokerService;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::client::{GroupTransport, Mailbox};
@@ -95,6 +96,9 @@ impl NodeBuilder {
     /// wait for it themselves. This call does wait for an [unsafe recovery](ClusterConfig::force_new_cluster) to
     /// finish, including one that was interrupted earlier.
     ///
+    /// Keep the `Broker`: the node stops when its last clone is dropped, and its topics then fail with
+    /// [`Error::Closed`].
+    ///
     /// # Errors
     /// The errors of [`BrokerBuilder::open`], [`Error::InvalidConfig`] and [`Error::Listen`]. [`Error::Timeout`] if a
     /// recovery does not finish in time.
@@ -126,7 +130,10 @@ impl Broker {
         let client = self.service_if_started::<ClusterClient>().ok_or_else(|| Error::Unsupported {
             what: "this broker is not part of a cluster; open it with `Broker::builder().cluster(..)`".into(),
         })?;
-        Ok(ClusterHandle(HandleKind::Visitor(Arc::clone(&client.connection))))
+        Ok(ClusterHandle(HandleKind::Client {
+            connection: Arc::clone(&client.connection),
+            _caller: self.caller().clone(),
+        }))
     }
 }
 
@@ -137,7 +144,11 @@ pub struct ClusterHandle(HandleKind);
 #[derive(Clone)]
 enum HandleKind {
     Member(Arc<Node>),
-    Visitor(Arc<ClusterConnection>),
+    /// The caller keeps the connection open.
+    Client {
+        connection: Arc<ClusterConnection>,
+        _caller: BrokerCaller,
+    },
 }
 
 impl ClusterHandle {
@@ -146,7 +157,7 @@ impl ClusterHandle {
     pub(crate) fn downgrade(&self) -> Option<Weak<Node>> {
         match &self.0 {
             HandleKind::Member(node) => Some(Arc::downgrade(node)),
-            HandleKind::Visitor(_) => None,
+            HandleKind::Client { .. } => None,
         }
     }
 
@@ -157,14 +168,14 @@ impl ClusterHandle {
     pub fn status(&self) -> ClusterStatus {
         match &self.0 {
             HandleKind::Member(node) => ClusterStatus::of(node),
-            HandleKind::Visitor(connection) => connection.status(),
+            HandleKind::Client { connection, .. } => connection.status(),
         }
     }
 
     fn node(&self) -> Result<&Arc<Node>> {
         match &self.0 {
             HandleKind::Member(node) => Ok(node),
-            HandleKind::Visitor(_) => {
+            HandleKind::Client { .. } => {
                 let what = "a cluster client cannot change the cluster's membership; make this call on a node";
                 Err(Error::Unsupported { what: what.into() })
             }
@@ -231,7 +242,7 @@ impl fmt::Debug for ClusterHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             HandleKind::Member(node) => node.fmt(f),
-            HandleKind::Visitor(connection) => connection.fmt(f),
+            HandleKind::Client { connection, .. } => connection.fmt(f),
         }
     }
 }

@@ -156,3 +156,29 @@ fn cluster_client_times_out_on_node_without_quorum() {
     drop(nodes.drain(..2));
     until("the poll to time out", || matches!(reader.poll(Duration::from_secs(1)), Err(Error::Timeout { .. })));
 }
+
+#[test]
+fn handles_of_cluster_client_work_after_its_broker_is_dropped() {
+    let seeds = addresses(1);
+    let node = open("a", &seeds[0], &seeds);
+    let connect = || Broker::connect(&seeds).insecure().open().expect("connected");
+    // Each handle is the only one of its client.
+    let mut producer = connect().topic("orders").create().expect("created").producer().expect("a producer");
+    producer.send(Record::new(&7_u32.to_be_bytes())).expect("sent");
+    let mut consumer = connect().consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
+    let batch = consumer.poll(Duration::from_secs(30)).expect("polled").expect("one record");
+    assert_eq!(batch.iter().map(|record| number(&record)).collect::<Vec<_>>(), [7]);
+    batch.commit().expect("committed");
+    let restricted = connect().as_principal(headwater::Principal::user("shop")).expect("a handle");
+    let orders = restricted.topic("orders").open().expect("opened");
+    drop(restricted);
+    assert_eq!(orders.producer().expect("a producer").send(Record::new("x")).expect("sent").offset, 1);
+
+    drop(consumer);
+    until("the member to leave", || node.group("billing").describe().is_ok_and(|group| group.members.is_empty()));
+    // Closing ends the connection although a handle remains.
+    let remote = connect();
+    let mut producer = remote.topic("orders").open().expect("opened").producer().expect("a producer");
+    remote.close(Duration::from_secs(30)).expect("closed");
+    assert!(producer.send(Record::new("late")).expect_err("closed").error.is_closed());
+}

@@ -1,5 +1,6 @@
 //! The identity behind a handle, and the handle's cached authorization.
 
+use std::any::Any;
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -13,7 +14,12 @@ use crate::platform::sync::{AtomicU64, Ordering};
 
 /// The identity behind an operation: a principal, or `None` for the application itself, which has full access.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Caller(Option<Arc<AuthenticatedCaller>>);
+pub(crate) struct Caller {
+    identity: Option<Arc<AuthenticatedCaller>>,
+    /// Keeps a cluster client connected. Every handle of the application inherits its broker's `Caller`, so the
+    /// connection ends with the last handle.
+    connection: Option<Arc<dyn Any + Send + Sync>>,
+}
 
 #[derive(Debug)]
 struct AuthenticatedCaller {
@@ -30,17 +36,28 @@ impl Caller {
 
     /// Creates a caller that connects from `host`.
     pub(crate) fn at(principal: Principal, host: IpAddr, guard: Arc<AccessControl>) -> Self {
-        Self(Some(Arc::new(AuthenticatedCaller { principal, host: host.to_canonical(), guard })))
+        let identity = Some(Arc::new(AuthenticatedCaller { principal, host: host.to_canonical(), guard }));
+        Self { identity, connection: None }
+    }
+
+    /// Makes this caller and its clones keep `connection` alive.
+    pub(crate) fn hold_connection(&mut self, connection: Arc<dyn Any + Send + Sync>) {
+        self.connection = Some(connection);
+    }
+
+    /// Returns a caller with the identity of `other` that holds this caller's connection.
+    pub(crate) fn acting_as(&self, other: Self) -> Self {
+        Self { connection: self.connection.clone(), ..other }
     }
 
     /// Returns the caller's principal, or `None` for the application itself.
     pub(crate) fn principal(&self) -> Option<&Principal> {
-        self.0.as_ref().map(|somebody| &somebody.principal)
+        self.identity.as_ref().map(|somebody| &somebody.principal)
     }
 
     /// Returns whether the caller may perform `operation` on `resource`.
     pub(crate) fn may(&self, operation: Operation, resource: &Resource<'_>) -> bool {
-        self.0.as_ref().is_none_or(|somebody| somebody.may(operation, resource))
+        self.identity.as_ref().is_none_or(|somebody| somebody.may(operation, resource))
     }
 
     /// Returns whether the caller may perform `operation` on at least one resource of `kind`.
@@ -48,7 +65,7 @@ impl Caller {
         let may = |AuthenticatedCaller { principal, host, guard }: &AuthenticatedCaller| {
             guard.allows_any(principal, *host, operation, kind)
         };
-        self.0.as_deref().is_none_or(may)
+        self.identity.as_deref().is_none_or(may)
     }
 
     /// Checks that the caller may perform `operation` on `resource`.
@@ -56,7 +73,7 @@ impl Caller {
     /// # Errors
     /// [`Error::Denied`], or [`Error::OutOfTouch`] if this node's ACLs may be stale.
     pub(crate) fn check(&self, operation: Operation, resource: &Resource<'_>) -> Result<()> {
-        self.0.as_ref().map_or(Ok(()), |somebody| somebody.check(operation, resource))
+        self.identity.as_ref().map_or(Ok(()), |somebody| somebody.check(operation, resource))
     }
 
     /// Checks that the caller may change the credentials of the user `name`.
@@ -66,7 +83,7 @@ impl Caller {
     pub(crate) fn check_alter_user(&self, name: &str) -> Result<()> {
         self.check(Operation::Alter, &Resource::CLUSTER)?;
         let user = Principal::user(name);
-        match self.0.as_deref() {
+        match self.identity.as_deref() {
             Some(somebody) if !somebody.guard.may_alter_user(&somebody.principal, &user) => {
                 Err(somebody.denied(Operation::Alter, &user))
             }
@@ -76,7 +93,7 @@ impl Caller {
 
     /// Returns a number that changes whenever the caller's permissions may have changed.
     pub(crate) fn version(&self) -> u64 {
-        self.0.as_ref().map_or(0, |somebody| somebody.guard.version())
+        self.identity.as_ref().map_or(0, |somebody| somebody.guard.version())
     }
 
     /// Checks that the caller may perform every operation in `wants`. Returns the result in a form that a producer or
@@ -88,7 +105,7 @@ impl Caller {
         &self,
         wants: impl IntoIterator<Item = (Operation, Resource<'a>)>,
     ) -> Result<CachedAuthorization> {
-        let Some(somebody) = &self.0 else { return Ok(CachedAuthorization(None)) };
+        let Some(somebody) = &self.identity else { return Ok(CachedAuthorization(None)) };
         let wants = wants.into_iter().map(|(operation, resource)| (operation, resource.into_owned())).collect();
         // Read the version before authorizing, so that a concurrent ACL change triggers a recheck.
         let seen = AtomicU64::new(somebody.guard.version());

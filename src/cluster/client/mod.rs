@@ -52,6 +52,9 @@ impl Broker {
     /// leaders and retry if a response is lost, without creating duplicates. Consumers prefetch records and fail over
     /// to another node when one stops. [`docs::cluster`](crate::docs::cluster) lists the differences from a node.
     ///
+    /// The connection lasts until the broker is closed, or until it and all its topics, producers and consumers are
+    /// dropped.
+    ///
     /// ```
     /// use headwater::{Broker, ClusterConfig, Error, Record, Start};
     /// use std::time::Duration;
@@ -144,7 +147,7 @@ impl ClusterClientBuilder {
         if !(1..=READ_AHEAD_MAX).contains(&read_ahead) {
             return Err(refuse("read_ahead", read_ahead.to_string(), "must be from 1 byte to 64 MiB"));
         }
-        let broker = Broker::builder().in_memory().max_topics(usize::MAX).open()?;
+        let mut broker = Broker::builder().in_memory().max_topics(usize::MAX).open()?;
         let (client, runtime) = task_set::start(&first, async {
             let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: Hello::CLIENT }, security);
             let fs = Arc::clone(&broker.registry().context().fs);
@@ -155,7 +158,7 @@ impl ClusterClientBuilder {
             .await
         })?;
         client.tasks.own(runtime);
-        let client = broker.service(|| client);
+        let client = broker.attach_connection(client);
         let transport: Weak<ClusterClient> = Arc::downgrade(&client);
         broker.cluster_hooks().set_group_transport(transport);
         Ok(broker)
