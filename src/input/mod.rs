@@ -4,3 +4,6 @@
 //! no files, and imports nothing from the rest of the crate.
 
 pub mod error;
+pub mod compression;
+pub mod encoding;
+pub mod text;
