@@ -8,7 +8,7 @@
 //! use headwater::{Broker, Record, Start};
 //! use std::time::Duration;
 //!
-//! # fn main() -> headwater::Result<()> {
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir().expect("a directory");
 //! # let dir = dir.path();
 //! let broker = Broker::open(dir)?;
@@ -22,7 +22,8 @@
 //! // A durable topic: partitioned records on disk.
 //! let orders = broker.topic("orders").partitions(4).open_or_create()?;
 //! let mut producer = orders.producer()?;
-//! producer.send(Record::new(b"paid 19.90").key(b"customer-9").header("trace", b"4bf9"))?;
+//! let line = format!("paid {:.2}", 19.9);
+//! producer.produce(Record::new(&line).key(b"customer-9").header("trace", b"4bf9"))?;
 //!
 //! let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
 //! while let Some(batch) = billing.poll(Duration::ZERO)? {
@@ -31,7 +32,8 @@
 //!     }
 //!     batch.commit()?; // commit after processing: at least once
 //! }
-//! broker.close(Duration::from_secs(5))
+//! broker.close(Duration::from_secs(5))?;
+//! # Ok(())
 //! # }
 //! ```
 //!
@@ -104,13 +106,18 @@
 //! ## Durable topics
 //!
 //! A durable topic has one or more partitions, and each partition is an ordered log. Records with the same key go to the
-//! same partition. The topic's name and settings are validated when it is created, and are stored with it:
+//! same partition. The topic's name and settings are validated when it is created, and are stored with it.
+//! [`open_or_create`](TopicBuilder::open_or_create) keeps the stored settings,
+//! [`create_or_alter`](TopicBuilder::create_or_alter) applies yours, and
+//! [`open_or_create_strict`](TopicBuilder::open_or_create_strict) fails if they differ:
 //!
 //! ```
 //! # use headwater::{Broker, Error};
 //! # let broker = Broker::in_memory()?;
 //! let orders = broker.topic("orders").partitions(4).segment_bytes(16 << 20).create()?;
 //! assert_eq!(broker.topic("orders").open()?.id(), orders.id());
+//! assert_eq!(broker.topic("orders").partitions(8).open_or_create()?.config().partitions, 4);
+//! assert_eq!(broker.topic("orders").partitions(8).create_or_alter()?.config().partitions, 8);
 //!
 //! let error = broker.topic("invoices").segment_bytes(1000).create().unwrap_err();
 //! assert_eq!(error.kind(), "invalid_config"); // the minimum is 64 KiB
@@ -142,6 +149,23 @@
 //! assert_eq!(rejected.into_inner().value_bytes(), Some(&large[..]));
 //! # Ok(())
 //! # }
+//! ```
+//!
+//! That error borrows your bytes, so `?` cannot turn it into a `Box<dyn Error>` or an `anyhow::Error`. In such functions,
+//! use [`produce`](Producer::produce) and [`produce_nowait`](Producer::produce_nowait), which return a plain [`Error`]:
+//!
+//! ```
+//! # use headwater::{Broker, Producer, Record};
+//! fn store_lines(producer: &mut Producer, input: impl std::io::BufRead) -> anyhow::Result<()> {
+//!     for line in input.lines() {
+//!         producer.produce(Record::new(&line?))?;
+//!     }
+//!     Ok(())
+//! }
+//! # let lines = Broker::in_memory()?.topic("lines").create()?;
+//! # store_lines(&mut lines.producer()?, &b"a\nb\n"[..])?;
+//! # assert_eq!(lines.offsets(0)?, 0..2);
+//! # Ok::<(), anyhow::Error>(())
 //! ```
 //!
 //! ## Durability
@@ -189,8 +213,7 @@
 //! ## Consumer groups
 //!
 //! The members of a group divide its partitions, and each partition has one owner at a time. There is no auto-commit. A
-//! partition's next owner starts at the committed offset, so it receives uncommitted records again. The consumer that
-//! polled those records moves past them, even if it drops the batch; call [`seek`](Consumer::seek) to reread them.
+//! partition's next owner starts at the committed offset, so it receives uncommitted records again.
 //!
 //! ```
 //! # use headwater::{Broker, Error, Record, Start};
@@ -209,6 +232,27 @@
 //!
 //! let batch = second.poll(Duration::ZERO)?.expect("b, again");
 //! assert_eq!(batch.iter().next().map(|record| record.offset()), Some(1));
+//! # Ok::<(), Error>(())
+//! ```
+//!
+//! A consumer moves past the records that it has polled, even if it drops the batch, and its next commit covers them. If
+//! processing fails, [`rewind`](Batch::rewind) the batch to receive its records again:
+//!
+//! ```
+//! # use headwater::{Batch, Broker, Error, Record, Start};
+//! # use std::time::Duration;
+//! # let broker = Broker::in_memory()?;
+//! # broker.topic("orders").create()?.producer()?.send(Record::new(b"a"))?;
+//! # let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
+//! # let mut attempts = 0;
+//! # let mut write_invoices = |_: &Batch<'_>| { attempts += 1; if attempts < 3 { Err(()) } else { Ok(()) } };
+//! while let Some(batch) = billing.poll(Duration::ZERO)? {
+//!     match write_invoices(&batch) {
+//!         Ok(()) => batch.commit()?,
+//!         Err(_) => batch.rewind(), // a real service also backs off here
+//!     }
+//! }
+//! # assert_eq!(attempts, 3);
 //! # Ok::<(), Error>(())
 //! ```
 //!
@@ -278,11 +322,9 @@
 //!
 //! ```
 //! # use headwater::{Broker, Error, Record, Retention};
-//! # use std::time::Duration;
 //! # let broker = Broker::in_memory()?;
-//! let week = Retention::bytes(10 << 30).age(Duration::from_secs(7 * 86_400)); // whichever comes first
-//! let orders = broker.topic("orders").retention(week).create()?;
-//! orders.alter(|config| config.partitions = 2)?;
+//! let orders = broker.topic("orders").retention(Retention::days(7)).create()?;
+//! orders.alter(|config| config.retention.bytes = Some(10 << 30))?; // whichever limit comes first
 //!
 //! orders.producer()?.send_batch(&[Record::new(b"a").partition(0), Record::new(b"b").partition(0)])?;
 //! assert_eq!(orders.delete_records_before(0, 1)?, 1); // manual deletion
