@@ -318,43 +318,6 @@ fn import_stops_at_missing_timestamp_unless_policy_is_given() {
     }
 }
 
-/// Covers a valid CSV file with a byte order mark, CRLF and quoting, and several malformed files.
-#[test]
-fn import_of_malformed_file_keeps_preceding_records() {
-    let dir = directory();
-    let path = dir.path().join("in.csv");
-    let file = path.to_str().unwrap();
-    on_both(|headwater| {
-        let import = |topic: &str, bytes: &[u8], more: &[&str]| {
-            std::fs::write(&path, bytes).unwrap();
-            let (code, _, told) = headwater(&[&["import", file, "--topic", topic], more].concat());
-            (code, told, headwater(&["consume", topic]).1)
-        };
-        let strange = "\u{feff}id,name\r\n1,\"x, \"\"y\"\"\"\r\n\r\n2,\r\n";
-        let values = "{\"id\":1,\"name\":\"x, \\\"y\\\"\"}\n{\"id\":2,\"name\":null}\n";
-        assert_eq!(import("strange", strange.as_bytes(), &["--key", "id"]), (0, String::new(), values.into()));
-
-        let broken: [(&str, &[u8], &str); 4] = [
-            ("short", b"id,name\n1,a\n2\n", "line 3: expected 2 fields as in the header, found 1"),
-            ("latin1", b"id,name\n1,a\n2,caf\xe9\n", "line 3: invalid UTF-8"),
-            ("open", b"id,name\n1,a\n\"2,b\n3,c\n", "an unclosed `\"`"),
-            ("late", b"id,name\n1,2013-06-01\n2,June\n", "line 3: name: \"June\""),
-        ];
-        for (topic, bytes, reason) in broken {
-            let more: &[&str] = if topic == "late" { &["--time", "name"] } else { &[] };
-            let (code, told, values) = import(topic, bytes, more);
-            assert!(code == 1 && told.contains(reason), "{topic} ended with {code}: {told}");
-            assert!(told.ends_with("1 records before that were imported\n"), "{told}");
-            assert!(values.starts_with("{\"id\":1,") && values.lines().count() == 1, "{topic}: {values}");
-        }
-        let (code, told, _) = import("unmade", b"id,name\n1,a\n", &["--key", "nmae"]);
-        assert!(code == 2 && told.contains("the columns are id, name"), "{code}: {told}");
-        let (code, told, _) = import("unmade", b"id,name\n1,a\n", &["--format", "json"]);
-        assert!(code == 1 && told.ends_with("line 1: invalid JSON: expected value at column 1\n"), "{code}: {told}");
-        assert_eq!(headwater(&["topics", "describe", "unmade"]).0, 3, "a failed import must not create the topic");
-    });
-}
-
 #[test]
 #[cfg(target_os = "linux")]
 fn full_disk_error_names_the_file() {

@@ -169,10 +169,42 @@ impl From<Error> for Failure {
                 damage.to,
                 damage.partition
             ),
-            error => error.to_string(),
+            Error::MemberDirectory { path } => format!(
+                "{} belongs to a cluster node, and a standalone broker would not replicate its writes; start it with \
+                 `headwater serve --node NAME --cluster ADDR`, or connect to a running node with `--broker HOST:PORT`; \
+                 `headwater dump` and `headwater verify` read its files without a broker",
+                path.display()
+            ),
+            error => with_cli_names(error.to_string()),
         };
         Self::new(exit, kind, words)
     }
+}
+
+/// The parts of the library's API that its error messages name, each with its counterpart on the command line.
+const CLI_NAMES: [(&str, &str); 18] = [
+    ("open it with `Broker::builder().cluster(..)` or `Broker::connect`", "connect to a cluster node with --broker"),
+    ("open it with `Broker::builder().cluster(..)`", "start it with `headwater serve --node NAME --cluster ADDR`"),
+    ("`cluster().status()`", "`headwater cluster status`"),
+    ("`status` lists", "`headwater cluster status` lists"),
+    ("`Acks::Replicated`", "`--acks replicated`"),
+    ("`Acks::Synced`", "`--acks synced`"),
+    ("`Broker::quotas`", "`headwater quotas set`"),
+    (", or let the producer wait with `OnThrottle::Wait`", ""),
+    ("OnCorruption::Skip", "`--on-damage skip`"),
+    ("`atomic_batches()` (atomic.batches=true)", "`--set atomic.batches=true`"),
+    ("list the principal in `super_users`", "name the principal with `headwater serve --super-user`"),
+    ("set `allow_insecure`", "pass --allow-insecure"),
+    ("without `tls`; configure it", "without TLS; pass --tls-cert and --tls-key"),
+    ("`force_new_cluster`", "--recover-alone"),
+    (", with a longer `request_timeout` if needed", ""),
+    ("for longer than `max_auth_staleness`", "for too long"),
+    ("`min_free_bytes`", "--min-free-bytes"),
+    ("`disk_budget`", "--disk-budget"),
+];
+
+fn with_cli_names(message: String) -> String {
+    CLI_NAMES.iter().fold(message, |message, (api, cli)| message.replace(api, cli))
 }
 
 impl From<ClientError> for Failure {
@@ -187,7 +219,7 @@ impl From<ClientError> for Failure {
             ClientError::Mismatch { mismatch, .. } => mismatch_hint(mismatch),
             _ => ("unreachable", ""),
         };
-        Self::new(exit_of(kind), kind, format!("{error}{way_out}"))
+        Self::new(exit_of(kind), kind, with_cli_names(format!("{error}{way_out}")))
     }
 }
 

@@ -17,8 +17,9 @@ use std::env::args_os;
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use crate::args::rewrite::{rewrite, with_aliases};
 use crate::backend::target::WithTarget;
 use crate::commands::acls;
 use crate::commands::backup;
@@ -43,7 +44,7 @@ use crate::output::{COMMON_HEADING, Output};
 /// Run a Kafka-compatible broker, and manage its topics, consumer groups and data files
 ///
 /// Most commands either open a data directory themselves (`--dir`, default `data`) or connect to a running broker
-/// (`--broker`).
+/// (`-b`, `--broker`). Options may come before or after the subcommand. A topic is an operand or the value of `-t`.
 #[derive(Parser)]
 #[command(name = "headwater", version, after_long_help = EXIT_CODES)]
 struct Cli {
@@ -66,7 +67,7 @@ enum Command {
     Topics(topics::Topics),
     /// Send one record, or one record per line of standard input
     Produce(produce::Produce),
-    /// Print the records of a topic
+    /// Print the records of one or more topics
     Consume(consume::Consume),
     /// List, describe, reset and delete consumer groups
     Groups(WithTarget<groups::Command>),
@@ -100,7 +101,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match parse() {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() && args_os().any(|argument| argument == "--json") => {
             return Failure::from(error).report(true);
@@ -115,6 +116,17 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(cli.json),
     }
+}
+
+fn definition() -> clap::Command {
+    with_aliases(Cli::command())
+}
+
+fn parse() -> Result<Cli, clap::Error> {
+    let mut definition = definition();
+    let arguments = rewrite(&definition, args_os().collect());
+    let matches = definition.try_get_matches_from_mut(arguments)?;
+    Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))
 }
 
 fn run(command: &Command, output: &mut Output) -> Result<(), Failure> {
@@ -136,7 +148,7 @@ fn run(command: &Command, output: &mut Output) -> Result<(), Failure> {
         Command::Verify(options) => dump_verify::verify(options, output),
         Command::Backup(options) => backup::backup(options, output),
         Command::Perf(options) => perf::perf(options, output),
-        Command::Completions(options) => man::completions(options, Cli::command(), output),
-        Command::Man(options) => man::manual(options, Cli::command(), output),
+        Command::Completions(options) => man::completions(options, definition(), output),
+        Command::Man(options) => man::manual(options, definition(), output),
     }
 }

@@ -2,6 +2,8 @@
 
 pub(crate) mod units;
 pub(crate) mod position;
+pub(crate) mod offset;
 pub(crate) mod topic;
 pub(crate) mod storage;
 pub(crate) mod node;
+pub(crate) mod rewrite;

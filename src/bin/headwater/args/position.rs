@@ -8,11 +8,12 @@ use jiff::tz::TimeZone;
 
 use crate::args::units::parse_duration;
 
-/// Parses `earliest`, `latest`, an offset, or a time as accepted by [`time`]. A plain number is always an offset.
+/// Parses `earliest`, `latest`, their names in other tools, an offset, or a time as accepted by [`time`]. A plain number
+/// is always an offset.
 pub(crate) fn parse_position(text: &str) -> Result<Start, String> {
     match text {
-        "earliest" => Ok(Start::Earliest),
-        "latest" => Ok(Start::Latest),
+        "earliest" | "beginning" | "start" | "oldest" => Ok(Start::Earliest),
+        "latest" | "end" | "newest" => Ok(Start::Latest),
         offset if is_number(offset) => {
             offset.parse().map(Start::Offset).map_err(|_| format!("offset {text} is too large"))
         }

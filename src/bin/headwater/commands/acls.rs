@@ -42,7 +42,7 @@ const OPERATIONS: [&str; 12] = [
 #[derive(Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Command {
-    /// List all ACLs, or those that apply to a principal or resource
+    /// List all ACLs, or those that apply to a principal or resource (the default subcommand)
     List {
         /// Show only ACLs that apply to this principal, including wildcard ACLs
         #[arg(long, value_name = "NAME", value_parser = principal)]
@@ -67,10 +67,10 @@ pub(crate) enum Command {
 #[derive(Args)]
 pub(crate) struct Resources {
     /// Topic name, or * for all topics; can be repeated
-    #[arg(long = "topic", value_name = "NAME")]
+    #[arg(long = "topic", short, value_name = "NAME")]
     topics: Vec<String>,
     /// Consumer group or queue name, or * for all; can be repeated
-    #[arg(long = "group", value_name = "NAME")]
+    #[arg(long = "group", short, value_name = "NAME")]
     groups: Vec<String>,
     /// Transactional ID, or * for all; can be repeated
     #[arg(long = "transactional-id", value_name = "NAME")]
@@ -83,10 +83,10 @@ pub(crate) struct Resources {
 #[derive(Args)]
 pub(crate) struct Rule {
     /// Principal to allow: a user name, TYPE:NAME, or * for all users; can be repeated
-    #[arg(long, value_name = "NAME", value_parser = principal)]
+    #[arg(long, alias = "allow-principal", value_name = "NAME", value_parser = principal)]
     allow: Vec<Principal>,
     /// Principal to deny, which overrides any ACL that allows it; can be repeated
-    #[arg(long, value_name = "NAME", value_parser = principal)]
+    #[arg(long, alias = "deny-principal", value_name = "NAME", value_parser = principal)]
     deny: Vec<Principal>,
     /// Operations, separated by commas
     #[arg(long = "operation", value_name = "OPERATION", value_delimiter = ',', ignore_case = true,

@@ -28,7 +28,7 @@ pub(crate) struct Backup {
     /// Where to write the copy: a new or empty directory outside the data directory
     target: PathBuf,
     /// Data directory to copy. It is only read, and may be in use by a broker
-    #[arg(long, default_value = DEFAULT_DIR)]
+    #[arg(long, alias = "data-dir", default_value = DEFAULT_DIR)]
     dir: PathBuf,
     #[command(flatten)]
     storage: Storage,

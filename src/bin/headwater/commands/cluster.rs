@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use headwater::client::{Client, ClusterListing, ClusterNode};
 use serde::Serialize;
 
-use crate::backend::connection::SecurityOptions;
+use crate::backend::connection::{BROKER_ALIASES, SecurityOptions, parse_brokers};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure};
 use crate::output::{COMMON_HEADING, Output, Row};
@@ -22,7 +22,8 @@ pub(crate) struct ClusterCommand {
     #[command(subcommand)]
     command: Command,
     /// Client addresses of one or more nodes, separated by commas; the first that responds is used
-    #[arg(long, value_name = "HOST:PORT,…", default_value = "127.0.0.1:9092", global = true, help_heading = COMMON_HEADING)]
+    #[arg(long, short, visible_aliases = BROKER_ALIASES, value_name = "HOST:PORT,…", value_parser = parse_brokers)]
+    #[arg(default_value = "127.0.0.1:9092", global = true, help_heading = COMMON_HEADING)]
     broker: String,
     #[command(flatten)]
     secured: SecurityOptions,
@@ -30,26 +31,41 @@ pub(crate) struct ClusterCommand {
 
 #[derive(Subcommand)]
 enum Command {
-    /// List the nodes, whether each is up, how many partitions it leads, and how many of its replicas are in sync
+    /// List the nodes, whether each is up, how many partitions it leads, and how many of its replicas are in sync (the
+    /// default subcommand)
     Status,
     /// Permanently remove a running node, and wait until the other nodes have taken over its replicas
     ///
     /// Stop the node afterwards. Its data directory cannot be reused; it can rejoin with an empty one.
     Leave {
-        /// Node name, as shown by `headwater cluster status`
-        #[arg(long, value_name = "NAME")]
-        node: String,
+        #[command(flatten)]
+        node: NodeArg,
         #[command(flatten)]
         consent: Confirmation,
     },
     /// Permanently remove a lost node, so that it no longer counts towards the quorum
     Remove {
-        /// Node name, as shown by `headwater cluster status`
-        #[arg(value_name = "NAME")]
-        node: String,
+        #[command(flatten)]
+        node: NodeArg,
         #[command(flatten)]
         consent: Confirmation,
     },
+}
+
+#[derive(Args)]
+#[group(required = true, multiple = false)]
+struct NodeArg {
+    /// Node name, as shown by `headwater cluster status`
+    name: Option<String>,
+    /// Node name, instead of the operand
+    #[arg(long, value_name = "NAME")]
+    node: Option<String>,
+}
+
+impl NodeArg {
+    fn name(&self) -> &str {
+        self.name.as_deref().or(self.node.as_deref()).unwrap_or_default()
+    }
 }
 
 #[derive(Serialize)]
@@ -116,7 +132,8 @@ pub(crate) fn cluster(options: &ClusterCommand, output: &mut Output) -> Result<(
             }
             output.table(&nodes.into_iter().map(|node| NodeRow::new(&id, node)).collect::<Vec<_>>())
         }
-        Command::Leave { node: name, consent } => {
+        Command::Leave { node, consent } => {
+            let name = node.name();
             let node = find(nodes, name)?;
             if !node.is_up {
                 let words =
@@ -129,7 +146,8 @@ pub(crate) fn cluster(options: &ClusterCommand, output: &mut Output) -> Result<(
                 format_args!("{name} has left the cluster; stop its process; its data directory cannot be reused");
             output.print(&Changed { node: node.id, name, done: "left" }, words)
         }
-        Command::Remove { node: name, consent } => {
+        Command::Remove { node, consent } => {
+            let name = node.name();
             let node = find(nodes, name)?;
             consent.ask(&format!("permanently remove node {name} at {} from the cluster", node.address))?;
             remove_node(&mut client, node.id)?;

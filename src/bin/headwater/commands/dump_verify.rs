@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use headwater::inspect::{Directory, Item, PartitionReport};
@@ -11,22 +11,27 @@ use headwater::{Corruption, Error, Offset, PartitionId, TopicPartition};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 
+use crate::backend::target::DEFAULT_DIR;
 use crate::exit::{Exit, Failure, print_stderr};
 use crate::format::{Format, Printer};
-use crate::output::{Output, Row};
+use crate::output::{COMMON_HEADING, Output, Row};
 
 /// The options that select the directory and partitions to inspect.
 #[derive(Args)]
 pub(crate) struct InspectOptions {
-    /// Data directory. It is only read, and may be in use by a broker
-    #[arg(default_value = "data")]
-    dir: PathBuf,
-    /// Read only this topic. By default `dump` skips internal topics, and `verify` lists them only if they are corrupt
-    #[arg(long)]
-    topic: Option<String>,
-    /// Read only this partition [default: all]
-    #[arg(long, value_name = "NUMBER")]
-    partition: Option<PartitionId>,
+    /// Data directory, unless --dir is given, and then the topics to read
+    #[arg(value_name = "DIR|TOPIC")]
+    operands: Vec<PathBuf>,
+    /// Data directory. It is only read, and may be in use by a broker [default: data]
+    #[arg(long, alias = "data-dir", help_heading = COMMON_HEADING)]
+    dir: Option<PathBuf>,
+    /// Read only this topic; can be repeated. By default `dump` skips internal topics, and `verify` lists them only if
+    /// they are corrupt
+    #[arg(long = "topic", short, value_name = "TOPIC", value_delimiter = ',')]
+    topics: Vec<String>,
+    /// Read only these partitions, separated by commas [default: all]
+    #[arg(long = "partition", short, value_name = "NUMBER", value_delimiter = ',')]
+    partitions: Vec<PartitionId>,
 }
 
 #[derive(Args)]
@@ -39,17 +44,36 @@ pub(crate) struct Dump {
 }
 
 impl InspectOptions {
+    fn dir(&self) -> &Path {
+        self.dir.as_ref().or(self.operands.first()).map_or(Path::new(DEFAULT_DIR), PathBuf::as_path)
+    }
+
+    /// Returns the topics that were named, as operands or with `--topic`.
+    fn topics(&self) -> Vec<String> {
+        let operands = self.operands.iter().skip(usize::from(self.dir.is_none()));
+        operands.map(|name| name.display().to_string()).chain(self.topics.iter().cloned()).collect()
+    }
+
+    /// Converts an error from opening the directory, whose operand may have been meant as a topic.
+    fn explain(&self, error: Error) -> Failure {
+        if self.dir.is_none() && !self.operands.is_empty() && !self.dir().exists() {
+            return Failure::from(error).with_detail("the first operand is the directory; pass a topic with -t TOPIC");
+        }
+        error.into()
+    }
+
     fn partitions(&self, directory: &Directory, with_internal: bool) -> Result<Vec<TopicPartition>, Failure> {
+        let topics = self.topics();
         let is_wanted = |place: &TopicPartition| {
-            let name = place.topic.as_str();
-            self.topic.as_ref().map_or(with_internal || !place.topic.is_internal(), |topic| topic == name)
-                && self.partition.is_none_or(|partition| partition == place.partition)
+            let is_default = topics.is_empty() && (with_internal || !place.topic.is_internal());
+            (is_default || topics.iter().any(|topic| topic == place.topic.as_str()))
+                && (self.partitions.is_empty() || self.partitions.contains(&place.partition))
         };
         let mut partitions = directory.partitions();
         partitions.retain(is_wanted);
-        if let (true, Some(topic)) = (partitions.is_empty(), &self.topic) {
+        if let Some(topic) = topics.iter().find(|topic| partitions.iter().all(|place| place.topic.as_str() != *topic)) {
             let words =
-                format!("{} has no topic {topic}, or the topic lacks the requested partition", self.dir.display());
+                format!("{} has no topic {topic}, or the topic lacks the requested partition", self.dir().display());
             return Err(Failure::new(Exit::NotFound, "unknown_topic", words));
         }
         Ok(partitions)
@@ -107,7 +131,7 @@ impl CorruptionReport {
 }
 
 pub(crate) fn dump(options: &Dump, output: &mut Output) -> Result<(), Failure> {
-    let directory = Directory::salvage(&options.files.dir)?;
+    let directory = Directory::salvage(options.files.dir()).map_err(|error| options.files.explain(error))?;
     let mut damaged = directory.wal_corruption().len() as u64;
     for damage in directory.wal_corruption() {
         report_corruption(&CorruptionReport::from(damage), options.format, output)?;
@@ -213,7 +237,7 @@ impl Row for Verified {
 }
 
 pub(crate) fn verify(options: &InspectOptions, output: &mut Output) -> Result<(), Failure> {
-    let directory = Directory::open(&options.dir)?;
+    let directory = Directory::open(options.dir()).map_err(|error| options.explain(error))?;
     let mut verified = Vec::from_iter(Verified::of_wal(directory.wal_corruption()));
     for place in options.partitions(&directory, true)? {
         let mut damage = Vec::new();
@@ -223,7 +247,7 @@ pub(crate) fn verify(options: &InspectOptions, output: &mut Output) -> Result<()
             }
             ControlFlow::Continue(())
         });
-        let is_shown = !place.topic.is_internal() || options.topic.is_some() || !damage.is_empty();
+        let is_shown = !place.topic.is_internal() || !options.topics().is_empty() || !damage.is_empty();
         if let Some(report) = unless_deleted(report)?.filter(|_| is_shown) {
             if let Some(offsets) = report.behind_torn.as_ref().filter(|_| !output.is_json()) {
                 print_stderr(format_args!(

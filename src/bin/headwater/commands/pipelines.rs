@@ -1,5 +1,6 @@
 //! `headwater pipelines`: checks a pipeline file, shows the status of pipelines, and resets and drops them.
 
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::args::storage::Storage;
 use crate::backend::embedded::Warnings;
 use crate::backend::target::{DEFAULT_DIR, without_housekeeping};
 use crate::confirm::Confirmation;
-use crate::exit::{Exit, Failure};
+use crate::exit::{Exit, Failure, print_stderr};
 use crate::output::{COMMON_HEADING, Output, Row};
 use crate::pipeline_file::{self, Builder, Definition};
 use crate::status_file::{self, Holder};
@@ -34,8 +35,12 @@ pub(crate) enum Command {
         /// Pipeline file
         #[arg(default_value = DEFAULT_FILE)]
         file: PathBuf,
+        /// Pipeline file, instead of the operand
+        #[arg(long, value_name = "FILE", conflicts_with = "file")]
+        pipelines: Option<PathBuf>,
     },
-    /// Show the state, counters, lag and last error of pipelines, whether or not `serve` is running
+    /// Show the state, counters, lag and last error of pipelines, whether or not `serve` is running (the default
+    /// subcommand)
     Status {
         /// Pipelines to show [default: all]
         names: Vec<String>,
@@ -61,10 +66,10 @@ pub(crate) struct ResetOptions {
     #[arg(long, value_name = "POSITION", value_parser = parse_position, allow_hyphen_values = true)]
     to: Option<Start>,
     /// Move the sink only in this topic's --partition [default: in all its partitions]
-    #[arg(long, requires_all = ["partition", "to"])]
+    #[arg(long, short, requires_all = ["partition", "to"])]
     topic: Option<String>,
     /// Partition of --topic
-    #[arg(long, requires = "topic")]
+    #[arg(long, short, requires = "topic")]
     partition: Option<PartitionId>,
     /// Pipeline file that defines the pipeline
     #[arg(long, value_name = "FILE", default_value = DEFAULT_FILE)]
@@ -95,7 +100,7 @@ pub(crate) struct DropOptions {
 #[derive(Args)]
 pub(crate) struct Directory {
     /// Data directory. For that of a stopped cluster node, also pass the cluster options of its `serve`
-    #[arg(long, default_value = DEFAULT_DIR, help_heading = COMMON_HEADING)]
+    #[arg(long, alias = "data-dir", default_value = DEFAULT_DIR, help_heading = COMMON_HEADING)]
     dir: PathBuf,
     #[command(flatten)]
     storage: Storage,
@@ -105,7 +110,7 @@ pub(crate) struct Directory {
 
 pub(crate) fn pipelines(command: &Command, output: &mut Output) -> Result<(), Failure> {
     match command {
-        Command::Check { file } => check(file, output),
+        Command::Check { file, pipelines } => check(pipelines.as_ref().unwrap_or(file), output),
         Command::Status { names, directory } => status(names, directory, output),
         Command::Reset(options) => reset(options, output),
         Command::Drop(options) => drop_pipeline(options, output),
@@ -247,6 +252,10 @@ struct PositionRow<'a> {
     topic: String,
     partition: PartitionId,
     offset: Offset,
+    /// The number of offsets by which the sink has moved forward.
+    skipped: u64,
+    /// The number of offsets by which the sink has moved back.
+    repeated: u64,
 }
 
 impl Row for PositionRow<'_> {
@@ -284,23 +293,44 @@ fn reset(options: &ResetOptions, output: &mut Output) -> Result<(), Failure> {
     consent.ask(&question)?;
     directory.with_stopped(name, |broker| match (definition.into_builder(broker), *to) {
         (Builder::Sink(sink), Some(to)) => {
+            let committed = broker.group(&group_of(name)).offsets()?;
             let offsets = match &only {
                 Some(partition) => sink.reset_partition(partition, to),
                 None => sink.reset(to),
             };
-            let row = |(TopicPartition { topic, partition }, offset)| PositionRow {
-                pipeline: name,
-                topic: format!("{topic}"),
-                partition,
-                offset,
-            };
-            output.table(&offsets.map_err(|error| explain(name, error))?.into_iter().map(row).collect::<Vec<_>>())
+            let mut rows = Vec::new();
+            for (place, offset) in offsets.map_err(|error| explain(name, error))? {
+                let before = match committed.iter().find(|it| it.partition == place) {
+                    Some(committed) => committed.offset,
+                    None => log_start(broker, &place)?,
+                };
+                let (skipped, repeated) = (offset.saturating_sub(before), before.saturating_sub(offset));
+                let (topic, partition) = (place.topic.to_string(), place.partition);
+                rows.push(PositionRow { pipeline: name, topic, partition, offset, skipped, repeated });
+            }
+            output.table(&rows)?;
+            if !output.is_json() {
+                output.flush()?;
+                let skipped: u64 = rows.iter().map(|row| row.skipped).sum();
+                let repeated: u64 = rows.iter().map(|row| row.repeated).sum();
+                print_stderr(format_args!("sink {name} skips {skipped} records and delivers {repeated} again"));
+            }
+            Ok(())
         }
         (source, _) => {
             source.drop_pipeline().map_err(|error| explain_removal(name, &error))?;
             output.print(&Done { pipeline: name, done: "reset" }, format_args!("pipeline {name} reset"))
         }
     })
+}
+
+/// Returns the name of the consumer group that holds a pipeline's offsets.
+fn group_of(pipeline: &str) -> String {
+    format!("__pipeline.{pipeline}")
+}
+
+fn log_start(broker: &Broker, place: &TopicPartition) -> Result<Offset, Error> {
+    broker.topic(place.topic.as_str()).open()?.consumer(Start::Earliest).build()?.seek_to(place, Start::Earliest)
 }
 
 fn drop_pipeline(options: &DropOptions, output: &mut Output) -> Result<(), Failure> {
@@ -359,10 +389,19 @@ fn explain_removal(name: &str, error: &ConnectorError) -> Failure {
             return running_elsewhere(name);
         }
         ConnectorError::Retry { .. } => (Exit::Unreachable, "unreachable"),
+        ConnectorError::Fatal(reason) if is_denial(reason) => {
+            return Failure::new(Exit::Denied, "denied", format!("{error}; the pipeline's state is kept"));
+        }
         _ => (Exit::Failed, "connector"),
     };
     let way_out = format!("if the other system is gone for good, run `headwater pipelines drop {name} --forget`");
     Failure::new(exit, kind, format!("{error}; the pipeline's state is kept; {way_out}"))
+}
+
+/// Returns whether a connector's error message reports rejected credentials or a missing privilege.
+fn is_denial(reason: &str) -> bool {
+    // PostgreSQL's class of login failures and its code for a missing privilege, then the Kafka connectors' advice.
+    ["(SQLSTATE 28", "(SQLSTATE 42501", "check the user name, the password"].iter().any(|mark| reason.contains(mark))
 }
 
 impl Directory {
@@ -406,7 +445,7 @@ impl Directory {
     /// The library refuses a running pipeline too. But a node that has just started can become the group coordinator,
     /// and a pipeline then loses its reservation for a moment. So this watches the pipeline's group for longer than that.
     fn with_stopped<T>(&self, name: &str, work: impl FnOnce(&Broker) -> Result<T, Failure>) -> Result<T, Failure> {
-        let group = format!("__pipeline.{name}");
+        let group = group_of(name);
         self.with_broker(|broker| {
             for _ in 0..if broker.cluster().is_ok() { WATCH_ROUNDS } else { 0 } {
                 if broker.groups()?.iter().any(|it| it.group == group && it.state != GroupState::Empty) {

@@ -21,7 +21,7 @@ Examples:
 #[derive(Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Command {
-    /// List all quotas
+    /// List all quotas (the default subcommand)
     List,
     /// Set rate limits for a principal, client ID or topic. Limits that are not given stay unchanged
     #[command(after_help = EXAMPLES)]
@@ -58,7 +58,7 @@ pub(crate) struct Entity {
     #[arg(long, value_name = "NAME", num_args = 0..=1)]
     client_id: Option<Option<String>>,
     /// Topic that the quota applies to, across all clients. Omit NAME for the default quota of each topic
-    #[arg(long, value_name = "NAME", num_args = 0..=1, conflicts_with_all = ["principal", "client_id"])]
+    #[arg(long, short, value_name = "NAME", num_args = 0..=1, conflicts_with_all = ["principal", "client_id"])]
     topic: Option<Option<String>>,
 }
 

@@ -20,7 +20,7 @@ Examples:
 #[derive(Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Command {
-    /// List the transactional IDs, each with its latest transaction
+    /// List the transactional IDs, each with its latest transaction (the default subcommand)
     List {
         /// List only the transactions that are open, committing or aborting
         #[arg(long)]

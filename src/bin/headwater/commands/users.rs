@@ -25,7 +25,7 @@ Use `headwater acls` to grant permissions to users.";
 #[derive(Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Command {
-    /// List the users and their SASL mechanisms
+    /// List the users and their SASL mechanisms (the default subcommand)
     List,
     /// Add a user, or change a user's password
     #[command(after_help = EXAMPLES)]

@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use headwater::{PartitionId, Record, Start, TopicName};
 
+use crate::args::topic::parse_topic;
+use crate::args::units::parse_size;
 use crate::backend::Backend;
 use crate::backend::embedded::Embedded;
 use crate::backend::target::{IfMissing, Target};
@@ -20,7 +22,7 @@ use crate::exit::Failure;
 use crate::output::Output;
 use crate::signal::StopSignal;
 
-/// The name of the temporary topic that `perf produce` and `perf consume` create and delete.
+/// The default name of the temporary topic that `perf produce` and `perf consume` create and delete.
 const TOPIC: &str = "headwater-perf";
 /// The longest time that one poll of `perf consume` waits for records.
 const POLL_TIMEOUT: Duration = Duration::from_millis(250);
@@ -48,17 +50,20 @@ enum Command {
 /// The workload of `perf produce` and `perf consume`.
 #[derive(Args)]
 struct Load {
+    /// Name of the temporary topic, which must not exist
+    #[arg(long, short, default_value = TOPIC)]
+    topic: String,
     /// Number of records
-    #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, short = 'n', aliases = ["num-records", "messages"], default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..))]
     records: u64,
-    /// Size of each record value, in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 100)]
+    /// Size of each record value, in bytes; accepts K or M
+    #[arg(long, alias = "record-size", value_name = "BYTES", default_value_t = 100, value_parser = parse_record_size)]
     size: usize,
     /// Number of records per send call
     #[arg(long, value_name = "RECORDS", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     batch: u64,
     /// Number of partitions of the temporary topic
-    #[arg(long, value_name = "NUMBER", default_value_t = 1)]
+    #[arg(long, short, value_name = "NUMBER", default_value_t = 1)]
     partitions: PartitionId,
     #[command(flatten)]
     acks: AcksOption,
@@ -66,6 +71,11 @@ struct Load {
     plot: Plot,
     #[command(flatten)]
     target: Target,
+}
+
+fn parse_record_size(text: &str) -> Result<usize, String> {
+    let size = parse_size(text)?;
+    if size <= 1 << 30 { Ok(size as usize) } else { Err("a record can have at most 1G".into()) }
 }
 
 /// The `--plot` option.
@@ -103,7 +113,7 @@ impl Drop for TempDir {
 
 impl Load {
     fn measure(&self, reads: bool, output: &mut Output) -> Result<(), Failure> {
-        let topic = TopicName::new(TOPIC).map_err(headwater::Error::from)?;
+        let topic = parse_topic(&self.topic)?;
         let own = (!self.target.is_given()).then(|| TempDir(format!("{TOPIC}-{}", std::process::id()).into()));
         let mut stop = StopSignal::install()?;
         let mut store: Box<dyn Backend> = match &own {
@@ -122,7 +132,7 @@ impl Load {
 
     fn send(&self, store: &mut dyn Backend, topic: &TopicName, stop: &mut StopSignal) -> Result<Report, Failure> {
         let value: Vec<u8> = (b' '..b'~').cycle().take(self.size).collect();
-        let records: Vec<Record<'_>> = (0..self.batch).map(|_| Record::new(&value)).collect();
+        let records: Vec<Record<'_>> = (0..self.batch.min(self.records)).map(|_| Record::new(&value)).collect();
         let (mut meter, mut left) = (Meter::start(), self.records);
         while left > 0 && !stop.is_requested() {
             let count = left.min(self.batch);

@@ -1,5 +1,8 @@
-//! `headwater consume`: prints a topic's records to stdout, up to an end position or continuously.
+//! `headwater consume`: prints the records of topics to stdout, up to an end position or continuously.
 
+mod last;
+
+use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write, stdout};
 use std::time::{Duration, Instant};
 
@@ -7,7 +10,9 @@ use clap::{Args, ValueEnum};
 use headwater::client::Positions;
 use headwater::{IsolationLevel, PartitionId, Start, TopicName, TopicPartition};
 
+use crate::args::offset::{OffsetRange, Origin, parse_offset_range, parse_origin};
 use crate::args::position::parse_position;
+use crate::args::topic::TopicsArg;
 use crate::backend::target::{IfMissing, Target};
 use crate::backend::{Backend, Reader, RecordCallback};
 use crate::exit::{Exit, Failure, print_stderr};
@@ -20,21 +25,46 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(250);
 /// The time that a group member without `--follow` waits for a partition assignment before the command fails.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
+const EXAMPLES: &str = "\
+Examples:
+  headwater consume orders --last 10
+  headwater consume -b localhost -t orders -p 0 -o 100:200 -f '%o %k %s\\n'
+  headwater consume -b localhost orders refunds -g billing --follow";
+
 #[derive(Args)]
+#[command(after_long_help = EXAMPLES)]
 pub(crate) struct Consume {
-    /// Topic to read
-    topic: String,
+    #[command(flatten)]
+    topics: TopicsArg,
     #[command(flatten)]
     range: RangeOptions,
-    /// Keep waiting for new records until Ctrl-C
+    /// Keep waiting for new records until Ctrl-C. Before a format string, -f means --format
     #[arg(long, short, conflicts_with = "until")]
     follow: bool,
+    /// Exit at the end of the partitions. This is the default
+    #[arg(long, short, conflicts_with_all = ["follow", "timeout_ms"])]
+    exit: bool,
+    /// Like --follow, but exit when no record has arrived for this long
+    #[arg(long, value_name = "MILLISECONDS", conflicts_with = "until")]
+    timeout_ms: Option<u64>,
     /// Consume in this consumer group: start at its committed offsets, and commit the records that were printed
-    #[arg(long, conflicts_with = "partition")]
+    #[arg(long, short, visible_short_alias = 'G', conflicts_with_all = ["partition", "last"])]
     group: Option<String>,
     /// Output format [default: value, or json with --json]
     #[arg(long, value_enum)]
     format: Option<Format>,
+    /// The same as --format json
+    #[arg(short = 'J', conflicts_with = "format")]
+    json_records: bool,
+    /// Write the records of each fetch at once, even to a pipe
+    #[arg(long, short)]
+    unbuffered: bool,
+    /// Do not print hints
+    #[arg(long, short)]
+    quiet: bool,
+    /// Has no effect; it selects this mode in kcat
+    #[arg(short = 'C', hide = true)]
+    _consumer_mode: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -44,16 +74,27 @@ pub(crate) struct Consume {
 pub(crate) struct RangeOptions {
     /// Start position: an offset, a time such as 2013-06-01 (UTC) or -1h, earliest or latest. With `consume --group`, a
     /// committed offset takes precedence, unless it has been deleted from the log [default: earliest]
-    #[arg(long, value_name = "POSITION", value_parser = parse_position, allow_hyphen_values = true)]
-    from: Option<Start>,
+    #[arg(long, value_name = "POSITION", value_parser = parse_origin, allow_hyphen_values = true)]
+    from: Option<Origin>,
+    /// The same as --from earliest
+    #[arg(long, conflicts_with = "from")]
+    from_beginning: bool,
     /// End position (exclusive), in the same forms as --from [default: the log end offset when the command starts]
     #[arg(long, value_name = "POSITION", value_parser = parse_position, allow_hyphen_values = true)]
     until: Option<Start>,
-    /// Read only this partition [default: all]
-    #[arg(long, value_name = "NUMBER")]
-    partition: Option<PartitionId>,
+    /// Start or range in each partition, as in kcat and rpk: beginning, end, stored, 42, -10 (its last 10 records), +10,
+    /// 10:20, s@MILLISECONDS, e@MILLISECONDS, or @2013-06-01:2013-06-02
+    #[arg(long, short, value_parser = parse_offset_range, allow_hyphen_values = true)]
+    offset: Vec<OffsetRange>,
+    /// Start at the last RECORDS records of all partitions together, which are chosen by their timestamps
+    #[arg(long, visible_alias = "tail", value_name = "RECORDS")]
+    last: Option<u64>,
+    /// Read only these partitions, separated by commas [default: all]
+    #[arg(long, short, alias = "partitions", value_name = "NUMBER", value_delimiter = ',')]
+    partition: Vec<PartitionId>,
     /// Stop after this many records [default: no limit]
-    #[arg(long, short = 'n', value_name = "RECORDS")]
+    #[arg(long, short = 'n', visible_short_alias = 'c', value_name = "RECORDS")]
+    #[arg(visible_alias = "max-messages", aliases = ["num", "count"])]
     pub(crate) limit: Option<u64>,
     /// Whether to read the records of open and aborted transactions
     #[arg(long, value_enum, value_name = "LEVEL", default_value = "read_uncommitted")]
@@ -79,61 +120,99 @@ impl RangeOptions {
         }
     }
 
-    fn start(&self) -> Start {
-        self.from.unwrap_or(Start::Earliest)
-    }
-
-    /// Returns the offset that `--from` refers to in each partition of `topic`, or only in the one that `--partition`
-    /// selects.
-    pub(crate) fn starts(&self, store: &mut dyn Backend, topic: &TopicName) -> Result<Positions, Failure> {
-        self.resolve(store, topic, self.start())
-    }
-
-    /// Returns the exclusive end offset that `--until` refers to in each partition of `topic`, or only in the one that
-    /// `--partition` selects.
-    pub(crate) fn ends(&self, store: &mut dyn Backend, topic: &TopicName) -> Result<Positions, Failure> {
-        self.resolve(store, topic, self.until.unwrap_or(Start::Latest))
-    }
-
-    fn resolve(&self, store: &mut dyn Backend, topic: &TopicName, place: Start) -> Result<Positions, Failure> {
-        let mut places = store.positions(topic, place)?;
-        if let Some(partition) = self.partition {
-            let count = places.len();
-            places.retain(|place, _| place.partition == partition);
-            if places.is_empty() {
-                let words = format!(
-                    "partition {partition} does not exist; topic {topic} has partitions 0 to {}",
-                    count.saturating_sub(1)
-                );
-                return Err(Failure::new(Exit::NotFound, "unknown_partition", words));
-            }
+    /// Returns the start and the end that the options give, and fails if they give either one twice.
+    fn bounds(&self) -> Result<OffsetRange, Failure> {
+        let beginning = self.from_beginning.then_some(Origin::At(Start::Earliest));
+        let given = [self.from, beginning, self.last.map(Origin::BeforeEnd)];
+        let mut starts = given.into_iter().chain(self.offset.iter().map(|range| range.from)).flatten();
+        let mut ends = self.until.into_iter().chain(self.offset.iter().filter_map(|range| range.until));
+        let bounds = OffsetRange { from: starts.next(), until: ends.next() };
+        if starts.next().is_some() {
+            return Err(Failure::usage("the start is given twice; pass one of --from, --from-beginning, --offset and --last"));
         }
-        Ok(places)
+        if ends.next().is_some() {
+            return Err(Failure::usage("the end is given twice; pass either --until or a range with --offset"));
+        }
+        Ok(bounds)
+    }
+
+    /// Returns the offset at which to start in each selected partition of `topic`.
+    pub(crate) fn starts(&self, store: &mut dyn Backend, topic: &TopicName) -> Result<Positions, Failure> {
+        let ends = self.ends(store, topic)?;
+        self.starts_before(store, &ends)
+    }
+
+    /// Returns the offset at which to start in each partition of `ends`, which [`ends`](Self::ends) has returned.
+    pub(crate) fn starts_before(&self, store: &mut dyn Backend, ends: &Positions) -> Result<Positions, Failure> {
+        let origin = self.bounds()?.from.unwrap_or(Origin::At(Start::Earliest));
+        let mut starts = Positions::new();
+        for topic in ends.keys().map(|place| &place.topic).collect::<BTreeSet<_>>() {
+            starts.extend(store.positions(topic, if let Origin::At(start) = origin { start } else { Start::Earliest })?);
+        }
+        starts.retain(|place, _| ends.contains_key(place));
+        if let Some(place) = ends.keys().find(|place| !starts.contains_key(place)) {
+            let message = format!("partition {place} was deleted while the command was starting");
+            return Err(Failure::new(Exit::NotFound, "unknown_partition", message));
+        }
+        match origin {
+            Origin::At(_) => Ok(starts),
+            Origin::AfterStart(count) => {
+                starts.iter_mut().for_each(|(place, start)| *start = start.saturating_add(count).min(ends[place]).max(*start));
+                Ok(starts)
+            }
+            Origin::BeforeEnd(count) if self.last.is_some() => last::of_all_partitions(store, &starts, ends, count),
+            Origin::BeforeEnd(count) => last::of_each_partition(store, &starts, ends, count),
+            Origin::Stored => Err(Failure::usage("`stored` is the offset of a consumer group; use `consume --group GROUP`")),
+        }
+    }
+
+    /// Returns the exclusive end offset of each selected partition of `topic`.
+    pub(crate) fn ends(&self, store: &mut dyn Backend, topic: &TopicName) -> Result<Positions, Failure> {
+        let mut ends = store.positions(topic, self.bounds()?.until.unwrap_or(Start::Latest))?;
+        if let Some(partition) = self.partition.iter().find(|partition| **partition as usize >= ends.len()) {
+            let last = ends.len().saturating_sub(1);
+            let message = format!("partition {partition} does not exist; topic {topic} has partitions 0 to {last}");
+            return Err(Failure::new(Exit::NotFound, "unknown_partition", message));
+        }
+        ends.retain(|place, _| self.partition.is_empty() || self.partition.contains(&place.partition));
+        Ok(ends)
+    }
+}
+
+impl Consume {
+    fn printer(&self, is_json: bool) -> Result<Printer, Failure> {
+        Ok(Printer::new(self.format.unwrap_or(if is_json || self.json_records { Format::Json } else { Format::Value })))
     }
 }
 
 pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Failure> {
-    let format = options.format.unwrap_or(if output.is_json() { Format::Json } else { Format::Value });
-    let topic = TopicName::new(&options.topic).map_err(headwater::Error::from)?;
+    let (topics, bounds) = (options.topics.names()?, options.range.bounds()?);
+    let mut printer = options.printer(output.is_json())?;
+    let follows = options.follow || options.timeout_ms.is_some();
+    if follows && bounds.until.is_some() {
+        return Err(Failure::usage("--follow and --timeout-ms read without an end; omit the end from --offset"));
+    }
+    if bounds.from == Some(Origin::At(Start::Latest)) && !(follows || options.exit || options.quiet) && options.group.is_none() {
+        print_stderr("hint: reading starts and stops at the end; pass --follow to wait for new records");
+    }
     let mut stop = StopSignal::install_with_deadline()?;
     let mut store = options.target.open(IfMissing::Fail)?;
     store.set_isolation_level(options.range.isolation_level());
-    let ends = if options.follow { None } else { Some(options.range.ends(&mut *store, &topic)?) };
+    let mut ends = Positions::new();
+    for topic in &topics {
+        ends.extend(options.range.ends(&mut *store, topic)?);
+    }
     let reader = match &options.group {
-        Some(group) => {
-            reset_if_deleted(&mut *store, group, &topic, options.range.from)?;
-            store.member(group, &topic, options.range.start())?
-        }
+        Some(group) => join(&mut *store, group, &topics, bounds.from)?,
         None => {
-            let starts = options.range.starts(&mut *store, &topic)?;
+            let starts = options.range.starts_before(&mut *store, &ends)?;
             store.reader(starts)?
         }
     };
-    let mut printer = Printer::new(format);
-    let mut reading = BoundedReader::new(reader, ends, options.range.limit);
-    // Flush after each poll for a terminal or `--follow`. With a group, records must be flushed before they are
-    // committed.
-    let flush_each_poll = options.follow || options.group.is_some() || stdout().is_terminal();
+    let mut reading = BoundedReader::new(reader, (!follows).then_some(ends), options.range.limit);
+    // With a group, records must be flushed before they are committed.
+    let flush_each_poll = follows || options.unbuffered || options.group.is_some() || stdout().is_terminal();
+    let (mut last_record, mut remaining) = (Instant::now(), reading.remaining);
     while !stop.is_requested()
         && reading.poll(&mut |topic, partition, record| printer.print(output, topic, partition, record))?
     {
@@ -143,13 +222,37 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
         if options.group.is_some() {
             reading.commit()?;
         }
+        if reading.remaining != remaining {
+            (last_record, remaining) = (Instant::now(), reading.remaining);
+        } else if options.timeout_ms.is_some_and(|limit| last_record.elapsed() >= Duration::from_millis(limit)) {
+            break;
+        }
     }
     output.flush()?;
     // Ctrl-C is the normal way to end `--follow`. Otherwise it means that the output is incomplete.
-    let is_interrupted = stop.is_requested() && !options.follow && !reading.is_done()?;
+    let is_interrupted = stop.is_requested() && !follows && !reading.is_done()?;
     reading.end()?;
     store.close()?;
     if is_interrupted { Err(Failure::interrupted()) } else { Ok(()) }
+}
+
+/// Joins `group`. `from` applies to the partitions in which the group has no usable committed offset.
+fn join<'a>(
+    store: &'a mut dyn Backend,
+    group: &str,
+    topics: &[TopicName],
+    from: Option<Origin>,
+) -> Result<Box<dyn Reader + 'a>, Failure> {
+    let from = match from {
+        None | Some(Origin::Stored) => None,
+        Some(Origin::At(start)) => Some(start),
+        Some(Origin::AfterStart(_) | Origin::BeforeEnd(_)) => {
+            let message = "a group cannot start at a relative offset; omit --group, or move it with `headwater groups reset`";
+            return Err(Failure::usage(message));
+        }
+    };
+    topics.iter().try_for_each(|topic| reset_if_deleted(store, group, topic, from))?;
+    store.join(group, topics, from.unwrap_or(Start::Earliest))
 }
 
 /// Handles a consumer group whose committed offset points to deleted records. If `--from` was given, moves the group to
