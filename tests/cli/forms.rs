@@ -1,1 +1,152 @@
-//! Tests.
+//! The options that users of kcat, rpk and Kafka's console tools type, and the input of `produce`.
+
+use std::io::{Seek, Write};
+
+use crate::support::{decode_output, directory, on_both, program, run};
+
+type Headwater<'a> = &'a dyn Fn(&[&str]) -> (i32, String, String);
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// Runs a command that must succeed, and returns its output with a space for each line end.
+fn printed(headwater: Headwater<'_>, line: &str) -> String {
+    let (code, stdout, stderr) = headwater(&words(line));
+    assert_eq!(code, 0, "{line}: {stderr}");
+    stdout.lines().collect::<Vec<_>>().join(" ")
+}
+
+/// Creates the topic `t`, with the values 0, 2, 4 in partition 0 and 1, 3, 5 in partition 1. Value N has the time N s.
+fn fill(headwater: Headwater<'_>) {
+    printed(headwater, "topics create t --partitions 2");
+    for value in 0..6 {
+        printed(headwater, &format!("produce -t t {value} -k k{value} -p {} --time {value}000 --acks 1", value % 2));
+    }
+}
+
+fn sorted(text: &str) -> String {
+    let mut values = words(text);
+    values.sort_unstable();
+    values.join(" ")
+}
+
+#[test]
+fn consume_selects_records_with_the_options_of_other_tools() {
+    on_both(|headwater| {
+        fill(headwater);
+        printed(headwater, "topics create u");
+        printed(headwater, "produce u 9 --acks -1");
+        for (line, expected) in [
+            ("consume -t t -p 0 -o beginning -c 2 -e -q", "0 2"),
+            ("-t t -p 1 -C -o -2", "3 5"),
+            ("topic consume t -o -1", "4 5"),
+            ("consume t -o +2", "4 5"),
+            ("consume t -o 1:2", "2 3"),
+            ("consume t -o s@1000 -o e@4000", "1 2 3"),
+            ("consume --topic t --partition 1 --from-beginning --max-messages 1", "1"),
+            ("consume t -p 1 --timeout-ms 1 -n 0", ""),
+            ("consume t --last 3", "3 4 5"),
+            ("consume t --last 2 --until 2", "2 3"),
+            ("consume t u --last 2", "5 9"),
+            ("consume u -t u,t --last 99", "0 1 2 3 4 5 9"),
+            ("consume -f u -n 1", "9"),
+            ("consume t u -G g", "0 1 2 3 4 5 9"),
+            ("consume t u -g g -o stored", ""),
+        ] {
+            assert_eq!(sorted(&printed(headwater, line)), expected, "{line}");
+        }
+        for (line, cause) in [
+            ("consume t --last 1 -o 3", "given twice"),
+            ("consume t -o 1:2 --follow", "without an end"),
+            ("consume t -g g -o -1", "groups reset"),
+            ("consume t -o stored", "--group"),
+            ("produce -t t u v", "already given"),
+        ] {
+            let (code, _, stderr) = headwater(&words(line));
+            assert!(code == 2 && stderr.contains(cause), "{line}: {code}: {stderr}");
+        }
+    });
+}
+
+#[test]
+fn options_may_precede_the_subcommand_and_list_is_the_default() {
+    let dir = directory();
+    let data = dir.path().join("data");
+    let data = data.to_str().unwrap();
+    let headwater: Headwater<'_> = &|arguments| run(&[&["--dir", data], arguments].concat());
+    fill(headwater);
+    printed(headwater, "consume t -g billing");
+    for line in ["groups", "group ls", "groups --list", "--json groups"] {
+        assert!(printed(headwater, line).contains("billing"), "{line}");
+    }
+    printed(headwater, "acl --allow-principal User:a --operation Read -t list --add");
+    assert!(printed(headwater, "acls -t list").contains("User:a"));
+    printed(headwater, "acl rm --allow a --force");
+    assert_eq!(printed(headwater, "acls --json"), "");
+    for line in ["transactions --open", "users", "quotas", "pipelines"] {
+        assert_eq!(printed(headwater, &format!("{line} --json")), "", "{line}");
+    }
+    for command in ["dump", "verify"] {
+        let expected = run(&[command, data, "--topic", "t", "--partition", "1"]);
+        assert!(expected.0 == 0 && !expected.1.is_empty(), "{expected:?}");
+        assert_eq!(headwater(&[command, "t", "-p", "1"]), expected);
+        assert_eq!(run(&[command, data, "-t", "t", "-p", "1"]), expected);
+        assert_eq!(headwater(&[command, "absent"]).0, 3);
+    }
+    let (code, _, stderr) = headwater(&words("produce t v --acks replicated"));
+    assert!(code != 0 && stderr.contains("--acks synced") && !stderr.contains("::"), "{stderr}");
+}
+
+/// Runs `produce t` on a new topic, and returns the exit code, stderr, and the stored records as `[key, value]`.
+fn produce(options: &str, input: &[u8]) -> (i32, String, String) {
+    let dir = directory();
+    let data = dir.path().to_str().expect("the path is UTF-8");
+    assert_eq!(run(&["topics", "create", "t", "--dir", data]).0, 0);
+    let mut file = tempfile::tempfile().expect("create a file");
+    file.write_all(input).and_then(|()| file.rewind()).expect("write the input");
+    let mut command = program(&["produce", "t", "--dir", data]);
+    let output = command.args(options.split_whitespace()).stdin(file).output().expect("run headwater");
+    let (code, _, stderr) = decode_output(&output);
+    let record = |line| {
+        let record: serde_json::Value = serde_json::from_str(line).expect("a record is JSON");
+        format!("[{},{}]", record["key"], record["value"])
+    };
+    let stored = run(&["dump", data]).1;
+    (code, stderr, stored.lines().map(record).collect())
+}
+
+#[test]
+fn produce_splits_its_input_into_keys_values_and_tombstones() {
+    for (options, input, expected) in [
+        ("", "\u{feff}a\r\n\r\nb", r#"[null,"a"][null,""][null,"b"]"#),
+        (r"-D \n", "a\r\n", r#"[null,"a\r"]"#),
+        ("-D ;;", "a;b\n;;c", r#"[null,"a;b\n"][null,"c"]"#),
+        (r"-K \t -Z", "a\t1\nb\t\nc\n", r#"["a","1"]["b",null][null,"c"]"#),
+        ("-K : -k other", "a:\nb\n", r#"["a",""]["other","b"]"#),
+        (r"--separator \t", r"a\tb", r#"["a","b"]"#),
+        (r"-f %k=%v\n", "a=1\r\n", r#"["a","1"]"#),
+        ("--property parse.key=true --property key.separator=, --property null.marker=-", "a,-\n", r#"["a",null]"#),
+        ("-k a --tombstone", "", r#"["a",null]"#),
+        ("-k a --tombstone", "1\n\n", r#"["a","1"]["a",null]"#),
+        ("-k a -Z", "", ""),
+    ] {
+        let (code, stderr, stored) = produce(options, input.as_bytes());
+        assert_eq!((code, &*stored), (0, expected), "{options}: {stderr}");
+    }
+}
+
+#[test]
+fn failed_produce_names_the_line_and_the_records_sent() {
+    let too_large = [b"a\n", &vec![b'x'; 2 << 20][..], b"\nb\n"].concat();
+    let (code, stderr, stored) = produce("", &too_large);
+    assert!(code == 1 && stderr.contains("line 2, and 1 records before it were sent"), "{code}: {stderr}");
+    assert_eq!(stored, r#"[null,"a"]"#);
+    let (code, stderr, stored) = produce("", b"\xff\xfea\0\n\0");
+    assert!(code == 1 && stderr.contains("UTF-16") && stored.is_empty(), "{code}: {stderr}");
+    #[cfg(unix)]
+    {
+        let (code, stderr, _) = produce("-l /dev/zero", b"");
+        assert!(code == 1 && stderr.contains("longer than the limit of 128 MiB"), "{code}: {stderr}");
+    }
+}

@@ -447,7 +447,10 @@ fn reset_moves_a_sink_and_restarts_a_source() {
     assert_eq!(reset("archive --to -1h").1, "PIPELINE  TOPIC  PARTITION  OFFSET\narchive   lines          0       0\n");
     assert_eq!(site.status("archive")["lag"], 4);
     let moved = reset("archive --to 3 --topic lines --partition 0 --json").1;
-    assert_eq!(moved, "{\"pipeline\":\"archive\",\"topic\":\"lines\",\"partition\":0,\"offset\":3}\n");
+    let expected = r#"{"pipeline":"archive","topic":"lines","partition":0,"offset":3,"skipped":3,"repeated":0}"#;
+    assert_eq!(moved.trim_end(), expected);
+    assert_eq!(reset("archive --to 1").2, "sink archive skips 0 records and delivers 2 again\n");
+    assert_eq!(reset("archive --to 3").2, "sink archive skips 2 records and delivers 0 again\n");
     assert_eq!(site.status("archive")["lag"], 1);
 
     assert_eq!((reset("archive --to latest").0, &*reset("log").1), (0, "pipeline log reset\n"));

@@ -9,7 +9,7 @@ use crate::exit::{Exit, Failure};
 #[derive(Args)]
 pub(crate) struct Confirmation {
     /// Skip the confirmation prompt, which appears only on a terminal
-    #[arg(long, short)]
+    #[arg(long, short, aliases = ["force", "no-confirm"])]
     yes: bool,
 }
 

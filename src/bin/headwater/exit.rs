@@ -182,7 +182,7 @@ impl From<Error> for Failure {
 }
 
 /// The parts of the library's API that its error messages name, each with its counterpart on the command line.
-const CLI_NAMES: [(&str, &str); 18] = [
+const CLI_NAMES: [(&str, &str); 16] = [
     ("open it with `Broker::builder().cluster(..)` or `Broker::connect`", "connect to a cluster node with --broker"),
     ("open it with `Broker::builder().cluster(..)`", "start it with `headwater serve --node NAME --cluster ADDR`"),
     ("`cluster().status()`", "`headwater cluster status`"),
@@ -199,8 +199,6 @@ const CLI_NAMES: [(&str, &str); 18] = [
     ("`force_new_cluster`", "--recover-alone"),
     (", with a longer `request_timeout` if needed", ""),
     ("for longer than `max_auth_staleness`", "for too long"),
-    ("`min_free_bytes`", "--min-free-bytes"),
-    ("`disk_budget`", "--disk-budget"),
 ];
 
 fn with_cli_names(message: String) -> String {

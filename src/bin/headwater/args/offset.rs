@@ -44,7 +44,9 @@ pub(crate) fn parse_offset_range(text: &str) -> Result<OffsetRange, String> {
         None => {
             // Two numbers of the form YYYY-MM are more likely a month than a range, and their end precedes their start.
             let is_ascending = |(start, end): &(&str, &str)| matches!((start.parse::<u64>(), end.parse::<u64>()), (Ok(start), Ok(end)) if start <= end);
-            splits(text).chain(text.split_once('-').filter(is_ascending)).find_map(|(start, end)| offset_range(start, end))
+            splits(text)
+                .chain(text.split_once('-').filter(is_ascending))
+                .find_map(|(start, end)| offset_range(start, end))
         }
     };
     range.filter(|range| range.from.is_some() || range.until.is_some()).ok_or_else(|| {
@@ -76,7 +78,9 @@ fn time_range(start: &str, end: &str) -> Option<OffsetRange> {
     let until = match (end, parse_duration(end)) {
         ("", _) => None,
         ("end", _) => Some(Start::Latest),
-        (_, Ok(length)) => Some(Start::Timestamp(Timestamp(start?.0.checked_add(length.as_millis().try_into().ok()?)?))),
+        (_, Ok(length)) => {
+            Some(Start::Timestamp(Timestamp(start?.0.checked_add(length.as_millis().try_into().ok()?)?)))
+        }
         _ => Some(Start::Timestamp(moment(end)?)),
     };
     Some(between(start, until))

@@ -30,7 +30,8 @@ const FORMAT_NAMES: [&str; 5] = ["value", "json", "jsonl", "csv", "tsv"];
 /// Adds the aliases to the subcommands of `command`, at every level.
 pub(crate) fn with_aliases(command: Command) -> Command {
     let aliases = ALIASES.iter().filter(|(name, _)| *name == command.get_name()).flat_map(|(_, aliases)| *aliases);
-    let aliases: Vec<&str> = aliases.copied().filter(|alias| command.get_all_aliases().all(|it| it != *alias)).collect();
+    let aliases: Vec<&str> =
+        aliases.copied().filter(|alias| command.get_all_aliases().all(|it| it != *alias)).collect();
     command.aliases(aliases).mut_subcommands(with_aliases)
 }
 
@@ -101,7 +102,9 @@ fn find_subcommand<'a>(root: &'a Command, command: &'a Command, arguments: &[OsS
 /// Returns whether `word` is an option, of `command` or a subcommand, whose value is the next argument.
 fn needs_value(command: &Command, word: &str) -> bool {
     if let Some(long) = word.strip_prefix("--") {
-        let is_named = |arg: &Arg| arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default()).any(|it| it == long);
+        let is_named = |arg: &Arg| {
+            arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default()).any(|it| it == long)
+        };
         return takes_value(command, &is_named);
     }
     let letters = word.strip_prefix('-').unwrap_or_default();

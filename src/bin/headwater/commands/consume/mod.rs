@@ -128,7 +128,9 @@ impl RangeOptions {
         let mut ends = self.until.into_iter().chain(self.offset.iter().filter_map(|range| range.until));
         let bounds = OffsetRange { from: starts.next(), until: ends.next() };
         if starts.next().is_some() {
-            return Err(Failure::usage("the start is given twice; pass one of --from, --from-beginning, --offset and --last"));
+            return Err(Failure::usage(
+                "the start is given twice; pass one of --from, --from-beginning, --offset and --last",
+            ));
         }
         if ends.next().is_some() {
             return Err(Failure::usage("the end is given twice; pass either --until or a range with --offset"));
@@ -147,7 +149,8 @@ impl RangeOptions {
         let origin = self.bounds()?.from.unwrap_or(Origin::At(Start::Earliest));
         let mut starts = Positions::new();
         for topic in ends.keys().map(|place| &place.topic).collect::<BTreeSet<_>>() {
-            starts.extend(store.positions(topic, if let Origin::At(start) = origin { start } else { Start::Earliest })?);
+            starts
+                .extend(store.positions(topic, if let Origin::At(start) = origin { start } else { Start::Earliest })?);
         }
         starts.retain(|place, _| ends.contains_key(place));
         if let Some(place) = ends.keys().find(|place| !starts.contains_key(place)) {
@@ -157,12 +160,16 @@ impl RangeOptions {
         match origin {
             Origin::At(_) => Ok(starts),
             Origin::AfterStart(count) => {
-                starts.iter_mut().for_each(|(place, start)| *start = start.saturating_add(count).min(ends[place]).max(*start));
+                starts
+                    .iter_mut()
+                    .for_each(|(place, start)| *start = start.saturating_add(count).min(ends[place]).max(*start));
                 Ok(starts)
             }
             Origin::BeforeEnd(count) if self.last.is_some() => last::of_all_partitions(store, &starts, ends, count),
             Origin::BeforeEnd(count) => last::of_each_partition(store, &starts, ends, count),
-            Origin::Stored => Err(Failure::usage("`stored` is the offset of a consumer group; use `consume --group GROUP`")),
+            Origin::Stored => {
+                Err(Failure::usage("`stored` is the offset of a consumer group; use `consume --group GROUP`"))
+            }
         }
     }
 
@@ -192,7 +199,10 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     if follows && bounds.until.is_some() {
         return Err(Failure::usage("--follow and --timeout-ms read without an end; omit the end from --offset"));
     }
-    if bounds.from == Some(Origin::At(Start::Latest)) && !(follows || options.exit || options.quiet) && options.group.is_none() {
+    if bounds.from == Some(Origin::At(Start::Latest))
+        && !(follows || options.exit || options.quiet)
+        && options.group.is_none()
+    {
         print_stderr("hint: reading starts and stops at the end; pass --follow to wait for new records");
     }
     let mut stop = StopSignal::install_with_deadline()?;
@@ -247,7 +257,8 @@ fn join<'a>(
         None | Some(Origin::Stored) => None,
         Some(Origin::At(start)) => Some(start),
         Some(Origin::AfterStart(_) | Origin::BeforeEnd(_)) => {
-            let message = "a group cannot start at a relative offset; omit --group, or move it with `headwater groups reset`";
+            let message =
+                "a group cannot start at a relative offset; omit --group, or move it with `headwater groups reset`";
             return Err(Failure::usage(message));
         }
     };

@@ -15,7 +15,9 @@ use crate::args::position::time;
 use crate::args::topic::topic_and_operand;
 use crate::backend::Backend;
 use crate::backend::target::{IfMissing, Target};
-use crate::commands::produce::input::{BUFFER_BYTES, Delimiter, InputFormat, Lines, find, parse_delimiter, parse_input_format};
+use crate::commands::produce::input::{
+    BUFFER_BYTES, Delimiter, InputFormat, Lines, find, parse_delimiter, parse_input_format,
+};
 use crate::exit::{Failure, print_stderr};
 use crate::output::Output;
 
@@ -134,7 +136,8 @@ pub(crate) fn produce(options: &Produce, output: &mut Output) -> Result<(), Fail
         check_value_operand(options, &syntax, value)?;
     }
     let mut store = options.target.open(IfMissing::Fail)?;
-    let mut sender = Sender { options, syntax: &syntax, topic: &topic, store: &mut *store, output, sent: 0, keyless: 0 };
+    let mut sender =
+        Sender { options, syntax: &syntax, topic: &topic, store: &mut *store, output, sent: 0, keyless: 0 };
     let deletes_key = options.tombstone && options.key.is_some() && options.file.is_none();
     match value {
         Some(value) => sender.send_one(value.as_encoded_bytes())?,
@@ -151,7 +154,10 @@ pub(crate) fn produce(options: &Produce, output: &mut Output) -> Result<(), Fail
         }
     }
     if sender.keyless > 0 {
-        print_stderr(format_args!("warning: {} lines lack the key delimiter and were sent without a key", sender.keyless));
+        print_stderr(format_args!(
+            "warning: {} lines lack the key delimiter and were sent without a key",
+            sender.keyless
+        ));
     }
     store.close()
 }
@@ -294,7 +300,9 @@ impl Sender<'_> {
         let (sent, first, last) = (self.sent, self.sent + 1, self.sent + count);
         match count {
             1 => format!("this is line {first}, and {sent} records before it were sent"),
-            _ => format!("{sent} records were sent, lines {first} to {last} may be stored in part, and no later line was sent"),
+            _ => format!(
+                "{sent} records were sent, lines {first} to {last} may be stored in part, and no later line was sent"
+            ),
         }
     }
 
@@ -311,7 +319,9 @@ impl Sender<'_> {
             Some((separator, None)) => {
                 let [separator, shown] = [separator, &line[..line.len().min(SHOWN_BYTES)]].map(String::from_utf8_lossy);
                 let more = if line.len() > SHOWN_BYTES { "…" } else { "" };
-                return Err(Failure::usage(format!("separator {separator:?} is missing from the line {shown:?}{more}")));
+                return Err(Failure::usage(format!(
+                    "separator {separator:?} is missing from the line {shown:?}{more}"
+                )));
             }
         };
         let unless_null = |bytes: &[u8]| (self.syntax.null != Some(bytes)).then(|| bytes.to_vec());
