@@ -34,7 +34,7 @@ impl Serialize for Line<'_> {
             Some(json) => map.serialize_entry("value", json)?,
             None => entry(&mut map, "value", (!record.is_tombstone()).then(|| record.value()))?,
         }
-        let headers: Vec<Header<'_>> = record.headers().map(|header| Header(header.name, header.value)).collect();
+        let headers = headers(record);
         if !headers.is_empty() {
             map.serialize_entry("headers", &headers)?;
         }
@@ -42,7 +42,12 @@ impl Serialize for Line<'_> {
     }
 }
 
-struct Header<'a>(&'a str, Option<&'a [u8]>);
+/// A record header, which serializes as an object with a name and a value.
+pub(super) struct Header<'a>(&'a str, Option<&'a [u8]>);
+
+pub(super) fn headers<'a>(record: &RecordView<'a>) -> Vec<Header<'a>> {
+    record.headers().map(|header| Header(header.name, header.value)).collect()
+}
 
 impl Serialize for Header<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -61,16 +66,16 @@ fn entry<M: SerializeMap>(map: &mut M, name: &str, bytes: Option<&[u8]>) -> Resu
     }
 }
 
-/// Returns `bytes` as raw JSON if they are exactly one object or array with no newline.
+/// Returns `bytes` as raw JSON if they are exactly one object or array with no line break.
 pub(crate) fn json(bytes: &[u8]) -> Option<&RawValue> {
-    let may_be = matches!(bytes.first(), Some(b'{' | b'[')) && !bytes.contains(&b'\n');
+    let may_be = matches!(bytes.first(), Some(b'{' | b'[')) && !bytes.contains(&b'\n') && !bytes.contains(&b'\r');
     let json: &RawValue = may_be.then(|| serde_json::from_slice(bytes).ok()).flatten()?;
     // The parser drops trailing whitespace, so embedding such a value would not be lossless.
     (json.get().len() == bytes.len()).then_some(json)
 }
 
-/// A record parsed from one JSON line that `headwater export` wrote (see [`Line`]). The original topic, partition and
-/// offset must be present but are ignored.
+/// A record parsed from one JSON line that `headwater export` wrote (see [`Line`]). The original topic and offset must
+/// be present but are ignored.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ExportedRecord<'a> {
@@ -90,18 +95,23 @@ pub(crate) struct ExportedRecord<'a> {
     headers: Vec<ExportedHeader>,
     #[serde(borrow, rename = "topic")]
     _topic: Cow<'a, str>,
-    #[serde(rename = "partition")]
-    _partition: PartitionId,
+    partition: PartitionId,
     #[serde(rename = "offset")]
     _offset: u64,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct ExportedHeader {
+pub(super) struct ExportedHeader {
     name: String,
     value: Option<String>,
     value_base64: Option<String>,
+}
+
+impl ExportedHeader {
+    pub(super) fn decode(self) -> Result<(String, Option<Vec<u8>>), String> {
+        Ok((self.name, bytes(self.value, self.value_base64.as_deref())?))
+    }
 }
 
 fn deserialize_present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<Option<T>, D::Error> {
@@ -112,9 +122,15 @@ impl<'a> ExportedRecord<'a> {
     /// Parses one JSON line that `headwater export` wrote. Returns `None` if `line` does not have exactly the fields of
     /// that format; `import` then uses the whole line as a record value.
     pub(crate) fn read(line: &'a str) -> Option<Self> {
-        let written: Self = serde_json::from_str(line).ok()?;
+        // serde would also fill the fields from an array.
+        let written: Self = line.trim_start().starts_with('{').then(|| serde_json::from_str(line).ok())??;
         let has_key = written.key.is_some() != written.key_base64.is_some();
         (has_key && written.value.is_some() != written.value_base64.is_some()).then_some(written)
+    }
+
+    /// Returns the partition from which the record was exported.
+    pub(crate) fn partition(&self) -> PartitionId {
+        self.partition
     }
 
     pub(crate) fn into_record(self) -> Result<OwnedRecord, String> {
@@ -122,22 +138,21 @@ impl<'a> ExportedRecord<'a> {
             Some(text) if text.starts_with('"') => Some(serde_json::from_str(text).map_err(|e| e.to_string())?),
             text => text.map(str::to_owned),
         };
-        let header = |header: ExportedHeader| Ok((header.name, bytes(header.value, header.value_base64.as_deref())?));
         Ok(OwnedRecord {
             key: bytes(self.key.flatten().map(Cow::into_owned), self.key_base64.as_deref())?,
             value: bytes(value, self.value_base64.as_deref())?,
-            headers: self.headers.into_iter().map(header).collect::<Result<_, String>>()?,
+            headers: self.headers.into_iter().map(ExportedHeader::decode).collect::<Result<_, _>>()?,
             timestamp: time(&self.time)?,
         })
     }
 }
 
-fn time(text: &str) -> Result<Timestamp, String> {
+pub(super) fn time(text: &str) -> Result<Timestamp, String> {
     // A timestamp outside the calendar's range is exported as Unix milliseconds, which may be negative.
     text.parse().map(Timestamp).or_else(|_| position::time(text))
 }
 
-fn bytes(text: Option<String>, base64: Option<&str>) -> Result<Option<Vec<u8>>, String> {
+pub(super) fn bytes(text: Option<String>, base64: Option<&str>) -> Result<Option<Vec<u8>>, String> {
     match base64 {
         Some(base64) => STANDARD.decode(base64).map(Some).map_err(|error| format!("invalid base64: {error}")),
         None => Ok(text.map(String::into_bytes)),

@@ -1,45 +1,143 @@
-//! Output formats for records: values only, JSON Lines, or CSV.
+//! Output formats for records: values only, a format string, JSON Lines, or a table.
 
 pub(crate) mod json_fields;
 pub(crate) mod json_line;
+mod template;
+pub(crate) mod cell;
+pub(crate) mod delimited;
+pub(crate) mod metadata;
+pub(crate) mod table;
+pub(crate) mod xlsx;
 
 use std::io::{self, Write};
 
-use clap::ValueEnum;
+use clap::{Args, ValueEnum};
 use headwater::{PartitionId, RecordView, TopicName};
-use serde_json::value::RawValue;
 
-use crate::args::position;
-use crate::exit::{Exit, Failure};
-use crate::format::json_fields::Fields;
-use crate::format::json_line::{Line, json};
+use crate::exit::Failure;
+use crate::format::delimited::Delimited;
+use crate::format::json_line::Line;
+use crate::format::table::Table;
+use crate::format::template::{Template, parse_delimiter};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Format {
     /// The value only, followed by a newline
     Value,
     /// One object per line, with topic, partition, offset, time, key, value and headers
+    #[value(alias = "jsonl", alias = "ndjson")]
     Json,
     /// One column per field of the first record's JSON value, or time, key and value if that value is not a JSON object
     Csv,
+    /// Like csv, with tabs between the columns
+    Tsv,
 }
 
-/// A writer that prints records in one output [`Format`]: values only, JSON Lines or CSV.
-pub(crate) struct Printer {
-    format: Format,
-    /// The CSV columns, which the first record determines.
-    columns: Option<Columns>,
+/// The argument of `--format`: the name of a format, or a format string.
+#[derive(Clone, Debug)]
+pub(crate) enum Layout {
+    Named(Format),
+    Template(Template),
 }
 
-enum Columns {
-    /// One CSV column for each of these field names, taken from the JSON object that was the first record's value.
-    Fields(Vec<String>),
-    Record,
+impl Layout {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        if text.contains('%') {
+            return Template::parse(text).map(Self::Template);
+        }
+        Format::from_str(text, true)
+            .map(Self::Named)
+            .map_err(|_| r"use value, json, csv, tsv, or a format string such as '%t %p %o %k %s\n'".to_owned())
+    }
+}
+
+/// The options of the table formats.
+#[derive(Args, Clone, Copy, Default)]
+pub(crate) struct TableOptions {
+    /// In a table, do not put an apostrophe before text that a spreadsheet would run as a formula, such as =1+1
+    #[arg(long)]
+    pub(crate) raw: bool,
+    /// In a table, add columns for the partition, offset, time, key, headers and types, which `import` restores
+    #[arg(long)]
+    pub(crate) metadata: bool,
+}
+
+/// The options that adjust a [`Layout`].
+#[derive(Args, Default)]
+pub(crate) struct PrintOptions {
+    /// Print the key and this text before each value. Escapes such as \t are allowed
+    #[arg(long, short = 'K', value_name = "TEXT", value_parser = parse_delimiter, allow_hyphen_values = true)]
+    key_delimiter: Option<Box<[u8]>>,
+    /// Print this text after each value [default: \n]
+    #[arg(long, short = 'D', value_name = "TEXT", value_parser = parse_delimiter, allow_hyphen_values = true)]
+    record_delimiter: Option<Box<[u8]>>,
+    /// Print NULL for a missing key and for the value of a tombstone, instead of nothing
+    #[arg(long, short = 'Z')]
+    show_null: bool,
+    #[command(flatten)]
+    table: TableOptions,
+}
+
+/// A writer that prints each record as it arrives.
+pub(crate) enum Printer {
+    Json,
+    Text {
+        template: Template,
+        /// The text of a null key or value.
+        null: &'static [u8],
+        count: u64,
+    },
+    Table {
+        writer: Delimited,
+        has_metadata: bool,
+        /// The columns, which the first record determines.
+        table: Option<Table>,
+    },
 }
 
 impl Printer {
     pub(crate) fn new(format: Format) -> Self {
-        Self { format, columns: None }
+        Self::build(Layout::Named(format), &PrintOptions::default())
+    }
+
+    /// Returns a printer, or a usage error if an option does not apply to `layout`. As in kcat, a format string takes
+    /// precedence over the delimiters.
+    pub(crate) fn with_options(layout: Layout, options: &PrintOptions) -> Result<Self, Failure> {
+        let printer = Self::build(layout, options);
+        let has_delimiter = options.key_delimiter.is_some() || options.record_delimiter.is_some();
+        match printer {
+            Self::Json | Self::Table { .. } if has_delimiter => {
+                Err(Failure::usage("--key-delimiter and --record-delimiter apply only to --format value"))
+            }
+            Self::Text { .. } if options.table.metadata => {
+                Err(Failure::usage("--metadata applies only to tables; pass --format csv or --format json"))
+            }
+            _ => Ok(printer),
+        }
+    }
+
+    fn build(layout: Layout, options: &PrintOptions) -> Self {
+        let null: &[u8] = if options.show_null { b"NULL" } else { b"" };
+        let text = |template| Self::Text { template, null, count: 0 };
+        let table = |delimiter| Self::Table {
+            writer: Delimited { delimiter, is_raw: options.table.raw },
+            has_metadata: options.table.metadata,
+            table: None,
+        };
+        match layout {
+            Layout::Template(template) => text(template),
+            Layout::Named(Format::Value) => {
+                let end = options.record_delimiter.as_deref().unwrap_or(b"\n");
+                text(Template::delimited(options.key_delimiter.as_deref(), end))
+            }
+            Layout::Named(Format::Json) => Self::Json,
+            Layout::Named(Format::Csv) => table(b','),
+            Layout::Named(Format::Tsv) => table(b'\t'),
+        }
+    }
+
+    pub(crate) fn is_json(&self) -> bool {
+        matches!(self, Self::Json)
     }
 
     pub(crate) fn print(
@@ -49,78 +147,28 @@ impl Printer {
         partition: PartitionId,
         record: RecordView<'_>,
     ) -> Result<(), Failure> {
-        match self.format {
-            Format::Value => {
-                out.write_all(record.value())?;
+        let line = Line { topic, partition, record };
+        match self {
+            Self::Json => {
+                serde_json::to_writer(&mut *out, &line).map_err(io::Error::from)?;
                 out.write_all(b"\n")?;
             }
-            Format::Json => {
-                serde_json::to_writer(&mut *out, &Line { topic, partition, record }).map_err(io::Error::from)?;
-                out.write_all(b"\n")?;
+            Self::Text { template, null, count } => {
+                *count += 1;
+                template.write(out, &line, null, *count)?;
             }
-            Format::Csv => {
-                let location = || format!("{topic}-{partition} at offset {}", record.offset());
-                self.print_csv(out, record, &location)?;
+            Self::Table { writer, has_metadata, table } => {
+                let table = match table {
+                    Some(table) => table,
+                    None => {
+                        let first = Table::for_stream(&line, *has_metadata)?;
+                        writer.write_row(out, &first.header())?;
+                        table.insert(first)
+                    }
+                };
+                writer.write_row(out, &table.row(&line)?)?;
             }
         }
         Ok(())
     }
-
-    fn print_csv(
-        &mut self,
-        out: &mut dyn Write,
-        record: RecordView<'_>,
-        place: &dyn Fn() -> String,
-    ) -> Result<(), Failure> {
-        let fields = json(record.value()).and_then(|json| serde_json::from_str::<Fields<'_>>(json.get()).ok());
-        if self.columns.is_none() {
-            let columns = match &fields {
-                Some(fields) => Columns::Fields(fields.0.iter().map(|(name, _)| name.to_string()).collect()),
-                None => Columns::Record,
-            };
-            match &columns {
-                Columns::Fields(names) => row(out, names.iter().map(String::as_str))?,
-                Columns::Record => row(out, ["time", "key", "value"])?,
-            }
-            self.columns = Some(columns);
-        }
-        let refuse = |what: &str| {
-            let words = format!("cannot write {} as CSV: {what}; use --format json", place());
-            Err(Failure::new(Exit::Failed, "invalid_record", words))
-        };
-        match (&self.columns, fields) {
-            (Some(Columns::Fields(names)), Some(fields)) => {
-                if let Some((strange, _)) = fields.0.iter().find(|(name, _)| !names.iter().any(|known| known == name)) {
-                    return refuse(&format!(
-                        "its field {strange:?} is not in the first record, which sets the columns"
-                    ));
-                }
-                let cell = |name: &String| fields.get(name).map_or_else(String::new, text);
-                let cells: Vec<String> = names.iter().map(cell).collect();
-                row(out, cells.iter().map(String::as_str))
-            }
-            (Some(Columns::Fields(_)), None) => refuse("unlike the first record, its value is not a JSON object"),
-            _ => {
-                let texts = [record.key().unwrap_or_default(), record.value()].map(str::from_utf8);
-                let [Ok(key), Ok(value)] = texts else { return refuse("its key or value is not UTF-8") };
-                row(out, [&*position::format_time(record.timestamp()), key, value])
-            }
-        }
-    }
-}
-
-/// Converts a JSON value to a CSV cell: strings are unquoted, and null becomes an empty cell.
-fn text(value: &RawValue) -> String {
-    match value.get() {
-        "null" => String::new(),
-        text if text.starts_with('"') => serde_json::from_str(text).unwrap_or_default(),
-        other => other.into(),
-    }
-}
-
-fn row<'a>(out: &mut dyn Write, cells: impl IntoIterator<Item = &'a str>) -> Result<(), Failure> {
-    // Encode into a buffer, because a `csv::Writer` on `out` would flush it after every row.
-    let mut row = csv::Writer::from_writer(Vec::new());
-    row.write_record(cells).expect("writing to a Vec cannot fail");
-    Ok(out.write_all(&row.into_inner().expect("writing to a Vec cannot fail"))?)
 }

@@ -1,0 +1,217 @@
+//! `headwater export`: writes a topic's records to a file that `import` can read.
+
+mod compression;
+mod destination;
+mod file_type;
+
+use std::io::{self, BufWriter, IntoInnerError, IsTerminal, Write, stdout};
+use std::path::PathBuf;
+
+use clap::Args;
+use headwater::client::Positions;
+use headwater::{TopicName, TopicPartition};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use serde::Serialize;
+
+use crate::backend::Backend;
+use crate::backend::target::{IfMissing, Target};
+use crate::commands::consume::{BoundedReader, RangeOptions};
+use crate::commands::export::compression::Encoder;
+use crate::commands::export::destination::Destination;
+use crate::commands::export::file_type::{FileFormat, FileType};
+use crate::exit::{Exit, Failure, print_stderr};
+use crate::format::delimited::Delimited;
+use crate::format::json_line::Line;
+use crate::format::table::{Survey, Table, refusal};
+use crate::format::xlsx::{self, Workbook};
+use crate::format::{Format, Printer, TableOptions};
+use crate::output::Output;
+use crate::signal::StopSignal;
+
+#[derive(Args)]
+pub(crate) struct Export {
+    /// File to write: .jsonl, .ndjson, .json, .csv or .tsv, each with an optional .gz, .zst or .xz, or .xlsx. An existing
+    /// file is replaced when the export is complete. `-` means standard output [default: standard output]
+    file: Option<PathBuf>,
+    /// Topic to export
+    #[arg(long)]
+    topic: String,
+    #[command(flatten)]
+    range: RangeOptions,
+    /// Output format. Only json and json-array keep every byte [default: what the file name says, otherwise json]
+    #[arg(long, value_enum, ignore_case = true)]
+    format: Option<FileFormat>,
+    #[command(flatten)]
+    table: TableOptions,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Serialize)]
+struct Exported<'a> {
+    topic: &'a str,
+    records: u64,
+    file: String,
+}
+
+pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failure> {
+    let topic = TopicName::new(&options.topic).map_err(headwater::Error::from)?;
+    let file = options.file.as_deref().filter(|file| file.as_os_str() != "-");
+    let FileType { format, compression, note } = FileType::choose(file, options.format)?;
+    if format == FileFormat::Xlsx && file.is_none() && stdout().is_terminal() {
+        return Err(Failure::usage("a workbook cannot be shown on a terminal; name a file, such as out.xlsx"));
+    }
+    if format == FileFormat::Value && options.table.metadata {
+        return Err(Failure::usage("--metadata applies only to tables; pass --format csv or --format json"));
+    }
+    let stop = StopSignal::install_with_deadline()?;
+    let mut store = options.target.open(IfMissing::Fail)?;
+    store.set_isolation_level(options.range.isolation_level());
+    let ends = options.range.ends(&mut *store, &topic)?;
+    let starts = options.range.starts(&mut *store, &topic)?;
+    let mut records =
+        Records { store, starts, ends, limit: options.range.limit, stop, shows_progress: file.is_some(), count: 0 };
+    let mut notes = Vec::from_iter(note.map(String::from));
+    if let Some(path) = file {
+        let file_error = |error| Failure::file(path.display(), &error);
+        let destination = Destination::create(path).map_err(file_error)?;
+        let mut out = BufWriter::with_capacity(64 << 10, Encoder::new(destination, compression)?);
+        notes.extend(write(&mut records, format, options.table, &mut out)?);
+        out.into_inner().map_err(IntoInnerError::into_error)?.finish()?.commit().map_err(file_error)?;
+        let file = path.display().to_string();
+        let message = format!("{} records of {topic} exported to {file}", records.count);
+        output.print(&Exported { topic: topic.as_str(), records: records.count, file }, message)?;
+    } else {
+        notes.extend(write(&mut records, format, options.table, output)?);
+    }
+    output.flush()?;
+    for note in notes {
+        print_stderr(if output.is_json() {
+            serde_json::json!({ "note": note }).to_string()
+        } else {
+            format!("note: {note}")
+        });
+    }
+    records.store.close()
+}
+
+/// Writes the records, and returns notes on what the format did not keep.
+fn write(
+    records: &mut Records,
+    format: FileFormat,
+    options: TableOptions,
+    out: &mut dyn Write,
+) -> Result<Vec<String>, Failure> {
+    match format {
+        FileFormat::Value | FileFormat::Json => {
+            let mut printer = Printer::new(if format == FileFormat::Json { Format::Json } else { Format::Value });
+            records.read(|line| printer.print(out, line.topic, line.partition, line.record))?;
+            Ok(Vec::new())
+        }
+        FileFormat::JsonArray => {
+            out.write_all(b"[")?;
+            let mut separator = "\n";
+            records.read(|line| {
+                out.write_all(std::mem::replace(&mut separator, ",\n").as_bytes())?;
+                Ok(serde_json::to_writer(&mut *out, line).map_err(io::Error::from)?)
+            })?;
+            out.write_all(b"\n]\n")?;
+            Ok(Vec::new())
+        }
+        FileFormat::Csv | FileFormat::Tsv => {
+            let (table, notes) = records.survey(false, options.metadata)?;
+            let writer =
+                Delimited { delimiter: if format == FileFormat::Csv { b',' } else { b'\t' }, is_raw: options.raw };
+            if records.count > 0 {
+                writer.write_row(out, &table.header())?;
+            }
+            records.read(|line| Ok(writer.write_row(out, &table.row(line)?)?))?;
+            Ok(notes)
+        }
+        FileFormat::Xlsx => {
+            let (table, notes) = records.survey(true, options.metadata)?;
+            let header = table.header();
+            xlsx::check_row(&header).map_err(|reason| {
+                Failure::new(Exit::Failed, "invalid_record", format!("the name of {reason}; export to a .csv file"))
+            })?;
+            let mut workbook = Workbook::new(out, options.raw)?;
+            workbook.write_row(&header)?;
+            records.read(|line| {
+                let row = table.row(line)?;
+                xlsx::check_row(&row).map_err(|reason| refusal(line, &reason))?;
+                Ok(workbook.write_row(&row)?)
+            })?;
+            workbook.finish()?;
+            Ok(notes)
+        }
+    }
+}
+
+/// The records to export: a fixed range of offsets, which can be read more than once.
+struct Records {
+    store: Box<dyn Backend>,
+    starts: Positions,
+    ends: Positions,
+    limit: Option<u64>,
+    stop: StopSignal,
+    shows_progress: bool,
+    /// The number of records that the last pass has read.
+    count: u64,
+}
+
+impl Records {
+    /// Reads the records once to choose a table's columns, and narrows the range to the records that it has read. With
+    /// `--limit`, another pass might otherwise take different records from each partition.
+    fn survey(&mut self, is_workbook: bool, wants_metadata: bool) -> Result<(Table, Vec<String>), Failure> {
+        let mut survey = Survey::new(is_workbook);
+        let mut ends = self.starts.clone();
+        let mut rows = 0;
+        self.read(|line| {
+            rows += 1;
+            if is_workbook && rows > xlsx::MAX_RECORDS {
+                let reason = format!(
+                    "an Excel sheet holds {} records; select fewer with --from, --until or --limit, or export to a .csv file",
+                    xlsx::MAX_RECORDS
+                );
+                return Err(refusal(line, &reason));
+            }
+            let partition = TopicPartition { topic: line.topic.clone(), partition: line.partition };
+            ends.insert(partition, line.record.offset() + 1);
+            survey.add(line)
+        })?;
+        self.ends = ends;
+        Ok(survey.finish(wants_metadata))
+    }
+
+    /// Calls `visit` on each record, in offset order within each partition.
+    fn read(&mut self, mut visit: impl FnMut(&Line<'_>) -> Result<(), Failure>) -> Result<(), Failure> {
+        let progress = if self.shows_progress { self.progress_bar() } else { ProgressBar::hidden() };
+        let reader = self.store.reader(self.starts.clone())?;
+        let mut reader = BoundedReader::new(reader, Some(self.ends.clone()), self.limit);
+        let mut count = 0;
+        while !self.stop.is_requested()
+            && reader.poll(&mut |topic, partition, record| {
+                count += 1;
+                visit(&Line { topic, partition, record })
+            })?
+        {
+            progress.set_position(count);
+        }
+        self.count = count;
+        if self.stop.is_requested() && !reader.is_done()? {
+            let detail =
+                format!("{count} records were read, and the export is incomplete; no regular file was changed");
+            return Err(Failure::interrupted().with_detail(detail));
+        }
+        reader.end()
+    }
+
+    fn progress_bar(&self) -> ProgressBar {
+        let length =
+            |(partition, start): (_, &u64)| self.ends.get(partition).map_or(0, |end| end.saturating_sub(*start));
+        let records = self.starts.iter().map(length).sum::<u64>().min(self.limit.unwrap_or(u64::MAX));
+        let style = ProgressStyle::with_template("{bar:40} {pos} of {len} records, {eta} left")
+            .expect("the progress bar template is valid");
+        ProgressBar::new(records).with_style(style).with_finish(ProgressFinish::AndClear)
+    }
+}

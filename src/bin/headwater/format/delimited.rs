@@ -1,0 +1,83 @@
+//! CSV and TSV output that `import` reads back exactly.
+//!
+//! Both use the quoting of RFC 4180. Quotes also carry a type: null is an empty cell and the empty string is `""`, and
+//! text that looks like a number, a boolean or a null is quoted. The `csv` crate cannot quote single cells on request.
+
+use std::io::{self, Write};
+
+use crate::format::cell::{Cell, is_formula};
+
+/// Words that readers of CSV take for a null, a boolean or a number unless they are quoted.
+const RESERVED_WORDS: [&str; 15] = [
+    "na", "n/a", "n.a.", "<na>", "nan", "nat", "null", "(null)", "none", "nil", r"\n", "true", "false", "inf",
+    "infinity",
+];
+
+/// A writer of CSV or TSV rows.
+pub(crate) struct Delimited {
+    pub(crate) delimiter: u8,
+    /// Whether to omit the apostrophe that keeps text from becoming a formula.
+    pub(crate) is_raw: bool,
+}
+
+impl Delimited {
+    pub(crate) fn write_row(&self, out: &mut dyn Write, cells: &[Cell<'_>]) -> io::Result<()> {
+        if let [Cell::Empty] = cells {
+            // Readers skip an empty line.
+            return out.write_all(b"\"\"\n");
+        }
+        for (index, cell) in cells.iter().enumerate() {
+            if index > 0 {
+                out.write_all(&[self.delimiter])?;
+            }
+            match cell {
+                Cell::Empty => {}
+                Cell::Text(text) => self.write_text(out, text)?,
+                Cell::Json(text) => self.write_text(out, text)?,
+                Cell::Boolean(value) => write!(out, "{value}")?,
+                Cell::Number(number) => match number.split_once(['e', 'E']) {
+                    // `import` takes 12E3 for an identifier.
+                    Some((digits, power)) if !digits.contains('.') && !power.starts_with(['+', '-']) => {
+                        write!(out, "{digits}e+{power}")?;
+                    }
+                    _ => out.write_all(number.as_bytes())?,
+                },
+            }
+        }
+        out.write_all(b"\n")
+    }
+
+    fn write_text(&self, out: &mut dyn Write, text: &str) -> io::Result<()> {
+        // `import` removes one apostrophe before a formula character, so text that has one there needs another.
+        let is_guarded =
+            text.starts_with('\'') && text.trim_start_matches('\'').starts_with(['=', '+', '-', '@', '\t', '\r']);
+        let guard = if !self.is_raw && (is_guarded || is_formula(text)) { "'" } else { "" };
+        if !guard.is_empty() || needs_quotes(text) {
+            write!(out, "\"{guard}{}\"", text.replace('"', "\"\""))
+        } else {
+            out.write_all(text.as_bytes())
+        }
+    }
+}
+
+/// Returns whether `text` could be split, trimmed, skipped or given another type if it had no quotes.
+pub(super) fn needs_quotes(text: &str) -> bool {
+    let is_padding = |c: char| c.is_whitespace() || c == '\u{feff}';
+    let starts_with = |word: &str| text.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
+    text.contains(|c: char| matches!(c, ',' | ';' | '|' | '"') || c.is_control())
+        || text.starts_with(is_padding)
+        || text.ends_with(is_padding)
+        || text.starts_with(['#', '\''])
+        || RESERVED_WORDS.iter().any(|word| text.eq_ignore_ascii_case(word))
+        || ["total", "subtotal", "grand total", "sep="].into_iter().any(starts_with)
+        || resembles_number(text)
+}
+
+/// Returns whether `text` has no letter but that of an exponent, and is not a date or a time.
+fn resembles_number(text: &str) -> bool {
+    let digits = text.split_once(['e', 'E']).filter(|(_, power)| power.parse::<i64>().is_ok());
+    let digits = digits.map_or(text, |(digits, _)| digits);
+    let is_date =
+        digits.starts_with(|c: char| c.is_ascii_digit()) && digits.trim_end_matches('-').contains(['-', '/', ':']);
+    !is_date && !digits.contains(char::is_alphabetic)
+}

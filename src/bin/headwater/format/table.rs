@@ -1,0 +1,290 @@
+//! The mapping from records to the rows of a table.
+//!
+//! A [`Survey`] of the records determines the columns, and what the table would lose without metadata columns. The
+//! resulting [`Table`] turns each record into cells.
+
+use std::collections::{HashMap, HashSet};
+
+use crate::args::position::format_time;
+use crate::exit::{Exit, Failure};
+use crate::format::cell::Cell;
+use crate::format::delimited::needs_quotes;
+use crate::format::json_fields::Fields;
+use crate::format::json_line::{Line, json};
+use crate::format::metadata::{self, CellType, CellTypes, LEADING, TRAILING, as_text};
+use crate::format::xlsx;
+
+/// The most columns that Excel and `import` accept.
+const MAX_COLUMNS: usize = 16_384;
+/// The largest total size of the field names, which bounds the memory of a survey.
+const MAX_NAME_BYTES: usize = 4 << 20;
+
+/// A field, and the types of its values.
+#[derive(Default)]
+struct Column {
+    name: String,
+    has_text: bool,
+    has_numbers: bool,
+    has_booleans: bool,
+    has_json: bool,
+    /// Whether a number has too many digits for the file format, which therefore stores it as text.
+    has_long_numbers: bool,
+}
+
+impl Column {
+    /// Returns whether the column has values that `import`, which gives a column one type, would turn into strings.
+    fn loses_types(&self) -> bool {
+        let types = [self.has_text, self.has_numbers, self.has_booleans];
+        self.has_json || self.has_long_numbers || types.into_iter().filter(|has| *has).count() > 1
+    }
+}
+
+/// What a pass over the records has found.
+#[derive(Default)]
+pub(crate) struct Survey {
+    is_workbook: bool,
+    columns: Vec<Column>,
+    positions: HashMap<String, usize>,
+    name_bytes: usize,
+    /// Whether the first record that is not a tombstone has a JSON object as its value.
+    starts_with_object: Option<bool>,
+    /// The smallest number of fields in an object.
+    fewest_fields: Option<usize>,
+    has_keys: bool,
+    has_headers: bool,
+    has_partitions: bool,
+    has_binary: bool,
+    /// Whether a record would leave all field columns empty: a tombstone, a value that is not an object, or an object
+    /// with only nulls.
+    has_blank_rows: bool,
+}
+
+impl Survey {
+    pub(crate) fn new(is_workbook: bool) -> Self {
+        Self { is_workbook, ..Self::default() }
+    }
+
+    pub(crate) fn add(&mut self, line: &Line<'_>) -> Result<(), Failure> {
+        let record = &line.record;
+        self.has_keys |= record.key().is_some();
+        self.has_headers |= record.headers().next().is_some();
+        self.has_partitions |= line.partition != 0;
+        let fields = fields(line);
+        if !record.is_tombstone() {
+            self.starts_with_object.get_or_insert(fields.is_some());
+        }
+        self.has_blank_rows |=
+            fields.as_ref().is_none_or(|fields| fields.0.iter().all(|(_, json)| json.get() == "null"));
+        self.has_binary |= as_text(record.key().unwrap_or_default()).and(as_text(record.value())).is_none();
+        let Some(Fields(fields)) = fields.filter(|_| self.starts_with_object == Some(true)) else { return Ok(()) };
+        self.fewest_fields = Some(fields.len().min(self.fewest_fields.unwrap_or(usize::MAX)));
+        for (name, value) in fields {
+            let position = match self.positions.get(&*name) {
+                Some(position) => *position,
+                None => self.add_column(&name).map_err(|reason| refusal(line, &reason))?,
+            };
+            let column = &mut self.columns[position];
+            match Cell::from_json(value) {
+                Cell::Empty => {}
+                Cell::Text(_) => column.has_text = true,
+                Cell::Number(number) if self.is_workbook && !xlsx::holds_number(&number) => {
+                    column.has_long_numbers = true
+                }
+                Cell::Number(_) => column.has_numbers = true,
+                Cell::Boolean(_) => column.has_booleans = true,
+                Cell::Json(_) => column.has_json = true,
+            }
+        }
+        Ok(())
+    }
+
+    fn add_column(&mut self, name: &str) -> Result<usize, String> {
+        let (position, limit) = (self.columns.len(), MAX_COLUMNS - LEADING.len() - TRAILING.len());
+        self.name_bytes += name.len();
+        if position == limit || self.name_bytes > MAX_NAME_BYTES {
+            return Err(format!(
+                "a table holds at most {limit} different fields, with {} MiB of names",
+                MAX_NAME_BYTES >> 20
+            ));
+        }
+        self.positions.insert(name.into(), position);
+        self.columns.push(Column { name: name.into(), ..Column::default() });
+        Ok(position)
+    }
+
+    /// Chooses the columns, and returns them with notes for the user. The table gets metadata columns on request, or
+    /// if a record would be lost without them.
+    pub(crate) fn finish(self, wants_metadata: bool) -> (Table, Vec<String>) {
+        let has_objects = self.starts_with_object == Some(true);
+        let mut notes = Vec::new();
+        let long_numbers = self.list_columns(|column| column.has_long_numbers);
+        notes.extend(long_numbers.map(|names| format!("numbers that Excel would round are stored as text in {names}")));
+        let needs_metadata = if has_objects { self.has_blank_rows } else { self.has_binary };
+        let is_empty = self.starts_with_object.is_none() && !self.has_blank_rows;
+        if !wants_metadata && needs_metadata {
+            let cause = if has_objects { "are tombstones, not JSON objects, or without data" } else { "are binary" };
+            notes.push(format!("added the columns of --metadata, because some records {cause}"));
+        } else if !wants_metadata && !is_empty {
+            notes.push(format!(
+                "importing this table would not restore {}; pass --metadata to keep them, or export to a .jsonl file",
+                self.losses(has_objects).join(", ")
+            ));
+        }
+        (self.into_table(wants_metadata || needs_metadata), notes)
+    }
+
+    fn losses(&self, has_objects: bool) -> Vec<String> {
+        let has_gaps = self.fewest_fields.is_some_and(|fewest| fewest < self.columns.len());
+        let is_header_quoted =
+            has_objects && !self.is_workbook && self.columns.iter().all(|column| needs_quotes(&column.name));
+        let losses = [
+            (!has_objects, "the values (each row becomes a JSON object)"),
+            (true, "timestamps"),
+            (self.has_keys, "keys"),
+            (self.has_headers, "headers"),
+            (self.has_partitions, "partitions"),
+            (has_gaps, "absent fields (they become null)"),
+            (is_header_quoted, "text that looks like a number"),
+        ];
+        let mut losses: Vec<String> =
+            losses.into_iter().filter(|(is_lost, _)| *is_lost).map(|(_, what)| what.into()).collect();
+        let as_text = self.list_columns(Column::loses_types);
+        losses.extend(as_text.map(|names| format!("the types in {names} (nested and mixed values become text)")));
+        losses.extend(
+            self.list_columns(|column| !is_plain_name(&column.name)).map(|names| format!("the name of {names}")),
+        );
+        losses
+    }
+
+    /// Names the first few columns that pass `test`, if any do.
+    fn list_columns(&self, test: impl Fn(&Column) -> bool) -> Option<String> {
+        let mut names = self.columns.iter().filter(|column| test(column)).map(|column| format!("{:?}", column.name));
+        let first: Vec<String> = names.by_ref().take(5).collect();
+        match (first.len(), names.count()) {
+            (0, _) => None,
+            (1, _) => Some(format!("column {}", first[0])),
+            (_, 0) => Some(format!("columns {}", first.join(", "))),
+            (_, more) => Some(format!("columns {} and {more} more", first.join(", "))),
+        }
+    }
+
+    fn into_table(mut self, has_metadata: bool) -> Table {
+        self.columns.retain(|column| !has_metadata || is_plain_name(&column.name));
+        let shape = match self.starts_with_object {
+            _ if has_metadata => Shape::Metadata,
+            Some(true) => Shape::Fields,
+            _ => Shape::TimeKeyValue,
+        };
+        let positions = self.columns.iter().map(|column| column.name.clone()).zip(0..).collect();
+        Table { shape, columns: self.columns, positions, is_stream: false }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Shape {
+    /// One column per field.
+    Fields,
+    /// The columns `time`, `key` and `value`.
+    TimeKeyValue,
+    /// One column per field, and the metadata columns. Every record fits.
+    Metadata,
+}
+
+/// The columns of a table.
+pub(crate) struct Table {
+    shape: Shape,
+    columns: Vec<Column>,
+    positions: HashMap<String, usize>,
+    /// Whether only the first record was surveyed, so that any column may turn out to have mixed types.
+    is_stream: bool,
+}
+
+impl Table {
+    /// Chooses the columns for records that can be read only once, from the first of them.
+    pub(super) fn for_stream(first: &Line<'_>, has_metadata: bool) -> Result<Self, Failure> {
+        let mut survey = Survey::default();
+        survey.add(first)?;
+        Ok(Self { is_stream: true, ..survey.into_table(has_metadata) })
+    }
+
+    pub(crate) fn header(&self) -> Vec<Cell<'_>> {
+        let names = self.columns.iter().map(|column| column.name.as_str());
+        match self.shape {
+            Shape::Fields => names.map(Cell::text).collect(),
+            Shape::TimeKeyValue => ["time", "key", "value"].map(Cell::text).into(),
+            Shape::Metadata => {
+                let fields = names.map(metadata::column_name).map(Cell::text);
+                LEADING.map(Cell::text).into_iter().chain(fields).chain(TRAILING.map(Cell::text)).collect()
+            }
+        }
+    }
+
+    /// Returns the cells of a record. Only a record that was not surveyed can fail to fit.
+    pub(crate) fn row<'a>(&self, line: &Line<'a>) -> Result<Vec<Cell<'a>>, Failure> {
+        let record = &line.record;
+        let misfit = |reason: &str| {
+            refusal(
+                line,
+                &format!("{reason}, and the first record set the columns; pass --metadata or use `headwater export`"),
+            )
+        };
+        let mut cells = vec![Cell::Empty; self.columns.len()];
+        match self.shape {
+            Shape::Fields => {
+                for (name, value) in fields(line).ok_or_else(|| misfit("its value is not a JSON object"))?.0 {
+                    let position = self.positions.get(&*name);
+                    cells[*position.ok_or_else(|| misfit(&format!("its field {name:?} is new")))?] =
+                        Cell::from_json(value);
+                }
+                Ok(cells)
+            }
+            Shape::TimeKeyValue => {
+                let cell = |bytes: Option<&'a [u8]>| match bytes.map(str::from_utf8) {
+                    None => Ok(Cell::Empty),
+                    Some(text) => text.map(Cell::text).map_err(|_| misfit("its key or value is not UTF-8")),
+                };
+                let value = (!record.is_tombstone()).then(|| record.value());
+                Ok(vec![Cell::text(format_time(record.timestamp())), cell(record.key())?, cell(value)?])
+            }
+            Shape::Metadata => {
+                let fits = |fields: &Fields<'_>| fields.0.iter().all(|(name, _)| self.positions.contains_key(&**name));
+                let fields = fields(line).filter(fits);
+                let mut types = CellTypes::new();
+                for (name, value) in fields.iter().flat_map(|fields| &fields.0) {
+                    let (position, cell) = (self.positions[&**name], Cell::from_json(value));
+                    let cell_type = match cell {
+                        Cell::Empty => Some(CellType::Null),
+                        Cell::Text(_) => None,
+                        _ => (self.is_stream || self.columns[position].loses_types()).then_some(CellType::Json),
+                    };
+                    types.extend(cell_type.map(|cell_type| (metadata::column_name(name), cell_type)));
+                    cells[position] = cell;
+                }
+                Ok(metadata::surround(line, cells, fields.is_some(), types))
+            }
+        }
+    }
+}
+
+/// Returns the fields of a record whose value is a JSON object without duplicate names.
+fn fields<'a>(line: &Line<'a>) -> Option<Fields<'a>> {
+    let fields: Fields<'a> = serde_json::from_str(json(line.record.value())?.get()).ok()?;
+    let mut names = HashSet::with_capacity(fields.0.len());
+    let is_unique = fields.0.iter().all(|(name, _)| names.insert(&**name));
+    is_unique.then_some(fields)
+}
+
+/// Returns whether `import` keeps a column's name as it is.
+fn is_plain_name(name: &str) -> bool {
+    !name.is_empty() && name.trim() == name && !name.contains(|c: char| c.is_control() || c == '\u{feff}')
+}
+
+/// Returns the error for a record that a table cannot hold.
+pub(crate) fn refusal(line: &Line<'_>, reason: &str) -> Failure {
+    let Line { topic, partition, record } = line;
+    let message = format!(
+        "cannot write {topic}-{partition} at offset {} in a table: {reason}; --format json holds any record",
+        record.offset()
+    );
+    Failure::new(Exit::Failed, "invalid_record", message)
+}
