@@ -3,7 +3,8 @@
 //! The static files in `page/` are embedded and served unchanged. Their scripts poll the JSON endpoints under `/api/`.
 //! - `origin_check` rejects cross-site requests, and `query` parses query strings.
 //! - `sampler` collects alerts and caches metrics for all requests, and `history` keeps recent rates.
-//! - `topics`, `groups`, `records` and `overview` implement the endpoints.
+//! - `scan` reads one partition in either direction, and keeps the records that match a `search` as `record_json`.
+//! - `topics`, `groups`, `browse`, `records` and `overview` implement the endpoints.
 
 mod origin_check;
 mod query;
@@ -11,6 +12,10 @@ mod history;
 mod sampler;
 mod topics;
 mod groups;
+mod record_json;
+mod search;
+mod scan;
+mod browse;
 mod records;
 mod overview;
 
@@ -43,11 +48,12 @@ const HEADERS: &str = "Cache-Control: no-store\r\n\
     X-Frame-Options: DENY\r\n";
 
 /// The static files, as URL path, content type and contents.
-const FILES: [(&str, &str, &str); 7] = [
+const FILES: [(&str, &str, &str); 8] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
     ("/page.js", SCRIPT, include_str!("page/page.js")),
     ("/parts.js", SCRIPT, include_str!("page/parts.js")),
+    ("/search.js", SCRIPT, include_str!("page/search.js")),
     ("/views.js", SCRIPT, include_str!("page/views.js")),
     ("/words.js", SCRIPT, include_str!("page/words.js")),
     ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
@@ -146,6 +152,7 @@ impl Dashboard {
             "/api/topic" => self.topic(broker, &query).map(|it| json(&it)),
             "/api/groups" => self.groups(broker, &query).map(|it| json(&it)),
             "/api/group" => self.group(broker, &query).map(|it| json(&it)),
+            "/api/browse" => browse::browse(broker, &query).map(|it| json(&it)),
             "/api/records" => records::list(broker, &query).map(|it| json(&it)),
             "/api/record" => records::one(broker, &query).map(|it| json(&it)),
             "/api/value" => records::value(broker, &query),

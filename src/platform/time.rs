@@ -162,6 +162,11 @@ impl Deadline {
         }
     }
 
+    #[cfg(feature = "dashboard")]
+    pub(crate) fn has_passed(self) -> bool {
+        self.left().is_none()
+    }
+
     /// Returns the remaining time: `None` once the deadline has passed, and `Duration::MAX` if it never expires.
     pub(crate) fn left(self) -> Option<Duration> {
         match self.0 {

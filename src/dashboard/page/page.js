@@ -1,6 +1,7 @@
 // Which part is shown, and keeping it live: asked for again and again while somebody looks.
 
 import { h, morph, to } from "./parts.js";
+import { forget, togglePause } from "./search.js";
 import * as views from "./views.js";
 
 const EVERY = 2000;
@@ -11,7 +12,7 @@ const state = document.getElementById("state");
 
 /** What the address says: a path, and a question. */
 function place() {
-  const [path, question = ""] = location.hash.replace(/^#\/?/, "").split("?", 2);
+  const [path, question = ""] = location.hash.replace(/^#\/?/, "").split(/\?(.*)/s, 2);
   const parts = path.split("/").map((part) => {
     try {
       return decodeURIComponent(part);
@@ -35,10 +36,11 @@ async function refresh() {
   const view = Object.hasOwn(views, name) ? views[name] : null;
   const isLive = view?.isLive?.(path, question) ?? true;
   try {
-    const parts = view ? view.show(path, question, await Promise.all(view.asks(path, question).map(ask))) : [lost()];
+    const answers = view && (await (view.load?.(path, question, ask) ?? Promise.all(view.asks(path, question).map(ask))));
     if (mine !== turn) return;
-    draw(path, view?.title(path) ?? "Not found", parts);
+    draw(path, view?.title(path) ?? "Not found", view ? view.show(path, question, answers) : [lost()]);
     say(isLive ? "Live" : "Connected", "live");
+    if (view?.isBusy?.(answers) && !document.hidden) timer = setTimeout(refresh);
   } catch (error) {
     if (mine !== turn) return;
     if (error instanceof Away) {
@@ -107,7 +109,15 @@ function follow(form) {
 addEventListener("hashchange", refresh);
 addEventListener("submit", (event) => {
   event.preventDefault();
+  const before = location.hash;
+  forget();
   location.hash = follow(event.target);
+  if (location.hash === before) refresh();
+});
+addEventListener("click", ({ target }) => {
+  if (target.id !== "pause") return;
+  togglePause();
+  refresh();
 });
 let typing;
 addEventListener("input", ({ target }) => {

@@ -1,6 +1,7 @@
 // One function for each part of the page: what it asks for, and how the answers look.
 
 import { figures, filter, graph, h, pager, section, spark, table, to } from "./parts.js";
+import { isForward, isSearch, load, remaining } from "./search.js";
 import { age, brief, byteRate, bytes, count, hex, json, plural, preview, rate, retention, text, time } from "./words.js";
 
 const link = (href, words) => h("a", { href }, words);
@@ -235,44 +236,85 @@ const crumbs = (...links) => h("nav", { class: "crumbs", "aria-label": "Breadcru
 
 export const records = {
   title: ([, name]) => `Records of ${name}`,
-  asks: ([, topic], question) => [`records?${new URLSearchParams({ ...question, topic })}`, `topic?${new URLSearchParams({ name: topic, limit: 1 })}`],
+  load: async ([, topic], question, ask) => [await load(topic, question, ask)],
   /** Only the end moves. */
-  isLive: (_path, { from, before, time }) => (from ?? before ?? time) === undefined,
-  show: (path, question, [found, { partition_count }]) => {
+  isLive: (_path, question) => !isSearch(question) && isAtEnd(question),
+  isBusy: ([found]) => found.status === "running",
+  show: (path, question, [found]) => {
     const [, topic] = path;
-    const partition = Number(question.partition ?? 0);
-    const at = (place) => to(path, { partition: question.partition, ...place });
+    const [first, last] = found.partitions;
+    const at = (place) => to(path, { partition: question.partition, key: question.key, text: question.text, hex: question.hex, ...place });
     const go = (words, place, is) => (is ? h("a", { class: "button", href: at(place) }, words) : h("span", { class: "button", "aria-disabled": "true" }, words));
-    const isNewest = found.to >= found.end;
     const steps = (label) => h("nav", { class: "pager", "aria-label": label },
-      go("Oldest", { from: found.start }, found.from > found.start),
-      go("Older", { before: found.from }, found.from > found.start),
-      h("span", {}, found.records.length ? `${count(found.records[0].offset)} – ${count(found.records.at(-1).offset)} of ${count(found.start)} – ${count(found.end - 1)}` : ""),
-      go("Newer", { from: found.to }, !isNewest),
-      go("Newest", {}, !isNewest || !records.isLive(path, question)));
+      go("Oldest", { from: 0 }, found.older > 0),
+      go("Older", { older_than: found.from }, found.older > 0),
+      h("span", {}, `${count(found.older)} older, ${count(found.newer)} newer offsets`),
+      go("Newer", { newer_than: found.to }, found.newer > 0),
+      go("Newest", {}, found.newer > 0 || !isAtEnd(question)));
     return [
       crumbs(link("#/topics", "Topics"), topicLink(topic)),
       h("h1", { tabindex: "-1" }, "Records"),
-      h("form", { class: "controls" },
-        h("label", {}, "Partition", partition_count <= 200
-          ? h("select", { name: "partition" }, Array.from({ length: partition_count }, (_, number) => h("option", { value: number, selected: number === partition }, String(number))))
-          : h("input", { name: "partition", type: "number", min: 0, max: partition_count - 1, value: partition })),
-        h("label", {}, "From offset", h("input", { name: "from", type: "number", min: 0, value: question.from ?? "", placeholder: "newest" })),
-        h("label", {}, `or from time (${Intl.DateTimeFormat().resolvedOptions().timeZone})`, h("input", { name: "when", type: "datetime-local", step: 1, value: question.time ? time(Number(question.time)).slice(0, 19).replace(" ", "T") : "" })),
-        h("button", {}, "Show")),
+      recordControls(question, found),
+      otherPartitions(found, (partition) => at({ partition })),
+      isSearch(question) && searchProgress(question, found),
       steps("Older and newer records"),
-      found.damage.map((words) => h("p", { class: "notice bad" }, words)),
-      table(`Records of partition ${partition}`, [
-        { head: "Offset", is: "number", cell: ({ offset }) => link(to(["record", topic, partition, offset]), count(offset)) },
+      [...found.unavailable, ...found.damage].map((words) => h("p", { class: "notice bad" }, words)),
+      table(first === last ? `Records of partition ${first}` : `Records of partitions ${first} to ${last}`, [
+        { head: "Offset", is: "number", cell: ({ partition, offset }) => link(to(["record", topic, partition, offset]), count(offset)) },
+        ...(first === last ? [] : [{ head: "Partition", is: "number", cell: ({ partition }) => String(partition) }]),
         { head: "Timestamp", is: "minor", cell: ({ timestamp }) => when(timestamp) },
         { head: "Key", is: "bytes", cell: ({ key }) => cut(key, "no key") },
         { head: "Value", is: "wide", cell: ({ value }) => cut(value, "tombstone") },
         { head: "Headers", is: "number minor", cell: ({ header_count }) => (header_count ? count(header_count) : "") },
-      ], found.records, found.end > found.start ? "There are no records in this range. Try older or newer offsets." : "This partition has no records."),
+      ], found.records, noRecords(question, found)),
       found.records.length > 10 && steps("Older and newer records, below the table"),
     ];
   },
 };
+
+const isAtEnd = ({ from, before, time, older_than, newer_than }) => (from ?? before ?? time ?? older_than ?? newer_than) === undefined;
+
+function recordControls(question, { partitions: [first, last], partition_count }) {
+  const field = (name, type, more) => h("input", { name, type, value: question[name] ?? "", autocomplete: "off", spellcheck: "false", ...more });
+  const option = (value, words) => h("option", { value, selected: value === (question.partition ?? "") }, words);
+  const isListed = partition_count <= 200 && (first === last || !question.partition);
+  return h("form", { class: "controls", role: "search" },
+    h("label", {}, "Partition", isListed
+      ? h("select", { name: "partition" }, option("", "All"), Array.from({ length: partition_count }, (_, number) => option(String(number), String(number))))
+      : field("partition", "text", { placeholder: `${first}-${last}`, size: 10 })),
+    h("label", {}, "Key is", field("key", "text", { size: 12 })),
+    h("label", {}, "Contains text", field("text", "text", { size: 18 })),
+    h("label", { class: "check" }, h("input", { name: "hex", type: "checkbox", value: 1, checked: Boolean(question.hex) }), "Hex"),
+    h("label", {}, "From offset", field("from", "number", { min: 0, placeholder: "newest" })),
+    h("label", {}, `or from time (${Intl.DateTimeFormat().resolvedOptions().timeZone})`, h("input", { name: "when", type: "datetime-local", step: 1, value: question.time ? time(Number(question.time)).slice(0, 19).replace(" ", "T") : "" })),
+    h("button", {}, "Show"));
+}
+
+/** Says that the view has only a range of the topic's partitions, and links to the next range. */
+function otherPartitions({ partitions: [first, last], partition_count }, address) {
+  const size = last - first + 1;
+  if (size === 1 || size === partition_count) return null;
+  const next = (last + 1) % partition_count;
+  const range = `${next}-${Math.min(next + size, partition_count) - 1}`;
+  return h("p", { class: "aside" }, `This view has partitions ${first}-${last} of ${count(partition_count)}. `, link(address(range), `Go to partitions ${range}`));
+}
+
+function searchProgress(question, found) {
+  const total = found.covered + remaining(question, found);
+  const verb = { running: "Searching", paused: "Paused", complete: found.covered < total ? "The page is full" : "Finished" }[found.status];
+  return h("div", { class: "search" },
+    h("progress", { value: total ? found.covered : 1, max: total || 1, "aria-label": "Search progress" }),
+    h("span", { role: "status", "aria-busy": String(found.status === "running") },
+      `${verb}: ${plural(found.records.length, "match", "matches")} in ${count(found.covered)} of ${plural(total, "offset")}, going ${isForward(question) ? "forward" : "back"} in time`),
+    found.status !== "complete" && h("button", { type: "button", id: "pause" }, found.status === "running" ? "Pause" : "Continue"),
+    found.error && h("span", { class: "bad", role: "alert" }, found.error));
+}
+
+function noRecords(question, { older, covered, newer, status }) {
+  if (older + covered + newer === 0) return "There are no records.";
+  if (isSearch(question)) return status === "complete" ? "No record in this range matches." : "No record has matched so far.";
+  return "There are no records in this range. Try older or newer offsets.";
+}
 
 const cut = (part, none) => (part ? h("code", {}, preview(part)) : h("span", { class: "quiet" }, none));
 
