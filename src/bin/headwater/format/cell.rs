@@ -11,6 +11,8 @@ pub(crate) enum Cell<'a> {
     /// A number in JSON syntax, with all its digits.
     Number(Cow<'a, str>),
     Boolean(bool),
+    /// The text `NA` in a column of numbers, where it stands for a missing number.
+    NotAvailable,
     /// The JSON text of an object, an array, or a string that is not valid Unicode.
     Json(&'a str),
 }

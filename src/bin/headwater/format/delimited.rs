@@ -32,6 +32,7 @@ impl Delimited {
             }
             match cell {
                 Cell::Empty => {}
+                Cell::NotAvailable => out.write_all(b"NA")?,
                 Cell::Text(text) => self.write_text(out, text)?,
                 Cell::Json(text) => self.write_text(out, text)?,
                 Cell::Boolean(value) => write!(out, "{value}")?,
@@ -64,7 +65,7 @@ impl Delimited {
 pub(super) fn needs_quotes(text: &str) -> bool {
     let is_padding = |c: char| c.is_whitespace() || c == '\u{feff}';
     let starts_with = |word: &str| text.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
-    text.contains(|c: char| matches!(c, ',' | ';' | '|' | '"') || c.is_control())
+    text.bytes().any(|byte| matches!(byte, b',' | b';' | b'|' | b'"' | ..b' '))
         || text.starts_with(is_padding)
         || text.ends_with(is_padding)
         || text.starts_with(['#', '\''])

@@ -10,7 +10,7 @@ use crate::exit::{Exit, Failure};
 use crate::format::cell::Cell;
 use crate::format::delimited::needs_quotes;
 use crate::format::json_fields::Fields;
-use crate::format::json_line::{Line, json};
+use crate::format::json_line::Line;
 use crate::format::metadata::{self, CellType, CellTypes, LEADING, TRAILING, as_text};
 use crate::format::xlsx;
 
@@ -69,7 +69,7 @@ impl Survey {
         self.has_keys |= record.key().is_some();
         self.has_headers |= record.headers().next().is_some();
         self.has_partitions |= line.partition != 0;
-        let fields = fields(line);
+        let fields = fields(line, &self.columns);
         if !record.is_tombstone() {
             self.starts_with_object.get_or_insert(fields.is_some());
         }
@@ -78,15 +78,15 @@ impl Survey {
         self.has_binary |= as_text(record.key().unwrap_or_default()).and(as_text(record.value())).is_none();
         let Some(Fields(fields)) = fields.filter(|_| self.starts_with_object == Some(true)) else { return Ok(()) };
         self.fewest_fields = Some(fields.len().min(self.fewest_fields.unwrap_or(usize::MAX)));
-        for (name, value) in fields {
-            let position = match self.positions.get(&*name) {
-                Some(position) => *position,
+        for (index, (name, value)) in fields.into_iter().enumerate() {
+            let position = match locate(&self.columns, &self.positions, &name, index) {
+                Some(position) => position,
                 None => self.add_column(&name).map_err(|reason| refusal(line, &reason))?,
             };
             let column = &mut self.columns[position];
             match Cell::from_json(value) {
                 Cell::Empty => {}
-                Cell::Text(_) => column.has_text = true,
+                Cell::Text(_) | Cell::NotAvailable => column.has_text = true,
                 Cell::Number(number) if self.is_workbook && !xlsx::holds_number(&number) => {
                     column.has_long_numbers = true
                 }
@@ -149,7 +149,7 @@ impl Survey {
         let mut losses: Vec<String> =
             losses.into_iter().filter(|(is_lost, _)| *is_lost).map(|(_, what)| what.into()).collect();
         let as_text = self.list_columns(Column::loses_types);
-        losses.extend(as_text.map(|names| format!("the types in {names} (nested and mixed values become text)")));
+        losses.extend(as_text.map(|names| format!("the types in {names} (nested or mixed values)")));
         losses.extend(
             self.list_columns(|column| !is_plain_name(&column.name)).map(|names| format!("the name of {names}")),
         );
@@ -231,10 +231,13 @@ impl Table {
         let mut cells = vec![Cell::Empty; self.columns.len()];
         match self.shape {
             Shape::Fields => {
-                for (name, value) in fields(line).ok_or_else(|| misfit("its value is not a JSON object"))?.0 {
-                    let position = self.positions.get(&*name);
-                    cells[*position.ok_or_else(|| misfit(&format!("its field {name:?} is new")))?] =
-                        Cell::from_json(value);
+                let fields = fields(line, &self.columns).ok_or_else(|| misfit("its value is not a JSON object"))?;
+                for (index, (name, value)) in fields.0.into_iter().enumerate() {
+                    let position = locate(&self.columns, &self.positions, &name, index)
+                        .ok_or_else(|| misfit(&format!("its field {name:?} is new")))?;
+                    // As quoted text, NA would turn the column's numbers into text too.
+                    let is_missing = self.columns[position].has_numbers && value.get() == r#""NA""#;
+                    cells[position] = if is_missing { Cell::NotAvailable } else { Cell::from_json(value) };
                 }
                 Ok(cells)
             }
@@ -248,7 +251,7 @@ impl Table {
             }
             Shape::Metadata => {
                 let fits = |fields: &Fields<'_>| fields.0.iter().all(|(name, _)| self.positions.contains_key(&**name));
-                let fields = fields(line).filter(fits);
+                let fields = fields(line, &self.columns).filter(fits);
                 let mut types = CellTypes::new();
                 for (name, value) in fields.iter().flat_map(|fields| &fields.0) {
                     let (position, cell) = (self.positions[&**name], Cell::from_json(value));
@@ -266,12 +269,25 @@ impl Table {
     }
 }
 
-/// Returns the fields of a record whose value is a JSON object without duplicate names.
-fn fields<'a>(line: &Line<'a>) -> Option<Fields<'a>> {
-    let fields: Fields<'a> = serde_json::from_str(json(line.record.value())?.get()).ok()?;
-    let mut names = HashSet::with_capacity(fields.0.len());
-    let is_unique = fields.0.iter().all(|(name, _)| names.insert(&**name));
+/// Returns the fields of a record whose value is a JSON object on one line, without duplicate names.
+fn fields<'a>(line: &Line<'a>, columns: &[Column]) -> Option<Fields<'a>> {
+    let value = str::from_utf8(line.record.value()).ok()?;
+    let may_be_object = value.starts_with('{') && value.ends_with('}') && !value.contains('\n');
+    let fields: Fields<'a> = may_be_object.then(|| serde_json::from_str(value).ok())??;
+    let names = fields.0.iter().map(|(name, _)| &**name);
+    // Most records have the columns' names in the columns' order, which is cheaper to check.
+    let is_unique = names.clone().eq(columns.iter().map(|column| column.name.as_str()))
+        || names.collect::<HashSet<_>>().len() == fields.0.len();
     is_unique.then_some(fields)
+}
+
+/// Returns the position of the column `name`, which is probably `guess`.
+fn locate(columns: &[Column], positions: &HashMap<String, usize>, name: &str, guess: usize) -> Option<usize> {
+    if columns.get(guess).is_some_and(|column| column.name == name) {
+        Some(guess)
+    } else {
+        positions.get(name).copied()
+    }
 }
 
 /// Returns whether `import` keeps a column's name as it is.

@@ -141,6 +141,7 @@ fn text<'a>(cell: &'a Cell<'_>) -> &'a str {
     match cell {
         Cell::Text(text) | Cell::Number(text) => text,
         Cell::Json(text) => text,
+        Cell::NotAvailable => "NA",
         Cell::Empty | Cell::Boolean(_) => "",
     }
 }

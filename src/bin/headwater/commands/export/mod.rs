@@ -4,15 +4,17 @@ mod compression;
 mod destination;
 mod file_type;
 
+use std::ffi::OsString;
 use std::io::{self, BufWriter, IntoInnerError, IsTerminal, Write, stdout};
-use std::path::PathBuf;
+use std::path::Path;
 
 use clap::Args;
+use headwater::TopicPartition;
 use headwater::client::Positions;
-use headwater::{TopicName, TopicPartition};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
+use crate::args::topic::topic_and_operand;
 use crate::backend::Backend;
 use crate::backend::target::{IfMissing, Target};
 use crate::commands::consume::{BoundedReader, RangeOptions};
@@ -30,12 +32,16 @@ use crate::signal::StopSignal;
 
 #[derive(Args)]
 pub(crate) struct Export {
+    /// Topic to export. With --topic, the only operand is the file
+    #[arg(value_name = "TOPIC", required_unless_present = "topic")]
+    topic_operand: Option<OsString>,
     /// File to write: .jsonl, .ndjson, .json, .csv or .tsv, each with an optional .gz, .zst or .xz, or .xlsx. An existing
     /// file is replaced when the export is complete. `-` means standard output [default: standard output]
-    file: Option<PathBuf>,
-    /// Topic to export
-    #[arg(long)]
-    topic: String,
+    #[arg(value_name = "FILE")]
+    file: Option<OsString>,
+    /// Topic to export, instead of the operand
+    #[arg(long, short)]
+    topic: Option<String>,
     #[command(flatten)]
     range: RangeOptions,
     /// Output format. Only json and json-array keep every byte [default: what the file name says, otherwise json]
@@ -55,8 +61,8 @@ struct Exported<'a> {
 }
 
 pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failure> {
-    let topic = TopicName::new(&options.topic).map_err(headwater::Error::from)?;
-    let file = options.file.as_deref().filter(|file| file.as_os_str() != "-");
+    let (topic, file) = topic_and_operand(options.topic.as_deref(), [&options.topic_operand, &options.file])?;
+    let file = file.filter(|file| *file != "-").map(Path::new);
     let FileType { format, compression, note } = FileType::choose(file, options.format)?;
     if format == FileFormat::Xlsx && file.is_none() && stdout().is_terminal() {
         return Err(Failure::usage("a workbook cannot be shown on a terminal; name a file, such as out.xlsx"));
@@ -68,7 +74,7 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
     let mut store = options.target.open(IfMissing::Fail)?;
     store.set_isolation_level(options.range.isolation_level());
     let ends = options.range.ends(&mut *store, &topic)?;
-    let starts = options.range.starts(&mut *store, &topic)?;
+    let starts = options.range.starts_before(&mut *store, &ends)?;
     let mut records =
         Records { store, starts, ends, limit: options.range.limit, stop, shows_progress: file.is_some(), count: 0 };
     let mut notes = Vec::from_iter(note.map(String::from));
