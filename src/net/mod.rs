@@ -4,3 +4,5 @@ pub(crate) mod task;
 pub(crate) mod security;
 pub(crate) mod http;
 pub(crate) mod stream;
+#[cfg(test)]
+pub(crate) mod test_ports;

@@ -4,7 +4,6 @@
 //! They guard against a record that arrives after its transaction's abort and is read as committed, and against
 //! consumers that wait forever for a transaction that never ends.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::sleep;
@@ -25,6 +24,7 @@ use crate::kafka::protocol::error_code;
 use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 use crate::kafka::txn::metadata::{PendingCommit, ProducerIdAndEpoch, TransactionState};
 use crate::log::writer::EncodedBatch;
+use crate::net::test_ports::free_address;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -37,8 +37,7 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 fn seeds<const COUNT: usize>() -> [String; COUNT] {
-    let listeners = [(); COUNT].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-    listeners.map(|listener| listener.local_addr().expect("it is bound").to_string())
+    [(); COUNT].map(|()| free_address())
 }
 
 /// Starts node `at` of a two-shard cluster whose initial members are the first three seeds. In memory if `dir` is

@@ -1,9 +1,7 @@
 //! A connection that sends typed requests, and a cluster whose nodes have Kafka listeners.
 
-use std::collections::BTreeSet;
-use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -12,7 +10,7 @@ use crate::broker::Broker;
 use crate::cluster::config::ClusterConfig;
 use crate::kafka::protocol::messages::header::{read_response, request_frame};
 use crate::kafka::protocol::wire::{Message, Reader};
-use crate::platform::sync::plain::Mutex;
+use crate::net::test_ports::free_address;
 use crate::server::Listener;
 
 /// The deadline of every wait. Only a failing test reaches it.
@@ -59,14 +57,6 @@ impl Connection {
         self.send(request, version);
         self.receive(version).expect("a response")
     }
-}
-
-/// Returns a free loopback address. It is below the ephemeral ports, which outgoing connections could take meanwhile.
-fn free_address() -> String {
-    static GIVEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    std::iter::repeat_with(|| format!("127.0.0.1:{}", 10_000 + RandomState::new().hash_one(()) % 22_000))
-        .find(|address| GIVEN.lock().insert(address.clone()) && TcpListener::bind(address).is_ok())
-        .expect("the iterator is endless")
 }
 
 /// Three nodes with three shards, each with a directory and a Kafka listener. Leaders can change at any time.
