@@ -18,11 +18,13 @@ pub(crate) struct Delimited {
     pub(crate) delimiter: u8,
     /// Whether to omit the apostrophe that keeps text from becoming a formula.
     pub(crate) is_raw: bool,
+    /// The text of an empty cell.
+    pub(crate) null: String,
 }
 
 impl Delimited {
     pub(crate) fn write_row(&self, out: &mut dyn Write, cells: &[Cell<'_>]) -> io::Result<()> {
-        if let [Cell::Empty] = cells {
+        if matches!(cells, [Cell::Empty]) && self.null.is_empty() {
             // Readers skip an empty line.
             return out.write_all(b"\"\"\n");
         }
@@ -31,7 +33,7 @@ impl Delimited {
                 out.write_all(&[self.delimiter])?;
             }
             match cell {
-                Cell::Empty => {}
+                Cell::Empty => out.write_all(self.null.as_bytes())?,
                 Cell::NotAvailable => out.write_all(b"NA")?,
                 Cell::Text(text) => self.write_text(out, text)?,
                 Cell::Json(text) => self.write_text(out, text)?,
@@ -53,7 +55,7 @@ impl Delimited {
         let is_guarded =
             text.starts_with('\'') && text.trim_start_matches('\'').starts_with(['=', '+', '-', '@', '\t', '\r']);
         let guard = if !self.is_raw && (is_guarded || is_formula(text)) { "'" } else { "" };
-        if !guard.is_empty() || needs_quotes(text) {
+        if !guard.is_empty() || text == self.null || needs_quotes(text) {
             write!(out, "\"{guard}{}\"", text.replace('"', "\"\""))
         } else {
             out.write_all(text.as_bytes())

@@ -2,7 +2,7 @@
 
 pub(crate) mod json_fields;
 pub(crate) mod json_line;
-mod template;
+pub(crate) mod template;
 pub(crate) mod cell;
 pub(crate) mod delimited;
 pub(crate) mod metadata;
@@ -120,7 +120,7 @@ impl Printer {
         let null: &[u8] = if options.show_null { b"NULL" } else { b"" };
         let text = |template| Self::Text { template, null, count: 0 };
         let table = |delimiter| Self::Table {
-            writer: Delimited { delimiter, is_raw: options.table.raw },
+            writer: Delimited { delimiter, is_raw: options.table.raw, null: String::new() },
             has_metadata: options.table.metadata,
             table: None,
         };

@@ -207,6 +207,10 @@ impl Table {
         Ok(Self { is_stream: true, ..survey.into_table(has_metadata) })
     }
 
+    pub(crate) fn has_metadata(&self) -> bool {
+        matches!(self.shape, Shape::Metadata)
+    }
+
     pub(crate) fn header(&self) -> Vec<Cell<'_>> {
         let names = self.columns.iter().map(|column| column.name.as_str());
         match self.shape {

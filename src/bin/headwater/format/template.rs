@@ -169,7 +169,7 @@ pub(super) fn parse_delimiter(text: &str) -> Result<Box<[u8]>, String> {
 }
 
 /// Replaces `\n`, `\r`, `\t`, `\0`, `\\` and `\xNN`. Any other backslash stands for itself.
-fn unescape(mut rest: &str) -> Result<Vec<u8>, String> {
+pub(crate) fn unescape(mut rest: &str) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     while let Some((before, after)) = rest.split_once('\\') {
         let (byte, length) = match after.bytes().next() {

@@ -47,10 +47,18 @@ pub(crate) struct Export {
     /// Output format. Only json and json-array keep every byte [default: what the file name says, otherwise json]
     #[arg(long, value_enum, ignore_case = true)]
     format: Option<FileFormat>,
+    /// In CSV and TSV, write this text for null and absent fields, such as NA or \N [default: nothing]
+    #[arg(long, value_name = "TEXT", value_parser = parse_null, conflicts_with = "metadata", allow_hyphen_values = true)]
+    null: Option<String>,
     #[command(flatten)]
     table: TableOptions,
     #[command(flatten)]
     target: Target,
+}
+
+fn parse_null(text: &str) -> Result<String, &'static str> {
+    let needs_quotes = text.contains([',', '"', '\t', '\r', '\n']);
+    if needs_quotes { Err("it cannot contain a comma, a quote, a tab or a line break") } else { Ok(text.into()) }
 }
 
 #[derive(Serialize)]
@@ -70,6 +78,9 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
     if format == FileFormat::Value && options.table.metadata {
         return Err(Failure::usage("--metadata applies only to tables; pass --format csv or --format json"));
     }
+    if options.null.is_some() && !matches!(format, FileFormat::Csv | FileFormat::Tsv) {
+        return Err(Failure::usage("--null applies only to CSV and TSV"));
+    }
     let stop = StopSignal::install_with_deadline()?;
     let mut store = options.target.open(IfMissing::Fail)?;
     store.set_isolation_level(options.range.isolation_level());
@@ -82,13 +93,13 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
         let file_error = |error| Failure::file(path.display(), &error);
         let destination = Destination::create(path).map_err(file_error)?;
         let mut out = BufWriter::with_capacity(64 << 10, Encoder::new(destination, compression)?);
-        notes.extend(write(&mut records, format, options.table, &mut out)?);
+        notes.extend(write(&mut records, format, options, &mut out)?);
         out.into_inner().map_err(IntoInnerError::into_error)?.finish()?.commit().map_err(file_error)?;
         let file = path.display().to_string();
         let message = format!("{} records of {topic} exported to {file}", records.count);
         output.print(&Exported { topic: topic.as_str(), records: records.count, file }, message)?;
     } else {
-        notes.extend(write(&mut records, format, options.table, output)?);
+        notes.extend(write(&mut records, format, options, output)?);
     }
     output.flush()?;
     for note in notes {
@@ -105,7 +116,7 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
 fn write(
     records: &mut Records,
     format: FileFormat,
-    options: TableOptions,
+    options: &Export,
     out: &mut dyn Write,
 ) -> Result<Vec<String>, Failure> {
     match format {
@@ -125,9 +136,17 @@ fn write(
             Ok(Vec::new())
         }
         FileFormat::Csv | FileFormat::Tsv => {
-            let (table, notes) = records.survey(false, options.metadata)?;
-            let writer =
-                Delimited { delimiter: if format == FileFormat::Csv { b',' } else { b'\t' }, is_raw: options.raw };
+            let (table, mut notes) = records.survey(false, options.table.metadata)?;
+            let mut null = options.null.clone().unwrap_or_default();
+            if table.has_metadata() && !null.is_empty() {
+                null.clear();
+                notes.push("--null was not applied, because the column _types marks the nulls".into());
+            }
+            let writer = Delimited {
+                delimiter: if format == FileFormat::Csv { b',' } else { b'\t' },
+                is_raw: options.table.raw,
+                null,
+            };
             if records.count > 0 {
                 writer.write_row(out, &table.header())?;
             }
@@ -135,12 +154,12 @@ fn write(
             Ok(notes)
         }
         FileFormat::Xlsx => {
-            let (table, notes) = records.survey(true, options.metadata)?;
+            let (table, notes) = records.survey(true, options.table.metadata)?;
             let header = table.header();
             xlsx::check_row(&header).map_err(|reason| {
                 Failure::new(Exit::Failed, "invalid_record", format!("the name of {reason}; export to a .csv file"))
             })?;
-            let mut workbook = Workbook::new(out, options.raw)?;
+            let mut workbook = Workbook::new(out, options.table.raw)?;
             workbook.write_row(&header)?;
             records.read(|line| {
                 let row = table.row(line)?;
