@@ -45,7 +45,6 @@ fn consume_selects_records_with_the_options_of_other_tools() {
             ("consume t -o 1:2", "2 3"),
             ("consume t -o s@1000 -o e@4000", "1 2 3"),
             ("consume --topic t --partition 1 --from-beginning --max-messages 1", "1"),
-            ("consume t -p 1 --timeout-ms 1 -n 0", ""),
             ("consume t --last 3", "3 4 5"),
             ("consume t --last 2 --until 2", "2 3"),
             ("consume t u --last 2", "5 9"),
@@ -56,6 +55,19 @@ fn consume_selects_records_with_the_options_of_other_tools() {
         ] {
             assert_eq!(sorted(&printed(headwater, line)), expected, "{line}");
         }
+        for (line, expected) in [
+            (r"consume -ef %t/%p/%o:%k=%s\n -t t -p 1 -c 1", "t/1/0:k1=1"),
+            (r"consume -f%v\n u", "9"),
+            ("consume u -K : -Z", "NULL:9"),
+            ("consume t -p 0 -n 1 --property print.key=true --property key.separator=%", "k0%0"),
+        ] {
+            assert_eq!(printed(headwater, line), expected, "{line}");
+        }
+        assert_eq!(printed(headwater, "consume u -f json"), printed(headwater, "consume u --json"));
+        printed(headwater, "topics create json");
+        printed(headwater, "produce json followed");
+        assert_eq!(printed(headwater, "consume -f json -n 1"), "followed");
+        assert_eq!(printed(headwater, "consume json --timeout-ms 1 -o end"), "");
         for (line, cause) in [
             ("consume t --last 1 -o 3", "given twice"),
             ("consume t -o 1:2 --follow", "without an end"),

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io::{self, Write, stderr};
 use std::process::ExitCode;
+use std::sync::OnceLock;
 
 use console::style;
 use headwater::client::{ClientError, Mismatch};
@@ -107,9 +108,15 @@ pub(crate) fn escape_control_chars(text: &str) -> String {
     text.chars().map(show).collect()
 }
 
+/// A replacement for writing to stderr. `serve` sets it, so that a blocked stderr cannot stall the broker.
+pub(crate) static STDERR_HOOK: OnceLock<fn(&str)> = OnceLock::new();
+
 /// Prints a line to stderr. Unlike `eprintln!`, this does not panic if stderr is closed.
 pub(crate) fn print_stderr(words: impl Display) {
-    let _ = writeln!(stderr(), "{words}");
+    match STDERR_HOOK.get() {
+        Some(hook) => hook(&words.to_string()),
+        None => _ = writeln!(stderr(), "{words}"),
+    }
 }
 
 #[derive(Serialize)]
@@ -151,6 +158,7 @@ impl From<Error> for Failure {
                 )
             }
             Error::TopicExists { topic } => format!("topic {topic:?} already exists"),
+            Error::UnknownGroup { group } => format!("group {group:?} does not exist; see `headwater groups list`"),
             Error::Locked { path, holder } => {
                 let holder = holder.map(|process| format!(" (process {process})")).unwrap_or_default();
                 format!(
@@ -248,7 +256,7 @@ fn kind_of(code: ErrorCode) -> &'static str {
     match code {
         ErrorCode::UNKNOWN_TOPIC_OR_PARTITION | ErrorCode::UNKNOWN_TOPIC_ID => "unknown_topic",
         ErrorCode::TOPIC_ALREADY_EXISTS => "topic_exists",
-        ErrorCode::INVALID_TOPIC_EXCEPTION => "invalid_name",
+        ErrorCode::INVALID_TOPIC_EXCEPTION | ErrorCode::INVALID_GROUP_ID => "invalid_name",
         ErrorCode::INVALID_CONFIG | ErrorCode::INVALID_PARTITIONS => "invalid_config",
         ErrorCode::MESSAGE_TOO_LARGE => "record_too_large",
         ErrorCode::OFFSET_OUT_OF_RANGE => "offset_out_of_range",
@@ -256,6 +264,13 @@ fn kind_of(code: ErrorCode) -> &'static str {
         ErrorCode::BROKER_ID_NOT_REGISTERED => "unknown_node",
         ErrorCode::NON_EMPTY_GROUP | ErrorCode::UNKNOWN_MEMBER_ID => "group_not_empty",
         ErrorCode::KAFKA_STORAGE_ERROR => "io",
+        ErrorCode::CORRUPT_MESSAGE => "damaged",
+        ErrorCode::UNSUPPORTED_VERSION => "unsupported",
+        ErrorCode::INVALID_REQUIRED_ACKS => "no_cluster",
+        ErrorCode::INVALID_RECORD => "invalid_record",
+        ErrorCode::INVALID_TIMESTAMP => "invalid_timestamp",
+        ErrorCode::INCONSISTENT_GROUP_PROTOCOL => "inconsistent_group",
+        ErrorCode::LEADER_NOT_AVAILABLE | ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::REQUEST_TIMED_OUT | ErrorCode::BROKER_NOT_AVAILABLE | ErrorCode::NETWORK_EXCEPTION | ErrorCode::COORDINATOR_LOAD_IN_PROGRESS | ErrorCode::COORDINATOR_NOT_AVAILABLE | ErrorCode::NOT_COORDINATOR | ErrorCode::NOT_CONTROLLER => "unreachable",
         ErrorCode::TOPIC_AUTHORIZATION_FAILED
         | ErrorCode::GROUP_AUTHORIZATION_FAILED
         | ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED

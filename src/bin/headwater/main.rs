@@ -57,9 +57,10 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Serve a data directory to Kafka clients until SIGTERM, SIGINT or SIGHUP
+    /// Serve a data directory to Kafka clients until SIGTERM or SIGINT
     ///
-    /// Prints `listening ADDR` once clients can connect. Under systemd, use `Type=notify`.
+    /// Prints `listening ADDR` once clients can connect. SIGHUP reloads the TLS certificate under systemd or with
+    /// --reload-on-sighup, is ignored under nohup, and otherwise stops the broker.
     Serve(serve::Serve),
     /// Show the status of a cluster, or remove a node from it
     Cluster(cluster::ClusterCommand),

@@ -56,6 +56,10 @@ pub(crate) struct NodeOptions {
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "cluster_cert")]
     cluster_ca: Option<PathBuf>,
+    /// The loaded certificate, which is kept for reloading.
+    #[cfg(feature = "tls")]
+    #[arg(skip)]
+    loaded_tls: std::sync::OnceLock<Tls>,
 }
 
 impl NodeOptions {
@@ -93,10 +97,20 @@ impl NodeOptions {
         Ok(broker)
     }
 
+    /// Reads the certificate for traffic between nodes again, if there is one.
+    pub(crate) fn reload_certificate(&self) -> Result<(), Error> {
+        #[cfg(feature = "tls")]
+        if let Some(tls) = self.loaded_tls.get() {
+            tls.reload()?;
+        }
+        Ok(())
+    }
+
     fn apply_security(&self, cluster: ClusterConfig) -> Result<ClusterConfig, Failure> {
         #[cfg(feature = "tls")]
         if let (Some(cert), Some(key), Some(ca)) = (&self.cluster_cert, &self.cluster_key, &self.cluster_ca) {
-            return Ok(cluster.tls(Tls::pem(cert, key, ca)?));
+            let tls = Tls::pem(cert, key, ca)?;
+            return Ok(cluster.tls(self.loaded_tls.get_or_init(|| tls).clone()));
         }
         Ok(if self.cluster_insecure { cluster.insecure() } else { cluster })
     }

@@ -13,7 +13,7 @@ use serde::de::IgnoredAny;
 
 use crate::backend::target::DEFAULT_DIR;
 use crate::exit::{Exit, Failure, print_stderr};
-use crate::format::{Format, Printer};
+use crate::format::{Layout, PrintOptions, Printer};
 use crate::output::{COMMON_HEADING, Output, Row};
 
 /// The options that select the directory and partitions to inspect.
@@ -38,9 +38,12 @@ pub(crate) struct InspectOptions {
 pub(crate) struct Dump {
     #[command(flatten)]
     files: InspectOptions,
-    /// Output format. Corrupt ranges are always reported on standard error, and with json also among the records
-    #[arg(long, value_enum, default_value = "json")]
-    format: Format,
+    /// Output format, as in `consume`. Corrupt ranges are always reported on standard error, and with json also among
+    /// the records
+    #[arg(long, short, value_parser = Layout::parse, default_value = "json")]
+    format: Layout,
+    #[command(flatten)]
+    printing: PrintOptions,
 }
 
 impl InspectOptions {
@@ -131,18 +134,23 @@ impl CorruptionReport {
 }
 
 pub(crate) fn dump(options: &Dump, output: &mut Output) -> Result<(), Failure> {
+    let new_printer = || Printer::with_options(options.format.clone(), &options.printing);
+    let (mut printer, mut topic) = (new_printer()?, None);
     let directory = Directory::salvage(options.files.dir()).map_err(|error| options.files.explain(error))?;
     let mut damaged = directory.wal_corruption().len() as u64;
     for damage in directory.wal_corruption() {
-        report_corruption(&CorruptionReport::from(damage), options.format, output)?;
+        report_corruption(&CorruptionReport::from(damage), &printer, output)?;
     }
     for place in options.files.partitions(&directory, false)? {
-        let mut printer = Printer::new(options.format);
+        // The columns of a table are those of one topic.
+        if topic.replace(place.topic.clone()).is_some_and(|previous| previous != place.topic) {
+            printer = new_printer()?;
+        }
         let mut written = Ok(());
         let report = directory.read(&place, |seen| {
             written = match &seen {
                 Item::Record(record) => printer.print(output, &place.topic, place.partition, *record),
-                Item::Damage(damage) => report_corruption(&CorruptionReport::from(damage), options.format, output),
+                Item::Damage(damage) => report_corruption(&CorruptionReport::from(damage), &printer, output),
             };
             if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
@@ -160,9 +168,9 @@ fn unless_deleted(report: Result<PartitionReport, Error>) -> Result<Option<Parti
     if matches!(report, Err(Error::TopicDeleted { .. })) { Ok(None) } else { report.map(Some) }
 }
 
-fn report_corruption(damaged: &CorruptionReport, format: Format, output: &mut Output) -> Result<(), Failure> {
+fn report_corruption(damaged: &CorruptionReport, printer: &Printer, output: &mut Output) -> Result<(), Failure> {
     print_stderr(damaged.message());
-    if format == Format::Json {
+    if printer.is_json() {
         serde_json::to_writer(&mut *output, damaged).map_err(std::io::Error::from)?;
         writeln!(output)?;
     }

@@ -15,8 +15,9 @@ use crate::args::position::parse_position;
 use crate::args::topic::TopicsArg;
 use crate::backend::target::{IfMissing, Target};
 use crate::backend::{Backend, Reader, RecordCallback};
+use crate::commands::produce::{pair, parse_switch};
 use crate::exit::{Exit, Failure, print_stderr};
-use crate::format::{Format, Printer};
+use crate::format::{Format, Layout, PrintOptions, Printer};
 use crate::output::Output;
 use crate::signal::StopSignal;
 
@@ -50,9 +51,19 @@ pub(crate) struct Consume {
     /// Consume in this consumer group: start at its committed offsets, and commit the records that were printed
     #[arg(long, short, visible_short_alias = 'G', conflicts_with_all = ["partition", "last"])]
     group: Option<String>,
-    /// Output format [default: value, or json with --json]
-    #[arg(long, value_enum)]
-    format: Option<Format>,
+    /// Output format: value, json, csv, tsv, or a format string such as '%k %s\n' [default: value, or json with --json]
+    ///
+    /// A format string has the tokens of kcat and rpk: %t topic, %p partition, %o offset, %k key, %s or %v value, %K key
+    /// length, %S or %V value length, %T or %d timestamp, %h headers, %H number of headers, %i record number, and %% for
+    /// a percent sign.
+    #[arg(long, value_parser = Layout::parse, allow_hyphen_values = true)]
+    format: Option<Layout>,
+    #[command(flatten)]
+    printing: PrintOptions,
+    /// A property of Kafka's console consumer, such as print.key=true or key.separator=:; can be repeated
+    #[arg(long = "property", alias = "formatter-property", value_name = "NAME=VALUE", value_parser = pair)]
+    #[arg(conflicts_with_all = ["format", "json_records", "key_delimiter", "record_delimiter"])]
+    properties: Vec<(String, String)>,
     /// The same as --format json
     #[arg(short = 'J', conflicts_with = "format")]
     json_records: bool,
@@ -188,8 +199,43 @@ impl RangeOptions {
 
 impl Consume {
     fn printer(&self, is_json: bool) -> Result<Printer, Failure> {
-        Ok(Printer::new(self.format.unwrap_or(if is_json || self.json_records { Format::Json } else { Format::Value })))
+        let layout = match &self.format {
+            Some(layout) => layout.clone(),
+            None if is_json || self.json_records => Layout::Named(Format::Json),
+            None if self.properties.is_empty() => Layout::Named(Format::Value),
+            None => Layout::parse(&console_format(&self.properties)?).map_err(Failure::usage)?,
+        };
+        Printer::with_options(layout, &self.printing)
     }
+}
+
+/// Converts the properties of Kafka's console consumer to a format string, which has the fields in Kafka's order.
+fn console_format(properties: &[(String, String)]) -> Result<String, Failure> {
+    let mut fields = [
+        ("print.timestamp", "Timestamp:%T", false),
+        ("print.partition", "Partition:%p", false),
+        ("print.offset", "Offset:%o", false),
+        ("print.headers", "%h", false),
+        ("print.key", "%k", false),
+        ("print.value", "%s", true),
+    ];
+    let (mut separator, mut end) = (r"\t".to_owned(), r"\n".to_owned());
+    for (name, value) in properties {
+        let literal = || value.replace('%', "%%").replace('{', "%{");
+        match fields.iter_mut().find(|(property, ..)| property == name) {
+            Some((.., is_printed)) => *is_printed = parse_switch(name, value)?,
+            None if name == "key.separator" => separator = literal(),
+            None if name == "line.separator" => end = literal(),
+            None => {
+                let known = fields.map(|(property, ..)| property).join(", ");
+                return Err(Failure::usage(format!(
+                    "--property {name} is not supported; use {known}, key.separator or line.separator, or --format"
+                )));
+            }
+        }
+    }
+    let printed: Vec<&str> = fields.iter().filter(|(.., is_printed)| *is_printed).map(|(_, token, _)| *token).collect();
+    Ok(printed.join(&separator) + &end)
 }
 
 pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Failure> {
@@ -213,7 +259,7 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
         ends.extend(options.range.ends(&mut *store, topic)?);
     }
     let reader = match &options.group {
-        Some(group) => join(&mut *store, group, &topics, bounds.from)?,
+        Some(group) => join(&mut *store, group, &topics, bounds.from, options.range.isolation_level())?,
         None => {
             let starts = options.range.starts_before(&mut *store, &ends)?;
             store.reader(starts)?
@@ -252,6 +298,7 @@ fn join<'a>(
     group: &str,
     topics: &[TopicName],
     from: Option<Origin>,
+    isolation_level: IsolationLevel,
 ) -> Result<Box<dyn Reader + 'a>, Failure> {
     let from = match from {
         None | Some(Origin::Stored) => None,
@@ -262,39 +309,50 @@ fn join<'a>(
             return Err(Failure::usage(message));
         }
     };
-    topics.iter().try_for_each(|topic| reset_if_deleted(store, group, topic, from))?;
+    // A committed offset is valid up to the log end offset, even if it is behind an open transaction.
+    store.set_isolation_level(IsolationLevel::ReadUncommitted);
+    topics.iter().try_for_each(|topic| reset_if_out_of_range(store, group, topic, from))?;
+    store.set_isolation_level(isolation_level);
     store.join(group, topics, from.unwrap_or(Start::Earliest))
 }
 
-/// Handles a consumer group whose committed offset points to deleted records. If `--from` was given, moves the group to
-/// that position and prints a warning. Otherwise fails, so that records are never skipped silently.
-fn reset_if_deleted(
+/// Handles a consumer group whose committed offset is outside the log. If `--from` was given, moves the group to that
+/// position and prints a warning. Otherwise fails, so that records are never skipped silently.
+fn reset_if_out_of_range(
     store: &mut dyn Backend,
     group: &str,
     topic: &TopicName,
     from: Option<Start>,
 ) -> Result<(), Failure> {
-    let starts = store.positions(topic, Start::Earliest)?;
-    let mut deleted = store.committed(group)?;
-    deleted.retain(|(place, offset)| starts.get(place).is_some_and(|start| offset < start));
-    let Some((place, offset)) = deleted.first() else { return Ok(()) };
+    // The offsets are read first, because other members may commit beyond an end that was read earlier.
+    let mut lost = store.committed(group)?;
+    let ranges = store.ranges(topic)?;
+    let range = |place: &TopicPartition| ranges.get(place.partition as usize).filter(|_| place.topic == *topic);
+    lost.retain(|(place, offset)| range(place).is_some_and(|range| !(range.start..=range.end).contains(offset)));
+    let Some((place, offset)) = lost.first() else { return Ok(()) };
     let Some(from) = from else {
-        let words = format!(
-            "group {group:?} is at offset {offset} of {place}, but the records before {} were deleted; pass \
-             `--from earliest` to skip them",
-            starts[place]
-        );
-        return Err(Failure::new(Exit::Failed, "offset_out_of_range", words));
+        let log = &ranges[place.partition as usize];
+        let cause = match *offset < log.start {
+            true => format!("the records before {} were deleted; pass `--from earliest` to skip them", log.start),
+            false => format!("the log ends at {}; pass `--from earliest` or `--from latest` to move the group", log.end),
+        };
+        let message = format!("group {group:?} is at offset {offset} of {place}, but {cause}");
+        return Err(Failure::new(Exit::Failed, "offset_out_of_range", message));
     };
     let targets = store.positions(topic, from)?;
-    let moved: Vec<_> = deleted.iter().map(|(place, _)| (place.clone(), targets[place])).collect();
+    let moved: Vec<_> = lost.iter().map(|(place, _)| (place.clone(), targets[place])).collect();
     store.set_offsets(group, &moved)?;
-    for ((place, was), (_, target)) in deleted.iter().zip(&moved) {
-        let count = target.saturating_sub(*was);
-        print_stderr(format_args!(
-            "warning: group {group:?} skips {count} records of {place} (offsets {was}..{target}): its committed offset \
-             was deleted from the log"
-        ));
+    for ((place, was), (_, target)) in lost.iter().zip(&moved) {
+        print_stderr(match target.checked_sub(*was) {
+            Some(count) => format!(
+                "warning: group {group:?} skips {count} records of {place} (offsets {was}..{target}): its committed \
+                 offset was deleted from the log"
+            ),
+            None => format!(
+                "warning: group {group:?} returns to offset {target} of {place}: its committed offset {was} is beyond \
+                 the end of the log"
+            ),
+        });
     }
     Ok(())
 }

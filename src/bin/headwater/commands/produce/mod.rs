@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::args::position::time;
 use crate::args::topic::topic_and_operand;
-use crate::backend::Backend;
+use crate::backend::{Backend, PartialSend};
 use crate::backend::target::{IfMissing, Target};
 use crate::commands::produce::input::{
     BUFFER_BYTES, Delimiter, InputFormat, Lines, find, parse_delimiter, parse_input_format,
@@ -245,7 +245,7 @@ struct Sent<'a> {
 impl Sender<'_> {
     fn send_one(&mut self, value: &[u8]) -> Result<(), Failure> {
         let record = self.record(value)?;
-        let sent = self.send(&[record])?;
+        let sent = self.send(&[record]).map_err(|partial| partial.failure)?;
         self.print(sent)
     }
 
@@ -269,7 +269,7 @@ impl Sender<'_> {
                 Ok(None) => return self.send_batch(&mut batch),
                 Err(failure) => {
                     self.send_batch(&mut batch)?;
-                    return Err(failure.with_detail(self.progress(1)));
+                    return Err(failure.with_detail(self.stopped_after(0)));
                 }
             }
             // Send as soon as no complete line is buffered, so that slow input does not wait for a full batch. A long
@@ -285,7 +285,7 @@ impl Sender<'_> {
         if batch.is_empty() {
             return Ok(());
         }
-        let sent = self.send(batch).map_err(|failure| failure.with_detail(self.progress(batch.len() as u64)))?;
+        let sent = self.send(batch).map_err(|partial| self.explain(partial))?;
         batch.clear();
         // In text mode, records from stdin get one summary line instead of a line each.
         match if self.output.is_json() { self.print(sent) } else { Ok(()) } {
@@ -295,15 +295,22 @@ impl Sender<'_> {
         }
     }
 
-    /// Describes how far the command got when the next `count` lines failed.
-    fn progress(&self, count: u64) -> String {
-        let (sent, first, last) = (self.sent, self.sent + 1, self.sent + count);
-        match count {
-            1 => format!("this is line {first}, and {sent} records before it were sent"),
-            _ => format!(
-                "{sent} records were sent, lines {first} to {last} may be stored in part, and no later line was sent"
-            ),
-        }
+    /// Describes a failure in the line that follows the acknowledged batches and `more` stored records.
+    fn stopped_after(&self, more: usize) -> String {
+        let sent = self.sent + more as u64;
+        format!("this is line {}, and {sent} records before it were sent", sent + 1)
+    }
+
+    /// Adds to the failure of a batch which lines were stored.
+    fn explain(&self, PartialSend { failure, stored, is_certain }: PartialSend) -> Failure {
+        let leading = stored.iter().take_while(|is_stored| **is_stored).count();
+        let later = stored[leading..].iter().filter(|is_stored| **is_stored).count();
+        let (sent, last) = (self.sent + leading as u64, self.sent + stored.len() as u64);
+        failure.with_detail(match (is_certain, later) {
+            (true, 0) => self.stopped_after(leading),
+            (true, _) => format!("{}, and so were {later} of the later lines up to {last}", self.stopped_after(leading)),
+            (false, _) => format!("{sent} records were sent, and lines {} to {last} may or may not be stored", sent + 1),
+        })
     }
 
     fn record(&mut self, line: &[u8]) -> Result<OwnedRecord, Failure> {
@@ -337,12 +344,12 @@ impl Sender<'_> {
         })
     }
 
-    fn send(&mut self, records: &[OwnedRecord]) -> Result<Vec<RecordMetadata>, Failure> {
+    fn send(&mut self, records: &[OwnedRecord]) -> Result<Vec<RecordMetadata>, PartialSend> {
         let mut borrowed: Vec<Record<'_>> = records.iter().map(OwnedRecord::as_record).collect();
         if let Some(partition) = self.options.partition.and_then(|partition| partition.try_into().ok()) {
             borrowed = borrowed.into_iter().map(|record| record.partition(partition)).collect();
         }
-        let sent = self.store.send(self.topic, self.options.acks.acks(), &borrowed)?;
+        let sent = self.store.send_tracked(self.topic, self.options.acks.acks(), &borrowed)?;
         self.sent += sent.len() as u64;
         Ok(sent)
     }
