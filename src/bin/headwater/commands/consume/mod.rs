@@ -149,12 +149,6 @@ impl RangeOptions {
         Ok(bounds)
     }
 
-    /// Returns the offset at which to start in each selected partition of `topic`.
-    pub(crate) fn starts(&self, store: &mut dyn Backend, topic: &TopicName) -> Result<Positions, Failure> {
-        let ends = self.ends(store, topic)?;
-        self.starts_before(store, &ends)
-    }
-
     /// Returns the offset at which to start in each partition of `ends`, which [`ends`](Self::ends) has returned.
     pub(crate) fn starts_before(&self, store: &mut dyn Backend, ends: &Positions) -> Result<Positions, Failure> {
         let origin = self.bounds()?.from.unwrap_or(Origin::At(Start::Earliest));
@@ -334,7 +328,9 @@ fn reset_if_out_of_range(
         let log = &ranges[place.partition as usize];
         let cause = match *offset < log.start {
             true => format!("the records before {} were deleted; pass `--from earliest` to skip them", log.start),
-            false => format!("the log ends at {}; pass `--from earliest` or `--from latest` to move the group", log.end),
+            false => {
+                format!("the log ends at {}; pass `--from earliest` or `--from latest` to move the group", log.end)
+            }
         };
         let message = format!("group {group:?} is at offset {offset} of {place}, but {cause}");
         return Err(Failure::new(Exit::Failed, "offset_out_of_range", message));

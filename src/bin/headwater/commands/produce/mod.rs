@@ -13,8 +13,8 @@ use serde::Serialize;
 
 use crate::args::position::time;
 use crate::args::topic::topic_and_operand;
-use crate::backend::{Backend, PartialSend};
 use crate::backend::target::{IfMissing, Target};
+use crate::backend::{Backend, PartialSend};
 use crate::commands::produce::input::{
     BUFFER_BYTES, Delimiter, InputFormat, Lines, find, parse_delimiter, parse_input_format,
 };
@@ -308,8 +308,12 @@ impl Sender<'_> {
         let (sent, last) = (self.sent + leading as u64, self.sent + stored.len() as u64);
         failure.with_detail(match (is_certain, later) {
             (true, 0) => self.stopped_after(leading),
-            (true, _) => format!("{}, and so were {later} of the later lines up to {last}", self.stopped_after(leading)),
-            (false, _) => format!("{sent} records were sent, and lines {} to {last} may or may not be stored", sent + 1),
+            (true, _) => {
+                format!("{}, and so were {later} of the later lines up to {last}", self.stopped_after(leading))
+            }
+            (false, _) => {
+                format!("{sent} records were sent, and lines {} to {last} may or may not be stored", sent + 1)
+            }
         })
     }
 
