@@ -7,3 +7,4 @@ pub mod error;
 pub mod compression;
 pub mod encoding;
 pub mod text;
+pub mod table;

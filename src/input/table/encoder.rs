@@ -1,0 +1,100 @@
+//! Turns single rows into JSON objects, for a file whose later rows are not written yet.
+
+use super::cell::{Cell, Hint, parse_boolean, trim};
+use super::column::{Column, write_string};
+use super::filter::{RowKind, classify};
+use super::layout::Layout;
+use super::number::{Number, is_plain_integer};
+use super::options::{ColumnType, DecimalMark, TableOptions};
+use super::split::RawRow;
+use crate::input::error::InputError;
+
+/// An encoder of rows as JSON objects that needs no pass over the whole file.
+///
+/// A column with a declared type has that type. In the others each cell has its own: a number if it has no leading
+/// zero and cannot be a code, a boolean, or else text. The decimal mark is the point unless the options set it.
+#[derive(Clone, Debug)]
+pub struct RowEncoder {
+    layout: Layout,
+    options: TableOptions,
+    /// Each column, and whether its type is declared.
+    columns: Vec<(Column, bool)>,
+}
+
+impl RowEncoder {
+    /// Creates an encoder for the rows below the header of `layout`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `options` declare the type of a column that does not exist.
+    pub fn new(layout: &Layout, options: &TableOptions) -> Result<Self, InputError> {
+        let decimal = options.decimal.unwrap_or(DecimalMark::Point);
+        let columns = layout.names.iter().zip(layout.declared_types(options)?).map(|(name, kind)| {
+            (
+                Column { name: name.clone(), kind: kind.unwrap_or(ColumnType::Text), omitted: false, decimal },
+                kind.is_some(),
+            )
+        });
+        Ok(Self { layout: layout.clone(), options: options.clone(), columns: columns.collect() })
+    }
+
+    /// Appends `row` to `json` as an object. Returns false for a blank row, a comment and a repeated header.
+    ///
+    /// # Errors
+    ///
+    /// Fails, and appends nothing, if the row has the wrong number of cells or a cell lacks its declared type.
+    pub fn encode(&self, row: &RawRow, json: &mut Vec<u8>) -> Result<bool, InputError> {
+        if classify(row, &self.layout, &self.options)? != RowKind::Data {
+            return Ok(false);
+        }
+        let start = json.len();
+        json.push(b'{');
+        for (index, (column, is_declared)) in self.columns.iter().enumerate() {
+            let cell = self.cell(row, index);
+            if self.layout.unnamed[index] && cell.is_none_or(|cell| cell.text.is_empty()) {
+                continue;
+            }
+            if json.len() > start + 1 {
+                json.push(b',');
+            }
+            write_string(&column.name, json);
+            json.push(b':');
+            match cell {
+                None => json.extend_from_slice(b"null"),
+                Some(cell) if *is_declared => column.write_json(cell, json).inspect_err(|_| json.truncate(start))?,
+                Some(cell) => write_inferred(cell, column.decimal, json),
+            }
+        }
+        json.push(b'}');
+        Ok(true)
+    }
+
+    /// Returns the text of the cell of `row` at `index`, or `None` if it is null.
+    pub fn text<'a>(&self, row: &'a RawRow, index: usize) -> Option<&'a str> {
+        self.cell(row, index).map(|cell| cell.text)
+    }
+
+    fn cell<'a>(&self, row: &'a RawRow, index: usize) -> Option<Cell<'a>> {
+        let (rules, (column, _)) = (&self.layout.rules, self.columns.get(index)?);
+        rules.cell(row, index).filter(|cell| !column.is_null(*cell, rules))
+    }
+}
+
+fn write_inferred(cell: Cell<'_>, mark: DecimalMark, json: &mut Vec<u8>) {
+    let text = trim(cell.text);
+    // Without the rest of the column, nothing shows that the comma of 1,234 separates thousands.
+    let is_certain = |number: &Number<'_>| {
+        !number.is_padded() && !number.may_be_code() && (mark == DecimalMark::Comma || !text.contains(','))
+    };
+    if cell.hint == Hint::Text {
+        write_string(cell.text, json);
+    } else if is_plain_integer(text) {
+        json.extend_from_slice(text.as_bytes());
+    } else if let Some(number) = Number::parse(text, mark).filter(is_certain) {
+        number.write_json(json);
+    } else if let Some(value) = parse_boolean(text) {
+        json.extend_from_slice(if value { b"true" } else { b"false" });
+    } else {
+        write_string(cell.text, json);
+    }
+}

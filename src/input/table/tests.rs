@@ -1,0 +1,312 @@
+//! Tests of the table reader, from a file's text to JSON.
+
+use std::io::Read;
+
+use super::{
+    ColumnType, DecimalMark, Layout, MAX_COLUMNS, MAX_ROW_BYTES, Plan, Quote, RawRow, RowEncoder, Source, TableOptions,
+    split_row,
+};
+use crate::input::error::InputError;
+
+const PEOPLE: &str = r#"{"id":1,"name":"Ann"}{"id":2,"name":"Bob"}"#;
+
+/// Returns the JSON objects of all rows, and the notes.
+fn read_source(source: &Source<'_>, options: &TableOptions) -> Result<(String, String), InputError> {
+    let (plan, mut json) = (Plan::scan(source, options)?, Vec::new());
+    plan.read(source, |row| {
+        row.write_json(&mut json);
+        Ok::<(), InputError>(())
+    })?;
+    Ok((String::from_utf8_lossy(&json).into_owned(), plan.notes.join("\n")))
+}
+
+fn read_with(text: &str, configure: impl FnOnce(&mut TableOptions)) -> Result<(String, String), InputError> {
+    let mut options = TableOptions::default();
+    configure(&mut options);
+    read_source(&Source::Text(&|| Ok(Box::new(text.as_bytes()) as Box<dyn Read>)), &options)
+}
+
+/// Returns the JSON objects of all rows, or the error message.
+fn json_with(text: &str, configure: impl FnOnce(&mut TableOptions)) -> String {
+    read_with(text, configure).map_or_else(|error| error.to_string(), |(json, _)| json)
+}
+
+fn json(text: &str) -> String {
+    json_with(text, |_| {})
+}
+
+/// Returns the values that `cells` have as one column of a file with semicolons.
+fn column(cells: &[&str]) -> String {
+    let rows: String = cells.iter().map(|cell| format!("x;{cell}\n")).collect();
+    json(&format!("k;v\n{rows}")).replace(r#"{"k":"x","v":"#, "").replace('}', " ").trim_end().to_owned()
+}
+
+#[test]
+fn punctuation_and_spacing_do_not_change_the_rows() {
+    for text in [
+        "id,name\n1,Ann\n2,Bob",
+        "id;name\r\n1;Ann\r\n2;Bob\r\n",
+        "id\tname\r1\tAnn\r2\tBob\r",
+        "\u{feff}\"id\"|\"name\"\n\"1\"|\"Ann\"\n\"2\"|\"Bob\"\n",
+        "sep=:\nid:name\n1:Ann\n2:Bob\n",
+        "id\u{200b} , name\n1, \"Ann\" \n\u{a0}2 ,Bob\u{a0}\n",
+        "\n\nid,name\n1,Ann\n  \n,\n2,Bob\n,,,\n\n",
+        "id,name,\n1,Ann,\n2,Bob,\n",
+        "id,name\n1,Ann,\n2,Bob,\n",
+        "id,name,\n1,Ann\n2,Bob\n",
+        ",id,,name\n,1,,Ann\n,2,,Bob\n",
+    ] {
+        assert_eq!(json(text), PEOPLE, "{text:?}");
+    }
+}
+
+#[test]
+fn rows_that_are_not_data_are_skipped_and_reported() {
+    for (text, note) in [
+        ("Staff\nid,name\n1,Ann\n2,Bob\n", "\"Staff\""),
+        ("Staff,\n,\nid,name\n1,Ann\n2,Bob\n", "above line 3"),
+        ("Staff, all sites\n\nid;name\n1;Ann\n2;Bob\n", "above line 3"),
+        ("Exported:,2024-01-01\nid,name\n1,Ann\n2,Bob\n", "above line 2"),
+        ("# one, two\n# three\nid,name\n1,Ann\n2,Bob\n", "above line 3"),
+        ("```csv\nid,name\n1,Ann\n2,Bob\n```\n", "1 comment"),
+        ("| id | name |\n|---|:--|\n| 1 | Ann |\n| 2 | Bob |\n", "skipped line 2"),
+        ("id,name\n[kg],\n1,Ann\n2,Bob\n", "units"),
+        ("id,name\n1,Ann\n\u{feff}id,name\n2,Bob\n", "1 repeated header"),
+        ("id,name\n1,Ann\n# pause\n2,Bob\n(2 rows)\n", "2 comments"),
+    ] {
+        let (json, notes) = read_with(text, |_| {}).unwrap_or_else(|error| panic!("{text:?}: {error}"));
+        assert_eq!(json, PEOPLE, "{text:?}");
+        assert!(notes.contains(note), "{text:?}: {notes}");
+    }
+}
+
+#[test]
+fn unusual_headers_and_rows_are_kept() {
+    for (text, expected) in [
+        ("#,name\n#1,Ann\n", r##"{"#":"#1","name":"Ann"}"##),
+        (",value\na,b\n", r#"{"column_1":"a","value":"b"}"#),
+        ("a,a,a_2\n1,2,3\n", r#"{"a":1,"a_3":2,"a_2":3}"#),
+        ("land,2020,2021\nDE,1,2\n", r#"{"land":"DE","2020":1,"2021":2}"#),
+        ("x,y\nfoo,bar\n1,2\n", r#"{"x":"foo","y":"bar"}{"x":"1","y":"2"}"#),
+        ("amount\n19,90\n5,25\n", r#"{"amount":19.90}{"amount":5.25}"#),
+        ("note\nhi, you\nok\n", r#"{"note":"hi, you"}{"note":"ok"}"#),
+        ("id,tags\n1,a;b;c\n2,d;e;f\n", r#"{"id":1,"tags":"a;b;c"}{"id":2,"tags":"d;e;f"}"#),
+        ("a,b\n5\" nail,\"\"\"x\"\"\r\n\"\"\"\"y\"\n", r#"{"a":"5\" nail","b":"\"x\"\r\n\"\"y"}"#),
+        ("id,name\n", ""),
+        ("", ""),
+    ] {
+        assert_eq!(json(text), expected, "{text:?}");
+    }
+}
+
+#[test]
+fn malformed_and_ambiguous_files_name_the_line_and_the_remedy() {
+    for (text, line, remedy) in [
+        ("id,note\n1,\"a\r\nb\"\n2,\"5 inch\n3,ok\n", 4, "never closed"),
+        ("id,note\n1,\"5 inch\n2,\"6 inch\n", 2, "--quote none"),
+        ("a,b,c\n1,2,3\n4,5\n", 3, "--pad-rows"),
+        ("a,b\n1,2\n3,4,5\n", 3, "found 3"),
+        ("a,b,c\n1,x,\n2,y,\n3,Lee, Ann,\n", 4, "found 4"),
+        ("a,b\n1,2,3\n4,5,6\n", 2, "found 3"),
+        ("1,Ann\n2,Bob\n", 1, "--no-header"),
+        ("name\nLee, Ann\nRay, Bob\n", 1, "--delimiter none"),
+        ("a,b\nx,1\ny,2\nTotal,3\n", 4, "--skip-footer 1"),
+        ("a;b\nx;1.234\n", 2, "--decimal"),
+        ("a,b\nx,\"1,234\"\n", 2, "--decimal"),
+        ("a,b\n\"1,5\",1.234\n", 2, "--decimal"),
+    ] {
+        let message = json(text);
+        assert!(message.starts_with(&format!("line {line}: ")) && message.contains(remedy), "{text:?}: {message}");
+    }
+}
+
+#[test]
+fn a_column_has_one_type_and_keeps_its_digits() {
+    for (cells, expected) in [
+        (&["02134", "80202"][..], r#""02134" "80202""#),
+        (&["12E3", "5"], r#""12E3" "5""#),
+        (&["12E3", "1.5e-3"], "12E3 1.5e-3"),
+        (&["+4930123456"], r#""+4930123456""#),
+        (&["192.168.100.200"], r#""192.168.100.200""#),
+        (
+            &["123456789012345678901234567890", "0.10000000000000000001"],
+            "123456789012345678901234567890 0.10000000000000000001",
+        ),
+        (&["1.234,50", "1.200", "1\u{a0}000", ",5"], "1234.50 1200 1000 0.5"),
+        (&["1,234.5", "12,34,567", "1'000", "+2"], "1234.5 1234567 1000 2"),
+        (&["(5.25)", "3-", "\u{2212}1"], "-5.25 -3 -1"),
+        (&["19,90", "5.25"], r#""19,90" "5.25""#),
+        (&["1", "NA", "#DIV/0!", "\"\"", ""], "1 null null null null"),
+        (&["DE", "NA", "\"\"", "", "\\N"], r#""DE" "NA" "" null null"#),
+        (&["TRUE", "false", "NULL"], "true false null"),
+        (&["true", "1"], r#""true" "1""#),
+        (&["\"1\"", "\"2\""], r#""1" "2""#),
+        (&["=\"2134\"", "\"=\"\"7\"\"\""], r#""2134" "7""#),
+        (&["'=1+1", "''-2", "'90s"], r#""=1+1" "'-2" "'90s""#),
+    ] {
+        assert_eq!(column(cells), expected, "{cells:?}");
+    }
+}
+
+#[test]
+fn the_rest_of_the_file_decides_the_meaning_of_separators_and_quotes() {
+    assert_eq!(json("a;b\n1.200;19,90\n"), r#"{"a":1200,"b":19.90}"#);
+    assert_eq!(json("a,b\n\"1,200\",19.90\n"), r#"{"a":1200,"b":19.90}"#);
+    assert_eq!(json("a,b\n1.200,1\n"), r#"{"a":1.200,"b":1}"#);
+    assert_eq!(json("a,b\n\"1,5\",\"x\"\n"), r#"{"a":"1,5","b":"x"}"#);
+    assert_eq!(json("\"a\",\"b\"\n\"1\",\"\"\n"), r#"{"a":1,"b":null}"#);
+    assert_eq!(json("\"a\",\"b\"\n\"1\",\"\"\n\"2\",\n"), r#"{"a":1,"b":""}{"a":2,"b":null}"#);
+}
+
+#[test]
+fn a_text_in_the_last_row_of_a_long_file_makes_its_column_text() {
+    let text = format!("a,b\r\n{}x,2\r\n", "1,\"two\r\nlines\"\r\n".repeat(40_000));
+    let (json, notes) = read_with(&text, |_| {}).unwrap();
+    assert_eq!(json.matches(r#"{"a":"1","b":"two\r\nlines"}"#).count(), 40_000);
+    assert!(notes.contains("\"x\" in line 80002 is not a number"), "{notes}");
+}
+
+#[test]
+fn options_override_what_is_detected() {
+    assert_eq!(json_with("id name\n1 Ann\n2 Bob\n", |options| options.delimiter = Some(b' ')), PEOPLE);
+    assert_eq!(json_with("\"x\na,b\nid,name\n1,Ann\n2,Bob\n", |options| options.skip_rows = Some(2)), PEOPLE);
+    assert_eq!(json_with("id,name\n1,Ann\n2,Bob\nTotal,3\nend\n\n", |options| options.skip_footer = 2), PEOPLE);
+    assert_eq!(json_with("1,Ann\n2,Bob\n", |options| options.columns = vec!["id".into(), "name".into()]), PEOPLE);
+    assert_eq!(json_with("a,b\n", |options| options.header = Some(false)), r#"{"column_1":"a","column_2":"b"}"#);
+    assert_eq!(json_with("a\n\"x\n", |options| options.quote = Some(Quote::None)), r#"{"a":"\"x"}"#);
+    assert_eq!(json_with("a\n1.234\n", |options| options.decimal = Some(DecimalMark::Comma)), r#"{"a":1234}"#);
+    assert_eq!(json_with("a,b\n?,NA\n", |options| options.nulls = Some(vec!["?".into()])), r#"{"a":null,"b":"NA"}"#);
+    assert_eq!(json_with("a,b\n1\n", |options| options.pad_rows = true), r#"{"a":1,"b":null}"#);
+    assert_eq!(json_with("a\n1\n", |options| options.all_text = true), r#"{"a":"1"}"#);
+    assert_eq!(json_with("a\n x\n", |options| options.keep_spaces = true), r#"{"a":" x"}"#);
+    assert_eq!(json_with("a\n'=1\n", |options| options.keep_apostrophes = true), r#"{"a":"'=1"}"#);
+    assert!(json_with("a,b\nx,1\nSum,1\n", |options| options.keep_all_rows = true).ends_with(r#"{"a":"Sum","b":1}"#));
+
+    let typed = |text, kind| json_with(text, |options| options.types = vec![("A".into(), kind)]);
+    assert_eq!(typed("a\n007\n", ColumnType::Number), r#"{"a":7}"#);
+    assert_eq!(typed("a\nyes\n", ColumnType::Boolean), r#"{"a":true}"#);
+    assert_eq!(typed("a\n\"[1,\n2]\"\n", ColumnType::Json), r#"{"a":[1,2]}"#);
+    for kind in [ColumnType::Number, ColumnType::Boolean, ColumnType::Json] {
+        assert!(typed("a\n1\nx\n", kind).starts_with("line 3: \"x\" in column \"a\" is not"), "{kind:?}");
+    }
+    assert!(typed("b\n1\n", ColumnType::Text).ends_with("the columns are b"));
+}
+
+#[test]
+fn rows_over_a_limit_are_refused() {
+    let options = |options: &mut TableOptions| options.delimiter = Some(b',');
+    assert!(
+        json_with(&format!("a,b\n1,2\n{}\n", ",".repeat(MAX_COLUMNS)), options).starts_with("line 3: the row has more")
+    );
+    assert!(
+        json_with(&format!("a,b\n1,2\n\"{}", "x".repeat(2 * MAX_ROW_BYTES)), options)
+            .starts_with("line 3: the row is longer")
+    );
+}
+
+#[test]
+fn a_file_that_changes_between_the_passes_is_an_error() {
+    let plan =
+        Plan::scan(&Source::Text(&|| Ok(Box::new(&b"a\n1\n2\n"[..]) as Box<dyn Read>)), &TableOptions::default())
+            .unwrap();
+    for text in ["a\n1\n", "a\n1\nx\n", "a\n1\n2\n3\n"] {
+        let read =
+            plan.read(&Source::Text(&|| Ok(Box::new(text.as_bytes()) as Box<dyn Read>)), |_| Ok::<(), InputError>(()));
+        assert!(read.unwrap_err().to_string().contains("changed"), "{text:?}");
+    }
+}
+
+#[test]
+fn a_growing_file_yields_each_row_once_it_is_complete() {
+    let (text, options) = ("id;name\r\n1;\"A\"\"\nn\"\r\n\r\n02;é\r\n".as_bytes(), TableOptions::default());
+    assert!(Layout::detect(&text[..12], false, &options).unwrap().is_none());
+    let layout = Layout::detect(text, false, &options).unwrap().unwrap();
+    let encoder = RowEncoder::new(&layout, &options).unwrap();
+    let (mut start, mut row, mut json) = (layout.data_start, RawRow::default(), Vec::new());
+    for end in start..=text.len() {
+        if let Some(length) = split_row(&layout.dialect, &text[start..end], false, &mut row).unwrap() {
+            encoder.encode(&row, &mut json).unwrap();
+            start += length;
+        }
+    }
+    assert_eq!(String::from_utf8(json).unwrap(), r#"{"id":1,"name":"A\"\nn"}{"id":"02","name":"é"}"#);
+}
+
+#[test]
+fn every_short_file_is_refused_or_gives_valid_json() {
+    const PIECES: [&str; 8] = ["a", "1", ",", "\"", "\n", "#", ".", "é"];
+    for mut code in 0..PIECES.len().pow(4) {
+        let mut text = String::new();
+        for _ in 0..4 {
+            text.push_str(PIECES[code % PIECES.len()]);
+            code /= PIECES.len();
+        }
+        for text in [format!("x,y\n{text}"), format!("x\n{text}"), text] {
+            let Ok((json, _)) = read_with(&text, |_| {}) else { continue };
+            let mut values = serde_json::Deserializer::from_str(&json).into_iter::<serde_json::Value>();
+            assert!(values.all(|value| value.is_ok()), "{text:?}: {json}");
+        }
+    }
+}
+
+#[cfg(feature = "cli")]
+mod workbooks {
+    use std::io::{Cursor, Write};
+
+    use rust_xlsxwriter::{Format, Formula, Workbook};
+
+    use super::read_source;
+    use crate::input::table::{MAX_ROW_BYTES, ReadSeek, Source, TableOptions, is_workbook};
+
+    fn read(bytes: &[u8], sheet: Option<&str>) -> (String, String) {
+        let options = TableOptions { sheet: sheet.map(str::to_owned), ..TableOptions::default() };
+        let open = || Ok(Box::new(Cursor::new(bytes)) as Box<dyn ReadSeek>);
+        read_source(&Source::Workbook(&open), &options).unwrap_or_else(|error| (error.to_string(), String::new()))
+    }
+
+    #[test]
+    fn a_sheet_keeps_the_types_of_its_cells() {
+        let mut workbook = Workbook::new();
+        workbook.add_worksheet().set_name("Empty").unwrap();
+        let sheet = workbook.add_worksheet().set_name("Orders").unwrap();
+        let date = Format::new().set_num_format("yyyy-mm-dd");
+        sheet.write(0, 1, "Report").unwrap().write_row(2, 1, ["zip ", "amount", "paid", "at"]).unwrap();
+        sheet.write(3, 1, "80202").unwrap().write(3, 2, 1.234).unwrap().write(3, 3, true).unwrap();
+        sheet.write_with_format(3, 4, 45355.5, &date).unwrap();
+        sheet.write(4, 2, Formula::new("1/0").set_result("#DIV/0!")).unwrap();
+        sheet.write_with_format(4, 4, 45355, &date).unwrap();
+        sheet.write(1_000_000, 2, Formula::new("1+1").set_result("2")).unwrap();
+        workbook
+            .add_worksheet()
+            .set_name("Far")
+            .unwrap()
+            .write(0, 0, "a")
+            .unwrap()
+            .write(1_048_575, 16_383, 1)
+            .unwrap();
+        let bytes = workbook.save_to_buffer().unwrap();
+
+        assert!(is_workbook(Cursor::new(&bytes)));
+        let (json, notes) = read(&bytes, None);
+        let expected = concat!(
+            r#"{"zip":"80202","amount":1.234,"paid":true,"at":"2024-03-04T12:00:00"}"#,
+            r#"{"zip":null,"amount":null,"paid":null,"at":"2024-03-04"}"#,
+            r#"{"zip":null,"amount":2,"paid":null,"at":null}"#
+        );
+        assert_eq!(json, expected);
+        assert!(["\"Far\"", "\"Report\"", "#DIV/0!"].iter().all(|word| notes.contains(word)), "{notes}");
+        assert_eq!(read(&bytes, Some("3")).0, r#"{"a":null,"column_16384":1}"#);
+        assert!(read(&bytes, Some("Other")).0.contains("the sheets are \"Empty\", \"Orders\""));
+        assert!(read(&bytes[..bytes.len() / 2], None).0.starts_with("cannot read the workbook"));
+    }
+
+    #[test]
+    fn a_cell_that_inflates_beyond_the_limit_is_refused() {
+        let mut archive = zip::ZipWriter::new(Cursor::new(Vec::new()));
+        let stored = zip::write::SimpleFileOptions::default().compression_method(zip::CompressionMethod::Stored);
+        archive.start_file("xl/workbook.xml", stored).unwrap();
+        archive.write_all(&vec![b'x'; MAX_ROW_BYTES + 1]).unwrap();
+        let (message, _) = read(&archive.finish().unwrap().into_inner(), None);
+        assert!(message.contains("exceeds the limit of 16 MiB"), "{message}");
+    }
+}
