@@ -2,6 +2,8 @@
 
 use std::io::{Seek, Write};
 
+use headwater::{Broker, Record};
+
 use crate::support::{decode_output, directory, on_both, program, run};
 
 type Headwater<'a> = &'a dyn Fn(&[&str]) -> (i32, String, String);
@@ -79,6 +81,29 @@ fn consume_selects_records_with_the_options_of_other_tools() {
             assert!(code == 2 && stderr.contains(cause), "{line}: {code}: {stderr}");
         }
     });
+}
+
+#[test]
+fn last_records_are_counted_across_compaction_gaps() {
+    let dir = directory();
+    let data = dir.path().to_str().unwrap();
+    let headwater: Headwater<'_> = &|arguments| run(&[arguments, &["--dir", data]].concat());
+    printed(headwater, "topics create t --set cleanup.policy=compact --set segment.bytes=1048576");
+    let broker = Broker::open(data).unwrap();
+    let mut producer = broker.topic("t").open().unwrap().producer().unwrap();
+    let value = vec![b'x'; 400_000];
+    for key in ["a", "b", "c"].into_iter().chain(["d"; 12]) {
+        producer.send(Record::new(&value).key(key)).unwrap();
+    }
+    broker.housekeep().unwrap();
+    drop(producer);
+    broker.close(std::time::Duration::from_secs(60)).unwrap();
+    let all = printed(headwater, r"consume t -f %o\n");
+    let count = words(&all).len();
+    assert!(count < 10 && all.starts_with("0 1 2 "), "compaction must leave a gap: {all}");
+    for start in [format!("--last {}", count - 1), format!("-o -{}", count - 1)] {
+        assert_eq!(printed(headwater, &format!(r"consume t -f %o\n {start}")), all["0 ".len()..], "{start}");
+    }
 }
 
 #[test]

@@ -85,6 +85,11 @@ impl Target {
         Ok(Box::new(Embedded::open(builder)?))
     }
 
+    /// Returns whether opening the target would create its data directory.
+    pub(crate) fn is_missing(&self) -> bool {
+        self.broker.is_none() && !self.dir.as_deref().unwrap_or(DEFAULT_DIR.as_ref()).is_dir()
+    }
+
     /// Returns the `--broker` value if the connection could leave this machine without TLS.
     pub(crate) fn unencrypted_remote_broker(&self) -> Option<&str> {
         self.broker.as_deref().filter(|address| self.secured.is_unencrypted_remote(address))

@@ -2,6 +2,8 @@
 
 use std::io::{self, BufRead, BufReader, Read};
 
+use crate::format::template::unescape;
+
 /// The size of the read buffer, in bytes.
 pub(super) const BUFFER_BYTES: usize = 1 << 16;
 /// The maximum length of a line, including its delimiter.
@@ -69,26 +71,9 @@ pub(super) fn find(bytes: &[u8], part: &[u8]) -> Option<usize> {
 #[derive(Clone)]
 pub(super) struct Delimiter(pub(super) Vec<u8>);
 
-/// Parses a delimiter with the escapes `\n`, `\r`, `\t`, `\0`, `\\` and `\xNN`.
+/// Parses a delimiter, which may contain the escapes of a format string.
 pub(super) fn parse_delimiter(text: &str) -> Result<Delimiter, String> {
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).ok_or(r"\x must be followed by two hexadecimal digits");
-    loop {
-        let (byte, length) = match rest {
-            [] if bytes.is_empty() => return Err("the delimiter must not be empty".into()),
-            [] => return Ok(Delimiter(bytes)),
-            [b'\\', b'n', ..] => (b'\n', 2),
-            [b'\\', b'r', ..] => (b'\r', 2),
-            [b'\\', b't', ..] => (b'\t', 2),
-            [b'\\', b'0', ..] => (0, 2),
-            [b'\\', b'\\', ..] => (b'\\', 2),
-            [b'\\', b'x', high, low, ..] => ((digit(high)? * 16 + digit(low)?) as u8, 4),
-            [b'\\', _, ..] => return Err(r"unknown escape; use \n, \r, \t, \0, \\ or \xNN".into()),
-            [byte, ..] => (*byte, 1),
-        };
-        bytes.push(byte);
-        rest = &rest[length..];
-    }
+    if text.is_empty() { Err("the delimiter must not be empty".into()) } else { unescape(text).map(Delimiter) }
 }
 
 /// The delimiters that an input format in rpk's notation specifies.
