@@ -186,7 +186,7 @@ impl<R: BufRead> ZstdFrames<R> {
         match self.frame.reset(&mut self.source) {
             Ok(()) => self.is_in_frame = true,
             Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame { length, .. })) => {
-                if io::copy(&mut self.source.by_ref().take(length.into()), &mut io::sink())? < length.into() {
+                if io::copy(&mut self.source.by_ref().take(length.into()), &mut io::sink())? < u64::from(length) {
                     return Err(ErrorKind::UnexpectedEof.into());
                 }
             }
@@ -222,8 +222,6 @@ impl<R: BufRead> Read for ZstdFrames<R> {
 }
 
 #[cfg(feature = "cli")]
-pub use archive::is_workbook;
-#[cfg(feature = "cli")]
 pub(super) use archive::unzip;
 
 #[cfg(feature = "cli")]
@@ -233,24 +231,6 @@ mod archive {
     use zip::{CompressionMethod, ZipArchive};
 
     use super::{Bytes, Compression, Explained, invalid};
-
-    /// Returns whether `source` is an Excel or OpenDocument workbook, whatever its name. Leaves it at its start.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `source` cannot be read.
-    pub fn is_workbook(source: &mut (impl Read + Seek)) -> io::Result<bool> {
-        let mut head = Vec::new();
-        source.rewind()?;
-        source.by_ref().take(4).read_to_end(&mut head)?;
-        let parts = ["xl/workbook.xml", "xl/workbook.bin", "content.xml"];
-        let is_workbook = head == [0xd0, 0xcf, 0x11, 0xe0]
-            || (Compression::detect(&head) == Some(Compression::Zip)
-                && ZipArchive::new(&mut *source)
-                    .is_ok_and(|zip| zip.len() > 1 && parts.iter().any(|part| zip.index_for_name(part).is_some())));
-        source.rewind()?;
-        Ok(is_workbook)
-    }
 
     /// Returns the name and the content of the only file in a zip archive.
     pub(in super::super) fn unzip<'a>(source: impl Read + Seek + Send + 'a) -> io::Result<(String, Bytes<'a>)> {

@@ -355,8 +355,6 @@ mod tests {
         assert_eq!(read(&one).unwrap(), TEXT);
         assert!(read(&one[..one.len() - 30]).unwrap_err().contains("truncated"));
         assert!(read(&zip(&["a.csv", "b.csv"])).unwrap_err().contains("2 files"));
-        let is_workbook = |bytes| super::super::compression::is_workbook(&mut Cursor::new(bytes)).unwrap();
-        assert!(is_workbook(zip(&["[Content_Types].xml", "xl/workbook.xml"])) && !is_workbook(one));
     }
 
     #[test]
