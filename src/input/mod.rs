@@ -7,4 +7,6 @@ pub mod error;
 pub mod compression;
 pub mod encoding;
 pub mod text;
+pub mod time;
+pub mod json;
 pub mod table;
