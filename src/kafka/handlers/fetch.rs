@@ -20,7 +20,7 @@ use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
@@ -308,6 +308,8 @@ struct Open {
     aborted: BTreeSet<(Offset, i64)>,
     /// Producer ID and base offset of each transactional batch that this fetch most recently read from the partition.
     transactional: BTreeSet<(i64, Offset)>,
+    /// Whether other nodes have copies of the partition.
+    is_replicated: bool,
     /// The partition's Kafka error code, if any.
     error: Option<i16>,
 }
@@ -385,6 +387,7 @@ impl Open {
             stable_end: 0,
             aborted: BTreeSet::new(),
             transactional: BTreeSet::new(),
+            is_replicated: session.registry().context().replication.get().is_some(),
             error: None,
         })
     }
@@ -426,7 +429,12 @@ impl Open {
             let fetched = self.cursor.next(self.stable_end);
             let skipped = self.cursor.take_skipped();
             self.partition.count_skipped(skipped.iter().map(|damage| damage.to - damage.from).sum());
-            match fetched.map_err(|error| error_code::code(&error)) {
+            let code = |error: Error| match error {
+                // Only a cluster can repair the records. Clients would retry a storage error silently and forever.
+                Error::Damaged(_) if !self.is_replicated => error_code::CORRUPT_MESSAGE,
+                error => error_code::code(&error),
+            };
+            match fetched.map_err(code) {
                 Ok(Some(fetched)) => {
                     let len = fetched.len();
                     let fits = self.records.len() + len <= self.bytes_max
