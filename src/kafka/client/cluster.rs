@@ -13,6 +13,9 @@ use crate::kafka::protocol::messages::metadata::{
     DescribeClusterRequest, DescribeClusterResponse, UnregisterBrokerRequest, UnregisterBrokerResponse,
 };
 
+/// The ID, address and rack of a node.
+type Node = (i32, String, Option<String>);
+
 /// The ID and nodes of a cluster, or of a standalone broker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterListing {
@@ -52,41 +55,56 @@ impl Client {
         self.topics.clear();
         self.refresh_metadata(None)?;
         let leaders: Vec<i32> = self.topics.values().flat_map(|topic| &topic.leaders).copied().collect();
-        let answer = self.request(None, &all_nodes(), 2)?;
-        let told: DescribeClusterResponse<'_> = answer.read()?;
-        ClientError::check(told.error_code, told.error_message.as_deref(), || "describing the cluster".into())?;
+        let (cluster_id, controller, brokers) = self.describe_cluster()?;
         let mut nodes = Vec::new();
-        for broker in &told.brokers {
-            let id = broker.broker_id;
-            let replicas = || self.topics.values().flat_map(|topic| &topic.replicas).filter(|(node, _)| *node == id);
-            let address = format_address(&broker.host, broker.port);
+        let has_several = brokers.len() > 1;
+        for (id, address, name) in brokers {
+            let replicas =
+                || self.topics.values().flat_map(|topic| &topic.replicas).filter(|it| it.nodes.contains(&id));
             // A standalone broker's advertised address may be unreachable from here.
-            let is_up = self.probe(if told.brokers.len() > 1 { &address } else { &self.seed }).is_ok();
+            let is_up = self.probe(if has_several { &address } else { &self.seed }).is_ok();
             nodes.push(ClusterNode {
                 id,
-                name: broker.rack.as_deref().map(str::to_owned),
+                name,
                 address,
                 is_up,
                 leads: leaders.iter().filter(|leader| **leader == id).count(),
                 replicas: replicas().count(),
-                in_sync: replicas().filter(|(_, is_in_sync)| *is_in_sync).count(),
-                is_coordinator: told.controller_id == id,
+                in_sync: replicas().filter(|it| it.in_sync.contains(&id)).count(),
+                is_coordinator: controller == Some(id),
             });
         }
         nodes.sort_by_key(|node| node.id);
-        Ok(ClusterListing { id: in_hex(&told.cluster_id), nodes })
+        Ok(ClusterListing { id: in_hex(&cluster_id), nodes })
+    }
+
+    /// Returns the cluster's ID, its controller, and all its nodes, including those that are down. Before Kafka 2.8,
+    /// these come from the last Metadata response, which has only the running nodes.
+    fn describe_cluster(&mut self) -> Result<(String, Option<i32>, Vec<Node>), ClientError> {
+        let request = DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() };
+        let answer = match self.request(None, &request, 2) {
+            Err(error) if error.is_unsupported() => {
+                let nodes = self.nodes.iter().map(|(id, address)| (*id, address.clone(), None)).collect();
+                return Ok((self.cluster_id.clone(), self.controller, nodes));
+            }
+            answer => answer?,
+        };
+        let told: DescribeClusterResponse<'_> = answer.read()?;
+        ClientError::check(told.error_code, told.error_message.as_deref(), || "describing the cluster".into())?;
+        let nodes = told.brokers.iter();
+        let nodes =
+            nodes.map(|it| (it.broker_id, format_address(&it.host, it.port), it.rack.as_deref().map(Into::into)));
+        Ok((told.cluster_id.to_string(), Some(told.controller_id), nodes.collect()))
     }
 
     /// Checks that the broker is a cluster node, before a send that requires replication. A standalone broker would
     /// acknowledge `acks=all` with only one copy on disk.
     ///
-    /// A cluster node is recognized by its `rack` field, in which it reports its node name.
+    /// A cluster of one node is recognized by the `rack` field, in which a Headwater node reports its name.
     pub(super) fn check_cluster(&mut self) -> Result<(), ClientError> {
         if !self.is_cluster {
-            let answer = self.request(None, &DescribeClusterRequest::default(), 0)?;
-            let told: DescribeClusterResponse<'_> = answer.read()?;
-            ClientError::check(told.error_code, told.error_message.as_deref(), || "describing the cluster".into())?;
-            self.is_cluster = told.brokers.iter().any(|broker| broker.rack.is_some());
+            let (.., nodes) = self.describe_cluster()?;
+            self.is_cluster = nodes.len() > 1 || nodes.iter().any(|(.., rack)| rack.is_some());
         }
         if self.is_cluster {
             return Ok(());
@@ -119,10 +137,7 @@ impl Client {
     /// [`ClientError`].
     pub fn has_node(&mut self, node: i32) -> Result<bool, ClientError> {
         self.refresh_metadata(Some(&[]))?;
-        let answer = self.request(None, &all_nodes(), 2)?;
-        let told: DescribeClusterResponse<'_> = answer.read()?;
-        ClientError::check(told.error_code, told.error_message.as_deref(), || "describing the cluster".into())?;
-        Ok(told.brokers.iter().any(|broker| broker.broker_id == node))
+        Ok(self.describe_cluster()?.2.iter().any(|(id, ..)| *id == node))
     }
 
     /// Returns whether the broker with ID `node` responds to a test connection.
@@ -131,11 +146,6 @@ impl Client {
         let address = self.nodes.get(&node).filter(|_| self.nodes.len() > 1);
         self.probe(address.unwrap_or(&self.seed)).is_ok()
     }
-}
-
-/// Returns a request for all nodes, including those that are down.
-fn all_nodes() -> DescribeClusterRequest<'static> {
-    DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() }
 }
 
 /// Converts a cluster ID from Kafka's base64 to this crate's hex format. An ID that is not 128 bits of base64 is

@@ -82,10 +82,14 @@ impl BrokerConnection {
         let common = theirs.map(|theirs| (highest.min(*theirs.end()), theirs));
         let common = common.filter(|(version, theirs)| theirs.contains(version) && Q::VERSIONS.contains(version));
         common.map(|(version, _)| version).ok_or_else(|| {
-            let theirs = theirs.map_or_else(|| "no version".into(), |theirs| format!("versions {theirs:?}"));
-            let ours = *Q::VERSIONS.start()..=highest;
-            let reason =
-                format!("the broker supports {theirs} of API {}, but this client needs one of {ours:?}", Q::KEY);
+            let (name, release) = api_name(Q::KEY);
+            let reason = match theirs {
+                None => format!("the broker does not support {name}; this needs Apache Kafka {release} or later"),
+                Some(theirs) => {
+                    let ours = *Q::VERSIONS.start()..=highest;
+                    format!("the broker supports versions {theirs:?} of {name}, but this client needs one of {ours:?}")
+                }
+            };
             ClientError::refused(error_code::UNSUPPORTED_VERSION, Some(&reason), self.address.clone())
         })
     }
@@ -148,6 +152,29 @@ impl BrokerConnection {
         let come = Read::by_ref(&mut self.stream).take(length).read_to_end(&mut bytes)?;
         if come as u64 == length { Ok(bytes) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
+}
+
+/// Returns an API's name for messages, and the first Kafka release in which the client can use it.
+fn api_name(key: i16) -> (String, &'static str) {
+    let (name, release) = match key {
+        15 => ("describing groups", "2.1"),
+        16 => ("listing groups", "2.1"),
+        19 => ("creating topics", "2.1"),
+        20 => ("deleting topics", "2.1"),
+        29..=31 => ("ACLs", "2.1"),
+        32 => ("describing settings", "2.1"),
+        33 | 44 => ("changing settings", "2.1"),
+        37 => ("adding partitions", "2.1"),
+        42 => ("deleting groups", "2.1"),
+        48 | 49 => ("managing quotas", "2.6"),
+        50 | 51 => ("managing users", "2.7"),
+        60 => ("describing the cluster", "2.8"),
+        64 => ("removing nodes", "3.0"),
+        65 | 66 => ("describing transactions", "3.0"),
+        90 | 91 => ("the offsets of share groups", "4.1"),
+        _ => return (format!("API {key}"), "2.1"),
+    };
+    (format!("{name} (API {key})"), release)
 }
 
 /// A response that has been received but not decoded.

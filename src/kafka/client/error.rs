@@ -10,6 +10,15 @@ const RETRIABLE: [i16; 32] = [
     122, 123, 133,
 ];
 
+/// The codes with which a coordinator refuses a request from someone who is not a current member of the group.
+pub(super) const MEMBERSHIP_ERRORS: [i16; 5] = [
+    error_code::ILLEGAL_GENERATION,
+    error_code::UNKNOWN_MEMBER_ID,
+    error_code::REBALANCE_IN_PROGRESS,
+    error_code::FENCED_MEMBER_EPOCH,
+    error_code::STALE_MEMBER_EPOCH,
+];
+
 /// An error from a request to a broker.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -101,14 +110,14 @@ impl ClientError {
                 | error_code::THROTTLING_QUOTA_EXCEEDED,
             ) => false,
             // A new coordinator does not know the group's members.
-            Some(
-                error_code::ILLEGAL_GENERATION
-                | error_code::UNKNOWN_MEMBER_ID
-                | error_code::FENCED_MEMBER_EPOCH
-                | error_code::STALE_MEMBER_EPOCH,
-            ) => true,
+            Some(code) if MEMBERSHIP_ERRORS.contains(&code) => true,
             _ => self.is_retriable(),
         }
+    }
+
+    /// Returns whether the broker lacks the API or the feature that was asked for.
+    pub(super) fn is_unsupported(&self) -> bool {
+        self.code() == Some(error_code::UNSUPPORTED_VERSION)
     }
 
     /// Returns whether Kafka's own clients would send the request again.
@@ -175,9 +184,13 @@ impl ClientError {
 
     /// Creates the error for a Kafka error code other than `NONE`.
     pub(super) fn refused(code: i16, reason: Option<&str>, what: String) -> Self {
-        let reason = reason.filter(|reason| !reason.is_empty()).or_else(|| default_message(code));
         let code = ErrorCode(code);
-        Self::Refused { what, code, reason: reason.map_or_else(|| format!("the broker returned {code}"), Into::into) }
+        let reason = match (reason.filter(|reason| !reason.is_empty()), default_message(code.0)) {
+            (Some(reason), _) => reason.into(),
+            (None, Some(meaning)) => format!("{meaning} ({code})"),
+            (None, None) => format!("the broker returned {code}"),
+        };
+        Self::Refused { what, code, reason }
     }
 }
 
@@ -188,7 +201,46 @@ fn default_message(code: i16) -> Option<&'static str> {
         error_code::OFFSET_OUT_OF_RANGE => "the offset is out of range",
         error_code::MESSAGE_TOO_LARGE => "a record is larger than max.message.bytes of its topic",
         error_code::GROUP_ID_NOT_FOUND => "there is no such group",
-        error_code::NON_EMPTY_GROUP | error_code::UNKNOWN_MEMBER_ID => "the group has members; close them first",
+        error_code::NON_EMPTY_GROUP => "the group has members; close them first",
+        error_code::UNKNOWN_MEMBER_ID => "the group no longer has this member",
+        error_code::ILLEGAL_GENERATION | error_code::REBALANCE_IN_PROGRESS | error_code::STALE_MEMBER_EPOCH => {
+            "the group is rebalancing; try again when it is stable"
+        }
+        error_code::INCONSISTENT_GROUP_PROTOCOL => {
+            "it is a share group, or its members use another protocol or assignor; choose another group"
+        }
+        error_code::INVALID_GROUP_ID => "invalid group name",
+        error_code::GROUP_MAX_SIZE_REACHED => "the group has as many members as the broker allows",
+        error_code::CORRUPT_MESSAGE => {
+            "the records are corrupt; check the broker's log, or run `headwater verify` on its directory"
+        }
+        error_code::LEADER_NOT_AVAILABLE | error_code::NOT_LEADER_OR_FOLLOWER | error_code::OFFSET_NOT_AVAILABLE => {
+            "the partition has no reachable leader; check that a majority of the cluster's nodes is running"
+        }
+        error_code::COORDINATOR_NOT_AVAILABLE | error_code::NOT_COORDINATOR => {
+            "no coordinator is available; check that a majority of the cluster's nodes is running"
+        }
+        error_code::COORDINATOR_LOAD_IN_PROGRESS => {
+            "the coordinator is not ready; try again when the cluster has started"
+        }
+        error_code::NOT_CONTROLLER => "the cluster has no reachable controller; check that its nodes are running",
+        error_code::REQUEST_TIMED_OUT | error_code::NETWORK_EXCEPTION | error_code::BROKER_NOT_AVAILABLE => {
+            "the broker got no response from other nodes in time; check that they are running and can reach each other"
+        }
+        error_code::NOT_ENOUGH_REPLICAS | error_code::NOT_ENOUGH_REPLICAS_AFTER_APPEND => {
+            "too few replicas are in sync; check that the cluster's nodes are running, and the topic's min.insync.replicas"
+        }
+        error_code::UNSTABLE_OFFSET_COMMIT => {
+            "an open transaction is changing the committed offset; wait for it to end"
+        }
+        error_code::THROTTLING_QUOTA_EXCEEDED => "a quota is exceeded; try again later",
+        error_code::TOPIC_AUTHORIZATION_FAILED => "permission denied on the topic; check the user's ACLs",
+        error_code::GROUP_AUTHORIZATION_FAILED => "permission denied on the group; check the user's ACLs",
+        error_code::CLUSTER_AUTHORIZATION_FAILED => "permission denied on the cluster; check the user's ACLs",
+        error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED => {
+            "permission denied on the transactional ID; check the user's ACLs"
+        }
+        error_code::TOPIC_DELETION_DISABLED => "the broker does not delete topics; see its delete.topic.enable setting",
         error_code::FENCED_MEMBER_EPOCH => "this member was fenced and its partitions were reassigned",
         error_code::KAFKA_STORAGE_ERROR => "the broker's disk failed, or is full",
         error_code::INVALID_TOPIC_EXCEPTION => "invalid topic name",

@@ -1,52 +1,71 @@
-//! Client calls that list, describe, reset and delete consumer groups and share groups.
+//! Client calls that list, describe and delete groups of every type, and find coordinators.
 
 use super::Client;
+use super::connection::RawResponse;
 use super::error::ClientError;
 use crate::broker::group::state_machine::GroupState;
 use crate::clients::admin::{GroupListing, GroupMember};
-use crate::common::types::{Offset, TopicName, TopicPartition};
+use crate::common::types::{TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::consumer_groups::{
     self, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse,
 };
 use crate::kafka::protocol::messages::consumer_protocol::ConsumerProtocolAssignment;
 use crate::kafka::protocol::messages::group_admin::{
-    DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup,
-    DescribedGroupMember, ListGroupsRequest, ListGroupsResponse,
-};
-use crate::kafka::protocol::messages::group_offsets::{
-    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
-    OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse,
+    DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroupMember,
+    ListGroupsRequest, ListGroupsResponse, ListedGroup,
 };
 use crate::kafka::protocol::messages::groups::{FindCoordinatorRequest, FindCoordinatorResponse};
 use crate::kafka::protocol::messages::share_group_admin::{
     self, ShareGroupDescribeRequest, ShareGroupDescribeResponse,
 };
-use crate::kafka::protocol::messages::share_groups::{
-    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
-    AlterShareGroupOffsetsResponse, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup,
-    DescribeShareGroupOffsetsResponse,
+use crate::kafka::protocol::messages::streams_groups::{
+    self, StreamsGroupDescribeRequest, StreamsGroupDescribeResponse,
 };
-use crate::kafka::protocol::wire::{Field, Reader, WireError};
+use crate::kafka::protocol::wire::{Field, Message, Reader};
 
-/// A share group's position in one partition.
+// Kafka's names of group types. The first is also the protocol type of consumers in a classic group.
+pub(super) const CONSUMER: &str = "consumer";
+pub(super) const SHARE: &str = "share";
+const STREAMS: &str = "streams";
+
+/// A group of any type, as far as the client may describe it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ShareOffset {
-    /// The partition.
-    pub partition: TopicPartition,
-    /// The offset of the oldest unfinished job.
-    pub start: Offset,
-    /// The number of unfinished jobs, if the broker reports it.
-    pub lag: Option<u64>,
+pub struct GroupSummary {
+    /// The group's name.
+    pub group: String,
+    /// `consumer`, `share`, `streams`, or the protocol type of another classic group, such as `connect`.
+    pub kind: String,
+    /// The group's state, or `None` if the broker does not tell it to this client.
+    pub state: Option<GroupState>,
+    /// The number of members, or `None` if the broker does not tell it to this client.
+    pub members: Option<usize>,
 }
 
+/// The members of a group, or `None` if the broker has no group of the requested type by that name.
+type Members = Option<Vec<GroupMember>>;
+
 impl Client {
-    /// Returns all groups, sorted by name.
+    /// Returns all groups, sorted by name. A group that the client may not describe has no members.
+    ///
+    /// # Errors
+    /// As [`group_summaries`](Self::group_summaries).
+    pub fn groups(&mut self) -> Result<Vec<GroupListing>, ClientError> {
+        let listing = |GroupSummary { group, kind, state, members }| GroupListing {
+            group,
+            state: state.unwrap_or(GroupState::Empty),
+            members: members.unwrap_or(0),
+            is_share_group: kind == SHARE,
+        };
+        Ok(self.group_summaries()?.into_iter().map(listing).collect())
+    }
+
+    /// Returns all groups, sorted by name, including those that the client may list but not describe.
     ///
     /// # Errors
     /// [`ClientError`], also if any node in the metadata is unreachable, because it may coordinate groups. Retry after
     /// [`look_elsewhere`](Self::look_elsewhere) if the error [may pass](ClientError::may_pass).
-    pub fn groups(&mut self) -> Result<Vec<GroupListing>, ClientError> {
+    pub fn group_summaries(&mut self) -> Result<Vec<GroupSummary>, ClientError> {
         let nodes: Vec<i32> = self.nodes.keys().copied().collect();
         let mut listed = Vec::new();
         for &node in &nodes {
@@ -57,256 +76,112 @@ impl Client {
             let answer = self.request(Some(node), &ListGroupsRequest::default(), 5)?;
             let response: ListGroupsResponse<'_> = answer.read()?;
             ClientError::check(response.error_code, None, || "listing groups".into())?;
-            let is_classic = |kind: &str| kind.is_empty() || kind.eq_ignore_ascii_case("classic");
-            let (classic, modern): (Vec<_>, Vec<_>) =
-                response.groups.iter().partition(|group| is_classic(&group.group_type));
-            let names: Vec<String> = classic.into_iter().map(|group| group.group_id.to_string()).collect();
-            for (group, state, members) in self.describe_on(node, &names)? {
-                let (state, members) = (group_state(&state), members.len());
-                listed.push(GroupListing { group, state, members, is_share_group: false });
-            }
-            for group in modern {
-                let is_share_group = group.group_type.eq_ignore_ascii_case("share");
-                let members = match is_share_group {
-                    true => self.share_group_members(node, &group.group_id).map(Option::unwrap_or_default),
-                    false => self.consumer_group_members(node, &group.group_id),
-                };
-                let members = match members {
-                    // The members are hidden from a client that may not describe their topics.
-                    Err(error) if error.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED) => 0,
-                    members => members?.len(),
-                };
-                listed.push(GroupListing {
-                    group: group.group_id.to_string(),
-                    state: group_state(&group.group_state),
-                    members,
-                    is_share_group,
-                });
+            for group in &response.groups {
+                listed.push(self.summarize(node, group)?);
             }
         }
         listed.sort_by(|a, b| a.group.cmp(&b.group));
+        listed.dedup_by(|a, b| a.group == b.group);
         Ok(listed)
     }
 
-    /// Returns the members of a group. An unknown group has none.
+    fn summarize(&mut self, node: i32, listed: &ListedGroup<'_>) -> Result<GroupSummary, ClientError> {
+        use error_code::{GROUP_AUTHORIZATION_FAILED, TOPIC_AUTHORIZATION_FAILED};
+        let (group, group_type) = (&*listed.group_id, listed.group_type.to_ascii_lowercase());
+        // The list has states since Kafka 2.6, and types since 3.8.
+        let mut state = (!listed.group_state.is_empty()).then(|| group_state(&listed.group_state));
+        let members = match &*group_type {
+            _ if state == Some(GroupState::Empty) => Ok(Some(Vec::new())),
+            CONSUMER => self.consumer_group_members(node, group),
+            SHARE => self.share_group_members(node, group),
+            STREAMS => self.streams_group_members(node, group),
+            _ => self.classic_group(node, group).map(|found| {
+                state = found.as_ref().map(|(state, _)| *state).or(state);
+                found.map(|(_, members)| members)
+            }),
+        };
+        let members = match members {
+            Err(error) if matches!(error.code(), Some(GROUP_AUTHORIZATION_FAILED | TOPIC_AUTHORIZATION_FAILED)) => None,
+            members => members?.map(|members| members.len()),
+        };
+        let kind = match (&*group_type, &*listed.protocol_type) {
+            ("" | "classic", "") => CONSUMER,
+            ("" | "classic", kind) | (kind, _) => kind,
+        };
+        Ok(GroupSummary { group: group.into(), kind: kind.into(), state, members })
+    }
+
+    /// Returns the members of a group of any type. An unknown group has none.
     ///
     /// # Errors
     /// [`ClientError`].
     pub fn members(&mut self, group: &str) -> Result<Vec<GroupMember>, ClientError> {
         let node = self.coordinator(group)?;
-        match self.describe_on(node, &[group.to_owned()])?.pop() {
-            Some((_, state, members)) if state != "Dead" => Ok(members),
-            _ => match self.share_group_members(node, group)? {
-                Some(members) => Ok(members),
-                None => self.consumer_group_members(node, group),
-            },
-        }
-    }
-
-    /// Returns the members of a share group, or `None` if there is no such share group.
-    fn share_group_members(&mut self, node: i32, group: &str) -> Result<Option<Vec<GroupMember>>, ClientError> {
-        let request = ShareGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
-        let answer = match self.request(Some(node), &request, 1) {
-            Err(error) if error.code() == Some(error_code::UNSUPPORTED_VERSION) => return Ok(None),
-            answer => answer?,
-        };
-        let response: ShareGroupDescribeResponse<'_> = answer.read()?;
-        // Kafka answers UNSUPPORTED_VERSION if share groups are disabled.
-        let absent = [error_code::GROUP_ID_NOT_FOUND, error_code::UNSUPPORTED_VERSION];
-        let Some(described) = response.groups.iter().find(|it| !absent.contains(&it.error_code)) else {
-            return Ok(None);
-        };
-        ClientError::check(described.error_code, described.error_message.as_deref(), || format!("group {group}"))?;
-        Ok(Some(described.members.iter().map(share_group_member).collect()))
-    }
-
-    /// Returns the positions of a share group, sorted by topic and partition, or `None` if `group` is not one.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub fn share_offsets(&mut self, group: &str) -> Result<Option<Vec<ShareOffset>>, ClientError> {
-        let node = self.coordinator(group)?;
-        // The share APIs also describe a queue that is not a share group, but DescribeGroups reports that as alive.
-        let is_classic = self.describe_on(node, &[group.to_owned()])?.iter().any(|(_, state, _)| state != "Dead");
-        if is_classic || self.share_group_members(node, group)?.is_none() {
-            return Ok(None);
-        }
-        let all = DescribeShareGroupOffsetsRequestGroup { group_id: group.into(), topics: None, ..Default::default() };
-        let request = DescribeShareGroupOffsetsRequest { groups: vec![all], ..Default::default() };
-        let answer = self.request(Some(node), &request, 1)?;
-        let response: DescribeShareGroupOffsetsResponse<'_> = answer.read()?;
-        let mut offsets = Vec::new();
-        for described in &response.groups {
-            ClientError::check(described.error_code, described.error_message.as_deref(), || format!("group {group}"))?;
-            for topic in &described.topics {
-                let name = TopicName::new(&topic.topic_name).map_err(|e| answer.unexpected(e.to_string()))?;
-                for it in &topic.partitions {
-                    let partition =
-                        TopicPartition { topic: name.clone(), partition: it.partition_index.cast_unsigned() };
-                    let place = || format!("group {group} at {partition}");
-                    ClientError::check(it.error_code, it.error_message.as_deref(), place)?;
-                    if let Ok(start) = Offset::try_from(it.start_offset) {
-                        offsets.push(ShareOffset { partition, start, lag: u64::try_from(it.lag).ok() });
-                    }
-                }
+        let mut members = self.classic_group(node, group)?.map(|(_, members)| members);
+        for describe in [Self::share_group_members, Self::consumer_group_members, Self::streams_group_members] {
+            if members.is_none() {
+                members = describe(self, node, group)?;
             }
         }
-        offsets.sort_by(|a, b| a.partition.cmp(&b.partition));
-        Ok(Some(offsets))
+        Ok(members.unwrap_or_default())
     }
 
-    /// Sets the start offsets of a share group that has no members, and discards its acknowledgements in those
-    /// partitions. An unused name, or that of a queue, becomes a share group.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub fn set_share_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), ClientError> {
-        let node = self.coordinator(group)?;
-        let partition = |(place, offset): &(TopicPartition, Offset)| AlterShareGroupOffsetsRequestPartition {
-            partition_index: place.partition.cast_signed(),
-            start_offset: offset.cast_signed(),
-            ..Default::default()
-        };
-        let topic = |places: &[(TopicPartition, Offset)]| AlterShareGroupOffsetsRequestTopic {
-            topic_name: places[0].0.topic.to_string().into(),
-            partitions: places.iter().map(partition).collect(),
-            ..Default::default()
-        };
-        let topics = places.chunk_by(|(one, _), (next, _)| one.topic == next.topic).map(topic).collect();
-        let request = AlterShareGroupOffsetsRequest { group_id: group.into(), topics, ..Default::default() };
-        let answer = self.request(Some(node), &request, 0)?;
-        let response: AlterShareGroupOffsetsResponse<'_> = answer.read()?;
-        ClientError::check(response.error_code, response.error_message.as_deref(), || format!("group {group}"))?;
-        for topic in &response.responses {
-            for partition in &topic.partitions {
-                let place = || format!("group {group} at {}-{}", topic.topic_name, partition.partition_index);
-                ClientError::check(partition.error_code, partition.error_message.as_deref(), place)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the members of a KIP-848 group, which DescribeGroups reports as dead. Any other group has none.
-    fn consumer_group_members(&mut self, node: i32, group: &str) -> Result<Vec<GroupMember>, ClientError> {
-        let request = ConsumerGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
-        let answer = self.request(Some(node), &request, 0)?;
-        let response: ConsumerGroupDescribeResponse<'_> = answer.read()?;
-        let mut members = Vec::new();
-        for described in response.groups.iter().filter(|group| group.error_code != error_code::GROUP_ID_NOT_FOUND) {
-            ClientError::check(described.error_code, described.error_message.as_deref(), || format!("group {group}"))?;
-            members.extend(described.members.iter().map(consumer_group_member));
-        }
-        Ok(members)
-    }
-
-    fn describe_on(
+    /// Returns the state and members of a classic group, or `None` if there is no such classic group.
+    pub(super) fn classic_group(
         &mut self,
         node: i32,
-        groups: &[String],
-    ) -> Result<Vec<(String, String, Vec<GroupMember>)>, ClientError> {
-        if groups.is_empty() {
-            return Ok(Vec::new());
-        }
-        let groups = groups.iter().map(|group| group.as_str().into()).collect();
-        let answer = self.request(Some(node), &DescribeGroupsRequest { groups, ..Default::default() }, 5)?;
+        group: &str,
+    ) -> Result<Option<(GroupState, Vec<GroupMember>)>, ClientError> {
+        let request = DescribeGroupsRequest { groups: vec![group.into()], ..Default::default() };
+        let answer = self.request(Some(node), &request, 5)?;
         let response: DescribeGroupsResponse<'_> = answer.read()?;
-        let mut described = Vec::new();
-        for DescribedGroup { error_code, group_id, group_state, members, .. } in response.groups {
-            ClientError::check(error_code, None, || format!("group {group_id}"))?;
-            let state = group_state.into_owned();
-            let members = members.iter().map(member).collect::<Result<_, _>>();
-            described.push((group_id.into_owned(), state, members.map_err(|e| answer.unexpected(e.to_string()))?));
-        }
-        Ok(described)
+        let Some(it) = response.groups.first() else { return Ok(None) };
+        let exists = exists(group, it.error_code, None)? && it.group_state != "Dead";
+        // The assignments of other protocols, such as Kafka Connect's, are not partitions.
+        let has_partitions = it.protocol_type == CONSUMER;
+        let members = it.members.iter().map(|member| classic_member(member, has_partitions));
+        Ok(exists.then(|| (group_state(&it.group_state), members.collect())))
     }
 
-    /// Returns a group's committed offsets, sorted by topic and partition.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, ClientError> {
-        let committed = self.committed_with_metadata(group, None)?;
-        Ok(committed.into_iter().map(|(place, offset, _)| (place, offset)).collect())
+    pub(super) fn share_group_members(&mut self, node: i32, group: &str) -> Result<Members, ClientError> {
+        let request = ShareGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
+        let Some(answer) = self.request_if_supported(node, &request, 1)? else { return Ok(None) };
+        let response: ShareGroupDescribeResponse<'_> = answer.read()?;
+        let Some(it) = response.groups.first() else { return Ok(None) };
+        let exists = exists(group, it.error_code, it.error_message.as_deref())?;
+        Ok(exists.then(|| it.members.iter().map(share_group_member).collect()))
     }
 
-    /// Returns a group's committed offsets with their metadata, sorted by topic and partition. A call for `only` one
-    /// partition fails with a retriable error while a transaction is changing its offset.
-    pub(crate) fn committed_with_metadata(
+    fn consumer_group_members(&mut self, node: i32, group: &str) -> Result<Members, ClientError> {
+        let request = ConsumerGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
+        let Some(answer) = self.request_if_supported(node, &request, 0)? else { return Ok(None) };
+        let response: ConsumerGroupDescribeResponse<'_> = answer.read()?;
+        let Some(it) = response.groups.first() else { return Ok(None) };
+        let exists = exists(group, it.error_code, it.error_message.as_deref())?;
+        Ok(exists.then(|| it.members.iter().map(consumer_group_member).collect()))
+    }
+
+    fn streams_group_members(&mut self, node: i32, group: &str) -> Result<Members, ClientError> {
+        let request = StreamsGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
+        let Some(answer) = self.request_if_supported(node, &request, 0)? else { return Ok(None) };
+        let response: StreamsGroupDescribeResponse<'_> = answer.read()?;
+        let Some(it) = response.groups.first() else { return Ok(None) };
+        let exists = exists(group, it.error_code, it.error_message.as_deref())?;
+        let graph = it.topology.as_ref().and_then(|topology| topology.subtopologies.as_deref()).unwrap_or_default();
+        Ok(exists.then(|| it.members.iter().map(|member| streams_group_member(member, graph)).collect()))
+    }
+
+    /// Sends a request, or returns `None` if the broker does not have its API.
+    fn request_if_supported<'a, Q: Message<'a>>(
         &mut self,
-        group: &str,
-        only: Option<&TopicPartition>,
-    ) -> Result<Vec<(TopicPartition, Offset, String)>, ClientError> {
-        let node = self.coordinator(group)?;
-        let topic = |place: &TopicPartition| OffsetFetchRequestTopic {
-            name: place.topic.to_string().into(),
-            partition_indexes: vec![place.partition.cast_signed()],
-            ..Default::default()
-        };
-        let (topics, require_stable) = (only.map(|place| vec![topic(place)]), only.is_some());
-        // Version 7 is the last with a single group, and every broker supports it or an earlier one.
-        let request = OffsetFetchRequest { group_id: group.into(), topics, require_stable, ..Default::default() };
-        let answer = self.request(Some(node), &request, 7)?;
-        let response: OffsetFetchResponse<'_> = answer.read()?;
-        ClientError::check(response.error_code, None, || format!("group {group}"))?;
-        let mut committed = Vec::new();
-        for topic in response.topics {
-            let name = TopicName::new(&topic.name).map_err(|e| answer.unexpected(e.to_string()))?;
-            for partition in topic.partitions {
-                let place =
-                    TopicPartition { topic: name.clone(), partition: partition.partition_index.cast_unsigned() };
-                ClientError::check(partition.error_code, None, || format!("group {group} at {place}"))?;
-                if let Ok(offset) = Offset::try_from(partition.committed_offset) {
-                    committed.push((place, offset, partition.metadata.unwrap_or_default().into_owned()));
-                }
-            }
+        node: i32,
+        request: &Q,
+        highest: i16,
+    ) -> Result<Option<RawResponse>, ClientError> {
+        match self.request(Some(node), request, highest) {
+            Err(error) if error.is_unsupported() => Ok(None),
+            answer => answer.map(Some),
         }
-        committed.sort();
-        Ok(committed)
-    }
-
-    /// Sets the committed offsets of a group that has no members.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), ClientError> {
-        self.commit_as(group, ("", -1), places)
-    }
-
-    /// Commits offsets for a consumer group on behalf of the member with the given ID and epoch. An empty ID with epoch
-    /// -1 commits as a non-member, as admin tools do.
-    pub(super) fn commit_as(
-        &mut self,
-        group: &str,
-        (member, epoch): (&str, i32),
-        places: &[(TopicPartition, Offset)],
-    ) -> Result<(), ClientError> {
-        let node = self.coordinator(group)?;
-        let partition = |(place, offset): &(TopicPartition, Offset)| OffsetCommitRequestPartition {
-            partition_index: place.partition.cast_signed(),
-            committed_offset: offset.cast_signed(),
-            ..Default::default()
-        };
-        let topic = |places: &[(TopicPartition, Offset)]| OffsetCommitRequestTopic {
-            name: places[0].0.topic.to_string().into(),
-            partitions: places.iter().map(partition).collect(),
-            ..Default::default()
-        };
-        let request = OffsetCommitRequest {
-            group_id: group.into(),
-            generation_id_or_member_epoch: epoch,
-            member_id: member.into(),
-            topics: places.chunk_by(|(one, _), (next, _)| one.topic == next.topic).map(topic).collect(),
-            ..Default::default()
-        };
-        let answer = self.request(Some(node), &request, 9)?;
-        let response: OffsetCommitResponse<'_> = answer.read()?;
-        for topic in response.topics {
-            for partition in topic.partitions {
-                let place = || format!("group {group} at {}-{}", topic.name, partition.partition_index);
-                ClientError::check(partition.error_code, None, place)?;
-            }
-        }
-        Ok(())
     }
 
     /// Deletes a group that has no members, with its committed offsets.
@@ -347,6 +222,15 @@ impl Client {
     }
 }
 
+/// Returns whether the error code in a group's description says that the broker has a group of the requested type.
+fn exists(group: &str, code: i16, reason: Option<&str>) -> Result<bool, ClientError> {
+    match code {
+        // Kafka answers UNSUPPORTED_VERSION if groups of that type are disabled.
+        error_code::GROUP_ID_NOT_FOUND | error_code::UNSUPPORTED_VERSION => Ok(false),
+        code => ClientError::check(code, reason, || format!("group {group}")).map(|()| true),
+    }
+}
+
 fn group_state(name: &str) -> GroupState {
     match name {
         "Empty" | "Dead" => GroupState::Empty,
@@ -377,16 +261,40 @@ fn places(topic: &str, partitions: &[i32]) -> Vec<TopicPartition> {
     partitions.iter().map(place).collect()
 }
 
-fn member(described: &DescribedGroupMember<'_>) -> Result<GroupMember, WireError> {
+/// Describes a member of a streams group, which reads the source partitions of its active tasks.
+fn streams_group_member(
+    described: &streams_groups::Member<'_>,
+    graph: &[streams_groups::Subtopology<'_>],
+) -> GroupMember {
     let mut partitions = Vec::new();
-    if !described.member_assignment.is_empty() {
-        let mut reader = Reader::new(&described.member_assignment);
-        let version = reader.i16()?;
-        for topic in ConsumerProtocolAssignment::read_field(&mut reader, version)?.assigned_partitions {
-            partitions.extend(places(&topic.topic, &topic.partitions));
+    for tasks in &described.assignment.active_tasks {
+        for part in graph.iter().filter(|part| part.subtopology_id == tasks.subtopology_id) {
+            let topics = part.source_topics.iter().chain(part.repartition_source_topics.iter().map(|it| &it.name));
+            partitions.extend(topics.flat_map(|topic| places(topic, &tasks.partitions)));
         }
     }
     partitions.sort();
+    let instance = described.instance_id.as_deref().map(Into::into);
+    GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None }
+}
+
+fn classic_member(described: &DescribedGroupMember<'_>, has_partitions: bool) -> GroupMember {
+    let partitions = if has_partitions { assigned_partitions(&described.member_assignment) } else { Vec::new() };
     let instance = described.group_instance_id.as_deref().map(Into::into);
-    Ok(GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None })
+    GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None }
+}
+
+/// Returns the sorted partitions in a classic consumer's assignment. One that is empty or malformed has none.
+pub(super) fn assigned_partitions(assignment: &[u8]) -> Vec<TopicPartition> {
+    let topics = read_payload::<ConsumerProtocolAssignment<'_>>(assignment).unwrap_or_default().assigned_partitions;
+    let mut partitions: Vec<_> = topics.iter().flat_map(|topic| places(&topic.topic, &topic.partitions)).collect();
+    partitions.sort();
+    partitions
+}
+
+/// Decodes a subscription or an assignment, which starts with its version.
+pub(super) fn read_payload<'a, T: Field<'a>>(bytes: &'a [u8]) -> Option<T> {
+    let mut reader = Reader::new(bytes);
+    let version = reader.i16().ok()?;
+    T::read_field(&mut reader, version).ok()
 }

@@ -1,10 +1,12 @@
-//! Group membership with the KIP-848 consumer protocol: the member sends heartbeats and receives its assignment.
+//! Group membership with the KIP-848 consumer protocol: the member sends heartbeats and receives its assignment. If the
+//! broker or the group does not accept that protocol, the member falls back to the classic one.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Client;
+use super::classic_member::{ClassicMember, HEARTBEAT_INTERVAL};
 use super::error::ClientError;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
@@ -32,13 +34,15 @@ pub struct Member {
     is_acknowledged: bool,
     /// The heartbeat interval that the coordinator has set.
     interval: Duration,
+    /// The member's state in the classic protocol, if it has fallen back to that.
+    classic: Option<ClassicMember>,
 }
 
 impl Member {
     /// Creates a member that joins the group with its first heartbeat.
     pub fn new(group: &str, topics: Vec<TopicName>) -> Self {
         let (id, owned, interval) = (String::new(), Vec::new(), Duration::ZERO);
-        Self { group: group.into(), topics, id, epoch: 0, owned, is_acknowledged: false, interval }
+        Self { group: group.into(), topics, id, epoch: 0, owned, is_acknowledged: false, interval, classic: None }
     }
 
     /// Returns the maximum time to wait before the next heartbeat.
@@ -51,15 +55,41 @@ impl Client {
     /// Sends a heartbeat, and returns the member's new assignment if it has changed. The caller must stop reading all
     /// other partitions.
     ///
+    /// With the classic protocol, a heartbeat that joins the group blocks until the rebalance is over.
+    ///
     /// If the coordinator no longer knows the member, the assignment is empty and the next heartbeat rejoins the group.
     ///
     /// # Errors
     /// [`ClientError`].
     pub fn beat(&mut self, member: &mut Member) -> Result<Option<Vec<TopicPartition>>, ClientError> {
+        use error_code::{GROUP_ID_NOT_FOUND, INCONSISTENT_GROUP_PROTOCOL, UNSUPPORTED_VERSION};
+        if member.classic.is_none() {
+            let outcome = self.consumer_beat(member);
+            // Kafka answers GROUP_ID_NOT_FOUND if it cannot convert a group that has classic members.
+            let code = outcome.as_ref().err().and_then(ClientError::code).filter(|_| member.epoch == 0);
+            if !matches!(code, Some(UNSUPPORTED_VERSION | GROUP_ID_NOT_FOUND | INCONSISTENT_GROUP_PROTOCOL)) {
+                return outcome;
+            }
+        }
+        let classic = member.classic.get_or_insert_default();
+        let assigned = self.classic_beat(&member.group, &member.topics, classic)?;
+        member.interval = if classic.generation.is_some() { HEARTBEAT_INTERVAL } else { Duration::ZERO };
+        Ok(assigned)
+    }
+
+    fn consumer_beat(&mut self, member: &mut Member) -> Result<Option<Vec<TopicPartition>>, ClientError> {
         let node = self.coordinator(&member.group)?;
         let mut names: BTreeMap<TopicId, TopicName> = BTreeMap::new();
         for topic in &member.topics {
             names.insert(self.topic_metadata(topic)?.id, topic.clone());
+        }
+        if names.contains_key(&TopicId(0)) {
+            let reason = Some("the broker does not report topic IDs");
+            return Err(ClientError::refused(
+                error_code::UNSUPPORTED_VERSION,
+                reason,
+                format!("group {}", member.group),
+            ));
         }
         let joins = member.epoch == 0;
         let request = ConsumerGroupHeartbeatRequest {
@@ -111,7 +141,12 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn commit(&mut self, member: &Member, places: &[(TopicPartition, Offset)]) -> Result<(), ClientError> {
-        self.commit_as(&member.group, (&member.id, member.epoch), places)
+        let identity = match &member.classic {
+            // Generation 0 is never current, whereas -1 would commit as an admin tool does.
+            Some(classic) => (&*classic.id, classic.generation.unwrap_or(0)),
+            None => (&*member.id, member.epoch),
+        };
+        self.commit_as(&member.group, identity, places)
     }
 
     /// Leaves the group, so that the member's partitions are reassigned immediately.
@@ -119,6 +154,11 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn leave(&mut self, member: Member) -> Result<(), ClientError> {
+        match &member.classic {
+            Some(classic) if !classic.id.is_empty() => return self.classic_leave(&member.group, classic),
+            _ if member.id.is_empty() => return Ok(()),
+            _ => {}
+        }
         let node = self.coordinator(&member.group)?;
         let (group_id, member_id) = (Cow::Borrowed(&*member.group), Cow::Borrowed(&*member.id));
         let request = ConsumerGroupHeartbeatRequest { group_id, member_id, member_epoch: LEAVES, ..Default::default() };

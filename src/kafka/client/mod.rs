@@ -10,16 +10,21 @@ pub(crate) mod sasl;
 mod tls;
 mod isolation;
 pub(crate) mod topics;
+mod topic_settings;
 mod groups;
+mod group_offsets;
 pub(crate) mod transaction;
 mod transaction_admin;
 pub(crate) mod send_queue;
 pub(crate) mod producer;
 pub(crate) mod fetch;
 mod records;
+mod assignor;
+mod classic_member;
 mod member;
 mod cluster;
 mod security_admin;
+mod local;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -30,12 +35,15 @@ pub use crate::kafka::txn::admin::TransactionDescription;
 pub use cluster::{ClusterListing, ClusterNode};
 pub use connection::Stream;
 pub use error::{ClientError, Mismatch};
-pub use groups::ShareOffset;
+pub use group_offsets::ShareOffset;
+pub use groups::GroupSummary;
 pub use member::Member;
 pub use records::{Positions, Sending};
 pub use sasl::Login;
 #[cfg(feature = "tls")]
 pub use tls::ClientTls;
+pub use topic_settings::TopicSetting;
+pub use topics::Replicas;
 
 use crate::common::types::TopicName;
 use crate::kafka::client::connection::{BrokerConnection, RawResponse};
@@ -81,6 +89,7 @@ pub struct Client {
     /// The advertised address of each node, by node ID.
     nodes: BTreeMap<i32, String>,
     controller: Option<i32>,
+    cluster_id: String,
     /// The open connections by address, each with a number that no other connection of this client has.
     links: BTreeMap<String, (u64, BrokerConnection)>,
     links_opened: u64,
@@ -125,6 +134,7 @@ impl Client {
             seed: String::new(),
             nodes: BTreeMap::new(),
             controller: None,
+            cluster_id: String::new(),
             links: BTreeMap::new(),
             links_opened: 0,
             topics: BTreeMap::new(),

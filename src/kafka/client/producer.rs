@@ -49,6 +49,9 @@ pub(crate) type OnStored<'a, T> = &'a mut dyn FnMut(PartitionId, Offset, &[T]);
 pub(crate) struct Producer<T> {
     /// The `acks` of Produce requests: -1 for all in-sync replicas, or 1 for the leader.
     pub(super) acks: i16,
+    /// Whether the producer goes on without idempotence if the broker denies it a producer ID. Before Kafka 2.8, that
+    /// needs the `IdempotentWrite` permission on the cluster. A batch whose outcome is unknown is then not sent again.
+    pub(super) is_idempotence_optional: bool,
     codec: Compression,
     pub(crate) transactions: Option<Transactions>,
     /// The producer ID for the partitions that have none. No such partition has used it before.
@@ -65,6 +68,7 @@ impl<T: Copy> Producer<T> {
     pub(crate) fn new(codec: Compression, transactions: Option<Transactions>) -> Self {
         Self {
             acks: -1,
+            is_idempotence_optional: false,
             codec,
             fresh: transactions.as_ref().map(|transactions| transactions.producer),
             transactions,
@@ -179,13 +183,26 @@ impl<T: Copy> Producer<T> {
 
     /// Gives a queue with a ready batch a producer ID, and rejects a record that is too large even for a request.
     fn prepare(&mut self, client: &mut Client, index: usize) -> Result<(), ClientError> {
+        use error_code::CLUSTER_AUTHORIZATION_FAILED as DENIED;
         if self.queues[index].needs_new_producer() {
             self.renew_producer(index)?;
         }
         let queue = &mut self.queues[index];
         if queue.producer.is_none() {
-            self.fresh = Some(self.fresh.map_or_else(|| client.new_producer_id(), Ok)?);
+            self.fresh = Some(match self.fresh.map_or_else(|| client.new_producer_id(), Ok) {
+                Err(error) if self.is_idempotence_optional && error.code() == Some(DENIED) => ProducerId::NONE,
+                producer => producer?,
+            });
             queue.producer = self.fresh;
+        }
+        if queue.is_in_doubt && queue.producer.is_some_and(ProducerId::is_none) {
+            let reason =
+                "a request failed, and repeating it without the IdempotentWrite permission could store them twice";
+            return Err(ClientError::refused(
+                DENIED,
+                Some(reason),
+                format!("records for {} may be missing", queue.place),
+            ));
         }
         let (topic, size) = (&queue.place.topic, queue.ready().map_or(0, |batch| batch.bytes.len()));
         if size > BATCH_BYTES && size > client.topic_metadata(topic)?.batch_bytes {
@@ -307,7 +324,9 @@ impl<T: Copy> Producer<T> {
         let is_out_of_sequence =
             matches!(code, OUT_OF_ORDER_SEQUENCE_NUMBER | UNKNOWN_PRODUCER_ID | INVALID_PRODUCER_EPOCH);
         let is_invalid = matches!(code, MESSAGE_TOO_LARGE | RECORD_LIST_TOO_LARGE | INVALID_TIMESTAMP | INVALID_RECORD);
-        let is_refused = is_out_of_sequence || is_invalid || code == CORRUPT_MESSAGE;
+        let is_refused = is_out_of_sequence
+            || is_invalid
+            || matches!(code, CORRUPT_MESSAGE | error_code::TOPIC_AUTHORIZATION_FAILED);
         if !queue.answered(!is_refused) {
             return Ok(());
         }

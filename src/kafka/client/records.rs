@@ -12,6 +12,7 @@ use crate::clients::producer::{KeyPartitioner, Partitioner, RecordMetadata};
 use crate::common::config::Acks;
 use crate::common::record::{Record, RecordView};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
+use crate::kafka::protocol::error_code;
 use crate::platform::time::Clock;
 
 /// The next offset to fetch in each partition.
@@ -26,19 +27,34 @@ pub struct Sending<'a> {
     records: &'a [Record<'a>],
     /// Whether the client's producer has the records.
     is_queued: bool,
-    sent: Vec<RecordMetadata>,
+    sent: Vec<Option<RecordMetadata>>,
+    is_settled: bool,
 }
 
 impl<'a> Sending<'a> {
     /// Prepares `records` for [`Client::send`], with the given acks level.
     pub fn new(topic: &'a TopicName, acks: Acks, records: &'a [Record<'a>]) -> Self {
-        let sent = vec![RecordMetadata { partition: 0, offset: 0 }; records.len()];
-        Self { topic, acks, records, is_queued: false, sent }
+        Self { topic, acks, records, is_queued: false, sent: vec![None; records.len()], is_settled: true }
+    }
+
+    /// Returns the highest partition number that a record asks for.
+    pub fn highest_partition(&self) -> Option<PartitionId> {
+        self.records.iter().filter_map(|record| record.partition).max()
+    }
+
+    /// Returns whether the broker has acknowledged each record, in input order.
+    pub fn acknowledged(&self) -> Vec<bool> {
+        self.sent.iter().map(Option::is_some).collect()
+    }
+
+    /// Returns whether the records that are not acknowledged are known not to be stored.
+    pub fn is_settled(&self) -> bool {
+        self.is_settled
     }
 
     /// Returns the partition and offset of each record, in input order. Valid only after a successful send.
     pub fn into_metadata(self) -> Vec<RecordMetadata> {
-        self.sent
+        self.sent.into_iter().map(|sent| sent.unwrap_or(RecordMetadata { partition: 0, offset: 0 })).collect()
     }
 }
 
@@ -51,6 +67,7 @@ impl Client {
     pub fn send(&mut self, sending: &mut Sending<'_>) -> Result<(), ClientError> {
         let mut producer = self.producer.take().unwrap_or_else(|| Producer::new(Compression::None, None));
         let sent = self.send_with(&mut producer, sending);
+        sending.is_settled = !sending.is_queued || producer.is_settled();
         self.producer = Some(producer);
         sent
     }
@@ -74,10 +91,11 @@ impl Client {
             }
             sending.is_queued = true;
         }
+        producer.is_idempotence_optional = true;
         producer.acks = if acks == Acks::Appended { 1 } else { -1 };
         producer.send(self, Until::Acknowledged, &mut |partition, base_offset, indexes| {
             for (offset, index) in (base_offset..).zip(indexes) {
-                sending.sent[*index] = RecordMetadata { partition, offset };
+                sending.sent[*index] = Some(RecordMetadata { partition, offset });
             }
         })?;
         producer.rejected.front().map_or(Ok(()), |(_, error)| Err(error.duplicate()))
@@ -99,6 +117,7 @@ impl Client {
             let mut fetched = fetched?;
             let explain = |error| match error {
                 VisitError::Visitor(error) => error,
+                VisitError::Unreadable(error) if error.code() == Some(error_code::CORRUPT_MESSAGE) => error.into(),
                 VisitError::Unreadable(error) => {
                     ClientError::Strange { address: self.seed.clone(), what: error.to_string() }.into()
                 }

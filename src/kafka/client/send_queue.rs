@@ -150,7 +150,8 @@ impl<T: Copy> SendQueue<T> {
             let bytes = &mut self.batches[self.numbered].bytes;
             put_field(bytes, PRODUCER_ID_AT, producer.id.to_be_bytes());
             put_field(bytes, PRODUCER_EPOCH_AT, producer.epoch.to_be_bytes());
-            put_field(bytes, BASE_SEQUENCE_AT, sequence_after(self.sequence, before).to_be_bytes());
+            let sequence = if producer.is_none() { -1 } else { sequence_after(self.sequence, before) };
+            put_field(bytes, BASE_SEQUENCE_AT, sequence.to_be_bytes());
             if is_transactional {
                 bytes[ATTRIBUTES_AT + 1] |= TRANSACTIONAL_BIT as u8; // the low byte
             }
@@ -181,7 +182,9 @@ impl<T: Copy> SendQueue<T> {
         self.numbered -= 1;
         self.is_in_doubt &= self.numbered > 0;
         self.is_recovering &= !self.batches.is_empty();
-        self.known_until = (!self.is_recovering).then(|| Deadline::after(KNOWN_FOR));
+        // Without sequence numbers, the broker would store a batch that follows a failed one.
+        let may_pipeline = !self.is_recovering && !self.producer.is_some_and(ProducerId::is_none);
+        self.known_until = may_pipeline.then(|| Deadline::after(KNOWN_FOR));
         batch
     }
 

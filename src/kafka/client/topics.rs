@@ -1,19 +1,14 @@
 //! Client calls that create, alter and delete topics, and look up their metadata and offsets.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use super::Client;
+use super::connection::RawResponse;
 use super::error::ClientError;
 use super::isolation::wire_value;
-use crate::common::config::topic_settings::Setting;
-use crate::common::config::{Start, TopicConfig};
+use crate::common::config::Start;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::configs::{
-    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, IncrementalAlterConfigsRequest,
-    IncrementalAlterConfigsResource, IncrementalAlterConfigsResponse, IncrementalAlterableConfig,
-};
 use crate::kafka::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
 use crate::kafka::protocol::messages::offsets::{
     ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
@@ -22,19 +17,23 @@ use crate::kafka::protocol::messages::topics::{
     CreatableTopic, CreatableTopicConfig, CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic,
     CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
 };
+use crate::kafka::protocol::wire::Message;
 
-/// Kafka's resource type code for topics in the config APIs.
-const TOPIC: i8 = 2;
-/// Kafka's code for the operation that removes a topic's own value.
-const DELETE: i8 = 1;
-/// Kafka's code for the source of a value that a topic overrides.
-const SET_ON_TOPIC: i8 = 1;
 /// The first version of CreateTopics in which -1 selects the broker's default partition count and replication factor.
 const CREATE_DEFAULTS_FROM: i16 = 4;
 /// The replication factor of a new topic on an older broker, unless the cluster has fewer nodes.
 const REPLICAS: usize = 3;
-/// The error code of a node that cannot create topics. Brokers that use ZooKeeper do not forward the request.
-const NOT_CONTROLLER: i16 = 41;
+
+/// The nodes that store a partition, by node ID.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Replicas {
+    /// The leader, if the partition has one.
+    pub leader: Option<i32>,
+    /// All nodes with a replica.
+    pub nodes: Vec<i32>,
+    /// The nodes whose replica is in sync.
+    pub in_sync: Vec<i32>,
+}
 
 /// The cached metadata of a topic.
 #[derive(Clone, Debug)]
@@ -43,8 +42,8 @@ pub(crate) struct CachedTopic {
     pub(crate) id: TopicId,
     /// The leader's node ID for each partition.
     pub(crate) leaders: Vec<i32>,
-    /// The node ID and in-sync flag of every replica of every partition.
-    pub(super) replicas: Vec<(i32, bool)>,
+    /// The replicas of each partition.
+    pub(super) replicas: Vec<Replicas>,
     /// The topic's `max.message.bytes` when it was last looked up, or 0.
     pub(super) batch_bytes: usize,
 }
@@ -69,6 +68,15 @@ impl Client {
         Ok(self.topic_metadata(topic)?.leaders.len() as PartitionId)
     }
 
+    /// Returns the current replicas of each partition of a topic.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn replicas(&mut self, topic: &TopicName) -> Result<Vec<Replicas>, ClientError> {
+        self.topics.remove(topic);
+        Ok(self.topic_metadata(topic)?.replicas.clone())
+    }
+
     /// Creates a topic. If `partitions` is `None`, the broker's default applies.
     ///
     /// # Errors
@@ -79,7 +87,7 @@ impl Client {
         partitions: Option<PartitionId>,
         settings: &[(String, String)],
     ) -> Result<(), ClientError> {
-        self.request_topic(topic, partitions, settings, false)
+        self.request_creation(topic, (partitions, None), settings, false)
     }
 
     /// Asks whether [`create_topic`](Self::create_topic) would succeed, without creating the topic.
@@ -92,13 +100,18 @@ impl Client {
         partitions: Option<PartitionId>,
         settings: &[(String, String)],
     ) -> Result<(), ClientError> {
-        self.request_topic(topic, partitions, settings, true)
+        self.request_creation(topic, (partitions, None), settings, true)
     }
 
-    fn request_topic(
+    /// Creates a topic with a partition count and a replication factor, or only asks whether that would succeed. The
+    /// broker's default applies to either number if it is `None`.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn request_creation(
         &mut self,
         topic: &str,
-        partitions: Option<PartitionId>,
+        (partitions, replicas): (Option<PartitionId>, Option<i16>),
         settings: &[(String, String)],
         validate_only: bool,
     ) -> Result<(), ClientError> {
@@ -108,29 +121,40 @@ impl Client {
             ..Default::default()
         };
         let version = self.with_link(None, |link| link.version::<CreateTopicsRequest<'_>>(7))?;
-        let (default_partitions, replication_factor) =
+        let (default_partitions, default_replicas) =
             if version >= CREATE_DEFAULTS_FROM { (-1, -1) } else { (1, self.nodes.len().min(REPLICAS) as i16) };
         let wanted = CreatableTopic {
             name: topic.into(),
             num_partitions: partitions.map_or(default_partitions, wire_count),
-            replication_factor,
+            replication_factor: replicas.unwrap_or(default_replicas),
             configs: settings.iter().map(config).collect(),
             ..Default::default()
         };
-        let (timeout_ms, controller) = (self.broker_timeout_ms(), self.controller);
+        let timeout_ms = self.broker_timeout_ms();
         let request = CreateTopicsRequest { topics: vec![wanted], timeout_ms, validate_only, ..Default::default() };
-        let mut create = |node: Option<i32>| {
-            let answer = self.request(node, &request, 7)?;
+        self.ask_controller(&request, 7, |answer| {
             let response: CreateTopicsResponse<'_> = answer.read()?;
             response.topics.iter().try_for_each(|made| {
                 ClientError::check(made.error_code, made.error_message.as_deref(), || {
                     format!("cannot create topic {topic}")
                 })
             })
-        };
-        match create(None) {
-            Err(error) if error.code() == Some(NOT_CONTROLLER) => create(controller),
-            created => created,
+        })
+    }
+
+    /// Sends a request that changes topics, and passes the response to `check`. Brokers that use ZooKeeper do not
+    /// forward such a request, so it is sent again to the controller if the bootstrap node refuses it.
+    fn ask_controller<'a, Q: Message<'a>>(
+        &mut self,
+        request: &Q,
+        highest: i16,
+        check: impl Fn(&RawResponse) -> Result<(), ClientError>,
+    ) -> Result<(), ClientError> {
+        match check(&self.request(None, request, highest)?) {
+            Err(error) if error.code() == Some(error_code::NOT_CONTROLLER) => {
+                check(&self.request(self.controller, request, highest)?)
+            }
+            checked => checked,
         }
     }
 
@@ -152,10 +176,11 @@ impl Client {
             timeout_ms: self.broker_timeout_ms(),
             ..Default::default()
         };
-        let answer = self.request(None, &request, 5)?;
-        let response: DeleteTopicsResponse<'_> = answer.read()?;
-        response.responses.iter().try_for_each(|gone| {
-            ClientError::check(gone.error_code, gone.error_message.as_deref(), || format!("topic {topic}"))
+        self.ask_controller(&request, 5, |answer| {
+            let response: DeleteTopicsResponse<'_> = answer.read()?;
+            response.responses.iter().try_for_each(|gone| {
+                ClientError::check(gone.error_code, gone.error_message.as_deref(), || format!("topic {topic}"))
+            })
         })
     }
 
@@ -189,101 +214,11 @@ impl Client {
             validate_only,
             ..Default::default()
         };
-        let answer = self.request(None, &request, 3)?;
-        let response: CreatePartitionsResponse<'_> = answer.read()?;
-        response.results.iter().try_for_each(|grown| {
-            ClientError::check(grown.error_code, grown.error_message.as_deref(), || format!("topic {topic}"))
-        })
-    }
-
-    /// Returns a topic's configuration, with Kafka's setting names and value formats.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub fn settings(&mut self, topic: &str) -> Result<Vec<(String, String)>, ClientError> {
-        Ok(self.describe_settings(topic)?.into_iter().map(|(name, value, _)| (name, value)).collect())
-    }
-
-    /// Returns a topic's partition count and settings. Leaves out the settings and values that Headwater does not know,
-    /// which Apache Kafka may report.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub fn topic_config(&mut self, topic: &TopicName) -> Result<TopicConfig, ClientError> {
-        let mut config = TopicConfig { partitions: self.partitions(topic)?, ..TopicConfig::default() };
-        for (name, value, is_own) in self.describe_settings(topic.as_str())? {
-            if let Some(setting) = Setting::find(&name).filter(|setting| is_own || setting.default_value() != value) {
-                let _ = setting.set(&mut config, &value);
-            }
-        }
-        Ok(config)
-    }
-
-    /// Returns the name and value of each setting of a topic, and whether the topic overrides it.
-    fn describe_settings(&mut self, topic: &str) -> Result<Vec<(String, String, bool)>, ClientError> {
-        let resource = DescribeConfigsResource {
-            resource_type: TOPIC,
-            resource_name: topic.into(),
-            configuration_keys: None,
-            ..Default::default()
-        };
-        let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
-        let answer = self.request(None, &request, 4)?;
-        let response: DescribeConfigsResponse<'_> = answer.read()?;
-        let mut settings = Vec::new();
-        for described in response.results {
-            let reason = described.error_message.as_deref();
-            ClientError::check(described.error_code, reason, || format!("topic {topic}"))?;
-            let entry = |config: crate::kafka::protocol::messages::configs::DescribeConfigsResourceResult<'_>| {
-                let is_own = config.config_source == SET_ON_TOPIC;
-                (config.name.into_owned(), config.value.map_or_else(String::new, Cow::into_owned), is_own)
-            };
-            settings.extend(described.configs.into_iter().map(entry));
-        }
-        Ok(settings)
-    }
-
-    /// Changes some of a topic's settings.
-    ///
-    /// # Errors
-    /// [`ClientError`]: nothing was changed.
-    pub fn alter_settings(&mut self, topic: &str, settings: &[(String, String)]) -> Result<(), ClientError> {
-        self.change_settings(topic, settings, &[])
-    }
-
-    /// Changes `settings` of a topic and returns those named in `unset` to their defaults, all or nothing.
-    ///
-    /// # Errors
-    /// [`ClientError`].
-    pub fn change_settings(
-        &mut self,
-        topic: &str,
-        settings: &[(String, String)],
-        unset: &[String],
-    ) -> Result<(), ClientError> {
-        let deletion = |name: &String| IncrementalAlterableConfig {
-            name: name.clone().into(),
-            config_operation: DELETE,
-            value: None,
-            ..Default::default()
-        };
-        // The default `config_operation`, 0, means SET.
-        let config = |(name, value): &(String, String)| IncrementalAlterableConfig {
-            name: name.clone().into(),
-            value: Some(value.clone().into()),
-            ..Default::default()
-        };
-        let resource = IncrementalAlterConfigsResource {
-            resource_type: TOPIC,
-            resource_name: topic.into(),
-            configs: settings.iter().map(config).chain(unset.iter().map(deletion)).collect(),
-            ..Default::default()
-        };
-        let request = IncrementalAlterConfigsRequest { resources: vec![resource], ..Default::default() };
-        let answer = self.request(None, &request, 1)?;
-        let response: IncrementalAlterConfigsResponse<'_> = answer.read()?;
-        response.responses.iter().try_for_each(|altered| {
-            ClientError::check(altered.error_code, altered.error_message.as_deref(), || format!("topic {topic}"))
+        self.ask_controller(&request, 3, |answer| {
+            let response: CreatePartitionsResponse<'_> = answer.read()?;
+            response.results.iter().try_for_each(|grown| {
+                ClientError::check(grown.error_code, grown.error_message.as_deref(), || format!("topic {topic}"))
+            })
         })
     }
 
@@ -341,18 +276,6 @@ impl Client {
         Ok(self.topic_metadata(&place.topic)?.leaders.get(place.partition as usize).copied().unwrap_or(-1))
     }
 
-    /// Returns one setting of a topic, or `None` if the broker does not tell it to this client.
-    ///
-    /// # Errors
-    /// A retriable [`ClientError`].
-    pub(crate) fn setting(&mut self, topic: &TopicName, name: &str) -> Result<Option<String>, ClientError> {
-        match self.settings(topic.as_str()) {
-            Ok(settings) => Ok(settings.into_iter().find(|(setting, _)| setting == name).map(|(_, value)| value)),
-            Err(error) if error.is_retriable() => Err(error),
-            Err(_) => Ok(None),
-        }
-    }
-
     /// Sends a Metadata request, and updates the client's cache of broker addresses and of the partition leaders of
     /// `topics` (all topics if `None`).
     pub(crate) fn refresh_metadata(&mut self, topics: Option<&[&TopicName]>) -> Result<(), ClientError> {
@@ -374,17 +297,22 @@ impl Client {
         self.nodes =
             response.brokers.iter().map(|broker| (broker.node_id, format_address(&broker.host, broker.port))).collect();
         self.controller = Some(response.controller_id);
+        self.cluster_id = response.cluster_id.as_deref().unwrap_or_default().into();
         for topic in response.topics.iter().filter(|topic| !topic.is_internal) {
             let name = topic.name.as_deref().unwrap_or_default();
             ClientError::check(topic.error_code, None, || format!("topic {name}"))?;
             let name = TopicName::new(name).map_err(|e| answer.unexpected(e.to_string()))?;
-            let (mut leaders, mut replicas) = (vec![-1; topic.partitions.len()], Vec::new());
+            let mut replicas = vec![Replicas::default(); topic.partitions.len()];
             for partition in &topic.partitions {
-                let slot = usize::try_from(partition.partition_index).ok().and_then(|index| leaders.get_mut(index));
+                let slot = usize::try_from(partition.partition_index).ok().and_then(|index| replicas.get_mut(index));
                 *slot.ok_or_else(|| answer.unexpected(format!("{name} has gaps in its partition numbers")))? =
-                    partition.leader_id;
-                replicas.extend(partition.replica_nodes.iter().map(|node| (*node, partition.isr_nodes.contains(node))));
+                    Replicas {
+                        leader: Some(partition.leader_id).filter(|leader| *leader >= 0),
+                        nodes: partition.replica_nodes.clone(),
+                        in_sync: partition.isr_nodes.clone(),
+                    };
             }
+            let leaders = replicas.iter().map(|replicas| replicas.leader.unwrap_or(-1)).collect();
             let id = TopicId(u128::from_be_bytes(topic.topic_id));
             self.topics.insert(name, CachedTopic { id, leaders, replicas, batch_bytes: 0 });
         }

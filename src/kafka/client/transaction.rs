@@ -26,6 +26,15 @@ pub(crate) struct ProducerId {
     pub(super) epoch: i16,
 }
 
+impl ProducerId {
+    /// What a producer without idempotence writes into its batches.
+    pub(super) const NONE: Self = Self { id: -1, epoch: -1 };
+
+    pub(super) fn is_none(self) -> bool {
+        self.id < 0
+    }
+}
+
 impl Client {
     /// Requests a new ID for a producer that is only idempotent.
     pub(crate) fn new_producer_id(&mut self) -> Result<ProducerId, ClientError> {

@@ -7,15 +7,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::broker::Broker;
 use crate::broker::group::remote::admin_messages::GroupAdminRequest;
 use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::topic::handle::Topic;
 use crate::clients::queue::builder::{QueueRegistry, pause, table_if_any};
 use crate::clients::queue::partition::BY_QUEUE;
 use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate};
 use crate::clients::queue::state_store::Table;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::types::Offset;
+use crate::common::types::{Offset, PartitionId};
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::share::groups::ShareGroups;
@@ -37,12 +39,17 @@ impl Positions {
     /// # Errors
     /// [`Error::NotCoordinator`], or any error from reading the committed offsets or the queue's state.
     pub(crate) fn read(session: &RequestContext, group: &str) -> Result<Self> {
-        session.groups().check_coordinates()?;
-        let commits = session.groups().offsets_if_any()?.map(|offsets| offsets.of_group(group)).unwrap_or_default();
-        let table = match session.cluster() {
-            _ if commits.is_empty() || !Table::exists(session.registry(), group) => None,
-            Some(_) => Some(Arc::new(Table::follow(session.registry(), group)?)),
-            None => table_if_any(session.broker(), group)?,
+        Self::load(session.broker(), group, session.cluster().is_some())
+    }
+
+    /// Reads the positions of `group` like [`read`](Self::read), outside a request.
+    pub(crate) fn load(broker: &Broker, group: &str, is_cluster_node: bool) -> Result<Self> {
+        broker.all_groups().check_coordinates()?;
+        let commits = broker.all_groups().offsets_if_any()?.map(|offsets| offsets.of_group(group)).unwrap_or_default();
+        let table = match is_cluster_node {
+            _ if commits.is_empty() || !Table::exists(broker.registry(), group) => None,
+            true => Some(Arc::new(Table::follow(broker.registry(), group)?)),
+            false => table_if_any(broker, group)?,
         };
         let positions = commits.into_iter().map(|(topic, partition, committed)| {
             // Any other commit is a reset, which discards the queue's state.
@@ -69,9 +76,13 @@ impl Positions {
         session: &RequestContext,
         place: TopicIdPartition,
     ) -> Result<Option<(Offset, u64)>> {
-        let Some(saved) = self.0.get(&place) else { return Ok(None) };
-        let topic = session.topic_by_id(place.0)?;
-        let partition = topic.partition(place.1)?;
+        if self.0.contains_key(&place) { self.in_topic(&session.topic_by_id(place.0)?, place.1) } else { Ok(None) }
+    }
+
+    /// Returns the same as [`start_and_lag`](Self::start_and_lag), for a topic that is open.
+    pub(crate) fn in_topic(&self, topic: &Topic, partition: PartitionId) -> Result<Option<(Offset, u64)>> {
+        let Some(saved) = self.0.get(&(topic.id(), partition)) else { return Ok(None) };
+        let partition = topic.partition(partition)?;
         let log = partition.log();
         let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
         let open = saved.base().max(log.start()).min(end)..end;

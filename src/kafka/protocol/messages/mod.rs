@@ -36,6 +36,8 @@ pub(crate) mod txn_markers;
 pub(crate) mod share_groups;
 pub(crate) mod share_group_admin;
 pub(crate) mod share_fetch;
+#[cfg(feature = "kafka")]
+pub(crate) mod streams_groups;
 pub(crate) mod header;
 #[cfg(fuzzing)]
 pub(crate) mod fuzz_client;
