@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use headwater::Broker;
-use headwater::connect::tail::{TailSource, TailStart};
+use headwater::connect::tail::{TailFormat, TailSource, TailStart};
 use headwater::connect::{Checkpoint, ConnectorError, Context, Emitter, OnBadRecord, Pipeline, Source};
 
 use crate::support::{LONG, failure, header, records, until, values};
@@ -468,11 +468,81 @@ fn lines_that_were_compressed_during_a_downtime_are_not_skipped() {
     logs.append("app.log-02.gz", gzip("2\n3\n"));
     logs.remove("app.log");
     logs.append("app.log", "4\n");
-    let error = failure(&logs.start(logs.source("app.log")));
-    assert!(error.contains("decompress") && error.contains("app.log-02.gz"), "{error}");
-    logs.append("app.log-02", "2\n3\n");
-    logs.remove("app.log-02.gz");
     assert_eq!(logs.run(logs.source("app.log")), ["3", "4"]);
+
+    logs.append("app.log", "5\nha");
+    assert_eq!(logs.run(crashing(logs.source("app.log"))), ["5"]);
+    logs.remove("app.log");
+    logs.append("app.log-03.gz", gzip("4\n5\nhalf"));
+    logs.append("app.log-04.gz", gzip("6\n"));
+    logs.append("app.log", "7\n");
+    assert_eq!(logs.run(logs.source("app.log").exclude("*.gz")), ["half", "6", "7"]);
+    assert_eq!(logs.run(logs.source("app.log")), NONE);
+}
+
+#[test]
+fn archive_of_a_followed_file_repeats_nothing() {
+    let patterns: [&[&str]; 2] = [&["app.log*"], &["app.log", "*.gz"]];
+    for (patterns, max_open_files) in patterns.into_iter().flat_map(|patterns| [(patterns, 64), (patterns, 0)]) {
+        let logs = Logs::new();
+        let source = || {
+            let source = TailSource::new(patterns.iter().map(|pattern| logs.path(pattern)));
+            source.max_open_files(max_open_files).rotation_wait(10 * LONG)
+        };
+        logs.append("app.log", "1\n");
+        let (probe, controls) = probe(source());
+        let pipeline = logs.start(probe);
+        logs.caught_up(&pipeline);
+
+        // The source sees the archive empty, half written, and complete next to its original.
+        logs.rename("app.log", "app.log.1");
+        logs.append("app.log", "");
+        let archive = gzip("1\n");
+        for (count, part) in [(2, &archive[..0]), (3, &archive[..12]), (4, &archive[12..])] {
+            logs.append("app.log.1.gz", part);
+            logs.append("app.log", format!("{count}\n"));
+            until("the next line", || logs.lines().len() >= count);
+        }
+        logs.caught_up(&pipeline);
+        logs.remove("app.log.1");
+
+        controls.between_polls(|| {
+            logs.rename("app.log.1.gz", "app.log.2.gz");
+            logs.append("app.log", "5\n");
+            logs.append("app.log.1.gz", gzip("2\n3\n4\n5\n"));
+            logs.remove("app.log");
+            logs.append("app.log", "6\n");
+        });
+        logs.caught_up(&pipeline);
+        controls.between_polls(|| {
+            logs.append("app.log-1.gz", gzip("6\n7\n"));
+            logs.truncate("app.log");
+        });
+        logs.caught_up(&pipeline);
+        pipeline.stop(LONG).unwrap();
+        logs.run(source());
+        assert_eq!(logs.lines(), ["1", "2", "3", "4", "5", "6", "7"], "{patterns:?}, {max_open_files}");
+    }
+}
+
+#[test]
+fn archive_is_read_once_and_resumed_in_the_middle() {
+    let logs = Logs::new();
+    let source = || logs.source("*").max_line_bytes(1000);
+    let mut lines: Vec<_> = (0..6000).map(|number| format!("{number:01000}")).collect();
+    let members =
+        |lines: &[String]| lines.chunks(50).flat_map(|lines| gzip(&(lines.join("\n") + "\n"))).collect::<Vec<_>>();
+    logs.append("a.gz", [members(&lines), gzip(&(banner() + "\nlast\n"))].concat());
+    assert!(failure(&logs.start(source())).contains("max_line_bytes"));
+    assert!(!logs.lines().is_empty());
+    logs.run(crashing(source().max_line_bytes(2000)));
+    logs.append("a.gz", gzip("appended"));
+    logs.append("kept", "once\n");
+    logs.append("kept.gz", gzip("once\n"));
+    logs.run(source().max_line_bytes(2000));
+    lines.extend([banner(), "last".into(), "appended".into(), "once".into()]);
+    assert!(logs.lines() == lines, "{} lines", logs.lines().len());
+    assert_eq!(logs.run(source()), NONE);
 }
 
 #[test]
@@ -494,17 +564,89 @@ fn crash_before_the_checkpoint_repeats_and_drops_nothing() {
 }
 
 #[test]
-fn compressed_and_utf_16_files_are_bad_records() {
-    for (bytes, problem) in
-        [(gzip("a\n"), "gzip"), (b"\xff\xfea\0\n\0".into(), "UTF-16"), (b"\0a\0\n".into(), "UTF-16")]
-    {
+fn other_encodings_and_line_ends_are_converted_wherever_a_write_ends() {
+    let utf16 = |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<_>>();
+    for (bytes, encoding) in [
+        (utf16("\u{feff}one\r\nZoë\r\n\r\n\u{feff}two\r\n", u16::to_le_bytes), None),
+        (utf16("one\nZoë\n\ntwo\n", u16::to_be_bytes), None),
+        ("one\rZoë\r\n\rtwo\r".into(), None),
+        ("one\r\r\nZoë\r\r\n\r\r\ntwo\r\r\n".into(), None),
+        (b"one\nZo\xeb\n\ntwo\n".into(), Some("latin1")),
+    ] {
+        let logs = Logs::new();
+        let source = || encoding.into_iter().fold(logs.source("*.log"), TailSource::encoding);
+        for split in 0..bytes.len() {
+            logs.append(&format!("{split:02}.log"), &bytes[..split]);
+        }
+        logs.run(source());
+        for split in 0..bytes.len() {
+            logs.append(&format!("{split:02}.log"), &bytes[split..]);
+        }
+        logs.run(source());
+        let origins = logs.origins();
+        for split in 0..bytes.len() {
+            let lines: Vec<_> =
+                origins.iter().filter_map(|line| line.strip_prefix(&format!("{split:02}.log:"))).collect();
+            assert_eq!(lines, ["one", "Zoë", "", "two"], "{bytes:x?} split at {split}");
+        }
+    }
+}
+
+#[test]
+fn csv_rows_keep_their_types_after_a_restart() {
+    let logs = Logs::new();
+    let source = || logs.source("*.csv*").format(TailFormat::Csv);
+    logs.append("a.csv", "id;zip;price;note\r\n");
+    assert_eq!(logs.run(source()), NONE);
+    logs.append("a.csv", "1;02134;19,90;a\r\n2;80202;5,25;\"two\r\n");
+    assert_eq!(logs.run(crashing(source())), [r#"{"id":1,"zip":"02134","price":19.90,"note":"a"}"#]);
+
+    logs.append("a.csv", b"lines\"\r\nx;1;1;b\r\n3;1\r\n4;1;1;\xeb\r\n\r\n5;10001;7;\r\n");
+    logs.append("b.csv.gz", gzip("Report\n\nn,ok\n1,true\n2,false"));
+    logs.caught_up(&logs.start_with_dead_letters(source()));
+    let rows = [
+        r#"{"id":2,"zip":"80202","price":5.25,"note":"two\r\nlines"}"#,
+        r#"{"id":5,"zip":"10001","price":7,"note":null}"#,
+        r#"{"n":1,"ok":true}"#,
+        r#"{"n":2,"ok":false}"#,
+    ];
+    assert_eq!(logs.lines()[1..], rows);
+    let dead: Vec<_> = records(&logs.broker, "dead").into_iter().map(|record| record.value.unwrap().to_vec()).collect();
+    assert_eq!(dead, [&b"x;1;1;b"[..], b"3;1", b"4;1;1;\xeb"]);
+}
+
+#[test]
+fn bad_rows_among_the_first_do_not_spoil_a_csv_file() {
+    let logs = Logs::new();
+    logs.append("a.csv", format!("id,note\n1,a\n2,b,c\n3,\"open\n{}", "4,d\n".repeat(20)));
+    let source = logs.source("a.csv").format(TailFormat::Csv).column_type("id", "text").max_line_bytes(50);
+    let lines = logs.caught_up(&logs.start_with_dead_letters(source));
+    assert_eq!((lines.len(), &*lines[20]), (21, r#"{"id":"4","note":"d"}"#));
+    assert_eq!(values(&logs.broker, "dead"), ["2,b,c", "3,\"open"]);
+}
+
+#[test]
+fn start_at_the_end_of_a_csv_file_uses_its_header() {
+    let logs = Logs::new();
+    let source = || logs.source("*").format(TailFormat::Csv).start(TailStart::End);
+    logs.append("a.csv", "id,name\r\n1,Ann\r\n");
+    logs.append("b.csv.gz", gzip("id\n1\n"));
+    assert_eq!(logs.run(source()), NONE);
+    logs.append("a.csv", "2,Bo\r\n");
+    assert_eq!(logs.run(source()), [r#"{"id":2,"name":"Bo"}"#]);
+}
+
+#[test]
+fn binary_files_and_corrupt_archives_are_bad_records() {
+    for (bytes, problem) in [(gzip("a\nb\n")[..20].to_vec(), "truncated"), (b"BZh91AY&SY\n".into(), "bzip2")] {
         let logs = Logs::new();
         logs.append("bad", bytes);
         logs.append("good", "1\n");
-        let error = failure(&logs.start(logs.source("*")));
+        let source = || logs.source("*").rotation_wait(Duration::ZERO);
+        let error = failure(&logs.start(source()));
         assert!(error.contains(problem) && error.contains("exclude"), "{error}");
         assert_eq!(logs.run(logs.source("*").exclude("ba?")), ["1"]);
-        let pipeline = logs.start_with_dead_letters(logs.source("*"));
+        let pipeline = logs.start_with_dead_letters(source());
         logs.caught_up(&pipeline);
         logs.append("bad", "more\n");
         assert_eq!((logs.caught_up(&pipeline).len(), records(&logs.broker, "dead").len()), (1, 1));

@@ -1,6 +1,7 @@
 //! The checkpoint of the tail source: a version, the next stream, and about 50 bytes and the name of each file.
 //!
-//! Numbers are LEB128. A path is stored as the length that it shares with the previous one, and the rest.
+//! Numbers are LEB128. A path is stored as the length that it shares with the previous one, and the rest. A file
+//! ends with flags, and the optional numbers that they announce.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +12,11 @@ use crate::connect::tail::file::{FileId, path_from_bytes};
 use crate::connect::tail::followed::{Expecting, Fingerprint, Followed, WINDOW};
 
 const MAGIC: &[u8] = b"tail1";
-const EXPECTING: [Expecting; 4] = [Expecting::FirstLine, Expecting::Line, Expecting::LineEnd, Expecting::FileEnd];
+const EXPECTING: [Expecting; 5] =
+    [Expecting::FirstLine, Expecting::Line, Expecting::LineEnd, Expecting::FileEnd, Expecting::LineFeed];
+/// The flags above the bits for [`EXPECTING`].
+const HAS_UNPACKED: u8 = 8;
+const HAS_SAMPLE: u8 = 16;
 
 pub(super) fn encode(next_stream: u64, files: &[Followed]) -> Result<Checkpoint, ConnectorError> {
     let (mut out, mut previous) = (MAGIC.to_vec(), Path::new(""));
@@ -25,7 +30,11 @@ pub(super) fn encode(next_stream: u64, files: &[Followed]) -> Result<Checkpoint,
         for number in numbers.into_iter().chain([head_len, head_hash.into(), offset, tail_hash.into()]) {
             put_number(number, &mut out);
         }
-        out.push(file.expecting as u8);
+        let sample_len = Some(file.sample_len).filter(|length| *length > 0);
+        out.push(
+            file.expecting as u8 | file.unpacked.map_or(0, |_| HAS_UNPACKED) | sample_len.map_or(0, |_| HAS_SAMPLE),
+        );
+        file.unpacked.into_iter().chain(sample_len).for_each(|number| put_number(number, &mut out));
     }
     if out.len() > BLOB_BYTES_MAX {
         return Err(ConnectorError::fatal(format!(
@@ -70,18 +79,19 @@ impl Reader<'_> {
             let origin = self.path(files.last().map_or(Path::new(""), |previous| &previous.origin))?;
             let (path, stream) = (self.path(&origin)?, self.number()?);
             let id = FileId { inode: self.number()?, created: self.number()? };
-            files.push(Followed {
-                size: self.number()?,
-                modified: self.number()?,
-                fingerprint: Fingerprint {
-                    head_len: self.number().filter(|length| *length <= WINDOW)?,
-                    head_hash: self.number()?,
-                    offset: self.number()?,
-                    tail_hash: self.number()?,
-                },
-                expecting: *EXPECTING.get(self.number::<usize>()?)?,
-                ..Followed::new(stream, origin, path, id)
-            });
+            let mut file = Followed::new(stream, origin, path, id);
+            (file.size, file.modified) = (self.number()?, self.number()?);
+            file.fingerprint = Fingerprint {
+                head_len: self.number().filter(|length| *length <= WINDOW)?,
+                head_hash: self.number()?,
+                offset: self.number()?,
+                tail_hash: self.number()?,
+            };
+            let flags: u8 = self.number()?;
+            file.expecting = *EXPECTING.get(usize::from(flags & !(HAS_UNPACKED | HAS_SAMPLE)))?;
+            file.unpacked = if flags & HAS_UNPACKED == 0 { None } else { Some(self.number()?) };
+            file.sample_len = if flags & HAS_SAMPLE == 0 { 0 } else { self.number::<u32>()?.into() };
+            files.push(file);
         }
         Some((next_stream, files))
     }

@@ -5,7 +5,11 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::connect::tail::archive::Unpacker;
+use crate::connect::tail::csv::Table;
 use crate::connect::tail::file::{self, FileId, Stat, read_at};
+use crate::connect::tail::format::TextFormat;
+use crate::input::compression::Compression;
 use crate::platform::time::Stopwatch;
 
 /// How many bytes are hashed at the start of a file, and before the offset.
@@ -19,7 +23,7 @@ pub(super) struct Fingerprint {
     /// The length of the head. It grows with the file, up to [`WINDOW`].
     pub(super) head_len: u64,
     pub(super) head_hash: u32,
-    /// The first byte that is not yet part of a record.
+    /// The first byte that is not yet part of a record. In an archive it advances only at the end.
     pub(super) offset: u64,
     /// The hash of up to [`WINDOW`] bytes before the offset.
     pub(super) tail_hash: u32,
@@ -55,6 +59,8 @@ pub(super) enum Expecting {
     LineEnd,
     /// The rest of a file that was rejected for its format.
     FileEnd,
+    /// A line, after a CR that may be the start of a longer line end.
+    LineFeed,
 }
 
 /// Where a followed file is.
@@ -72,7 +78,7 @@ pub(super) enum Place {
     Gone,
 }
 
-/// A file and the position in it. The fields up to `expecting` are stored in the checkpoint.
+/// A file and the position in it. The fields up to `sample_len` are stored in the checkpoint.
 pub(super) struct Followed {
     /// The stream of its records. A file that starts again gets a new one.
     pub(super) stream: u64,
@@ -85,6 +91,10 @@ pub(super) struct Followed {
     pub(super) modified: u64,
     pub(super) fingerprint: Fingerprint,
     pub(super) expecting: Expecting,
+    /// If the file is compressed, the first byte of its content that is not yet part of a record.
+    pub(super) unpacked: Option<u64>,
+    /// How many bytes of content have fixed the columns of a CSV file, or zero.
+    pub(super) sample_len: u64,
 
     pub(super) place: Place,
     pub(super) handle: Option<File>,
@@ -98,6 +108,12 @@ pub(super) struct Followed {
     pub(super) half_line: Vec<u8>,
     /// The time since the file has last changed or moved.
     pub(super) idle: Stopwatch,
+    pub(super) text: Option<TextFormat>,
+    pub(super) table: Option<Table>,
+    /// The content of an archive, while it is being read.
+    pub(super) unpacker: Option<Unpacker>,
+    /// The size at which an archive was found to be incomplete.
+    pub(super) incomplete_size: u64,
 }
 
 impl Followed {
@@ -111,6 +127,8 @@ impl Followed {
             modified: 0,
             fingerprint: Fingerprint::default(),
             expecting: Expecting::FirstLine,
+            unpacked: None,
+            sample_len: 0,
             place: Place::Matched,
             handle: None,
             head: None,
@@ -118,7 +136,35 @@ impl Followed {
             searched: 0,
             half_line: Vec::new(),
             idle: Stopwatch::start(),
+            text: None,
+            table: None,
+            unpacker: None,
+            incomplete_size: 0,
         }
+    }
+
+    /// Returns the first byte of the content that is not yet part of a record.
+    pub(super) fn position(&self) -> u64 {
+        self.unpacked.unwrap_or(self.fingerprint.offset)
+    }
+
+    /// Returns whether the format must be detected. That of lines is provisional until the first one is complete.
+    pub(super) fn needs_format(&self) -> bool {
+        let is_provisional = self.expecting == Expecting::FirstLine && self.table.is_none();
+        self.expecting != Expecting::FileEnd && (self.text.is_none() || is_provisional)
+    }
+
+    /// Moves the offset without reading the bytes in between.
+    pub(super) fn skip_to(&mut self, offset: u64) -> io::Result<()> {
+        let tail = self.with_file(|handle| bytes_before(handle, offset))?;
+        (self.fingerprint.offset, self.fingerprint.tail_hash) = (offset, crc32fast::hash(&tail));
+        Ok(())
+    }
+
+    /// Prepares to continue at the same position in an archive of the file.
+    pub(super) fn move_to_archive(&mut self) {
+        (self.unpacked, self.fingerprint) = (Some(self.position()), Fingerprint::default());
+        (self.handle, self.goal, self.searched, self.half_line) = (None, 0, 0, Vec::new());
     }
 
     /// Calls `read` with the file, which is opened for the call if necessary.
@@ -149,6 +195,9 @@ impl Followed {
         head.truncate(self.size.min(WINDOW) as usize);
         let has_grown = head.len() as u64 > self.fingerprint.head_len;
         (self.fingerprint.head_len, self.fingerprint.head_hash) = (head.len() as u64, crc32fast::hash(&head));
+        if self.position() == 0 && Compression::detect(&head).is_some() {
+            (self.unpacked, self.searched, self.half_line) = (Some(0), 0, Vec::new());
+        }
         self.head = Some(head);
         has_grown
     }

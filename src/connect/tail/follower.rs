@@ -12,14 +12,15 @@ use crate::connect::context::Context;
 use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
 use crate::connect::position::Checkpoint;
+use crate::connect::tail::checkpoint;
 use crate::connect::tail::file::{self, FileKey, Interruption, Stat, at};
-use crate::connect::tail::followed::{Expecting, Followed, Place, bytes_before};
-use crate::connect::tail::names::{age_order, is_rotated, may_be_rotated};
+use crate::connect::tail::followed::{Expecting, Followed, Place};
+use crate::connect::tail::names::{age_order, is_rotated, may_be_rotated, uncompressed};
 use crate::connect::tail::options::{Options, TailStart};
 use crate::connect::tail::patterns::Patterns;
-use crate::connect::tail::search::{self, Fate, Sighting};
+use crate::connect::tail::reader::{self, Pause};
+use crate::connect::tail::search::{self, Fate, Overlap, Sighting};
 use crate::connect::tail::view::View;
-use crate::connect::tail::{checkpoint, lines};
 use crate::platform::time::Deadline;
 
 /// The number of files for which the pause between idle scans grows by one poll's wait.
@@ -53,8 +54,8 @@ struct Files {
     /// The streams whose files the previous scan has missed. A scan can miss a file that is being renamed, so only the
     /// second miss counts.
     missed: HashSet<u64>,
-    /// The new files that may be copies of a file that is about to be truncated, with their size and the end of the
-    /// wait.
+    /// The new files that may be copies of a file that is about to be truncated, or incomplete archives of one, with
+    /// their size and the end of the wait.
     held: HashMap<FileKey, (u64, Deadline)>,
 }
 
@@ -100,8 +101,7 @@ impl Follower {
         self.files.scan(&mut view)?;
         for file in &mut self.files.list {
             if file.place == Place::Gone {
-                let half_line = std::mem::take(&mut file.half_line);
-                lines::emit(file, &half_line, true, self.files.options.max_line_bytes, out)?;
+                reader::finish(file, &self.files.options, out)?;
             }
         }
         self.files.list.retain(|file| file.place != Place::Gone);
@@ -123,8 +123,7 @@ impl Files {
         let mut view = View::new(patterns);
         self.scan(&mut view)?;
         view.error.map_or(Ok(()), Err)?;
-        let max_line_bytes = self.options.max_line_bytes;
-        self.list.iter_mut().try_for_each(|file| lines::skip_to_end(file, max_line_bytes).map_err(at(&file.path)))
+        self.list.iter_mut().try_for_each(|file| reader::skip_to_end(file, &self.options).map_err(at(&file.path)))
     }
 
     /// Brings the list up to date. If it fails, the list is unchanged.
@@ -149,6 +148,10 @@ impl Files {
                 Fate::Found(sighting) => sighting,
                 Fate::Copied(sighting) => {
                     file.handle = None;
+                    sighting
+                }
+                Fate::Archived(sighting) => {
+                    file.move_to_archive();
                     sighting
                 }
                 Fate::Offline | Fate::Gone { .. } => {
@@ -187,7 +190,7 @@ impl Files {
                 event!(target: "headwater::connect", WARN, "skipping lost lines", reason = loss);
             }
             let sighting = match fate {
-                Fate::Found(sighting) | Fate::Copied(sighting) => Some(sighting),
+                Fate::Found(sighting) | Fate::Copied(sighting) | Fate::Archived(sighting) => Some(sighting),
                 Fate::Gone { short_copy: Some(copy), .. } => {
                     new.push(rest_of_short_copy(file, copy)?);
                     Some(copy)
@@ -221,8 +224,7 @@ impl Files {
             };
             if may_be_copy {
                 let wait = self.options.rotation_wait.saturating_add(Duration::from_secs(stat.size / SYNC_RATE));
-                let unchanged = self.held.get(&stat.key).filter(|(size, _)| *size == stat.size);
-                let hold = unchanged.copied().unwrap_or((stat.size, Deadline::after(wait)));
+                let hold = self.hold(stat.key, stat.size, wait);
                 if hold.1.left().is_some() {
                     held.insert(stat.key, hold);
                     continue;
@@ -234,8 +236,66 @@ impl Files {
                 Err(changed) => return Err(changed),
             }
         }
+        self.skip_known_archives(&mut new, fates, &mut held)?;
         self.held = held;
         Ok(new)
+    }
+
+    /// Marks the new archives as read whose lines come from a followed file, and holds back those that may yet turn
+    /// out to be such.
+    fn skip_known_archives(
+        &self,
+        new: &mut Vec<Followed>,
+        fates: &[Fate],
+        held: &mut HashMap<FileKey, (u64, Deadline)>,
+    ) -> Result<(), Interruption> {
+        // An archive is empty at first.
+        let is_archive =
+            |file: &Followed| file.unpacked == Some(0) || (file.size < 8 && uncompressed(&file.path).is_some());
+        if !new.iter().any(is_archive) {
+            return Ok(());
+        }
+        let sight = |file: &Followed| {
+            let stat = file.with_file(|handle| Stat::of_file(&file.path, handle)).map_err(at(&file.path))?;
+            Ok(Sighting { stat, place: file.place, head: None })
+        };
+        let sightings = new.iter().map(sight).collect::<Result<Vec<_>, Interruption>>()?;
+        for index in (0..new.len()).rev() {
+            if !is_archive(&new[index]) {
+                continue;
+            }
+            let known = self.list.iter().zip(fates).filter_map(|(file, fate)| match fate {
+                Fate::Found(now) | Fate::Copied(now) => Some((file, now)),
+                _ => None,
+            });
+            let plain = new.iter().zip(&sightings).filter(|(file, _)| !is_archive(file));
+            let overlap = search::overlap(&new[index], known.chain(plain))?;
+            let (archive, key) = (&mut new[index], sightings[index].stat.key);
+            match overlap {
+                Overlap::None => {}
+                Overlap::Whole(length) => {
+                    (archive.unpacked, archive.expecting) = (Some(length), Expecting::Line);
+                    archive.skip_to(archive.size).map_err(at(&archive.path))?;
+                }
+                Overlap::Unknown => {
+                    // xz can be silent for a long time while it compresses.
+                    let has_source = uncompressed(&archive.path).is_some_and(|source| source.exists());
+                    let wait = self.options.rotation_wait.max(if has_source { LINGER } else { Duration::ZERO });
+                    let hold = self.hold(key, archive.size, wait);
+                    if hold.1.left().is_some() {
+                        held.insert(key, hold);
+                    }
+                }
+            }
+        }
+        let mut keys = sightings.iter().map(|now| now.stat.key);
+        new.retain(|_| keys.next().is_none_or(|key| !held.contains_key(&key)));
+        Ok(())
+    }
+
+    /// Returns the entry for [`held`](Self::held). The wait starts again whenever the file grows.
+    fn hold(&self, key: FileKey, size: u64, wait: Duration) -> (u64, Deadline) {
+        self.held.get(&key).copied().filter(|(held, _)| *held == size).unwrap_or((size, Deadline::after(wait)))
     }
 
     /// Returns whether `stat` has the name and the content of a copy that `copytruncate` is making.
@@ -264,22 +324,32 @@ impl Files {
         self.keep_open();
         let wait = self.options.rotation_wait;
         let successors = self.successors();
-        for (file, successor) in self.list.iter_mut().zip(&successors) {
+        for (index, successor) in successors.iter().enumerate() {
+            let file = &self.list[index];
             // Lines in the successor show that the writer has moved on.
             let is_finished = file.is_rotated()
                 && file.goal == file.size
                 && (successor.is_some_and(|goal| goal > 0) || file.is_idle_for(wait));
-            if file.place != Place::Offline && !out.context().is_stopping() {
-                lines::read(file, is_finished, self.options.max_line_bytes, out)?;
+            if file.place == Place::Offline {
+                continue;
+            }
+            while reader::read(&mut self.list[index], is_finished, &self.options, out)? == Pause::NeedsCommit {
+                // If the commit fails, the next poll repeats it before it reads.
+                self.needs_commit = true;
+                out.commit(self.checkpoint()?)?;
+                self.needs_commit = false;
             }
         }
 
+        let matches_archives = self.options.paths.iter().any(|pattern| uncompressed(pattern).is_some());
         let mut successors = successors.into_iter();
         self.list.retain(|file| {
             let linger = match (file.place, successors.next().flatten()) {
                 (Place::Matched | Place::Offline, _) | (Place::Unmatched, Some(0)) => return true,
                 // Until there is a successor, only this file shows which later generations were not read.
                 (Place::Unmatched, None) if is_rotated(&file.path, &file.origin, None) => return true,
+                // Its archive will match, and must not be taken for a new file.
+                (Place::Unmatched, _) if matches_archives => return true,
                 (Place::Unmatched, Some(_)) => wait.max(LINGER),
                 _ => wait,
             };
@@ -342,9 +412,13 @@ fn follow(origin: PathBuf, stat: Stat, view: &mut View<'_>) -> Result<Followed, 
 fn rest_of_short_copy(original: &Followed, copy: &Sighting) -> Result<Followed, Interruption> {
     let mut file = Followed::new(0, original.origin.clone(), copy.stat.path.clone(), copy.stat.id);
     file.update(copy.stat.clone(), copy.place, copy.head.clone());
-    let offset = copy.stat.size.min(original.fingerprint.offset + original.half_line.len() as u64);
-    let tail = file.with_file(|handle| bytes_before(handle, offset)).map_err(at(&file.path))?;
-    (file.fingerprint.offset, file.fingerprint.tail_hash) = (offset, crc32fast::hash(&tail));
-    file.expecting = if offset == 0 { Expecting::FirstLine } else { original.expecting };
+    let read = original.position() + original.half_line.len() as u64;
+    if file.unpacked.is_some() {
+        file.unpacked = Some(read);
+    } else {
+        file.skip_to(copy.stat.size.min(read)).map_err(at(&file.path))?;
+    }
+    file.sample_len = original.sample_len;
+    file.expecting = if file.position() == 0 { Expecting::FirstLine } else { original.expecting };
     Ok(file)
 }

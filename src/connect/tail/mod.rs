@@ -6,13 +6,17 @@ mod options;
 mod file;
 mod names;
 mod patterns;
+mod archive;
+mod format;
+mod csv;
 mod followed;
 mod checkpoint;
 mod lines;
+mod reader;
 mod view;
 mod search;
 mod follower;
 mod source;
 
-pub use options::TailStart;
+pub use options::{TailFormat, TailStart};
 pub use source::TailSource;

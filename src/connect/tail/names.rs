@@ -1,10 +1,18 @@
 //! The names that rotation gives to files.
 
 use std::borrow::Cow;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use crate::input::compression::strip_extension;
 
 pub(super) fn name(path: &Path) -> Cow<'_, str> {
     path.file_name().unwrap_or_default().to_string_lossy()
+}
+
+/// Returns the path that an archive had before it was compressed, if `path` is named like one.
+pub(super) fn uncompressed(path: &Path) -> Option<PathBuf> {
+    let name = name(path);
+    (strip_extension(&name) != name).then(|| path.with_extension(""))
 }
 
 /// Returns whether `path` could be a rotated `origin`, as `app.log.1`, `app.log.old` and `app-2030.log` could be of
@@ -15,7 +23,7 @@ pub(super) fn may_be_rotated(path: &Path, origin: &Path) -> bool {
 }
 
 /// Returns whether `path` is certainly a rotated `origin`: it has that name with a number or date after it, or differs
-/// only in digits from `rotated`, which is known to be one.
+/// only in digits from `rotated`, which is known to be one. Either may have been compressed.
 pub(super) fn is_rotated(path: &Path, origin: &Path, rotated: Option<&Path>) -> bool {
     let is_digit = |character: char| character.is_ascii_digit();
     let is_suffix = |suffix: &str| {
@@ -23,8 +31,9 @@ pub(super) fn is_rotated(path: &Path, origin: &Path, rotated: Option<&Path>) -> 
             && suffix.ends_with(is_digit)
             && suffix.chars().all(|character| is_digit(character) || ".-_:T".contains(character))
     };
-    let shape = |path| name(path).replace(is_digit, "");
-    (path.parent() == origin.parent() && name(path).strip_prefix(&*name(origin)).is_some_and(is_suffix))
+    let shape = |path| strip_extension(&name(path)).replace(is_digit, "");
+    (path.parent() == origin.parent()
+        && strip_extension(&name(path)).strip_prefix(&*name(origin)).is_some_and(is_suffix))
         || rotated.is_some_and(|rotated| {
             path.parent() == rotated.parent() && shape(path) == shape(rotated) && shape(path) != shape(origin)
         })
@@ -33,6 +42,8 @@ pub(super) fn is_rotated(path: &Path, origin: &Path, rotated: Option<&Path>) -> 
 /// Returns a key that sorts files with the same time of modification from old to new: `app.log.2`, `app.log.1`,
 /// `app.log`.
 pub(super) fn age_order(path: &Path) -> impl Ord + use<> {
-    let generation = path.extension().and_then(|number| number.to_str()?.parse::<u16>().ok());
+    let plain = uncompressed(path);
+    let generation =
+        plain.as_deref().unwrap_or(path).extension().and_then(|number| number.to_str()?.parse::<u16>().ok());
     (std::cmp::Reverse(generation), path.to_owned())
 }

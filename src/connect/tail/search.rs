@@ -7,9 +7,10 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use crate::connect::tail::archive::{Unpacker, if_intact};
 use crate::connect::tail::file::{Interruption, Stat, at, read_at};
 use crate::connect::tail::followed::{Followed, Place, WINDOW, bytes_before};
-use crate::connect::tail::names::{age_order, is_rotated, may_be_rotated};
+use crate::connect::tail::names::{age_order, is_rotated, may_be_rotated, uncompressed};
 use crate::connect::tail::view::View;
 
 /// A file that has the content of a followed file.
@@ -25,11 +26,13 @@ pub(super) enum Fate {
     Found(Sighting),
     /// The file was truncated or replaced, and another has all that it had.
     Copied(Sighting),
+    /// The file was truncated or deleted, and an archive has all that it had.
+    Archived(Sighting),
     /// See [`Place::Offline`].
     Offline,
     /// The file was truncated or deleted.
     Gone {
-        /// A copy that was made before the last writes.
+        /// A copy or archive that was made before the last writes.
         short_copy: Option<Sighting>,
         /// What is known to be lost, and how to get it back.
         loss: Option<String>,
@@ -99,16 +102,14 @@ fn resolve_missing(file: &Followed, view: &mut View<'_>) -> Result<Fate, Interru
     }
     let short_copy = match copy {
         Some(copy) if copy.stat.size >= file.size => return Ok(Fate::Copied(copy)),
-        copy => copy,
+        Some(copy) => Some(copy),
+        None => match find_archive(file, view)? {
+            Some((archive, length)) if length >= file.size => return Ok(Fate::Archived(archive)),
+            archive => archive.map(|(archive, _)| archive),
+        },
     };
     let (path, offset) = (file.path.display(), file.fingerprint.offset);
-    let loss = if let Some(archive) = find_unread_archive(file, view).filter(|_| short_copy.is_none()) {
-        let archive = archive.path.display();
-        Some(format!(
-            "{path} was rotated and compressed before it was read to its end; decompress {archive} and any archive of \
-             it that was made since the last record (and let logrotate `delaycompress`)"
-        ))
-    } else if file.unread() > 0 {
+    let loss = if file.unread() > 0 {
         Some(format!(
             "{path} was deleted, truncated or moved to another directory, and its bytes {offset} to {} were not read; \
              put it back as {path}.1",
@@ -165,7 +166,8 @@ fn find_hidden_copy(file: &Followed, present: &Stat, view: &mut View<'_>) -> Res
         return Ok(None);
     }
     view.add_siblings(file)?;
-    for stat in unseen_generations(file, None, view).into_iter().filter(|stat| stat.size > file.size) {
+    let is_longer_copy = |stat: &Stat| stat.size > file.size && uncompressed(&stat.path).is_none();
+    for stat in unseen_generations(file, None, view).into_iter().filter(is_longer_copy) {
         let copy = stat.open().map_err(at(&stat.path))?;
         let Some(head) = file.verify(&copy).map_err(at(&stat.path))? else { continue };
         if !file.with_file(|original| is_prefix(&copy, stat.size, original)).map_err(at(&file.path))? {
@@ -181,33 +183,102 @@ fn find_hidden_copy(file: &Followed, present: &Stat, view: &mut View<'_>) -> Res
 pub(super) fn unseen_generations(file: &Followed, rotated: Option<&Stat>, view: &View<'_>) -> Vec<Stat> {
     let rotated = rotated.map(|stat| &*stat.path).filter(|path| may_be_rotated(path, &file.origin));
     let mut unseen = view.unclaimed(|stat| {
+        let plain = uncompressed(&stat.path);
+        // Generations are compressed oldest first, and some programs give an archive a new time.
+        let is_older = plain.is_some() && rotated.is_some_and(|rotated| uncompressed(rotated).is_none());
         stat.modified > file.modified
             && is_rotated(&stat.path, &file.origin, rotated)
-            && !view.patterns.is_excluded(&stat.path)
+            && !is_older
+            && !view.patterns.is_excluded(plain.as_ref().unwrap_or(&stat.path))
     });
     unseen.sort_by_cached_key(|stat| (stat.modified, age_order(&stat.path)));
     unseen
 }
 
-/// Returns a gzip archive that has lines of `file`, or of a later generation, that were not read. An archive's last
-/// four bytes are the size of its content, modulo 2^32.
-fn find_unread_archive(file: &Followed, view: &View<'_>) -> Option<Stat> {
-    let mut archives = view.unclaimed(|stat| {
-        stat.path.extension().is_some_and(|extension| extension == "gz")
-            && is_rotated(&stat.path.with_extension(""), &file.origin, None)
-            && stat.modified >= file.modified
-            && !file.is_rotated()
-    });
-    archives.sort_by_key(|stat| stat.modified);
-    let content_size = |stat: &Stat| {
-        let trailer = read_at(&stat.open().ok()?, stat.size.checked_sub(4)?, 4).ok()?;
-        Some(u32::from_le_bytes(trailer.try_into().ok()?))
-    };
-    let mut archives = archives.into_iter().filter_map(|stat| Some((content_size(&stat)?, stat)));
-    // The oldest is the file itself. A copy of it can lack the last lines.
-    let read = (file.size - file.unread()) as u32;
-    let own = archives.next().filter(|(size, _)| size.wrapping_sub(read).cast_signed() > 0);
-    own.or_else(|| archives.find(|(size, _)| *size > 0)).map(|(_, stat)| stat)
+/// Looks for an archive with the content of `file`, and claims it. Returns it with the length of its content.
+fn find_archive(file: &Followed, view: &mut View<'_>) -> Result<Option<(Sighting, u64)>, Interruption> {
+    let fingerprint = file.fingerprint;
+    if file.unpacked.is_some() || fingerprint.head_len == 0 {
+        return Ok(None);
+    }
+    let is_truncated = !view.with_id(file.id).is_empty();
+    let mut candidates = view.unclaimed(|stat| uncompressed(&stat.path).is_some() && may_be_archive(&stat.path, file));
+    candidates.sort_by_cached_key(|stat| (stat.modified < file.modified, stat.modified, age_order(&stat.path)));
+    for stat in candidates {
+        let compare = |handle: File| {
+            let mut content = Unpacker::new(&handle, stat.size)?;
+            let head = content.read_at(0, WINDOW)?;
+            if !fingerprint.matches_head(head) && !file.head.as_ref().is_some_and(|own| own.starts_with(head)) {
+                return Ok(None);
+            }
+            let tail = content.read_at(fingerprint.offset.saturating_sub(WINDOW), fingerprint.offset.min(WINDOW))?;
+            let has_tail = crc32fast::hash(tail) == fingerprint.tail_hash;
+            let (length, _) = content.finish(0)?;
+            // The rules are those of `find_copy`.
+            let is_match = if length >= file.size {
+                has_tail && (fingerprint.is_distinctive() || stat.modified >= file.modified || length == file.size)
+            } else {
+                let is_recent = file.head.is_some() || stat.modified <= file.modified;
+                (has_tail || length < fingerprint.offset) && is_truncated && length > 0 && is_recent
+            };
+            Ok(is_match.then_some(length))
+        };
+        if let Some(length) = if_intact(stat.open().and_then(compare)).map_err(at(&stat.path))?.flatten() {
+            let head = Some(view.head(&stat)?);
+            view.claim(&stat);
+            return Ok(Some((Sighting { place: view.place(&stat), stat, head }, length)));
+        }
+    }
+    Ok(None)
+}
+
+fn may_be_archive(path: &Path, file: &Followed) -> bool {
+    file.unpacked.is_none() && (may_be_rotated(path, &file.origin) || may_be_rotated(path, &file.path))
+}
+
+/// What a new archive has to do with the uncompressed files that are followed.
+pub(super) enum Overlap {
+    None,
+    /// One of them has its whole content, which has this length.
+    Whole(u64),
+    /// It may be the archive of one of them, and is not complete.
+    Unknown,
+}
+
+/// Compares a new archive with the followed files that still exist, each with the path at which it is now.
+pub(super) fn overlap<'a>(
+    archive: &Followed,
+    files: impl Iterator<Item = (&'a Followed, &'a Sighting)>,
+) -> Result<Overlap, Interruption> {
+    let source = uncompressed(&archive.path);
+    for (file, now) in files.filter(|(file, now)| now.stat.id != archive.id && may_be_archive(&archive.path, file)) {
+        let opened;
+        let original = match file.handle.as_ref().filter(|_| file.id == now.stat.id) {
+            Some(handle) => handle,
+            None => {
+                opened = now.stat.open().map_err(at(&now.stat.path))?;
+                &opened
+            }
+        };
+        // A short archive of an older generation can equal the start of a file by chance.
+        let is_source = source.as_ref() == Some(&now.stat.path);
+        let is_rotated = now.stat.path != file.origin || now.place == Place::Unlinked;
+        let compare = |handle: &File| {
+            let mut content = Unpacker::new(handle, archive.size)?;
+            if !read_at(original, 0, WINDOW)?.starts_with(content.read_at(0, WINDOW)?) {
+                return Ok(None);
+            }
+            let (length, tail) = content.finish(WINDOW)?;
+            let is_certain = length >= WINDOW || is_source || (is_rotated && length == now.stat.size);
+            Ok((is_certain && bytes_before(original, length)? == tail).then_some(length))
+        };
+        match if_intact(archive.with_file(compare)).map_err(at(&archive.path))? {
+            Some(Some(length)) => return Ok(Overlap::Whole(length)),
+            Some(None) => {}
+            None => return Ok(Overlap::Unknown),
+        }
+    }
+    Ok(Overlap::None)
 }
 
 /// Returns whether `copy` may be a copy of the file at `origin` that is about to be truncated. Reading both would

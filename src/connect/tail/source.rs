@@ -11,8 +11,9 @@ use crate::connect::position::Checkpoint;
 use crate::connect::source::Source;
 use crate::connect::tail::file::{if_exists, unreadable};
 use crate::connect::tail::follower::Follower;
-use crate::connect::tail::options::{Options, TailStart};
+use crate::connect::tail::options::{Options, TailFormat, TailStart};
 use crate::connect::tail::patterns::Patterns;
+use crate::input::table::{TableOptions, parse_delimiter};
 
 /// The highest value of [`TailSource::max_line_bytes`].
 const LINE_BYTES_LIMIT: usize = 256 << 20;
@@ -34,10 +35,24 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// ```
 ///
 /// # Lines
-/// A record's value is the line's bytes, without its LF or CRLF, and need not be UTF-8. It has no key. The header
-/// `hw-path` has the path under which the file was written. A UTF-8 byte order mark and zero bytes at the start of a
-/// file are skipped. A line waits for its end, unless its file has been rotated, truncated or deleted. A compressed or
-/// UTF-16 file is one bad record.
+/// A record's value is the line without its LF, CRLF or CR CR LF. CR alone ends a line only in a file whose first line
+/// ends that way. A record has no key. The header `hw-path` has the path under which the file was written. Byte order
+/// marks at the start of a line and zero bytes at the start of a file are skipped. A line waits for its end, unless its
+/// file has been rotated, truncated or deleted.
+///
+/// UTF-16 and UTF-32 are recognised and converted to UTF-8. Other lines are stored as they are, unless you set the
+/// [`encoding`](Self::encoding). A binary file is one bad record.
+///
+/// # Compressed files
+/// A file in gzip, zstd or xz is read when it is complete and its checksums are right. If it is not, and stays unchanged
+/// for the [`rotation_wait`](Self::rotation_wait), it is one bad record. An archive of a followed file repeats none of
+/// its lines, provided that its name starts like that file's, as `app.log.2.gz` does.
+///
+/// # CSV
+/// With [`TailFormat::Csv`], each row becomes a JSON object, as in `headwater import`. The rows that a file has in its
+/// first 256 KiB when it is first read fix its delimiter, columns and types, also across restarts. A later row that
+/// does not fit is a bad record. Set [`column_type`](Self::column_type) where the first rows could mislead, or where
+/// all files must agree.
 ///
 /// # Rotation
 /// A file is known by its inode, its time of creation, and hashes of its first KiB and of the last KiB that was read.
@@ -49,9 +64,10 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 ///   between the copy and the truncation.
 /// - A file that is replaced by a longer copy of itself is continued if at least 1 KiB was read. A shorter one could be
 ///   a new file with the same header, and is read again.
-/// - If lines are known to be lost, or are only in a gzip archive such as `app.log.1.gz`, the pipeline stops. With
-///   `logrotate`, add `delaycompress` to `compress`. The source cannot know of lines that were written and then
-///   deleted, moved to another directory or compressed in another format while it was not running.
+/// - A file that was compressed before it was read to its end is finished from its archive, such as `app.log.1.gz`, and
+///   so are later generations, whether or not a pattern matches them.
+/// - If lines are known to be lost, the pipeline stops. The source cannot know of lines that were written and then
+///   deleted, moved to another directory or compressed with bzip2 while it was not running.
 ///
 /// # Limits
 /// In a cluster, start the pipeline only on nodes that see the same files. In a topic with several partitions, lines
@@ -62,6 +78,8 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 #[must_use = "a source does nothing until a pipeline is started with it"]
 pub struct TailSource {
     options: Options,
+    /// Why the first invalid option was refused.
+    invalid: Option<String>,
     follower: Option<Follower>,
 }
 
@@ -75,12 +93,15 @@ impl TailSource {
             paths: paths.into_iter().map(Into::into).collect(),
             exclude: Vec::new(),
             start: TailStart::default(),
+            format: TailFormat::default(),
+            encoding: None,
+            table: TableOptions::default(),
             max_line_bytes: 1_000_000,
             max_open_files: 64,
             rotation_wait: Duration::from_secs(5),
             skip_lost_data: false,
         };
-        Self { options, follower: None }
+        Self { options, invalid: None, follower: None }
     }
 
     /// Leaves out the files and directories whose name or whole path matches `pattern`, such as `*.gz`.
@@ -95,7 +116,88 @@ impl TailSource {
         self
     }
 
-    /// Limits the length of a line, up to 256 MiB. A longer one is a bad record, whose dead letter has its first 16 KiB
+    /// Sets what a record is. Default: [`TailFormat::Lines`].
+    ///
+    /// ```
+    /// use headwater::connect::tail::{TailFormat, TailSource};
+    ///
+    /// let source = TailSource::new(["orders/*.csv"]).format(TailFormat::Csv).column_type("zip", "text");
+    /// source.encoding("latin1").validate()?;
+    /// # Ok::<(), headwater::connect::ConnectorError>(())
+    /// ```
+    pub fn format(mut self, format: TailFormat) -> Self {
+        self.options.format = format;
+        self
+    }
+
+    /// Sets the encoding of files without a byte order mark, such as `utf-8`, `latin1` or `shift_jis`. Lines are then
+    /// converted to UTF-8, and an invalid one is a bad record.
+    pub fn encoding(mut self, name: &str) -> Self {
+        self.options.encoding = self.accept(name.parse());
+        self
+    }
+
+    /// Sets the delimiter of CSV files, such as `;` or `tab`. Default: detected in each file.
+    pub fn delimiter(mut self, delimiter: &str) -> Self {
+        self.options.table.delimiter = self.accept(parse_delimiter(delimiter));
+        self
+    }
+
+    /// Sets the decimal mark of CSV files: `point` or `comma`. Default: detected in each file.
+    pub fn decimal(mut self, mark: &str) -> Self {
+        self.options.table.decimal = self.accept(mark.parse());
+        self
+    }
+
+    /// Sets the number of lines above the header of CSV files. Default: detected in each file.
+    pub fn skip_rows(mut self, lines: u64) -> Self {
+        self.options.table.skip_rows = Some(lines);
+        self
+    }
+
+    /// Sets the quote character of CSV files, or `none`. Default: `"`.
+    pub fn quote(mut self, quote: &str) -> Self {
+        self.options.table.quote = self.accept(quote.parse());
+        self
+    }
+
+    /// Sets whether CSV files have a header. Default: detected, and a file whose first row looks like data is refused.
+    pub fn header(mut self, has_header: bool) -> Self {
+        self.options.table.header = Some(has_header);
+        self
+    }
+
+    /// Sets whether a short CSV row is filled with nulls, instead of being a bad record. Default: `false`.
+    pub fn pad_rows(mut self, pad: bool) -> Self {
+        self.options.table.pad_rows = pad;
+        self
+    }
+
+    /// Sets the cells that mean null in CSV files, such as `NA`. Default: the usual ones, except in text columns.
+    pub fn nulls(mut self, cells: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.options.table.nulls = Some(cells.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Names the columns of CSV files that have no header.
+    pub fn columns(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.options.table.columns = names.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the type of a CSV column: `text`, `number`, `boolean` or `json`. Default: detected in each file.
+    pub fn column_type(mut self, column: impl Into<String>, kind: &str) -> Self {
+        let kind = self.accept(kind.parse());
+        self.options.table.types.extend(kind.map(|kind| (column.into(), kind)));
+        self
+    }
+
+    /// Keeps the error of an option for [`validate`](Self::validate).
+    fn accept<T>(&mut self, parsed: Result<T, String>) -> Option<T> {
+        parsed.map_err(|problem| _ = self.invalid.get_or_insert(problem)).ok()
+    }
+
+    /// Limits the length of a line or row, up to 256 MiB. A longer one is a bad record, whose dead letter has its first 16 KiB
     /// and its place in the file. The topic's `max.message.bytes` applies too. Default: 1,000,000.
     pub fn max_line_bytes(mut self, bytes: usize) -> Self {
         self.options.max_line_bytes = bytes;
@@ -127,6 +229,16 @@ impl TailSource {
     /// # Errors
     /// [`ConnectorError::Fatal`] with the first option that is wrong.
     pub fn validate(&self) -> Result<(), ConnectorError> {
+        if let Some(problem) = &self.invalid {
+            return Err(ConnectorError::fatal(problem));
+        }
+        let table = &self.options.table;
+        let has_dialect = table.delimiter.is_some() || table.quote.is_some() || table.decimal.is_some();
+        let has_layout = table.skip_rows.is_some() || table.header.is_some() || !table.columns.is_empty();
+        let has_cells = table.nulls.is_some() || table.pad_rows || !table.types.is_empty();
+        if self.options.format != TailFormat::Csv && (has_dialect || has_layout || has_cells) {
+            return Err(ConnectorError::fatal("the options for CSV files need `format` to be \"csv\""));
+        }
         if !(1..=LINE_BYTES_LIMIT).contains(&self.options.max_line_bytes) {
             return Err(ConnectorError::fatal(format!("max_line_bytes must be between 1 and {LINE_BYTES_LIMIT}")));
         }

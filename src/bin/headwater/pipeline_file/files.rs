@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 #[cfg(feature = "s3")]
 use headwater::connect::files::S3Bucket;
 use headwater::connect::files::{FileFormat, FileSink};
-use headwater::connect::tail::{TailSource, TailStart};
+use headwater::connect::tail::{TailFormat, TailSource, TailStart};
 use headwater::connect::{ConnectorError, JsonFormat, Sink, Source};
 
-use crate::pipeline_file::section::{Section, Size, Validate, with};
+use crate::pipeline_file::section::{Pairs, Section, Size, Validate, with};
 use crate::pipeline_file::shared::missing_feature;
 #[cfg(feature = "s3")]
 use crate::pipeline_file::shared::{Url, tls};
@@ -42,6 +42,20 @@ pub(super) fn tail_source(section: &mut Section<'_>) -> Box<dyn Source> {
     });
     let start = section.choice("start", &[("earliest", TailStart::Beginning), ("latest", TailStart::End)]);
     let source = with(source, start, TailSource::start);
+    let format = section.choice("format", &[("lines", TailFormat::Lines), ("csv", TailFormat::Csv)]);
+    let source = with(source, format, TailSource::format);
+    let source = section.apply(source, "encoding", |source, name: String| source.encoding(&name));
+    let source = section.apply(source, "delimiter", |source, delimiter: String| source.delimiter(&delimiter));
+    let source = section.apply(source, "decimal", |source, mark: String| source.decimal(&mark));
+    let source = section.apply(source, "skip_rows", |source, lines: u32| source.skip_rows(lines.into()));
+    let source = section.apply(source, "quote", |source, quote: String| source.quote(&quote));
+    let source = section.apply(source, "header", TailSource::header);
+    let source = section.apply(source, "pad_rows", TailSource::pad_rows);
+    let source = section.apply(source, "nulls", |source, cells: Vec<String>| source.nulls(cells));
+    let source = section.apply(source, "columns", |source, names: Vec<String>| source.columns(names));
+    let source = section.apply(source, "types", |source, Pairs::<String>(types)| {
+        types.into_iter().fold(source, |source, (column, kind)| source.column_type(column, &kind))
+    });
     let source = section.apply(source, "max_line_bytes", |source, size: Size| source.max_line_bytes(size.in_memory()));
     let source = section.apply(source, "max_open_files", TailSource::max_open_files);
     let source = section.apply(source, "rotation_wait", TailSource::rotation_wait);

@@ -1,0 +1,176 @@
+//! Turns the rows of a CSV file into JSON objects.
+//!
+//! A growing file cannot be scanned whole, so its first rows fix the columns and their types. The checkpoint has the
+//! length of that sample, from which a restart arrives at the same result.
+
+use std::io::Read;
+
+use crate::connect::tail::format::TextFormat;
+use crate::input::error::InputError;
+use crate::input::table::{
+    ColumnType, DecimalMark, Dialect, Layout, Plan, RawRow, RowEncoder, Source, TableOptions, split_row,
+};
+
+/// The columns of one file.
+pub(super) struct Table {
+    /// The position of the first line after the header.
+    pub(super) data_start: u64,
+    dialect: Dialect,
+    encoder: RowEncoder,
+    /// The index and name of each column that has only been seen to hold numbers.
+    inferred_numbers: Vec<(usize, String)>,
+    row: RawRow,
+    json: Vec<u8>,
+}
+
+impl Table {
+    /// Detects the columns from the first lines of a file. Returns `None` if more of them are needed.
+    pub(super) fn detect(
+        text: TextFormat,
+        sample: &[u8],
+        is_whole: bool,
+        options: &TableOptions,
+    ) -> Result<Option<Self>, String> {
+        // Where each line starts, in UTF-8 and in the file.
+        let (mut decoded, mut starts, mut rest) = (Vec::new(), Vec::new(), sample);
+        while !rest.is_empty() {
+            starts.push((decoded.len(), sample.len() - rest.len()));
+            let (line, after) = rest.split_at(text.find_end(rest).map_or(rest.len(), |end| end + text.width));
+            let line = if after.is_empty() { text.trim_padding(line) } else { line };
+            match text.decode(line) {
+                Ok(line) => decoded.extend_from_slice(&line),
+                Err(_) if text.width == 1 => decoded.extend_from_slice(String::from_utf8_lossy(line).as_bytes()),
+                Err(_) => {}
+            }
+            rest = after;
+        }
+        let Some(layout) = Layout::detect(&decoded, is_whole, options).map_err(explain)? else { return Ok(None) };
+        if layout.names.iter().any(|name| name.contains(char::REPLACEMENT_CHARACTER)) {
+            return Err("its header is in another encoding; set `encoding`".into());
+        }
+        let data_start = starts.iter().find(|(start, _)| *start >= layout.data_start);
+        let plan = scan(&decoded, &layout, options).map_err(explain)?;
+
+        // Later entries override earlier ones.
+        let mut typed = options.clone();
+        let columns = plan.columns.iter().filter(|column| !column.omitted);
+        typed.types = columns.map(|column| (column.name.clone(), column.kind)).chain(typed.types).collect();
+        typed.decimal = typed.decimal.or(plan.decimal_comma.then_some(DecimalMark::Comma));
+        let declared: Vec<_> = options.types.iter().filter_map(|(name, _)| plan.column(name).ok()).collect();
+        let numbers = plan.columns.iter().enumerate().filter(|(_, column)| column.kind == ColumnType::Number);
+        let inferred = numbers.filter(|(index, _)| !declared.contains(index));
+        Ok(Some(Self {
+            data_start: data_start.map_or(sample.len(), |(_, start)| *start) as u64,
+            dialect: layout.dialect,
+            encoder: RowEncoder::new(&layout, &typed).map_err(explain)?,
+            inferred_numbers: inferred.map(|(index, column)| (index, column.name.clone())).collect(),
+            row: RawRow::default(),
+            json: Vec::new(),
+        }))
+    }
+
+    /// Returns the first line end in `bytes` that is not inside quotes, given the `first` of all.
+    pub(super) fn find_row_end(&mut self, text: TextFormat, bytes: &[u8], first: usize) -> Option<usize> {
+        let (mut start, mut end) = (0, first);
+        loop {
+            // Only a line with a quote can open or close a cell.
+            let has_quote =
+                self.dialect.quote.is_some_and(|quote| bytes.get(start..end).is_some_and(|line| line.contains(&quote)));
+            let is_complete = if has_quote { self.is_row(text, &bytes[..end]) } else { start == 0 };
+            if is_complete {
+                return Some(end);
+            }
+            start = end + text.width;
+            end = start + text.find_end(bytes.get(start..)?)?;
+        }
+    }
+
+    /// Returns `false` if `bytes` end inside quotes.
+    pub(super) fn is_row(&mut self, text: TextFormat, bytes: &[u8]) -> bool {
+        let bytes = text.trim(bytes);
+        let line = [
+            &text.decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned().into_bytes().into()),
+            &b"\n\n"[..],
+        ]
+        .concat();
+        !matches!(split_row(&self.dialect, &line, false, &mut self.row), Ok(None))
+    }
+
+    /// Returns a row as a JSON object, or `None` if it is blank, a comment or a repeated header.
+    pub(super) fn encode(&mut self, line: &[u8]) -> Result<Option<&[u8]>, String> {
+        if split_row(&self.dialect, line, true, &mut self.row).map_err(explain)?.is_none() {
+            return Ok(None);
+        }
+        self.json.clear();
+        if !self.encoder.encode(&self.row, &mut self.json).map_err(explain)? {
+            return Ok(None);
+        }
+        for (index, name) in &self.inferred_numbers {
+            if let Some(cell) = self.encoder.text(&self.row, *index).filter(|cell| is_identifier(cell)) {
+                return Err(format!(
+                    "{cell:?} looks like an identifier, but column {name:?} has held numbers; set its type in `types`"
+                ));
+            }
+        }
+        Ok(Some(&self.json))
+    }
+}
+
+/// Returns whether reading `cell` as a number could change it, as it would `02134` and `12E3`.
+fn is_identifier(cell: &str) -> bool {
+    let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+    matches!(cell.trim().as_bytes(), [b'0', b'0'..=b'9', ..])
+        || cell.trim().split_once(['e', 'E']).is_some_and(|(before, after)| is_digits(before) && is_digits(after))
+}
+
+/// Types the columns of `sample` by its well-formed rows. The others become bad records when they are read.
+fn scan(sample: &[u8], layout: &Layout, options: &TableOptions) -> Result<Plan, InputError> {
+    let mut options = TableOptions { delimiter: Some(layout.dialect.delimiter), types: Vec::new(), ..options.clone() };
+    let (encoder, mut row) = (RowEncoder::new(layout, &options)?, RawRow::default());
+    let (heading, mut rest) = sample.split_at(layout.data_start);
+    let mut kept = heading.to_vec();
+    while !rest.is_empty() {
+        let parsed = split_row(&layout.dialect, rest, true, &mut row).ok().flatten().filter(|length| *length > 0);
+        let line = || memchr::memchr2(b'\n', b'\r', rest).map_or(rest.len(), |end| end + 1);
+        let (bytes, after) = rest.split_at(parsed.unwrap_or_else(line));
+        if parsed.is_some() && encoder.encode(&row, &mut Vec::new()).is_ok() {
+            kept.extend_from_slice(bytes);
+        }
+        rest = after;
+    }
+    let open = || Ok(Box::new(&kept[..]) as Box<dyn Read>);
+    Plan::scan(&Source::Text(&open), &options).or_else(|error| {
+        // A last row that looks like totals is refused, but here it need not be the last.
+        options.skip_footer = 1;
+        Plan::scan(&Source::Text(&open), &options)
+            .ok()
+            .filter(|_| error.to_string().contains("--skip-footer"))
+            .ok_or(error)
+    })
+}
+
+/// Words an error of the input layer, which names the flags of `headwater import`, for a pipeline.
+fn explain(error: InputError) -> String {
+    let message = match error {
+        InputError::Invalid { message, .. } => message,
+        other => other.to_string(),
+    };
+    let keys = [
+        ("--type COLUMN=text", "`types`"),
+        ("--type", "`types`"),
+        ("--decimal point or --decimal comma", "`decimal`"),
+        ("--decimal", "`decimal`"),
+        ("--delimiter", "`delimiter`"),
+        ("--skip-rows", "`skip_rows`"),
+        ("--no-header", "`header = false`"),
+        ("--header", "`header = true`"),
+        ("--columns NAMES", "`columns`"),
+        ("--quote none", "`quote = \"none\"`"),
+        ("--pad-rows", "`pad_rows`"),
+        ("--null", "`nulls`"),
+        (", or --skip-footer N if the last N rows are not data", ""),
+        ("--columns", "`columns`"),
+        ("pass `", "set `"),
+    ];
+    keys.iter().fold(message, |message, (flag, key)| message.replace(flag, key))
+}
