@@ -18,10 +18,7 @@ pub(super) enum Quoting {
 impl Quoting {
     /// Detects the style from the rows of a table, header included.
     pub(super) fn detect(rows: &[&RawRow], dialect: Dialect) -> Self {
-        let is_special = |byte: u8| byte == dialect.delimiter || Some(byte) == dialect.quote || b"\r\n".contains(&byte);
-        let has_optional_quotes = |row: &&RawRow| {
-            row.iter().any(|(text, form)| form == Form::Quoted && !text.is_empty() && !text.bytes().any(is_special))
-        };
+        let has_optional_quotes = |row: &&RawRow| row.iter().any(|cell| is_needlessly_quoted(cell, dialect));
         let has_bare = |rows: &[&RawRow], test: fn(&str) -> bool| {
             rows.iter().flat_map(|row| row.iter()).any(|(text, form)| form == Form::Bare && test(trim(text)))
         };
@@ -36,6 +33,11 @@ impl Quoting {
             Self::Minimal
         }
     }
+}
+
+fn is_needlessly_quoted((text, form): (&str, Form), dialect: Dialect) -> bool {
+    let is_special = |byte: u8| byte == dialect.delimiter || Some(byte) == dialect.quote || b"\r\n".contains(&byte);
+    form == Form::Quoted && !text.is_empty() && !text.bytes().any(is_special)
 }
 
 /// What the file says about a cell's type.
@@ -67,6 +69,8 @@ impl Cell<'_> {
 pub(super) struct CellRules {
     pub(super) quoting: Quoting,
     delimiter: char,
+    /// For each column, whether its name is in quotes that it does not need. Its quoted cells are then text.
+    has_quoted_name: Vec<bool>,
     keep_spaces: bool,
     keep_apostrophes: bool,
     nulls: Option<Vec<String>>,
@@ -78,10 +82,15 @@ impl CellRules {
         Self {
             quoting,
             delimiter: dialect.delimiter.into(),
+            has_quoted_name: Vec::new(),
             keep_spaces,
             keep_apostrophes,
             nulls: options.nulls.clone(),
         }
+    }
+
+    pub(super) fn set_header(&mut self, header: &RawRow, dialect: Dialect) {
+        self.has_quoted_name = header.iter().map(|cell| is_needlessly_quoted(cell, dialect)).collect();
     }
 
     /// Returns the cell of `row` at `index`, or `None` if it is null in a column of any type.
@@ -103,7 +112,9 @@ impl CellRules {
             }
             Form::Quoted => match self.quoting {
                 Quoting::All => (text, Hint::None),
-                Quoting::Minimal if text.contains(self.delimiter) => (text, Hint::None),
+                Quoting::Minimal if text.contains(self.delimiter) && self.has_quoted_name.get(index) != Some(&true) => {
+                    (text, Hint::None)
+                }
                 _ => (text, Hint::Text),
             },
             Form::String => return Some(Cell { text, hint: Hint::Text }),

@@ -36,7 +36,8 @@ impl HeaderSearch<'_> {
             return Ok(start);
         };
         let title = self.rows[header - 1];
-        let may_be_one_column = !self.is_sheet && self.width == 2 && header == 1 && title.width() == 1;
+        let is_like_name = self.width == 2 || !title.get(0).0.contains(' ');
+        let may_be_one_column = !self.is_sheet && header == 1 && title.width() == 1 && is_like_name;
         if may_be_one_column
             && options.delimiter.is_none()
             && !self.follows_blank(header)

@@ -4,7 +4,7 @@ use super::cell::{CellRules, Quoting, excerpt, filled, is_comment};
 use super::delimiter::{TextSample, most_common};
 use super::header::{HeaderSearch, make_unique, written_name};
 use super::options::{ColumnType, Quote, TableOptions};
-use super::split::{BYTE_ORDER_MARK, Dialect, RawRow};
+use super::split::{BYTE_ORDER_MARK, Dialect, RawRow, line_end_length};
 use crate::input::error::InputError;
 
 /// What the first rows of a table say about the rest.
@@ -47,7 +47,7 @@ impl Layout {
         };
         for _ in 0..options.skip_rows.unwrap_or(0).max(declared.is_some().into()) {
             let Some(end) = memchr::memchr2(b'\n', b'\r', text.bytes) else { return Ok(None) };
-            text.bytes = &text.bytes[end + if text.bytes[end..].starts_with(b"\r\n") { 2 } else { 1 }..];
+            text.bytes = &text.bytes[end + line_end_length(&text.bytes[end..])..];
             text.first_line += 1;
         }
         let quote = match options.quote.unwrap_or(Quote::Char(b'"')) {
@@ -85,7 +85,7 @@ impl Layout {
         let widths = rows.iter().filter(|row| !is_comment(row)).map(|row| row.width()).filter(|&width| width > 1);
         let width = most_common(widths).filter(|_| !is_sheet).map_or(widest, |(width, _)| width);
         let full_rows: Vec<&RawRow> = rows.iter().copied().filter(|row| row.width() == width).collect();
-        let rules = CellRules::new(Quoting::detect(&full_rows, dialect), dialect, options);
+        let mut rules = CellRules::new(Quoting::detect(&full_rows, dialect), dialect, options);
         let search = HeaderSearch { rows: &rows, rules: &rules, width, is_sheet };
         let start = search.table_start(options)?;
         let header = search.is_header(start, options)?.then_some(rows[start]);
@@ -122,6 +122,9 @@ impl Layout {
         }
         let unnamed = names.iter().map(|name| name.is_empty() && header.is_some()).collect();
         make_unique(&mut names, &mut notes);
+        if let Some(header) = header {
+            rules.set_header(header, dialect);
+        }
         Ok(Some(Self {
             dialect,
             data_start: 0,

@@ -164,12 +164,10 @@ pub fn split_row(dialect: &Dialect, bytes: &[u8], at_end: bool, row: &mut RawRow
         }
         at += 1;
     }
-    let line_end = match bytes[at..] {
-        [] | [b'\r'] if !at_end => return incomplete(),
-        [] => 0,
-        [b'\r', b'\n', ..] => 2,
-        _ => 1,
-    };
+    if !at_end && matches!(&bytes[at..], b"" | b"\r" | b"\r\r") {
+        return incomplete();
+    }
+    let line_end = line_end_length(&bytes[at..]);
     if at > MAX_ROW_BYTES {
         return Err(too_long());
     }
@@ -180,6 +178,16 @@ pub fn split_row(dialect: &Dialect, bytes: &[u8], at_end: bool, row: &mut RawRow
         row.unescape(text, char::from(quote));
     }
     Ok(Some(at + line_end))
+}
+
+/// Returns the length of the line end at the start of `bytes`. CR CR LF is CRLF that Windows has translated again.
+pub(super) fn line_end_length(bytes: &[u8]) -> usize {
+    match bytes {
+        [b'\r', b'\r', b'\n', ..] => 3,
+        [b'\r', b'\n', ..] => 2,
+        [b'\r' | b'\n', ..] => 1,
+        _ => 0,
+    }
 }
 
 fn find_closing_quote(bytes: &[u8], mut from: usize, quote: u8, has_escapes: &mut bool) -> Option<usize> {

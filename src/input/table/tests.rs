@@ -105,6 +105,8 @@ fn malformed_and_ambiguous_files_name_the_line_and_the_remedy() {
         ("id,note\n1,\"a\r\nb\"\n2,\"5 inch\n3,ok\n", 4, "never closed"),
         ("id,note\n1,\"5 inch\n2,\"6 inch\n", 2, "--quote none"),
         ("a,b,c\n1,2,3\n4,5\n", 3, "--pad-rows"),
+        ("a,b\r\r\n1,2\r\r\n3\r\r\n", 3, "found 1"),
+        ("address\nMain St, Oslo, NO\nHigh St, York, UK\n", 1, "--delimiter none"),
         ("a,b\n1,2\n3,4,5\n", 3, "found 3"),
         ("a,b,c\n1,x,\n2,y,\n3,Lee, Ann,\n", 4, "found 4"),
         ("a,b\n1,2,3\n4,5,6\n", 2, "found 3"),
@@ -152,6 +154,7 @@ fn a_column_has_one_type_and_keeps_its_digits() {
 fn the_rest_of_the_file_decides_the_meaning_of_separators_and_quotes() {
     assert_eq!(json("a;b\n1.200;19,90\n"), r#"{"a":1200,"b":19.90}"#);
     assert_eq!(json("a,b\n\"1,200\",19.90\n"), r#"{"a":1200,"b":19.90}"#);
+    assert_eq!(json("\"a\",b\n\"1,234\",x\n"), r#"{"a":"1,234","b":"x"}"#);
     assert_eq!(json("a,b\n1.200,1\n"), r#"{"a":1.200,"b":1}"#);
     assert_eq!(json("a,b\n\"1,5\",\"x\"\n"), r#"{"a":"1,5","b":"x"}"#);
     assert_eq!(json("\"a\",\"b\"\n\"1\",\"\"\n"), r#"{"a":1,"b":null}"#);
