@@ -1,19 +1,17 @@
 //! Prints the broker's alerts to stdout as they occur during `headwater serve`.
 
-use std::io::Write;
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use headwater::memory::{Consumer, Lagged};
 use headwater::{Alert, Broker, LagThreshold, PartitionId, TopicPartition};
-use indicatif::MultiProgress;
 use serde::Serialize;
 
 use crate::args::position::format_time;
 use crate::args::units::parse_duration;
+use crate::commands::serve::log::{self, Priority};
 use crate::exit::{Exit, Failure, escape_control_chars};
-use crate::output::Output;
 
 #[derive(Args)]
 #[command(next_help_heading = "Alert options")]
@@ -109,28 +107,34 @@ impl From<Lagged> for AlertJson {
 
 impl Alerts {
     /// Applies `--alert-lag` and `--alert-age` to the broker, and starts a thread that prints each alert on a line of
-    /// stdout until the broker closes. It hides the progress `bars` while it prints.
-    pub(crate) fn follow(&self, broker: &Broker, is_json: bool, bars: MultiProgress) -> Result<(), Failure> {
+    /// stdout until the broker closes.
+    pub(crate) fn follow(&self, broker: &Broker) -> Result<JoinHandle<()>, Failure> {
         let alerts = broker.alerts()?;
         let mut limit = LagThreshold::none();
         (limit.lag, limit.unread_age) = (self.alert_lag, self.alert_age);
         broker.alert_on_lag(limit)?;
-        let tell = move || {
-            // If stdout is closed, stop printing alerts; the broker keeps running.
-            let _ = print_alerts(alerts, &mut Output::new(is_json), &bars);
-        };
-        let started = thread::Builder::new().name("alerts".into()).spawn(tell);
-        started.map(drop).map_err(|error| {
+        thread::Builder::new().name("alerts".into()).spawn(|| print_alerts(alerts)).map_err(|error| {
             Failure::new(Exit::Failed, "io", format!("cannot start the thread that prints alerts: {error}"))
         })
     }
 }
 
-fn print_alerts(mut alerts: Consumer<Alert>, output: &mut Output, bars: &MultiProgress) -> Result<(), Failure> {
+fn print_alerts(mut alerts: Consumer<Alert>) {
     for alert in alerts.iter() {
+        let priority = alert.as_ref().map_or(Priority::Warning, priority_of);
         let told = alert.map_or_else(AlertJson::from, AlertJson::from);
-        output.print(&told, format_args!("alert {}", escape_control_chars(&told.message)))?;
-        bars.suspend(|| output.flush())?;
+        log::print(priority, &told, format_args!("alert {}", escape_control_chars(&told.message)));
     }
-    Ok(())
+}
+
+fn priority_of(alert: &Alert) -> Priority {
+    match alert {
+        Alert::PartitionFenced { .. }
+        | Alert::CorruptionFound { .. }
+        | Alert::RepairOverdue { .. }
+        | Alert::WalCorrupt { .. }
+        | Alert::PipelineFailed { .. } => Priority::Error,
+        Alert::GroupCaughtUp { .. } | Alert::PipelineRecovered { .. } => Priority::Info,
+        _ => Priority::Warning,
+    }
 }

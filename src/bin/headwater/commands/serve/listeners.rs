@@ -1,13 +1,13 @@
 //! The listeners of `headwater serve`: their addresses, TLS and SASL.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use headwater::{Broker, Error, Listener, ListenerBuilder, MetricsListener, Sasl};
 
-use crate::exit::{Failure, print_stderr};
+use crate::exit::{Exit, Failure, print_stderr};
 
 #[derive(Args)]
 #[command(next_help_heading = "Listener options")]
@@ -20,7 +20,7 @@ pub(crate) struct Listeners {
     /// order [default: the address that the client connected to]
     #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port)]
     advertised: Vec<(String, u16)>,
-    /// TLS certificate of the listeners (PEM). It is reloaded every minute
+    /// TLS certificate of the listeners (PEM). It is reloaded every minute, and on a reload by SIGHUP
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
     /// Private key for --tls-cert (PEM)
@@ -92,24 +92,38 @@ pub(crate) struct OpenListeners {
     pub(crate) ports: Vec<Listener>,
     #[cfg(feature = "tls")]
     tls: Option<headwater::Tls>,
-    /// The error from the last certificate reload, kept so that the same error is printed only once.
-    reload_error: Option<String>,
 }
 
 impl Listeners {
-    /// Opens every `--listen` address and calls `on_listening` with each bound address.
-    pub(crate) fn open(
-        &self,
-        broker: &Broker,
-        mut on_listening: impl FnMut(SocketAddr),
-    ) -> Result<OpenListeners, Failure> {
+    /// Checks that the addresses of `--listen`, `--observe` and `--ui` can be resolved, so that a typing error does not
+    /// wait for recovery or create a data directory.
+    pub(crate) fn check_addresses(&self, observe: Option<&str>, ui: Option<&str>) -> Result<(), Failure> {
+        let listen = self.listen.iter().map(|listener| ("--listen", Some(&*listener.address)));
+        for (option, address) in listen.chain([("--observe", observe), ("--ui", ui)]) {
+            let Some(address) = address else { continue };
+            if !host_and_port(address).is_ok_and(|(host, _)| !host.is_empty()) {
+                return Err(Failure::usage(format!(
+                    "invalid address {address:?} for {option}; use HOST:PORT with a port up to 65535, such as \
+                     127.0.0.1:9092, or the host 0.0.0.0 for all interfaces"
+                )));
+            }
+            // This is no usage error, because DNS can fail for a while, and the service manager should try again.
+            address.to_socket_addrs().map_err(|error| {
+                Failure::new(Exit::Failed, "listen", format!("cannot resolve {address:?} for {option}: {error}"))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Opens every `--listen` address.
+    pub(crate) fn open(&self, broker: &Broker) -> Result<OpenListeners, Failure> {
         if self.advertised.len() > 1 && self.advertised.len() != self.listen.len() {
             return Err(Failure::usage("wrong number of --advertised options; pass one in total, or one per --listen"));
         }
         #[cfg(feature = "tls")]
-        let mut open = OpenListeners { ports: Vec::new(), tls: self.tls()?, reload_error: None };
+        let mut open = OpenListeners { ports: Vec::new(), tls: self.tls()? };
         #[cfg(not(feature = "tls"))]
-        let mut open = OpenListeners { ports: Vec::new(), reload_error: None };
+        let mut open = OpenListeners { ports: Vec::new() };
         let mut asks_for_users = false;
         for (at, ListenerSpec { protocol, address }) in self.listen.iter().enumerate() {
             let Protocol { has_tls, has_sasl: has_logins } = protocol.unwrap_or(self.default_protocol());
@@ -135,7 +149,6 @@ impl Listeners {
                 asks_for_users = true;
             }
             let port = port.listen(address).map_err(|error| explain_insecure(address, error))?;
-            on_listening(port.addr());
             open.ports.push(port);
         }
         if asks_for_users && broker.users().list().is_ok_and(|users| users.is_empty()) {
@@ -241,16 +254,13 @@ impl Listeners {
 }
 
 impl OpenListeners {
-    /// Reloads the TLS certificate. If that fails, keeps the old certificate and prints the error once.
-    pub(crate) fn reload_certificate(&mut self) {
+    /// Reloads the TLS certificate. If that fails, the old one stays in use.
+    pub(crate) fn reload_certificate(&self) -> Result<(), Error> {
         #[cfg(feature = "tls")]
-        let complaint = self.tls.as_ref().and_then(|tls| tls.reload().err()).map(|error| error.to_string());
-        #[cfg(not(feature = "tls"))]
-        let complaint = None;
-        if let Some(words) = complaint.as_ref().filter(|words| self.reload_error.as_ref() != Some(*words)) {
-            print_stderr(format_args!("cannot reload the TLS certificate, so the previous one stays in use: {words}"));
+        if let Some(tls) = &self.tls {
+            tls.reload()?;
         }
-        self.reload_error = complaint;
+        Ok(())
     }
 }
 

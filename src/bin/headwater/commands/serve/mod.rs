@@ -1,18 +1,19 @@
 //! `headwater serve`: runs the broker as a daemon, standalone or as a cluster node.
 
+mod log;
+mod systemd;
+mod health;
 pub(crate) mod listeners;
 pub(crate) mod alerts;
 mod progress;
 mod pipelines;
 
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use headwater::{Broker, BrokerBuilder, Principal, TopicConfig};
-use indicatif::MultiProgress;
+use headwater::{Broker, BrokerBuilder, MetricsListener, Principal, TopicConfig};
 use serde::Serialize;
 
 use crate::args::node::NodeOptions;
@@ -20,18 +21,20 @@ use crate::args::storage::Storage;
 use crate::args::units::parse_size;
 use crate::commands::acls::principal;
 use crate::commands::serve::alerts::Alerts;
-use crate::commands::serve::listeners::Listeners;
+use crate::commands::serve::health::Health;
+use crate::commands::serve::listeners::{Listeners, OpenListeners};
+use crate::commands::serve::log::Priority;
 use crate::commands::serve::pipelines::{PUBLISH_INTERVAL, Pipelines};
+use crate::commands::serve::systemd::ServiceManager;
 use crate::exit::{Failure, print_stderr};
 use crate::output::Output;
 use crate::pipeline_file;
-use crate::signal::StopSignal;
+use crate::signal::{OnHangUp, StopSignal};
 use crate::status_file;
 
-/// The interval between reloads of the listeners' TLS certificate.
+/// The interval between reloads of the TLS certificates.
 const CERT_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval at which `serve` checks whether its node has stopped participating in the cluster, in order to print
-/// the reason.
+/// The interval at which `serve` checks the broker's [`Health`].
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long `serve --pipelines` waits for the data directory's lock, and how often it tries.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
@@ -53,7 +56,7 @@ Examples:
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct Serve {
     /// Data directory. It is created if it does not exist
-    #[arg(long)]
+    #[arg(long, alias = "data-dir")]
     dir: PathBuf,
     /// Run the sources and sinks in this TOML file. `headwater pipelines` checks and manages them
     #[arg(long, value_name = "FILE")]
@@ -83,6 +86,9 @@ pub(crate) struct Serve {
     /// Time allowed at shutdown for finishing requests in flight and flushing data
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     stop_within: u64,
+    /// Reload the TLS certificates on SIGHUP instead of stopping. This is the default under systemd with Type=notify
+    #[arg(long)]
+    reload_on_sighup: bool,
     /// Limit on the total size of all topics, in bytes; accepts K, M or G. Near the limit, old records are deleted from
     /// topics that have a retention limit. If none can be deleted, writes are rejected [default: no limit]
     #[arg(long, value_name = "BYTES", value_parser = parse_size)]
@@ -126,71 +132,145 @@ fn request_memory(text: &str) -> Result<u64, String> {
     parse_size(text).and_then(|bytes| if bytes < MIN_BYTES { Err("the minimum is 16M".into()) } else { Ok(bytes) })
 }
 
+/// The output line printed after SIGHUP has reloaded the certificates.
+#[derive(Serialize)]
+struct Reloaded {
+    event: &'static str,
+}
+
 /// Runs the broker until a termination signal arrives, then shuts it down gracefully.
 pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure> {
-    // Install the handler first, so that a signal during startup also leads to a graceful shutdown.
-    let mut stop = StopSignal::install()?;
+    log::start(output.is_json())?;
+    let manager = ServiceManager::from_environment();
+    let result = run(options, &manager, output.is_json());
+    if let Err(Failure::Error { message, .. }) = &result {
+        manager.status(message);
+    }
+    log::finish();
+    result
+}
+
+fn run(options: &Serve, manager: &ServiceManager, is_json: bool) -> Result<(), Failure> {
+    let within = Duration::from_secs(options.stop_within);
+    // Install the handler first, so that a signal during startup also leads to a graceful shutdown. A second signal exits
+    // immediately, which loses no acknowledged records.
+    let on_hang_up = match (options.reload_on_sighup, manager.is_present()) {
+        (true, _) => OnHangUp::AlwaysReload,
+        (false, true) => OnHangUp::Reload,
+        (false, false) => OnHangUp::Stop,
+    };
+    let notified = manager.clone();
+    let mut stop = StopSignal::install_with(on_hang_up, move || notified.stopping(within))?;
     raise_open_file_limit();
 
+    options.listeners.check_addresses(options.observe.as_deref(), options.ui.as_deref())?;
     let definitions = options.pipelines.as_deref().map(pipeline_file::load).transpose()?;
-    let broker = open(options, &mut stop)?;
+    manager.status(&format!("opening {}", options.dir.display()));
+    let broker = match manager.without_timeout(|| open(options, &mut stop)) {
+        Err(Failure::Error { kind: "locked", .. }) if stop.is_requested() => return Ok(()),
+        opened => opened?,
+    };
     status_file::remove_stale(&options.dir);
-    let bars = MultiProgress::new();
-    options.alerts.follow(&broker, output.is_json(), bars.clone())?;
-    // Ignore write errors: a closed stdout must not stop the broker from serving clients.
-    let mut listeners = options.listeners.open(&broker, |listening| {
-        let _ = output.print(&Listening { listening }, format_args!("listening {listening}"));
-        let _ = output.flush();
-    })?;
-    let _monitoring = match &options.observe {
-        None => None,
-        Some(address) => {
-            let port = options.listeners.monitoring(&broker, address)?;
-            let observed = port.addr();
-            let reached = options.listeners.display_address(observed);
-            let _ = output.print(&Observed { observed }, format_args!("observed at http://{reached}/metrics"));
-            let _ = output.flush();
-            Some(port)
-        }
+    let alerts = options.alerts.follow(&broker)?;
+    let closed = if stop.is_requested() {
+        broker.close(within)
+    } else {
+        let ports = Ports::open(options, &broker)?;
+        let start = |definitions| Pipelines::start(&broker, &options.dir, definitions, is_json);
+        let mut pipelines = manager.without_timeout(|| definitions.map(start).transpose())?;
+        supervise(options, &broker, manager, &mut stop, &ports.kafka, pipelines.as_mut());
+        manager.without_timeout(|| shut_down(broker, ports, pipelines, within))
     };
-    let page = match &options.ui {
-        None => None,
-        Some(address) => {
-            let (page, port) = options.listeners.open_web_ui(&broker, &listeners, address)?;
-            let _ = output.print(&WebUiStarted { page: &page }, format_args!("page {page}"));
-            let _ = output.flush();
-            Some(port)
-        }
-    };
-    let start = |definitions| Pipelines::start(&broker, &options.dir, definitions, output.is_json(), bars);
-    let mut pipelines = definitions.map(start).transpose()?;
-    notify_systemd("READY=1");
-
-    // A second signal exits immediately, which loses no acknowledged records.
-    let round = if broker.cluster().is_ok() { STATUS_INTERVAL } else { CERT_RELOAD_INTERVAL };
-    let round = if pipelines.is_some() { PUBLISH_INTERVAL } else { round };
-    let (mut renewed, mut reported_failure) = (Instant::now(), None);
-    while !stop.wait(round) {
-        pipelines.iter_mut().for_each(Pipelines::publish);
-        if renewed.elapsed() >= CERT_RELOAD_INTERVAL {
-            listeners.reload_certificate();
-            renewed = Instant::now();
-        }
-        let failure = broker.cluster().ok().and_then(|cluster| cluster.status().failure);
-        if let Some(failure) = failure.as_ref().filter(|_| failure != reported_failure) {
-            print_stderr(format_args!("this node is not participating in the cluster: {failure}"));
-        }
-        reported_failure = failure;
+    if closed.is_ok() {
+        // Closing has ended the stream of alerts, so the thread only has to queue the last ones.
+        let _ = alerts.join();
     }
-    notify_systemd("STOPPING=1");
+    Ok(closed?)
+}
+
+/// The listeners of all kinds.
+struct Ports {
+    kafka: OpenListeners,
+    monitoring: Option<MetricsListener>,
+    page: Option<MetricsListener>,
+}
+
+impl Ports {
+    /// Opens all listeners, and prints their addresses only if none has failed.
+    fn open(options: &Serve, broker: &Broker) -> Result<Self, Failure> {
+        let Serve { listeners, observe, ui, .. } = options;
+        let kafka = listeners.open(broker)?;
+        let monitoring = observe.as_ref().map(|address| listeners.monitoring(broker, address)).transpose()?;
+        let page = ui.as_ref().map(|address| listeners.open_web_ui(broker, &kafka, address)).transpose()?;
+        for listening in kafka.ports.iter().map(|port| port.addr()) {
+            log::print(Priority::Info, &Listening { listening }, format_args!("listening {listening}"));
+        }
+        if let Some(observed) = monitoring.as_ref().map(MetricsListener::addr) {
+            let reached = listeners.display_address(observed);
+            log::print(Priority::Info, &Observed { observed }, format_args!("observed at http://{reached}/metrics"));
+        }
+        if let Some((page, _)) = &page {
+            log::print(Priority::Info, &WebUiStarted { page }, format_args!("page {page}"));
+        }
+        Ok(Self { kafka, monitoring, page: page.map(|(_, port)| port) })
+    }
+}
+
+/// Reports that the broker is ready, and does the periodic work until a termination signal arrives. The watchdog is fed
+/// from this loop, so it expires if the health check hangs on the broker's locks or its disk.
+fn supervise(
+    options: &Serve,
+    broker: &Broker,
+    manager: &ServiceManager,
+    stop: &mut StopSignal,
+    listeners: &OpenListeners,
+    mut pipelines: Option<&mut Pipelines>,
+) {
+    let addresses: Vec<String> = listeners.ports.iter().map(|port| port.addr().to_string()).collect();
+    let mut health = Health::new(format!("listening on {}", addresses.join(", ")));
+    if !stop.is_requested() {
+        manager.ready(health.status());
+    }
+    let round = if pipelines.is_some() { PUBLISH_INTERVAL } else { STATUS_INTERVAL };
+    let (mut checked, mut renewed, mut last_reload) = (Instant::now(), Instant::now(), Ok(()));
+    while !stop.wait(round.min(manager.keep_alive_interval())) {
+        manager.keep_alive();
+        pipelines.iter_mut().for_each(|pipelines| pipelines.publish());
+        if checked.elapsed() >= STATUS_INTERVAL {
+            health.check(broker, manager);
+            checked = Instant::now();
+        }
+        let is_requested = stop.take_reload();
+        if is_requested {
+            manager.reloading();
+        } else if renewed.elapsed() < CERT_RELOAD_INTERVAL {
+            continue;
+        }
+        let reload = listeners.reload_certificate().and(options.node.reload_certificate()).map_err(|it| it.to_string());
+        match &reload {
+            Ok(()) if is_requested => log::print(Priority::Info, &Reloaded { event: "reloaded" }, "reloaded"),
+            Err(error) if is_requested || reload != last_reload => print_stderr(format_args!(
+                "cannot reload the TLS certificate, so the previous one stays in use: {error}"
+            )),
+            _ => {}
+        }
+        (renewed, last_reload) = (Instant::now(), reload);
+        if is_requested {
+            manager.ready(health.status());
+        }
+    }
+}
+
+fn shut_down(broker: Broker, ports: Ports, pipelines: Option<Pipelines>, within: Duration) -> headwater::Result<()> {
+    let Ports { kafka, monitoring: _monitoring, page } = ports;
     drop(page);
-    let (since, within) = (Instant::now(), Duration::from_secs(options.stop_within));
+    let since = Instant::now();
     let _reporter = pipelines.map(|pipelines| pipelines.stop(within / 2));
-    for port in listeners.ports {
+    for port in kafka.ports {
         // Clients retry requests that are cut off, so only the result of closing the broker is reported.
         let _ = port.close((within / 2).saturating_sub(since.elapsed()));
     }
-    Ok(broker.close(within.saturating_sub(since.elapsed()))?)
+    broker.close(within.saturating_sub(since.elapsed()))
 }
 
 /// Opens the broker. With pipelines it waits briefly for the lock, because `headwater pipelines status` opens a directory
@@ -245,14 +325,3 @@ fn raise_open_file_limit() {
 
 #[cfg(not(unix))]
 fn raise_open_file_limit() {}
-
-/// Sends `state` to systemd (`sd_notify`) if `NOTIFY_SOCKET` is set.
-#[cfg(unix)]
-fn notify_systemd(state: &str) {
-    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    // Keep running if the notification fails; systemd reports the missing notification itself.
-    let _ = std::os::unix::net::UnixDatagram::unbound().and_then(|socket| socket.send_to(state.as_bytes(), path));
-}
-
-#[cfg(not(unix))]
-fn notify_systemd(_: &str) {}

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use headwater::Broker;
 use headwater::connect::{Pipeline, PipelineStatus};
-use indicatif::MultiProgress;
 
 use crate::commands::serve::progress::Reporter;
 use crate::exit::{Failure, escape_control_chars, print_stderr};
@@ -32,9 +31,8 @@ impl Pipelines {
         dir: &Path,
         definitions: Vec<Definition>,
         is_json: bool,
-        bars: MultiProgress,
     ) -> Result<Self, Failure> {
-        let reporter = Reporter::spawn(is_json, bars)?;
+        let reporter = Reporter::spawn(is_json)?;
         let abandoned = find_abandoned(broker, &definitions);
         let mut running = Vec::new();
         for definition in definitions {
