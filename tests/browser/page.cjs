@@ -73,10 +73,16 @@ async function clickThrough(page) {
   await page.getByRole("link", { name: "Browse records" }).click();
   await heading(page, "Records");
   const list = rows(page, /^Records of partition/);
-  const offset = async () => Number((await list.first().locator("th").textContent()).replaceAll(",", ""));
-  const newest = await offset();
+  const older = (offsets) => page.getByText(new RegExp(`^${offsets} older`)).first().waitFor();
+  await older("19,963");
+  const newest = await list.allTextContents();
+  check("partitions are merged", new Set(await list.locator("td:nth-child(2)").allTextContents()).size > 1, true);
   await page.getByRole("link", { name: "Older" }).first().click();
-  await page.waitForFunction((newest) => Number(document.querySelector("tbody th").textContent.replaceAll(",", "")) === newest - 50, newest);
+  await older("19,913");
+  await page.getByRole("link", { name: "Newer" }).first().click();
+  await older("19,963");
+  check("paging back and forth returns to the same records", (await list.allTextContents()).sort(), newest.sort());
+  await page.getByRole("combobox", { name: "Partition" }).selectOption("0");
   await page.getByLabel("or from time").fill("2013-01-20T00:00:00");
   await page.getByRole("button", { name: "Show" }).click();
   await page.getByText(/^2013-01-20 [\d:.]+ UTC$/).first().waitFor();
@@ -115,6 +121,39 @@ async function provoke(page) {
     await page.goto(PAGE + nowhere);
     await page.getByRole("link", { name: "Back to the overview" }).waitFor();
   }
+}
+
+/** Searches by key and by text, and pauses a search that takes several requests. */
+async function search(page) {
+  const find = async (label, term) => {
+    await page.getByLabel(label).fill(term);
+    await page.getByRole("button", { name: "Show" }).click();
+  };
+  await page.goto(`${PAGE}#/records/flights`);
+  await find("Key is", "UA");
+  await page.getByText(/^The page is full: 50 matches/).waitFor();
+  check("every match has the key", [...new Set(await rows(page, /^Records of/).locator("td.bytes").allTextContents())], ["UA"]);
+  await accessible(page, "a search");
+  await shoot(page, "search");
+
+  // A limit of one record makes the first request return early, and the second is held until the search is paused.
+  const held = [];
+  await page.route(/api\/browse.*older_than/, (route) => held.push(route));
+  await page.goto(`${PAGE}#/records/flights?key=AA&limit=1`);
+  await page.getByRole("button", { name: "Pause" }).click();
+  await page.getByText(/^Paused: 1 match in/).waitFor();
+  await page.unroute(/api\/browse.*older_than/);
+  await page.getByRole("button", { name: "Continue" }).click();
+  await page.getByText(/^The page is full: 50 matches/).waitFor();
+  check("no match is repeated", new Set(await rows(page, /^Records of/).allTextContents()).size, 50);
+
+  await page.goto(`${PAGE}#/records/flights?text=no+such+text`);
+  await page.getByText(/^Finished: 0 matches in 20,013 of 20,013 offsets/).waitFor();
+  await page.goto(`${PAGE}#/records/hostile`);
+  await page.getByRole("table", { name: "Records of partition 0" }).waitFor();
+  await find("Contains text", EVIL.toUpperCase());
+  await page.getByText(/^Finished: 1 match in/).waitFor();
+  check("a search term stays text", await page.locator("main img, main script").count(), 0);
 }
 
 /** Checks that a failed pipeline is announced with its error as text, and that a sink's lag leads to its group. */
@@ -168,6 +207,7 @@ async function album(browser, colorScheme) {
   try {
     const { page, wrong } = await visit(browser, { colorScheme: "light" });
     await clickThrough(page);
+    await search(page);
     await provoke(page);
     await pipelines(page);
     await wait(page);

@@ -189,7 +189,8 @@ fn blocked_or_closed_output_stalls_neither_serving_nor_stopping() {
 
 #[test]
 fn refused_address_is_named_and_nothing_is_announced() {
-    for (option, address) in [("--ui", "0.0.0.0:0"), ("--observe", "0.0.0.0:0"), ("--listen", "9092"), ("--ui", "a:b")] {
+    for (option, address) in [("--ui", "0.0.0.0:0"), ("--observe", "0.0.0.0:0"), ("--listen", "9092"), ("--ui", "a:b")]
+    {
         let mut service = Service::start("", &format!("{option} {address}"));
         assert_eq!(service.exit_code(), Some(2));
         let output = std::io::read_to_string(&mut service.output).unwrap();
@@ -203,7 +204,10 @@ fn refused_address_is_named_and_nothing_is_announced() {
 fn full_disk_is_reported() {
     let mut service = Service::start("", "--min-free-bytes 1000000G");
     let address = service.address();
-    assert_ne!(run(&["topics", "create", "t", "--broker", &address]).0 + run(&["produce", "t", "v", "--broker", &address]).0, 0);
+    assert_ne!(
+        run(&["topics", "create", "t", "--broker", &address]).0 + run(&["produce", "t", "v", "--broker", &address]).0,
+        0
+    );
     assert!(service.line("the disk is full").starts_with("<4>"));
     service.notified("but not enough disk space");
 }

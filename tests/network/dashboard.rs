@@ -10,7 +10,7 @@ use headwater::{
 };
 use serde_json::{Value, json};
 
-use crate::client::{API_VERSIONS, Client, frame_of};
+use crate::client::{API_VERSIONS, Client, PRODUCE, RECORD, batch, frame_of, produce_v3};
 use crate::observe::ask;
 use crate::support::wait_until;
 
@@ -235,6 +235,135 @@ fn paging_backwards_crosses_compaction_gaps() {
     });
     let found = offsets(&api_ok(port.addr(), "records?topic=t&before=2000&limit=5"));
     assert_eq!(found, (45, 49, 5), "the last ones before the gap");
+    assert_eq!(walk(port.addr(), "topic=t&text=once&limit=7", false).0, Vec::from_iter((0..50).map(|at| (0, at))));
+}
+
+/// Returns the partition and offset of each record in a page of `/api/browse`.
+fn places(page: &Value) -> Vec<(u64, u64)> {
+    let number = |value: &Value| value.as_u64().expect("a number");
+    let records = page["records"].as_array().expect("records");
+    records.iter().map(|record| (number(&record["partition"]), number(&record["offset"]))).collect()
+}
+
+/// Follows the cursors from one end of a topic to the other. Returns the records, oldest first, and all responses.
+fn walk(address: SocketAddr, query: &str, is_forward: bool) -> (Vec<(u64, u64)>, Vec<Value>) {
+    let (rest, cursor, next) = if is_forward { ("newer", "to", "newer_than") } else { ("older", "from", "older_than") };
+    let mut pages = vec![api_ok(address, &format!("browse?{query}{}", if is_forward { "&from=0" } else { "" }))];
+    while let Some(last) = pages.last().filter(|page| page[rest] != 0) {
+        assert_ne!(last["covered"], 0, "the request made no progress: {last}");
+        pages.push(api_ok(address, &format!("browse?{query}&{next}={}", last[cursor].as_str().expect("a cursor"))));
+    }
+    if !is_forward {
+        pages.reverse();
+    }
+    (pages.iter().flat_map(places).collect(), pages)
+}
+
+/// Starts a web UI with the topic `t`, in which record `n` has the timestamp `time(n)`. Partition 3 stays empty. Also
+/// returns each record's partition and offset.
+fn spread_records(time: impl Fn(i64) -> i64) -> (Broker, headwater::MetricsListener, Vec<(u64, u64)>) {
+    let broker = Broker::in_memory().expect("a broker");
+    let mut producer = broker.topic("t").partitions(4).create().expect("a topic").producer().expect("a producer");
+    let (mut sent, mut ends) = (Vec::new(), [0; 3]);
+    for n in 0..120 {
+        let partition = if n < 40 { 2 } else { n * n % 7 % 3 };
+        let key = format!("k{}", n % 10);
+        let record = Record::new("v").key(&key).partition(partition as u32).timestamp(Timestamp(time(n)));
+        producer.send(record).expect("sent");
+        sent.push((partition as u64, ends[partition as usize]));
+        ends[partition as usize] += 1;
+    }
+    let port = broker.dashboard("127.0.0.1:0").expect("a port");
+    (broker, port, sent)
+}
+
+#[test]
+fn browsing_and_searching_merge_partitions_by_time() {
+    let (broker, port, sent) = spread_records(|n| n * 1000);
+    for is_forward in [true, false] {
+        assert_eq!(walk(port.addr(), "topic=t&limit=7", is_forward).0, sent);
+        let with_key: Vec<_> = sent.iter().copied().skip(3).step_by(10).collect();
+        assert_eq!(walk(port.addr(), "topic=t&limit=5&key=k3", is_forward).0, with_key);
+    }
+    let page = api_ok(port.addr(), "browse?topic=t&time=59500&limit=10");
+    assert_eq!(places(&page), sent[60..70]);
+    assert_eq!([&page["older"], &page["covered"], &page["newer"]], [60, 10, 50]);
+    let before = format!("browse?topic=t&limit=10&older_than={}", page["from"].as_str().unwrap());
+    assert_eq!(places(&api_ok(port.addr(), &before)), sent[50..60]);
+
+    let end = api_ok(port.addr(), "browse?topic=t")["to"].take();
+    let topic = broker.topic("t").open().unwrap();
+    topic.alter(|config| config.partitions = 5).unwrap();
+    let topic = broker.topic("t").open().unwrap();
+    topic.producer().unwrap().send(Record::new("v").partition(4)).unwrap();
+    let added = api_ok(port.addr(), &format!("browse?topic=t&newer_than={}", end.as_str().unwrap()));
+    assert_eq!(places(&added), [(4, 0)], "a cursor outlives the addition of a partition");
+}
+
+#[test]
+fn paging_shows_each_record_once_with_equal_or_unordered_timestamps() {
+    for modulus in [1, 13] {
+        let (_broker, port, mut sent) = spread_records(|n| n * 37 % modulus);
+        sent.sort_unstable();
+        for is_forward in [true, false] {
+            let mut seen = walk(port.addr(), "topic=t&limit=7", is_forward).0;
+            seen.sort_by_key(|(partition, _)| *partition);
+            assert_eq!(seen, sent);
+        }
+    }
+}
+
+#[test]
+fn search_finds_keys_text_and_bytes() {
+    let broker = Broker::in_memory().expect("a broker");
+    let records = [
+        Record::new("Grüße aus MÜNCHEN").key("ab"),
+        Record::new(b"\xff\x00M\xc3\xbcnchen\xfe").key(b"\x00\xff"),
+        Record::new("x").key("abc").header("City", "münchen"),
+        Record::new("a.c"),
+    ];
+    broker.topic("t").create().unwrap().producer().unwrap().send_batch(&records).unwrap();
+    let listener = broker.listen("127.0.0.1:0").unwrap();
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    gzip.write_all(RECORD).unwrap();
+    let mut client = Client::connect(listener.addr());
+    client.send(PRODUCE, 3, 1, &produce_v3("t", -1, &batch(&gzip.finish().unwrap(), 1)));
+    client.receive();
+
+    let port = broker.dashboard("127.0.0.1:0").unwrap();
+    for (search, expected) in [
+        ("key=ab", &[0][..]),
+        ("key=AB", &[]),
+        ("text=AB", &[0, 2]),
+        ("text=m%C3%9Cnchen", &[0, 1, 2]),
+        ("text=m%C3%BCnchen&key=abc", &[2]),
+        ("text=city", &[2]),
+        ("text=a.c", &[3]),
+        ("key=00+FF&hex=1", &[1]),
+        ("text=6efe&hex=1", &[1]),
+        ("text=HI", &[4]),
+    ] {
+        let found = walk(port.addr(), &format!("topic=t&{search}"), false).0;
+        assert_eq!(Vec::from_iter(found.iter().map(|(_, offset)| *offset)), expected, "{search}");
+    }
+}
+
+#[test]
+fn search_of_a_large_topic_takes_several_bounded_requests() {
+    let broker = Broker::in_memory().expect("a broker");
+    let mut producer = broker.topic("t").partitions(2).create().unwrap().producer().unwrap();
+    let value = vec![b'x'; 100 << 10];
+    for n in 0..200 {
+        let key = if n == 0 || n == 199 { "rare" } else { "common" };
+        producer.send(Record::new(&value).key(key).partition(n % 2).timestamp(Timestamp(n.into()))).unwrap();
+    }
+    let port = broker.dashboard("127.0.0.1:0").unwrap();
+    for is_forward in [true, false] {
+        let (found, pages) = walk(port.addr(), "topic=t&key=rare", is_forward);
+        assert_eq!(found, [(0, 0), (1, 99)]);
+        assert!(pages.iter().all(|page| page["bytes_read"].as_u64().unwrap() < 16 << 20));
+        assert_eq!(pages.iter().map(|page| page["covered"].as_u64().unwrap()).sum::<u64>(), 200);
+    }
 }
 
 #[test]
@@ -258,6 +387,12 @@ fn invalid_requests_get_status_and_explanation() {
         ("records?topic=orders&partition=99999999999", 400, "a whole number"),
         ("records?topic=orders&from=18446744073709551616", 400, "a whole number"),
         ("records?topic=__acls", 400, "__acls"),
+        ("browse?topic=__acls", 400, "__acls"),
+        ("browse?topic=orders&partition=1-2", 404, "partition"),
+        ("browse?topic=orders&partition=0-1024", 400, "at most 1024 partitions"),
+        ("browse?topic=orders&older_than=nonsense", 400, "a cursor"),
+        ("browse?topic=orders&newer_than=AP______D_8", 400, "a cursor"),
+        ("browse?topic=orders&text=abc&hex=1", 400, "hexadecimal"),
         ("record?topic=orders", 400, "offset"),
         ("record?topic=orders&offset=100", 404, "100"),
         ("value?topic=orders&offset=18446744073709551615", 404, "out of range"),
@@ -297,11 +432,13 @@ fn api_enforces_acls_and_quotas() {
     api_ok(port.addr(), "topic?name=orders");
     let (status, refusal) = api_response(port.addr(), "records?topic=orders");
     assert_eq!((status, &refusal["kind"]), (403, &json!("denied")), "{refusal}");
+    assert_eq!(api_response(port.addr(), "browse?topic=orders&text=n").0, 403);
     broker.acls().add([Acl::allow(anonymous, Operation::Read, Resource::topic("orders"))]).unwrap();
     api_ok(port.addr(), "records?topic=orders");
     let none = Quota { fetch_bytes: Some(0), ..Quota::default() };
     broker.quotas().set(QuotaEntity::Topic(Some(TopicName::new("orders").unwrap())), none).unwrap();
     assert_eq!(api_response(port.addr(), "records?topic=orders").0, 429);
+    assert_eq!(api_response(port.addr(), "browse?topic=orders&text=n").0, 429);
 }
 
 #[test]

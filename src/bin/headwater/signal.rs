@@ -111,9 +111,8 @@ fn listen(on_hang_up: OnHangUp, handler: impl Fn(Signal) + Send + 'static) -> io
     use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
     let ignored = ignored_signals();
-    let is_wanted = |signal: &i32| {
-        ignored & (1 << (signal - 1)) == 0 || *signal == SIGHUP && on_hang_up == OnHangUp::AlwaysReload
-    };
+    let is_wanted =
+        |signal: &i32| ignored & (1 << (signal - 1)) == 0 || *signal == SIGHUP && on_hang_up == OnHangUp::AlwaysReload;
     let mut signals = signal_hook::iterator::Signals::new([SIGHUP, SIGINT, SIGTERM].into_iter().filter(is_wanted))?;
     let kind = |signal| if signal == SIGHUP { Signal::HangUp } else { Signal::Terminate };
     Builder::new().name("signals".into()).spawn(move || signals.forever().map(kind).for_each(handler)).map(drop)
@@ -134,11 +133,16 @@ fn ignored_signals() -> u128 {
     let status = String::from_utf8_lossy(&status);
     let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     // Without /proc, `ctrlc` reveals whether one of the three signals is ignored, but not which.
-    mask.unwrap_or_else(|| if ctrlc::try_set_handler(|| {}).is_ok() { 0 } else { 1 << (SIGHUP - 1) | 1 << (SIGINT - 1) })
+    mask.unwrap_or_else(
+        || if ctrlc::try_set_handler(|| {}).is_ok() { 0 } else { 1 << (SIGHUP - 1) | 1 << (SIGINT - 1) },
+    )
 }
 
 /// Makes a write beyond the file size limit (`ulimit -f`) fail with an error. By default SIGXFSZ would kill the process.
 pub(crate) fn catch_file_size_limit() {
     #[cfg(unix)]
-    let _ = signal_hook::flag::register(signal_hook::consts::SIGXFSZ, std::sync::Arc::<std::sync::atomic::AtomicBool>::default());
+    let _ = signal_hook::flag::register(
+        signal_hook::consts::SIGXFSZ,
+        std::sync::Arc::<std::sync::atomic::AtomicBool>::default(),
+    );
 }
