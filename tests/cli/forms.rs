@@ -54,6 +54,7 @@ fn consume_selects_records_with_the_options_of_other_tools() {
             ("consume -f u -n 1", "9"),
             ("consume t u -G g", "0 1 2 3 4 5 9"),
             ("consume t u -g g -o stored", ""),
+            ("consume t u -g clamped --from 2", "4 5"),
         ] {
             assert_eq!(sorted(&printed(headwater, line)), expected, "{line}");
         }

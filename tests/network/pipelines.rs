@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a helper fails and prints like its test")]
 
 use std::fs::{self, File, OpenOptions};
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -455,6 +455,25 @@ fn reset_moves_a_sink_and_restarts_a_source() {
 
     assert_eq!((reset("archive --to latest").0, &*reset("log").1), (0, "pipeline log reset\n"));
     site.serve_until_archived(&[0, 0, 1, 1, 2, 2, 3, 3]);
+}
+
+#[test]
+fn drop_with_a_rejected_login_exits_with_code_7() {
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("postgres://cdc@{}/shop?sslmode=disable", server.local_addr().unwrap());
+    // Answers the startup message as PostgreSQL answers a wrong password.
+    std::thread::spawn(move || {
+        let (mut client, _) = server.accept().unwrap();
+        let mut length = [0; 4];
+        client.read_exact(&mut length).unwrap();
+        client.read_exact(&mut vec![0; u32::from_be_bytes(length) as usize - 4]).unwrap();
+        let fields = b"SFATAL\0C28P01\0Mpassword authentication failed\0\0";
+        client.write_all(&[b"E", &(fields.len() as u32 + 4).to_be_bytes()[..], fields].concat()).unwrap();
+    });
+    let site = Site::new(format!("[source.shop]\ntype = 'postgres'\nurl = '{url}'\ntables = ['public.orders']\n"));
+    assert_eq!(site.run("topics create other").0, 0);
+    let (code, _, told) = site.run("pipelines drop shop --pipelines FILE");
+    assert!(code == 7 && told.contains("check the user and the password"), "{code}: {told}");
 }
 
 #[test]
