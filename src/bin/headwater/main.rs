@@ -102,6 +102,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    signal::catch_file_size_limit();
     let cli = match parse() {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() && args_os().any(|argument| argument == "--json") => {
