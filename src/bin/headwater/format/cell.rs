@@ -8,6 +8,8 @@ use serde_json::value::RawValue;
 pub(crate) enum Cell<'a> {
     Empty,
     Text(Cow<'a, str>),
+    /// Text that CSV and TSV always quote. Around a column's name, quotes tell `import` that its quoted cells are text.
+    Quoted(Cow<'a, str>),
     /// A number in JSON syntax, with all its digits.
     Number(Cow<'a, str>),
     Boolean(bool),

@@ -5,12 +5,26 @@
 
 use std::io::{self, Write};
 
+use headwater::input::table::is_null_spelling;
+
 use crate::format::cell::{Cell, is_formula};
 
-/// Words that readers of CSV take for a null, a boolean or a number unless they are quoted.
-const RESERVED_WORDS: [&str; 15] = [
-    "na", "n/a", "n.a.", "<na>", "nan", "nat", "null", "(null)", "none", "nil", r"\n", "true", "false", "inf",
+/// Words that readers of CSV take for a boolean, a number or the label of a row of totals, unless they are quoted.
+const RESERVED_WORDS: [&str; 14] = [
+    "true",
+    "false",
+    "inf",
     "infinity",
+    "total",
+    "totals",
+    "grand total",
+    "subtotal",
+    "sum",
+    "summe",
+    "gesamt",
+    "totale",
+    "totaal",
+    "合計",
 ];
 
 /// A writer of CSV or TSV rows.
@@ -25,8 +39,8 @@ pub(crate) struct Delimited {
 impl Delimited {
     pub(crate) fn write_row(&self, out: &mut dyn Write, cells: &[Cell<'_>]) -> io::Result<()> {
         if matches!(cells, [Cell::Empty]) && self.null.is_empty() {
-            // Readers skip an empty line.
-            return out.write_all(b"\"\"\n");
+            // Readers skip an empty line, and `""` is the empty string.
+            return out.write_all(b"\\N\n");
         }
         for (index, cell) in cells.iter().enumerate() {
             if index > 0 {
@@ -35,8 +49,9 @@ impl Delimited {
             match cell {
                 Cell::Empty => out.write_all(self.null.as_bytes())?,
                 Cell::NotAvailable => out.write_all(b"NA")?,
-                Cell::Text(text) => self.write_text(out, text)?,
-                Cell::Json(text) => self.write_text(out, text)?,
+                Cell::Text(text) => self.write_text(out, text, needs_quotes(text))?,
+                Cell::Quoted(text) => self.write_text(out, text, true)?,
+                Cell::Json(text) => self.write_text(out, text, true)?,
                 Cell::Boolean(value) => write!(out, "{value}")?,
                 Cell::Number(number) => match number.split_once(['e', 'E']) {
                     // `import` takes 12E3 for an identifier.
@@ -50,12 +65,12 @@ impl Delimited {
         out.write_all(b"\n")
     }
 
-    fn write_text(&self, out: &mut dyn Write, text: &str) -> io::Result<()> {
+    fn write_text(&self, out: &mut dyn Write, text: &str, is_quoted: bool) -> io::Result<()> {
         // `import` removes one apostrophe before a formula character, so text that has one there needs another.
         let is_guarded =
             text.starts_with('\'') && text.trim_start_matches('\'').starts_with(['=', '+', '-', '@', '\t', '\r']);
         let guard = if !self.is_raw && (is_guarded || is_formula(text)) { "'" } else { "" };
-        if !guard.is_empty() || text == self.null || needs_quotes(text) {
+        if !guard.is_empty() || text == self.null || is_quoted {
             write!(out, "\"{guard}{}\"", text.replace('"', "\"\""))
         } else {
             out.write_all(text.as_bytes())
@@ -65,15 +80,24 @@ impl Delimited {
 
 /// Returns whether `text` could be split, trimmed, skipped or given another type if it had no quotes.
 pub(super) fn needs_quotes(text: &str) -> bool {
-    let is_padding = |c: char| c.is_whitespace() || c == '\u{feff}';
-    let starts_with = |word: &str| text.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
+    let is_padding = |c: char| c.is_whitespace() || is_zero_width(c);
     text.bytes().any(|byte| matches!(byte, b',' | b';' | b'|' | b'"' | ..b' '))
         || text.starts_with(is_padding)
         || text.ends_with(is_padding)
-        || text.starts_with(['#', '\''])
-        || RESERVED_WORDS.iter().any(|word| text.eq_ignore_ascii_case(word))
-        || ["total", "subtotal", "grand total", "sep="].into_iter().any(starts_with)
+        || text.starts_with(['#', '\'', '`'])
+        || is_null_spelling(text)
+        || RESERVED_WORDS.iter().any(|word| text.trim_end_matches(':').eq_ignore_ascii_case(word))
         || resembles_number(text)
+}
+
+pub(super) fn is_zero_width(c: char) -> bool {
+    matches!(c, '\u{200b}' | '\u{2060}' | '\u{feff}')
+}
+
+/// Returns whether `text` needs quotes for its delimiter, as `1,5` does, so that they alone do not mark it as text.
+pub(super) fn is_ambiguous_in_quotes(text: &str) -> bool {
+    text.contains([',', '\t'])
+        && (resembles_number(text) || is_null_spelling(text.trim()) || text.trim().parse::<bool>().is_ok())
 }
 
 /// Returns whether `text` has no letter but that of an exponent, and is not a date or a time.

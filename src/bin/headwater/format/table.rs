@@ -5,17 +5,17 @@
 
 use std::collections::{HashMap, HashSet};
 
+use headwater::input::table::MAX_COLUMNS;
+
 use crate::args::position::format_time;
 use crate::exit::{Exit, Failure};
 use crate::format::cell::Cell;
-use crate::format::delimited::needs_quotes;
+use crate::format::delimited::{is_ambiguous_in_quotes, is_zero_width, needs_quotes};
 use crate::format::json_fields::Fields;
 use crate::format::json_line::Line;
 use crate::format::metadata::{self, CellType, CellTypes, LEADING, TRAILING, as_text};
 use crate::format::xlsx;
 
-/// The most columns that Excel and `import` accept.
-const MAX_COLUMNS: usize = 16_384;
 /// The largest total size of the field names, which bounds the memory of a survey.
 const MAX_NAME_BYTES: usize = 4 << 20;
 
@@ -27,11 +27,32 @@ struct Column {
     has_numbers: bool,
     has_booleans: bool,
     has_json: bool,
+    /// Whether a string is like `1,5`.
+    has_ambiguous_text: bool,
     /// Whether a number has too many digits for the file format, which therefore stores it as text.
     has_long_numbers: bool,
 }
 
 impl Column {
+    /// Returns whether the column has only numbers or only booleans.
+    fn is_typed(&self) -> bool {
+        (self.has_numbers || self.has_booleans) && !self.loses_types()
+    }
+
+    /// Returns whether `import` would read `cell` back exactly, without changing the column's type.
+    fn accepts(&self, cell: &Cell<'_>) -> bool {
+        match cell {
+            Cell::Empty => true,
+            Cell::Number(_) if self.has_numbers => true,
+            Cell::Boolean(_) if self.has_booleans => true,
+            _ => !self.is_typed(),
+        }
+    }
+
+    fn has_quoted_name(&self) -> bool {
+        self.has_ambiguous_text || self.name.starts_with(|c: char| c.is_ascii_digit()) || !is_plain_name(&self.name)
+    }
+
     /// Returns whether the column has values that `import`, which gives a column one type, would turn into strings.
     fn loses_types(&self) -> bool {
         let types = [self.has_text, self.has_numbers, self.has_booleans];
@@ -54,8 +75,10 @@ pub(crate) struct Survey {
     has_headers: bool,
     has_partitions: bool,
     has_binary: bool,
-    /// Whether a record would leave all field columns empty: a tombstone, a value that is not an object, or an object
-    /// with only nulls.
+    /// Whether a key or a whole value is like `1,5`.
+    has_ambiguous_text: bool,
+    /// Whether the field columns alone would not show a record: a tombstone, a value that is not an object, or an object
+    /// whose row would be blank or repeat the header.
     has_blank_rows: bool,
 }
 
@@ -73,8 +96,9 @@ impl Survey {
         if !record.is_tombstone() {
             self.starts_with_object.get_or_insert(fields.is_some());
         }
-        self.has_blank_rows |=
-            fields.as_ref().is_none_or(|fields| fields.0.iter().all(|(_, json)| json.get() == "null"));
+        self.has_blank_rows |= fields.as_ref().is_none_or(|fields| self.is_skipped_by_import(fields));
+        let whole = [record.key(), fields.is_none().then(|| record.value())];
+        self.has_ambiguous_text |= whole.into_iter().flatten().filter_map(as_text).any(is_ambiguous_in_quotes);
         self.has_binary |= as_text(record.key().unwrap_or_default()).and(as_text(record.value())).is_none();
         let Some(Fields(fields)) = fields.filter(|_| self.starts_with_object == Some(true)) else { return Ok(()) };
         self.fewest_fields = Some(fields.len().min(self.fewest_fields.unwrap_or(usize::MAX)));
@@ -86,7 +110,11 @@ impl Survey {
             let column = &mut self.columns[position];
             match Cell::from_json(value) {
                 Cell::Empty => {}
-                Cell::Text(_) | Cell::NotAvailable => column.has_text = true,
+                Cell::Text(text) => {
+                    column.has_text = true;
+                    column.has_ambiguous_text |= is_ambiguous_in_quotes(&text);
+                }
+                Cell::Quoted(_) | Cell::NotAvailable => column.has_text = true,
                 Cell::Number(number) if self.is_workbook && !xlsx::holds_number(&number) => {
                     column.has_long_numbers = true
                 }
@@ -96,6 +124,16 @@ impl Survey {
             }
         }
         Ok(())
+    }
+
+    fn is_skipped_by_import(&self, fields: &Fields<'_>) -> bool {
+        let cells = || fields.0.iter().map(|(name, json)| (name, Cell::from_json(json)));
+        let is_blank = |cell: &Cell<'_>| match cell {
+            Cell::Text(text) => self.is_workbook && text.chars().all(|c| c.is_whitespace() || is_zero_width(c)),
+            cell => matches!(cell, Cell::Empty),
+        };
+        cells().all(|(_, cell)| is_blank(&cell))
+            || (fields.0.len() > 1 && cells().all(|(name, cell)| matches!(cell, Cell::Text(text) if text == *name)))
     }
 
     fn add_column(&mut self, name: &str) -> Result<usize, String> {
@@ -135,8 +173,12 @@ impl Survey {
 
     fn losses(&self, has_objects: bool) -> Vec<String> {
         let has_gaps = self.fewest_fields.is_some_and(|fewest| fewest < self.columns.len());
-        let is_header_quoted =
-            has_objects && !self.is_workbook && self.columns.iter().all(|column| needs_quotes(&column.name));
+        let is_header_quoted = has_objects
+            && !self.is_workbook
+            && self
+                .columns
+                .iter()
+                .all(|column| !column.is_typed() && (column.has_quoted_name() || needs_quotes(&column.name)));
         let losses = [
             (!has_objects, "the values (each row becomes a JSON object)"),
             (true, "timestamps"),
@@ -176,7 +218,7 @@ impl Survey {
             _ => Shape::TimeKeyValue,
         };
         let positions = self.columns.iter().map(|column| column.name.clone()).zip(0..).collect();
-        Table { shape, columns: self.columns, positions, is_stream: false }
+        Table { shape, columns: self.columns, positions, has_ambiguous_text: self.has_ambiguous_text }
     }
 }
 
@@ -195,8 +237,8 @@ pub(crate) struct Table {
     shape: Shape,
     columns: Vec<Column>,
     positions: HashMap<String, usize>,
-    /// Whether only the first record was surveyed, so that any column may turn out to have mixed types.
-    is_stream: bool,
+    /// Whether the columns of keys and whole values may have text like `1,5`.
+    has_ambiguous_text: bool,
 }
 
 impl Table {
@@ -204,7 +246,12 @@ impl Table {
     pub(super) fn for_stream(first: &Line<'_>, has_metadata: bool) -> Result<Self, Failure> {
         let mut survey = Survey::default();
         survey.add(first)?;
-        Ok(Self { is_stream: true, ..survey.into_table(has_metadata) })
+        if has_metadata {
+            // Any later record may have such text.
+            survey.has_ambiguous_text = true;
+            survey.columns.iter_mut().for_each(|column| column.has_ambiguous_text = !column.is_typed());
+        }
+        Ok(survey.into_table(has_metadata))
     }
 
     pub(crate) fn has_metadata(&self) -> bool {
@@ -212,14 +259,19 @@ impl Table {
     }
 
     pub(crate) fn header(&self) -> Vec<Cell<'_>> {
-        let names = self.columns.iter().map(|column| column.name.as_str());
+        let fields = self.columns.iter().map(|column| {
+            let name =
+                if self.has_metadata() { metadata::column_name(&column.name) } else { column.name.as_str().into() };
+            if column.has_quoted_name() { Cell::Quoted(name) } else { Cell::Text(name) }
+        });
+        let fixed = |name: &'static str| match name.trim_start_matches('_') {
+            "key" | "value" if self.has_ambiguous_text => Cell::Quoted(name.into()),
+            _ => Cell::text(name),
+        };
         match self.shape {
-            Shape::Fields => names.map(Cell::text).collect(),
-            Shape::TimeKeyValue => ["time", "key", "value"].map(Cell::text).into(),
-            Shape::Metadata => {
-                let fields = names.map(metadata::column_name).map(Cell::text);
-                LEADING.map(Cell::text).into_iter().chain(fields).chain(TRAILING.map(Cell::text)).collect()
-            }
+            Shape::Fields => fields.collect(),
+            Shape::TimeKeyValue => ["time", "key", "value"].map(fixed).into(),
+            Shape::Metadata => LEADING.map(fixed).into_iter().chain(fields).chain(TRAILING.map(fixed)).collect(),
         }
     }
 
@@ -254,15 +306,20 @@ impl Table {
                 Ok(vec![Cell::text(format_time(record.timestamp())), cell(record.key())?, cell(value)?])
             }
             Shape::Metadata => {
-                let fits = |fields: &Fields<'_>| fields.0.iter().all(|(name, _)| self.positions.contains_key(&**name));
+                let fits = |fields: &Fields<'_>| {
+                    fields.0.iter().all(|(name, value)| {
+                        self.positions.get(&**name).is_some_and(|at| self.columns[*at].accepts(&Cell::from_json(value)))
+                    })
+                };
                 let fields = fields(line, &self.columns).filter(fits);
                 let mut types = CellTypes::new();
                 for (name, value) in fields.iter().flat_map(|fields| &fields.0) {
-                    let (position, cell) = (self.positions[&**name], Cell::from_json(value));
-                    let cell_type = match cell {
-                        Cell::Empty => Some(CellType::Null),
-                        Cell::Text(_) => None,
-                        _ => (self.is_stream || self.columns[position].loses_types()).then_some(CellType::Json),
+                    let position = self.positions[&**name];
+                    let (cell, cell_type) = match Cell::from_json(value) {
+                        Cell::Empty => (Cell::Empty, Some(CellType::Null)),
+                        cell if matches!(cell, Cell::Text(_)) || self.columns[position].is_typed() => (cell, None),
+                        // One bare number would make `import` read the column's strings as numbers or nulls too.
+                        _ => (Cell::text(value.get()), Some(CellType::Json)),
                     };
                     types.extend(cell_type.map(|cell_type| (metadata::column_name(name), cell_type)));
                     cells[position] = cell;
@@ -296,7 +353,9 @@ fn locate(columns: &[Column], positions: &HashMap<String, usize>, name: &str, gu
 
 /// Returns whether `import` keeps a column's name as it is.
 fn is_plain_name(name: &str) -> bool {
-    !name.is_empty() && name.trim() == name && !name.contains(|c: char| c.is_control() || c == '\u{feff}')
+    !name.is_empty()
+        && name.trim() == name
+        && !name.contains(|c: char| c.is_control() || is_zero_width(c) || matches!(c, '\u{a0}' | '\u{202f}'))
 }
 
 /// Returns the error for a record that a table cannot hold.

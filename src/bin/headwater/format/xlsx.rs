@@ -139,7 +139,7 @@ fn resembles_escape(text: &[u8]) -> bool {
 
 fn text<'a>(cell: &'a Cell<'_>) -> &'a str {
     match cell {
-        Cell::Text(text) | Cell::Number(text) => text,
+        Cell::Text(text) | Cell::Quoted(text) | Cell::Number(text) => text,
         Cell::Json(text) => text,
         Cell::NotAvailable => "NA",
         Cell::Empty | Cell::Boolean(_) => "",
@@ -161,13 +161,16 @@ pub(crate) fn check_row(cells: &[Cell<'_>]) -> Result<(), String> {
     })
 }
 
-/// Returns whether a number cell keeps every digit of a JSON number.
+/// Returns whether a number cell, which stores a double, gives back every digit of a JSON number. An integer must also
+/// be short enough for Excel to show it whole, because it may be an identifier.
 pub(super) fn holds_number(number: &str) -> bool {
     let unsigned = number.trim_start_matches('-');
     if !unsigned.contains(['.', 'e', 'E']) {
         return unsigned.len() <= MAX_DIGITS;
     }
-    let digits = unsigned.split(['e', 'E']).next().unwrap_or_default().replace('.', "");
-    let digits = digits.trim_matches('0').len();
-    digits == 0 || (digits <= MAX_DIGITS && unsigned.parse().is_ok_and(|value: f64| (1e-307..1e308).contains(&value)))
+    let significant =
+        |text: &str| text.split(['e', 'E']).next().unwrap_or_default().replace('.', "").trim_matches('0').to_owned();
+    let digits = significant(unsigned);
+    let is_exact = |value: f64| (1e-307..1e308).contains(&value) && significant(&format!("{value:e}")) == digits;
+    digits.is_empty() || unsigned.parse().is_ok_and(is_exact)
 }
