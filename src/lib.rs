@@ -335,62 +335,61 @@
 //!
 //! ## Async
 //!
-//! These calls have an async form, which works on any runtime. Each method's documentation says whether it is cancel-safe.
+//! These calls have an async form, which works on any runtime. The futures are `Send`, and each method's documentation
+//! says what cancelling it does. `examples/tokio_service.rs` is a service with graceful shutdown.
+//!
+//! ```
+//! use headwater::{Broker, Record, Start};
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> anyhow::Result<()> {
+//! # let dir = tempfile::tempdir()?;
+//! let broker = Broker::open_async(dir.path()).await?;
+//! let orders = broker.topic("orders").open_or_create_async().await?;
+//! let line = format!("paid {}", 19.90);
+//! let sent = orders.producer()?.send_async(Record::new(&line)).await?;
+//!
+//! let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build_async().await?;
+//! let batch = billing.poll_async().await?;
+//! assert_eq!(batch.iter().next().map(|record| record.offset()), Some(sent.offset));
+//! batch.commit_async().await?;
+//! broker.close_async().await?;
+//! # Ok(())
+//! # }
+//! ```
 //!
 //! | Type | Async calls |
 //! |---|---|
-//! | [`Producer`] | `send_nowait(record)?.await`, `flush_async` |
-//! | [`TypedProducer`] | `send_nowait(value)?.await`, `send_keyed_nowait(key, value)?.await` |
-//! | [`Consumer`] | `poll_async`, `poll_event_async`, `commit_offsets_async` |
-//! | [`TypedConsumer`] | `poll_async`, `poll_event_async` |
+//! | [`Broker`] | `open_async`, `delete_topic_async`, `housekeep_async`, `backup_async`, `close_async` |
+//! | [`BrokerBuilder`], `NodeBuilder`, `ClusterClientBuilder` | `open_async` |
+//! | [`TopicBuilder`] | `create_async`, `open_async`, `open_or_create_async`, `open_or_create_strict_async`, `create_or_alter_async` |
+//! | [`Topic`] | `alter_async`, `delete_records_before_async` |
+//! | [`ConsumerBuilder`], [`QueueBuilder`]; [`ProducerBuilder`]; [`TypedTopic`] | `build_async`; `build_idempotent_async`; `consumer_async` |
+//! | [`Producer`] | `send_async`, `send_batch_async`, `send_if_next_offset_async`, `send_batch_if_next_offset_async`, `flush_async`, `close_async`, [`SendFuture`] |
+//! | [`TypedProducer`] | `send_async`, `send_keyed_async`, `send_batch_async`, `flush_async`, `close_async` |
+//! | [`IdempotentProducer`] | `send_async`, `send_batch_async`, `last_sequence_async`, `stored_up_to_async` |
+//! | [`Consumer`] | `poll_async`, `poll_event_async`, `commit_offsets_async`, `into_stream` (feature `stream`) |
+//! | [`TypedConsumer`] | `poll_async`, `poll_event_async`, `into_stream` (feature `stream`) |
 //! | [`Batch`], [`TypedBatch`] | `commit_async` |
 //! | [`Revoked`] | `commit_async`, `commit_positions_async` |
-//! | [`Queue`], [`Delivery`] | `take_async`, `ack_all_async`; `ack_async` |
-//! | [`Broker`] | `close_async` |
+//! | [`Queue`] | `take_async`, `take_batch_async`, `ack_all_async`, `redrive_async`, `stream` (feature `stream`) |
+//! | [`Delivery`] | `ack_async`, `retry_async`, `retry_after_async`, `reject_async` |
 //! | `AtomicBatch` (feature `network`) | `send_async`, `Batch::commit_with_async` |
 //! | [`memory::Producer`] | `send_async`, `send_batch_async`, `send_slice_async`, `reserve_async` |
 //! | [`memory::Consumer`] | `recv_async`, `recv_batch_async`, `poll_async`, `poll_recv` |
 //! | [`memory::QueueConsumer`] | `take_async`, `take_batch_async`, `poll_take` |
 //!
-//! Every other call that waits blocks its thread, so run it in your runtime's `spawn_blocking`. That includes opening a
-//! broker, building a consumer or queue, administration, [`Producer::send_batch`], conditional and idempotent sends,
-//! [`Queue::take_batch`], [`Delivery::reject`] and [`Consumer::for_each_key`].
+//! Async calls are fair to their executor. When a thread has spent about a millisecond on calls that were ready at once,
+//! counting your work between them, its next call yields until the runtime has served its timers and sockets. A poll with a
+//! no-op waker, as in `now_or_never`, never yields.
 //!
-//! The async calls read and write the page cache on the calling thread. `send_nowait` also blocks while the producer
-//! exceeds a quota, unless you set [`OnThrottle::Refuse`].
+//! Async calls read and write the page cache on the calling thread. They await fsyncs, quotas and other nodes, or leave
+//! that to a pool of up to 512 threads, which start on demand and exit after 2 s without work.
 //!
-//! ```
-//! # use headwater::{Broker, Record, Start};
-//! # fn block_on<F: std::future::Future>(task: F) -> F::Output {
-//! #     struct Thread(std::thread::Thread);
-//! #     impl std::task::Wake for Thread {
-//! #         fn wake(self: std::sync::Arc<Self>) { self.0.unpark() }
-//! #     }
-//! #     let waker = std::sync::Arc::new(Thread(std::thread::current())).into();
-//! #     let mut task = std::pin::pin!(task);
-//! #     loop {
-//! #         match task.as_mut().poll(&mut std::task::Context::from_waker(&waker)) {
-//! #             std::task::Poll::Ready(output) => return output,
-//! #             std::task::Poll::Pending => std::thread::park(),
-//! #         }
-//! #     }
-//! # }
-//! # block_on(async {
-//! # let broker = Broker::in_memory()?;
-//! # let orders = broker.topic("orders").open_or_create()?;
-//! let mut producer = orders.producer()?;
-//! let mut reader = orders.consumer(Start::Earliest).build()?;
-//! let offset = producer.send_nowait(Record::new(b"paid 19.90"))?.await?;
-//! let batch = reader.poll_async().await?;
-//! assert_eq!(batch.iter().next().map(|record| record.offset()), Some(offset));
-//!
-//! let ticks = broker.memory_topic::<f64>("ticks").open_or_create()?;
-//! let mut screen = ticks.consumer();
-//! ticks.producer()?.send_async(101.5).await?;
-//! assert_eq!(screen.recv_async().await?, 101.5);
-//! # Ok::<(), headwater::Error>(())
-//! # }).expect("the task succeeds");
-//! ```
+//! Creating a plain producer never blocks. Every other call that waits blocks its thread, so run it in your runtime's
+//! `spawn_blocking`. That includes the administration of groups, ACLs and quotas, seeking by time, [`Consumer::for_each_key`],
+//! and dropping the last handle of a broker that is not closed. [`Producer::send_nowait`] blocks while the producer exceeds a
+//! quota, and for one fsync before the first append to a partition.
 //!
 //! ## Errors
 //!
@@ -443,7 +442,7 @@
 //!
 //! | Feature | Adds | Main dependencies |
 //! |---|---|---|
-//! | `stream` | `futures_core::Stream` for the consumers of memory topics and queues | `futures-core` |
+//! | `stream` | `futures_core::Stream` for consumers and queues, durable and in memory | `futures-core` |
 //! | `compression` | Reading batches that Kafka clients compressed with gzip, snappy, lz4 or zstd | `flate2`, `snap`, `lz4_flex`, `ruzstd` |
 //! | `json`, `postcard` | `codec::Json` and `codec::Postcard`, for [typed topics](TypedTopic) | `serde`, and `serde_json` or `postcard` |
 //! | `metrics` | `Broker::record_metrics`, which reports to the application's `metrics` recorder | `metrics` |
@@ -522,8 +521,15 @@ pub use broker::state_store::acls::Acls;
 pub use broker::topic::maintenance::HousekeepingReport;
 pub use broker::{Broker, BrokerBuilder};
 pub use clients::admin::{GroupDescription, GroupHandle, GroupListing, GroupMember, GroupOffset};
+pub use clients::consumer::owned_record::OwnedConsumerRecord;
 pub use clients::consumer::{Batch, Consumer, ConsumerBuilder, ConsumerRecord, Event, Records, Revoked};
 pub use clients::consumer::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, StopHandle};
+#[cfg(feature = "stream")]
+pub use clients::{
+    consumer::stream::{ConsumerStream, StreamCommitter},
+    queue::stream::QueueStream,
+    typed::stream::{OwnedTypedRecord, TypedStream, TypedStreamError},
+};
 pub use common::config::{
     Acks, Assignor, CleanupPolicy, MemoryRetention, OnCorruption, OnFull, OnThrottle, Retention, SlotLayout, Start,
     TimestampType, TopicCompression, TopicConfig, Visibility, WaitStrategy,

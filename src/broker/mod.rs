@@ -14,6 +14,7 @@ pub(crate) mod pipeline_status;
 mod shutdown;
 mod loader;
 mod builder;
+mod async_admin;
 
 pub use builder::BrokerBuilder;
 pub use handle::Broker;

@@ -7,6 +7,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::handle::Broker;
 use crate::broker::handle::Closing;
 use crate::common::error::{Error, Result};
+use crate::platform::blocking::unblock;
 use crate::platform::sync::Ordering;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
@@ -47,7 +48,10 @@ impl Broker {
     pub async fn close_async(self) -> Result<()> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         let closing = self.begin_close();
-        closing.done.until(|| closing.outcome.get().cloned()).await
+        let closed = closing.done.until(|| closing.outcome.get().cloned()).await;
+        // Dropping the last handle joins the threads of the services.
+        unblock(self.registry.context().fs.allows_threads(), move || drop(self)).await;
+        closed
     }
 
     /// Starts the shutdown on a background thread, because disk I/O can block indefinitely. Calls on other clones share

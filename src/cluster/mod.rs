@@ -31,6 +31,7 @@ pub(crate) mod task_set;
 pub(crate) mod kafka_view;
 pub(crate) mod finish_recovery;
 pub(crate) mod client;
+mod open_async;
 pub mod simulation;
 #[cfg(test)]
 mod tests;

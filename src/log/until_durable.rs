@@ -2,13 +2,14 @@
 
 use std::future::poll_fn;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::sync_many::request_sync;
+use crate::platform::blocking::unblock;
 use crate::ring::{Notify, Waiting};
 
 /// A task's wait for an offset to reach the disk.
@@ -62,4 +63,17 @@ impl UntilDurable {
 pub(crate) async fn until_durable(log: &Arc<Log>, end: Offset) -> Result<()> {
     let mut durable = UntilDurable::new(log);
     poll_fn(|cx| durable.poll(cx, log, end)).await
+}
+
+/// Marks the log as open on the blocking pool, so that the caller's first append does not block on that fsync. Does
+/// nothing once `is_done` is set. Errors are left for the append to report.
+pub(crate) async fn until_marked_open(log: &Arc<Log>, is_done: &Arc<OnceLock<()>>) {
+    if is_done.get().is_none() && log.spec.fs.allows_threads() && !log.is_replica() {
+        let (log, is_done) = (Arc::clone(log), Arc::clone(is_done));
+        unblock(true, move || {
+            let _ = log.flush().mark_open(&log);
+            is_done.get_or_init(|| ());
+        })
+        .await;
+    }
 }

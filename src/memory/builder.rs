@@ -43,6 +43,8 @@ pub struct Builder<H> {
     has_single_producer: bool,
     closes_after_producers: bool,
     wait: WaitStrategy,
+    /// The names of the settings that the caller has set.
+    chosen: Vec<&'static str>,
     handle: PhantomData<fn() -> H>,
 }
 
@@ -64,6 +66,7 @@ impl<H: Handle> Builder<H> {
             has_single_producer: false,
             closes_after_producers: false,
             wait: WaitStrategy::default(),
+            chosen: Vec::new(),
             handle: PhantomData,
         }
     }
@@ -72,12 +75,14 @@ impl<H: Handle> Builder<H> {
     /// 1024.
     pub fn capacity(mut self, values: usize) -> Self {
         self.capacity = values;
+        self.chosen.push("capacity");
         self
     }
 
     /// Sets what a send does when the topic or queue is full. Default: [`OnFull::Block`].
     pub fn on_full(mut self, on_full: OnFull) -> Self {
         self.on_full = on_full;
+        self.chosen.push("on_full");
         self
     }
 
@@ -85,6 +90,7 @@ impl<H: Handle> Builder<H> {
     /// several times faster, because a value is published with a single store.
     pub fn single_producer(mut self) -> Self {
         self.has_single_producer = true;
+        self.chosen.push("single_producer");
         self
     }
 
@@ -92,12 +98,14 @@ impl<H: Handle> Builder<H> {
     /// topic with a single producer is always dense.
     pub fn layout(mut self, layout: config::SlotLayout) -> Self {
         self.layout = layout;
+        self.chosen.push("layout");
         self
     }
 
     /// Sets whether blocked threads park, yield or spin. Default: [`WaitStrategy::Park`].
     pub fn wait_strategy(mut self, wait: WaitStrategy) -> Self {
         self.wait = wait;
+        self.chosen.push("wait_strategy");
         self
     }
 
@@ -108,6 +116,7 @@ impl<H: Handle> Builder<H> {
     /// Without this setting, it stays open for new producers as long as the broker or a handle exists.
     pub fn close_after_producers(mut self) -> Self {
         self.closes_after_producers = true;
+        self.chosen.push("close_after_producers");
         self
     }
 
@@ -135,7 +144,7 @@ impl<H: Handle> Builder<H> {
     }
 
     /// Opens the topic or queue, or creates it if it does not exist. The settings of an existing one are not compared
-    /// with this builder's.
+    /// with this builder's; [`open_or_create_strict`](Self::open_or_create_strict) does that.
     ///
     /// # Errors
     /// The errors of [`open`](Self::open) and [`create`](Self::create), except [`Error::UnknownTopic`] and
@@ -144,18 +153,50 @@ impl<H: Handle> Builder<H> {
         self.build(OpenMode::OpenOrCreate)
     }
 
+    /// Opens or creates the topic or queue like [`open_or_create`](Self::open_or_create), but fails if an existing one
+    /// differs in a setting that was set on this builder. Capacities are compared after rounding.
+    ///
+    /// ```
+    /// # fn main() -> headwater::Result<()> {
+    /// let broker = headwater::Broker::in_memory()?;
+    /// let ticks = |capacity| broker.memory_topic::<f64>("ticks").capacity(capacity).open_or_create_strict();
+    /// assert_eq!(ticks(64)?.capacity(), ticks(60)?.capacity());
+    /// assert_eq!(ticks(4096).unwrap_err().kind(), "invalid_config");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] with the first setting that differs and both its values, and the errors of
+    /// [`open_or_create`](Self::open_or_create).
+    pub fn open_or_create_strict(self) -> Result<H> {
+        let channel = self.channel(OpenMode::OpenOrCreate)?;
+        let (wanted, existing) = (settings(self.ring_config()?, self.wait), settings(channel.config, channel.wait));
+        match wanted.into_iter().zip(existing).find(|(wanted, is)| wanted != is && self.chosen.contains(&wanted.0)) {
+            None => Ok(H::new(channel)),
+            Some(((setting, value), (_, existing))) => {
+                let limit =
+                    format!("{} exists with {setting} = {existing}; use that value, or close it first", self.name);
+                Err(Error::InvalidConfig { setting, value, limit })
+            }
+        }
+    }
+
     fn build(self, mode: OpenMode) -> Result<H> {
-        if let Some(rejection) = self.denied {
-            return Err(rejection);
+        self.channel(mode).map(H::new)
+    }
+
+    fn channel(&self, mode: OpenMode) -> Result<Channel<H::Value>> {
+        if let Some(rejection) = &self.denied {
+            return Err(rejection.clone());
         }
         let name = TopicName::new_for_users(&self.name)?;
-        let directory = Arc::clone(&self.registry);
         let policy = self.ring_config()?;
         let make = |name| {
             Channel::new(name, policy, self.wait)
                 .ok_or_else(|| self.invalid_capacity("there is no memory for this many values; use a smaller capacity"))
         };
-        directory.open::<H>(name, mode, make).map(H::new)
+        self.registry.open::<H>(name, mode, make)
     }
 
     fn invalid_capacity(&self, limit: impl Into<String>) -> Error {
@@ -185,10 +226,24 @@ impl<H: Handle> Builder<H> {
     }
 }
 
+/// Returns each setting under the name of its builder method, with its value as text.
+fn settings(config: RingConfig, wait: WaitStrategy) -> [(&'static str, String); 7] {
+    [
+        ("capacity", config.capacity.to_string()),
+        ("on_full", format!("{:?}", config.on_full)),
+        ("single_producer", matches!(config.layout, Layout::Cursor).to_string()),
+        ("layout", if matches!(config.layout, Layout::Stamped) { "Stamped" } else { "Dense" }.into()),
+        ("wait_strategy", format!("{wait:?}")),
+        ("close_after_producers", config.closes_after_writers.to_string()),
+        ("keep", format!("{:?}", config.drop_policy)),
+    ]
+}
+
 impl<T: Send + Sync + 'static> Builder<Topic<T>> {
     /// Sets how long the topic keeps a value before dropping it. Default: [`MemoryRetention::UntilOverwritten`].
     pub fn keep(mut self, keep: MemoryRetention) -> Self {
         self.keep = keep;
+        self.chosen.push("keep");
         self
     }
 }

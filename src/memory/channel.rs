@@ -11,6 +11,7 @@ use crate::ring::multicast::{Ring, RingConfig};
 pub(super) struct Channel<T> {
     pub(super) name: TopicName,
     pub(super) ring: Arc<Ring<T>>,
+    pub(super) config: RingConfig,
     pub(super) wait: WaitStrategy,
     pub(super) close_guard: Arc<CloseGuard<T>>,
 }
@@ -20,7 +21,7 @@ impl<T> Channel<T> {
     pub(super) fn new(name: TopicName, policy: RingConfig, wait: WaitStrategy) -> Option<Self> {
         let ring = Arc::new(Ring::new(policy)?);
         let source = Arc::new(CloseGuard(Arc::clone(&ring)));
-        Some(Self { name, ring, wait, close_guard: source })
+        Some(Self { name, ring, config: policy, wait, close_guard: source })
     }
 
     pub(super) fn capacity(&self) -> usize {
@@ -31,7 +32,7 @@ impl<T> Channel<T> {
 impl<T> Clone for Channel<T> {
     fn clone(&self) -> Self {
         let (ring, source) = (Arc::clone(&self.ring), Arc::clone(&self.close_guard));
-        Self { name: self.name.clone(), ring, wait: self.wait, close_guard: source }
+        Self { name: self.name.clone(), ring, config: self.config, wait: self.wait, close_guard: source }
     }
 }
 

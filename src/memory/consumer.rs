@@ -9,6 +9,7 @@ use crate::common::types::TopicName;
 use crate::memory::channel::Channel;
 use crate::memory::error::{Lagged, RecvError, item};
 use crate::memory::topic::Topic;
+use crate::platform::cooperative::{cooperate, poll_proceed, track};
 use crate::ring::multicast::{JoinOptions, ReadError, Reader, Start};
 
 /// Maximum number of values that one [`Consumer::poll`] call takes when several consumers share a group.
@@ -199,7 +200,7 @@ impl<T: Sync> Consumer<T> {
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub async fn poll_async(&mut self, f: impl FnMut(&T)) -> Result<usize, RecvError> {
-        self.reader.wait_async(POLL_MAX).await?;
+        cooperate(self.reader.wait_async(POLL_MAX)).await?;
         Ok(as_usize(self.reader.visit(u64::MAX, f)))
     }
 }
@@ -259,7 +260,7 @@ impl<T: Clone + Sync> Consumer<T> {
         if max == 0 {
             return Ok(0);
         }
-        self.reader.wait_async(max).await?;
+        cooperate(self.reader.wait_async(max)).await?;
         Ok(as_usize(self.reader.visit(max, |value| values.push(value.clone()))))
     }
 
@@ -269,7 +270,7 @@ impl<T: Clone + Sync> Consumer<T> {
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub async fn recv_async(&mut self) -> Result<T, RecvError> {
-        self.reader.wait_async(self.prefetch).await?;
+        cooperate(self.reader.wait_async(self.prefetch)).await?;
         Ok(self.reader.read(T::clone))
     }
 
@@ -279,7 +280,8 @@ impl<T: Clone + Sync> Consumer<T> {
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub fn poll_recv(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, RecvError>> {
-        ready!(self.reader.poll_ready(cx, self.prefetch))?;
+        ready!(poll_proceed(cx));
+        ready!(track(self.reader.poll_ready(cx, self.prefetch)))?;
         Poll::Ready(Ok(self.reader.read(T::clone)))
     }
 

@@ -108,6 +108,9 @@
 //! [`recv_async`](Consumer::recv_async) and the other async receive methods are cancel-safe. They own no value until
 //! they complete, so dropping the future loses no value. A dropped future never uses up another task's wake-up.
 //!
+//! A call can be pending although the topic has values or room, because a busy task [yields](crate#async) to its executor
+//! about once per millisecond.
+//!
 //! Cancelling a send leaves the topic consistent:
 //! - A cancelled [`send_async`](Producer::send_async) has sent nothing, and its value is dropped with the future. To
 //!   keep the value, wait with [`reserve_async`](Producer::reserve_async) instead.

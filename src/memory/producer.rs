@@ -10,6 +10,7 @@ use crate::memory::channel::Channel;
 use crate::memory::error::{SendError, SendErrorKind, SendSliceError};
 use crate::memory::queue::Queue;
 use crate::memory::topic::Topic;
+use crate::platform::cooperative::cooperate;
 use crate::platform::time::Deadline;
 use crate::ring::multicast::{BatchInput, PushError, SliceInput, VecInput, Writer};
 
@@ -190,7 +191,7 @@ impl<T> Producer<T> {
     /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`]. The unsent values remain in
     /// `values`.
     pub async fn send_batch_async(&mut self, values: &mut Vec<T>) -> Result<(), SendErrorKind> {
-        self.put_all_async(&mut VecInput::new(values)).await
+        cooperate(self.put_all_async(&mut VecInput::new(values))).await
     }
 
     /// Sends a value like [`send`](Self::send), but waits asynchronously while the topic is full.
@@ -201,7 +202,7 @@ impl<T> Producer<T> {
     /// # Errors
     /// Returns the value in the error if the topic is closed, or if it is full and uses [`OnFull::Reject`].
     pub async fn send_async(&mut self, value: T) -> Result<(), SendError<T>> {
-        let reserved = self.reserve_credit_async().await;
+        let reserved = cooperate(self.reserve_credit_async()).await;
         self.put_reserved(value, reserved)
     }
 
@@ -212,7 +213,7 @@ impl<T> Producer<T> {
     /// Fails if the topic is full and uses [`OnFull::Reject`]. A closed topic is reported either here or by
     /// [`Permit::send`].
     pub async fn reserve_async(&mut self) -> Result<Permit<'_, T>, SendErrorKind> {
-        match self.reserve_credit_async().await {
+        match cooperate(self.reserve_credit_async()).await {
             Ok(()) => Ok(Permit(self)),
             Err(rejection) => Err(self.error_kind(rejection)),
         }
@@ -333,7 +334,7 @@ impl<T: Copy> Producer<T> {
     /// # Errors
     /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`].
     pub async fn send_slice_async(&mut self, values: &mut &[T]) -> Result<(), SendErrorKind> {
-        self.put_all_async(&mut SliceInput::new(values)).await
+        cooperate(self.put_all_async(&mut SliceInput::new(values))).await
     }
 
     fn put_slice(&mut self, values: &[T], deadline: Deadline) -> Result<(), SendSliceError> {

@@ -8,6 +8,7 @@ use crate::common::types::TopicName;
 use crate::memory::consumer::{expect_no_timeout, wait_timeout};
 use crate::memory::error::{RecvError, item};
 use crate::memory::queue::Queue;
+use crate::platform::cooperative::{cooperate, poll_proceed, track};
 use crate::ring::multicast::{JoinOptions, Reader, Start};
 
 impl<T> Queue<T> {
@@ -101,7 +102,7 @@ impl<T> QueueConsumer<T> {
         if max == 0 {
             return Ok(0);
         }
-        self.reader.wait_async(max).await?;
+        cooperate(self.reader.wait_async(max)).await?;
         Ok(self.reader.take_many(max, values))
     }
 
@@ -111,7 +112,7 @@ impl<T> QueueConsumer<T> {
     /// # Errors
     /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     pub async fn take_async(&mut self) -> Result<T, RecvError> {
-        self.reader.wait_async(self.prefetch).await?;
+        cooperate(self.reader.wait_async(self.prefetch)).await?;
         Ok(self.reader.take())
     }
 
@@ -121,7 +122,8 @@ impl<T> QueueConsumer<T> {
     /// # Errors
     /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     pub fn poll_take(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, RecvError>> {
-        ready!(self.reader.poll_ready(cx, self.prefetch))?;
+        ready!(poll_proceed(cx));
+        ready!(track(self.reader.poll_ready(cx, self.prefetch)))?;
         Poll::Ready(Ok(self.reader.take()))
     }
 

@@ -1,4 +1,4 @@
-//! Interfaces to the operating system: atomics and locks, the clock, files, background threads and tracing.
+//! Interfaces to the operating system and to executors: atomics and locks, the clock, files, threads and tracing.
 
 pub(crate) mod sync;
 pub mod time;
@@ -7,3 +7,5 @@ pub(crate) mod counter;
 #[macro_use]
 pub(crate) mod trace;
 pub(crate) mod worker;
+pub(crate) mod cooperative;
+pub(crate) mod blocking;

@@ -378,18 +378,20 @@ fn consumer_stream_ends_when_topic_is_closed() {
     let woken = Arc::new(CountingWaker::default());
     let waker = Waker::from(Arc::clone(&woken));
     let mut cx = Context::from_waker(&waker);
+    // A poll with a no-op waker never yields, however long this thread is descheduled.
+    let mut no_task = Context::from_waker(Waker::noop());
     assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Pending);
     let mut producer = topic.producer().expect("a producer");
     (0..5).for_each(|value| producer.send(value).expect("never rejected"));
     assert_eq!(woken.times(), 1);
-    assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Ready(Some(Err(Lagged { missed: 3 }))));
-    assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Ready(Some(Ok(3))));
-    assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Ready(Some(Ok(4))));
+    assert_eq!(Pin::new(&mut reader).poll_next(&mut no_task), Poll::Ready(Some(Err(Lagged { missed: 3 }))));
+    assert_eq!(Pin::new(&mut reader).poll_next(&mut no_task), Poll::Ready(Some(Ok(3))));
+    assert_eq!(Pin::new(&mut reader).poll_next(&mut no_task), Poll::Ready(Some(Ok(4))));
     assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Pending);
     topic.close();
     assert_eq!(woken.times(), 2);
-    assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Ready(None));
-    assert_eq!(Pin::new(&mut reader).poll_next(&mut cx), Poll::Ready(None));
+    assert_eq!(Pin::new(&mut reader).poll_next(&mut no_task), Poll::Ready(None));
+    assert_eq!(Pin::new(&mut reader).poll_next(&mut no_task), Poll::Ready(None));
 
     // Awaits the stream while another thread sends.
     let topic = new_topic::<u32>().capacity(2).create().expect("a topic");
@@ -415,15 +417,17 @@ fn queue_stream_ends_when_closed_and_empty() {
     let woken = Arc::new(CountingWaker::default());
     let waker = Waker::from(Arc::clone(&woken));
     let mut cx = Context::from_waker(&waker);
+    // A poll with a no-op waker never yields, however long this thread is descheduled.
+    let mut no_task = Context::from_waker(Waker::noop());
     assert_eq!(Pin::new(&mut taker).poll_next(&mut cx), Poll::Pending);
     let mut producer = queue.producer().expect("a producer");
     (0..5).for_each(|value| producer.send(value).expect("never rejected"));
     assert_eq!(woken.times(), 1);
-    assert_eq!(Pin::new(&mut taker).poll_next(&mut cx), Poll::Ready(Some(3)));
-    assert_eq!(Pin::new(&mut taker).poll_next(&mut cx), Poll::Ready(Some(4)));
+    assert_eq!(Pin::new(&mut taker).poll_next(&mut no_task), Poll::Ready(Some(3)));
+    assert_eq!(Pin::new(&mut taker).poll_next(&mut no_task), Poll::Ready(Some(4)));
     assert_eq!(Pin::new(&mut taker).poll_next(&mut cx), Poll::Pending);
     queue.close();
     assert_eq!(woken.times(), 2);
-    assert_eq!(Pin::new(&mut taker).poll_next(&mut cx), Poll::Ready(None));
-    assert_eq!(Pin::new(&mut taker).poll_next(&mut cx), Poll::Ready(None));
+    assert_eq!(Pin::new(&mut taker).poll_next(&mut no_task), Poll::Ready(None));
+    assert_eq!(Pin::new(&mut taker).poll_next(&mut no_task), Poll::Ready(None));
 }

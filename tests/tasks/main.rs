@@ -1,1 +1,9 @@
 //! Tests of the async API on tokio runtimes.
+
+#[cfg(feature = "network")]
+mod cluster;
+mod fairness;
+mod forms;
+#[cfg(feature = "stream")]
+mod streams;
+mod support;

@@ -34,6 +34,7 @@ use crate::log::proxy::ProxyLog;
 use crate::log::segments::Freed;
 use crate::log::writer::{EncodedBatch, LogWriter};
 use crate::log::{Log, LogSpec, TruncationListener};
+use crate::platform::blocking::run_or_defer;
 use crate::platform::counter::Counter;
 use crate::platform::sync::AtomicBool;
 use crate::platform::sync::plain::Mutex;
@@ -443,8 +444,9 @@ impl Partition {
     /// append lock must call this afterwards.
     pub(crate) fn notify_waiters(&self) {
         self.shared.appended.notify_all();
-        if self.snapshots.is_due() {
-            self.snapshots.write_due(self.log().flush().durable());
+        if self.snapshots.is_due() && !self.snapshots.awaits_fsync(self.log().flush().durable()) {
+            let (snapshots, durable) = (Arc::clone(&self.snapshots), self.log().flush().durable());
+            run_or_defer(move || snapshots.write_due(durable));
         }
         // Popping from an empty queue would cost a fence.
         while !self.shared.unnotified.is_empty()

@@ -1,6 +1,6 @@
 //! Offset commits. The consumed records are made durable first, and then the offset is stored.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::group::membership::Membership;
@@ -11,7 +11,8 @@ use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId};
 use crate::log::sync_many::{request_sync, sync_all};
-use crate::log::until_durable::until_durable;
+use crate::log::until_durable::{until_durable, until_marked_open};
+use crate::platform::cooperative::cooperate_if;
 
 /// An offset to commit for one partition.
 #[derive(Clone, Debug)]
@@ -36,9 +37,16 @@ pub(crate) struct Committer {
     pub(crate) acks: Acks,
     /// Cached authorization to consume in the group.
     pub(crate) permit: CachedAuthorization,
+    allows_threads: bool,
+    /// Set once an async commit has prepared the offsets topic for appends.
+    is_prepared: Arc<OnceLock<()>>,
 }
 
 impl Committer {
+    pub(crate) fn new(member: Arc<Membership>, acks: Acks, permit: CachedAuthorization, allows_threads: bool) -> Self {
+        Self { member, acks, permit, allows_threads, is_prepared: Arc::default() }
+    }
+
     /// Commits the offsets and blocks until the commit is as durable as `acks` requires.
     ///
     /// The consumed records are fsynced first. Otherwise a commit could survive a crash that lost those records, and
@@ -63,6 +71,13 @@ impl Committer {
 
     /// Commits the offsets asynchronously; see [`commit`](Self::commit).
     pub(crate) async fn commit_async(&self, done: &[PartitionOffset]) -> Result<()> {
+        cooperate_if(self.allows_threads, self.sync_and_commit(done)).await
+    }
+
+    async fn sync_and_commit(&self, done: &[PartitionOffset]) -> Result<()> {
+        if let Membership::Local(member) = &*self.member {
+            until_marked_open(member.offsets().changelog().log(), &self.is_prepared).await;
+        }
         let ends: Vec<_> = done.iter().map(|done| (done.partition.log(), done.offset)).collect();
         request_sync(ends.iter().filter(|(log, end)| log.durable_end() < *end).map(|(log, _)| *log));
         let mut there = Vec::with_capacity(done.len());

@@ -276,6 +276,12 @@ impl Fetcher {
         (self.isolation_level, self.coordinator) = (IsolationLevel::ReadCommitted, coordinator);
     }
 
+    /// Returns a fetcher with the same settings and no partitions.
+    pub(crate) fn without_partitions(&self) -> Self {
+        let (isolation_level, coordinator) = (self.isolation_level, self.coordinator.clone());
+        Self { isolation_level, coordinator, ..Self::new(self.visibility, self.limits) }
+    }
+
     /// Resolves `start` to an offset. For `read_committed`, `Latest` and timestamps are capped at the last stable
     /// offset.
     pub(crate) fn offset_of(&self, partition: &Partition, start: Start) -> Result<Offset> {

@@ -10,16 +10,17 @@ pub(crate) mod atomic;
 pub(crate) mod event;
 pub(crate) mod builder;
 pub(crate) mod keyed;
+mod start_offsets;
+mod poll_async;
+pub(crate) mod owned_record;
+#[cfg(feature = "stream")]
+pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
 
-use std::cell::OnceCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
-use std::future::poll_fn;
-use std::ops::Range;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 pub use batch::{Batch, ConsumerRecord, Records};
@@ -31,7 +32,6 @@ use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::GroupCoordinator;
 use crate::broker::group::membership::Membership;
-use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
@@ -39,15 +39,16 @@ use crate::broker::topic::registry::Registry;
 use crate::clients::consumer::builder::GroupSpec;
 use crate::clients::consumer::commit::{Committer, PartitionOffset};
 use crate::clients::consumer::fetcher::Fetcher;
+use crate::clients::consumer::poll_async::Prepared;
+use crate::clients::consumer::start_offsets::StartOffsets;
 use crate::clients::consumer::subscription::Subscription;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicName, TopicPartition};
-use crate::log::alert::Alert;
 use crate::log::isolation::IsolationLevel;
-use crate::log::sync_many::sync_all;
+use crate::platform::blocking::BlockingTask;
 use crate::platform::time::Deadline;
-use crate::ring::{Notify, Waiting, arm_all, wait_any};
+use crate::ring::{Notify, wait_any};
 
 /// Reads records from one or more topics, either standalone or as a member of a consumer group.
 ///
@@ -56,7 +57,7 @@ use crate::ring::{Notify, Waiting, arm_all, wait_any};
 ///
 /// Delivery is at least once: after a restart or a reassignment, the partition's next owner starts at the committed
 /// offset and receives the uncommitted records again. A running consumer does not receive them again unless it
-/// [seeks](Self::seek) back, and its next commit in that partition covers them.
+/// [rewinds](Batch::rewind) or [seeks](Self::seek) back, and its next commit in that partition covers them.
 ///
 /// A group assigns each partition of its topics to one member at a time. It rebalances when a member joins, leaves, or
 /// does not poll within [`max_poll_interval`](ConsumerBuilder::max_poll_interval). A member releases revoked partitions
@@ -101,9 +102,13 @@ pub struct Consumer {
     granted: Vec<TopicIdPartition>,
     /// Assignment changes that have not been returned as events yet.
     changes: VecDeque<Change>,
+    /// The blocking step of an assignment update that an async poll has started. It outlives a cancelled poll.
+    preparing: Option<BlockingTask<Prepared>>,
+    allows_threads: bool,
 }
 
 /// A consumer's group membership and the state that goes with it.
+#[derive(Clone)]
 struct JoinedGroup {
     /// The group coordinator. Each member holds a reference, so the coordinator lives as long as any member does.
     groups: Arc<GroupCoordinator>,
@@ -127,57 +132,11 @@ impl JoinedGroup {
     fn member(&self) -> &Arc<Membership> {
         &self.committer.member
     }
-
-    /// Returns the offset at which the group starts in a partition without a committed offset. `offset` is the
-    /// consumer's `start` resolved to an offset, and `resume` is the group's earlier position, if known.
-    ///
-    /// `Start::Latest` applies only to a new group; a returning group continues at its earlier position. Any other
-    /// `start` is an explicit position, so the group starts there and an alert reports the skipped records.
-    fn begin_at(
-        &self,
-        topic: &Topic,
-        place: TopicIdPartition,
-        (start, offset): (Start, Offset),
-        resume: Option<Start>,
-    ) -> Result<Offset> {
-        if start != Start::Latest {
-            if let Some(Start::Offset(was)) = resume {
-                let was = topic.partition(place.1)?.transactions().skip_released(was);
-                self.report_skip(
-                    topic,
-                    place,
-                    was..offset,
-                    "the group has no committed offset in this partition and starts after these records",
-                );
-            }
-            return Ok(offset);
-        }
-        let offset = offset.min(match resume {
-            None => offset,
-            Some(Start::Offset(was)) => was,
-            Some(since) => topic.partition(place.1)?.log().offset_of(since, Default::default())?,
-        });
-        // In a cluster, the coordinator records the start offset when the member reports it. As with a commit, the
-        // records before that offset must be fsynced first.
-        if let Membership::Local(member) = &**self.member()
-            && topic.partition(place.1)?.log().sync_to(offset).is_ok()
-        {
-            member.offsets().record_start(&self.spec.name, place, offset);
-        }
-        Ok(offset)
-    }
-
-    fn report_skip(&self, topic: &Topic, place: TopicIdPartition, offsets: Range<Offset>, reason: &'static str) {
-        if !offsets.is_empty() {
-            let partition = TopicPartition { topic: topic.name().clone(), partition: place.1 };
-            let (group, count) = (self.spec.name.clone(), offsets.end - offsets.start);
-            topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
-        }
-    }
 }
 
 impl Consumer {
     fn new(builder: ConsumerBuilder) -> Result<Self> {
+        let allows_threads = builder.allows_threads();
         let ConsumerBuilder {
             broker,
             group,
@@ -202,7 +161,7 @@ impl Consumer {
             (Some(broker), Some(spec)) => {
                 let groups = Arc::clone(broker.all_groups());
                 let member = groups.join(&spec.name, spec.join(subscription.ids()))?;
-                let committer = Committer { member, acks: commit_acks, permit: permit.clone() };
+                let committer = Committer::new(member, commit_acks, permit.clone(), allows_threads);
                 Some(JoinedGroup { groups, spec, committer, generation: 0, seen: 0 })
             }
             _ => None,
@@ -222,6 +181,8 @@ impl Consumer {
             joined,
             granted: Vec::new(),
             changes: VecDeque::new(),
+            preparing: None,
+            allows_threads,
         };
         if consumer.joined.is_none() {
             consumer.assign_all_partitions();
@@ -293,45 +254,6 @@ impl Consumer {
         Ok(Some(Event::Records(Batch::new(self))))
     }
 
-    /// Waits asynchronously for the next batch of records. This is [`poll`](Self::poll) without a timeout, and it works
-    /// on any async runtime.
-    ///
-    /// This method is cancel-safe: the positions advance only when a batch is returned.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`poll`](Self::poll).
-    pub async fn poll_async(&mut self) -> Result<Batch<'_>> {
-        loop {
-            self.update_until_stable()?;
-            if self.fetch()? {
-                break;
-            }
-            self.wait_async().await;
-        }
-        Ok(Batch::new(self))
-    }
-
-    /// Waits asynchronously for the next [`Event`]. This is [`poll_event`](Self::poll_event) without a timeout, and it
-    /// works on any async runtime.
-    ///
-    /// This method is cancel-safe: the next call reports any pending change, and the positions advance only when
-    /// records are returned.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`poll`](Self::poll).
-    pub async fn poll_event_async(&mut self) -> Result<Event<'_>> {
-        loop {
-            if let Some(change) = self.next_change()? {
-                return Ok(change);
-            }
-            if self.fetch()? {
-                break;
-            }
-            self.wait_async().await;
-        }
-        Ok(Event::Records(Batch::new(self)))
-    }
-
     /// Fetches the next records without blocking. Returns whether there were any.
     fn fetch(&mut self) -> Result<bool> {
         let found = self.fetcher.fetch();
@@ -351,13 +273,18 @@ impl Consumer {
     /// Updates the assignment and returns the first pending event. If the update fails while events are pending, the
     /// events come first. The error is not lost, because the next update fails in the same way.
     fn next_change(&mut self) -> Result<Option<Event<'static>>> {
-        let taken_up = self.update_assignment();
+        let updated = self.update_assignment();
+        self.pop_change(updated)
+    }
+
+    /// Returns the first pending event, or else the error in `updated`.
+    fn pop_change(&mut self, updated: Result<()>) -> Result<Option<Event<'static>>> {
         match self.changes.pop_front() {
             Some(Change::Assigned(partitions)) => Ok(Some(Event::Assigned(partitions))),
             Some(Change::Revoked(revoked)) => Ok(Some(Event::Revoked(revoked))),
             Some(Change::Lost(partitions)) => Ok(Some(Event::Lost(partitions))),
             Some(Change::Unopened(topic, error)) => Ok(Some(Event::Unopened { topic, error })),
-            None => taken_up.map(|()| None),
+            None => updated.map(|()| None),
         }
     }
 
@@ -379,25 +306,40 @@ impl Consumer {
     fn update_assignment(&mut self) -> Result<()> {
         self.fetcher.release_fetched();
         self.permit.check()?;
-        if let Some(registry) = &self.registry
-            && self.subscription.refresh(registry)?
-        {
-            let gone = self.unassign_removed_topics();
-            match &self.joined {
-                Some(joined) => {
-                    let told = joined.member().subscribe(self.subscription.ids());
-                    // The group accepts the release of these partitions only after it has the new subscription.
-                    joined.member().release(&gone);
-                    self.check_subscribe_result(told)?;
-                }
-                None => self.assign_all_partitions(),
-            }
+        if let Some(task) = self.preparing.take() {
+            self.apply_prepared(task.join())?;
         }
+        self.refresh_subscription()?;
+        self.sync_assignment()?;
+        self.init_positions()
+    }
+
+    fn refresh_subscription(&mut self) -> Result<()> {
+        match &self.registry {
+            Some(registry) if self.subscription.refresh(registry)? => self.apply_subscription(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Adapts the assignment to a subscription whose topics or partitions have changed.
+    fn apply_subscription(&mut self) -> Result<()> {
+        let gone = self.unassign_removed_topics();
+        let Some(joined) = &self.joined else {
+            self.assign_all_partitions();
+            return Ok(());
+        };
+        let told = joined.member().subscribe(self.subscription.ids());
+        // The group accepts the release of these partitions only after it has the new subscription.
+        joined.member().release(&gone);
+        self.check_subscribe_result(told)
+    }
+
+    /// Queues the events for unavailable topics, and applies the group's changes. Does not block.
+    fn sync_assignment(&mut self) -> Result<()> {
         let unopened = self.subscription.take_unreported().into_iter();
         self.changes.extend(unopened.map(|(topic, error)| Change::Unopened(topic, error)));
         self.subscription.check_topics_remain()?;
-        self.sync_with_group()?;
-        self.init_positions()
+        self.sync_with_group()
     }
 
     /// Checks `told`, the result of sending the consumer's new subscription to its group. Ignores an eviction error,
@@ -484,89 +426,47 @@ impl Consumer {
     /// Determines the start offset of each newly assigned partition, and starts reading there. After an error, the
     /// remaining partitions are retried at the next poll.
     fn init_positions(&mut self) -> Result<()> {
-        self.sync_latest_starts();
-        let mut assigned = Vec::new();
-        let mut placed = Ok(());
-        let resume_points = OnceCell::new();
-        for place in std::mem::take(&mut self.granted) {
-            match self.subscription.topic(place.0).cloned() {
-                _ if placed.is_err() => self.granted.push(place),
-                Some(topic) => match self.assign(&topic, place, &resume_points) {
-                    Ok(named) => assigned.push(named),
-                    Err(error) => {
-                        self.granted.push(place);
-                        placed = Err(error);
-                    }
-                },
-                // The topic was deleted after the partition was assigned.
-                None => self.joined.iter().for_each(|joined| joined.member().release(&[place])),
-            }
+        if self.granted.is_empty() {
+            return Ok(());
         }
+        let starts = self.start_offsets().resolve();
+        self.start_reading(starts)
+    }
+
+    fn start_offsets(&self) -> StartOffsets {
+        StartOffsets {
+            granted: self.granted.clone(),
+            subscription: self.subscription.clone(),
+            joined: self.joined.clone(),
+            start: self.start,
+            fetcher: self.fetcher.without_partitions(),
+        }
+    }
+
+    /// Starts reading the first partitions of `granted` at the offsets in `starts`, up to the first error.
+    fn start_reading(&mut self, starts: Vec<Result<Option<Offset>>>) -> Result<()> {
+        let (mut assigned, mut count) = (Vec::new(), 0);
+        let placed = self.granted.iter().zip(starts).try_for_each(|(place, position)| {
+            match self.subscription.topic(place.0).zip(position?) {
+                Some((topic, position)) => {
+                    let name = topic.partition(place.1)?.name().clone();
+                    match self.joined.is_some() && self.start != Start::Offset(position) {
+                        true => self.fetcher.resume(topic, place.1, position)?,
+                        false => self.fetcher.assign(topic, place.1, position)?,
+                    }
+                    assigned.push((name, position));
+                }
+                // The topic was deleted after the partition was assigned.
+                None => self.joined.iter().for_each(|joined| joined.member().release(&[*place])),
+            }
+            count += 1;
+            Ok(())
+        });
+        self.granted.drain(..count);
         if !assigned.is_empty() {
             self.changes.push_back(Change::Assigned(assigned));
         }
         placed
-    }
-
-    /// Makes the records durable in all newly assigned partitions in which the group is going to start at the end.
-    /// [`JoinedGroup::begin_at`] needs that, and would otherwise wait for one partition after another.
-    fn sync_latest_starts(&self) {
-        let Some(joined) = self.joined.as_ref().filter(|_| self.start == Start::Latest && self.granted.len() > 1)
-        else {
-            return;
-        };
-        let uncommitted = self.granted.iter().filter(|place| joined.member().committed(**place).is_none());
-        let partitions = uncommitted.filter_map(|(topic, at)| self.subscription.topic(*topic)?.partition(*at).ok());
-        let ends: Vec<_> = partitions.map(|it| (it.log(), it.log().visible_end(self.fetcher.visibility()))).collect();
-        // `begin_at` handles a partition that has failed.
-        sync_all(&ends);
-    }
-
-    fn assign(
-        &mut self,
-        topic: &Topic,
-        place: TopicIdPartition,
-        resume_points: &OnceCell<Result<ResumePoints>>,
-    ) -> Result<(TopicPartition, Offset)> {
-        let partition = topic.partition(place.1)?;
-        let log = partition.log();
-        let start = || match self.start {
-            // The first fetch checks the range, so the caller can recover from an error with `seek`.
-            Start::Offset(offset) => Ok(offset),
-            // The partition is newer than the consumer, so all of its records count as new.
-            Start::Latest if self.subscription.is_new_partition(place) => Ok(log.start()),
-            start => self.fetcher.offset_of(partition, start),
-        };
-        let position = match &self.joined {
-            None => start()?,
-            Some(joined) => match (joined.member().committed(place), self.start) {
-                (Some(committed), _) => committed,
-                // Do not record an out-of-range offset as the group's start.
-                (None, Start::Offset(offset)) if log.check_offset(offset).is_err() => offset,
-                (None, _) => {
-                    let begin = || {
-                        let read = || joined.groups.resume_points(&joined.spec.name, Duration::ZERO);
-                        let resume = match resume_points.get_or_init(read) {
-                            Ok(points) => points.of(place),
-                            // Starting at the end could skip records that a returning group has not read.
-                            Err(error) if self.start == Start::Latest => return Err(error.clone()),
-                            Err(_) => None,
-                        };
-                        joined.begin_at(topic, place, (self.start, start()?), resume)
-                    };
-                    let begun = joined.member().begin(place, begin)?;
-                    let deleted = partition.transactions().skip_released(begun)..log.start();
-                    joined.report_skip(topic, place, deleted, "they were deleted before the group read them");
-                    begun.max(log.start())
-                }
-            },
-        };
-        let named = (partition.name().clone(), position);
-        match self.joined.is_some() && self.start != Start::Offset(position) {
-            true => self.fetcher.resume(topic, place.1, position)?,
-            false => self.fetcher.assign(topic, place.1, position)?,
-        }
-        Ok(named)
     }
 
     /// Blocks until there may be new records, or a change to the consumer's assignment or topics. Returns `false` if
@@ -584,22 +484,6 @@ impl Consumer {
         let quota = self.fetcher.throttled().map_or_else(Deadline::never, |(_, left)| Deadline::after(left));
         let has_news = || (wants_records && self.fetcher.is_ready() || self.has_changes() || is_done()).then_some(());
         wait_any(&news, deadline.earlier(group).earlier(quota), has_news).is_some() || deadline.left().is_some()
-    }
-
-    async fn wait_async(&self) {
-        let _waits = self.joined.as_ref().map(|joined| joined.member().wait());
-        if let Some(joined) = &self.joined {
-            joined.member().set_timer();
-        }
-        if let Some((limiter, left)) = self.fetcher.throttled() {
-            self.fetcher.wake_after(left, limiter);
-        }
-        let mut waiting: Vec<_> = self.notifiers(true).map(Waiting::new).collect();
-        poll_fn(|cx| {
-            arm_all(&mut waiting, cx.waker());
-            if self.fetcher.is_ready() || self.has_changes() { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
     }
 
     /// Returns the notifiers that can wake this consumer: those of its group, the topic registry and its quota manager,

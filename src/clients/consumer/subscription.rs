@@ -108,6 +108,12 @@ impl Subscription {
         self.seen != Some((registry.version(), self.caller.version())) || self.retry_at.is_some_and(is_due)
     }
 
+    /// Returns whether [`refresh`](Self::refresh) has anything to do.
+    pub(crate) fn is_stale(&self, registry: &Registry) -> bool {
+        // A topic is marked as deleted shortly before the registry's version changes.
+        self.needs_refresh(registry) || self.topics.iter().any(is_gone)
+    }
+
     /// Updates the subscribed topics from the registry. Returns whether topics or partitions were added or removed. A
     /// topic that cannot be opened is [reported](Self::take_unreported) once and retried after `RETRY_AFTER`.
     ///
@@ -115,9 +121,7 @@ impl Subscription {
     /// Returns [`Error::Closed`] if the broker is closed.
     pub(crate) fn refresh(&mut self, registry: &Arc<Registry>) -> Result<bool> {
         let version = (registry.version(), self.caller.version());
-        let is_gone = |topic: &Topic| matches!(topic.check_open(), Err(Error::TopicDeleted { .. }));
-        // A topic is marked as deleted shortly before the registry's version changes.
-        if !self.needs_refresh(registry) && !self.topics.iter().any(is_gone) {
+        if !self.is_stale(registry) {
             return Ok(false);
         }
         // Build the new state separately. If an error left `self` half updated, the next refresh would miss the change.
@@ -203,6 +207,10 @@ impl Subscription {
     pub(crate) fn rank(&self, id: TopicId) -> usize {
         self.ranks.get(&id).copied().unwrap_or(self.topics.len())
     }
+}
+
+fn is_gone(topic: &Topic) -> bool {
+    matches!(topic.check_open(), Err(Error::TopicDeleted { .. }))
 }
 
 impl Named {

@@ -21,6 +21,7 @@ use crate::common::record::Record;
 use crate::common::types::{Offset, PartitionId};
 use crate::log::sync_many::request_sync;
 use crate::log::until_durable::until_durable;
+use crate::platform::blocking::on_executor;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 
@@ -53,6 +54,7 @@ pub(crate) struct Receipt {
     pub(crate) partition: Arc<Partition>,
     pub(crate) completion: Arc<Completion>,
     pub(crate) acks: Acks,
+    pub(crate) allows_threads: bool,
     accumulator: Weak<Accumulator>,
 }
 
@@ -145,6 +147,7 @@ impl Accumulator {
             partition: Arc::clone(partition),
             completion: Arc::new(Completion::recycling(&self.buffers)),
             acks: self.config.acks,
+            allows_threads: self.config.allows_threads,
             accumulator: Arc::downgrade(self),
         });
         let mut filling = self.filling.lock();
@@ -252,7 +255,7 @@ impl Accumulator {
     /// Submits all open batches, and waits until [`flush`](Self::flush) has nothing left to wait for. Errors are left
     /// for that method to report.
     pub(crate) async fn until_flushed(&self) {
-        self.submit_all();
+        on_executor(self.config.allows_threads, || self.submit_all());
         for batch in self.in_flight() {
             batch.done().until(|| batch.is_known().then_some(())).await;
         }
@@ -284,7 +287,7 @@ impl Receipt {
 
     /// Submits batches like [`submit_if_open`](Self::submit_if_open), and starts their fsync in the background.
     pub(crate) fn submit_and_request_sync(self: &Arc<Self>) {
-        request_acks(self.acks, &self.submit_if_open());
+        request_acks(self.acks, &on_executor(self.allows_threads, || self.submit_if_open()));
     }
 
     /// Returns the accumulator if it is still filling this batch.

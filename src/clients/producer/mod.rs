@@ -4,7 +4,9 @@ pub(crate) mod partitioner;
 mod append;
 pub(crate) mod accumulator;
 pub(crate) mod send_future;
+pub(crate) mod async_support;
 pub(crate) mod idempotent;
+mod send_async;
 #[cfg(feature = "network")]
 pub(crate) mod atomic;
 
@@ -31,6 +33,7 @@ use crate::common::config::{Acks, OnThrottle};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Record, SendError};
 use crate::common::types::{Offset, PartitionId, Timestamp};
+use crate::platform::blocking::BlockingTask;
 use crate::platform::time::Deadline;
 
 /// The partition and offset at which a record was appended.
@@ -79,6 +82,9 @@ pub struct Producer {
     builder: BatchBuilder,
     /// The current partition for records without a key (sticky partitioning).
     sticky: PartitionId,
+    /// The async send that is running on the blocking pool, with its records' locations. It outlives a cancelled future,
+    /// and later calls wait for it so that they cannot overtake it.
+    in_flight: Option<BlockingTask<(Vec<Option<RecordMetadata>>, Result<()>)>>,
 }
 
 impl Topic {
@@ -203,13 +209,27 @@ impl ProducerBuilder {
         let (accumulator, builder) = (None, BatchBuilder::new());
         let meter = self.topic.meter(QuotaType::Produce);
         let Self { topic, partitioner, on_throttle, .. } = self;
-        Ok(Producer { topic, permit, meter, on_throttle, partitioner, collecting, accumulator, builder, sticky })
+        Ok(Producer {
+            topic,
+            permit,
+            meter,
+            on_throttle,
+            partitioner,
+            collecting,
+            accumulator,
+            builder,
+            sticky,
+            in_flight: None,
+        })
     }
 }
 
 impl Producer {
     /// Sends one record and blocks until it is as durable as the producer's [`acks`](ProducerBuilder::acks) require.
     /// Returns its partition and offset.
+    ///
+    /// The error borrows the record. To use `?` in a function that returns `Box<dyn Error>` or `anyhow::Result`, call
+    /// [`produce`](Self::produce) instead. In async code, call [`send_async`](Self::send_async).
     ///
     /// # Errors
     /// [`SendError`] contains the record and the cause. Causes include:
@@ -232,7 +252,38 @@ impl Producer {
         sent.map_err(|error| SendError::new(record, error))
     }
 
+    /// Sends one record like [`send`](Self::send), but returns a plain [`Error`] that does not borrow the record. `?`
+    /// converts it into `Box<dyn Error>` or `anyhow::Error`.
+    ///
+    /// ```
+    /// use headwater::{Broker, Record};
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut producer = Broker::in_memory()?.topic("orders").create()?.producer()?;
+    /// let line = format!("paid {}", 19.90);
+    /// assert_eq!(producer.produce(Record::new(&line))?.offset, 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The causes that [`send`](Self::send) lists.
+    #[inline]
+    pub fn produce(&mut self, record: Record<'_>) -> Result<RecordMetadata> {
+        Ok(self.send(record)?)
+    }
+
+    /// Adds a record to the current batch like [`send_nowait`](Self::send_nowait), but returns a plain [`Error`], as
+    /// [`produce`](Self::produce) does.
+    ///
+    /// # Errors
+    /// The cause, if the record is rejected immediately. The future reports later failures.
+    #[inline]
+    pub fn produce_nowait(&mut self, record: Record<'_>) -> Result<SendFuture> {
+        self.try_send_nowait(&record)
+    }
+
     fn try_send(&mut self, record: &Record<'_>) -> Result<RecordMetadata> {
+        self.join_cancelled_send();
         let id = self.choose_partition(record)?;
         self.charge_quota(std::slice::from_ref(record))?;
         let partition = self.topic.partition(id)?;
@@ -255,7 +306,8 @@ impl Producer {
     /// performs the append itself. That slows the caller to the partition's speed (backpressure), and no record is
     /// dropped.
     ///
-    /// To send from async code, use `producer.send_nowait(record)?.await`.
+    /// This call also blocks while the producer is [throttled](ProducerBuilder::on_throttle), and for one fsync before
+    /// the first append to a partition. [`send_async`](Self::send_async) never blocks its thread.
     ///
     /// # Errors
     /// [`SendError`] contains the record if it is rejected immediately. The future reports later failures.
@@ -265,6 +317,7 @@ impl Producer {
     }
 
     fn try_send_nowait(&mut self, record: &Record<'_>) -> Result<SendFuture> {
+        self.join_cancelled_send();
         let id = self.choose_partition(record)?;
         self.charge_quota(std::slice::from_ref(record))?;
         let partition = self.topic.partition(id)?;
@@ -288,47 +341,76 @@ impl Producer {
     /// [`SendBatchError`] lists the records that were appended and gives the error for the rest.
     pub fn send_batch(&mut self, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, SendBatchError> {
         let mut sent = vec![None; records.len()];
-        match self.try_send_batch(records, &mut sent) {
-            Ok(()) => Ok(sent
-                .into_iter()
-                .map(|metadata| metadata.expect("every record has an offset after a successful send"))
-                .collect()),
-            Err(error) => Err(SendBatchError { sent, error: Box::new(error) }),
-        }
+        let result = self.try_send_batch(records, &mut sent);
+        batch_result(sent, result)
     }
 
     fn try_send_batch(&mut self, records: &[Record<'_>], sent: &mut [Option<RecordMetadata>]) -> Result<()> {
+        self.join_cancelled_send();
+        let routes = self.route(records)?;
+        self.check_partitions(&routes)?;
+        self.charge_quota(records)?;
+        self.advance_sticky_partition();
+        if routes.first().map(|route| route.partition) != routes.last().map(|route| route.partition) {
+            self.topic.prepare(&self.unprepared(&routes));
+        }
+        self.append_and_wait(records, &routes, sent)
+    }
+
+    /// Validates the records and chooses their partitions. Returns the routes sorted by partition.
+    fn route(&self, records: &[Record<'_>]) -> Result<Vec<Route>> {
         let mut routes = Vec::with_capacity(records.len());
         for (at, record) in records.iter().enumerate() {
             routes.push(Route { partition: self.choose_partition(record)?, at });
         }
         // The sort is stable, so each partition's records keep their order.
         routes.sort_by_key(|route| route.partition);
-        // Validate first, so that an unknown partition fails the call before any record is sent.
-        if let Some(highest) = routes.last() {
-            self.topic.partition(highest.partition)?;
-        }
-        self.charge_quota(records)?;
-        self.advance_sticky_partition();
-        if routes.first().map(|route| route.partition) != routes.last().map(|route| route.partition) {
-            let partitions = routes.chunk_by(|one, next| one.partition == next.partition);
-            self.topic
-                .prepare(&self.topic.unprepared(partitions.map(|routes| (routes[0].partition, FirstAppend::Plain))));
-        }
+        Ok(routes)
+    }
 
-        let now = self.collecting.clock.now();
+    /// Rejects an unknown partition, so that it fails the call before any record is sent.
+    fn check_partitions(&self, routes: &[Route]) -> Result<()> {
+        routes.last().map_or(Ok(()), |highest| self.topic.partition(highest.partition).map(drop))
+    }
+
+    /// Returns the partitions of `routes` whose first append would have to wait for an fsync.
+    fn unprepared(&self, routes: &[Route]) -> Vec<(PartitionId, FirstAppend)> {
+        let partitions = routes.chunk_by(|one, next| one.partition == next.partition);
+        self.topic.unprepared(partitions.map(|routes| (routes[0].partition, FirstAppend::Plain)))
+    }
+
+    /// Appends the records, and blocks until the appended ones are acknowledged, even if others were rejected.
+    fn append_and_wait(
+        &mut self,
+        records: &[Record<'_>],
+        routes: &[Route],
+        sent: &mut [Option<RecordMetadata>],
+    ) -> Result<()> {
+        let acks = self.collecting.acks;
+        let (ends, appended) = self.append_routed(records, routes, sent);
+        wait_for_all(acks, ends).into_iter().collect::<Result<()>>().and(appended)
+    }
+
+    /// Appends the records without waiting for an fsync, and writes their locations to `sent`. Returns the offset after
+    /// the last appended record of each partition, and the first error.
+    fn append_routed<'a>(
+        &'a mut self,
+        records: &'a [Record<'_>],
+        routes: &'a [Route],
+        sent: &'a mut [Option<RecordMetadata>],
+    ) -> (Vec<(&'a Partition, Offset)>, Result<()>) {
+        let Self { topic, accumulator, collecting, builder, .. } = self;
+        let (topic, now) = (&*topic, collecting.clock.now());
         let mut batches = Batches { records, sent, now, started: Vec::new(), ends: Vec::new() };
         let started = routes.chunk_by(|one, next| one.partition == next.partition).try_for_each(|routes| {
             let id = routes[0].partition;
-            self.accumulator.iter().for_each(|accumulator| accumulator.submit_partition(id));
-            let partition = self.topic.partition(id)?;
-            partition.check_in_sync(self.collecting.acks)?;
-            batches.start(partition, routes, &mut self.builder)
+            accumulator.iter().for_each(|accumulator| accumulator.submit_partition(id));
+            let partition = topic.partition(id)?;
+            partition.check_in_sync(collecting.acks)?;
+            batches.start(partition, routes, builder)
         });
         let finished = batches.finish_from(0);
-        // Wait for the acks of the appended records even if other records were rejected.
-        let synced: Result<()> = wait_for_all(self.collecting.acks, batches.ends).into_iter().collect();
-        synced.and(finished).and(started)
+        (batches.ends, finished.and(started))
     }
 
     /// Appends one record to `partition` only if the log end offset equals `expected`. Blocks until the record is as
@@ -392,6 +474,7 @@ impl Producer {
     }
 
     fn send_if(&mut self, id: PartitionId, expected: Offset, records: &[Record<'_>]) -> Result<Offset> {
+        self.join_cancelled_send();
         self.permit.check()?;
         self.topic.context().check_open()?;
         records.iter().try_for_each(|record| self.topic.check_record(record))?;
@@ -434,19 +517,8 @@ impl Producer {
     }
 
     fn flush_until(&mut self, deadline: Deadline, timeout: Duration) -> Result<()> {
+        self.join_cancelled_send();
         self.accumulator.as_ref().map_or(Ok(()), |accumulator| accumulator.flush(deadline, timeout))
-    }
-
-    /// Flushes asynchronously; see [`flush`](Self::flush). This method is cancel-safe: cancelling it does not withdraw
-    /// any record.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`flush`](Self::flush).
-    pub async fn flush_async(&mut self) -> Result<()> {
-        if let Some(accumulator) = &self.accumulator {
-            accumulator.until_flushed().await;
-        }
-        self.flush_until(Deadline::never(), Duration::MAX)
     }
 
     /// Flushes with a timeout and closes the producer. Dropping a producer also sends its buffered records, but does
@@ -478,6 +550,15 @@ impl Producer {
         Ok(chosen.unwrap_or(self.sticky))
     }
 
+    /// Blocks until an async send whose future was dropped has ended. Nobody is left to receive its result.
+    #[inline]
+    fn join_cancelled_send(&mut self) {
+        if self.in_flight.is_some() {
+            std::hint::cold_path();
+            drop(self.in_flight.take().map(BlockingTask::join));
+        }
+    }
+
     /// Charges the records to the produce quota. If throttled, blocks or fails according to `on_throttle`.
     #[inline]
     fn charge_quota(&mut self, records: &[Record<'_>]) -> Result<()> {
@@ -498,6 +579,17 @@ impl Producer {
         if let Some(accumulator) = &self.accumulator {
             accumulator.submit_partition(id);
         }
+    }
+}
+
+/// Builds the result of a batch send from the locations of its records and its first error.
+fn batch_result(sent: Vec<Option<RecordMetadata>>, result: Result<()>) -> Result<Vec<RecordMetadata>, SendBatchError> {
+    match result {
+        Ok(()) => Ok(sent
+            .into_iter()
+            .map(|metadata| metadata.expect("every record has an offset after a successful send"))
+            .collect()),
+        Err(error) => Err(SendBatchError { sent, error: Box::new(error) }),
     }
 }
 
@@ -596,6 +688,7 @@ impl Clone for Producer {
             accumulator: None,
             builder: BatchBuilder::new(),
             sticky: self.sticky,
+            in_flight: None,
         }
     }
 }

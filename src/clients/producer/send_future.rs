@@ -5,7 +5,7 @@ use std::future::Future;
 use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crate::broker::partition::append_request::Completion;
@@ -16,6 +16,7 @@ use crate::common::error::Error;
 use crate::common::record::DeliveryError;
 use crate::common::types::Offset;
 use crate::log::until_durable::UntilDurable;
+use crate::platform::cooperative::{poll_proceed, track};
 use crate::platform::time::Deadline;
 use crate::ring::{Notify, Waiting};
 
@@ -113,7 +114,16 @@ impl Future for SendFuture {
 
     /// Polls for the acknowledgement. Dropping a pending future does not cancel the send, and unregisters its waker.
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { receipt, index, waits } = self.get_mut();
+        if self.waits.is_none() && self.receipt.allows_threads {
+            ready!(poll_proceed(cx));
+        }
+        track(self.get_mut().poll_acknowledged(cx))
+    }
+}
+
+impl SendFuture {
+    fn poll_acknowledged(&mut self, cx: &mut Context<'_>) -> Poll<Result<Offset, DeliveryError>> {
+        let Self { receipt, index, waits } = self;
         let Waits { appended, durable } = &mut **waits.get_or_insert_with(|| {
             receipt.submit_and_request_sync();
             Box::new(Waits { appended: Waiting::new(CompletionNotify(Arc::clone(&receipt.completion))), durable: None })

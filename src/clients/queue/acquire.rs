@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::clients::queue::partition::{QueuePartition, Rules, Taken};
+use crate::clients::queue::partition::{Blocking, QueuePartition, Rules, Taken};
 use crate::clients::queue::reader::{DELETED, JobRecord};
 use crate::clients::queue::state_machine::{Holder, Reason, State};
 use crate::common::error::Result;
@@ -92,7 +92,7 @@ impl QueuePartition {
             };
             let wanted = if is_inside_batch && !budget.is_exact { usize::MAX } else { budget.records };
             let has_enough_bytes = bytes > budget.bytes && ready > 0 && !is_inside_batch;
-            if room == 0 || ready >= wanted || has_enough_bytes || !self.read_more(wanted)? {
+            if room == 0 || ready >= wanted || has_enough_bytes || !self.read_more(wanted, Blocking::Allowed)? {
                 return Ok(());
             }
         }

@@ -60,7 +60,7 @@ const DELIVERIES_DEFAULT: u32 = 5;
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until `build`"]
 pub struct QueueBuilder {
-    broker: Broker,
+    pub(super) broker: Broker,
     name: String,
     topics: Vec<String>,
     dead_letter: Option<String>,

@@ -4,11 +4,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::clients::consumer::batch::ConsumerRecord;
+use crate::clients::consumer::owned_record::OwnedConsumerRecord;
 use crate::clients::queue::partition::{DeliveryId, Taken};
 use crate::clients::queue::shared::{DeliveryRef, Job, Shared};
 use crate::common::error::Result;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, TopicName};
+use crate::platform::blocking::unblock;
+use crate::platform::cooperative::cooperate_if;
 
 /// A job from a [`Queue`](crate::Queue): a record that one worker holds until the visibility timeout.
 ///
@@ -53,6 +57,11 @@ impl Delivery {
     /// Returns the job's record, borrowed from the log.
     pub fn record(&self) -> RecordView<'_> {
         self.taken.record.view()
+    }
+
+    /// Copies the job's record together with its topic, partition and offset, so that it can outlive the delivery.
+    pub fn detach_record(&self) -> OwnedConsumerRecord {
+        ConsumerRecord::new(self.record(), self.topic(), self.partition()).detach()
     }
 
     /// Returns the topic of the job's record.
@@ -145,6 +154,42 @@ impl Delivery {
         self.shared.reject(self.place())?;
         self.is_settled = true;
         Ok(())
+    }
+
+    /// Async version of [`retry`](Self::retry). The retry takes effect even if the future is cancelled after its first
+    /// poll. Dropping the future earlier is the same as dropping the delivery.
+    ///
+    /// # Errors
+    /// As [`retry`](Self::retry).
+    pub async fn retry_async(self) -> Result<()> {
+        self.retry_without_blocking(Self::retry).await
+    }
+
+    /// Async version of [`retry_after`](Self::retry_after). Cancelling it has the same effect as for
+    /// [`retry_async`](Self::retry_async).
+    ///
+    /// # Errors
+    /// As [`retry`](Self::retry).
+    pub async fn retry_after_async(self, delay: Duration) -> Result<()> {
+        self.retry_without_blocking(move |job| job.retry_after(delay)).await
+    }
+
+    /// Calls `retry`, on the blocking pool if it is going to write a dead letter.
+    async fn retry_without_blocking(self, retry: impl FnOnce(Self) -> Result<()> + Send + 'static) -> Result<()> {
+        let allows_threads = self.shared.allows_threads();
+        if self.shared.is_last(self.delivery_count()) {
+            return unblock(allows_threads, move || retry(self)).await;
+        }
+        cooperate_if(allows_threads, std::future::ready(retry(self))).await
+    }
+
+    /// Async version of [`reject`](Self::reject). The job is rejected even if the future is cancelled after its first
+    /// poll. Dropping the future earlier is the same as dropping the delivery.
+    ///
+    /// # Errors
+    /// As [`reject`](Self::reject).
+    pub async fn reject_async(self) -> Result<()> {
+        unblock(self.shared.allows_threads(), move || self.reject()).await
     }
 
     /// Resets the job's visibility timeout to `by` from now, whatever time was left. The extension is not persisted,

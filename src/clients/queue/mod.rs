@@ -25,6 +25,8 @@ pub(crate) mod open_queue;
 pub(crate) mod shared;
 pub(crate) mod delivery;
 pub(crate) mod builder;
+#[cfg(feature = "stream")]
+pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
 
@@ -49,6 +51,8 @@ use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::sync_many::request_sync;
 use crate::log::until_durable::until_durable;
+use crate::platform::blocking::unblock;
+use crate::platform::cooperative::{cooperate_if, track};
 use crate::platform::time::Deadline;
 use crate::ring::{Waiting, wait_any};
 
@@ -122,6 +126,14 @@ impl QueueBuilder {
         let permit = redriving.permit(self.required_permissions())?;
         Ok(Queue { shared: self.find_or_open()?, permit, redriving })
     }
+
+    /// Async version of [`build`](Self::build). If the future is cancelled, the queue may be opened and closed again.
+    ///
+    /// # Errors
+    /// As [`build`](Self::build).
+    pub async fn build_async(self) -> Result<Queue> {
+        unblock(self.broker.registry().context().fs.allows_threads(), move || self.build()).await
+    }
 }
 
 impl Queue {
@@ -171,19 +183,29 @@ impl Queue {
     /// Async version of [`take`](Self::take), without a timeout. It works with any runtime.
     ///
     /// Cancel-safe: a job is taken only when the future returns it. The thread `headwater-linger` wakes the task when a
-    /// delayed job becomes due. Pending dead letters are written synchronously within this call.
+    /// delayed job becomes due.
     ///
     /// # Errors
     /// As [`take`](Self::take).
     pub async fn take_async(&self) -> Result<Delivery> {
+        Ok(self.take_batch_async(1).await?.pop().expect("a take without a timeout returns a job"))
+    }
+
+    /// Async version of [`take_batch`](Self::take_batch), without a timeout. It waits for at least one job, unless `max`
+    /// is 0. Cancel-safe: jobs are taken only when the future returns them.
+    ///
+    /// # Errors
+    /// As [`take`](Self::take).
+    pub async fn take_batch_async(&self, max: usize) -> Result<Vec<Delivery>> {
         let shared = &self.shared;
-        let partitions = shared.partitions();
         loop {
             self.permit.check()?;
-            self.until_durable().await?;
-            if let Some(job) = shared.take_now(1)?.pop() {
-                return Ok(Delivery::new(shared, job));
+            cooperate_if(shared.allows_threads(), self.until_durable()).await?;
+            let jobs = shared.take_now_async(max).await?;
+            if !jobs.is_empty() || max == 0 {
+                return Ok(jobs.into_iter().map(|job| Delivery::new(shared, job)).collect());
             }
+            let partitions = shared.partitions();
             let mut appended: Vec<_> = partitions
                 .iter()
                 .map(|partition| Waiting::new(partition.visibility_notify(Default::default())))
@@ -198,7 +220,7 @@ impl Queue {
                 appended.iter_mut().for_each(|waiting| waiting.arm(cx.waker()));
                 changed.arm(cx.waker());
                 shared.wake_at_next_tick();
-                if shared.has_work() { Poll::Ready(()) } else { Poll::Pending }
+                if shared.has_work() { Poll::Ready(()) } else { track(Poll::Pending) }
             })
             .await;
         }
@@ -284,6 +306,15 @@ impl Queue {
             .map(|name| Resource::topic(name.as_str()))
             .try_for_each(|to| self.redriving.check(Operation::Write, &to))?;
         self.shared.redrive(max)
+    }
+
+    /// Async version of [`redrive`](Self::redrive). If the future is cancelled, the redrive continues in the background.
+    ///
+    /// # Errors
+    /// As [`redrive`](Self::redrive).
+    pub async fn redrive_async(&self, max: u64) -> Result<u64> {
+        let queue = self.clone();
+        unblock(self.shared.allows_threads(), move || queue.redrive(max)).await
     }
 
     /// Returns the queue's current metrics. Takes time proportional to the number of unfinished jobs.

@@ -238,7 +238,7 @@ impl QueuePartition {
     ///
     /// # Errors
     /// Any error from reading or fsyncing the log, or from storing the delivery counts. No job is delivered then.
-    pub(crate) fn take(&self, max: usize, visibility: Duration) -> Result<Vec<Taken>> {
+    pub(crate) fn take(&self, max: usize, visibility: Duration, blocking: Blocking) -> Result<Vec<Taken>> {
         self.topic.check_open()?;
         let mut problem = None;
         loop {
@@ -248,7 +248,7 @@ impl QueuePartition {
                     return self.deliver(&mut jobs.state, max, now.saturating_add(visibility), problem);
                 }
             }
-            match self.read_more(max) {
+            match self.read_more(max, blocking) {
                 Ok(true) => {}
                 Ok(false) => {
                     let (mut jobs, now) = self.lock_and_tick();
@@ -288,7 +288,7 @@ impl QueuePartition {
 
     /// Reads more records from the log, unless another worker has made `wanted` jobs ready in the meantime. Returns
     /// whether the caller should check for ready jobs again.
-    pub(super) fn read_more(&self, wanted: usize) -> Result<bool> {
+    pub(super) fn read_more(&self, wanted: usize, blocking: Blocking) -> Result<bool> {
         let mut reader = self.reader.lock();
         let room = {
             let jobs = self.jobs.lock();
@@ -299,6 +299,9 @@ impl QueuePartition {
             jobs.room()
         };
         if reader.wants_sync() {
+            if blocking == Blocking::Forbidden {
+                return Ok(false);
+            }
             let log = self.partition.log();
             log.sync_to(log.end())?;
         }
@@ -594,4 +597,11 @@ impl Jobs {
 pub(crate) enum CommitPolicy {
     Now,
     AfterEnoughProgress,
+}
+
+/// Whether a take may wait for an fsync. An async take must not, and sees only the records that are already durable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Blocking {
+    Allowed,
+    Forbidden,
 }

@@ -1,6 +1,6 @@
 //! The state behind all in-process handles of one queue. Its work runs on the threads of the workers that call it.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::broker::partition::Partition;
@@ -8,13 +8,16 @@ use crate::broker::partition::linger::PendingBatch;
 use crate::clients::queue::backoff::Backoff;
 use crate::clients::queue::dead_letter::DeadLetters;
 use crate::clients::queue::open_queue::OpenQueue;
-use crate::clients::queue::partition::{Acked, CommitPolicy, DeliveryId, QueuePartition, Taken};
+use crate::clients::queue::partition::{Acked, Blocking, CommitPolicy, DeliveryId, QueuePartition, Taken};
 use crate::clients::queue::state_machine::{Reason, RetryOutcome};
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicName};
 use crate::log::Log;
 use crate::log::sync_many::sync_all;
+use crate::log::until_durable::until_marked_open;
+use crate::platform::blocking::unblock;
+use crate::platform::cooperative::cooperate_if;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicUsize, Ordering};
 use crate::platform::time::{Clock, Deadline};
@@ -57,6 +60,8 @@ pub(crate) struct Shared {
     timer: Worker<Weak<Shared>>,
     /// The time at which `timer` fires next, as broker uptime. No other lock is taken while this one is held.
     timer_at: Mutex<Option<Duration>>,
+    /// Set once a take has prepared the queue's state topic for appends.
+    is_prepared: Arc<OnceLock<()>>,
 }
 
 /// A delivered job, with the index of its queue partition.
@@ -88,6 +93,7 @@ impl Shared {
             wake_at: Mutex::new(None),
             timer: Worker::new("headwater-queue", |this: Weak<Self>| this.upgrade().iter().for_each(Self::on_timer)),
             timer_at: Mutex::new(None),
+            is_prepared: Arc::default(),
         }
     }
 
@@ -103,11 +109,44 @@ impl Shared {
     /// from reading one partition, or from that write, is returned only if no job can be delivered.
     pub(crate) fn take_now(self: &Arc<Self>, max: usize) -> Result<Vec<Job>> {
         self.queue.context.check_open()?;
-        let mut problem = self.write_due_dead_letters().err();
+        let jobs = self.deliver(max, self.write_due_dead_letters().err(), Blocking::Allowed);
+        if jobs.as_ref().is_ok_and(|jobs| !jobs.is_empty()) {
+            self.is_prepared.get_or_init(|| ());
+        }
+        // Compacting here also covers acks and retries, because each one follows a take.
+        self.queue.table.compact_if_needed();
+        jobs
+    }
+
+    /// Delivers jobs like [`take_now`](Self::take_now), but leaves the steps that wait for an fsync to the blocking pool.
+    /// It takes the jobs after its last await, so it is cancel-safe.
+    pub(crate) async fn take_now_async(self: &Arc<Self>, max: usize) -> Result<Vec<Job>> {
+        self.queue.context.check_open()?;
+        until_marked_open(self.queue.table.changelog().log(), &self.is_prepared).await;
+        let now = self.clock().uptime();
+        let has_dead_letters = self.partitions.iter().any(|line| line.next_dead_letter().is_some_and(|at| at <= now));
+        let mut problem = None;
+        if has_dead_letters || self.queue.table.needs_compaction() {
+            let this = Arc::clone(self);
+            let maintain = move || {
+                this.queue.table.compact_if_needed();
+                this.write_due_dead_letters().err()
+            };
+            problem = unblock(self.allows_threads(), maintain).await;
+        }
+        self.deliver(max, problem, Blocking::Forbidden)
+    }
+
+    pub(crate) fn allows_threads(&self) -> bool {
+        self.queue.context.fs.allows_threads()
+    }
+
+    /// Delivers up to `max` ready jobs. If there are none, returns `problem` or else the first error.
+    fn deliver(self: &Arc<Self>, max: usize, mut problem: Option<Error>, blocking: Blocking) -> Result<Vec<Job>> {
         let mut jobs = Vec::new();
         // Relaxed: the counter only affects fairness.
         let turn = self.next_partition.fetch_add(1, Ordering::Relaxed);
-        let mut may_share_sync = self.partitions.len() > 1;
+        let mut may_share_sync = self.partitions.len() > 1 && blocking == Blocking::Allowed;
         for at in 0..self.partitions.len() {
             let line = (turn.wrapping_add(at)) % self.partitions.len();
             if may_share_sync && self.partitions[line].to_be_synced().is_some() {
@@ -116,7 +155,7 @@ impl Shared {
                 may_share_sync = false;
                 sync_all(&self.to_be_synced());
             }
-            match self.partitions[line].take(max - jobs.len(), self.settings.visibility_timeout) {
+            match self.partitions[line].take(max - jobs.len(), self.settings.visibility_timeout, blocking) {
                 Ok(taken) => jobs.extend(taken.into_iter().map(|taken| Job { partition_index: line, taken })),
                 Err(error) => problem = problem.or(Some(error)),
             }
@@ -124,7 +163,7 @@ impl Shared {
                 break;
             }
         }
-        if jobs.is_empty() {
+        if jobs.is_empty() && blocking == Blocking::Allowed {
             // Also write the dead letters that became due during this call.
             problem = problem.or(self.write_due_dead_letters().err());
         }
@@ -132,8 +171,6 @@ impl Shared {
             self.set_timer();
         }
         self.queue.counters.delivered.add(jobs.len() as u64);
-        // Compacting here also covers acks and retries, because each one follows a take.
-        self.queue.table.compact_if_needed();
         match problem {
             Some(error) if jobs.is_empty() => Err(error),
             _ => Ok(jobs),
@@ -145,7 +182,8 @@ impl Shared {
         self.partitions.iter().filter_map(|line| line.to_be_synced()).collect()
     }
 
-    fn is_last(&self, delivery: u32) -> bool {
+    /// Returns whether a job is dead-lettered if its delivery with this number fails.
+    pub(crate) fn is_last(&self, delivery: u32) -> bool {
         self.settings.max_deliveries.is_some_and(|max| delivery >= max)
     }
 
@@ -267,8 +305,11 @@ impl Shared {
     /// Waits asynchronously until the acks before offset `end` of the queue's state topic are as durable as
     /// `ack_durability` requires. This is the async form of [`wait_for`](Self::wait_for).
     pub(crate) async fn wait_for_async(&self, end: Offset) -> Result<()> {
-        let Some(end) = self.required_sync_offset(end) else { return Ok(()) };
-        self.queue.table.changelog().until_synced(end).await
+        cooperate_if(self.allows_threads(), async {
+            let Some(end) = self.required_sync_offset(end) else { return Ok(()) };
+            self.queue.table.changelog().until_synced(end).await
+        })
+        .await
     }
 
     /// Returns the offset up to which the queue's internal state topic must be fsynced before an ack call may return,

@@ -235,11 +235,15 @@ impl Table {
     /// Compacts the internal topic that stores the queue state, if most of its records are obsolete. Compaction waits
     /// for the disk, so call this without holding a lock.
     pub(crate) fn compact_if_needed(&self) {
-        let live = self.rows.lock().rows.len();
-        if self.changelog.needs_rewrite(live) {
+        if self.needs_compaction() {
             // A failed rewrite is harmless, and a later call retries it.
             let _ = self.rewrite();
         }
+    }
+
+    pub(crate) fn needs_compaction(&self) -> bool {
+        let live = self.rows.lock().rows.len();
+        self.changelog.needs_rewrite(live)
     }
 
     fn rewrite(&self) -> Result<()> {

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use crate::clients::consumer::{Batch, Consumer, ConsumerRecord, Event, Records, Revoked};
 use crate::clients::typed::Coder;
-use crate::common::codec::Codec;
+use crate::common::codec::{Codec, CodecError};
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, TopicName, TopicPartition};
+use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
 
 /// A [`Consumer`] that decodes record values as `T`. Positions, groups and commits work as for the untyped consumer.
 ///
 /// A record that fails to decode does not fail the poll. The batch yields a [`DecodeError`] in its place, which
 /// contains the raw record. You can skip it, forward its bytes to another topic, or return the error without
-/// committing. An uncommitted record is delivered again only after a seek, a reassignment or a restart; if you keep
-/// polling, this consumer continues after the batch.
+/// committing. An uncommitted record is delivered again only after a [rewind](TypedBatch::rewind), a seek, a
+/// reassignment or a restart; if you keep polling, this consumer continues after the batch.
 ///
 /// ```
 /// use headwater::{Broker, Record, Start, codec::Utf8};
@@ -44,8 +44,8 @@ use crate::common::types::{Offset, TopicName, TopicPartition};
 /// # }
 /// ```
 pub struct TypedConsumer<T, C> {
-    consumer: Consumer,
-    coder: Coder<T, C>,
+    pub(super) consumer: Consumer,
+    pub(super) coder: Coder<T, C>,
 }
 
 impl<T, C: Codec<T>> TypedConsumer<T, C> {
@@ -179,7 +179,7 @@ impl<T, C> fmt::Debug for TypedEvent<'_, T, C> {
 /// The records returned by one typed poll. They borrow from the log and are decoded during iteration.
 ///
 /// Call [`commit`](Self::commit) after processing them. Dropping the batch commits nothing and does not rewind the
-/// consumer.
+/// consumer. To receive the records again after a failure, call [`rewind`](Self::rewind).
 #[must_use = "the consumer has advanced past these records; the next poll will not return them"]
 pub struct TypedBatch<'a, T, C> {
     batch: Batch<'a>,
@@ -209,6 +209,12 @@ impl<'a, T, C: Codec<T>> TypedBatch<'a, T, C> {
     /// Returns the same errors as [`commit`](Self::commit).
     pub async fn commit_async(self) -> Result<()> {
         self.batch.commit_async().await
+    }
+
+    /// Moves the consumer back to the start of this batch, so that the next polls return its records again; see
+    /// [`Batch::rewind`].
+    pub fn rewind(self) {
+        self.batch.rewind();
     }
 
     /// Returns the underlying untyped batch.
@@ -274,16 +280,16 @@ fn decode<'a, T>(
     match codec.decode(record.value()) {
         Ok(value) => Ok(TypedConsumerRecord { record, value: Some(value) }),
         Err(error) => {
-            let what = format!(
-                "offset {} of {}-{} cannot be decoded as {}",
-                record.offset(),
-                record.topic(),
-                record.partition(),
-                type_name::<T>()
-            );
-            Err(DecodeError { record, error: Error::Codec { what, reason: error.to_string() }.into() })
+            let error = decode_failed::<T>(record.topic(), record.partition(), record.offset(), &error);
+            Err(DecodeError { record, error: error.into() })
         }
     }
+}
+
+/// Builds the error for a record that cannot be decoded as `T`.
+pub(super) fn decode_failed<T>(topic: &TopicName, partition: PartitionId, offset: Offset, cause: &CodecError) -> Error {
+    let what = format!("offset {offset} of {topic}-{partition} cannot be decoded as {}", type_name::<T>());
+    Error::Codec { what, reason: cause.to_string() }
 }
 
 /// A consumed record with its decoded value. Dereferences to [`ConsumerRecord`] for the key, headers, timestamp,

@@ -5,6 +5,8 @@
 
 pub(crate) mod producer;
 pub(crate) mod consumer;
+#[cfg(feature = "stream")]
+pub(crate) mod stream;
 
 use std::any::type_name;
 use std::fmt;
@@ -154,6 +156,15 @@ impl<T, C: Codec<T>> TypedTopic<T, C> {
     ) -> Result<TypedConsumer<T, C>> {
         let consumer = set(self.topic.consumer(start)).build()?;
         Ok(TypedConsumer::new(consumer, self.coder.clone()))
+    }
+
+    /// Creates a consumer asynchronously; see [`consumer`](Self::consumer). This method is cancel-safe. For other
+    /// settings, use [`ConsumerBuilder::build_async`] and [`Consumer::typed`].
+    ///
+    /// # Errors
+    /// Returns the same errors as [`ConsumerBuilder::build`].
+    pub async fn consumer_async(&self, start: Start) -> Result<TypedConsumer<T, C>> {
+        Ok(TypedConsumer::new(self.topic.consumer(start).build_async().await?, self.coder.clone()))
     }
 
     /// Returns the underlying untyped topic.

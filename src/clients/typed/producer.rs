@@ -200,13 +200,65 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     where
         T: 'a,
     {
-        let records: Vec<TypedRecord<'a, T>> = records.into_iter().map(Into::into).collect();
-        self.clear();
-        let places: Result<Vec<_>> = records.iter().map(|record| self.append(record)).collect();
-        let places = places.map_err(|error| SendBatchError { sent: vec![None; records.len()], error: error.into() })?;
-        let bytes = |place: Option<Range<usize>>| place.map(|place| &self.bytes[place]);
-        let records = records.iter().zip(places).map(|(record, place)| record.with_bytes(bytes(place)));
-        self.producer.send_batch(&records.collect::<Vec<_>>())
+        let (producer, records) = self.encode_all(records)?;
+        producer.send_batch(&records)
+    }
+
+    /// Encodes and sends one value asynchronously; see [`Producer::send_async`], also for the effect of cancelling.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`send`](Self::send).
+    pub async fn send_async<'a>(&mut self, record: impl Into<TypedRecord<'a, T>>) -> Result<RecordMetadata>
+    where
+        T: 'a,
+    {
+        let record = record.into();
+        let bytes = self.encode(&record)?;
+        self.producer.send_async(record.with_bytes(bytes.map(|range| &self.bytes[range]))).await
+    }
+
+    /// Sends one value with a key asynchronously. Shorthand for `send_async(TypedRecord::new(value).key(key))`.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`send`](Self::send).
+    pub async fn send_keyed_async<K: AsRef<[u8]> + ?Sized>(&mut self, key: &K, value: &T) -> Result<RecordMetadata> {
+        self.send_async(TypedRecord::new(value).key(key)).await
+    }
+
+    /// Encodes and sends several values asynchronously; see [`Producer::send_batch_async`], also for the effect of
+    /// cancelling. The values are encoded by this call, and sent when the future is polled.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`send_batch`](Self::send_batch).
+    pub fn send_batch_async<'s, 'a: 's, R: Into<TypedRecord<'a, T>>>(
+        &'s mut self,
+        records: impl IntoIterator<Item = R>,
+    ) -> impl Future<Output = Result<Vec<RecordMetadata>, SendBatchError>> + Send
+    where
+        T: 'a,
+    {
+        // The future does not hold the iterator, whose closures would keep the compiler from proving that it is `Send`.
+        let encoded = self.encode_all(records);
+        async move {
+            let (producer, records) = encoded?;
+            producer.send_batch_async(&records).await
+        }
+    }
+
+    /// Flushes asynchronously; see [`Producer::flush_async`]. This method is cancel-safe.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Producer::flush`].
+    pub async fn flush_async(&mut self) -> Result<()> {
+        self.producer.flush_async().await
+    }
+
+    /// Flushes asynchronously and closes the producer; see [`Producer::close_async`].
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Producer::flush`].
+    pub async fn close_async(self) -> Result<()> {
+        self.producer.close_async().await
     }
 
     /// Sends all buffered records and blocks until every record sent so far is as durable as the producer's acks
@@ -237,6 +289,24 @@ impl<T, C: Codec<T>> TypedProducer<T, C> {
     fn encode(&mut self, record: &TypedRecord<'_, T>) -> Result<Option<Range<usize>>> {
         self.clear();
         self.append(record)
+    }
+
+    /// Encodes the records' values into the producer's reusable buffer. Returns the untyped producer and records.
+    fn encode_all<'s, 'a: 's, R: Into<TypedRecord<'a, T>>>(
+        &'s mut self,
+        records: impl IntoIterator<Item = R>,
+    ) -> Result<(&'s mut Producer, Vec<Record<'s>>), SendBatchError>
+    where
+        T: 'a,
+    {
+        let records: Vec<TypedRecord<'a, T>> = records.into_iter().map(Into::into).collect();
+        self.clear();
+        let places: Result<Vec<_>> = records.iter().map(|record| self.append(record)).collect();
+        let places = places.map_err(|error| SendBatchError { sent: vec![None; records.len()], error: error.into() })?;
+        let bytes = |place: Option<Range<usize>>| place.map(|place| &self.bytes[place]);
+        let records = records.iter().zip(places).map(|(record, place)| record.with_bytes(bytes(place)));
+        let records = records.collect();
+        Ok((&mut self.producer, records))
     }
 
     fn clear(&mut self) {

@@ -204,6 +204,11 @@ impl Snapshots {
         }
     }
 
+    /// Returns whether the oldest waiting snapshot cannot be written yet, because its records are not all below `durable`.
+    pub(crate) fn awaits_fsync(&self, durable: Offset) -> bool {
+        self.waiting.lock().front().is_some_and(|(offset, _)| *offset > durable)
+    }
+
     /// Returns whether the producer state can be rebuilt without the records before `end`, because a snapshot covers
     /// them or there are no producers.
     pub(crate) fn covers(&self, end: Offset) -> bool {

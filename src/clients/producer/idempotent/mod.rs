@@ -8,6 +8,8 @@
 //! This builds on Kafka's idempotence protocol: each batch carries a producer ID, an epoch and a base sequence, and the
 //! epoch fences older instances with the same name.
 
+mod send_async;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, SendError};
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::log::Cursor;
+use crate::platform::blocking::BlockingTask;
 
 /// The result of an idempotent send: the record was either appended or recognized as a duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -123,6 +126,9 @@ pub struct IdempotentProducer {
     /// For each partition, the lowest sequence number whose send failed and whose record has not been stored since.
     /// Higher numbers are rejected until that record is resent.
     must_resend: BTreeMap<PartitionId, u64>,
+    /// The async send that is running on the blocking pool, on a copy of this producer. It outlives a cancelled future,
+    /// and the next send takes over the copy's state.
+    in_flight: Option<BlockingTask<(Box<Self>, Result<Vec<SendOutcome>>)>>,
 }
 
 /// The progress of a send in one partition.
@@ -181,6 +187,7 @@ impl ProducerBuilder {
             builder,
             partitions,
             must_resend: owed,
+            in_flight: None,
         })
     }
 }
@@ -193,6 +200,7 @@ impl IdempotentProducer {
     /// [`SendError`] contains the record and the cause, such as [`Error::ProducerFenced`] or
     /// [`Error::OutOfOrderSequence`]. To retry, resend the record with the same sequence number.
     pub fn send<'a>(&mut self, sequence: u64, record: Record<'a>) -> Result<SendOutcome, SendError<'a>> {
+        self.join_cancelled_send();
         let sent = self.choose_partition(sequence, &record).and_then(|partition| {
             let mut stored = [None];
             self.send_all(&[Numbered { partition, at: 0, number: sequence, record: &record }], &mut stored)?;
@@ -200,6 +208,15 @@ impl IdempotentProducer {
             Ok(stored.expect("a successful send has an outcome"))
         });
         sent.map_err(|error| SendError::new(record, error))
+    }
+
+    /// Sends a record like [`send`](Self::send), but returns a plain [`Error`] that does not borrow the record. `?`
+    /// converts it into `Box<dyn Error>` or `anyhow::Error`.
+    ///
+    /// # Errors
+    /// The causes that [`send`](Self::send) lists.
+    pub fn produce(&mut self, sequence: u64, record: Record<'_>) -> Result<SendOutcome> {
+        Ok(self.send(sequence, record)?)
     }
 
     /// Appends the records that are not duplicates, and blocks until all of them are as durable as the producer's acks
@@ -226,6 +243,7 @@ impl IdempotentProducer {
     /// # Ok::<(), headwater::Error>(())
     /// ```
     pub fn send_batch(&mut self, records: &[(u64, Record<'_>)]) -> Result<Vec<SendOutcome>> {
+        self.join_cancelled_send();
         if let Some([(before, _), (after, _)]) =
             records.array_windows().find(|[(before, _), (after, _)]| before >= after)
         {

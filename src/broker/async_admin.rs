@@ -1,0 +1,150 @@
+//! The async methods that open a broker and administer its topics. Each runs its blocking form on the blocking pool.
+
+use std::path::Path;
+
+use crate::broker::backup::BackupReport;
+use crate::broker::builder::BrokerBuilder;
+use crate::broker::handle::Broker;
+use crate::broker::topic::builder::TopicBuilder;
+use crate::broker::topic::handle::Topic;
+use crate::broker::topic::maintenance::HousekeepingReport;
+use crate::common::config::TopicConfig;
+use crate::common::error::Result;
+use crate::common::types::{Offset, PartitionId};
+use crate::platform::blocking::unblock;
+
+impl BrokerBuilder {
+    /// Opens the broker asynchronously; see [`open`](Self::open). If the future is cancelled, opening continues in the
+    /// background and the broker is then dropped. Until then, the directory stays locked.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`open`](Self::open).
+    pub async fn open_async(self) -> Result<Broker> {
+        unblock(true, move || self.open()).await
+    }
+}
+
+impl Broker {
+    /// Opens the broker in the directory `path` asynchronously; see [`open`](Self::open). If the future is cancelled,
+    /// opening continues in the background and the broker is then dropped. Until then, the directory stays locked.
+    ///
+    /// ```
+    /// use headwater::{Broker, Record};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// # let dir = tempfile::tempdir()?;
+    /// let broker = Broker::open_async(dir.path()).await?;
+    /// let orders = broker.topic("orders").open_or_create_async().await?;
+    /// orders.producer()?.send_async(Record::new("paid 19.90")).await?;
+    /// broker.close_async().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the same errors as [`open`](Self::open).
+    pub async fn open_async(path: impl AsRef<Path>) -> Result<Self> {
+        let path = path.as_ref().to_path_buf();
+        unblock(true, move || Self::open(path)).await
+    }
+
+    /// Deletes a topic asynchronously; see [`delete_topic`](Self::delete_topic). If the future is cancelled, the call
+    /// continues in the background.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`delete_topic`](Self::delete_topic).
+    pub async fn delete_topic_async(&self, name: &str) -> Result<()> {
+        let (broker, name) = (self.clone(), name.to_owned());
+        unblock(true, move || broker.delete_topic(&name)).await
+    }
+
+    /// Runs housekeeping asynchronously; see [`housekeep`](Self::housekeep). If the future is cancelled, the call
+    /// continues in the background.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`housekeep`](Self::housekeep).
+    pub async fn housekeep_async(&self) -> Result<HousekeepingReport> {
+        let broker = self.clone();
+        unblock(true, move || broker.housekeep()).await
+    }
+
+    /// Writes a backup asynchronously; see [`backup`](Self::backup). If the future is cancelled, the call continues in
+    /// the background.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`backup`](Self::backup).
+    pub async fn backup_async(&self, target: impl AsRef<Path>) -> Result<BackupReport> {
+        let (broker, target) = (self.clone(), target.as_ref().to_path_buf());
+        unblock(true, move || broker.backup(target)).await
+    }
+}
+
+impl TopicBuilder {
+    /// Creates the topic asynchronously; see [`create`](Self::create). If the future is cancelled, the call continues
+    /// in the background.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`create`](Self::create).
+    pub async fn create_async(self) -> Result<Topic> {
+        unblock(true, move || self.create()).await
+    }
+
+    /// Opens the topic asynchronously; see [`open`](Self::open). If the future is cancelled, the call continues in the
+    /// background.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`open`](Self::open).
+    pub async fn open_async(self) -> Result<Topic> {
+        unblock(true, move || self.open()).await
+    }
+
+    /// Opens or creates the topic asynchronously; see [`open_or_create`](Self::open_or_create). If the future is
+    /// cancelled, the call continues in the background.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`open_or_create`](Self::open_or_create).
+    pub async fn open_or_create_async(self) -> Result<Topic> {
+        unblock(true, move || self.open_or_create()).await
+    }
+
+    /// Opens or creates the topic, and checks its settings, asynchronously; see
+    /// [`open_or_create_strict`](Self::open_or_create_strict). If the future is cancelled, the call continues in the
+    /// background.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`open_or_create_strict`](Self::open_or_create_strict).
+    pub async fn open_or_create_strict_async(self) -> Result<Topic> {
+        unblock(true, move || self.open_or_create_strict()).await
+    }
+
+    /// Creates or alters the topic asynchronously; see [`create_or_alter`](Self::create_or_alter). If the future is
+    /// cancelled, the call continues in the background.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`create_or_alter`](Self::create_or_alter).
+    pub async fn create_or_alter_async(self) -> Result<Topic> {
+        unblock(true, move || self.create_or_alter()).await
+    }
+}
+
+impl Topic {
+    /// Changes the topic's configuration asynchronously; see [`alter`](Self::alter). `change` runs on another thread.
+    /// If the future is cancelled, the call continues in the background.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`alter`](Self::alter).
+    pub async fn alter_async(&self, change: impl FnMut(&mut TopicConfig) + Send + 'static) -> Result<()> {
+        let topic = self.clone();
+        unblock(true, move || topic.alter(change)).await
+    }
+
+    /// Deletes a partition's oldest records asynchronously; see [`delete_records_before`](Self::delete_records_before).
+    /// If the future is cancelled, the call continues in the background.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`delete_records_before`](Self::delete_records_before).
+    pub async fn delete_records_before_async(&self, partition: PartitionId, offset: Offset) -> Result<Offset> {
+        let topic = self.clone();
+        unblock(true, move || topic.delete_records_before(partition, offset)).await
+    }
+}

@@ -1,0 +1,157 @@
+//! The consumer's async methods. The steps of an assignment update that can block run on the blocking pool.
+
+use std::future::{poll_fn, ready};
+use std::sync::Arc;
+use std::task::Poll;
+
+use crate::clients::consumer::Consumer;
+use crate::clients::consumer::batch::Batch;
+use crate::clients::consumer::builder::ConsumerBuilder;
+use crate::clients::consumer::event::Event;
+use crate::clients::consumer::subscription::{Named, Subscription};
+use crate::common::error::Result;
+use crate::common::types::Offset;
+use crate::platform::blocking::{BlockingTask, finish, unblock};
+use crate::platform::cooperative::{cooperate_if, track};
+use crate::ring::{Waiting, arm_all};
+
+/// The result of a blocking step of an assignment update.
+pub(super) enum Prepared {
+    /// The refreshed subscription, and whether its topics or partitions have changed.
+    Subscription(Box<Subscription>, Result<bool>),
+    /// The start offsets of the newly assigned partitions.
+    Starts(Vec<Result<Option<Offset>>>),
+}
+
+impl ConsumerBuilder {
+    /// Creates the consumer asynchronously; see [`build`](Self::build). If the future is cancelled, the consumer may
+    /// join its group and leave it again.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`build`](Self::build).
+    pub async fn build_async(self) -> Result<Consumer> {
+        unblock(self.allows_threads(), move || self.build()).await
+    }
+
+    pub(super) fn allows_threads(&self) -> bool {
+        match (&self.broker, self.subscription.named.first()) {
+            (Some(broker), _) => broker.registry().context().fs.allows_threads(),
+            (None, Some(Named::Open(topic))) => topic.context().fs.allows_threads(),
+            (None, _) => true,
+        }
+    }
+}
+
+impl Consumer {
+    /// Waits asynchronously for the next batch of records. This is [`poll`](Self::poll) without a timeout, and it works
+    /// on any async runtime.
+    ///
+    /// This method is cancel-safe: the positions advance only when a batch is returned. During a backlog it
+    /// yields to the executor about once per millisecond, so timers and other tasks keep running.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`poll`](Self::poll).
+    pub async fn poll_async(&mut self) -> Result<Batch<'_>> {
+        cooperate_if(self.allows_threads, ready(())).await;
+        loop {
+            self.update_assignment_async().await?;
+            if !self.changes.is_empty() {
+                // Dropping the events releases the revoked partitions, which can make the group assign others.
+                self.changes.clear();
+                continue;
+            }
+            if self.fetch()? {
+                break;
+            }
+            self.wait_async().await;
+        }
+        Ok(Batch::new(self))
+    }
+
+    /// Waits asynchronously for the next [`Event`]. This is [`poll_event`](Self::poll_event) without a timeout, and it
+    /// works on any async runtime.
+    ///
+    /// This method is cancel-safe: the next call reports any pending change, and the positions advance only when
+    /// records are returned.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`poll`](Self::poll).
+    pub async fn poll_event_async(&mut self) -> Result<Event<'_>> {
+        cooperate_if(self.allows_threads, ready(())).await;
+        loop {
+            let updated = self.update_assignment_async().await;
+            if let Some(change) = self.pop_change(updated)? {
+                return Ok(change);
+            }
+            if self.fetch()? {
+                break;
+            }
+            self.wait_async().await;
+        }
+        Ok(Event::Records(Batch::new(self)))
+    }
+
+    /// Does the work of `update_assignment` without blocking.
+    async fn update_assignment_async(&mut self) -> Result<()> {
+        self.fetcher.release_fetched();
+        self.permit.check()?;
+        self.finish_preparing().await?;
+        match self.registry.as_ref().filter(|_| self.subscription.has_rules()) {
+            // Only patterns and predicates make a refresh open topics.
+            None => self.refresh_subscription()?,
+            Some(registry) if self.subscription.is_stale(registry) => {
+                let (registry, mut subscription) = (Arc::clone(registry), Box::new(self.subscription.clone()));
+                self.preparing = Some(BlockingTask::spawn(self.allows_threads, move || {
+                    let has_changed = subscription.refresh(&registry);
+                    Prepared::Subscription(subscription, has_changed)
+                }));
+                self.finish_preparing().await?;
+            }
+            Some(_) => {}
+        }
+        self.sync_assignment()?;
+        if !self.granted.is_empty() {
+            let starts = self.start_offsets();
+            self.preparing = Some(BlockingTask::spawn(self.allows_threads, || Prepared::Starts(starts.resolve())));
+            self.finish_preparing().await?;
+        }
+        Ok(())
+    }
+
+    async fn finish_preparing(&mut self) -> Result<()> {
+        if self.preparing.is_none() {
+            return Ok(());
+        }
+        let _waits = self.joined.as_ref().map(|joined| joined.member().wait());
+        finish(&mut self.preparing).await.map_or(Ok(()), |prepared| self.apply_prepared(prepared))
+    }
+
+    /// Applies the result of a blocking step. Nothing changes the subscription or `granted` while such a step runs.
+    pub(super) fn apply_prepared(&mut self, prepared: Prepared) -> Result<()> {
+        match prepared {
+            Prepared::Subscription(subscription, has_changed) => {
+                self.subscription = *subscription;
+                if has_changed? { self.apply_subscription() } else { Ok(()) }
+            }
+            Prepared::Starts(starts) => self.start_reading(starts),
+        }
+    }
+
+    async fn wait_async(&self) {
+        let _waits = self.joined.as_ref().map(|joined| joined.member().wait());
+        if let Some(joined) = &self.joined {
+            joined.member().set_timer();
+        }
+        if let Some((limiter, left)) = self.fetcher.throttled() {
+            self.fetcher.wake_after(left, limiter);
+        }
+        let mut waiting: Vec<_> = self.notifiers(true).map(Waiting::new).collect();
+        poll_fn(|cx| {
+            arm_all(&mut waiting, cx.waker());
+            if self.fetcher.is_ready() || self.has_changes() { Poll::Ready(()) } else { track(Poll::Pending) }
+        })
+        .await;
+        // The wait may have ended at once, and the fetch may still find nothing.
+        cooperate_if(self.allows_threads, ready(())).await;
+    }
+}

@@ -1,0 +1,150 @@
+//! Determines the offsets at which a consumer starts in its newly assigned partitions.
+
+use std::cell::OnceCell;
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::broker::group::membership::Membership;
+use crate::broker::group::resume::ResumePoints;
+use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::topic::handle::Topic;
+use crate::clients::consumer::JoinedGroup;
+use crate::clients::consumer::fetcher::Fetcher;
+use crate::clients::consumer::subscription::Subscription;
+use crate::common::config::Start;
+use crate::common::error::Result;
+use crate::common::types::{Offset, TopicPartition};
+use crate::log::alert::Alert;
+use crate::log::sync_many::sync_all;
+
+/// A request for start offsets. Resolving it can wait for the disk or for other nodes, so it borrows nothing from the
+/// consumer, and an async poll can hand it to another thread.
+pub(super) struct StartOffsets {
+    pub(super) granted: Vec<TopicIdPartition>,
+    pub(super) subscription: Subscription,
+    pub(super) joined: Option<JoinedGroup>,
+    pub(super) start: Start,
+    /// A fetcher with the consumer's visibility and isolation level.
+    pub(super) fetcher: Fetcher,
+}
+
+impl StartOffsets {
+    /// Returns the start offset of each partition in `granted`, or `None` if its topic has been deleted. The list ends
+    /// with the first error.
+    pub(super) fn resolve(self) -> Vec<Result<Option<Offset>>> {
+        self.sync_latest_starts();
+        let (mut starts, resume_points) = (Vec::new(), OnceCell::new());
+        for place in &self.granted {
+            let topic = self.subscription.topic(place.0);
+            starts.push(topic.map(|topic| self.start_of(topic, *place, &resume_points)).transpose());
+            if starts.last().is_some_and(Result::is_err) {
+                break;
+            }
+        }
+        starts
+    }
+
+    /// Makes the records durable in all newly assigned partitions in which the group is going to start at the end.
+    /// [`JoinedGroup::begin_at`] needs that, and would otherwise wait for one partition after another.
+    fn sync_latest_starts(&self) {
+        let Some(joined) = self.joined.as_ref().filter(|_| self.start == Start::Latest && self.granted.len() > 1)
+        else {
+            return;
+        };
+        let uncommitted = self.granted.iter().filter(|place| joined.member().committed(**place).is_none());
+        let partitions = uncommitted.filter_map(|(topic, at)| self.subscription.topic(*topic)?.partition(*at).ok());
+        let ends: Vec<_> = partitions.map(|it| (it.log(), it.log().visible_end(self.fetcher.visibility()))).collect();
+        // `begin_at` handles a partition that has failed.
+        sync_all(&ends);
+    }
+
+    fn start_of(
+        &self,
+        topic: &Topic,
+        place: TopicIdPartition,
+        resume_points: &OnceCell<Result<ResumePoints>>,
+    ) -> Result<Offset> {
+        let partition = topic.partition(place.1)?;
+        let log = partition.log();
+        let start = || match self.start {
+            // The first fetch checks the range, so the caller can recover from an error with `seek`.
+            Start::Offset(offset) => Ok(offset),
+            // The partition is newer than the consumer, so all of its records count as new.
+            Start::Latest if self.subscription.is_new_partition(place) => Ok(log.start()),
+            start => self.fetcher.offset_of(partition, start),
+        };
+        Ok(match &self.joined {
+            None => start()?,
+            Some(joined) => match (joined.member().committed(place), self.start) {
+                (Some(committed), _) => committed,
+                // Do not record an out-of-range offset as the group's start.
+                (None, Start::Offset(offset)) if log.check_offset(offset).is_err() => offset,
+                (None, _) => {
+                    let begin = || {
+                        let read = || joined.groups.resume_points(&joined.spec.name, Duration::ZERO);
+                        let resume = match resume_points.get_or_init(read) {
+                            Ok(points) => points.of(place),
+                            // Starting at the end could skip records that a returning group has not read.
+                            Err(error) if self.start == Start::Latest => return Err(error.clone()),
+                            Err(_) => None,
+                        };
+                        joined.begin_at(topic, place, (self.start, start()?), resume)
+                    };
+                    let begun = joined.member().begin(place, begin)?;
+                    let deleted = partition.transactions().skip_released(begun)..log.start();
+                    joined.report_skip(topic, place, deleted, "they were deleted before the group read them");
+                    begun.max(log.start())
+                }
+            },
+        })
+    }
+}
+
+impl JoinedGroup {
+    /// Returns the offset at which the group starts in a partition without a committed offset. `offset` is the
+    /// consumer's `start` resolved to an offset, and `resume` is the group's earlier position, if known.
+    ///
+    /// `Start::Latest` applies only to a new group; a returning group continues at its earlier position. Any other
+    /// `start` is an explicit position, so the group starts there and an alert reports the skipped records.
+    fn begin_at(
+        &self,
+        topic: &Topic,
+        place: TopicIdPartition,
+        (start, offset): (Start, Offset),
+        resume: Option<Start>,
+    ) -> Result<Offset> {
+        if start != Start::Latest {
+            if let Some(Start::Offset(was)) = resume {
+                let was = topic.partition(place.1)?.transactions().skip_released(was);
+                self.report_skip(
+                    topic,
+                    place,
+                    was..offset,
+                    "the group has no committed offset in this partition and starts after these records",
+                );
+            }
+            return Ok(offset);
+        }
+        let offset = offset.min(match resume {
+            None => offset,
+            Some(Start::Offset(was)) => was,
+            Some(since) => topic.partition(place.1)?.log().offset_of(since, Default::default())?,
+        });
+        // In a cluster, the coordinator records the start offset when the member reports it. As with a commit, the
+        // records before that offset must be fsynced first.
+        if let Membership::Local(member) = &**self.member()
+            && topic.partition(place.1)?.log().sync_to(offset).is_ok()
+        {
+            member.offsets().record_start(&self.spec.name, place, offset);
+        }
+        Ok(offset)
+    }
+
+    fn report_skip(&self, topic: &Topic, place: TopicIdPartition, offsets: Range<Offset>, reason: &'static str) {
+        if !offsets.is_empty() {
+            let partition = TopicPartition { topic: topic.name().clone(), partition: place.1 };
+            let (group, count) = (self.spec.name.clone(), offsets.end - offsets.start);
+            topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! The producer's async methods.
+//!
+//! On a standalone broker, the task appends to the page cache itself and awaits the fsync. In a cluster, an append waits
+//! for other nodes, so it runs on the blocking pool.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::batch::encoded_len;
+use crate::clients::producer::async_support::{DetachedRecord, until_unthrottled};
+use crate::clients::producer::{Producer, RecordMetadata, SendBatchError, batch_result};
+use crate::common::config::{Acks, OnThrottle};
+use crate::common::error::{Error, Result};
+use crate::common::record::Record;
+use crate::common::types::{Offset, PartitionId};
+use crate::log::sync_many::request_sync;
+use crate::log::until_durable::until_durable;
+use crate::platform::blocking::{BlockingTask, finish, on_executor, unblock};
+use crate::platform::cooperative::cooperate_if;
+
+impl Producer {
+    /// Sends one record and waits until it is as durable as the producer's acks require. This is
+    /// [`produce`](Self::produce) for any async runtime.
+    ///
+    /// Each call waits for its own fsync. For throughput, use [`send_batch_async`](Self::send_batch_async), or give
+    /// several tasks a clone of the producer each.
+    ///
+    /// If the future is cancelled, the record may or may not be stored. It is never stored after a record that this
+    /// producer sends later to the same partition.
+    ///
+    /// ```
+    /// use headwater::{Broker, Record};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> anyhow::Result<()> {
+    /// let orders = Broker::in_memory()?.topic("orders").create_async().await?;
+    /// let line = format!("paid {}", 19.90);
+    /// assert_eq!(orders.producer()?.send_async(Record::new(&line)).await?.offset, 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The causes that [`send`](Self::send) lists.
+    pub async fn send_async(&mut self, record: Record<'_>) -> Result<RecordMetadata> {
+        let (records, mut sent) = ([record], [None]);
+        cooperate_if(self.collecting.allows_threads, self.try_send_async(&records, &mut sent)).await?;
+        Ok(sent[0].expect("the record has an offset after a successful send"))
+    }
+
+    /// Sends several records and waits until they are as durable as the producer's acks require. This is
+    /// [`send_batch`](Self::send_batch) for any async runtime.
+    ///
+    /// If the future is cancelled, any of the records may be stored, but never after a record that this producer sends
+    /// later to the same partition.
+    ///
+    /// # Errors
+    /// [`SendBatchError`] lists the records that were appended and gives the error for the rest.
+    pub async fn send_batch_async(&mut self, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, SendBatchError> {
+        let mut sent = vec![None; records.len()];
+        let result = cooperate_if(self.collecting.allows_threads, self.try_send_async(records, &mut sent)).await;
+        batch_result(sent, result)
+    }
+
+    /// Appends one record only if the log end offset equals `expected`. This is
+    /// [`send_if_next_offset`](Self::send_if_next_offset) for any async runtime. Cancelling it has the same effect as for
+    /// [`send_async`](Self::send_async).
+    ///
+    /// # Errors
+    /// The causes that [`send_if_next_offset`](Self::send_if_next_offset) lists.
+    pub async fn send_if_next_offset_async(
+        &mut self,
+        partition: PartitionId,
+        expected: Offset,
+        record: Record<'_>,
+    ) -> Result<RecordMetadata> {
+        let offsets = self.send_batch_if_next_offset_async(partition, expected, &[record]).await?;
+        Ok(RecordMetadata { partition, offset: offsets.start })
+    }
+
+    /// Appends one batch only if the log end offset equals `expected`. This is
+    /// [`send_batch_if_next_offset`](Self::send_batch_if_next_offset) for any async runtime. If the future is cancelled,
+    /// either all records are stored or none.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`send_batch_if_next_offset`](Self::send_batch_if_next_offset).
+    pub async fn send_batch_if_next_offset_async(
+        &mut self,
+        partition: PartitionId,
+        expected: Offset,
+        records: &[Record<'_>],
+    ) -> Result<Range<Offset>> {
+        cooperate_if(self.collecting.allows_threads, finish(&mut self.in_flight)).await;
+        until_unthrottled(&self.topic, &mut self.meter, self.on_throttle).await?;
+        let send = move |producer: &mut Self, records: &[Record<'_>], _: &mut [_]| {
+            producer.send_if(partition, expected, records).map(drop)
+        };
+        self.send_on_pool(records, send).await.1?;
+        Ok(expected..expected + records.len() as u64)
+    }
+
+    /// Flushes asynchronously; see [`flush`](Self::flush). This method is cancel-safe: cancelling it does not withdraw
+    /// any record.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`flush`](Self::flush).
+    pub async fn flush_async(&mut self) -> Result<()> {
+        cooperate_if(self.collecting.allows_threads, async {
+            finish(&mut self.in_flight).await;
+            if let Some(accumulator) = &self.accumulator {
+                accumulator.until_flushed().await;
+            }
+            self.flush()
+        })
+        .await
+    }
+
+    /// Flushes asynchronously and closes the producer. It has no timeout, so use your runtime's. If the future is
+    /// cancelled, the buffered records are still sent, as when the producer is dropped.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`flush`](Self::flush).
+    pub async fn close_async(mut self) -> Result<()> {
+        self.flush_async().await
+    }
+
+    async fn try_send_async(&mut self, records: &[Record<'_>], sent: &mut [Option<RecordMetadata>]) -> Result<()> {
+        finish(&mut self.in_flight).await;
+        let routes = self.route(records)?;
+        let unprepared = self.unprepared(&routes);
+        if !unprepared.is_empty() {
+            let topic = self.topic.clone();
+            unblock(self.collecting.allows_threads, move || topic.prepare(&unprepared)).await;
+        }
+        self.check_partitions(&routes)?;
+        self.charge_quota_async(records).await?;
+        self.advance_sticky_partition();
+        if self.topic.context().replication.get().is_some() {
+            let send = move |producer: &mut Self, records: &[Record<'_>], sent: &mut [_]| {
+                producer.append_and_wait(records, &routes, sent)
+            };
+            let (locations, result) = self.send_on_pool(records, send).await;
+            sent.copy_from_slice(&locations);
+            return result;
+        }
+        let (acks, allows_threads, routes) = (self.collecting.acks, self.collecting.allows_threads, &routes[..]);
+        let (ends, appended) = on_executor(allows_threads, move || {
+            let (this, sent) = (self, sent);
+            this.append_routed(records, routes, sent)
+        });
+        let mut synced = Ok(());
+        if acks != Acks::Appended {
+            request_sync(ends.iter().map(|(partition, _)| partition.log()));
+            for (partition, end) in ends {
+                synced = synced.and(until_durable(partition.log(), end).await);
+            }
+        }
+        synced.and(appended)
+    }
+
+    /// Charges the records to the produce quota. If throttled, waits or fails according to `on_throttle`.
+    async fn charge_quota_async(&mut self, records: &[Record<'_>]) -> Result<()> {
+        loop {
+            until_unthrottled(&self.topic, &mut self.meter, self.on_throttle).await?;
+            match self.meter.pass(|| records.iter().map(encoded_len).sum(), OnThrottle::Refuse, || Ok(())) {
+                // Another producer has used up the quota first.
+                Err(Error::Throttled { .. }) if self.on_throttle != OnThrottle::Refuse => {}
+                charged => return charged,
+            }
+        }
+    }
+
+    /// Calls `send` on the blocking pool with copies of this producer and of the records. Returns the locations that it
+    /// has filled in, and its result.
+    async fn send_on_pool(
+        &mut self,
+        records: &[Record<'_>],
+        send: impl FnOnce(&mut Self, &[Record<'_>], &mut [Option<RecordMetadata>]) -> Result<()> + Send + 'static,
+    ) -> (Vec<Option<RecordMetadata>>, Result<()>) {
+        let records = Vec::from_iter(records.iter().map(DetachedRecord::new));
+        let mut producer = self.clone();
+        // The records that `send_nowait` has buffered go first.
+        producer.accumulator = self.accumulator.as_ref().map(Arc::clone);
+        self.in_flight = Some(BlockingTask::spawn(self.collecting.allows_threads, move || {
+            let (records, mut sent) =
+                (Vec::from_iter(records.iter().map(DetachedRecord::as_record)), vec![None; records.len()]);
+            let result = send(&mut producer, &records, &mut sent);
+            (sent, result)
+        }));
+        finish(&mut self.in_flight).await.expect("the send was just started")
+    }
+}

@@ -1,0 +1,189 @@
+//! A process-wide pool of threads that run the blocking parts of async calls, so that executors never block.
+//!
+//! A thread starts when a job finds none idle, and exits when it has been idle for [`KEEP_ALIVE`]. A program that makes
+//! no async calls has no such threads.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::thread;
+use std::time::Duration;
+
+use crate::platform::cooperative::{cooperate, track};
+use crate::platform::fs::fork::Process;
+use crate::platform::sync::plain::{Condvar, Mutex};
+
+/// The most threads in the pool. Further jobs wait for one of them.
+const THREADS_MAX: usize = 512;
+const KEEP_ALIVE: Duration = Duration::from_secs(2);
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// The pool and the process that created it. A forked child inherits no threads, so it creates its own pool.
+static POOL: Mutex<Option<(Process, Arc<Pool>)>> = Mutex::new(None);
+
+#[derive(Default)]
+struct Pool {
+    /// No job runs and no other lock is taken while this lock is held.
+    state: Mutex<PoolState>,
+    job_added: Condvar,
+}
+
+#[derive(Default)]
+struct PoolState {
+    jobs: VecDeque<Job>,
+    threads: usize,
+    idle: usize,
+}
+
+impl Pool {
+    fn current() -> Arc<Self> {
+        let mut pool = POOL.lock();
+        match &*pool {
+            Some((process, pool)) if process.is_current() => Arc::clone(pool),
+            _ => Arc::clone(&pool.insert((Process::current(), Arc::default())).1),
+        }
+    }
+
+    fn submit(self: Arc<Self>, job: Job) {
+        let mut state = self.state.lock();
+        state.jobs.push_back(job);
+        if state.jobs.len() <= state.idle || state.threads == THREADS_MAX {
+            drop(state);
+            self.job_added.notify_one();
+            return;
+        }
+        state.threads += 1;
+        drop(state);
+        let pool = Arc::clone(&self);
+        if thread::Builder::new().name("headwater-async".into()).spawn(move || pool.work(KEEP_ALIVE)).is_err() {
+            // Blocking the caller is better than never running its job.
+            self.work(Duration::ZERO);
+        }
+    }
+
+    /// Runs jobs until none has arrived for `keep_alive`.
+    fn work(&self, keep_alive: Duration) {
+        let mut state = self.state.lock();
+        loop {
+            if let Some(job) = state.jobs.pop_front() {
+                drop(state);
+                // A waker or the destructor of an unclaimed result may panic. The panic hook has reported it.
+                let _ = catch_unwind(AssertUnwindSafe(job));
+                state = self.state.lock();
+                continue;
+            }
+            state.idle += 1;
+            let has_timed_out = self.job_added.wait_for(&mut state, keep_alive).timed_out();
+            state.idle -= 1;
+            if has_timed_out && state.jobs.is_empty() {
+                state.threads -= 1;
+                return;
+            }
+        }
+    }
+}
+
+/// The result of a job on the pool. Dropping this does not cancel the job. If the job panics, so does the caller that
+/// waits for it.
+pub(crate) struct BlockingTask<R>(Arc<Outcome<R>>);
+
+struct Outcome<R> {
+    /// The job's result, and the waker of the task that awaits it. No other lock is taken while this one is held.
+    state: Mutex<(Option<thread::Result<R>>, Option<Waker>)>,
+    finished: Condvar,
+}
+
+impl<R: Send + 'static> BlockingTask<R> {
+    /// Starts `work` on the pool. Unless `allows_threads` is set, runs it on this thread instead, which keeps a
+    /// simulation deterministic.
+    pub(crate) fn spawn(allows_threads: bool, work: impl FnOnce() -> R + Send + 'static) -> Self {
+        let outcome = Arc::new(Outcome { state: Mutex::new((None, None)), finished: Condvar::new() });
+        let task = Self(Arc::clone(&outcome));
+        let job = move || {
+            let result = catch_unwind(AssertUnwindSafe(work));
+            let (_, waker) = std::mem::replace(&mut *outcome.state.lock(), (Some(result), None));
+            outcome.finished.notify_one();
+            waker.into_iter().for_each(Waker::wake);
+        };
+        if allows_threads {
+            Pool::current().submit(Box::new(job));
+        } else {
+            job();
+        }
+        task
+    }
+
+    /// Blocks until the job has finished, and returns its result.
+    pub(crate) fn join(self) -> R {
+        let mut state = self.0.state.lock();
+        loop {
+            if let Some(result) = state.0.take() {
+                return result.unwrap_or_else(|panic| resume_unwind(panic));
+            }
+            self.0.finished.wait(&mut state);
+        }
+    }
+}
+
+/// Waits for the task in `slot`, if there is one, and empties the slot. If this future is cancelled, the task stays in the
+/// slot for the next call.
+pub(crate) async fn finish<R>(slot: &mut Option<BlockingTask<R>>) -> Option<R> {
+    let result = std::future::poll_fn(|cx| slot.as_ref().map_or(Poll::Ready(None), |task| task.poll_job(cx).map(Some)));
+    let result = result.await?;
+    *slot = None;
+    Some(result.unwrap_or_else(|panic| resume_unwind(panic)))
+}
+
+impl<R> BlockingTask<R> {
+    fn poll_job(&self, cx: &mut Context<'_>) -> Poll<thread::Result<R>> {
+        // Cloning and dropping a waker run user code, so both happen outside the lock.
+        let waker = Some(cx.waker().clone());
+        let (result, _previous_waker) = std::mem::replace(&mut *self.0.state.lock(), (None, waker));
+        track(result.map_or(Poll::Pending, Poll::Ready))
+    }
+}
+
+impl<R> Future for BlockingTask<R> {
+    type Output = R;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<R> {
+        self.poll_job(cx).map(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
+    }
+}
+
+/// Runs `work` on the pool and waits for its result; see [`BlockingTask::spawn`]. The work starts at the first poll, and
+/// continues if the future is dropped.
+pub(crate) async fn unblock<R: Send + 'static>(allows_threads: bool, work: impl FnOnce() -> R + Send + 'static) -> R {
+    let task = BlockingTask::spawn(allows_threads, work);
+    if allows_threads { cooperate(task).await } else { task.await }
+}
+
+thread_local! {
+    static IS_ON_EXECUTOR: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `work` for an async call. Follow-up work that [`run_or_defer`] starts within it goes to the pool.
+pub(crate) fn on_executor<R>(allows_threads: bool, work: impl FnOnce() -> R) -> R {
+    struct Restore(bool);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            IS_ON_EXECUTOR.set(self.0);
+        }
+    }
+    let _restore = Restore(IS_ON_EXECUTOR.replace(allows_threads));
+    work()
+}
+
+/// Runs blocking `work` whose result the caller does not need: on the pool within [`on_executor`], and otherwise at once.
+#[cold]
+pub(crate) fn run_or_defer(work: impl FnOnce() + Send + 'static) {
+    if IS_ON_EXECUTOR.get() {
+        Pool::current().submit(Box::new(work));
+    } else {
+        work();
+    }
+}

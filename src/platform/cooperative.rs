@@ -1,0 +1,128 @@
+//! Cooperative scheduling: makes a task yield to its executor even if its async calls are always ready.
+//!
+//! Each thread counts the time that passes between async calls that did not have to wait, which includes the caller's
+//! own work. Once that reaches [`TIME_SLICE`], the calls on the thread return `Pending` and wake their task, until they
+//! have been polled [`PAUSE_POLLS`] times. The state belongs to the thread, not to a handle or a future, so that a task
+//! also yields if it selects over several consumers or keeps cancelling its calls.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::{Context, Poll, ready};
+
+use crate::platform::time::Stopwatch;
+
+/// The nanoseconds for which the calls on a thread may stay ready.
+const TIME_SLICE: u64 = 1_000_000;
+/// The minimum length of a pause. A single yield is not enough: tokio polls ready tasks 61 times before it checks its
+/// timers and sockets, so they would wait for 61 time slices.
+const PAUSE_POLLS: u32 = 64;
+/// The most calls between two readings of the clock, which costs more than receiving from a memory topic.
+const STRIDE_MAX: u32 = 64;
+/// The nanoseconds between two readings of the clock below which the next reading is put off for more calls.
+const SHORT_INTERVAL: u64 = TIME_SLICE / 16;
+
+#[derive(Clone, Copy)]
+struct Budget {
+    /// The time since the clock was last read, or `None` if the thread has waited or paused since.
+    since_reading: Option<Stopwatch>,
+    /// The nanoseconds of the time slice that are used up.
+    used: u64,
+    /// The number of calls between the last reading of the clock and the next.
+    stride: u32,
+    /// The polls that are left of the current pause.
+    pause: u32,
+    /// The state of the generator that varies the length of the pauses.
+    random: u32,
+}
+
+thread_local! {
+    /// The calls that may proceed before `BUDGET` is checked again.
+    static UNCHECKED_CALLS: Cell<u32> = const { Cell::new(0) };
+    static BUDGET: Cell<Budget> =
+        const { Cell::new(Budget { since_reading: None, used: 0, stride: 0, pause: 0, random: 0 }) };
+}
+
+impl Budget {
+    /// Adds the time since the last reading of the clock, and starts a pause if the time slice is used up.
+    fn charge(&mut self) {
+        let elapsed = self.since_reading.replace(Stopwatch::start()).map(Stopwatch::elapsed_ns);
+        let is_short = elapsed.is_some_and(|elapsed| elapsed < SHORT_INTERVAL);
+        self.stride = if is_short { (2 * self.stride + 1).min(STRIDE_MAX) } else { 0 };
+        self.used = self.used.saturating_add(elapsed.unwrap_or(0));
+        if self.used >= TIME_SLICE {
+            // Tasks take turns during a pause. With a fixed length, the same task could get every time slice.
+            self.random = self.random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            *self = Self { since_reading: None, used: 0, stride: 0, pause: PAUSE_POLLS + (self.random >> 28), ..*self };
+        }
+    }
+}
+
+/// Returns `Pending` and wakes the task if it has to yield. Call this before taking or sending anything.
+#[inline]
+pub(crate) fn poll_proceed(cx: &mut Context<'_>) -> Poll<()> {
+    match UNCHECKED_CALLS.get().checked_sub(1) {
+        Some(left) => {
+            UNCHECKED_CALLS.set(left);
+            Poll::Ready(())
+        }
+        None => poll_budget(cx),
+    }
+}
+
+#[cold]
+fn poll_budget(cx: &mut Context<'_>) -> Poll<()> {
+    // A no-op waker has no data. Its caller, such as `now_or_never`, would take a yield to mean that nothing is ready.
+    if cx.waker().data().is_null() {
+        return Poll::Ready(());
+    }
+    let mut budget = BUDGET.get();
+    if budget.pause == 0 {
+        budget.charge();
+    }
+    let must_yield = budget.pause > 0;
+    budget.pause = budget.pause.saturating_sub(1);
+    BUDGET.set(budget);
+    UNCHECKED_CALLS.set(budget.stride);
+    if must_yield {
+        cx.waker().wake_by_ref();
+        return Poll::Pending;
+    }
+    Poll::Ready(())
+}
+
+/// Returns `poll` unchanged. If it is pending, the time until the thread's next call does not count as used.
+#[inline]
+pub(crate) fn track<T>(poll: Poll<T>) -> Poll<T> {
+    if poll.is_pending() {
+        stop_clock();
+    }
+    poll
+}
+
+#[cold]
+fn stop_clock() {
+    BUDGET.set(Budget { since_reading: None, stride: 0, ..BUDGET.get() });
+    UNCHECKED_CALLS.set(0);
+}
+
+/// Yields if the thread's time slice is used up, and then runs `future`.
+#[inline]
+pub(crate) async fn cooperate<F: Future>(future: F) -> F::Output {
+    cooperate_if(true, future).await
+}
+
+/// Runs `future` like [`cooperate`], but never yields unless `may_yield` is set. A deterministic simulation must not
+/// depend on real time.
+#[inline]
+pub(crate) async fn cooperate_if<F: Future>(mut may_yield: bool, future: F) -> F::Output {
+    let mut future = pin!(future);
+    poll_fn(|cx| {
+        if may_yield {
+            ready!(poll_proceed(cx));
+            may_yield = false;
+        }
+        track(future.as_mut().poll(cx))
+    })
+    .await
+}

@@ -1,0 +1,191 @@
+//! Tests that a task whose async calls are always ready lets a timer on the same thread fire.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use headwater::{Acks, Broker, OnFull, Record, Start, codec::Utf8};
+
+use crate::support::{backlog, run};
+
+/// The number of records in a backlog. With `work` for each, a fair loop sees about this many ticks.
+const BACKLOG: u64 = 60;
+const TICKS: u64 = 5;
+
+/// Keeps the thread busy for at least one time slice.
+fn work() {
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_millis(1) {
+        std::hint::spin_loop();
+    }
+}
+
+/// Starts a task that counts the ticks of a 1 ms timer.
+fn start_timer() -> Arc<AtomicU64> {
+    let ticks = Arc::new(AtomicU64::new(0));
+    let theirs = Arc::clone(&ticks);
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            theirs.fetch_add(1, Ordering::SeqCst);
+        }
+    });
+    ticks
+}
+
+/// Repeats a call and some work, and asserts that the timer fires `TICKS` times before the backlog is drained.
+macro_rules! assert_fair {
+    ($call:expr) => {{
+        let (ticks, mut calls) = (start_timer(), 0);
+        while ticks.load(Ordering::SeqCst) < TICKS {
+            assert!(calls < BACKLOG, "`{}` starved the timer: {ticks:?} ticks", stringify!($call));
+            let _ = $call;
+            work();
+            calls += 1;
+        }
+    }};
+}
+
+#[test]
+fn timer_keeps_firing_while_consumers_drain_a_backlog() {
+    run(async {
+        let (broker, topic) = backlog(1, BACKLOG).await?;
+        let reader = || topic.consumer(Start::Earliest).max_poll_records(1).build();
+        let (mut plain, mut events, mut typed) = (reader()?, reader()?, reader()?.typed::<String, _>(Utf8));
+        assert_fair!(plain.poll_async().await?);
+        assert_fair!(events.poll_event_async().await?);
+        assert_fair!(typed.poll_async().await?);
+
+        let member = broker.consumer("g", Start::Earliest).topics(["t"]).commit_acks(Acks::Appended).build()?;
+        assert_fair!(member.commit_offsets_async(member.positions()).await?);
+        Ok(())
+    });
+}
+
+#[test]
+fn timer_keeps_firing_while_a_task_selects_over_two_backlogs() {
+    run(async {
+        let (_broker, topic) = backlog(1, BACKLOG).await?;
+        let reader = || topic.consumer(Start::Earliest).max_poll_records(1).build();
+        let (mut readers, mut read) = ([reader()?, reader()?], 0);
+        let [one, other] = &mut readers;
+        assert_fair!(tokio::select! {
+            batch = one.poll_async() => read += batch?.len() as u64,
+            batch = other.poll_async() => read += batch?.len() as u64,
+        });
+        assert_eq!(one.lag() + other.lag() + read, 2 * BACKLOG, "a cancelled poll took records");
+        Ok(())
+    });
+}
+
+#[test]
+fn timer_keeps_firing_while_producers_send() {
+    run(async {
+        let (_broker, topic) = backlog(1, 1).await?;
+        let mut producer = topic.producer_builder().acks(Acks::Appended).build()?;
+        assert_fair!(producer.send_async(Record::new("v")).await?);
+        assert_fair!(producer.send_batch_async(&[Record::new("v")]).await?);
+        assert_fair!(producer.produce_nowait(Record::new("v"))?.await?);
+        assert_fair!(producer.flush_async().await?);
+        Ok(())
+    });
+}
+
+#[test]
+fn timer_keeps_firing_while_workers_drain_a_queue() {
+    run(async {
+        let (broker, _topic) = backlog(1, 3 * BACKLOG).await?;
+        let queue = broker.queue("q").topic("t").ack_durability(Acks::Appended).build()?;
+        let mut jobs = queue.take_batch(2 * BACKLOG as usize, Duration::ZERO)?;
+        assert_fair!(queue.take_async().await?);
+        assert_fair!(jobs.pop().expect("a job").ack_async().await?);
+        assert_fair!(jobs.pop().expect("a job").retry_async().await?);
+        Ok(())
+    });
+}
+
+#[test]
+fn timer_keeps_firing_while_memory_topics_and_queues_are_ready() {
+    run(async {
+        let broker = Broker::in_memory()?;
+        let topic = broker.memory_topic::<u64>("t").on_full(OnFull::Reject).create()?;
+        let (mut consumer, mut producer, mut values) = (topic.consumer(), topic.producer()?, Vec::new());
+        producer.send_slice(&[0; 2 * BACKLOG as usize]).expect("capacity");
+        assert_fair!(consumer.recv_async().await?);
+        assert_fair!(consumer.recv_batch_async(&mut values, 1).await?);
+        assert_fair!(producer.send_async(1).await?);
+        assert_fair!(producer.send_batch_async(&mut vec![1]).await?);
+        assert_fair!(producer.send_slice_async(&mut &[1][..]).await?);
+        assert_fair!(producer.reserve_async().await?);
+        assert_fair!((producer.send(1)?, consumer.poll_async(|_| ()).await?));
+
+        let queue = broker.memory_queue::<u64>("q").create()?;
+        queue.producer()?.send_slice(&[0; 2 * BACKLOG as usize]).expect("capacity");
+        let mut worker = queue.consumer();
+        assert_fair!(worker.take_async().await?);
+        assert_fair!(worker.take_batch_async(&mut values, 1).await?);
+        Ok(())
+    });
+}
+
+#[cfg(feature = "stream")]
+#[test]
+fn timer_keeps_firing_while_streams_are_ready() {
+    use futures_util::StreamExt;
+    run(async {
+        let (broker, topic) = backlog(1, BACKLOG).await?;
+        let mut records = topic.consumer(Start::Earliest).build()?.into_stream();
+        assert_fair!(records.next().await.expect("a record")?);
+        let mut jobs = broker.queue("q").topic("t").build()?.stream();
+        assert_fair!(jobs.next().await.expect("a job")?);
+
+        let (topic, queue) = (broker.memory_topic::<u64>("m").create()?, broker.memory_queue::<u64>("w").create()?);
+        let (mut values, mut tasks) = (topic.consumer(), queue.consumer());
+        for mut producer in [topic.producer()?, queue.producer()?] {
+            producer.send_slice(&[0; BACKLOG as usize]).expect("capacity");
+        }
+        assert_fair!(values.next().await.expect("a value"));
+        assert_fair!(tasks.next().await.expect("a value"));
+        Ok(())
+    });
+}
+
+#[test]
+fn busy_tasks_all_make_progress() {
+    for tasks in [2, 3, 4, 5] {
+        run(async move {
+            let (_broker, topic) = backlog(1, 1).await?;
+            let started = Arc::new(AtomicU64::new(0));
+            let busy = (0..tasks).map(|_| {
+                let (producer, started) = (topic.producer(), Arc::clone(&started));
+                tokio::spawn(async move {
+                    let (mut producer, mut rounds) = (producer?, 0);
+                    while started.load(Ordering::SeqCst) < tasks {
+                        producer.flush_async().await?;
+                        work();
+                        rounds += 1;
+                        started.fetch_add(u64::from(rounds == 5), Ordering::SeqCst);
+                        assert!(rounds < 1_000, "another task is starved");
+                    }
+                    anyhow::Ok(())
+                })
+            });
+            for task in Vec::from_iter(busy) {
+                task.await??;
+            }
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn now_or_never_sees_every_value_that_is_ready() {
+    let topic = Broker::in_memory().expect("a broker").memory_topic::<u64>("t").create().expect("a topic");
+    let mut consumer = topic.consumer();
+    topic.producer().expect("a producer").send_slice(&[0, 1, 2, 3]).expect("capacity");
+    for value in 0..4 {
+        assert_eq!(consumer.recv_async().now_or_never(), Some(Ok(value)));
+        work();
+    }
+}
