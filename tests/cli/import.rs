@@ -1,1 +1,229 @@
-//! Tests.
+//! `headwater import`: detection, checks before storing, pipes, and resuming.
+
+use std::fs;
+use std::io::Write;
+use std::process::Stdio;
+use std::time::Duration;
+
+use headwater::{Broker, Start};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::support::{decode_output, directory, on_both, program, run};
+
+/// A scratch directory with input files and a data directory.
+struct Scratch(TempDir);
+
+impl Scratch {
+    fn new() -> Self {
+        Self(directory())
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.0.path().join(name).to_str().expect("the path is UTF-8").into()
+    }
+
+    fn file(&self, name: &str, content: impl AsRef<[u8]>) -> String {
+        fs::write(self.path(name), content).expect("write the file");
+        self.path(name)
+    }
+
+    fn run(&self, arguments: &[&str]) -> (i32, String, String) {
+        run(&[arguments, &["--dir", &self.path("data")]].concat())
+    }
+
+    fn import(&self, name: &str, content: impl AsRef<[u8]>, options: &[&str]) -> (i32, String, String) {
+        self.run(&[&["import", "t", &self.file(name, content)], options].concat())
+    }
+
+    fn pipe(&self, content: &str, options: &[&str]) -> (i32, String, String) {
+        let mut import = program(&[&["import", "t", "-", "--dir", &self.path("data")], options].concat());
+        import.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut import = import.spawn().expect("start headwater");
+        import.stdin.take().expect("stdin is piped").write_all(content.as_bytes()).expect("write to the pipe");
+        decode_output(&import.wait_with_output().expect("wait for headwater"))
+    }
+
+    fn values(&self) -> String {
+        self.run(&["consume", "t"]).1
+    }
+
+    /// Returns one field of each stored record.
+    fn fields(&self, name: &str) -> Vec<Value> {
+        self.run(&["consume", "t", "--json"]).1.lines().map(|line| parse(line)[name].clone()).collect()
+    }
+}
+
+fn parse(text: &str) -> Value {
+    serde_json::from_str(text).expect("the output is JSON")
+}
+
+const TWO_RECORDS: &str = "{\"id\":1,\"n\":1.50}\n{\"id\":2,\"n\":2}\n";
+
+#[test]
+fn format_is_detected_from_name_and_content() {
+    for (name, content, options) in [
+        ("a.TXT", "id;n\r\n1;1,50\r\n2;2\r\n", &[][..]),
+        ("a", TWO_RECORDS, &[]),
+        ("a.csv", TWO_RECORDS, &[]),
+        ("a.json", "[{\"id\": 1, \"n\": 1.50}, {\"id\": 2, \"n\": 2}]", &[]),
+        ("a.json", "{\n \"id\": 1,\n \"n\": 1.50\n}\n{\n \"id\": 2,\n \"n\": 2\n}\n", &[]),
+        ("a.json", r#"{"count":2,"data":[{"id":1,"n":1.50},{"id":2,"n":2}]}"#, &["--records", "data"]),
+    ] {
+        let scratch = Scratch::new();
+        let (code, _, told) = scratch.import(name, content, options);
+        assert!(code == 0 && told.starts_with("detected "), "{content}: {told}");
+        assert_eq!(scratch.values(), TWO_RECORDS, "{content}");
+    }
+}
+
+#[test]
+fn json_output_has_the_detection_and_leaves_stderr_empty() {
+    let scratch = Scratch::new();
+    let (code, said, told) = scratch.import("a.csv", b"id,name\n1,Ren\xe9e Fran\xe7ois\n", &["--json", "--dry-run"]);
+    assert_eq!((code, &*told), (0, ""));
+    let said = parse(&said);
+    assert_eq!((&said["records"], &said["detected"]["encoding_guessed"]), (&1.into(), &true.into()));
+    assert!(!scratch.0.path().join("data").exists());
+}
+
+#[test]
+fn one_line_around_an_array_stays_one_record_with_advice() {
+    let (scratch, line) = (Scratch::new(), "{\"data\": [{\"id\": 1}, {\"id\": 2}]}\n");
+    let (code, _, told) = scratch.import("a.json", line, &[]);
+    assert!(code == 0 && told.contains("--records data"), "{told}");
+    assert_eq!(scratch.values(), line);
+}
+
+#[test]
+fn own_objects_with_key_value_and_time_are_not_taken_for_an_export() {
+    let (scratch, line) = (Scratch::new(), "{\"offset\":1,\"time\":\"2024-03-04\",\"key\":\"a\",\"value\":\"b\"}\n");
+    assert_eq!(scratch.import("a.txt", line, &[]).0, 0);
+    assert_eq!(scratch.values(), line);
+}
+
+#[test]
+fn unreadable_file_creates_nothing() {
+    let late = format!("{}{{\"id\":NaN}}\n", "{\"id\":1}\n".repeat(5000));
+    let large = format!("id,text\n1,a\n2,{}\n", "x".repeat(1 << 20));
+    for (name, content, options, exit, reason) in [
+        ("a.jsonl", &*late, &[][..], 1, "line 5001: invalid JSON"),
+        ("a.json", "[{\"id\":1},{\"id\":2}", &[], 1, "truncated"),
+        ("a.json", "{\n\"data\": [{}, {}]\n}", &[], 1, "--records data"),
+        ("a.jsonl", "{\"id\":1}\n{\"id\":2,\"id\":3}", &["--key", "id"], 1, "line 2: field \"id\" is ambiguous"),
+        ("a.csv", &large, &[], 1, "line 3: the record needs"),
+        ("a.csv", "id,name\n1,a\n\"2,b\n3,c\n", &[], 1, "quote"),
+        ("a.csv", "id,at\n1,2013-06-01\n2,June\n", &["--time", "at"], 1, "line 3: at: \"June\""),
+        ("a.csv", "id,at\n1,03/04/2024\n", &["--time", "at"], 1, "ambiguous"),
+        ("a.csv", "id,name\n1,a\n", &["--key", "nmae"], 2, "nmae"),
+        ("a.csv", "id,name\n1,a\n", &["--format", "json"], 1, "line 1: invalid JSON: expected value at column 1"),
+        ("a.csv", "id,name\n1,a\n", &["--skip-records", "2"], 2, "only 1 records"),
+    ] {
+        let scratch = Scratch::new();
+        let (code, _, told) = scratch.import(name, content, options);
+        assert!(code == exit && told.contains(reason), "{reason}: {code}: {told}");
+        assert!(!scratch.0.path().join("data").exists(), "{reason}");
+    }
+}
+
+#[test]
+fn topic_settings_are_checked_before_anything_is_stored() {
+    let scratch = Scratch::new();
+    let rows =
+        format!("id,at,text\n{},2200-01-01T00:00Z,{}\n", "1,2013-01-01T00:00Z,a\n".repeat(2001), "x".repeat(5000));
+    let file = scratch.file("a.csv", rows);
+    on_both(|headwater| {
+        for (topic, setting, reason) in [
+            ("keys", "cleanup.policy=compact", "line 2003: the record has no key"),
+            ("size", "max.message.bytes=4096", "line 2003: the record needs"),
+            ("time", "message.timestamp.after.max.ms=1000", "line 2003: the timestamp"),
+        ] {
+            assert_eq!(headwater(&["topics", "create", topic, "--set", setting]).0, 0);
+            let (code, _, told) = headwater(&["import", topic, &file, "--key", "id"]);
+            assert!(code == 1 && told.contains(reason), "{reason}: {told}");
+            assert_eq!(headwater(&["consume", topic]).1, "");
+        }
+        assert_eq!(headwater(&["topics", "create", "week", "--set", "retention.ms=604800000"]).0, 0);
+        let (code, said, _) = headwater(&["import", "week", &file, "--json"]);
+        assert!(code == 0 && said.contains("past the topic's retention"), "{said}");
+        assert_eq!(parse(&said)["expired"], 2001);
+    });
+}
+
+#[test]
+fn later_value_settles_the_order_of_day_and_month() {
+    for (name, content) in [
+        ("a.csv", "id,at\n1,03/04/2024 10:00\n2,13/04/2024 10:00\n"),
+        ("a.jsonl", "{\"at\":\"03/04/2024 10:00\"}\n{\"at\":\"13/04/2024 10:00\"}\n"),
+    ] {
+        let scratch = Scratch::new();
+        let (code, _, told) = scratch.import(name, content, &["--time", "at", "--time-zone", "-02:00"]);
+        assert!(code == 0 && told.contains("day first"), "{told}");
+        assert_eq!(scratch.fields("time"), ["2024-04-03T12:00:00Z", "2024-04-13T12:00:00Z"]);
+    }
+}
+
+#[test]
+fn exported_records_return_to_their_partitions() {
+    let scratch = Scratch::new();
+    let line =
+        |at| format!(r#"{{"topic":"a","partition":{at},"offset":0,"time":"2024-03-04","key":null,"value":"v"}}"#);
+    assert_eq!(scratch.import("a.json", format!("[{},{}]", line(2), line(0)), &[]).0, 0);
+    let mut partitions = scratch.fields("partition");
+    partitions.sort_by_key(Value::as_u64);
+    assert_eq!(partitions, [0, 2]);
+}
+
+#[test]
+fn json_pipe_says_how_far_it_got_and_resumes() {
+    let scratch = Scratch::new();
+    let (code, _, told) = scratch.pipe("{\"id\":1,\"n\":1.50}\n{\"id\":2,}\n", &[]);
+    assert!(code == 1 && told.contains("1 records before that") && told.contains("--skip-records 1"), "{told}");
+    assert_eq!(scratch.pipe(TWO_RECORDS, &["--skip-records", "1"]).0, 0);
+    assert_eq!(scratch.values(), TWO_RECORDS);
+}
+
+#[test]
+fn table_from_a_pipe_is_checked_first() {
+    let scratch = Scratch::new();
+    let (code, _, told) = scratch.pipe("id,n\n1,1.50\n2,\"2\n", &[]);
+    assert!(code == 1 && told.contains("temporary file") && told.contains("nothing was imported"), "{told}");
+    assert_eq!(scratch.pipe("id,n\n1,1.50\n2,2\n", &[]).0, 0);
+    assert_eq!(scratch.values(), TWO_RECORDS);
+}
+
+#[test]
+fn record_from_an_open_pipe_is_stored_without_waiting_for_more() {
+    let broker = Broker::in_memory().unwrap();
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let mut consumer = broker.topic("t").create().unwrap().consumer(Start::Earliest).build().unwrap();
+    let mut import = program(&["import", "t", "-", "--broker", &port.addr().to_string()]);
+    let mut import = import.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let mut input = import.stdin.take().unwrap();
+    input.write_all(b"{\"id\":1}\n").unwrap();
+    let has_arrived = consumer.poll(Duration::from_secs(60)).unwrap().is_some();
+    drop(input);
+    assert!(import.wait().unwrap().success() && has_arrived);
+}
+
+/// The broker holds the import back at its first request, after the file has been opened.
+#[test]
+fn file_that_changes_during_the_import_is_refused() {
+    let scratch = Scratch::new();
+    let (file, listener) = (scratch.file("a.jsonl", TWO_RECORDS), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let broker = Broker::in_memory().unwrap();
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let mut import = program(&["import", "t", &file, "--broker", &listener.local_addr().unwrap().to_string()]);
+    let import = import.stderr(Stdio::piped()).spawn().unwrap();
+    let (accepted, connection) = std::sync::mpsc::channel();
+    std::thread::spawn(move || accepted.send(listener.accept().unwrap().0));
+    let client = connection.recv_timeout(Duration::from_secs(60)).expect("the import connects");
+    scratch.file("a.jsonl", "{}\n");
+    let server = std::net::TcpStream::connect(port.addr()).unwrap();
+    for (mut from, mut to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)] {
+        std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+    }
+    let (code, _, told) = decode_output(&import.wait_with_output().unwrap());
+    assert!(code == 1 && told.contains("the file changed"), "{code}: {told}");
+    assert!(broker.topic("t").open().is_err());
+}

@@ -89,7 +89,9 @@ fn read_records(
         (Some(advice), None) if is_held_back => {
             return Err(InputError::invalid(format_args!("the records are ambiguous in one JSON object; {advice}")));
         }
-        (Some(advice), None) => reader.notes.push(format!("the input is one JSON value and makes one record; {advice}")),
+        (Some(advice), None) => {
+            reader.notes.push(format!("the input is one JSON value and makes one record; {advice}"))
+        }
         _ if is_held_back => add(reader, pass, first)?,
         _ => {}
     }
@@ -107,7 +109,9 @@ fn add(reader: &mut Reader, pass: Pass<'_>, record: JsonRecord<'_>) -> Result<()
         if is_corruption_report(text) {
             if matches!(pass, Pass::Send(_)) {
                 let text = escape_control_chars(text);
-                print_stderr(format!("line {line} is a damage report from `dump`, not a record, and was skipped: {text}"));
+                print_stderr(format!(
+                    "line {line} is a damage report from `dump`, not a record, and was skipped: {text}"
+                ));
             }
             return Ok(());
         }

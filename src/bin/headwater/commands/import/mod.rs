@@ -53,11 +53,12 @@ struct Imported<'a> {
 }
 
 pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failure> {
-    let (topic, file) = topic_and_operand(options.topic.as_deref(), [&options.first, &options.second]).map_err(|error| {
-        error.with_detail("the usage is `headwater import TOPIC FILE`")
-    })?;
+    let (topic, file) = topic_and_operand(options.topic.as_deref(), [&options.first, &options.second])
+        .map_err(|error| error.with_detail("the usage is `headwater import TOPIC FILE`"))?;
     let file = Path::new(file.ok_or_else(|| {
-        Failure::usage("a topic and a file are required; use `headwater import TOPIC FILE`, with `-` for standard input")
+        Failure::usage(
+            "a topic and a file are required; use `headwater import TOPIC FILE`, with `-` for standard input",
+        )
     })?);
     let started = Instant::now();
     let _signal = StopSignal::install_with_deadline()?;
@@ -70,7 +71,8 @@ pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failur
     let of = time.map_or_else(|| "set to the current time (see --time)".into(), |column| format!("from {column}"));
     let less = if skipped > 0 { format!("; skipped {skipped} without a timestamp") } else { String::new() };
     let done = if options.dry_run { "checked for" } else { "imported to" };
-    let words = escape_control_chars(&format!("{records} records {done} {topic} in {seconds:.1} s; timestamps {of}{less}"));
+    let words =
+        escape_control_chars(&format!("{records} records {done} {topic} in {seconds:.1} s; timestamps {of}{less}"));
     let (topic, detected, dry_run) = (topic.as_str(), &reader.detected, options.dry_run);
     let (expired, notes) = (sender.expired, &sender.notes[..]);
     output.print(&Imported { topic, records, skipped, time, seconds, expired, dry_run, detected, notes }, words)?;
@@ -150,7 +152,8 @@ impl<'a> Sender<'a> {
 
     /// Reports what a whole pass over the input has found.
     fn report(&mut self, reader: &mut Reader) -> Result<(), Failure> {
-        reader.detected.time_format = reader.times.as_ref().map(|times| times.description()).filter(|it| !it.is_empty());
+        reader.detected.time_format =
+            reader.times.as_ref().map(|times| times.description()).filter(|it| !it.is_empty());
         self.tell(&format!("detected {}", reader.detected.summary()));
         reader.notes.iter().for_each(|note| self.note(note.clone()));
         let (skip, records) = (self.options.skip_records, reader.tally.records);
@@ -273,7 +276,8 @@ impl<'a> Sender<'a> {
 
     /// Adds to `failure` how far the import got, and how to resume it.
     fn add_progress(&self, failure: Failure) -> Failure {
-        let resume = format!("to resume, repeat the command with `--skip-records {}`", self.options.skip_records + self.sent);
+        let resume =
+            format!("to resume, repeat the command with `--skip-records {}`", self.options.skip_records + self.sent);
         let imported = format!("{} records before that were imported", self.sent);
         match (&self.stragglers, &failure) {
             (Some(others), _) => {

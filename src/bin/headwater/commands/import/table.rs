@@ -141,7 +141,8 @@ impl<'a> Survey<'a> {
             let time = times.read(cells.line(), cells.text(*at).filter(|text| !is_null_spelling(text)), true);
             self.needs_check |= !matches!(time, Ok(Some(time)) if self.limits.check_time(time).is_ok());
         }
-        let lengths = cells.names().iter().enumerate().map(|(at, name)| name.len() + cells.text(at).map_or(0, str::len));
+        let lengths =
+            cells.names().iter().enumerate().map(|(at, name)| name.len() + cells.text(at).map_or(0, str::len));
         // The key repeats at most the whole row.
         let bytes: usize = lengths.map(|length| (ESCAPE_FACTOR + 1) * length + FIELD_OVERHEAD).sum();
         self.needs_check |= !self.limits.accepts_all_up_to(bytes);
