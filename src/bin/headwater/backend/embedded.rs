@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use headwater::client::{Positions, TransactionDescription};
+use headwater::client::{GroupSummary, Positions, Replicas, ShareOffset, TopicSetting, TransactionDescription};
 use headwater::memory;
 use headwater::{
-    Acks, Acl, Alert, Broker, BrokerBuilder, Consumer, Error, GroupListing, GroupMember, IsolationLevel, Offset,
+    Acks, Acl, Alert, Broker, BrokerBuilder, Consumer, Error, GroupMember, IsolationLevel, Offset,
     PartitionId, Producer, Quota, QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition,
     User,
 };
 
-use crate::backend::{Backend, PartialSend, Reader, RecordCallback, Settings};
-use crate::exit::{Failure, escape_control_chars, print_stderr};
+use crate::backend::{Backend, PartialSend, Reader, RecordCallback, Settings, invalid_replicas};
+use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
 
 /// The timeout for closing the broker. Acknowledged records are safe even if it expires.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,6 +55,17 @@ impl Embedded {
     fn open_topic(&self, topic: &TopicName) -> Result<headwater::Topic, Failure> {
         Ok(self.broker.topic(topic.as_str()).open()?)
     }
+
+    fn open_producer(&self, topic: &TopicName, acks: Acks) -> Result<Producer, Failure> {
+        match self.open_topic(topic)?.producer_builder().acks(acks).build() {
+            Err(error @ Error::NoCluster { .. }) => {
+                let words = "sending with `--acks replicated`: the broker is not in a cluster; use `--acks synced`, the \
+                             strongest level for one broker";
+                Err(Failure::new(Exit::Failed, error.kind(), words))
+            }
+            built => Ok(built?),
+        }
+    }
 }
 
 impl Backend for Embedded {
@@ -70,12 +81,24 @@ impl Backend for Embedded {
         Ok(TopicConfig::clone(&self.open_topic(topic)?.config()))
     }
 
-    fn create(
+    fn settings(&mut self, topic: &TopicName) -> Result<Vec<TopicSetting>, Failure> {
+        Ok(TopicSetting::all_of(&self.open_topic(topic)?.config()))
+    }
+
+    fn replicas(&mut self, topic: &TopicName) -> Result<Vec<Replicas>, Failure> {
+        Ok((0..self.partitions(topic)?).map(|_| Replicas::standalone()).collect())
+    }
+
+    fn create_replicated(
         &mut self,
         topic: &TopicName,
         partitions: Option<PartitionId>,
+        replicas: Option<i16>,
         settings: &Settings,
     ) -> Result<(), Failure> {
+        if let Some(replicas) = replicas.filter(|replicas| *replicas > 1) {
+            return Err(invalid_replicas(replicas));
+        }
         let mut config = TopicConfig::default();
         set(&mut config, partitions, settings)?;
         self.broker.topic(topic.as_str()).config(config).create()?;
@@ -126,7 +149,7 @@ impl Backend for Embedded {
         let producer = match last {
             Some((.., producer)) => producer,
             None => {
-                let built = self.open_topic(topic).and_then(|topic| Ok(topic.producer_builder().acks(acks).build()?));
+                let built = self.open_producer(topic, acks);
                 built.map_err(|failure| PartialSend {
                     failure,
                     stored: vec![false; records.len()],
@@ -162,12 +185,26 @@ impl Backend for Embedded {
 
     fn join(&mut self, group: &str, topics: &[TopicName], start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
         self.broker.group(group).evict_unreachable_members()?;
+        // A consumer has one start offset for all partitions, so the clamped ones are committed for it instead. A share
+        // group is left alone, because the consumer will be refused.
+        if matches!(start, Start::Offset(_)) && self.share_offsets(group)?.is_none() {
+            let mut starts = Positions::new();
+            for topic in topics {
+                starts.extend(self.positions(topic, start)?);
+            }
+            for (place, _) in self.committed(group)? {
+                starts.remove(&place);
+            }
+            if !starts.is_empty() {
+                self.set_offsets(group, &Vec::from_iter(starts))?;
+            }
+        }
         let member = self.broker.consumer(group, start).topics(topics.iter().map(TopicName::as_str));
         Ok(Box::new(EmbeddedReader(member.isolation_level(self.isolation_level).build()?)))
     }
 
-    fn groups(&mut self) -> Result<Vec<GroupListing>, Failure> {
-        Ok(self.broker.groups()?)
+    fn groups(&mut self) -> Result<Vec<GroupSummary>, Failure> {
+        Ok(GroupSummary::all_of(&self.broker)?)
     }
 
     fn members(&mut self, group: &str) -> Result<Vec<GroupMember>, Failure> {
@@ -187,12 +224,21 @@ impl Backend for Embedded {
         Ok(committed.iter().map(|it| (it.partition.clone(), it.log.end.saturating_sub(it.offset) - it.lag())).collect())
     }
 
+    fn share_offsets(&mut self, group: &str) -> Result<Option<Vec<ShareOffset>>, Failure> {
+        Ok(ShareOffset::all_of(&self.broker, group)?)
+    }
+
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure> {
         Ok(self.broker.group(group).set_offsets(places, "")?)
     }
 
     fn delete_group(&mut self, group: &str) -> Result<(), Failure> {
-        Ok(self.broker.group(group).delete()?)
+        let is_listed = self.groups()?.iter().any(|it| it.group == group);
+        match self.broker.group(group).delete() {
+            // The library deletes a group of Kafka clients that has no offsets, but reports it as unknown.
+            Err(Error::UnknownGroup { .. }) if is_listed => Ok(()),
+            deleted => Ok(deleted?),
+        }
     }
 
     fn transactions(&mut self) -> Result<Vec<TransactionDescription>, Failure> {

@@ -2,6 +2,8 @@
 
 pub(crate) mod connection;
 pub(crate) mod embedded;
+mod retry;
+mod remote_reader;
 pub(crate) mod remote;
 pub(crate) mod target;
 
@@ -9,13 +11,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use headwater::client::{Positions, ShareOffset, TransactionDescription};
+use headwater::client::{GroupSummary, Positions, Replicas, ShareOffset, TopicSetting, TransactionDescription};
 use headwater::{
-    Acks, Acl, GroupListing, GroupMember, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record,
+    Acks, Acl, GroupMember, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record,
     RecordMetadata, RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 
 /// Topic settings as pairs of Kafka's setting name and a value.
 pub(crate) type Settings = [(String, String)];
@@ -44,15 +46,21 @@ pub(crate) trait Backend {
     /// Returns the topic's settings, or `None` if the broker does not tell them to this user.
     fn config_if_permitted(&mut self, topic: &TopicName) -> Result<Option<TopicConfig>, Failure> {
         self.partitions(topic)?;
-        match self.config(topic) {
-            Err(Failure::Error { kind: "denied" | "refused" | "unsupported", .. }) => Ok(None),
-            config => config.map(Some),
-        }
+        if_permitted(self.config(topic))
     }
-    fn create(
+    /// Returns all of the topic's settings in Kafka's notation, which needs the `DescribeConfigs` permission.
+    fn settings(&mut self, topic: &TopicName) -> Result<Vec<TopicSetting>, Failure>;
+    /// Returns the leader and the replicas of each partition.
+    fn replicas(&mut self, topic: &TopicName) -> Result<Vec<Replicas>, Failure>;
+    fn create(&mut self, topic: &TopicName, partitions: Option<PartitionId>, settings: &Settings) -> Result<(), Failure> {
+        self.create_replicated(topic, partitions, None, settings)
+    }
+    /// Creates a topic with the replication factor `replicas`, or with the broker's default.
+    fn create_replicated(
         &mut self,
         topic: &TopicName,
         partitions: Option<PartitionId>,
+        replicas: Option<i16>,
         settings: &Settings,
     ) -> Result<(), Failure>;
     /// Adds partitions, changes `settings`, and returns the settings named in `unset` to their defaults.
@@ -84,23 +92,18 @@ pub(crate) trait Backend {
     /// consumer group.
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure>;
     /// Joins `group` and returns a reader that starts at the group's committed offsets, or at `start` where there are
-    /// none.
+    /// none. An explicit offset is clamped to each partition's range.
     fn join(&mut self, group: &str, topics: &[TopicName], start: Start) -> Result<Box<dyn Reader + '_>, Failure>;
-    fn member(&mut self, group: &str, topic: &TopicName, start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
-        self.join(group, std::slice::from_ref(topic), start)
-    }
 
-    fn groups(&mut self) -> Result<Vec<GroupListing>, Failure>;
+    fn groups(&mut self) -> Result<Vec<GroupSummary>, Failure>;
     /// Returns the members of `group`, or an empty list if the group does not exist.
     fn members(&mut self, group: &str) -> Result<Vec<GroupMember>, Failure>;
     fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, Failure>;
     /// Counts the transaction markers and aborted records after each committed offset of `group`, so that the lag can
     /// exclude them. Scans at most 16 MiB per partition, and omits partitions that the user may not read.
     fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure>;
-    /// Returns the positions of a share group, or `None` if the backend has only committed offsets for `group`.
-    fn share_offsets(&mut self, _group: &str) -> Result<Option<Vec<ShareOffset>>, Failure> {
-        Ok(None)
-    }
+    /// Returns the positions of a share group, or `None` if `group` is not one.
+    fn share_offsets(&mut self, group: &str) -> Result<Option<Vec<ShareOffset>>, Failure>;
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure>;
     fn delete_group(&mut self, group: &str) -> Result<(), Failure>;
 
@@ -148,6 +151,20 @@ pub(crate) trait Backend {
         let named = |partition| TopicPartition { topic: topic.clone(), partition };
         Ok((0..).map(named).zip(offsets).collect())
     }
+}
+
+/// Returns `None` in place of the failure if the broker does not permit or support a request.
+pub(crate) fn if_permitted<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match outcome {
+        Err(Failure::Error { kind: "denied" | "unsupported", .. }) => Ok(None),
+        outcome => outcome.map(Some),
+    }
+}
+
+/// Returns the failure for a replication factor that the broker cannot provide.
+fn invalid_replicas(replicas: i16) -> Failure {
+    let words = format!("cannot keep {replicas} replicas of each partition; pass a lower --replicas, or omit it");
+    Failure::new(Exit::Usage, "invalid_config", words)
 }
 
 /// A source of records, which are in offset order within each partition.

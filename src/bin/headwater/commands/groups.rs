@@ -3,61 +3,109 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use clap::Subcommand;
-use headwater::client::{Positions, ShareOffset};
-use headwater::{GroupListing, GroupState, Offset, PartitionId, Start, TopicName, TopicPartition};
+use clap::{Args, Subcommand};
+use headwater::client::{GroupSummary, Positions, ShareOffset};
+use headwater::{Error, GroupState, Offset, PartitionId, Start, TopicName, TopicPartition};
 use serde::Serialize;
 
 use crate::args::position::parse_position;
-use crate::backend::Backend;
+use crate::args::topic::parse_topic;
 use crate::backend::target::{IfMissing, WithTarget};
+use crate::backend::{Backend, if_permitted};
 use crate::confirm::Confirmation;
-use crate::exit::{Exit, Failure};
+use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
 use crate::output::{Output, Row};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// List all consumer groups
+    /// List all groups, with their type
     List,
     /// Show the committed offset, log end offset, lag and assigned member for each partition
     Describe {
         /// Groups to describe [default: all]
         groups: Vec<String>,
+        /// Group to describe, instead of an operand; can be repeated
+        #[arg(long, short, value_name = "GROUP")]
+        group: Vec<String>,
+        /// Describe all groups, as without any group
+        #[arg(long, hide = true, conflicts_with_all = ["groups", "group"])]
+        all_groups: bool,
     },
     /// Reset the committed offsets of a group that has no members
     Reset {
-        /// Group to reset
-        group: String,
-        /// New position: an offset, a time such as 2013-06-01 (UTC) or -1h, earliest or latest
-        #[arg(long, value_name = "POSITION", value_parser = parse_position, allow_hyphen_values = true)]
-        to: Start,
+        #[command(flatten)]
+        group: GroupArg,
+        #[command(flatten)]
+        to: NewPosition,
         /// Topic to reset; can be repeated [default: all topics for which the group has committed offsets]
-        #[arg(long = "topic", value_name = "TOPIC")]
+        #[arg(long = "topic", short, alias = "topics", value_name = "TOPIC", value_delimiter = ',')]
         topics: Vec<String>,
     },
     /// Delete a group that has no members, with its committed offsets
     Delete {
-        /// Group to delete
-        group: String,
+        #[command(flatten)]
+        group: GroupArg,
         #[command(flatten)]
         consent: Confirmation,
     },
+}
+
+/// The group of a command, which is either its operand or the value of `-g`/`--group`.
+#[derive(Args)]
+#[group(required = true, multiple = false)]
+pub(crate) struct GroupArg {
+    /// Group name
+    #[arg(value_name = "GROUP")]
+    group_operand: Option<String>,
+    /// Group name, instead of the operand
+    #[arg(long, short, value_name = "GROUP")]
+    group: Option<String>,
+}
+
+impl GroupArg {
+    fn name(&self) -> &str {
+        self.group.as_deref().or(self.group_operand.as_deref()).unwrap_or_default()
+    }
+}
+
+/// The position to which a group is reset.
+#[derive(Args)]
+#[group(required = true, multiple = false)]
+pub(crate) struct NewPosition {
+    /// New position: an offset, a time such as 2013-06-01 (UTC) or -1h, earliest or latest
+    #[arg(long, aliases = ["to-offset", "to-datetime"], value_name = "POSITION")]
+    #[arg(value_parser = parse_position, allow_hyphen_values = true)]
+    to: Option<Start>,
+    /// The same as --to earliest
+    #[arg(long)]
+    to_earliest: bool,
+    /// The same as --to latest
+    #[arg(long)]
+    to_latest: bool,
+}
+
+impl NewPosition {
+    fn start(&self) -> Start {
+        self.to.unwrap_or(if self.to_latest { Start::Latest } else { Start::Earliest })
+    }
 }
 
 #[derive(Serialize)]
 struct GroupRow {
     group: String,
     state: &'static str,
-    members: usize,
+    /// The number of members, or `None` if the user may not describe the group.
+    members: Option<usize>,
     #[serde(rename = "type")]
-    kind: &'static str,
+    kind: String,
 }
 
 impl Row for GroupRow {
-    const HEAD: &'static [&'static str] = &["GROUP", "STATE", "MEMBERS"];
+    const HEAD: &'static [&'static str] = &["GROUP", "STATE", "MEMBERS", "TYPE"];
 
     fn cells(&self) -> Vec<String> {
-        vec![self.group.clone(), self.state.into(), self.members.to_string()]
+        let members = self.members.map_or_else(|| "-".into(), |count| count.to_string());
+        vec![self.group.clone(), self.state.into(), members, self.kind.clone()]
     }
 }
 
@@ -70,8 +118,8 @@ struct Progress {
     /// The committed offset, or `None` if the group has not committed in this partition.
     committed: Option<Offset>,
     end: Offset,
-    /// The number of unread records, excluding transaction markers and aborted records. For a share group on a running
-    /// broker, the number of unfinished jobs.
+    /// The number of unread records, excluding transaction markers and aborted records. For a share group, the number
+    /// of unfinished jobs.
     lag: u64,
     /// The ID of the member that the partition is assigned to.
     member: Option<String>,
@@ -107,21 +155,21 @@ pub(crate) fn groups(options: &WithTarget<Command>, output: &mut Output) -> Resu
             let listed: Vec<GroupRow> = store.groups()?.into_iter().map(GroupRow::from).collect();
             output.table(&listed)?;
         }
-        Command::Describe { groups } => {
-            let groups = match groups.is_empty() {
-                true => store.groups()?.into_iter().map(|group| group.group).collect(),
-                false => groups.clone(),
-            };
+        Command::Describe { groups, group, all_groups } if *all_groups || groups.is_empty() && group.is_empty() => {
+            output.table(&describe_all(&mut *store)?)?;
+        }
+        Command::Describe { groups, group, .. } => {
             let mut progress = Vec::new();
-            for group in groups {
-                progress.extend(describe(&mut *store, &group)?);
+            for group in groups.iter().chain(group) {
+                progress.extend(describe_named(&mut *store, group)?);
             }
             output.table(&progress)?;
         }
         Command::Reset { group, to, topics } => {
-            output.table(&reset(&mut *store, group, *to, topics)?)?;
+            output.table(&reset(&mut *store, group.name(), to.start(), topics)?)?;
         }
         Command::Delete { group, consent } => {
+            let group = group.name();
             consent.ask(&format!("delete group {group} and its committed offsets"))?;
             store.delete_group(group)?;
             output.print(&Deleted { group, done: "deleted" }, format_args!("group {group} deleted"))?;
@@ -136,16 +184,44 @@ struct Deleted<'a> {
     done: &'static str,
 }
 
-impl From<GroupListing> for GroupRow {
-    fn from(group: GroupListing) -> Self {
-        let state = match group.state {
-            GroupState::Empty => "empty",
-            GroupState::Stable => "stable",
-            _ => "rebalancing",
+impl From<GroupSummary> for GroupRow {
+    fn from(GroupSummary { group, kind, state, members }: GroupSummary) -> Self {
+        let state = match state {
+            Some(GroupState::Empty) => "empty",
+            Some(GroupState::Stable) => "stable",
+            Some(_) => "rebalancing",
+            None => "unknown",
         };
-        let kind = if group.is_share_group { "share" } else { "consumer" };
-        Self { group: group.group, state, members: group.members, kind }
+        Self { group, state, members, kind }
     }
+}
+
+fn warn(words: &str) {
+    print_stderr(format_args!("warning: {}", escape_control_chars(words)));
+}
+
+/// Describes the groups that the user may describe, and warns of the others.
+fn describe_all(store: &mut dyn Backend) -> Result<Vec<Progress>, Failure> {
+    let mut progress = Vec::new();
+    for GroupSummary { group, .. } in store.groups()? {
+        match describe(store, &group) {
+            Err(Failure::Error { kind: "denied", message, .. }) => warn(&format!("skipped {message}")),
+            described => progress.extend(described?),
+        }
+    }
+    Ok(progress)
+}
+
+/// Describes a group that the user has named, which must exist.
+fn describe_named(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failure> {
+    let progress = describe(store, group)?;
+    if progress.is_empty() {
+        let listed = if_permitted(store.groups())?.into_iter().flatten().find(|it| it.group == group);
+        let GroupRow { kind, members, .. } = listed.ok_or_else(|| Error::UnknownGroup { group: group.into() })?.into();
+        let members = members.map(|count| format!("; members: {count}")).unwrap_or_default();
+        warn(&format!("{kind} group {group:?} has no committed offsets and no assigned partitions{members}"));
+    }
+    Ok(progress)
 }
 
 /// Returns the committed offset, log end offset and lag of `group` in each partition for which it has a committed
@@ -153,13 +229,13 @@ impl From<GroupListing> for GroupRow {
 fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failure> {
     let shared = store.share_offsets(group)?;
     let committed = positions(store, group, shared.as_deref())?;
-    let members = store.members(group)?;
+    // The offsets are shown even if the broker does not tell the members, which may read topics that the user may not see.
+    let members = if_permitted(store.members(group))?.unwrap_or_else(|| {
+        warn(&format!("the broker does not show the members of group {group:?}"));
+        Vec::new()
+    });
     let read = members.iter().flat_map(|member| &member.partitions);
     let partitions: BTreeSet<TopicPartition> = committed.keys().chain(read).cloned().collect();
-    if partitions.is_empty() && members.is_empty() && shared.is_none() {
-        let words = format!("group {group:?} does not exist: it has no members and no committed offsets");
-        return Err(Failure::new(Exit::NotFound, "unknown_group", words));
-    }
     let unreadable = if shared.is_some() { BTreeMap::new() } else { store.count_unreadable(group)? };
     let unfinished: BTreeMap<_, _> = shared.iter().flatten().filter_map(|it| Some((&it.partition, it.lag?))).collect();
     let mut progress = Vec::new();
@@ -167,14 +243,21 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
     for place in partitions {
         // The set is sorted by topic, so each topic's ranges are fetched only once.
         if topic.as_ref().is_none_or(|(name, ..)| *name != place.topic) {
-            topic = Some((place.topic.clone(), store.ranges(&place.topic)?));
+            let ranges = match store.ranges(&place.topic) {
+                Err(Failure::Error { kind: "denied" | "unknown_topic", message, .. }) => {
+                    warn(&format!("skipped a topic of group {group:?}: {message}"));
+                    Vec::new()
+                }
+                ranges => ranges?,
+            };
+            topic = Some((place.topic.clone(), ranges));
         }
         let range = topic.as_ref().and_then(|(_, ranges)| ranges.get(place.partition as usize));
-        let Range { start, end } = range.cloned().unwrap_or_default();
+        let Some(Range { start, end }) = range.cloned() else { continue };
         let offset = committed.get(&place).copied();
         let owners = members.iter().filter(|member| member.partitions.contains(&place));
         let owners: Vec<String> = owners.map(|member| member.id.clone()).collect();
-        let unread = end.saturating_sub(offset.unwrap_or(start) + unreadable.get(&place).unwrap_or(&0));
+        let unread = end.saturating_sub(offset.unwrap_or(start)).saturating_sub(*unreadable.get(&place).unwrap_or(&0));
         progress.push(Progress {
             group: group.into(),
             topic: place.topic.to_string(),
@@ -198,13 +281,13 @@ fn positions(store: &mut dyn Backend, group: &str, shared: Option<&[ShareOffset]
 }
 
 fn reset(store: &mut dyn Backend, group: &str, to: Start, topics: &[String]) -> Result<Vec<Progress>, Failure> {
-    let named = topics.iter().map(|name| TopicName::new(name).map_err(headwater::Error::from));
-    let mut topics: Vec<TopicName> = named.collect::<Result<_, _>>()?;
+    let mut topics: Vec<TopicName> = topics.iter().map(|name| parse_topic(name)).collect::<Result<_, _>>()?;
     if topics.is_empty() {
         let shared = store.share_offsets(group)?;
         topics.extend(positions(store, group, shared.as_deref())?.into_keys().map(|place| place.topic));
-        topics.dedup();
     }
+    topics.sort();
+    topics.dedup();
     if topics.is_empty() {
         let words = format!("group {group} has no committed offsets; pass --topic TOPIC to choose the topic to reset");
         return Err(Failure::new(Exit::NotFound, "unknown_group", words));

@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, value_parser};
+use headwater::client::{Replicas, TopicSetting};
 use headwater::{Offset, PartitionId, TopicConfig, TopicName};
 use serde::Serialize;
 
-use crate::backend::Backend;
+use crate::args::topic::TopicArg;
+use crate::args::units::parse_setting;
 use crate::backend::target::{IfMissing, Target};
-use crate::commands::produce::pair;
+use crate::backend::{Backend, if_permitted};
 use crate::confirm::Confirmation;
-use crate::exit::Failure;
+use crate::exit::{Failure, escape_control_chars, print_stderr};
 use crate::output::{Output, Row};
 
 #[derive(Args)]
@@ -26,34 +28,43 @@ pub(crate) struct Topics {
 pub(crate) enum Command {
     /// List all topics (the default subcommand)
     List,
-    /// Show a topic's settings and the start and end offset of each partition
+    /// Show a topic's settings, and the offsets, leader and replicas of each partition
     Describe {
-        /// Topic to describe
-        topic: String,
+        #[command(flatten)]
+        topic: TopicArg,
     },
     /// Create a topic
     Create {
-        /// Topic to create
-        topic: String,
+        #[command(flatten)]
+        topic: TopicArg,
         #[command(flatten)]
         change: Change,
+        /// Number of copies of each partition [default: the broker's]
+        #[arg(long, short, alias = "replication-factor", value_name = "NUMBER", value_parser = value_parser!(i16).range(1..))]
+        replicas: Option<i16>,
+        /// Succeed without a change if the topic exists
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Change a topic's settings or add partitions
     Alter {
-        /// Topic to change
-        topic: String,
+        #[command(flatten)]
+        topic: TopicArg,
         #[command(flatten)]
         change: Change,
         /// Return a setting to its default; can be repeated
-        #[arg(long, value_name = "NAME")]
+        #[arg(long, alias = "delete-config", value_name = "NAME", value_delimiter = ',')]
         unset: Vec<String>,
     },
     /// Delete a topic and all its records
     Delete {
-        /// Topic to delete
-        topic: String,
+        #[command(flatten)]
+        topic: TopicArg,
         #[command(flatten)]
         consent: Confirmation,
+        /// Succeed if the topic does not exist
+        #[arg(long)]
+        if_exists: bool,
     },
 }
 
@@ -61,10 +72,11 @@ pub(crate) enum Command {
 #[derive(Args)]
 pub(crate) struct Change {
     /// Total number of partitions. `alter` can only increase it [default for `create`: 1]
-    #[arg(long, value_name = "NUMBER")]
+    #[arg(long, short, value_name = "NUMBER")]
     partitions: Option<PartitionId>,
-    /// Topic setting under its Kafka name, such as retention.ms=86400000; can be repeated
-    #[arg(long = "set", value_name = "NAME=VALUE", value_parser = pair)]
+    /// Topic setting under its Kafka name, such as retention.ms=7d or segment.bytes=64M; can be repeated
+    #[arg(long = "set", short = 'c', visible_alias = "config", aliases = ["topic-config", "add-config"])]
+    #[arg(value_name = "NAME=VALUE", value_parser = parse_setting)]
     settings: Vec<(String, String)>,
 }
 
@@ -96,9 +108,14 @@ impl Change {
 }
 
 /// Validates the names given to `--unset`, and returns each once. Kafka itself would ignore an unknown name.
-fn checked_unset(names: &[String], change: &Change) -> Result<Vec<String>, Failure> {
+fn checked_unset(store: &mut dyn Backend, topic: &TopicName, names: &[String], change: &Change) -> Result<Vec<String>, Failure> {
     for name in names {
-        TopicConfig::default().unset(name)?;
+        // Another broker may have settings that Headwater does not know.
+        if let Err(unknown) = TopicConfig::default().unset(name)
+            && !store.settings(topic)?.iter().any(|it| it.name == *name)
+        {
+            return Err(unknown.into());
+        }
         if change.settings.iter().any(|(set, _)| set == name) {
             return Err(Failure::usage(format!("--unset {name} conflicts with --set {name}; pass one")));
         }
@@ -111,12 +128,12 @@ struct TopicRow {
     topic: String,
     partitions: PartitionId,
     /// The sum of log end offset minus log start offset over all partitions. It includes offsets removed by compaction
-    /// and transaction markers.
+    /// and transaction markers, so the table does not call it a number of records.
     records: u64,
 }
 
 impl Row for TopicRow {
-    const HEAD: &'static [&'static str] = &["TOPIC", "PARTITIONS", "RECORDS"];
+    const HEAD: &'static [&'static str] = &["TOPIC", "PARTITIONS", "OFFSETS"];
 
     fn cells(&self) -> Vec<String> {
         vec![self.topic.clone(), self.partitions.to_string(), self.records.to_string()]
@@ -126,64 +143,101 @@ impl Row for TopicRow {
 #[derive(Serialize)]
 struct Described {
     topic: String,
-    settings: BTreeMap<&'static str, String>,
+    /// The settings in the notation of [`TopicConfig::entries`], or `None` if the user may not read them.
+    settings: Option<BTreeMap<&'static str, String>>,
+    /// The settings that were set on the topic, in Kafka's notation.
+    overrides: Option<BTreeMap<String, String>>,
     partitions: Vec<Partition>,
 }
 
 #[derive(Serialize)]
 struct Partition {
     partition: PartitionId,
-    first: Offset,
-    end: Offset,
+    /// The log start offset, or `None` if the partition has no leader that could tell it.
+    first: Option<Offset>,
+    end: Option<Offset>,
+    leader: Option<i32>,
+    replicas: Vec<i32>,
+    in_sync: Vec<i32>,
 }
 
 impl Row for Partition {
-    const HEAD: &'static [&'static str] = &["PARTITION", "FIRST", "END"];
+    const HEAD: &'static [&'static str] = &["PARTITION", "FIRST", "END", "LEADER", "REPLICAS", "ISR"];
 
     fn cells(&self) -> Vec<String> {
-        vec![self.partition.to_string(), self.first.to_string(), self.end.to_string()]
+        let offsets = [joined(self.first), joined(self.end)];
+        let nodes = [joined(self.leader), joined(&self.replicas), joined(&self.in_sync)];
+        [self.partition.to_string()].into_iter().chain(offsets).chain(nodes).collect()
     }
+}
+
+/// Formats values with commas between them, or as a dash if there are none.
+fn joined(values: impl IntoIterator<Item: ToString>) -> String {
+    let values: Vec<String> = values.into_iter().map(|value| value.to_string()).collect();
+    if values.is_empty() { "-".into() } else { values.join(",") }
 }
 
 pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failure> {
     let command = options.command.as_ref().unwrap_or(&Command::List);
     let missing = if matches!(command, Command::Create { .. }) { IfMissing::Create } else { IfMissing::Fail };
     let mut store = options.target.open(missing)?;
-    let parse = |name: &String| TopicName::new(name).map_err(headwater::Error::from);
     match command {
-        Command::List => {
-            let mut listed = Vec::new();
-            for topic in store.topics()? {
-                let partitions = partitions(&mut *store, &topic)?;
-                let records = partitions.iter().map(|partition| partition.end - partition.first).sum();
-                let count = partitions.len() as PartitionId;
-                listed.push(TopicRow { topic: topic.to_string(), partitions: count, records });
+        Command::List => output.table(&list(&mut *store)?)?,
+        Command::Describe { topic } => describe(&mut *store, &topic.name()?, output)?,
+        Command::Create { topic, change, replicas, if_not_exists } => {
+            let (topic, change) = (topic.name()?, change.normalized()?);
+            match store.create_replicated(&topic, change.partitions, *replicas, &change.settings) {
+                Err(Failure::Error { kind: "topic_exists", .. }) if *if_not_exists => {
+                    print_change(&topic, ("unchanged", "already exists"), None, output)?;
+                }
+                created => {
+                    created?;
+                    let count = partitions_after(&mut *store, &topic, &change);
+                    print_change(&topic, ("made", "created"), count, output)?;
+                }
             }
-            output.table(&listed)?;
-        }
-        Command::Describe { topic } => describe(&mut *store, &parse(topic)?, output)?,
-        Command::Create { topic, change } => {
-            let (topic, change) = (parse(topic)?, change.normalized()?);
-            store.create(&topic, change.partitions, &change.settings)?;
-            print_change(&mut *store, &topic, "made", output)?;
         }
         Command::Alter { topic, change, unset } => {
             if change.partitions.is_none() && change.settings.is_empty() && unset.is_empty() {
                 let words = "no change was given; pass --partitions NUMBER, --set NAME=VALUE or --unset NAME";
                 return Err(Failure::usage(words));
             }
-            let (topic, change) = (parse(topic)?, change.normalized()?);
-            store.alter(&topic, change.partitions, &change.settings, &checked_unset(unset, &change)?)?;
-            print_change(&mut *store, &topic, "altered", output)?;
+            let (topic, change) = (topic.name()?, change.normalized()?);
+            let unset = checked_unset(&mut *store, &topic, unset, &change)?;
+            store.alter(&topic, change.partitions, &change.settings, &unset)?;
+            print_change(&topic, ("altered", "altered"), partitions_after(&mut *store, &topic, &change), output)?;
         }
-        Command::Delete { topic, consent } => {
-            let topic = parse(topic)?;
+        Command::Delete { topic, consent, if_exists } => {
+            let topic = topic.name()?;
             consent.ask(&format!("delete topic {topic} and all its records"))?;
-            store.delete(&topic)?;
-            output.print(&Changed { topic: topic.as_str(), done: "deleted" }, format_args!("topic {topic} deleted"))?;
+            let done = match store.delete(&topic) {
+                Err(Failure::Error { kind: "unknown_topic", .. }) if *if_exists => ("unchanged", "does not exist"),
+                deleted => deleted.map(|()| ("deleted", "deleted"))?,
+            };
+            print_change(&topic, done, None, output)?;
         }
     }
     store.close()
+}
+
+fn list(store: &mut dyn Backend) -> Result<Vec<TopicRow>, Failure> {
+    let mut listed = Vec::new();
+    for topic in store.topics()? {
+        let ranges = match store.ranges(&topic) {
+            // The topic was deleted after it was listed.
+            Err(Failure::Error { kind: "unknown_topic", .. }) => continue,
+            ranges => ranges?,
+        };
+        let records = ranges.iter().map(|range| range.end - range.start).sum();
+        listed.push(TopicRow { topic: topic.to_string(), partitions: ranges.len() as PartitionId, records });
+    }
+    Ok(listed)
+}
+
+/// Returns the partition count after a change that has succeeded, or `None` if the broker does not tell it. Neither
+/// `Create` nor `AlterConfigs` permits describing a topic, and Kafka's nodes learn of a new topic with a delay.
+fn partitions_after(store: &mut dyn Backend, topic: &TopicName, change: &Change) -> Option<PartitionId> {
+    change.partitions.or_else(|| store.partitions(topic).ok())
 }
 
 #[derive(Serialize)]
@@ -192,33 +246,57 @@ struct Changed<'a> {
     done: &'static str,
 }
 
+/// Prints the outcome of a change. `done` is its stable JSON value, and `verb` its text.
 fn print_change(
-    store: &mut dyn Backend,
     topic: &TopicName,
-    done: &'static str,
+    (done, verb): (&'static str, &str),
+    partitions: Option<PartitionId>,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let partitions = store.config(topic)?.partitions;
-    // `made` is the stable JSON value.
-    let verb = if done == "made" { "created" } else { done };
-    let words = format!("topic {topic} {verb}; partitions: {partitions}");
-    output.print(&Changed { topic: topic.as_str(), done }, words)
+    let partitions = partitions.map(|count| format!("; partitions: {count}")).unwrap_or_default();
+    output.print(&Changed { topic: topic.as_str(), done }, format_args!("topic {topic} {verb}{partitions}"))
 }
 
 fn describe(store: &mut dyn Backend, topic: &TopicName, output: &mut Output) -> Result<(), Failure> {
-    let settings: BTreeMap<_, _> = store.config(topic)?.entries().into_iter().collect();
-    let described = Described { topic: topic.to_string(), settings, partitions: partitions(store, topic)? };
+    let partitions = partitions(store, topic)?;
+    let mut settings = if_permitted(store.settings(topic))?;
     if output.is_json() {
+        let own = |all: Vec<TopicSetting>| all.into_iter().filter(|it| it.is_own).map(|it| (it.name, it.value)).collect();
+        let entries = store.config_if_permitted(topic)?.map(|config| config.entries().into_iter().collect());
+        let described = Described { topic: topic.to_string(), settings: entries, overrides: settings.map(own), partitions };
         return output.print(&described, "");
     }
-    for (name, value) in described.settings.iter().filter(|(name, _)| **name != "partitions") {
-        writeln!(output, "{name} = {value}")?;
+    let Some(settings) = &mut settings else {
+        print_stderr(format_args!(
+            "warning: the broker does not show the settings of topic {topic}; they need the DescribeConfigs permission"
+        ));
+        return output.table(&partitions);
+    };
+    // A broker has dozens of defaults. Only the main ones are shown.
+    let main = TopicConfig::default().entries();
+    settings.retain(|it| it.is_own || main.iter().any(|(name, _)| *name == it.name));
+    settings.sort_by(|a, b| (!a.is_own, &a.name).cmp(&(!b.is_own, &b.name)));
+    for TopicSetting { name, value, is_own } in settings {
+        let source = if *is_own { "" } else { " (default)" };
+        writeln!(output, "{}{source}", escape_control_chars(&format!("{name} = {value}")))?;
     }
     writeln!(output)?;
-    output.table(&described.partitions)
+    output.table(&partitions)
 }
 
 fn partitions(store: &mut dyn Backend, topic: &TopicName) -> Result<Vec<Partition>, Failure> {
-    let ranges = (0..).zip(store.ranges(topic)?);
-    Ok(ranges.map(|(partition, range)| Partition { partition, first: range.start, end: range.end }).collect())
+    let replicas = store.replicas(topic)?;
+    let ranges = match store.ranges(topic) {
+        // During an outage, the leaders and replicas are what the user is looking for.
+        Err(Failure::Error { kind: "unreachable", message, .. }) if replicas.iter().any(|it| it.leader.is_none()) => {
+            print_stderr(format_args!("warning: the offsets are unknown: {}", escape_control_chars(&message)));
+            Vec::new()
+        }
+        ranges => ranges?,
+    };
+    let row = |(partition, Replicas { leader, nodes, in_sync }): (PartitionId, Replicas)| {
+        let (first, end) = ranges.get(partition as usize).map(|range| (range.start, range.end)).unzip();
+        Partition { partition, first, end, leader, replicas: nodes, in_sync }
+    };
+    Ok((0..).zip(replicas).map(row).collect())
 }

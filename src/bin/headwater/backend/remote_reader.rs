@@ -1,0 +1,169 @@
+//! Reads records from a running broker, alone or in a consumer group.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use headwater::client::{Client, ClientError, Member, Positions};
+use headwater::fault::ErrorCode;
+use headwater::{Error, Offset, RecordView, Start, TopicName, TopicPartition};
+
+use crate::backend::retry::{RETRY_DELAY, Retry};
+use crate::backend::{Reader, RecordCallback};
+use crate::exit::Failure;
+
+/// A [`Reader`] that fetches from a running broker, optionally as a member of a consumer group.
+pub(crate) struct RemoteReader<'a> {
+    client: &'a mut Client,
+    positions: Positions,
+    membership: Option<Membership>,
+    retry: Retry,
+}
+
+struct Membership {
+    group: String,
+    member: Member,
+    /// The start position for partitions without a committed offset.
+    start: Start,
+    /// The time at which the next heartbeat to the group coordinator is due.
+    next_heartbeat: Instant,
+    /// Partitions that the group coordinator has just assigned to this member, whose start offsets have not been looked
+    /// up yet.
+    pending_assignment: Option<Vec<TopicPartition>>,
+}
+
+impl<'a> RemoteReader<'a> {
+    /// Creates a reader without a group.
+    pub(crate) fn new(client: &'a mut Client, positions: Positions) -> Self {
+        Self { client, positions, membership: None, retry: Retry::default() }
+    }
+
+    /// Creates a reader that joins `group` in its first poll.
+    pub(crate) fn in_group(client: &'a mut Client, group: &str, topics: &[TopicName], start: Start) -> Self {
+        let (member, next_heartbeat) = (Member::new(group, topics.to_vec()), Instant::now());
+        let membership = Membership { group: group.into(), member, start, next_heartbeat, pending_assignment: None };
+        Self { membership: Some(membership), ..Self::new(client, Positions::new()) }
+    }
+
+    /// Sends a consumer group heartbeat if one is due. If the member has a new partition assignment, looks up the
+    /// offsets at which to start reading. Does nothing for a reader without a group.
+    fn heartbeat(&mut self) -> Result<(), ClientError> {
+        let Some(Membership { group, member, start, next_heartbeat: due, pending_assignment: share }) =
+            &mut self.membership
+        else {
+            return Ok(());
+        };
+        if Instant::now() >= *due {
+            *share = self.client.beat(member)?.or(share.take());
+            *due = Instant::now() + member.interval();
+        }
+        let Some(places) = &share else { return Ok(()) };
+        self.positions.retain(|place, _| places.contains(place));
+        let mut positions = self.positions.clone();
+        let new: Vec<_> = places.iter().filter(|place| !positions.contains_key(place)).cloned().collect();
+        if !new.is_empty() {
+            positions.extend(self.client.committed_in(group, &new)?);
+        }
+        let uncommitted: Vec<_> = new.into_iter().filter(|place| !positions.contains_key(place)).collect();
+        for places in uncommitted.chunk_by(|one, next| one.topic == next.topic) {
+            let topic = &places[0].topic;
+            // The assignment can have partitions that were added after the client cached the topic's metadata.
+            self.client.partitions(topic)?;
+            let starts = clamped_offsets(self.client, topic, *start)?;
+            let start_of = |place: &TopicPartition| starts.get(place.partition as usize).copied().unwrap_or(0);
+            positions.extend(places.iter().map(|place| (place.clone(), start_of(place))));
+        }
+        (self.positions, *share) = (positions, None);
+        Ok(())
+    }
+
+    fn read(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), ReadError> {
+        self.heartbeat()?;
+        if self.positions.is_empty() {
+            sleep(wait.min(RETRY_DELAY));
+            return Ok(());
+        }
+        let see = &mut |place: &TopicPartition, record: RecordView<'_>| {
+            see(&place.topic, place.partition, record).map_err(ReadError::Callback)
+        };
+        self.client.fetch(&mut self.positions, wait, see)
+    }
+
+    /// Finds a position that is outside its partition's log, and returns the error that `--dir` gives for it.
+    fn out_of_range(&mut self) -> Option<Error> {
+        self.positions.iter().find_map(|(place, &offset)| {
+            let mut bound = |bound| self.client.offsets(&place.topic, bound).ok()?.get(place.partition as usize).copied();
+            let (first, end) = (bound(Start::Earliest)?, bound(Start::Latest)?);
+            let error = Error::OffsetOutOfRange { partition: place.clone(), offset, first, end };
+            (!(first..=end).contains(&offset)).then_some(error)
+        })
+    }
+}
+
+/// Resolves `start` to an offset within each partition of `topic`.
+fn clamped_offsets(client: &mut Client, topic: &TopicName, start: Start) -> Result<Vec<Offset>, ClientError> {
+    let Start::Offset(offset) = start else { return client.offsets(topic, start) };
+    let ranges = client.offsets(topic, Start::Earliest)?.into_iter().zip(client.offsets(topic, Start::Latest)?);
+    Ok(ranges.map(|(first, end)| offset.min(end).max(first)).collect())
+}
+
+/// A failure while fetching and processing records. It separates failed broker requests, which may be retried, from
+/// errors of the caller's record callback, which are not.
+enum ReadError {
+    /// The request to the broker failed.
+    Client(ClientError),
+    /// The record callback failed, for example while writing the output.
+    Callback(Failure),
+}
+
+impl From<ClientError> for ReadError {
+    fn from(error: ClientError) -> Self {
+        Self::Client(error)
+    }
+}
+
+impl Reader for RemoteReader<'_> {
+    fn poll(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), Failure> {
+        match self.read(wait, see) {
+            Ok(()) => {
+                self.retry = Retry::default();
+                Ok(())
+            }
+            Err(ReadError::Client(error @ ClientError::Refused { code: ErrorCode::OFFSET_OUT_OF_RANGE, .. })) => {
+                Err(self.out_of_range().map_or_else(|| error.into(), Failure::from))
+            }
+            Err(ReadError::Client(error)) => self.retry.back_off(self.client, error),
+            Err(ReadError::Callback(failure)) => Err(failure),
+        }
+    }
+
+    fn positions(&self) -> Positions {
+        self.positions.clone()
+    }
+
+    fn commit(&mut self, done: &Positions) -> Result<(), Failure> {
+        let mut retry = Retry::default();
+        while let Some(membership) = &mut self.membership {
+            // A revoked partition's offset belongs to its next owner, which gets the uncommitted records again.
+            let owned = done.iter().filter(|(place, _)| self.positions.contains_key(place));
+            let owned: Vec<_> = owned.map(|(place, offset)| (place.clone(), *offset)).collect();
+            if owned.is_empty() {
+                break;
+            }
+            let Err(error) = self.client.commit(&membership.member, &owned) else { break };
+            retry.back_off(self.client, error)?;
+            membership.next_heartbeat = Instant::now();
+            while let Err(error) = self.heartbeat() {
+                retry.back_off(self.client, error)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn leave(self: Box<Self>) -> Result<(), Failure> {
+        match self.membership.map_or(Ok(()), |membership| self.client.leave(membership.member)) {
+            // If the leave request cannot be delivered, the coordinator removes the member after the session timeout.
+            Err(error) if error.may_pass() => Ok(()),
+            left => Ok(left?),
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Retries of broker requests during a node failure or leader election.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use headwater::client::{Client, ClientError};
+use headwater::fault::ErrorCode;
+
+use crate::exit::Failure;
+use crate::signal;
+
+/// The delay before a failed broker request is retried.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The time for which retriable errors are retried before the command fails.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The time of the first in a series of retriable errors.
+#[derive(Default)]
+pub(crate) struct Retry(Option<Instant>);
+
+impl Retry {
+    /// Prepares a retry after `error`: sleeps briefly, then makes the client look for a reachable node.
+    ///
+    /// # Errors
+    /// Returns `error` if it is not retriable or the retry timeout has expired. Also fails if a termination signal has
+    /// arrived.
+    pub(crate) fn back_off(&mut self, client: &mut Client, error: ClientError) -> Result<(), Failure> {
+        if !error.may_pass() {
+            return Err(to_failure(error));
+        }
+        if self.0.get_or_insert_with(Instant::now).elapsed() > RETRY_TIMEOUT {
+            return Err(to_failure(error).with_detail(format_args!("gave up after {} seconds", RETRY_TIMEOUT.as_secs())));
+        }
+        sleep(RETRY_DELAY);
+        if signal::is_stop_requested() {
+            return Err(Failure::interrupted());
+        }
+        client.look_elsewhere();
+        Ok(())
+    }
+}
+
+/// Converts a client error. A broker's explanation of an invalid name or setting is complete, so it stands alone, as it
+/// does with `--dir`.
+fn to_failure(error: ClientError) -> Failure {
+    let explanation = match &error {
+        ClientError::Refused { code, reason, .. } if !reason.contains(&code.to_string()) => Some(reason.clone()),
+        _ => None,
+    };
+    match (Failure::from(error), explanation) {
+        (Failure::Error { exit, kind: kind @ ("invalid_name" | "invalid_config"), .. }, Some(explanation)) => {
+            Failure::new(exit, kind, explanation)
+        }
+        (failure, _) => failure,
+    }
+}
+
+/// Calls `attempt` until it succeeds, or fails with an error that is not retriable or has lasted too long.
+pub(crate) fn retrying<T>(
+    client: &mut Client,
+    mut attempt: impl FnMut(&mut Client) -> Result<T, ClientError>,
+) -> Result<T, Failure> {
+    let mut retry = Retry::default();
+    loop {
+        match attempt(client) {
+            Ok(value) => return Ok(value),
+            Err(error) => retry.back_off(client, error)?,
+        }
+    }
+}
+
+/// Retries a change that the broker refuses with `when_done` once it has been made. That refusal counts as success if an
+/// earlier attempt may have made the change.
+pub(crate) fn retrying_change(
+    client: &mut Client,
+    when_done: ErrorCode,
+    mut attempt: impl FnMut(&mut Client) -> Result<(), ClientError>,
+) -> Result<(), Failure> {
+    let mut has_failed = false;
+    retrying(client, |client| match attempt(client) {
+        Err(ClientError::Refused { code, .. }) if has_failed && code == when_done => Ok(()),
+        outcome => outcome.inspect_err(|_| has_failed = true),
+    })
+}
