@@ -31,7 +31,12 @@ pub(super) fn relay(broker: SocketAddr, highest: &[(i16, i16)], canned: &[(i16, 
     address
 }
 
-fn serve(mut client: TcpStream, broker: SocketAddr, highest: &[(i16, i16)], canned: &[(i16, Vec<u8>)]) -> io::Result<()> {
+fn serve(
+    mut client: TcpStream,
+    broker: SocketAddr,
+    highest: &[(i16, i16)],
+    canned: &[(i16, Vec<u8>)],
+) -> io::Result<()> {
     let mut broker = TcpStream::connect(broker)?;
     loop {
         let request = read_frame(&mut client)?;

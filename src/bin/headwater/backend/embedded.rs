@@ -6,9 +6,8 @@ use std::time::Duration;
 use headwater::client::{GroupSummary, Positions, Replicas, ShareOffset, TopicSetting, TransactionDescription};
 use headwater::memory;
 use headwater::{
-    Acks, Acl, Alert, Broker, BrokerBuilder, Consumer, Error, GroupMember, IsolationLevel, Offset,
-    PartitionId, Producer, Quota, QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition,
-    User,
+    Acks, Acl, Alert, Broker, BrokerBuilder, Consumer, Error, GroupMember, IsolationLevel, Offset, PartitionId,
+    Producer, Quota, QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
 use crate::backend::{Backend, PartialSend, Reader, RecordCallback, Settings, invalid_replicas};

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use headwater::client::{GroupSummary, Positions, Replicas, ShareOffset, TopicSetting, TransactionDescription};
 use headwater::{
-    Acks, Acl, GroupMember, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record,
-    RecordMetadata, RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
+    Acks, Acl, GroupMember, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record, RecordMetadata,
+    RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
 use crate::exit::{Exit, Failure};
@@ -52,7 +52,12 @@ pub(crate) trait Backend {
     fn settings(&mut self, topic: &TopicName) -> Result<Vec<TopicSetting>, Failure>;
     /// Returns the leader and the replicas of each partition.
     fn replicas(&mut self, topic: &TopicName) -> Result<Vec<Replicas>, Failure>;
-    fn create(&mut self, topic: &TopicName, partitions: Option<PartitionId>, settings: &Settings) -> Result<(), Failure> {
+    fn create(
+        &mut self,
+        topic: &TopicName,
+        partitions: Option<PartitionId>,
+        settings: &Settings,
+    ) -> Result<(), Failure> {
         self.create_replicated(topic, partitions, None, settings)
     }
     /// Creates a topic with the replication factor `replicas`, or with the broker's default.

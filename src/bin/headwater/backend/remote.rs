@@ -10,8 +10,8 @@ use headwater::client::{
 };
 use headwater::fault::ErrorCode;
 use headwater::{
-    Acks, Acl, Error, GroupMember, InvalidName, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record, RecordMetadata,
-    Start, TopicConfig, TopicName, TopicPartition, User,
+    Acks, Acl, Error, GroupMember, InvalidName, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record,
+    RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
 use crate::backend::remote_reader::RemoteReader;
@@ -25,13 +25,14 @@ pub(crate) struct Remote(pub(crate) Client);
 impl Remote {
     /// Explains a failed send. A broker has one error code for a missing topic and a missing partition.
     fn about_send(&mut self, topic: &TopicName, sending: &Sending<'_>, failure: Failure) -> Failure {
-        let (Failure::Error { kind: "unknown_topic", .. }, Some(partition)) =
-            (&failure, sending.highest_partition())
+        let (Failure::Error { kind: "unknown_topic", .. }, Some(partition)) = (&failure, sending.highest_partition())
         else {
             return about(topic)(failure);
         };
         match self.partitions(topic) {
-            Ok(partitions) if partition >= partitions => Error::UnknownPartition { topic: topic.to_string(), partition, partitions }.into(),
+            Ok(partitions) if partition >= partitions => {
+                Error::UnknownPartition { topic: topic.to_string(), partition, partitions }.into()
+            }
             _ => about(topic)(failure),
         }
     }
@@ -47,6 +48,22 @@ fn about(topic: &TopicName) -> impl Fn(Failure) -> Failure {
         Failure::Error { kind: "unknown_topic", .. } => Error::UnknownTopic { topic: topic.to_string() }.into(),
         Failure::Error { kind: "topic_exists", .. } => Error::TopicExists { topic: topic.to_string() }.into(),
         failure => failure,
+    }
+}
+
+/// Returns all committed offsets of a group. Some brokers, such as librdkafka's mock cluster, send a malformed response
+/// unless the request names the partitions.
+fn committed(client: &mut Client, group: &str) -> Result<Vec<(TopicPartition, Offset)>, ClientError> {
+    match client.committed(group) {
+        Err(ClientError::Strange { .. }) => {
+            let mut places = Vec::new();
+            for topic in client.topics()? {
+                let partitions = 0..client.partitions(&topic)?;
+                places.extend(partitions.map(|partition| TopicPartition { topic: topic.clone(), partition }));
+            }
+            client.committed_in(group, &places)
+        }
+        committed => committed,
     }
 }
 
@@ -89,7 +106,8 @@ impl Backend for Remote {
             (validated, _) => validated.map(Ok),
         });
         validated.map_err(about(topic))??;
-        retrying_change(&mut self.0, ErrorCode::TOPIC_ALREADY_EXISTS, |client| request(client, false)).map_err(about(topic))
+        retrying_change(&mut self.0, ErrorCode::TOPIC_ALREADY_EXISTS, |client| request(client, false))
+            .map_err(about(topic))
     }
 
     fn alter(
@@ -169,7 +187,7 @@ impl Backend for Remote {
     }
 
     fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, Failure> {
-        match retrying(&mut self.0, |client| client.committed(group)) {
+        match retrying(&mut self.0, |client| committed(client, group)) {
             Err(Failure::Error { kind: "unknown_group", .. }) => Ok(Vec::new()),
             committed => committed,
         }
@@ -193,7 +211,9 @@ impl Backend for Remote {
 
     fn delete_group(&mut self, group: &str) -> Result<(), Failure> {
         match retrying_change(&mut self.0, ErrorCode::GROUP_ID_NOT_FOUND, |client| client.delete_group(group)) {
-            Err(Failure::Error { kind: "unknown_group", .. }) => Err(Error::UnknownGroup { group: group.into() }.into()),
+            Err(Failure::Error { kind: "unknown_group", .. }) => {
+                Err(Error::UnknownGroup { group: group.into() }.into())
+            }
             deleted => deleted,
         }
     }

@@ -91,7 +91,8 @@ impl<'a> RemoteReader<'a> {
     /// Finds a position that is outside its partition's log, and returns the error that `--dir` gives for it.
     fn out_of_range(&mut self) -> Option<Error> {
         self.positions.iter().find_map(|(place, &offset)| {
-            let mut bound = |bound| self.client.offsets(&place.topic, bound).ok()?.get(place.partition as usize).copied();
+            let mut bound =
+                |bound| self.client.offsets(&place.topic, bound).ok()?.get(place.partition as usize).copied();
             let (first, end) = (bound(Start::Earliest)?, bound(Start::Latest)?);
             let error = Error::OffsetOutOfRange { partition: place.clone(), offset, first, end };
             (!(first..=end).contains(&offset)).then_some(error)

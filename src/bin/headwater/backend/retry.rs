@@ -30,7 +30,9 @@ impl Retry {
             return Err(to_failure(error));
         }
         if self.0.get_or_insert_with(Instant::now).elapsed() > RETRY_TIMEOUT {
-            return Err(to_failure(error).with_detail(format_args!("gave up after {} seconds", RETRY_TIMEOUT.as_secs())));
+            return Err(
+                to_failure(error).with_detail(format_args!("gave up after {} seconds", RETRY_TIMEOUT.as_secs()))
+            );
         }
         sleep(RETRY_DELAY);
         if signal::is_stop_requested() {

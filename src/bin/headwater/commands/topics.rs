@@ -108,7 +108,12 @@ impl Change {
 }
 
 /// Validates the names given to `--unset`, and returns each once. Kafka itself would ignore an unknown name.
-fn checked_unset(store: &mut dyn Backend, topic: &TopicName, names: &[String], change: &Change) -> Result<Vec<String>, Failure> {
+fn checked_unset(
+    store: &mut dyn Backend,
+    topic: &TopicName,
+    names: &[String],
+    change: &Change,
+) -> Result<Vec<String>, Failure> {
     for name in names {
         // Another broker may have settings that Headwater does not know.
         if let Err(unknown) = TopicConfig::default().unset(name)
@@ -261,9 +266,11 @@ fn describe(store: &mut dyn Backend, topic: &TopicName, output: &mut Output) -> 
     let partitions = partitions(store, topic)?;
     let mut settings = if_permitted(store.settings(topic))?;
     if output.is_json() {
-        let own = |all: Vec<TopicSetting>| all.into_iter().filter(|it| it.is_own).map(|it| (it.name, it.value)).collect();
+        let own =
+            |all: Vec<TopicSetting>| all.into_iter().filter(|it| it.is_own).map(|it| (it.name, it.value)).collect();
         let entries = store.config_if_permitted(topic)?.map(|config| config.entries().into_iter().collect());
-        let described = Described { topic: topic.to_string(), settings: entries, overrides: settings.map(own), partitions };
+        let described =
+            Described { topic: topic.to_string(), settings: entries, overrides: settings.map(own), partitions };
         return output.print(&described, "");
     }
     let Some(settings) = &mut settings else {
