@@ -65,6 +65,8 @@ pub(super) fn advice(rest: &[u8]) -> &'static str {
         "; JSON has no NaN or Infinity, so write null or a string"
     } else if starts_with(&["//", "/*", "#"]) {
         "; JSON has no comments, so remove them"
+    } else if starts_with(&["`"]) {
+        "; remove the Markdown code fence"
     } else if starts_with(&["'"]) {
         "; JSON strings need double quotes"
     } else if starts_with(&["None", "True", "False"]) {

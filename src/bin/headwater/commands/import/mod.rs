@@ -157,6 +157,9 @@ impl<'a> Sender<'a> {
         self.tell(&format!("detected {}", reader.detected.summary()));
         reader.notes.iter().for_each(|note| self.note(note.clone()));
         let (skip, records) = (self.options.skip_records, reader.tally.records);
+        if records == 0 {
+            self.note("warning: the input has no records".into());
+        }
         if skip > records {
             return Err(Failure::usage(format!("--skip-records is {skip}, but the input has only {records} records")));
         }

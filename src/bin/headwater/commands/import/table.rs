@@ -37,6 +37,9 @@ pub(super) fn check(reader: &mut Reader) -> Result<(), InputError> {
     let plan = with_source(input, &detected, |source| {
         Plan::scan_with(source, &table_options, &mut |cells| survey.add(cells))
     })?;
+    if plan.columns.is_empty() && (options.key.is_some() || options.times.column().is_some()) {
+        return Err(InputError::Usage("the input is empty, so it has no column for --key or --time".into()));
+    }
     let is_stated = options.format.or(input.named_format).is_some() || options.table.given_option().is_some();
     if input.format == InputFormat::Csv && !is_stated && plan.columns.len() < 2 {
         return Err(InputError::Usage("cannot detect the format; pass --format csv or --format json".into()));
