@@ -62,7 +62,9 @@ impl Input {
             let bytes = Bytes::Stream(RefCell::new(Some(stream)));
             return Ok(Self { format, named_format, progress, encoding, bytes });
         }
-        note(format!("copying the input to a temporary file in {}, to check it first", temp_dir().display()));
+        if !path.is_file() {
+            note(format!("copying the input to a temporary file in {}, to check it first", temp_dir().display()));
+        }
         Self::from_file(spool(stream)?, named_format, options)
     }
 
