@@ -92,6 +92,7 @@ const SCRIPT: &[(i32, &str)] = &[
     (3, "groups reset h --to 0"),
     (3, "groups reset g --to 0 --topic u"),
     (3, "groups delete h"),
+    (0, "groups delete g"),
     (0, "topics delete t"),
     (0, "groups list"),
     (0, "groups describe"),

@@ -41,12 +41,19 @@ impl Remote {
 /// Returns a function that words a failure that concerns `topic` as `--dir` does.
 fn about(topic: &TopicName) -> impl Fn(Failure) -> Failure {
     move |failure| match failure {
-        Failure::Error { kind: "unknown_topic", .. } if topic.is_internal() => {
+        Failure::Error { kind: "unknown_topic" | "invalid_name", .. }
+            if topic.is_internal() && !topic.as_str().starts_with("__headwater") =>
+        {
             let reason = "it is reserved for one of the broker's own topics";
             Error::from(InvalidName { what: "topic name", name: topic.to_string(), reason }).into()
         }
         Failure::Error { kind: "unknown_topic", .. } => Error::UnknownTopic { topic: topic.to_string() }.into(),
         Failure::Error { kind: "topic_exists", .. } => Error::TopicExists { topic: topic.to_string() }.into(),
+        Failure::Error { kind: "invalid_config", ref message, .. } => {
+            // The library's error for an unknown setting lists the known ones.
+            let unknown = message.strip_prefix("Unknown topic config name: ");
+            unknown.and_then(|name| TopicConfig::default().unset(name).err()).map_or(failure, Failure::from)
+        }
         failure => failure,
     }
 }
@@ -119,6 +126,10 @@ impl Backend for Remote {
     ) -> Result<(), Failure> {
         // The change takes two requests, so validate the second before sending the first.
         let (name, current) = (topic.as_str(), partitions.map(|_| self.partitions(topic)).transpose()?);
+        if let Some((wanted, current)) = partitions.zip(current).filter(|(wanted, current)| wanted < current) {
+            let limit = format!("the partition count cannot be decreased, and {topic} has {current}");
+            return Err(Error::InvalidConfig { setting: "partitions", value: wanted.to_string(), limit }.into());
+        }
         let partitions = partitions.filter(|_| partitions != current);
         if let Some(partitions) = partitions {
             retrying(&mut self.0, |client| client.validate_partitions(name, partitions))?;
