@@ -54,6 +54,10 @@ pub(super) fn emit(
     if file.expecting == Expecting::FirstLine {
         // A writer without `O_APPEND` keeps its offset when its file is truncated, and so leaves a hole.
         used = bytes.iter().take_while(|byte| **byte == 0).count() / text.width * text.width;
+        if used == bytes.len() && !is_file_end {
+            // The last zeros can be the start of a character in big-endian UTF-16 or UTF-32.
+            return Ok(used / 4 * 4);
+        }
     }
     while used < bytes.len() {
         let rest = &bytes[used..];
