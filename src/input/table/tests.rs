@@ -270,7 +270,7 @@ mod workbooks {
     #[test]
     fn a_sheet_keeps_the_types_of_its_cells() {
         let mut workbook = Workbook::new();
-        workbook.add_worksheet().set_name("Empty").unwrap();
+        workbook.add_worksheet().set_name("Cover").unwrap().write_column(0, 0, ["Export", "Today"]).unwrap();
         let sheet = workbook.add_worksheet().set_name("Orders").unwrap();
         let date = Format::new().set_num_format("yyyy-mm-dd");
         sheet.write(0, 1, "Report").unwrap().write_row(2, 1, ["zip ", "amount", "paid", "at"]).unwrap();
@@ -299,7 +299,7 @@ mod workbooks {
         assert_eq!(json, expected);
         assert!(["\"Far\"", "\"Report\"", "#DIV/0!"].iter().all(|word| notes.contains(word)), "{notes}");
         assert_eq!(read(&bytes, Some("3")).0, r#"{"a":null,"column_16384":1}"#);
-        assert!(read(&bytes, Some("Other")).0.contains("the sheets are \"Empty\", \"Orders\""));
+        assert!(read(&bytes, Some("Other")).0.contains("the sheets are \"Cover\", \"Orders\""));
         assert!(read(&bytes[..bytes.len() / 2], None).0.starts_with("cannot read the workbook"));
     }
 

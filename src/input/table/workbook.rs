@@ -113,7 +113,7 @@ fn check_sizes(input: &mut dyn ReadSeek) -> Result<(), InputError> {
     Ok(())
 }
 
-/// Returns the layout and the name of the sheet that `options` select, or else of the first visible one with rows.
+/// Returns the layout and the name of the sheet that `options` select, or else of the first visible one with a table.
 pub(super) fn detect(
     mut input: Input<'_>,
     options: &TableOptions,
@@ -136,6 +136,7 @@ pub(super) fn detect(
         let missing = || InputError::Usage(format!("sheet {wanted:?} does not exist; the sheets are {}", list(None)));
         candidates = vec![named.or_else(numbered).ok_or_else(missing)?];
     }
+    let mut chosen = None;
     for sheet in candidates {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         read_sheet::<InputError>(&mut workbook, &sheet.name, &mut |row| {
@@ -146,13 +147,22 @@ pub(super) fn detect(
             Ok(rows.len() < SAMPLE_ROWS && bytes < MAX_ROW_BYTES)
         })?;
         let dialect = Dialect { delimiter: NO_DELIMITER, quote: None };
-        let Some(mut layout) = Layout::from_rows(&rows, dialect, true, options)? else { continue };
-        if options.sheet.is_none() && sheets.len() > 1 {
-            layout.notes.insert(0, format!("the other sheets are not read: {} (see --sheet)", list(Some(&sheet.name))));
+        let Some(layout) = Layout::from_rows(&rows, dialect, true, options).transpose() else { continue };
+        // A cover sheet has a few lines in one column.
+        let is_table = rows.len() > 10 || rows.iter().filter(|row| filled(row).count() > 1).count() > 1;
+        if chosen.is_none() || (is_table && sheet.visible == SheetVisible::Visible) {
+            chosen = Some((layout, sheet));
         }
-        return Ok(Some((layout, Some(sheet.name.clone()))));
+        if is_table {
+            break;
+        }
     }
-    Ok(None)
+    let Some((layout, sheet)) = chosen else { return Ok(None) };
+    let mut layout = layout?;
+    if options.sheet.is_none() && sheets.len() > 1 {
+        layout.notes.insert(0, format!("the other sheets are not read: {} (see --sheet)", list(Some(&sheet.name))));
+    }
+    Ok(Some((layout, Some(sheet.name.clone()))))
 }
 
 /// Calls `visit` with each row of `sheet` that has cells, from `first_line` on.
