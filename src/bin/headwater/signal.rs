@@ -35,7 +35,6 @@ pub(crate) enum OnHangUp {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(not(unix), expect(dead_code, reason = "only Unix has SIGHUP"))]
 enum Signal {
     Terminate,
     HangUp,

@@ -166,7 +166,7 @@ fn run(options: &Serve, manager: &ServiceManager, is_json: bool) -> Result<(), F
     options.listeners.check_addresses(options.observe.as_deref(), options.ui.as_deref())?;
     let definitions = options.pipelines.as_deref().map(pipeline_file::load).transpose()?;
     manager.status(&format!("opening {}", options.dir.display()));
-    let broker = match manager.without_timeout(|| open(options, &mut stop)) {
+    let broker = match manager.extend_during(Duration::MAX, || open(options, &mut stop)) {
         Err(Failure::Error { kind: "locked", .. }) if stop.is_requested() => return Ok(()),
         opened => opened?,
     };
@@ -177,9 +177,9 @@ fn run(options: &Serve, manager: &ServiceManager, is_json: bool) -> Result<(), F
     } else {
         let ports = Ports::open(options, &broker)?;
         let start = |definitions| Pipelines::start(&broker, &options.dir, definitions, is_json);
-        let mut pipelines = manager.without_timeout(|| definitions.map(start).transpose())?;
+        let mut pipelines = manager.extend_during(Duration::MAX, || definitions.map(start).transpose())?;
         supervise(options, &broker, manager, &mut stop, &ports.kafka, pipelines.as_mut());
-        manager.without_timeout(|| shut_down(broker, ports, pipelines, within))
+        manager.extend_during(within, || shut_down(broker, ports, pipelines, within))
     };
     if closed.is_ok() {
         // Closing has ended the stream of alerts, so the thread only has to queue the last ones.

@@ -72,8 +72,8 @@ impl ServiceManager {
         self.extend_timeout(time.saturating_add(EXTENSION));
     }
 
-    /// Runs `work`, and keeps the manager from timing out until it returns.
-    pub(super) fn without_timeout<T>(&self, work: impl FnOnce() -> T) -> T {
+    /// Runs `work`, and keeps the manager from timing out until it returns or `limit` has passed.
+    pub(super) fn extend_during<T>(&self, limit: Duration, work: impl FnOnce() -> T) -> T {
         if !self.is_present() {
             return work();
         }
@@ -83,7 +83,8 @@ impl ServiceManager {
             let _working = working;
             // Without the thread, the unit's own timeouts apply.
             let _ = Builder::new().name("notify".into()).spawn_scoped(scope, move || {
-                loop {
+                let since = Instant::now();
+                while since.elapsed() < limit {
                     self.extend_timeout(EXTENSION);
                     self.keep_alive();
                     let interval = EXTENSION_INTERVAL.min(self.keep_alive_interval());
