@@ -24,6 +24,8 @@ fn node_and_client_send_in_order_after_a_cancelled_send() {
             assert_eq!(producer.send_async(Record::new("b").header("h", "v")).await?.offset, 1);
             drop(producer.produce_nowait(Record::new("c"))?);
             assert_eq!(producer.send_batch_async(&[Record::new("d")]).await?[0].offset, 3);
+            // Only a node can have named producers.
+            let topic = node.topic(name).open_async().await?;
             let mut loader = topic.producer_builder().build_idempotent_async("loader").await?;
             assert!(loader.send_async(1, Record::new("e")).await?.is_new());
 
