@@ -55,7 +55,7 @@ fn import_consume_by_date_and_export_round_trip() {
     let (file, text) = flights(dir.path());
     let before = text.lines().skip(1).take_while(|line| line.rsplit(',').next() < Some("2013-01-02T00")).count();
     on_both(|headwater| {
-        let (code, words, _) = headwater(&["import", "--topic", "flights", "--key", "carrier", &file]);
+        let (code, words, _) = headwater(&["import", "--topic", "flights", "--key", "carrier", "--null", "NA", &file]);
         assert!(code == 0 && words.starts_with("2000 records imported to flights"), "{code}: {words}");
         assert!(words.ends_with("timestamps from time_hour\n"), "{words}");
 
@@ -67,7 +67,7 @@ fn import_consume_by_date_and_export_round_trip() {
 
         let (csv, json) = (dir.path().join("out.csv"), dir.path().join("out.jsonl"));
         let [csv, json] = [&csv, &json].map(|path| path.to_str().unwrap());
-        assert_eq!(headwater(&["export", "--topic", "flights", csv]).0, 0);
+        assert_eq!(headwater(&["export", "--topic", "flights", "--null", "NA", csv]).0, 0);
         assert!(std::fs::read_to_string(csv).unwrap() == text, "the exported CSV differs from the imported file");
         assert_eq!(headwater(&["export", "--topic", "flights", json]).0, 0);
         assert_eq!(headwater(&["import", "--topic", "again", json]).0, 0);
@@ -108,8 +108,13 @@ fn topic_settings_behave_alike_on_directory_and_broker() {
             "topic t altered; partitions: 3\n"
         );
         let described = run("topics describe t").1;
-        for line in ["flush.ms = never", "preallocate = true", "segment.ms = 9", "retention.ms = never", "replicas = 2"]
-        {
+        for line in [
+            "flush.ms = 9223372036854775807",
+            "preallocate = true",
+            "segment.ms = 9",
+            "retention.ms = -1 (default)",
+            "replicas = 2",
+        ] {
             assert!(described.contains(&format!("{line}\n")), "{line}: {described}");
         }
         assert!(!described.contains("segment.jitter.ms"), "{described}");
@@ -129,7 +134,7 @@ fn unset_returns_a_topic_setting_to_its_default() {
         assert_eq!(run("topics alter t --unset retention.ms --set segment.ms=9").0, 0);
         let described = run("topics describe t").1;
         assert!(
-            described.contains("\nretention.ms = never\n") && described.contains("segment.ms = 9\n"),
+            described.contains("\nretention.ms = -1 (default)\n") && described.contains("segment.ms = 9\n"),
             "{described}"
         );
         assert!(!described.contains("min.insync.replicas"), "{described}");
@@ -165,13 +170,18 @@ fn topics_can_be_created_altered_described_and_deleted() {
             said(&["produce", "orders", "paid", "--key", "foobar", "--partition", "1"]),
             "orders-1 at offset 0\n"
         );
-        assert_eq!(said(&["topics", "list"]), "TOPIC   PARTITIONS  RECORDS\norders           3        1\n");
+        assert_eq!(said(&["topics", "list"]), "TOPIC   PARTITIONS  OFFSETS\norders           3        1\n");
         let described = said(&["topics", "describe", "orders"]);
         assert!(
             described.contains("retention.ms = 86400000\n") && described.contains("policy = compact\n"),
             "{described}"
         );
-        let partitions = "PARTITION  FIRST  END\n        0      0    0\n        1      0    1\n        2      0    0\n";
+        let partitions = "\
+PARTITION  FIRST  END  LEADER  REPLICAS  ISR
+        0      0    0       0         0    0
+        1      0    1       0         0    0
+        2      0    0       0         0    0
+";
         assert!(described.ends_with(partitions), "{described}");
 
         // Without a terminal there is no confirmation prompt.
@@ -200,7 +210,7 @@ fn group_resumes_from_commit_and_can_be_reset() {
         let place = r#""topic":"orders","partition":0,"committed":2,"end":3,"lag":1,"member":null"#;
         assert_eq!(reset, format!("{{\"group\":\"billing\",{place}}}\n"));
         assert_eq!(said(&next), "c\n");
-        assert_eq!(said(&["groups", "list"]), "GROUP    STATE  MEMBERS\nbilling  empty        0\n");
+        assert_eq!(said(&["groups", "list"]), "GROUP    STATE  MEMBERS  TYPE\nbilling  empty        0  consumer\n");
         assert_eq!(said(&["groups", "delete", "billing"]), "group billing deleted\n");
         assert_eq!(said(&["groups", "list", "--json"]), "");
     });
