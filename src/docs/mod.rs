@@ -10,6 +10,7 @@
 //! | `cluster` (feature `network`) | Bootstrap, membership, failures, rolling upgrades |
 //! | `kafka` (feature `network`) | Supported Kafka APIs, and differences from Kafka |
 //! | `command_line` (feature `cli`) | Commands, JSON output, exit codes |
+//! | `import_export` (feature `cli`) | CSV, JSON and workbooks: detection, types, times, limits |
 //! | [`timers`] | Every timeout and interval, with its default |
 //! | [`performance`] | Measurements, with their commands and hardware |
 //! | [`life_of_a_record`] | The path from `send` to `commit` |
@@ -41,6 +42,10 @@ pub mod kafka {}
 #[cfg(feature = "cli")]
 #[doc = include_str!("command_line.md")]
 pub mod command_line {}
+
+#[cfg(feature = "cli")]
+#[doc = include_str!("import_export.md")]
+pub mod import_export {}
 
 #[cfg(feature = "network")]
 #[doc = include_str!("security.md")]
