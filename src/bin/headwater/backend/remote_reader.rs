@@ -9,7 +9,7 @@ use headwater::{Error, Offset, RecordView, Start, TopicName, TopicPartition};
 
 use crate::backend::retry::{RETRY_DELAY, Retry};
 use crate::backend::{Reader, RecordCallback};
-use crate::exit::Failure;
+use crate::exit::{Failure, print_stderr};
 
 /// A [`Reader`] that fetches from a running broker, optionally as a member of a consumer group.
 pub(crate) struct RemoteReader<'a> {
@@ -29,6 +29,8 @@ struct Membership {
     /// Partitions that the group coordinator has just assigned to this member, whose start offsets have not been looked
     /// up yet.
     pending_assignment: Option<Vec<TopicPartition>>,
+    /// The group's offsets as this member has last read or committed them.
+    committed: Positions,
 }
 
 impl<'a> RemoteReader<'a> {
@@ -40,14 +42,15 @@ impl<'a> RemoteReader<'a> {
     /// Creates a reader that joins `group` in its first poll.
     pub(crate) fn in_group(client: &'a mut Client, group: &str, topics: &[TopicName], start: Start) -> Self {
         let (member, next_heartbeat) = (Member::new(group, topics.to_vec()), Instant::now());
-        let membership = Membership { group: group.into(), member, start, next_heartbeat, pending_assignment: None };
+        let (group, committed) = (group.into(), Positions::new());
+        let membership = Membership { group, member, start, next_heartbeat, pending_assignment: None, committed };
         Self { membership: Some(membership), ..Self::new(client, Positions::new()) }
     }
 
     /// Sends a consumer group heartbeat if one is due. If the member has a new partition assignment, looks up the
     /// offsets at which to start reading. Does nothing for a reader without a group.
     fn heartbeat(&mut self) -> Result<(), ClientError> {
-        let Some(Membership { group, member, start, next_heartbeat: due, pending_assignment: share }) =
+        let Some(Membership { group, member, start, next_heartbeat: due, pending_assignment: share, committed }) =
             &mut self.membership
         else {
             return Ok(());
@@ -61,7 +64,10 @@ impl<'a> RemoteReader<'a> {
         let mut positions = self.positions.clone();
         let new: Vec<_> = places.iter().filter(|place| !positions.contains_key(place)).cloned().collect();
         if !new.is_empty() {
-            positions.extend(self.client.committed_in(group, &new)?);
+            let found = self.client.committed_in(group, &new)?;
+            committed.retain(|place, _| !new.contains(place));
+            committed.extend(found.iter().cloned());
+            positions.extend(found);
         }
         let uncommitted: Vec<_> = new.into_iter().filter(|place| !positions.contains_key(place)).collect();
         for places in uncommitted.chunk_by(|one, next| one.topic == next.topic) {
@@ -73,6 +79,20 @@ impl<'a> RemoteReader<'a> {
             positions.extend(places.iter().map(|place| (place.clone(), start_of(place))));
         }
         (self.positions, *share) = (positions, None);
+        Ok(())
+    }
+
+    /// Sends heartbeats until the member has a current epoch or generation. If the coordinator has removed the member,
+    /// this joins the group again.
+    fn catch_up_with_group(&mut self, retry: &mut Retry) -> Result<(), Failure> {
+        while let Some(membership) = &mut self.membership {
+            membership.next_heartbeat = Instant::now();
+            match self.heartbeat() {
+                Err(error) => retry.back_off(self.client, error)?,
+                Ok(()) if self.membership.as_ref().is_some_and(|it| it.member.interval().is_zero()) => {}
+                Ok(()) => break,
+            }
+        }
         Ok(())
     }
 
@@ -141,21 +161,40 @@ impl Reader for RemoteReader<'_> {
         self.positions.clone()
     }
 
+    /// The member sends no heartbeats while its output blocks, so the coordinator may have removed it. It then joins
+    /// again and repeats the commit. Otherwise a slow reader of the output would get the same records forever.
     fn commit(&mut self, done: &Positions) -> Result<(), Failure> {
+        let Some(membership) = &self.membership else { return Ok(()) };
+        let before = membership.committed.clone();
+        let mut pending: Vec<_> = done.iter().map(|(place, offset)| (place.clone(), *offset)).collect();
+        pending.retain(|(place, offset)| self.positions.contains_key(place) && before.get(place) != Some(offset));
         let mut retry = Retry::default();
-        while let Some(membership) = &mut self.membership {
-            // A revoked partition's offset belongs to its next owner, which gets the uncommitted records again.
-            let owned = done.iter().filter(|(place, _)| self.positions.contains_key(place));
-            let owned: Vec<_> = owned.map(|(place, offset)| (place.clone(), *offset)).collect();
-            if owned.is_empty() {
+        while let Some(membership) = self.membership.as_mut().filter(|_| !pending.is_empty()) {
+            let Err(error) = self.client.commit(&membership.member, &pending) else {
+                membership.committed.extend(pending);
                 break;
-            }
-            let Err(error) = self.client.commit(&membership.member, &owned) else { break };
+            };
             retry.back_off(self.client, error)?;
-            membership.next_heartbeat = Instant::now();
-            while let Err(error) = self.heartbeat() {
-                retry.back_off(self.client, error)?;
-            }
+            self.catch_up_with_group(&mut retry)?;
+            pending.retain(|(place, offset)| {
+                let now = self.membership.as_ref().and_then(|it| it.committed.get(place));
+                match self.positions.get_mut(place) {
+                    // The commit was stored, and only its response was lost.
+                    _ if now == Some(offset) => false,
+                    // The partition is this member's again, and nobody else has moved the group in the meantime.
+                    Some(position) if now == before.get(place) => {
+                        *position = *offset;
+                        true
+                    }
+                    _ => {
+                        print_stderr(format_args!(
+                            "warning: the group rebalanced before offset {offset} of {place} was committed, so the \
+                             latest records may be delivered again"
+                        ));
+                        false
+                    }
+                }
+            });
         }
         Ok(())
     }
