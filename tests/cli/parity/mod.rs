@@ -13,10 +13,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use headwater::fault::{Api, ErrorCode, Fault};
-use headwater::{Acl, Broker, Operation, Principal, Record, Resource, Start};
+use headwater::time::Clock;
+use headwater::{Acl, Broker, Operation, Principal, Record, Resource, Start, Timestamp};
 use serde_json::{Value, json};
 
-use crate::support::{directory, program, run};
+use crate::support::{directory, on_both, program, run};
 use relay::{KAFKA_2_1, array, bytes, relay, request, string};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -192,6 +193,48 @@ fn classic_members_share_the_partitions() {
     }
     let first_lines = BTreeSet::from([(); 2].map(|()| lines.recv_timeout(TIMEOUT).unwrap()));
     assert_eq!(first_lines, ["a".into(), "b".into()].into());
+}
+
+#[test]
+fn group_does_not_commit_records_beyond_the_end_position() {
+    let dir = directory();
+    // The large records take several polls, so the command goes on after it has passed the end of partition 0.
+    let files = [("0", 1), ("1", 900_000)].map(|(partition, length)| {
+        let path = dir.path().join(partition);
+        fs::write(&path, ("x".repeat(length) + "\n").repeat(8)).unwrap();
+        (partition, path)
+    });
+    on_both(|run| {
+        stdout(run(&["topics", "create", "t", "--partitions", "2"]));
+        for (partition, path) in &files {
+            stdout(run(&["produce", "t", "--partition", partition, "--file", path.to_str().expect("UTF-8")]));
+        }
+        assert_eq!(stdout(run(&["consume", "t", "-g", "g", "--until", "5", "--format", "%o"])).len(), 10);
+        let committed = rows(run(&["groups", "describe", "g", "--json"]));
+        assert_eq!([&committed[0]["committed"], &committed[1]["committed"]], [5, 5]);
+    });
+}
+
+#[test]
+fn member_that_is_removed_while_its_output_blocks_commits_what_it_printed() {
+    for is_classic in [false, true] {
+        let clock = Clock::manual(Timestamp(1_700_000_000_000));
+        let broker = Broker::builder().in_memory().clock(clock.clone()).open().unwrap();
+        // One record is more than a pipe holds.
+        let value = "x".repeat(500_000);
+        broker.topic("t").create().unwrap().producer().unwrap().send(Record::new(&value)).unwrap();
+        let port = broker.listen("127.0.0.1:0").unwrap();
+        let address = if is_classic { relay(port.addr(), KAFKA_2_1, &[]) } else { port.addr() };
+        let mut command = program(&["consume", "t", "--group", "g", "--broker", &address.to_string()]);
+        let mut member = Running(command.stdout(Stdio::piped()).spawn().unwrap());
+        let (mut out, mut printed) = (member.0.stdout.take().unwrap(), vec![0]);
+        out.read_exact(&mut printed).unwrap();
+        clock.advance(Duration::from_secs(60));
+        out.read_to_end(&mut printed).unwrap();
+        assert!(member.0.wait().unwrap().success());
+        assert_eq!(printed.len(), value.len() + 1);
+        assert_eq!(rows(on_broker(address, "groups describe g --json"))[0]["committed"], 1);
+    }
 }
 
 #[test]

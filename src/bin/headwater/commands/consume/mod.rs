@@ -398,7 +398,10 @@ impl<'a> BoundedReader<'a> {
             Ok(())
         })?;
         if !is_cut {
-            *done = reader.positions();
+            // A position beyond the end is behind records that an earlier poll has fetched but not delivered.
+            let mut positions = reader.positions();
+            positions.retain(|place, at| ends.as_ref().and_then(|ends| ends.get(place)).is_none_or(|end| *at <= *end));
+            done.extend(positions);
         }
         if !reader.positions().is_empty() {
             *since = Instant::now();
@@ -425,7 +428,13 @@ impl<'a> BoundedReader<'a> {
 
     /// Commits the consumer group's offsets for the records that `poll` has delivered so far.
     pub(crate) fn commit(&mut self) -> Result<(), Failure> {
-        self.reader.commit(&self.done)
+        let done = std::mem::take(&mut self.done);
+        self.reader.commit(&done)?;
+        if !done.is_empty() {
+            // The time for which the output has blocked does not count as waiting for an assignment.
+            self.last_assigned = Instant::now();
+        }
+        Ok(())
     }
 
     /// Leaves the consumer group, if the reader is a member of one.
