@@ -145,7 +145,7 @@ impl fmt::Display for TimeError {
         match &self.kind {
             TimeErrorKind::Invalid => f.write_str("is not a valid date or time in a known spelling"),
             TimeErrorKind::Mismatch(why) => write!(f, "does not match the time format: {why}"),
-            TimeErrorKind::AmbiguousOrder => f.write_str("is ambiguous: no value shows the order of day and month"),
+            TimeErrorKind::AmbiguousOrder => f.write_str("is ambiguous: no value shows the order of day, month and year"),
             TimeErrorKind::AmbiguousUnit => f.write_str("is ambiguous: no value shows what the number counts"),
             TimeErrorKind::Inconsistent(line) => {
                 write!(f, "has another unit or order of day and month than line {line}, so the column is ambiguous")
@@ -273,6 +273,10 @@ impl TimeColumn {
     fn read_number(&mut self, number: Number) -> Result<i64, TimeErrorKind> {
         let unit = match (&self.options.format, self.unit) {
             (Some(TimeFormat::Number(unit)), _) => *unit,
+            // 130320241030 has the size of Unix milliseconds, but the user has said that it is a date.
+            (Some(TimeFormat::Order(_)), Some((unit, _))) if unit.is_unix() => {
+                return Err(TimeErrorKind::Mismatch("such a number needs a unit, or a pattern such as %d%m%Y%H%M".into()));
+            }
             (_, Some((unit, _))) if unit.is_unix() || number.likely_unit() == Some(unit) => unit,
             (_, Some(_)) => return Err(TimeErrorKind::Invalid),
             (_, None) if number.is_zero() => NumberUnit::Milliseconds,

@@ -21,6 +21,7 @@ fn usual_spellings_are_read() {
         Mon, 4 Mar 2024 10:30:00 -0500 (EST)|Mon, 04 Mar 2024 15:30:00 GMT|[04/Mar/2024:16:30:00 +0100]|\
         Mon Mar  4 15:30:00 2024|Mon Mar 04 16:30:00 +0100 2024|Mon Mar 04 2024 16:30:00 GMT+0100 (Central Europe)|\
         March 4th, 2024 at 3:30\u{202f}PM|04-MAR-24 03.30.00.000 p.m.|04.03.2024 15:30|4.3.24, 15:30|202403041530|\
+        15:30 2024-03-04|3:30 PM 04-Mar-2024|10:30 04-Mar-2024 -0500|\
         20240304153000|1709566200|1709566200000|1709566200000000|1709566200000000000|1.7095662E9|45355.6458333333";
     for text in afternoon.split('|') {
         assert_eq!(detect(&[text]).as_deref(), Ok("2024-03-04T15:30:00Z"), "{text}");
@@ -48,6 +49,7 @@ fn column_settles_order_and_unit_or_is_refused() {
         (&["24/03/04"], Err(TimeErrorKind::AmbiguousOrder)),
         (&["13/04/2024", "04/13/2024"], Err(TimeErrorKind::Inconsistent(1))),
         (&["1709566200", "1709566200000"], Err(TimeErrorKind::Inconsistent(1))),
+        (&["2024-03-04 03:30 +01:00 PM"], Err(TimeErrorKind::Invalid)),
         (&["2024"], Err(TimeErrorKind::AmbiguousUnit)),
         (&["2024030415"], Err(TimeErrorKind::AmbiguousUnit)),
         (&["20240230", "20240304"], Err(TimeErrorKind::Invalid)),
@@ -69,6 +71,12 @@ fn stated_format_overrides_detection() {
         let options = TimeOptions { format: Some(format.parse().unwrap()), ..TimeOptions::default() };
         assert_eq!(first(&[text], options).as_deref(), Ok(expected), "{format}");
     }
+}
+
+#[test]
+fn stated_date_order_never_gives_unix_time() {
+    let options = TimeOptions { format: Some("dmy".parse().unwrap()), ..TimeOptions::default() };
+    assert!(matches!(first(&["130320241030"], options), Err(TimeErrorKind::Mismatch(_))));
 }
 
 #[test]

@@ -52,6 +52,8 @@ pub(super) struct Written<'a> {
     count: usize,
     month_name: Option<i8>,
     has_dots: bool,
+    /// Whether the time comes before the date, as in `15:30 2024-03-04`.
+    is_time_first: bool,
     pub(super) time: Option<Time>,
     pub(super) offset: Option<Offset>,
     /// The abbreviation of a time zone, such as `UTC` or `CEST`.
@@ -70,7 +72,7 @@ impl<'a> Written<'a> {
             rest = match first {
                 '0'..='9' => written.read_number(rest)?,
                 'a'..='z' | 'A'..='Z' => written.read_word(rest)?,
-                '+' | '-' | '−' if written.time.is_some() && written.count > 0 => {
+                '+' | '-' | '−' if written.time.is_some() && (!written.is_time_first || written.has_date()) => {
                     written.read_offset(first == '+', after)?
                 }
                 '.' => {
@@ -83,14 +85,17 @@ impl<'a> Written<'a> {
             };
         }
         let has_zone = written.offset.is_some() || written.abbreviation.is_some();
-        let is_complete = written.count + usize::from(written.month_name.is_some()) == 3;
-        (is_complete && (comment.is_none() || has_zone)).then_some(written)
+        (written.has_date() && (comment.is_none() || has_zone)).then_some(written)
+    }
+
+    fn has_date(&self) -> bool {
+        self.count + usize::from(self.month_name.is_some()) == 3
     }
 
     fn read_number(&mut self, text: &'a str) -> Option<&'a str> {
         let (digits, rest) = split_digits(text);
-        let has_date = self.count + usize::from(self.month_name.is_some()) == 3;
-        if self.time.is_none() && digits.len() <= 2 && (has_date || rest.starts_with(':')) {
+        if self.time.is_none() && digits.len() <= 2 && (self.has_date() || rest.starts_with(':')) {
+            self.is_time_first = self.count == 0;
             return self.read_clock(digits, rest);
         }
         *self.numbers.get_mut(self.count)? = digits;
@@ -146,7 +151,9 @@ impl<'a> Written<'a> {
         } else if WEEKDAYS.iter().any(abbreviates) || FILLER_WORDS.iter().any(|it| it.eq_ignore_ascii_case(word)) {
             true
         } else {
-            self.time.is_some() && word.len() <= 5 && self.abbreviation.replace(word).is_none()
+            // An AM or PM that does not follow the time must not pass for the name of an offset.
+            let is_half = word.eq_ignore_ascii_case("am") || word.eq_ignore_ascii_case("pm");
+            self.time.is_some() && !is_half && word.len() <= 5 && self.abbreviation.replace(word).is_none()
         };
         is_valid.then_some(rest)
     }
