@@ -66,6 +66,8 @@ fn format_is_detected_from_name_and_content() {
         ("a.TXT", "id;n\r\n1;1,50\r\n2;2\r\n", &[][..]),
         ("a", TWO_RECORDS, &[]),
         ("a.csv", TWO_RECORDS, &[]),
+        ("a.json", "{\r \"id\": 1,\r \"n\": 1.50\r}\r{\r \"id\": 2,\r \"n\": 2\r}\r", &[]),
+        ("a.jsonl", "[\r{\"id\": 1, \"n\": 1.50},\r{\"id\": 2, \"n\": 2}\r]\r", &[]),
         ("a.json", "[{\"id\": 1, \"n\": 1.50}, {\"id\": 2, \"n\": 2}]", &[]),
         ("a.json", "{\n \"id\": 1,\n \"n\": 1.50\n}\n{\n \"id\": 2,\n \"n\": 2\n}\n", &[]),
         ("a.json", r#"{"count":2,"data":[{"id":1,"n":1.50},{"id":2,"n":2}]}"#, &["--records", "data"]),
@@ -226,4 +228,21 @@ fn file_that_changes_during_the_import_is_refused() {
     let (code, _, told) = decode_output(&import.wait_with_output().unwrap());
     assert!(code == 1 && told.contains("the file changed"), "{code}: {told}");
     assert!(broker.topic("t").open().is_err());
+}
+
+#[test]
+fn exported_array_keeps_the_spaces_in_values() {
+    let (source, copy, values) = (Scratch::new(), Scratch::new(), "{\"a\": [1, 2]}\n{\"a\": 3}\n");
+    source.import("a.jsonl", values, &[]);
+    copy.import("a.json", source.run(&["export", "t", "--format", "json-array"]).1, &[]);
+    assert_eq!(copy.values(), values);
+}
+
+#[test]
+fn import_says_when_exported_partitions_are_not_kept() {
+    let line = r#"{"topic":"t","partition":2,"offset":0,"time":"2024-03-04T00:00:00Z","key":null,"value":"a"}"#;
+    for (partitions, is_kept) in [("3", true), ("4", false)] {
+        let (code, _, notes) = Scratch::new().import("a.jsonl", line, &["--partitions", partitions]);
+        assert_eq!((code, notes.contains("did not keep their exported partitions")), (0, !is_kept), "{notes}");
+    }
 }

@@ -40,6 +40,8 @@ pub struct JsonRecord<'a> {
     pub line: u64,
     /// The record, which is valid JSON on one line.
     pub text: &'a str,
+    /// The record as the input has it, with all its whitespace.
+    pub original: &'a str,
     /// Whether the record took several lines of the input.
     pub is_multiline: bool,
 }

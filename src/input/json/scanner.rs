@@ -155,7 +155,7 @@ impl<R: BufRead> Scanner<R> {
             let end = if has_ended { Some(0) } else { nesting.find_end(bytes) };
             let (inside, after) = bytes.split_at(end.unwrap_or(bytes.len()));
             has_ended = end.is_some();
-            if inside.contains(&b'\n') {
+            if memchr::memchr2(b'\n', b'\r', inside).is_some() {
                 break false;
             }
             if has_ended && (!needs_more || !after.trim_ascii().is_empty()) {
@@ -228,12 +228,13 @@ impl<R: BufRead> Scanner<R> {
         let text = text.map_err(|_| self.value_error(JsonErrorKind::Syntax("invalid UTF-8".into())))?;
         let text = if place == Place::TopLevel && !text.starts_with(['{', '[']) { trim(text) } else { text };
         serde_json::from_str::<&RawValue>(text).map_err(|error| self.explain(&error, text.as_bytes()))?;
-        let (line, is_multiline) = (self.value_start.line, self.position.line > self.value_start.line);
+        let line = self.value_start.line;
+        let is_multiline = self.position.line > line || memchr::memchr(b'\r', text.as_bytes()).is_some();
         if place == Place::TopLevel && !is_multiline {
-            return Ok(JsonRecord { line, text, is_multiline });
+            return Ok(JsonRecord { line, text, original: text, is_multiline });
         }
         remove_whitespace(text, &mut self.compact);
-        Ok(JsonRecord { line, text: &self.compact, is_multiline })
+        Ok(JsonRecord { line, text: &self.compact, original: text, is_multiline })
     }
 
     /// Converts a parser's error in `text`, the current value, to one with a position in the input.

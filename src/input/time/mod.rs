@@ -145,7 +145,9 @@ impl fmt::Display for TimeError {
         match &self.kind {
             TimeErrorKind::Invalid => f.write_str("is not a valid date or time in a known spelling"),
             TimeErrorKind::Mismatch(why) => write!(f, "does not match the time format: {why}"),
-            TimeErrorKind::AmbiguousOrder => f.write_str("is ambiguous: no value shows the order of day, month and year"),
+            TimeErrorKind::AmbiguousOrder => {
+                f.write_str("is ambiguous: no value shows the order of day, month and year")
+            }
             TimeErrorKind::AmbiguousUnit => f.write_str("is ambiguous: no value shows what the number counts"),
             TimeErrorKind::Inconsistent(line) => {
                 write!(f, "has another unit or order of day and month than line {line}, so the column is ambiguous")
@@ -275,7 +277,9 @@ impl TimeColumn {
             (Some(TimeFormat::Number(unit)), _) => *unit,
             // 130320241030 has the size of Unix milliseconds, but the user has said that it is a date.
             (Some(TimeFormat::Order(_)), Some((unit, _))) if unit.is_unix() => {
-                return Err(TimeErrorKind::Mismatch("such a number needs a unit, or a pattern such as %d%m%Y%H%M".into()));
+                return Err(TimeErrorKind::Mismatch(
+                    "such a number needs a unit, or a pattern such as %d%m%Y%H%M".into(),
+                ));
             }
             (_, Some((unit, _))) if unit.is_unix() || number.likely_unit() == Some(unit) => unit,
             (_, Some(_)) => return Err(TimeErrorKind::Invalid),

@@ -63,8 +63,9 @@ fn read_records(
     is_detected: bool,
 ) -> Result<(), InputError> {
     let Some(first) = json.next_record().map_err(explain)? else { return Ok(()) };
-    let (line, is_multiline, text) = (first.line, first.is_multiline, first.text.to_owned());
-    let first = JsonRecord { line, text: &text, is_multiline };
+    let (line, is_multiline) = (first.line, first.is_multiline);
+    let (text, original) = (first.text.to_owned(), first.original.to_owned());
+    let first = JsonRecord { line, text: &text, original: &original, is_multiline };
     let may_wrap = is_detected && !json.is_array() && ExportedRecord::read(&text).is_none();
     let wrapped = may_wrap.then(|| find_wrapped_array(&text, WRAPPER_DEPTH)).flatten();
     let advice = wrapped.map(|path| {
@@ -103,7 +104,7 @@ fn read_records(
 }
 
 fn add(reader: &mut Reader, pass: Pass<'_>, record: JsonRecord<'_>) -> Result<(), InputError> {
-    let JsonRecord { line, text, .. } = record;
+    let JsonRecord { line, text, original, is_multiline } = record;
     let at_line = |why: String| InputError::at(line, why);
     if reader.restores() {
         if is_corruption_report(text) {
@@ -115,6 +116,8 @@ fn add(reader: &mut Reader, pass: Pass<'_>, record: JsonRecord<'_>) -> Result<()
             }
             return Ok(());
         }
+        // `export` writes a record on one line, also in an array, and the spaces in its value are data.
+        let text = if is_multiline { text } else { original };
         if let Some(exported) = text.contains("\"offset\"").then(|| ExportedRecord::read(text)).flatten() {
             let (partition, record) = (exported.partition(), exported.into_record().map_err(at_line)?);
             return reader.tally.add(pass, line, &Entry::restored(partition, &record));

@@ -212,6 +212,14 @@ impl<'a> Sender<'a> {
         let reader = reading.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
         let reader = reader.map_err(|error| read_failure(file, error))?;
         self.open_topic(exported_partitions)?;
+        let has_exported_partitions = reader.tally.last_partition.is_some_and(|last| last > 0);
+        if has_exported_partitions && self.partitions != exported_partitions {
+            let cause = match exported_partitions {
+                Some(count) => format!("the topic does not have exactly {count}"),
+                None => "the input is a pipe".into(),
+            };
+            self.note(format!("the records did not keep their exported partitions, because {cause}"));
+        }
         Ok(reader)
     }
 
