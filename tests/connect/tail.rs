@@ -526,6 +526,42 @@ fn archive_of_a_followed_file_repeats_nothing() {
 }
 
 #[test]
+fn file_is_finished_from_an_archive_that_was_seen_next_to_it() {
+    let logs = Logs::new();
+    logs.append("app.log", "1\nhalf");
+    logs.append("app.log.gz", gzip("1\nhalf"));
+    assert_eq!(logs.run(logs.source("app.log*")), ["1"]);
+    logs.remove("app.log");
+    assert_eq!(logs.run(logs.source("app.log*")), ["half"]);
+    assert_eq!(logs.run(logs.source("app.log*")), NONE);
+}
+
+#[test]
+fn empty_file_is_finished_from_the_archive_of_its_copy() {
+    let logs = Logs::new();
+    logs.append("app.log", "");
+    assert_eq!(logs.run(logs.source("app.log")), NONE);
+    logs.append("app.log.2.gz", gzip("1\n"));
+    logs.append("app.log.1", "2\n");
+    logs.append("app.log", "3\n");
+    assert_eq!(logs.run(logs.source("app.log")), ["1", "2", "3"]);
+    assert_eq!(logs.run(logs.source("app.log")), NONE);
+}
+
+#[test]
+fn corrupt_archive_of_an_unseen_generation_is_reported() {
+    let logs = Logs::new();
+    logs.append("app.log", "1\n");
+    assert_eq!(logs.run(logs.source("app.log")), ["1"]);
+    logs.append("app.log.2.gz", gzip("1\n"));
+    logs.append("app.log.1.gz", &gzip("2\n")[..12]);
+    logs.remove("app.log");
+    logs.append("app.log", "3\n");
+    let error = failure(&logs.start(logs.source("app.log").rotation_wait(Duration::from_millis(200))));
+    assert!(error.contains("app.log.1.gz") && error.contains("truncated"), "{error}");
+}
+
+#[test]
 fn archive_is_read_once_and_resumed_in_the_middle() {
     let logs = Logs::new();
     let source = || logs.source("*").max_line_bytes(1000);

@@ -140,7 +140,8 @@ impl Files {
             return Err(Interruption::Changed(file.path.clone()));
         }
         let fates = self.list.iter().zip(found).map(|(file, found)| search::resolve(file, found, view));
-        let fates = fates.collect::<Result<Vec<_>, _>>()?;
+        let mut fates = fates.collect::<Result<Vec<_>, _>>()?;
+        search::reclaim_archives(&self.list, &mut fates, view)?;
         let new = self.find_new(&fates, view)?;
 
         for (file, fate) in self.list.iter_mut().zip(fates) {
@@ -282,7 +283,8 @@ impl Files {
                     let has_source = uncompressed(&archive.path).is_some_and(|source| source.exists());
                     let wait = self.options.rotation_wait.max(if has_source { LINGER } else { Duration::ZERO });
                     let hold = self.hold(key, archive.size, wait);
-                    if hold.1.left().is_some() {
+                    // No later scan would find an unmatched archive again, so only its source can replace it.
+                    if hold.1.left().is_some() && (has_source || archive.place == Place::Matched) {
                         held.insert(key, hold);
                     }
                 }

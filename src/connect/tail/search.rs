@@ -12,6 +12,7 @@ use crate::connect::tail::file::{Interruption, Stat, at, read_at};
 use crate::connect::tail::followed::{Followed, Place, WINDOW, bytes_before};
 use crate::connect::tail::names::{age_order, is_rotated, may_be_rotated, uncompressed};
 use crate::connect::tail::view::View;
+use crate::input::compression::Compression;
 
 /// A file that has the content of a followed file.
 pub(super) struct Sighting {
@@ -92,7 +93,8 @@ pub(super) fn resolve(file: &Followed, found: Option<Sighting>, view: &mut View<
     };
     let Some(copy) = copy else { return Ok(Fate::Found(found)) };
     view.claim(&copy.stat);
-    Ok(Fate::Copied(copy))
+    let is_archive = file.unpacked.is_none() && copy.head.as_deref().and_then(Compression::detect).is_some();
+    Ok(if is_archive { Fate::Archived(copy) } else { Fate::Copied(copy) })
 }
 
 fn resolve_missing(file: &Followed, view: &mut View<'_>) -> Result<Fate, Interruption> {
@@ -166,14 +168,32 @@ fn find_hidden_copy(file: &Followed, present: &Stat, view: &mut View<'_>) -> Res
         return Ok(None);
     }
     view.add_siblings(file)?;
-    let is_longer_copy = |stat: &Stat| stat.size > file.size && uncompressed(&stat.path).is_none();
-    for stat in unseen_generations(file, None, view).into_iter().filter(is_longer_copy) {
-        let copy = stat.open().map_err(at(&stat.path))?;
-        let Some(head) = file.verify(&copy).map_err(at(&stat.path))? else { continue };
-        if !file.with_file(|original| is_prefix(&copy, stat.size, original)).map_err(at(&file.path))? {
-            view.release(present);
-            return Ok(Some(Sighting { place: view.place(&stat), stat, head: Some(head) }));
-        }
+    for stat in unseen_generations(file, None, view) {
+        let head = if uncompressed(&stat.path).is_none() {
+            if stat.size <= file.size {
+                continue;
+            }
+            let copy = stat.open().map_err(at(&stat.path))?;
+            let Some(head) = file.verify(&copy).map_err(at(&stat.path))? else { continue };
+            if file.with_file(|original| is_prefix(&copy, stat.size, original)).map_err(at(&file.path))? {
+                continue;
+            }
+            head
+        } else {
+            // Except after a downtime, an archive with a new time is that of an earlier generation.
+            if file.head.is_some() || file.unpacked.is_some() {
+                continue;
+            }
+            let Some((length, end)) = match_archive(file, &stat, false)? else { continue };
+            if length <= file.size
+                || file.with_file(|original| bytes_before(original, length)).map_err(at(&file.path))? == end
+            {
+                continue;
+            }
+            view.head(&stat)?
+        };
+        view.release(present);
+        return Ok(Some(Sighting { place: view.place(&stat), stat, head: Some(head) }));
     }
     Ok(None)
 }
@@ -197,39 +217,71 @@ pub(super) fn unseen_generations(file: &Followed, rotated: Option<&Stat>, view: 
 
 /// Looks for an archive with the content of `file`, and claims it. Returns it with the length of its content.
 fn find_archive(file: &Followed, view: &mut View<'_>) -> Result<Option<(Sighting, u64)>, Interruption> {
-    let fingerprint = file.fingerprint;
-    if file.unpacked.is_some() || fingerprint.head_len == 0 {
+    if file.fingerprint.head_len == 0 {
         return Ok(None);
     }
     let is_truncated = !view.with_id(file.id).is_empty();
     let mut candidates = view.unclaimed(|stat| uncompressed(&stat.path).is_some() && may_be_archive(&stat.path, file));
     candidates.sort_by_cached_key(|stat| (stat.modified < file.modified, stat.modified, age_order(&stat.path)));
     for stat in candidates {
-        let compare = |handle: File| {
-            let mut content = Unpacker::new(&handle, stat.size)?;
-            let head = content.read_at(0, WINDOW)?;
-            if !fingerprint.matches_head(head) && !file.head.as_ref().is_some_and(|own| own.starts_with(head)) {
-                return Ok(None);
-            }
-            let tail = content.read_at(fingerprint.offset.saturating_sub(WINDOW), fingerprint.offset.min(WINDOW))?;
-            let has_tail = crc32fast::hash(tail) == fingerprint.tail_hash;
-            let (length, _) = content.finish(0)?;
-            // The rules are those of `find_copy`.
-            let is_match = if length >= file.size {
-                has_tail && (fingerprint.is_distinctive() || stat.modified >= file.modified || length == file.size)
-            } else {
-                let is_recent = file.head.is_some() || stat.modified <= file.modified;
-                (has_tail || length < fingerprint.offset) && is_truncated && length > 0 && is_recent
-            };
-            Ok(is_match.then_some(length))
-        };
-        if let Some(length) = if_intact(stat.open().and_then(compare)).map_err(at(&stat.path))?.flatten() {
-            let head = Some(view.head(&stat)?);
+        if let Some((length, _)) = match_archive(file, &stat, is_truncated)? {
             view.claim(&stat);
-            return Ok(Some((Sighting { place: view.place(&stat), stat, head }, length)));
+            return Ok(Some((sight(stat, view)?, length)));
         }
     }
     Ok(None)
+}
+
+/// Returns the length and the last bytes of the content of `archive`, if it is that of `file`. It may be shorter than
+/// the file only if that `is_truncated`.
+fn match_archive(file: &Followed, archive: &Stat, is_truncated: bool) -> Result<Option<(u64, Vec<u8>)>, Interruption> {
+    let fingerprint = file.fingerprint;
+    let compare = |handle: File| {
+        let mut content = Unpacker::new(&handle, archive.size)?;
+        let head = content.read_at(0, WINDOW)?;
+        if !fingerprint.matches_head(head) && !file.head.as_ref().is_some_and(|own| own.starts_with(head)) {
+            return Ok(None);
+        }
+        let tail = content.read_at(fingerprint.offset.saturating_sub(WINDOW), fingerprint.offset.min(WINDOW))?;
+        let has_tail = crc32fast::hash(tail) == fingerprint.tail_hash;
+        let (length, end) = content.finish(WINDOW)?;
+        // The rules are those of `find_copy`.
+        let is_match = if length >= file.size {
+            has_tail && (fingerprint.is_distinctive() || archive.modified >= file.modified || length == file.size)
+        } else {
+            let is_recent = file.head.is_some() || archive.modified <= file.modified;
+            (has_tail || length < fingerprint.offset) && is_truncated && length > 0 && is_recent
+        };
+        Ok(is_match.then_some((length, end)))
+    };
+    Ok(if_intact(archive.open().and_then(compare)).map_err(at(&archive.path))?.flatten())
+}
+
+/// Continues the files that have lost lines in archives which were marked as read while those files still existed.
+pub(super) fn reclaim_archives(
+    files: &[Followed],
+    fates: &mut [Fate],
+    view: &mut View<'_>,
+) -> Result<(), Interruption> {
+    for (index, file) in files.iter().enumerate() {
+        if !matches!(fates[index], Fate::Gone { loss: Some(_), short_copy: None }) {
+            continue;
+        }
+        for (other, archive) in files.iter().enumerate() {
+            let Fate::Found(Sighting { stat, place, .. }) = &fates[other] else { continue };
+            let is_skipped = archive.unpacked.is_some() && archive.unread() == 0 && *place != Place::Unlinked;
+            if is_skipped && may_be_archive(&stat.path, file) && match_archive(file, stat, false)?.is_some() {
+                fates[index] = Fate::Archived(sight(stat.clone(), view)?);
+                fates[other] = Fate::Gone { short_copy: None, loss: None };
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn sight(stat: Stat, view: &mut View<'_>) -> Result<Sighting, Interruption> {
+    Ok(Sighting { head: Some(view.head(&stat)?), place: view.place(&stat), stat })
 }
 
 fn may_be_archive(path: &Path, file: &Followed) -> bool {
