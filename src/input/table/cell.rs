@@ -129,6 +129,13 @@ impl CellRules {
         Some(Cell { text, hint })
     }
 
+    /// Returns whether [`written`](Self::written) removes a formula guard from the cell of `row` at `index`.
+    pub(super) fn is_guarded(&self, row: &RawRow, index: usize) -> bool {
+        let (text, form) = row.get(index);
+        let text = if form == Form::Bare && !self.keep_spaces { trim(text) } else { text };
+        form != Form::String && !self.keep_apostrophes && unguard(text).is_some()
+    }
+
     /// Returns whether `text`, which is trimmed, is null in a column of numbers or booleans.
     pub(super) fn is_missing_value(&self, text: &str) -> bool {
         text.is_empty() || (self.nulls.is_none() && is_null_spelling(text))

@@ -125,6 +125,8 @@ pub(super) struct ColumnStats {
     /// Numbers that may be codes. They are numbers only beside quantities.
     codes: Tally,
     has_quantities: bool,
+    /// Negative numbers as accountants write them: `(5)` and `5-`.
+    accounting: Tally,
     /// Numbers that need a decimal point, that need a decimal comma, and that have a different value with each.
     point_only: Tally,
     comma_only: Tally,
@@ -179,6 +181,9 @@ impl ColumnStats {
             self.padded.add(line, text);
         } else if number.may_be_code() {
             self.codes.add(line, text);
+        }
+        if text.ends_with([')', '-']) {
+            self.accounting.add(line, text);
         }
         self.has_quantities |= number.is_quantity();
         true
@@ -261,6 +266,12 @@ impl ColumnStats {
             self.ambiguous.example()
         ));
         Ok(mark)
+    }
+
+    /// Explains that a column of numbers has negative ones without a leading minus sign.
+    pub(super) fn explain_negatives(&self, name: &str) -> Option<String> {
+        let cell = self.accounting.any().then(|| self.accounting.example())?;
+        Some(format!("column {}: {cell} is read as a negative number (see --type)", excerpt(name)))
     }
 
     /// Explains why a column that mostly looks like numbers or booleans is text.

@@ -36,8 +36,11 @@ pub(super) fn classify(row: &RawRow, layout: &Layout, options: &TableOptions) ->
             return Ok(RowKind::RepeatedHeader);
         }
         let is_fence = found == 1 && row.get(0) == ("```", Form::Bare);
-        // `#12,Ann` is a data row that lacks a field.
-        let is_prose = || is_comment(row) && (found == 1 || trim(row.get(0).0).starts_with("# "));
+        // `#12` and `#12,Ann` are data rows that lack a field.
+        let is_prose = || {
+            let first = trim(row.get(0).0);
+            is_comment(row) && (first.starts_with("# ") || (found == 1 && !is_number(first.trim_start_matches('#'))))
+        };
         if is_fence || (found != expected && found != layout.row_width && (is_prose() || is_row_count(row))) {
             return Ok(RowKind::Comment);
         }

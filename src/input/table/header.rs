@@ -36,7 +36,20 @@ impl HeaderSearch<'_> {
             return Ok(start);
         };
         let title = self.rows[header - 1];
-        let is_like_name = self.width == 2 || !title.get(0).0.contains(' ');
+        if header == start + 1 && !self.follows_blank(header) && self.may_name_columns(start) {
+            return Err(InputError::at(
+                title.line,
+                format_args!(
+                    "the header is ambiguous: this row and the next both look like column names; pass --skip-rows {} \
+                     if this row is the header, or --skip-rows {} if the next one is",
+                    title.line - 1,
+                    self.rows[header].line - 1
+                ),
+            ));
+        }
+        // A space after the delimiter is usual in prose, such as `Main St, Oslo, NO`.
+        let is_like_name =
+            self.width == 2 || !title.get(0).0.contains(' ') || self.rows[header].get(1).0.starts_with(' ');
         let may_be_one_column = !self.is_sheet && header == 1 && title.width() == 1 && is_like_name;
         if may_be_one_column
             && options.delimiter.is_none()
@@ -54,6 +67,16 @@ impl HeaderSearch<'_> {
             ));
         }
         Ok(header)
+    }
+
+    /// Returns whether the row at `index` is as likely a header that leaves a column unnamed as a title of the next row.
+    fn may_name_columns(&self, index: usize) -> bool {
+        let (row, next) = (self.rows[index], self.rows[index + 1]);
+        let (names, columns) = (filled(row).count(), filled(next).count());
+        let has_index = names + 1 == columns && trim(row.get(0).0).is_empty() && !trim(next.get(0).0).is_empty();
+        let is_property = filled(row).map(|text| text.ends_with(':')).eq([true, false]);
+        let names_enough = has_index || names * 2 > columns || (row.width() == 2 && !self.labels_values(index + 1));
+        (self.is_sheet || row.width() == next.width()) && names_enough && !is_property
     }
 
     /// Tells a comment from a header such as `#,name`.
@@ -85,7 +108,9 @@ impl HeaderSearch<'_> {
         let is_property = |row: &RawRow| filled(row).next().is_some_and(|text| text.ends_with(':'));
         titles.iter().all(|title| match filled(title).count() {
             // The header `,value` has one name too.
-            1 if names == 2 && title.width() == 2 => is_clearly_header || (is_set_apart && has_only_labels),
+            1 if names == 2 && title.width() == 2 => {
+                is_clearly_header || (has_only_labels && (is_set_apart || !trim(title.get(0).0).is_empty()))
+            }
             1 => true,
             count if count < names => {
                 is_clearly_header || (has_only_labels && (is_set_apart || is_property(title)) && count * 2 <= names)
@@ -160,7 +185,9 @@ impl HeaderSearch<'_> {
         let is_underline = row.iter().all(|(_, form)| form == Form::Bare)
             && filled(row).all(is_rule)
             && filled(row).any(|text| text.len() >= 3);
-        is_underline || (self.width > 1 && filled(row).all(is_unit) && self.labels_values(index))
+        // A dash stands for a number without a unit.
+        let has_only_dashes = || filled(row).all(|text| text == "-") && self.labels_values(index - 1);
+        is_underline || (self.width > 1 && filled(row).all(is_unit) && (self.labels_values(index) || has_only_dashes()))
     }
 }
 

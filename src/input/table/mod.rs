@@ -34,6 +34,8 @@ mod filter;
 mod column;
 mod encoder;
 #[cfg(feature = "cli")]
+mod ods;
+#[cfg(feature = "cli")]
 mod workbook;
 mod source;
 mod plan;

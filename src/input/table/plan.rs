@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::cell::{Cell, Quoting, excerpt, filled};
+use super::cell::{Cell, Hint, Quoting, excerpt, filled};
 use super::column::{Column, ColumnStats, Tally, write_string};
 use super::filter::{RowKind, classify, is_blank, total_label};
 use super::layout::{Layout, find_column};
@@ -110,6 +110,8 @@ struct UnusualRows {
     headers: Tally,
     footer: Tally,
     totals: Tally,
+    /// The cells that lose a formula guard.
+    guarded: Tally,
     /// The line of the last data row so far, and whether it looks like totals.
     last: (u64, bool),
     /// The line of the last data row that has a single cell and follows a gap.
@@ -169,6 +171,9 @@ impl Plan {
                     continue;
                 };
                 stats.observe(cell, row.line, &layout.rules);
+                if cell.hint == Hint::Text && layout.rules.is_guarded(row, index) {
+                    unusual.guarded.add(row.line, row.get(index).0);
+                }
                 if matches!(column.kind, ColumnType::Boolean | ColumnType::Json) && !column.is_null(cell, &layout.rules)
                 {
                     scratch.clear();
@@ -217,6 +222,7 @@ impl Plan {
             match column.kind {
                 ColumnType::Number => {
                     stats.check_numbers(&column.name, given_mark)?;
+                    self.notes.extend(stats.explain_negatives(&column.name));
                     marks.extend(stats.required_mark().filter(|mark| !marks.contains(mark)));
                 }
                 ColumnType::Text if declared[index].is_none() => {
@@ -415,6 +421,11 @@ impl UnusualRows {
             if rows.any() {
                 plan.notes.push(format!("skipped {}, starting with {}", counted(rows.count, noun), rows.example()));
             }
+        }
+        if self.guarded.any() {
+            let (cells, example) = (counted(self.guarded.count, "cell"), self.guarded.example());
+            plan.notes
+                .push(format!("removed the formula guard of {cells}, such as {example} (see --keep-apostrophes)"));
         }
         if self.blank > 0 {
             plan.notes.push(format!("skipped {}", counted(self.blank, "blank row")));

@@ -1,7 +1,12 @@
 //! Splits delimited text into rows and cells.
 //!
-//! The `csv` crates accept any input and do not tell which cells were quoted. This parser refuses an unclosed quote,
-//! and keeps `""` apart from an empty cell.
+//! This module does not use `csv` or `csv-core`, because their parser never fails and returns only a cell's text:
+//!
+//! - An unclosed quote swallows the rows that follow it, and `"a"b` becomes `ab`. Both must be errors.
+//! - It does not tell which cells were quoted. That keeps `""` apart from null, and `"19"` apart from a number.
+//! - It skips empty lines, which set a title apart from its table, and it reads the quotes of `a, "b, c"` as text.
+//!
+//! Recovering these facts from the bytes that it consumed would take a second parser of this size.
 
 use std::ops::Range;
 

@@ -70,6 +70,7 @@ fn rows_that_are_not_data_are_skipped_and_reported() {
         ("# one, two\n# three\nid,name\n1,Ann\n2,Bob\n", "above line 3"),
         ("```csv\nid,name\n1,Ann\n2,Bob\n```\n", "1 comment"),
         ("| id | name |\n|---|:--|\n| 1 | Ann |\n| 2 | Bob |\n", "skipped line 2"),
+        ("id,name\n-,\n1,Ann\n2,Bob\n", "units"),
         ("id,name\n[kg],\n1,Ann\n2,Bob\n", "units"),
         ("id,name\n1,Ann\n\u{feff}id,name\n2,Bob\n", "1 repeated header"),
         ("id,name\n1,Ann\n# pause\n2,Bob\n(2 rows)\n", "2 comments"),
@@ -78,6 +79,13 @@ fn rows_that_are_not_data_are_skipped_and_reported() {
         assert_eq!(json, PEOPLE, "{text:?}");
         assert!(notes.contains(note), "{text:?}: {notes}");
     }
+}
+
+#[test]
+fn cells_that_lose_characters_are_reported() {
+    let (_, notes) = read_with("a,b\n1.5,x\n2-,'-' is a dash\n", |_| {}).unwrap();
+    assert!(notes.contains("\"2-\" in line 3 is read as a negative number"), "{notes}");
+    assert!(notes.contains("removed the formula guard of 1 cell"), "{notes}");
 }
 
 #[test]
@@ -107,6 +115,12 @@ fn malformed_and_ambiguous_files_name_the_line_and_the_remedy() {
         ("a,b,c\n1,2,3\n4,5\n", 3, "--pad-rows"),
         ("a,b\r\r\n1,2\r\r\n3\r\r\n", 3, "found 1"),
         ("address\nMain St, Oslo, NO\nHigh St, York, UK\n", 1, "--delimiter none"),
+        ("Home address\nMain St, Oslo, NO\nHigh St, York, UK\n", 1, "--delimiter none"),
+        (",value\na,unknown\nb,1\nc,2\n", 1, "--skip-rows 0"),
+        ("name,score,\nAnn,absent,late\nBob,1,\nCy,2,\n", 1, "--skip-rows 0"),
+        ("Name:,Age:\nAnn,unknown\nBob,3\nCy,4\n", 1, "--skip-rows 0"),
+        ("Places,\ncountry,capital\nPeru,Lima\n", 1, "--skip-rows 1"),
+        ("a,b\n#1,2\n#3\n", 3, "found 1"),
         ("a,b\n1,2\n3,4,5\n", 3, "found 3"),
         ("a,b,c\n1,x,\n2,y,\n3,Lee, Ann,\n", 4, "found 4"),
         ("a,b\n1,2,3\n4,5,6\n", 2, "found 3"),
@@ -256,8 +270,6 @@ fn every_short_file_is_refused_or_gives_valid_json() {
 mod workbooks {
     use std::io::{Cursor, Write};
 
-    use rust_xlsxwriter::{Format, Formula, Workbook};
-
     use super::read_source;
     use crate::input::table::{MAX_ROW_BYTES, ReadSeek, Source, TableOptions, is_workbook};
 
@@ -267,27 +279,59 @@ mod workbooks {
         read_source(&Source::Workbook(&open), &options).unwrap_or_else(|error| (error.to_string(), String::new()))
     }
 
+    fn archive(parts: &[(impl AsRef<str>, impl AsRef<str>)]) -> Vec<u8> {
+        let mut archive = zip::ZipWriter::new(Cursor::new(Vec::new()));
+        let stored = zip::write::SimpleFileOptions::default().compression_method(zip::CompressionMethod::Stored);
+        for (name, text) in parts {
+            archive.start_file(name.as_ref(), stored).expect("the name is new");
+            archive.write_all(text.as_ref().as_bytes()).expect("a vector takes every write");
+        }
+        archive.finish().expect("a vector takes every write").into_inner()
+    }
+
+    /// Returns a workbook with the given sheets, each a name and the XML of its rows' cells. Style 1 is a date.
+    fn xlsx(sheets: &[(&str, &[String])]) -> Vec<u8> {
+        const TYPES: &str = "http://schemas.openxmlformats.org/officeDocument/2006/relationships";
+        let link = |id: &str, kind: &str, target: &str| {
+            format!(r#"<Relationship Id="{id}" Type="{TYPES}/{kind}" Target="{target}"/>"#)
+        };
+        let (mut parts, mut names, mut links) = (Vec::new(), String::new(), String::new());
+        for (name, rows) in sheets {
+            let (path, rows) = (format!("worksheets/{name}.xml"), rows.join("</row><row>"));
+            names += &format!(r#"<sheet name="{name}" r:id="{name}"/>"#);
+            links += &link(name, "worksheet", &path);
+            parts.push((
+                format!("xl/{path}"),
+                format!("<worksheet><sheetData><row>{rows}</row></sheetData></worksheet>"),
+            ));
+        }
+        let root = link("root", "officeDocument", "xl/workbook.xml");
+        let styles = r#"<styleSheet><cellXfs><xf numFmtId="0"/><xf numFmtId="14"/></cellXfs></styleSheet>"#;
+        parts.extend([
+            ("_rels/.rels".into(), format!("<Relationships>{root}</Relationships>")),
+            ("xl/workbook.xml".into(), format!(r#"<workbook xmlns:r="{TYPES}"><sheets>{names}</sheets></workbook>"#)),
+            ("xl/_rels/workbook.xml.rels".into(), format!("<Relationships>{links}</Relationships>")),
+            ("xl/styles.xml".into(), styles.into()),
+        ]);
+        archive(&parts)
+    }
+
     #[test]
     fn a_sheet_keeps_the_types_of_its_cells() {
-        let mut workbook = Workbook::new();
-        workbook.add_worksheet().set_name("Cover").unwrap().write_column(0, 0, ["Export", "Today"]).unwrap();
-        let sheet = workbook.add_worksheet().set_name("Orders").unwrap();
-        let date = Format::new().set_num_format("yyyy-mm-dd");
-        sheet.write(0, 1, "Report").unwrap().write_row(2, 1, ["zip ", "amount", "paid", "at"]).unwrap();
-        sheet.write(3, 1, "80202").unwrap().write(3, 2, 1.234).unwrap().write(3, 3, true).unwrap();
-        sheet.write_with_format(3, 4, 45355.5, &date).unwrap();
-        sheet.write(4, 2, Formula::new("1/0").set_result("#DIV/0!")).unwrap();
-        sheet.write_with_format(4, 4, 45355, &date).unwrap();
-        sheet.write(1_000_000, 2, Formula::new("1+1").set_result("2")).unwrap();
-        workbook
-            .add_worksheet()
-            .set_name("Far")
-            .unwrap()
-            .write(0, 0, "a")
-            .unwrap()
-            .write(1_048_575, 16_383, 1)
-            .unwrap();
-        let bytes = workbook.save_to_buffer().unwrap();
+        let text = |at: &str, text: &str| format!(r#"<c r="{at}" t="inlineStr"><is><t>{text}</t></is></c>"#);
+        let orders = [
+            text("B1", "Report"),
+            [text("B3", "zip "), text("C3", "amount"), text("D3", "paid"), text("E3", "at")].concat(),
+            text("B4", "80202")
+                + r#"<c r="C4"><v>1.234</v></c><c r="D4" t="b"><v>1</v></c><c r="E4" s="1"><v>45355.5</v></c>"#,
+            r#"<c r="C5" t="e"><f>1/0</f><v>#DIV/0!</v></c><c r="E5" s="1"><v>45355</v></c>"#.into(),
+            r#"<c r="C1000001"><f>1+1</f><v>2</v></c>"#.into(),
+        ];
+        let bytes = xlsx(&[
+            ("Cover", &[text("A1", "Export"), text("A2", "Today")]),
+            ("Orders", &orders),
+            ("Far", &[text("A1", "a"), r#"<c r="XFD1048576"><v>1</v></c>"#.into()]),
+        ]);
 
         assert!(is_workbook(Cursor::new(&bytes)));
         let (json, notes) = read(&bytes, None);
@@ -304,12 +348,37 @@ mod workbooks {
     }
 
     #[test]
+    fn an_ods_file_that_expands_beyond_the_limit_is_refused() {
+        let read_ods = |gap_rows: u32, gap_columns: u32| {
+            let cell = r#"<table:table-cell office:value-type="string"><text:p>a</text:p></table:table-cell>"#;
+            let cells = |count: u32| format!(r#"<table:table-cell table:number-columns-repeated="{count}"/>"#);
+            let rows = |count: u32, cells: String| {
+                format!(r#"<table:table-row table:number-rows-repeated="{count}">{cells}</table:table-row>"#)
+            };
+            // LibreOffice fills a sheet up to its last row and column with empty cells.
+            let table = [
+                rows(1, cell.to_owned() + &cells(16_383)),
+                rows(gap_rows, cells(16_384)),
+                rows(1, cells(gap_columns) + cell),
+                rows(1_000_000, cells(16_384)),
+            ];
+            let content = format!(r#"<table:table table:name="A">{}</table:table>"#, table.concat());
+            let parts = [
+                ("mimetype", "application/vnd.oasis.opendocument.spreadsheet"),
+                ("META-INF/manifest.xml", "<manifest:manifest/>"),
+                ("content.xml", &content),
+            ];
+            read(&archive(&parts), None).0
+        };
+        assert_eq!(read_ods(5, 1), r#"{"a":null,"column_2":"a"}"#);
+        for message in [read_ods(100_000, 90), read_ods(1 << 20, 1)] {
+            assert!(message.starts_with("the ods file is too large"), "{message}");
+        }
+    }
+
+    #[test]
     fn a_cell_that_inflates_beyond_the_limit_is_refused() {
-        let mut archive = zip::ZipWriter::new(Cursor::new(Vec::new()));
-        let stored = zip::write::SimpleFileOptions::default().compression_method(zip::CompressionMethod::Stored);
-        archive.start_file("xl/workbook.xml", stored).unwrap();
-        archive.write_all(&vec![b'x'; MAX_ROW_BYTES + 1]).unwrap();
-        let (message, _) = read(&archive.finish().unwrap().into_inner(), None);
+        let (message, _) = read(&archive(&[("xl/workbook.xml", "x".repeat(MAX_ROW_BYTES + 1))]), None);
         assert!(message.contains("exceeds the limit of 16 MiB"), "{message}");
     }
 }

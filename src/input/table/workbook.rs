@@ -12,8 +12,9 @@ use zip::ZipArchive;
 use super::cell::{excerpt, filled};
 use super::delimiter::SAMPLE_ROWS;
 use super::layout::Layout;
+use super::ods;
 use super::options::{NO_DELIMITER, TableOptions};
-use super::split::{Dialect, Form, MAX_ROW_BYTES, RawRow};
+use super::split::{Dialect, Form, MAX_COLUMNS, MAX_ROW_BYTES, RawRow};
 use crate::input::error::InputError;
 
 /// The maximum uncompressed size of the parts of a workbook that are held in memory.
@@ -109,6 +110,16 @@ fn check_sizes(input: &mut dyn ReadSeek) -> Result<(), InputError> {
             }
             part.consume(length);
         }
+    }
+    if let Ok(content) = archive.by_name("content.xml")
+        && !ods::fits(BufReader::new(content), MAX_LOADED_BYTES).map_err(unreadable)?
+    {
+        return Err(InputError::invalid(format_args!(
+            "the ods file is too large: with the empty cells between their values, its sheets exceed {} MiB, {} rows \
+             or {MAX_COLUMNS} columns; save it as xlsx or CSV",
+            MAX_LOADED_BYTES >> 20,
+            ods::MAX_ROWS
+        )));
     }
     Ok(())
 }
