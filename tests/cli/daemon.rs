@@ -111,8 +111,9 @@ fn signals_that_were_ignored_at_the_start_stay_ignored() {
 }
 
 #[test]
-fn sighup_without_a_manager_stops_unless_reloading_is_requested() {
-    let mut service = Service::start("unset NOTIFY_SOCKET", "");
+fn sighup_stops_unless_reloading_is_requested() {
+    // A process can inherit NOTIFY_SOCKET without being a service, so the variable must not change what SIGHUP does.
+    let mut service = Service::start("", "");
     service.address();
     service.signal(Signal::HUP);
     assert_eq!(service.exit_code(), Some(0));
@@ -123,9 +124,38 @@ fn sighup_without_a_manager_stops_unless_reloading_is_requested() {
     assert_eq!(service.line("reload"), "reloaded");
 }
 
+#[cfg(feature = "tls")]
+#[test]
+fn reload_takes_a_renewed_certificate_and_survives_a_mismatched_key() {
+    let dir = directory();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    for name in ["old", "new"] {
+        let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        std::fs::write(path(&format!("{name}.pem")), identity.cert.pem()).unwrap();
+        std::fs::write(path(&format!("{name}.key")), identity.signing_key.serialize_pem()).unwrap();
+    }
+    let install = |from, to| std::fs::copy(path(from), path(to)).unwrap();
+    install("old.pem", "pem");
+    install("old.key", "key");
+    let options = format!("--reload-on-sighup --tls-cert '{}' --tls-key '{}'", path("pem"), path("key"));
+    let mut service = Service::start("unset NOTIFY_SOCKET", &options);
+    let address = service.address();
+    let list_trusting = |name| run(&["topics", "list", "--broker", &address, "--tls-ca", &path(name)]).0;
+
+    install("new.pem", "pem");
+    service.signal(Signal::HUP);
+    assert!(service.line("reload").contains("the previous one stays in use"));
+    assert_eq!(list_trusting("old.pem"), 0);
+
+    install("new.key", "key");
+    service.signal(Signal::HUP);
+    service.line("reloaded");
+    assert_eq!(list_trusting("new.pem"), 0);
+}
+
 #[test]
 fn manager_is_told_of_start_reload_and_stop() {
-    let mut service = Service::start("", "--stop-within 100");
+    let mut service = Service::start("", "--stop-within 100 --reload-on-sighup");
     let started = service.notified("READY=1");
     assert!(started.contains("STATUS=opening data\nEXTEND_TIMEOUT_USEC="), "{started}");
     assert!(started.ends_with(&format!("READY=1\nSTATUS=listening on {}\n", service.address())), "{started}");

@@ -29,9 +29,8 @@ pub(crate) fn is_stop_requested() -> bool {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnHangUp {
     Stop,
-    Reload,
     /// Reload, even if the signal was ignored at the start.
-    AlwaysReload,
+    Reload,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,7 +70,7 @@ impl StopSignal {
     pub(crate) fn install_with(on_hang_up: OnHangUp, on_stop: impl Fn() + Send + 'static) -> Result<Self, Failure> {
         let (sender, wakeups) = sync_channel(1);
         let handler = move |signal| {
-            let is_reload = signal == Signal::HangUp && on_hang_up != OnHangUp::Stop;
+            let is_reload = signal == Signal::HangUp && on_hang_up == OnHangUp::Reload;
             if !is_reload && !is_stop_requested() {
                 // The command cannot see the request, and exit, before `on_stop` has returned.
                 STOP_REQUESTED.get_or_init(&on_stop);
@@ -111,7 +110,7 @@ fn listen(on_hang_up: OnHangUp, handler: impl Fn(Signal) + Send + 'static) -> io
 
     let ignored = ignored_signals();
     let is_wanted =
-        |signal: &i32| ignored & (1 << (signal - 1)) == 0 || *signal == SIGHUP && on_hang_up == OnHangUp::AlwaysReload;
+        |signal: &i32| ignored & (1 << (signal - 1)) == 0 || *signal == SIGHUP && on_hang_up == OnHangUp::Reload;
     let mut signals = signal_hook::iterator::Signals::new([SIGHUP, SIGINT, SIGTERM].into_iter().filter(is_wanted))?;
     let kind = |signal| if signal == SIGHUP { Signal::HangUp } else { Signal::Terminate };
     Builder::new().name("signals".into()).spawn(move || signals.forever().map(kind).for_each(handler)).map(drop)

@@ -20,7 +20,7 @@ pub(crate) struct Listeners {
     /// order [default: the address that the client connected to]
     #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port)]
     advertised: Vec<(String, u16)>,
-    /// TLS certificate of the listeners (PEM). It is reloaded every minute, and on a reload by SIGHUP
+    /// TLS certificate of the listeners (PEM). It is reloaded every minute, and on SIGHUP with --reload-on-sighup
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
     /// Private key for --tls-cert (PEM)

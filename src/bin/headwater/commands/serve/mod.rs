@@ -86,7 +86,7 @@ pub(crate) struct Serve {
     /// Time allowed at shutdown for finishing requests in flight and flushing data
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     stop_within: u64,
-    /// Reload the TLS certificates on SIGHUP instead of stopping. This is the default under systemd with Type=notify
+    /// Reload the TLS certificates on SIGHUP instead of stopping.
     #[arg(long)]
     reload_on_sighup: bool,
     /// Limit on the total size of all topics, in bytes; accepts K, M or G. Near the limit, old records are deleted from
@@ -152,13 +152,9 @@ pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure>
 
 fn run(options: &Serve, manager: &ServiceManager, is_json: bool) -> Result<(), Failure> {
     let within = Duration::from_secs(options.stop_within);
+    let on_hang_up = if options.reload_on_sighup { OnHangUp::Reload } else { OnHangUp::Stop };
     // Install the handler first, so that a signal during startup also leads to a graceful shutdown. A second signal exits
     // immediately, which loses no acknowledged records.
-    let on_hang_up = match (options.reload_on_sighup, manager.is_present()) {
-        (true, _) => OnHangUp::AlwaysReload,
-        (false, true) => OnHangUp::Reload,
-        (false, false) => OnHangUp::Stop,
-    };
     let notified = manager.clone();
     let mut stop = StopSignal::install_with(on_hang_up, move || notified.stopping(within))?;
     raise_open_file_limit();

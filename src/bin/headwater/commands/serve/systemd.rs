@@ -36,10 +36,6 @@ impl ServiceManager {
         Self { socket, watchdog: micros.filter(|micros| is_watched && *micros > 0).map(Duration::from_micros) }
     }
 
-    pub(super) fn is_present(&self) -> bool {
-        self.socket.is_some()
-    }
-
     /// Returns how often [`keep_alive`](Self::keep_alive) must be called. The protocol recommends half of the timeout,
     /// and a quarter leaves room for the work between the calls.
     pub(super) fn keep_alive_interval(&self) -> Duration {
@@ -74,7 +70,7 @@ impl ServiceManager {
 
     /// Runs `work`, and keeps the manager from timing out until it returns or `limit` has passed.
     pub(super) fn extend_during<T>(&self, limit: Duration, work: impl FnOnce() -> T) -> T {
-        if !self.is_present() {
+        if self.socket.is_none() {
             return work();
         }
         let (working, done) = channel::<()>();
