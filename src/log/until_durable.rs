@@ -10,6 +10,7 @@ use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::sync_many::request_sync;
 use crate::platform::blocking::unblock;
+use crate::platform::cooperative::has_waker;
 use crate::ring::{Notify, Waiting};
 
 /// A task's wait for an offset to reach the disk.
@@ -70,7 +71,7 @@ pub(crate) async fn until_durable(log: &Arc<Log>, end: Offset) -> Result<()> {
 pub(crate) async fn until_marked_open(log: &Arc<Log>, is_done: &Arc<OnceLock<()>>) {
     if is_done.get().is_none() && log.spec.fs.allows_threads() && !log.is_replica() {
         let (log, is_done) = (Arc::clone(log), Arc::clone(is_done));
-        unblock(true, move || {
+        unblock(has_waker().await, move || {
             let _ = log.flush().mark_open(&log);
             is_done.get_or_init(|| ());
         })

@@ -8,7 +8,7 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use crate::platform::time::Stopwatch;
 
@@ -72,8 +72,7 @@ pub(crate) fn poll_proceed(cx: &mut Context<'_>) -> Poll<()> {
 
 #[cold]
 fn poll_budget(cx: &mut Context<'_>) -> Poll<()> {
-    // A no-op waker has no data. Its caller, such as `now_or_never`, would take a yield to mean that nothing is ready.
-    if cx.waker().data().is_null() {
+    if is_noop(cx.waker()) {
         return Poll::Ready(());
     }
     let mut budget = BUDGET.get();
@@ -89,6 +88,18 @@ fn poll_budget(cx: &mut Context<'_>) -> Poll<()> {
         return Poll::Pending;
     }
     Poll::Ready(())
+}
+
+/// Returns whether `waker` is a no-op waker, which has no data. Its user, such as `now_or_never`, takes `Pending` to mean
+/// that nothing is ready.
+fn is_noop(waker: &Waker) -> bool {
+    waker.data().is_null()
+}
+
+/// Returns whether the caller can be woken. If not, a step that is only incidental to its call must not make it wait for
+/// another thread.
+pub(crate) async fn has_waker() -> bool {
+    poll_fn(|cx| Poll::Ready(!is_noop(cx.waker()))).await
 }
 
 /// Returns `poll` unchanged. If it is pending, the time until the thread's next call does not count as used.

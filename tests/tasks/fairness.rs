@@ -189,3 +189,20 @@ fn now_or_never_sees_every_value_that_is_ready() {
         work();
     }
 }
+
+#[test]
+fn now_or_never_sees_the_records_and_jobs_of_new_handles() {
+    run(async {
+        let (broker, _topic) = backlog(1, 1).await?;
+        for name in (0..20).map(|number| format!("u{number}")) {
+            let member = broker.consumer(&name, Start::Earliest).topics_matching(&name);
+            let mut member = member.commit_acks(Acks::Appended).build()?;
+            broker.topic(&name).create()?.producer()?.produce(Record::new("v"))?;
+            let batch = member.poll_async().now_or_never().expect("a record is ready")?;
+            batch.commit_async().now_or_never().expect("the commit needs no fsync")?;
+            let queue = broker.queue(&format!("q{name}")).topic("t").build()?;
+            assert_eq!(queue.take_async().now_or_never().expect("a job is ready")?.offset(), 0);
+        }
+        Ok(())
+    });
+}

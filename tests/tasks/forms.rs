@@ -176,9 +176,10 @@ fn polls_that_are_always_cancelled_still_take_up_new_topics() {
         let mut consumer = broker.consumer("g", Start::Earliest).topics_matching("*").build_async().await?;
         broker.topic("new").create_async().await?.producer()?.send_async(Record::new("v")).await?;
         let record = loop {
-            match consumer.poll_async().now_or_never() {
-                Some(batch) => break batch?.iter().next().expect("a record").detach(),
-                None => tokio::task::yield_now().await,
+            tokio::select! {
+                biased;
+                batch = consumer.poll_async() => break batch?.iter().next().expect("a record").detach(),
+                () = std::future::ready(()) => tokio::task::yield_now().await,
             }
         };
         assert_eq!((record.topic().as_str(), record.offset(), record.value()), ("new", 0, &b"v"[..]));

@@ -97,7 +97,7 @@ impl Batch<'_> {
     /// the commit succeeded despite the error, rewinding is still safe: the coordinator accepts no further commit from
     /// this member until it rejoins, so no output is stored twice (invariant ATOMIC-4).
     fn rewind_and_fail(self, mut output: AtomicBatch, error: Error) -> AtomicBatchError {
-        self.consumer.fetcher.rewind_last_fetch();
+        self.consumer.fetcher.rewind_fetched();
         output.fail_with(error)
     }
 }

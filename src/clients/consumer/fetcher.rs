@@ -567,15 +567,6 @@ impl Fetcher {
         }
     }
 
-    /// Rewinds each partition of the last fetch to its first record in that fetch.
-    pub(crate) fn rewind_fetched(&mut self) {
-        let mut runs = (0..).map_while(|index| self.run(index)).collect::<Vec<_>>();
-        runs.dedup_by_key(|run| run.partition.name());
-        let starts: Vec<_> = runs.iter().map(|run| (run.partition.name().clone(), run.records[0].offset)).collect();
-        self.release_fetched();
-        starts.iter().for_each(|(partition, offset)| self.rewind_to(partition, *offset));
-    }
-
     /// Resolves `start` to an offset, seeks to it and returns it.
     pub(crate) fn seek_to(&mut self, partition: &TopicPartition, start: Start) -> Result<Offset> {
         let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
@@ -679,7 +670,7 @@ impl Fetcher {
     }
 
     /// Rewinds the positions, so that the next poll returns the records of the last fetch again.
-    pub(crate) fn rewind_last_fetch(&mut self) {
+    pub(crate) fn rewind_fetched(&mut self) {
         // Iterate in reverse, so that each partition ends up at the offset of its first record.
         for (index, run) in self.runs.iter().enumerate().rev() {
             let start = index.checked_sub(1).map_or(0, |previous| self.runs[previous].end);

@@ -12,7 +12,7 @@ use crate::clients::consumer::subscription::{Named, Subscription};
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::platform::blocking::{BlockingTask, finish, unblock};
-use crate::platform::cooperative::{cooperate_if, track};
+use crate::platform::cooperative::{cooperate_if, has_waker, track};
 use crate::ring::{Waiting, arm_all};
 
 /// The result of a blocking step of an assignment update.
@@ -101,21 +101,26 @@ impl Consumer {
             None => self.refresh_subscription()?,
             Some(registry) if self.subscription.is_stale(registry) => {
                 let (registry, mut subscription) = (Arc::clone(registry), Box::new(self.subscription.clone()));
-                self.preparing = Some(BlockingTask::spawn(self.allows_threads, move || {
+                self.prepare(move || {
                     let has_changed = subscription.refresh(&registry);
                     Prepared::Subscription(subscription, has_changed)
-                }));
-                self.finish_preparing().await?;
+                })
+                .await?;
             }
             Some(_) => {}
         }
         self.sync_assignment()?;
         if !self.granted.is_empty() {
             let starts = self.start_offsets();
-            self.preparing = Some(BlockingTask::spawn(self.allows_threads, || Prepared::Starts(starts.resolve())));
-            self.finish_preparing().await?;
+            self.prepare(|| Prepared::Starts(starts.resolve())).await?;
         }
         Ok(())
+    }
+
+    /// Runs a blocking step and applies its result.
+    async fn prepare(&mut self, step: impl FnOnce() -> Prepared + Send + 'static) -> Result<()> {
+        self.preparing = Some(BlockingTask::spawn(self.allows_threads && has_waker().await, step));
+        self.finish_preparing().await
     }
 
     async fn finish_preparing(&mut self) -> Result<()> {

@@ -26,7 +26,8 @@ use crate::platform::sync::plain::Mutex;
 ///   hold records that are not processed yet, commit record by record with a [`StreamCommitter`].
 /// - *Rebalances.* The stream releases revoked partitions when it needs the next batch. Their next owner receives the
 ///   uncommitted records again. Process each batch within the group's
-///   [`max_poll_interval`](crate::ConsumerBuilder::max_poll_interval).
+///   [`max_poll_interval`](crate::ConsumerBuilder::max_poll_interval). A stream that is waiting for records counts as
+///   polling even after `next()` is cancelled, so keep polling it or drop it: it holds its partitions until then.
 /// - *Errors.* An error of [`Consumer::poll`] is an item. It skips no record, and the next item tries again. A topic
 ///   that matches a pattern but cannot be opened is reported once in the same way.
 /// - *End.* The stream ends when the broker is closed, and after [`Error::TopicDeleted`]. Dropping it leaves the group.

@@ -17,7 +17,7 @@ use crate::log::Log;
 use crate::log::sync_many::sync_all;
 use crate::log::until_durable::until_marked_open;
 use crate::platform::blocking::unblock;
-use crate::platform::cooperative::cooperate_if;
+use crate::platform::cooperative::{cooperate_if, has_waker};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicUsize, Ordering};
 use crate::platform::time::{Clock, Deadline};
@@ -132,7 +132,7 @@ impl Shared {
                 this.queue.table.compact_if_needed();
                 this.write_due_dead_letters().err()
             };
-            problem = unblock(self.allows_threads(), maintain).await;
+            problem = unblock(self.allows_threads() && has_waker().await, maintain).await;
         }
         self.deliver(max, problem, Blocking::Forbidden)
     }

@@ -180,7 +180,7 @@ impl<T, C> fmt::Debug for TypedEvent<'_, T, C> {
 ///
 /// Call [`commit`](Self::commit) after processing them. Dropping the batch commits nothing and does not rewind the
 /// consumer. To receive the records again after a failure, call [`rewind`](Self::rewind).
-#[must_use = "the consumer has advanced past these records; the next poll will not return them"]
+#[must_use = "the consumer has advanced past these records; call `rewind` to receive them again"]
 pub struct TypedBatch<'a, T, C> {
     batch: Batch<'a>,
     coder: &'a Coder<T, C>,

@@ -204,9 +204,9 @@ impl Snapshots {
         }
     }
 
-    /// Returns whether the oldest waiting snapshot cannot be written yet, because its records are not all below `durable`.
-    pub(crate) fn awaits_fsync(&self, durable: Offset) -> bool {
-        self.waiting.lock().front().is_some_and(|(offset, _)| *offset > durable)
+    /// Returns whether a snapshot is waiting whose records are all below `durable`.
+    pub(crate) fn has_writable(&self, durable: Offset) -> bool {
+        self.waiting.lock().front().is_some_and(|(offset, _)| *offset <= durable)
     }
 
     /// Returns whether the producer state can be rebuilt without the records before `end`, because a snapshot covers
