@@ -1,6 +1,7 @@
 //! Consumers of a memory topic, either standalone or in a group.
 
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -200,7 +201,7 @@ impl<T: Sync> Consumer<T> {
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub async fn poll_async(&mut self, f: impl FnMut(&T)) -> Result<usize, RecvError> {
-        cooperate(self.reader.wait_async(POLL_MAX)).await?;
+        cooperate(pin!(self.reader.wait_async(POLL_MAX))).await?;
         Ok(as_usize(self.reader.visit(u64::MAX, f)))
     }
 }
@@ -260,7 +261,7 @@ impl<T: Clone + Sync> Consumer<T> {
         if max == 0 {
             return Ok(0);
         }
-        cooperate(self.reader.wait_async(max)).await?;
+        cooperate(pin!(self.reader.wait_async(max))).await?;
         Ok(as_usize(self.reader.visit(max, |value| values.push(value.clone()))))
     }
 
@@ -270,7 +271,7 @@ impl<T: Clone + Sync> Consumer<T> {
     /// # Errors
     /// [`RecvError::Lagged`] if the group missed values, or [`RecvError::Closed`] if the topic is closed and drained.
     pub async fn recv_async(&mut self) -> Result<T, RecvError> {
-        cooperate(self.reader.wait_async(self.prefetch)).await?;
+        cooperate(pin!(self.reader.wait_async(self.prefetch))).await?;
         Ok(self.reader.read(T::clone))
     }
 

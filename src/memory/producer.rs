@@ -1,6 +1,7 @@
 //! The producer of a memory topic or queue.
 
 use std::fmt;
+use std::pin::pin;
 use std::time::Duration;
 
 use crate::common::config::OnFull;
@@ -191,7 +192,8 @@ impl<T> Producer<T> {
     /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`]. The unsent values remain in
     /// `values`.
     pub async fn send_batch_async(&mut self, values: &mut Vec<T>) -> Result<(), SendErrorKind> {
-        cooperate(self.put_all_async(&mut VecInput::new(values))).await
+        let mut input = VecInput::new(values);
+        cooperate(pin!(self.put_all_async(&mut input))).await
     }
 
     /// Sends a value like [`send`](Self::send), but waits asynchronously while the topic is full.
@@ -202,7 +204,7 @@ impl<T> Producer<T> {
     /// # Errors
     /// Returns the value in the error if the topic is closed, or if it is full and uses [`OnFull::Reject`].
     pub async fn send_async(&mut self, value: T) -> Result<(), SendError<T>> {
-        let reserved = cooperate(self.reserve_credit_async()).await;
+        let reserved = cooperate(pin!(self.reserve_credit_async())).await;
         self.put_reserved(value, reserved)
     }
 
@@ -213,7 +215,8 @@ impl<T> Producer<T> {
     /// Fails if the topic is full and uses [`OnFull::Reject`]. A closed topic is reported either here or by
     /// [`Permit::send`].
     pub async fn reserve_async(&mut self) -> Result<Permit<'_, T>, SendErrorKind> {
-        match cooperate(self.reserve_credit_async()).await {
+        let reserved = cooperate(pin!(self.reserve_credit_async())).await;
+        match reserved {
             Ok(()) => Ok(Permit(self)),
             Err(rejection) => Err(self.error_kind(rejection)),
         }
@@ -334,7 +337,8 @@ impl<T: Copy> Producer<T> {
     /// # Errors
     /// Fails if the topic is closed, or if it is full and uses [`OnFull::Reject`].
     pub async fn send_slice_async(&mut self, values: &mut &[T]) -> Result<(), SendErrorKind> {
-        cooperate(self.put_all_async(&mut SliceInput::new(values))).await
+        let mut input = SliceInput::new(values);
+        cooperate(pin!(self.put_all_async(&mut input))).await
     }
 
     fn put_slice(&mut self, values: &[T], deadline: Deadline) -> Result<(), SendSliceError> {

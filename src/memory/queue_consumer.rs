@@ -1,6 +1,7 @@
 //! The consumer of a memory queue.
 
 use std::fmt;
+use std::pin::pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -102,7 +103,7 @@ impl<T> QueueConsumer<T> {
         if max == 0 {
             return Ok(0);
         }
-        cooperate(self.reader.wait_async(max)).await?;
+        cooperate(pin!(self.reader.wait_async(max))).await?;
         Ok(self.reader.take_many(max, values))
     }
 
@@ -112,7 +113,7 @@ impl<T> QueueConsumer<T> {
     /// # Errors
     /// [`RecvError::Closed`] if the queue is closed and empty, or [`RecvError::Lagged`] if it has dropped values.
     pub async fn take_async(&mut self) -> Result<T, RecvError> {
-        cooperate(self.reader.wait_async(self.prefetch)).await?;
+        cooperate(pin!(self.reader.wait_async(self.prefetch))).await?;
         Ok(self.reader.take())
     }
 

@@ -7,7 +7,7 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
 
 use crate::platform::time::Stopwatch;
@@ -117,23 +117,24 @@ fn stop_clock() {
     UNCHECKED_CALLS.set(0);
 }
 
-/// Yields if the thread's time slice is used up, and then runs `future`.
+/// Yields if the thread's time slice is used up, and then runs `future`. The caller pins it, because moving it into
+/// another async function would cost more than receiving from a memory topic.
 #[inline]
-pub(crate) async fn cooperate<F: Future>(future: F) -> F::Output {
-    cooperate_if(true, future).await
+pub(crate) fn cooperate<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Output> {
+    let mut has_proceeded = false;
+    poll_fn(move |cx| {
+        if !has_proceeded {
+            ready!(poll_proceed(cx));
+            has_proceeded = true;
+        }
+        track(Pin::new(&mut future).poll(cx))
+    })
 }
 
 /// Runs `future` like [`cooperate`], but never yields unless `may_yield` is set. A deterministic simulation must not
 /// depend on real time.
 #[inline]
-pub(crate) async fn cooperate_if<F: Future>(mut may_yield: bool, future: F) -> F::Output {
-    let mut future = pin!(future);
-    poll_fn(|cx| {
-        if may_yield {
-            ready!(poll_proceed(cx));
-            may_yield = false;
-        }
-        track(future.as_mut().poll(cx))
-    })
-    .await
+pub(crate) async fn cooperate_if<F: Future>(may_yield: bool, future: F) -> F::Output {
+    let future = pin!(future);
+    if may_yield { cooperate(future).await } else { future.await }
 }
