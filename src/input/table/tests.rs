@@ -240,7 +240,7 @@ fn a_growing_file_yields_each_row_once_it_is_complete() {
     let layout = Layout::detect(text, false, &options).unwrap().unwrap();
     let encoder = RowEncoder::new(&layout, &options).unwrap();
     let (mut start, mut row, mut json) = (layout.data_start, RawRow::default(), Vec::new());
-    for end in start..=text.len() {
+    for end in layout.data_start..=text.len() {
         if let Some(length) = split_row(&layout.dialect, &text[start..end], false, &mut row).unwrap() {
             encoder.encode(&row, &mut json).unwrap();
             start += length;
