@@ -84,8 +84,11 @@ pub struct Producer {
     sticky: PartitionId,
     /// The async send that is running on the blocking pool, with its records' locations. It outlives a cancelled future,
     /// and later calls wait for it so that they cannot overtake it.
-    in_flight: Option<BlockingTask<(Vec<Option<RecordMetadata>>, Result<()>)>>,
+    in_flight: Option<BlockingTask<PoolSend>>,
 }
+
+/// The outcome of a send on the blocking pool: the locations of the stored records, and the first error.
+type PoolSend = (Vec<Option<RecordMetadata>>, Result<()>);
 
 impl Topic {
     /// Creates a producer with the default settings: [`Acks::Synced`], a linger of 5 ms, 64 KiB batches and

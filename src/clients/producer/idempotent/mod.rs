@@ -128,8 +128,11 @@ pub struct IdempotentProducer {
     must_resend: BTreeMap<PartitionId, u64>,
     /// The async send that is running on the blocking pool, on a copy of this producer. It outlives a cancelled future,
     /// and the next send takes over the copy's state.
-    in_flight: Option<BlockingTask<(Box<Self>, Result<Vec<SendOutcome>>)>>,
+    in_flight: Option<BlockingTask<PoolSend>>,
 }
+
+/// The outcome of a send on the blocking pool: the copy of the producer that made it, and its result.
+type PoolSend = (Box<IdempotentProducer>, Result<Vec<SendOutcome>>);
 
 /// The progress of a send in one partition.
 struct Progress<'s, 'r, 'b> {
