@@ -336,3 +336,16 @@ fn random_values_round_trip_through_plain_tables() {
         assert_same(&imported.map(|value| String::from_utf8(value).unwrap()).collect::<Vec<_>>(), &values, name);
     }
 }
+
+#[test]
+fn csv_takes_a_delimiter_and_a_byte_order_mark() {
+    let fixture = Fixture::with_values(&[r#"{"a":"x;y","b":1.5}"#]);
+    assert_eq!(fixture.export("out.csv", &["--delimiter", ";", "--bom"]).0, 0);
+    assert_eq!(fs::read_to_string(fixture.path("out.csv")).unwrap(), "\u{feff}a;b\n\"x;y\";1.5\n");
+    assert_eq!(fixture.export("out.jsonl", &["--bom"]).0, 2);
+}
+
+#[test]
+fn unknown_extension_gets_a_note() {
+    assert!(Fixture::with_values(&["1"]).export("out.txt", &[]).1.contains("JSON Lines"));
+}

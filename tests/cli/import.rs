@@ -246,3 +246,39 @@ fn import_says_when_exported_partitions_are_not_kept() {
         assert_eq!((code, notes.contains("did not keep their exported partitions")), (0, !is_kept), "{notes}");
     }
 }
+
+#[test]
+fn export_is_restored_with_new_times_or_kept_whole_with_a_warning() {
+    for name in ["out.jsonl", "out.csv"] {
+        let (source, now, keyed) = (Scratch::new(), Scratch::new(), Scratch::new());
+        source.import("a.csv", "id,at\n1,2020-01-01T00:00:00Z\n", &["--key", "id"]);
+        let file = source.path(name);
+        assert_eq!(source.run(&["export", "t", &file, "--metadata"]).0, 0);
+        assert!(now.run(&["import", "t", &file, "--time", "now"]).1.contains("the current time"));
+        assert_eq!((now.values(), now.fields("key")), (source.values(), source.fields("key")));
+        assert_ne!(now.fields("time"), source.fields("time"));
+        let (code, _, told) = keyed.run(&["import", "t", &file, "--key", if name == "out.csv" { "id" } else { "key" }]);
+        assert!(code == 0 && told.contains("the input is an export"), "{told}");
+    }
+}
+
+#[test]
+fn logs_are_referred_to_produce() {
+    for content in ["started\nstopped\n", "2024-03-04 10:00:00,123 INFO a\n2024-03-04 10:00:01,123 INFO b\n", "[main] a\n"] {
+        let told = Scratch::new().import("a.log", content, &[]).2;
+        assert!(told.contains("headwater produce t -l FILE"), "{told}");
+    }
+}
+
+#[test]
+fn column_names_are_shown() {
+    let told = Scratch::new().import("a.csv", "alice,Berlin\nbob,Paris\n", &[]).2;
+    assert!(told.contains(r#"2 columns named "alice", "Berlin""#), "{told}");
+}
+
+#[test]
+fn tsv_is_not_split_at_commas() {
+    let scratch = Scratch::new();
+    assert!(scratch.import("a.tsv", "last, first\nDoe, Jo\n", &[]).2.contains("has no tabs"));
+    assert_eq!(scratch.values(), "{\"last, first\":\"Doe, Jo\"}\n");
+}

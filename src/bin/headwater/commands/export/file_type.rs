@@ -69,6 +69,9 @@ impl FileType {
             ("json", _) if requested.is_none() => {
                 Some("the file has one JSON object per line; pass --format json-array for a single array")
             }
+            _ if requested.is_none() && named.is_none() && !extension.is_empty() => {
+                Some("the extension names no format, so the file has JSON Lines; pass --format to choose another")
+            }
             ("json", FileFormat::JsonArray) | (_, FileFormat::Value) if !is_unsupported => None,
             _ if is_unsupported || named.is_some_and(|named| named != format) => {
                 Some("the file has the format given by --format, which is not what its name says")

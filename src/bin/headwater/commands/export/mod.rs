@@ -11,6 +11,7 @@ use std::path::Path;
 use clap::Args;
 use headwater::TopicPartition;
 use headwater::client::Positions;
+use headwater::input::table::parse_delimiter;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
@@ -50,10 +51,21 @@ pub(crate) struct Export {
     /// In CSV and TSV, write this text for null and absent fields, such as NA or \N [default: nothing]
     #[arg(long, value_name = "TEXT", value_parser = parse_null, conflicts_with = "metadata", allow_hyphen_values = true)]
     null: Option<String>,
+    /// In CSV, the character between the cells: comma, semicolon, tab or pipe [default: comma]
+    #[arg(long, alias = "separator", value_name = "CHARACTER", value_parser = parse_cell_delimiter)]
+    delimiter: Option<u8>,
+    /// In CSV and TSV, start with a byte order mark, by which Excel recognises UTF-8
+    #[arg(long)]
+    bom: bool,
     #[command(flatten)]
     table: TableOptions,
     #[command(flatten)]
     target: Target,
+}
+
+/// Accepts the delimiters that `import` detects. Text that contains any of them is always quoted.
+fn parse_cell_delimiter(text: &str) -> Result<u8, &'static str> {
+    parse_delimiter(text).ok().filter(|byte| b",;\t|".contains(byte)).ok_or("use comma, semicolon, tab or pipe")
 }
 
 fn parse_null(text: &str) -> Result<String, &'static str> {
@@ -80,6 +92,17 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
     }
     if options.null.is_some() && !matches!(format, FileFormat::Csv | FileFormat::Tsv) {
         return Err(Failure::usage("--null applies only to CSV and TSV"));
+    }
+    if options.bom && !matches!(format, FileFormat::Csv | FileFormat::Tsv) {
+        return Err(Failure::usage("--bom applies only to CSV and TSV"));
+    }
+    if let Some(delimiter) = options.delimiter {
+        if format != FileFormat::Csv {
+            return Err(Failure::usage("--delimiter applies only to CSV"));
+        }
+        if options.null.as_ref().is_some_and(|null| null.as_bytes().contains(&delimiter)) {
+            return Err(Failure::usage("the text of --null cannot contain the delimiter"));
+        }
     }
     let stop = StopSignal::install_with_deadline()?;
     let mut store = options.target.open(IfMissing::Fail)?;
@@ -143,11 +166,14 @@ fn write(
                 notes.push("--null was not applied, because the column _types marks the nulls".into());
             }
             let writer = Delimited {
-                delimiter: if format == FileFormat::Csv { b',' } else { b'\t' },
+                delimiter: if format == FileFormat::Csv { options.delimiter.unwrap_or(b',') } else { b'\t' },
                 is_raw: options.table.raw,
                 null,
             };
             if records.count > 0 {
+                if options.bom {
+                    out.write_all("\u{feff}".as_bytes())?;
+                }
                 writer.write_row(out, &table.header())?;
             }
             records.read(|line| Ok(writer.write_row(out, &table.row(line)?)?))?;

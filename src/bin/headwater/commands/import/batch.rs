@@ -32,10 +32,10 @@ impl<'a> Entry<'a> {
         Self { key: key.map(str::as_bytes), value: Some(value), headers: &[], timestamp, partition: None }
     }
 
-    pub(super) fn restored(partition: PartitionId, record: &'a OwnedRecord) -> Self {
+    pub(super) fn restored(partition: PartitionId, record: &'a OwnedRecord, new_time: Option<Timestamp>) -> Self {
         let OwnedRecord { key, value, headers, timestamp } = record;
         let (key, value) = (key.as_deref(), value.as_deref());
-        Self { key, value, headers, timestamp: *timestamp, partition: Some(partition) }
+        Self { key, value, headers, timestamp: new_time.unwrap_or(*timestamp), partition: Some(partition) }
     }
 }
 

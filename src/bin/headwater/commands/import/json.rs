@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 use crate::commands::dump_verify::is_corruption_report;
 use crate::commands::import::batch::Entry;
 use crate::commands::import::options::InputFormat;
-use crate::commands::import::reader::{Pass, Reader};
+use crate::commands::import::reader::{NOT_RESTORED, Pass, Reader};
 use crate::commands::import::times::{Times, check_options, now};
 use crate::exit::{escape_control_chars, print_stderr};
 use crate::format::json_fields::Fields;
@@ -66,7 +66,11 @@ fn read_records(
     let (line, is_multiline) = (first.line, first.is_multiline);
     let (text, original) = (first.text.to_owned(), first.original.to_owned());
     let first = JsonRecord { line, text: &text, original: &original, is_multiline };
-    let may_wrap = is_detected && !json.is_array() && ExportedRecord::read(&text).is_none();
+    let is_export = ExportedRecord::read(&text).is_some();
+    if is_export && !reader.restores() {
+        reader.notes.push(NOT_RESTORED.into());
+    }
+    let may_wrap = is_detected && !json.is_array() && !is_export;
     let wrapped = may_wrap.then(|| find_wrapped_array(&text, WRAPPER_DEPTH)).flatten();
     let advice = wrapped.map(|path| {
         format!(
@@ -120,7 +124,7 @@ fn add(reader: &mut Reader, pass: Pass<'_>, record: JsonRecord<'_>) -> Result<()
         let text = if is_multiline { text } else { original };
         if let Some(exported) = text.contains("\"offset\"").then(|| ExportedRecord::read(text)).flatten() {
             let (partition, record) = (exported.partition(), exported.into_record().map_err(at_line)?);
-            return reader.tally.add(pass, line, &Entry::restored(partition, &record));
+            return reader.tally.add(pass, line, &Entry::restored(partition, &record, reader.options.times.is_now().then(now)));
         }
     }
     if reader.options.key.is_none() && reader.times.is_none() {

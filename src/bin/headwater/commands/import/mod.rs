@@ -114,7 +114,19 @@ impl<'a> Sender<'a> {
         let (is_stream, progress) = (reader.input.is_stream(), reader.input.progress.clone());
 
         progress.set_message("checking");
-        if is_json { json::check(&mut reader) } else { table::check(&mut reader) }.map_err(unreadable)?;
+        let is_unnamed_text = reader.input.format != InputFormat::Xlsx && reader.input.named_format.is_none();
+        let may_be_lines = is_unnamed_text && options.reading.key.is_none() && options.reading.times.column().is_none();
+        let checked = if is_json { json::check(&mut reader) } else { table::check(&mut reader) };
+        checked.map_err(|error| match error {
+            InputError::Io(_) => unreadable(error),
+            _ if may_be_lines && options.reading.format.is_none() => unreadable(error).with_detail(self.lines_advice()),
+            _ => unreadable(error),
+        })?;
+        let is_one_column = reader.detected.table.as_ref().is_some_and(|plan| plan.columns.len() == 1);
+        let is_log = file.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("log"));
+        if may_be_lines && !is_json && (is_one_column || is_log) {
+            reader.notes.push(format!("the input was read as a table; {}", self.lines_advice()));
+        }
         if !is_stream {
             progress.suspend(|| self.report(&mut reader))?;
         }
@@ -132,6 +144,10 @@ impl<'a> Sender<'a> {
             self.report(&mut reader)?;
         }
         Ok(reader)
+    }
+
+    fn lines_advice(&self) -> String {
+        format!("to store plain lines, such as a log, use `headwater produce {} -l FILE`", self.topic)
     }
 
     /// Returns the limits of the topic, or those that it will have. Creates nothing.
@@ -234,6 +250,9 @@ impl<'a> Sender<'a> {
             let partitions = self.options.partitions.or(exported_partitions).unwrap_or(1);
             self.partitions = Some(match store.create(self.topic, Some(partitions), &[]) {
                 Err(Failure::Error { kind: "topic_exists", .. }) => store.partitions(self.topic)?,
+                Err(denied @ Failure::Error { kind: "denied", .. }) => {
+                    return Err(denied.with_detail("the topic does not exist, and creating it needs the Create permission"));
+                }
                 created => created.map(|()| partitions)?,
             });
             // Another broker may give a new topic a retention.

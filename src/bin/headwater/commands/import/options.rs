@@ -127,6 +127,11 @@ impl TimeArgs {
         self.time.as_deref().filter(|name| *name != NOW)
     }
 
+    /// Returns whether every record gets the current time, even an exported one.
+    pub(super) fn is_now(&self) -> bool {
+        self.time.as_deref() == Some(NOW)
+    }
+
     /// Returns an option that was given and needs a timestamp column.
     pub(super) fn dependent_option(&self) -> Option<&'static str> {
         first_given([

@@ -12,6 +12,14 @@ use crate::commands::import::options::ReadOptions;
 use crate::commands::import::source::Input;
 use crate::commands::import::times::Times;
 
+/// The number of column names in the summary, and the length at which each is cut.
+const SHOWN_NAMES: usize = 8;
+const SHOWN_NAME_CHARS: usize = 40;
+
+/// The note for exported records that are not restored.
+pub(super) const NOT_RESTORED: &str = "warning: the input is an export, but with --key or --time COLUMN each value is the \
+    whole exported record, including its metadata; to restore the records, omit these options or pass only `--time now`";
+
 /// What a pass over the input is for.
 #[derive(Clone, Copy)]
 pub(super) enum Pass<'a> {
@@ -50,11 +58,26 @@ impl Detected {
             Some(self.format.to_owned()),
             self.compression.clone(),
             self.encoding.as_ref().map(|encoding| format!("{encoding}{guess}")),
-            self.table.as_ref().map(Plan::to_string),
+            self.table.as_ref().map(describe_table),
             self.time_format.as_ref().map(|format| format!("timestamps: {format}")),
         ];
         parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
+}
+
+/// Describes a table, with the first names from its header, so that a row of data that was taken for one is noticed.
+fn describe_table(plan: &Plan) -> String {
+    if plan.header_line.is_none() {
+        return plan.to_string();
+    }
+    let shorten = |name: &str| match name.char_indices().nth(SHOWN_NAME_CHARS) {
+        Some((end, _)) => format!("{:?}…", &name[..end]),
+        None => format!("{name:?}"),
+    };
+    let mut columns = plan.columns.iter().filter(|column| !column.omitted);
+    let mut names: Vec<_> = columns.by_ref().take(SHOWN_NAMES).map(|column| shorten(&column.name)).collect();
+    names.extend(columns.next().map(|_| "…".into()));
+    format!("{plan} named {}", names.join(", "))
 }
 
 /// Checks and counts the records of a pass, and queues them in the last one.
@@ -100,14 +123,15 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// Returns whether exported records are restored. `--key` and `--time` ask for the objects as they are.
+    /// Returns whether exported records are restored. `--key` and `--time COLUMN` ask for the objects as they are.
     pub(super) fn restores(&self) -> bool {
-        self.options.key.is_none() && self.options.times.time.is_none()
+        self.options.key.is_none() && self.options.times.column().is_none()
     }
 
     /// Returns the column that supplied the timestamps.
     pub(super) fn time_column(&self) -> Option<&str> {
         let of_export = if self.detected.table.is_some() { "_time" } else { "time" };
-        self.tally.last_partition.map(|_| of_export).or(self.times.as_ref().map(|times| times.name.as_str()))
+        let restored = self.tally.last_partition.filter(|_| !self.options.times.is_now());
+        restored.map(|_| of_export).or(self.times.as_ref().map(|times| times.name.as_str()))
     }
 }

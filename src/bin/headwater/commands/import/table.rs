@@ -10,7 +10,7 @@ use headwater::input::text::TextReader;
 use crate::commands::import::batch::Entry;
 use crate::commands::import::limits::{ESCAPE_FACTOR, Limits};
 use crate::commands::import::options::{InputFormat, ReadOptions};
-use crate::commands::import::reader::{Detected, Pass, Reader};
+use crate::commands::import::reader::{Detected, NOT_RESTORED, Pass, Reader};
 use crate::commands::import::source::Input;
 use crate::commands::import::times::{Times, check_options, now};
 use crate::format::metadata::restore;
@@ -29,8 +29,10 @@ pub(super) fn check(reader: &mut Reader) -> Result<(), InputError> {
         return Err(InputError::Usage("--records applies to JSON, but the input is a table; see --format".into()));
     }
     let mut table_options = options.table.options();
-    if input.format == InputFormat::Tsv {
-        table_options.delimiter.get_or_insert(b'\t');
+    let is_tsv = input.format != InputFormat::Xlsx && options.format.or(input.named_format) == Some(InputFormat::Tsv);
+    let implies_tabs = is_tsv && table_options.delimiter.is_none();
+    if implies_tabs {
+        table_options.delimiter = Some(b'\t');
     }
     let mut survey = Survey::new(options, reader.tally.limits);
     let detected = RefCell::new(Detected::default());
@@ -46,7 +48,8 @@ pub(super) fn check(reader: &mut Reader) -> Result<(), InputError> {
     }
     let Survey { times, needs_check, .. } = survey;
     options.key.as_deref().map(|name| plan.column(name)).transpose()?;
-    let is_export = reader.restores() && plan.columns.first().is_some_and(|column| column.name == METADATA_COLUMN);
+    let has_metadata = plan.columns.first().is_some_and(|column| column.name == METADATA_COLUMN);
+    let is_export = has_metadata && reader.restores();
     let is_unsettled = times.as_ref().map_or(options.times.column().is_some(), |(_, times)| times.needs_another_pass);
     let needs_check = needs_check || is_export || is_unsettled;
     reader.times = match (times, options.times.column()) {
@@ -55,6 +58,12 @@ pub(super) fn check(reader: &mut Reader) -> Result<(), InputError> {
     };
     check_options(&reader.options.times, reader.times.is_some())?;
     reader.notes.clone_from(&plan.notes);
+    if has_metadata && !is_export {
+        reader.notes.push(NOT_RESTORED.into());
+    }
+    if implies_tabs && matches!(&plan.columns[..], [only] if only.name.contains([',', ';', '|'])) {
+        reader.notes.push("warning: the TSV file has no tabs, so it is one column; to split it, pass --delimiter".into());
+    }
     reader.tally.records = plan.rows;
     let format = if reader.input.format == InputFormat::Xlsx { "workbook" } else { "csv" };
     reader.detected = Detected { format, table: Some(plan), ..detected.into_inner() };
@@ -78,7 +87,7 @@ pub(super) fn read(reader: &mut Reader, pass: Pass<'_>) -> Result<(), InputError
             row.write_json(&mut value);
             if may_be_export && let Some(restored) = str::from_utf8(&value).ok().and_then(restore) {
                 let (partition, record) = restored.map_err(|why| InputError::at(line, why))?;
-                return tally.add(pass, line, &Entry::restored(partition, &record));
+                return tally.add(pass, line, &Entry::restored(partition, &record, options.times.is_now().then(now)));
             }
             let timestamp = match times.as_mut().zip(time_at) {
                 Some((times, at)) => times.read(line, row.text(at).filter(|text| !is_null_spelling(text)), false)?,
