@@ -264,7 +264,9 @@ fn export_is_restored_with_new_times_or_kept_whole_with_a_warning() {
 
 #[test]
 fn logs_are_referred_to_produce() {
-    for content in ["started\nstopped\n", "2024-03-04 10:00:00,123 INFO a\n2024-03-04 10:00:01,123 INFO b\n", "[main] a\n"] {
+    for content in
+        ["started\nstopped\n", "2024-03-04 10:00:00,123 INFO a\n2024-03-04 10:00:01,123 INFO b\n", "[main] a\n"]
+    {
         let told = Scratch::new().import("a.log", content, &[]).2;
         assert!(told.contains("headwater produce t -l FILE"), "{told}");
     }

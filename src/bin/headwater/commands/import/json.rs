@@ -124,7 +124,11 @@ fn add(reader: &mut Reader, pass: Pass<'_>, record: JsonRecord<'_>) -> Result<()
         let text = if is_multiline { text } else { original };
         if let Some(exported) = text.contains("\"offset\"").then(|| ExportedRecord::read(text)).flatten() {
             let (partition, record) = (exported.partition(), exported.into_record().map_err(at_line)?);
-            return reader.tally.add(pass, line, &Entry::restored(partition, &record, reader.options.times.is_now().then(now)));
+            return reader.tally.add(
+                pass,
+                line,
+                &Entry::restored(partition, &record, reader.options.times.is_now().then(now)),
+            );
         }
     }
     if reader.options.key.is_none() && reader.times.is_none() {

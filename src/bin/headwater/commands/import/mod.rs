@@ -251,7 +251,9 @@ impl<'a> Sender<'a> {
             self.partitions = Some(match store.create(self.topic, Some(partitions), &[]) {
                 Err(Failure::Error { kind: "topic_exists", .. }) => store.partitions(self.topic)?,
                 Err(denied @ Failure::Error { kind: "denied", .. }) => {
-                    return Err(denied.with_detail("the topic does not exist, and creating it needs the Create permission"));
+                    return Err(
+                        denied.with_detail("the topic does not exist, and creating it needs the Create permission")
+                    );
                 }
                 created => created.map(|()| partitions)?,
             });

@@ -157,7 +157,7 @@ pub(super) struct TableArgs {
     /// Character between the cells, such as `;` or `tab` [default: detected]
     #[arg(long, alias = "separator", value_name = "CHARACTER", value_parser = parse_delimiter)]
     delimiter: Option<u8>,
-    /// Character that quotes cells, or `none` [default: detected]
+    /// Character that quotes cells, or `none` [default: "]
     #[arg(long, value_name = "CHARACTER")]
     quote: Option<Quote>,
     /// Number of lines above the header [default: detected]

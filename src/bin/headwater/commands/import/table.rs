@@ -62,7 +62,9 @@ pub(super) fn check(reader: &mut Reader) -> Result<(), InputError> {
         reader.notes.push(NOT_RESTORED.into());
     }
     if implies_tabs && matches!(&plan.columns[..], [only] if only.name.contains([',', ';', '|'])) {
-        reader.notes.push("warning: the TSV file has no tabs, so it is one column; to split it, pass --delimiter".into());
+        reader
+            .notes
+            .push("warning: the TSV file has no tabs, so it is one column; to split it, pass --delimiter".into());
     }
     reader.tally.records = plan.rows;
     let format = if reader.input.format == InputFormat::Xlsx { "workbook" } else { "csv" };
