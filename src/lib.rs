@@ -381,7 +381,7 @@
 //!
 //! Async calls are fair to their executor. When a thread has spent about a millisecond on calls that were ready at once,
 //! counting your work between them, its next call yields until the runtime has served its timers and sockets. A poll with a
-//! no-op waker, as in `now_or_never`, never yields.
+//! no-op waker, as in `now_or_never`, never yields, and runs short blocking steps on the calling thread.
 //!
 //! Async calls read and write the page cache on the calling thread. They await fsyncs, quotas and other nodes, or leave
 //! that to a pool of up to 512 threads, which start on demand and exit after 2 s without work.
