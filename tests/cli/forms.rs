@@ -188,3 +188,50 @@ fn failed_produce_names_the_line_and_the_records_sent() {
         assert!(code == 1 && stderr.contains("longer than the limit of 128 MiB"), "{code}: {stderr}");
     }
 }
+
+#[test]
+fn admin_forms_of_other_tools_keep_their_meaning() {
+    on_both(|headwater| {
+        fill(headwater);
+        assert_eq!(sorted(&printed(headwater, "-G g t")), "0 1 2 3 4 5");
+        for (line, code, unread) in [
+            ("group seek g --to start", 0, "0 1 2 3 4 5"),
+            ("group seek g --to 1", 2, ""),
+            ("group seek g --to 0000000004 --topics t", 0, "4 5"),
+            ("groups --reset-offsets --group g --all-topics --to-earliest", 2, ""),
+            ("groups --reset-offsets --group g --topic t --to-offset 1 --execute", 0, "2 3 4 5"),
+        ] {
+            assert_eq!(headwater(&words(line)).0, code, "{line}");
+            assert_eq!(sorted(&printed(headwater, "-q -G g t")), unread, "{line}");
+        }
+        printed(headwater, "topic add-partitions t -n 3");
+        assert!(printed(headwater, "-L -J").contains(r#""partitions":5"#));
+        printed(headwater, "topic create u");
+        printed(headwater, "topic alter-config u --set retention.ms=123456");
+        let all = printed(headwater, "topics --describe");
+        assert!(all.contains("topic t") && all.contains("topic u retention.ms = 123456"), "{all}");
+        printed(headwater, "topic alter-config u --delete retention.ms");
+        assert!(!printed(headwater, "topics describe u").contains("123456"));
+    });
+}
+
+#[test]
+fn mistyped_subcommand_suggests_nothing_destructive() {
+    for (line, name) in [("topic trim-prefix t", "'rm'"), ("groups delet g", "'delete'")] {
+        let (code, _, stderr) = run(&words(line));
+        assert!(code == 2 && !stderr.contains(name), "{stderr}");
+    }
+    assert!(run(&["topics", "descibe"]).2.contains("'describe'"));
+}
+
+#[test]
+fn suggested_commands_keep_the_target() {
+    on_both(|headwater| {
+        printed(headwater, "topics create t");
+        let stderr = headwater(&["consume", "u"]).2;
+        assert!(stderr.contains("create u --dir ") || stderr.contains("create u -b 127.0.0.1:"), "{stderr}");
+    });
+    let dir = directory();
+    let stderr = run(&["groups", "describe", "g", "--dir", dir.path().to_str().unwrap()]).2;
+    assert!(stderr.contains("`headwater groups list --dir "), "{stderr}");
+}

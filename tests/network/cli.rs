@@ -371,7 +371,10 @@ fn ctrl_c_stops_group_follow_and_commits_printed_records() {
 
 #[cfg(unix)]
 fn interrupt(program: &std::process::Child) {
-    let told = Command::new("kill").args(["-INT", &program.id().to_string()]).status().expect("run kill");
+    // A script's background job inherits SIGINT as ignored, and the program respects that. SIGTERM has the same effect.
+    let is_ignored = Command::new("sh").args(["-c", "kill -INT $$"]).status().expect("run sh").success();
+    let signal = if is_ignored { "-TERM" } else { "-INT" };
+    let told = Command::new("kill").args([signal, &program.id().to_string()]).status().expect("run kill");
     assert!(told.success());
 }
 

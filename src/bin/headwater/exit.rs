@@ -10,6 +10,8 @@ use headwater::client::{ClientError, Mismatch};
 use headwater::{Error, fault::ErrorCode};
 use serde::Serialize;
 
+use crate::hint::with_target;
+
 /// The list of exit codes that `--help` and the man page show.
 pub(crate) const EXIT_CODES: &str = "\
 Exit codes:
@@ -91,6 +93,7 @@ impl Failure {
     /// Prints the error to stderr and returns the exit code.
     pub(crate) fn report(&self, is_json: bool) -> ExitCode {
         let Self::Error { exit, kind, message: words } = self else { return ExitCode::SUCCESS };
+        let words = &with_target(words);
         if is_json {
             let told = serde_json::to_string(&ErrorJson { error: kind, message: words });
             print_stderr(told.expect("a struct of strings always serializes to JSON"));

@@ -2,6 +2,7 @@
 //! API of the library.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line tool prints to stdout and stderr")]
 
+mod hint;
 mod exit;
 mod output;
 pub(crate) mod args;
@@ -59,8 +60,8 @@ struct Cli {
 enum Command {
     /// Serve a data directory to Kafka clients until SIGTERM or SIGINT
     ///
-    /// Prints `listening ADDR` once clients can connect. SIGHUP reloads the TLS certificate under systemd or with
-    /// --reload-on-sighup, is ignored under nohup, and otherwise stops the broker.
+    /// Prints `listening ADDR` once clients can connect. SIGHUP stops the broker too, unless it runs under nohup or with
+    /// --reload-on-sighup. Under systemd, use `Type=notify`.
     Serve(serve::Serve),
     /// Show the status of a cluster, or remove a node from it
     Cluster(cluster::ClusterCommand),
@@ -127,7 +128,8 @@ fn definition() -> clap::Command {
 fn parse() -> Result<Cli, clap::Error> {
     let mut definition = definition();
     let arguments = rewrite(&definition, args_os().collect());
-    let matches = definition.try_get_matches_from_mut(arguments)?;
+    let matches = definition.try_get_matches_from_mut(arguments).map_err(hint::without_destructive_suggestions)?;
+    hint::remember_target(&matches);
     Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))
 }
 

@@ -108,6 +108,15 @@ fn script_gives_the_same_results_on_a_directory_a_broker_and_an_older_broker() {
     let mut differences = Vec::new();
     for (code, line) in SCRIPT {
         let outcomes = [on_dir(&dir.path().join("data"), line), on_broker(current, line), on_broker(older, line)];
+        // Suggested commands name their own target.
+        let targets = [
+            format!(" --dir {}`", dir.path().join("data").display()),
+            format!(" -b {current}`"),
+            format!(" -b {older}`"),
+        ];
+        let outcomes = outcomes.map(|(code, out, errors)| {
+            (code, out, targets.iter().fold(errors, |text, target| text.replace(target, "`")))
+        });
         if outcomes.iter().any(|outcome| outcome.0 != *code || *outcome != outcomes[0]) {
             differences.push(format!("{line}: {outcomes:#?}"));
         }
@@ -239,12 +248,13 @@ fn member_that_is_removed_while_its_output_blocks_commits_what_it_printed() {
 
 #[test]
 fn commands_need_only_the_permissions_of_kafkas_tools() {
+    type Grant<'a> = (Operation, &'a Resource<'a>);
     use Operation::{Alter, AlterConfigs, Create, Delete, Describe, Read, Write};
     let broker = Broker::builder().in_memory().deny_by_default().open().unwrap();
     fill(&broker);
     let port = broker.listen("127.0.0.1:0").unwrap();
     let (t, u, g) = (Resource::topic("t"), Resource::topic("u"), Resource::group("g"));
-    let cases: [(&str, &[(Operation, &Resource<'_>)], &str); 13] = [
+    let cases: [(&str, &[Grant<'_>], &str); 13] = [
         ("topics create u", &[(Create, &u)], "topic u created"),
         ("topics alter u --set retention.ms=1d", &[(AlterConfigs, &u)], "topic u altered"),
         ("topics alter u --partitions 2", &[(Alter, &u)], "partitions: 2"),

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use clap::{Arg, Command};
 
 /// Other names of subcommands, at any level.
-const ALIASES: [(&str, &[&str]); 12] = [
+const ALIASES: [(&str, &[&str]); 13] = [
     ("topics", &["topic"]),
     ("groups", &["group"]),
     ("transactions", &["transaction", "txn"]),
@@ -18,6 +18,7 @@ const ALIASES: [(&str, &[&str]); 12] = [
     ("pipelines", &["pipeline"]),
     ("list", &["ls"]),
     ("status", &["list", "ls", "info"]),
+    ("alter", &["alter-config"]),
     ("add", &["create"]),
     ("delete", &["rm", "remove"]),
     ("remove", &["rm", "delete"]),
@@ -44,6 +45,11 @@ pub(crate) fn rewrite(root: &Command, mut arguments: Vec<OsString>) -> Vec<OsStr
                 arguments.remove(start + index);
                 subcommand
             }
+            // In kcat, `-G GROUP` selects the consumer without `-C`.
+            _ if start == 1 && is_kcat_group_mode(&arguments[1..]) => match root.find_subcommand("consume") {
+                Some(consume) => consume,
+                None => return arguments,
+            },
             Search::Absent => match command.find_subcommand("list") {
                 Some(list) => list,
                 None => return arguments,
@@ -64,7 +70,17 @@ pub(crate) fn rewrite(root: &Command, mut arguments: Vec<OsString>) -> Vec<OsStr
         let is_valid = with_names != arguments && root.clone().try_get_matches_from(&with_names).is_ok();
         return if is_valid { with_names } else { expand_format_option(command, &arguments, &[]) };
     }
+    if start == 3 && arguments[1] == "topics" {
+        // kcat's `-L -J`. The short name cannot be global, because `consume` has its own `-J`.
+        let options = arguments.iter_mut().take_while(|word| *word != "--");
+        options.filter(|word| *word == "-J").for_each(|word| *word = "--json".into());
+    }
     arguments
+}
+
+fn is_kcat_group_mode(arguments: &[OsString]) -> bool {
+    let starts_with = |word: &OsString, prefix| word.to_string_lossy().starts_with(prefix);
+    arguments.first().is_some_and(|word| starts_with(word, "-")) && arguments.iter().any(|word| starts_with(word, "-G"))
 }
 
 enum Search<'a> {

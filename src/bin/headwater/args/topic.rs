@@ -20,6 +20,10 @@ pub(crate) struct TopicArg {
 }
 
 impl TopicArg {
+    pub(crate) fn is_given(&self) -> bool {
+        self.topic.is_some() || self.topic_operand.is_some()
+    }
+
     pub(crate) fn name(&self) -> Result<TopicName, Failure> {
         parse_topic(self.topic.as_ref().or(self.topic_operand.as_ref()).ok_or_else(missing_topic)?)
     }

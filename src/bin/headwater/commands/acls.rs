@@ -10,6 +10,7 @@ use serde::Serialize;
 use crate::backend::target::{IfMissing, WithTarget};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure, print_stderr};
+use crate::hint::with_target;
 use crate::output::{Output, Row};
 
 const EXAMPLES: &str = "\
@@ -262,10 +263,10 @@ pub(crate) fn acls(options: &WithTarget<Command>, output: &mut Output) -> Result
             store.remove_acls(&gone)?;
             output.removed(&gone.iter().map(AclRow::from).collect::<Vec<_>>())?;
             if gone.len() == known.len() {
-                print_stderr(
+                print_stderr(with_target(
                     "the last ACL was removed, but access is still denied by default; to allow all users access, run \
                      `headwater acls add --allow '*' --operation all --topic '*' --group '*' --cluster`",
-                );
+                ));
             }
             store.close()
         }

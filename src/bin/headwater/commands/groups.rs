@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use clap::{Args, Subcommand};
 use headwater::client::{GroupSummary, Positions, ShareOffset};
-use headwater::{Error, GroupState, Offset, PartitionId, Start, TopicName, TopicPartition};
+use headwater::{Error, GroupState, Offset, PartitionId, Start, Timestamp, TopicName, TopicPartition};
 use serde::Serialize;
 
 use crate::args::position::parse_position;
@@ -40,6 +40,35 @@ pub(crate) enum Command {
         /// Topic to reset; can be repeated [default: all topics for which the group has committed offsets]
         #[arg(long = "topic", short, alias = "topics", value_name = "TOPIC", value_delimiter = ',')]
         topics: Vec<String>,
+    },
+    /// Reset the committed offsets of a group, as in rpk
+    #[command(hide = true)]
+    Seek {
+        #[command(flatten)]
+        group: GroupArg,
+        /// New position: start, end, or a Unix time in seconds, milliseconds or nanoseconds
+        #[arg(long, value_name = "POSITION", value_parser = parse_seek_position)]
+        to: Start,
+        /// Topics to reset [default: all topics for which the group has committed offsets]
+        #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
+        topics: Vec<String>,
+    },
+    /// Reset the committed offsets of a group, as in kafka-consumer-groups.sh
+    #[command(hide = true)]
+    ResetOffsets {
+        #[command(flatten)]
+        group: GroupArg,
+        #[command(flatten)]
+        to: NewPosition,
+        /// Topic to reset; can be repeated
+        #[arg(long = "topic", value_name = "TOPIC", required_unless_present = "all_topics")]
+        topics: Vec<String>,
+        /// Reset all topics for which the group has committed offsets
+        #[arg(long, conflicts_with = "topics")]
+        all_topics: bool,
+        /// Change the offsets. Required, because Kafka's tool changes nothing without it
+        #[arg(long, required = true)]
+        execute: bool,
     },
     /// Delete a group that has no members, with its committed offsets
     Delete {
@@ -87,6 +116,21 @@ pub(crate) struct NewPosition {
 impl NewPosition {
     fn start(&self) -> Start {
         self.to.unwrap_or(if self.to_latest { Start::Latest } else { Start::Earliest })
+    }
+}
+
+/// Parses the `--to` of rpk, where a number is never an offset. It is a Unix time, whose length gives its unit.
+fn parse_seek_position(text: &str) -> Result<Start, &'static str> {
+    let digits = text.parse::<i64>().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()));
+    match (text, digits, text.len()) {
+        ("start", ..) => Ok(Start::Earliest),
+        ("end", ..) => Ok(Start::Latest),
+        (_, Some(seconds), 10) => Ok(Start::Timestamp(Timestamp(seconds * 1000))),
+        (_, Some(millis), 13) => Ok(Start::Timestamp(Timestamp(millis))),
+        (_, Some(nanos), 19) => Ok(Start::Timestamp(Timestamp(nanos / 1_000_000))),
+        _ => Err(
+            "use start, end, or a Unix time of 10, 13 or 19 digits; for an offset or a date, replace `seek` with `reset`",
+        ),
     }
 }
 
@@ -165,7 +209,8 @@ pub(crate) fn groups(options: &WithTarget<Command>, output: &mut Output) -> Resu
             }
             output.table(&progress)?;
         }
-        Command::Reset { group, to, topics } => {
+        Command::Seek { group, to, topics } => output.table(&reset(&mut *store, group.name(), *to, topics)?)?,
+        Command::Reset { group, to, topics } | Command::ResetOffsets { group, to, topics, .. } => {
             output.table(&reset(&mut *store, group.name(), to.start(), topics)?)?;
         }
         Command::Delete { group, consent } => {

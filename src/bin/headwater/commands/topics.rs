@@ -28,7 +28,8 @@ pub(crate) struct Topics {
 pub(crate) enum Command {
     /// List all topics (the default subcommand)
     List,
-    /// Show a topic's settings, and the offsets, leader and replicas of each partition
+    /// Show a topic's settings, and the offsets, leader and replicas of each partition. Without a topic, show all
+    #[command(mut_group("TopicArg", |group| group.required(false)))]
     Describe {
         #[command(flatten)]
         topic: TopicArg,
@@ -53,8 +54,17 @@ pub(crate) enum Command {
         #[command(flatten)]
         change: Change,
         /// Return a setting to its default; can be repeated
-        #[arg(long, alias = "delete-config", value_name = "NAME", value_delimiter = ',')]
+        #[arg(long, aliases = ["delete-config", "delete"], value_name = "NAME", value_delimiter = ',')]
         unset: Vec<String>,
+    },
+    /// Add a number of partitions to a topic, as in rpk
+    #[command(hide = true)]
+    AddPartitions {
+        #[command(flatten)]
+        topic: TopicArg,
+        /// Number of partitions to add
+        #[arg(long, short, value_name = "NUMBER", value_parser = value_parser!(PartitionId).range(1..))]
+        num: PartitionId,
     },
     /// Delete a topic and all its records
     Delete {
@@ -188,6 +198,7 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
     let mut store = options.target.open(missing)?;
     match command {
         Command::List => output.table(&list(&mut *store)?)?,
+        Command::Describe { topic } if !topic.is_given() => describe_all(&mut *store, output)?,
         Command::Describe { topic } => describe(&mut *store, &topic.name()?, output)?,
         Command::Create { topic, change, replicas, if_not_exists } => {
             let (topic, change) = (topic.name()?, change.normalized()?);
@@ -211,6 +222,13 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
             let unset = checked_unset(&mut *store, &topic, unset, &change)?;
             store.alter(&topic, change.partitions, &change.settings, &unset)?;
             print_change(&topic, ("altered", "altered"), partitions_after(&mut *store, &topic, &change), output)?;
+        }
+        Command::AddPartitions { topic, num } => {
+            let topic = topic.name()?;
+            let total = store.partitions(&topic)?.saturating_add(*num);
+            let change = Change { partitions: Some(total), settings: Vec::new() }.normalized()?;
+            store.alter(&topic, change.partitions, &[], &[])?;
+            print_change(&topic, ("altered", "altered"), change.partitions, output)?;
         }
         Command::Delete { topic, consent, if_exists } => {
             let topic = topic.name()?;
@@ -260,6 +278,20 @@ fn print_change(
 ) -> Result<(), Failure> {
     let partitions = partitions.map(|count| format!("; partitions: {count}")).unwrap_or_default();
     output.print(&Changed { topic: topic.as_str(), done }, format_args!("topic {topic} {verb}{partitions}"))
+}
+
+fn describe_all(store: &mut dyn Backend, output: &mut Output) -> Result<(), Failure> {
+    for (index, topic) in store.topics()?.iter().enumerate() {
+        if !output.is_json() {
+            writeln!(output, "{}topic {topic}", if index == 0 { "" } else { "\n" })?;
+        }
+        match describe(store, topic, output) {
+            // The topic was deleted after it was listed.
+            Err(Failure::Error { kind: "unknown_topic", .. }) => {}
+            described => described?,
+        }
+    }
+    Ok(())
 }
 
 fn describe(store: &mut dyn Backend, topic: &TopicName, output: &mut Output) -> Result<(), Failure> {
