@@ -33,6 +33,7 @@ use crate::commands::import::options::InputFormat;
 use crate::commands::import::reader::{Detected, Pass, Reader, Tally};
 use crate::commands::import::source::Input;
 use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
+use crate::hint::with_target;
 use crate::output::Output;
 use crate::signal::{StopSignal, is_stop_requested};
 
@@ -125,7 +126,7 @@ impl<'a> Sender<'a> {
         let is_one_column = reader.detected.table.as_ref().is_some_and(|plan| plan.columns.len() == 1);
         let is_log = file.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("log"));
         if may_be_lines && !is_json && (is_one_column || is_log) {
-            reader.notes.push(format!("the input was read as a table; {}", self.lines_advice()));
+            reader.notes.push(format!("the input was read as a table; {}", with_target(&self.lines_advice())));
         }
         if !is_stream {
             progress.suspend(|| self.report(&mut reader))?;
