@@ -1,4 +1,4 @@
-//! In-process clients: producers, consumers, typed topics, work queues, group administration and offline inspection.
+//! In-process clients: producers, consumers, typed topics, work queues, group administration, followers and inspection.
 
 pub mod inspect;
 pub(crate) mod producer;
@@ -6,3 +6,4 @@ pub(crate) mod consumer;
 pub(crate) mod typed;
 pub(crate) mod queue;
 pub(crate) mod admin;
+pub(crate) mod follower;

@@ -4,6 +4,7 @@ mod support;
 
 mod daemon;
 mod export;
+mod follow;
 mod forms;
 mod import;
 mod parity;

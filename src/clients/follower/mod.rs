@@ -1,0 +1,1 @@
+//! Followers: readers of a data directory that another process may be writing to.
