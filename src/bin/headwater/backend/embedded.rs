@@ -10,7 +10,7 @@ use headwater::{
     Producer, Quota, QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
-use crate::backend::{Backend, PartialSend, Reader, RecordCallback, Settings, invalid_replicas};
+use crate::backend::{Backend, PartialSend, ReadBackend, Reader, RecordCallback, Settings, invalid_replicas};
 use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
 
 /// The timeout for closing the broker. Acknowledged records are safe even if it expires.
@@ -67,7 +67,7 @@ impl Embedded {
     }
 }
 
-impl Backend for Embedded {
+impl ReadBackend for Embedded {
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure> {
         Ok(self.broker.topics().into_iter().filter(|name| !name.is_internal()).collect())
     }
@@ -88,6 +88,41 @@ impl Backend for Embedded {
         Ok((0..self.partitions(topic)?).map(|_| Replicas::standalone()).collect())
     }
 
+    fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure> {
+        let topic = self.open_topic(topic)?;
+        let partitions = 0..topic.config().partitions;
+        if let Start::Offset(offset) = place {
+            return Ok(partitions.map(|_| offset).collect());
+        }
+        let mut reader = topic.consumer(Start::Earliest).isolation_level(self.isolation_level).build()?;
+        let named = |partition| TopicPartition { topic: topic.name().clone(), partition };
+        Ok(partitions.map(|partition| reader.seek_to(&named(partition), place)).collect::<Result<_, Error>>()?)
+    }
+
+    fn set_isolation_level(&mut self, level: IsolationLevel) {
+        self.isolation_level = level;
+    }
+
+    fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
+        let topics: BTreeSet<String> = from.keys().map(|place| place.topic.to_string()).collect();
+        let mut consumer =
+            self.broker.reader(Start::Earliest).topics(topics).isolation_level(self.isolation_level).build()?;
+        for (place, _) in consumer.positions() {
+            match from.get(&place) {
+                Some(offset) => consumer.seek(&place, *offset)?,
+                None => consumer.pause(&place)?,
+            }
+        }
+        Ok(Box::new(EmbeddedReader(consumer)))
+    }
+
+    fn close(self: Box<Self>) -> Result<(), Failure> {
+        drop(self.producer);
+        Ok(self.broker.close(CLOSE_TIMEOUT)?)
+    }
+}
+
+impl Backend for Embedded {
     fn create_replicated(
         &mut self,
         topic: &TopicName,
@@ -127,17 +162,6 @@ impl Backend for Embedded {
         Ok(self.broker.delete_topic(topic.as_str())?)
     }
 
-    fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure> {
-        let topic = self.open_topic(topic)?;
-        let partitions = 0..topic.config().partitions;
-        if let Start::Offset(offset) = place {
-            return Ok(partitions.map(|_| offset).collect());
-        }
-        let mut reader = topic.consumer(Start::Earliest).isolation_level(self.isolation_level).build()?;
-        let named = |partition| TopicPartition { topic: topic.name().clone(), partition };
-        Ok(partitions.map(|partition| reader.seek_to(&named(partition), place)).collect::<Result<_, Error>>()?)
-    }
-
     fn send_tracked(
         &mut self,
         topic: &TopicName,
@@ -163,23 +187,6 @@ impl Backend for Embedded {
             let stored = refused.sent.iter().map(|sent| is_certain && sent.is_some()).collect();
             PartialSend { failure: Error::from(refused).into(), stored, is_certain }
         })
-    }
-
-    fn set_isolation_level(&mut self, level: IsolationLevel) {
-        self.isolation_level = level;
-    }
-
-    fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
-        let topics: BTreeSet<String> = from.keys().map(|place| place.topic.to_string()).collect();
-        let mut consumer =
-            self.broker.reader(Start::Earliest).topics(topics).isolation_level(self.isolation_level).build()?;
-        for (place, _) in consumer.positions() {
-            match from.get(&place) {
-                Some(offset) => consumer.seek(&place, *offset)?,
-                None => consumer.pause(&place)?,
-            }
-        }
-        Ok(Box::new(EmbeddedReader(consumer)))
     }
 
     fn join(&mut self, group: &str, topics: &[TopicName], start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
@@ -283,11 +290,6 @@ impl Backend for Embedded {
 
     fn set_quota(&mut self, entity: &QuotaEntity, quota: Quota) -> Result<(), Failure> {
         Ok(self.broker.quotas().set(entity.clone(), quota)?)
-    }
-
-    fn close(self: Box<Self>) -> Result<(), Failure> {
-        drop(self.producer);
-        Ok(self.broker.close(CLOSE_TIMEOUT)?)
     }
 }
 

@@ -34,9 +34,8 @@ pub(crate) struct PartialSend {
     pub(crate) is_certain: bool,
 }
 
-/// The broker operations that the command-line tool needs, implemented by an in-process broker (`--dir`) and by a Kafka
-/// client (`--broker`).
-pub(crate) trait Backend {
+/// The operations that read topics without changing anything.
+pub(crate) trait ReadBackend {
     /// Lists the topics, excluding internal ones.
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure>;
     /// Returns the number of partitions. Any permission on the topic is enough for this.
@@ -52,6 +51,40 @@ pub(crate) trait Backend {
     fn settings(&mut self, topic: &TopicName) -> Result<Vec<TopicSetting>, Failure>;
     /// Returns the leader and the replicas of each partition.
     fn replicas(&mut self, topic: &TopicName) -> Result<Vec<Replicas>, Failure>;
+    /// Resolves a start position (earliest, latest, a time or an offset) to one offset per partition. An explicit
+    /// offset is returned unchanged, even if it is out of range.
+    fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure>;
+    /// Sets Kafka's `isolation.level` for the readers and offset lookups that follow this call.
+    fn set_isolation_level(&mut self, level: IsolationLevel);
+    /// Returns a reader of the partitions in `from`, each starting at its offset in that map. The reader joins no
+    /// consumer group.
+    fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure>;
+    /// Closes the in-process broker or the connection to the remote one. Dropping `self` without this call also loses
+    /// no acknowledged records.
+    fn close(self: Box<Self>) -> Result<(), Failure>;
+
+    /// Returns the range from log start offset to log end offset for each partition.
+    fn ranges(&mut self, topic: &TopicName) -> Result<Vec<Range<Offset>>, Failure> {
+        let (starts, ends) = (self.offsets(topic, Start::Earliest)?, self.offsets(topic, Start::Latest)?);
+        Ok(starts.into_iter().zip(ends).map(|(start, end)| start..end.max(start)).collect())
+    }
+
+    /// Resolves `place` (earliest, latest, a time or an offset) to an offset for each partition of `topic`. An explicit
+    /// offset is clamped between each partition's log start offset and log end offset.
+    fn positions(&mut self, topic: &TopicName, place: Start) -> Result<Positions, Failure> {
+        let mut offsets = self.offsets(topic, place)?;
+        if matches!(place, Start::Offset(_)) {
+            for (offset, range) in offsets.iter_mut().zip(self.ranges(topic)?) {
+                *offset = (*offset).clamp(range.start, range.end);
+            }
+        }
+        let named = |partition| TopicPartition { topic: topic.clone(), partition };
+        Ok((0..).map(named).zip(offsets).collect())
+    }
+}
+
+/// The operations that need a broker, implemented by an in-process one (`--dir`) and by a Kafka client (`--broker`).
+pub(crate) trait Backend: ReadBackend {
     fn create(
         &mut self,
         topic: &TopicName,
@@ -77,10 +110,6 @@ pub(crate) trait Backend {
         unset: &[String],
     ) -> Result<(), Failure>;
     fn delete(&mut self, topic: &TopicName) -> Result<(), Failure>;
-    /// Resolves a start position (earliest, latest, a time or an offset) to one offset per partition. An explicit
-    /// offset is returned unchanged, even if it is out of range.
-    fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure>;
-
     /// Sends records, and returns the partition and offset of each. A failure tells which of them were stored.
     fn send_tracked(
         &mut self,
@@ -91,11 +120,6 @@ pub(crate) trait Backend {
     fn send(&mut self, topic: &TopicName, acks: Acks, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, Failure> {
         self.send_tracked(topic, acks, records).map_err(|partial| partial.failure)
     }
-    /// Sets Kafka's `isolation.level` for the readers and offset lookups that follow this call.
-    fn set_isolation_level(&mut self, level: IsolationLevel);
-    /// Returns a reader of the partitions in `from`, each starting at its offset in that map. The reader joins no
-    /// consumer group.
-    fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure>;
     /// Joins `group` and returns a reader that starts at the group's committed offsets, or at `start` where there are
     /// none. An explicit offset is clamped to each partition's range.
     fn join(&mut self, group: &str, topics: &[TopicName], start: Start) -> Result<Box<dyn Reader + '_>, Failure>;
@@ -133,29 +157,6 @@ pub(crate) trait Backend {
     /// Replaces the quota of `entity`, which is a principal, client ID or topic. Passing a quota with no limits removes
     /// the entity's quota.
     fn set_quota(&mut self, entity: &QuotaEntity, quota: Quota) -> Result<(), Failure>;
-
-    /// Closes the in-process broker or the connection to the remote one. Dropping `self` without this call also loses
-    /// no acknowledged records.
-    fn close(self: Box<Self>) -> Result<(), Failure>;
-
-    /// Returns the range from log start offset to log end offset for each partition.
-    fn ranges(&mut self, topic: &TopicName) -> Result<Vec<Range<Offset>>, Failure> {
-        let (starts, ends) = (self.offsets(topic, Start::Earliest)?, self.offsets(topic, Start::Latest)?);
-        Ok(starts.into_iter().zip(ends).map(|(start, end)| start..end.max(start)).collect())
-    }
-
-    /// Resolves `place` (earliest, latest, a time or an offset) to an offset for each partition of `topic`. An explicit
-    /// offset is clamped between each partition's log start offset and log end offset.
-    fn positions(&mut self, topic: &TopicName, place: Start) -> Result<Positions, Failure> {
-        let mut offsets = self.offsets(topic, place)?;
-        if matches!(place, Start::Offset(_)) {
-            for (offset, range) in offsets.iter_mut().zip(self.ranges(topic)?) {
-                *offset = (*offset).clamp(range.start, range.end);
-            }
-        }
-        let named = |partition| TopicPartition { topic: topic.clone(), partition };
-        Ok((0..).map(named).zip(offsets).collect())
-    }
 }
 
 /// Returns `None` in place of the failure if the broker does not permit or support a request.

@@ -16,7 +16,7 @@ use headwater::{
 
 use crate::backend::remote_reader::RemoteReader;
 use crate::backend::retry::{retrying, retrying_change};
-use crate::backend::{Backend, PartialSend, Reader, Settings, invalid_replicas};
+use crate::backend::{Backend, PartialSend, ReadBackend, Reader, Settings, invalid_replicas};
 use crate::exit::Failure;
 
 /// The `--broker` implementation of the commands' operations: it sends Kafka requests to a running broker.
@@ -74,7 +74,7 @@ fn committed(client: &mut Client, group: &str) -> Result<Vec<(TopicPartition, Of
     }
 }
 
-impl Backend for Remote {
+impl ReadBackend for Remote {
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure> {
         retrying(&mut self.0, Client::topics)
     }
@@ -95,6 +95,24 @@ impl Backend for Remote {
         retrying(&mut self.0, |client| client.replicas(topic)).map_err(about(topic))
     }
 
+    fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure> {
+        retrying(&mut self.0, |client| client.offsets(topic, place)).map_err(about(topic))
+    }
+
+    fn set_isolation_level(&mut self, level: IsolationLevel) {
+        self.0.set_isolation_level(level);
+    }
+
+    fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
+        Ok(Box::new(RemoteReader::new(&mut self.0, from)))
+    }
+
+    fn close(self: Box<Self>) -> Result<(), Failure> {
+        Ok(())
+    }
+}
+
+impl Backend for Remote {
     fn create_replicated(
         &mut self,
         topic: &TopicName,
@@ -155,10 +173,6 @@ impl Backend for Remote {
         retrying_change(&mut self.0, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, delete).map_err(about(topic))
     }
 
-    fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure> {
-        retrying(&mut self.0, |client| client.offsets(topic, place)).map_err(about(topic))
-    }
-
     fn send_tracked(
         &mut self,
         topic: &TopicName,
@@ -174,14 +188,6 @@ impl Backend for Remote {
                 is_certain: sending.is_settled(),
             }),
         }
-    }
-
-    fn set_isolation_level(&mut self, level: IsolationLevel) {
-        self.0.set_isolation_level(level);
-    }
-
-    fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
-        Ok(Box::new(RemoteReader::new(&mut self.0, from)))
     }
 
     fn join(&mut self, group: &str, topics: &[TopicName], start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
@@ -273,9 +279,5 @@ impl Backend for Remote {
 
     fn set_quota(&mut self, entity: &QuotaEntity, quota: Quota) -> Result<(), Failure> {
         retrying(&mut self.0, |client| client.set_quota(entity, quota))
-    }
-
-    fn close(self: Box<Self>) -> Result<(), Failure> {
-        Ok(())
     }
 }

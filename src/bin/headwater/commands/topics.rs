@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::args::topic::TopicArg;
 use crate::args::units::parse_setting;
 use crate::backend::target::{IfMissing, Target};
-use crate::backend::{Backend, if_permitted};
+use crate::backend::{Backend, ReadBackend, if_permitted};
 use crate::confirm::Confirmation;
 use crate::exit::{Failure, escape_control_chars, print_stderr};
 use crate::output::{Output, Row};
@@ -243,7 +243,7 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
     store.close()
 }
 
-fn list(store: &mut dyn Backend) -> Result<Vec<TopicRow>, Failure> {
+fn list(store: &mut dyn ReadBackend) -> Result<Vec<TopicRow>, Failure> {
     let mut listed = Vec::new();
     for topic in store.topics()? {
         let ranges = match store.ranges(&topic) {
@@ -280,7 +280,7 @@ fn print_change(
     output.print(&Changed { topic: topic.as_str(), done }, format_args!("topic {topic} {verb}{partitions}"))
 }
 
-fn describe_all(store: &mut dyn Backend, output: &mut Output) -> Result<(), Failure> {
+fn describe_all(store: &mut dyn ReadBackend, output: &mut Output) -> Result<(), Failure> {
     for (index, topic) in store.topics()?.iter().enumerate() {
         if !output.is_json() {
             writeln!(output, "{}topic {topic}", if index == 0 { "" } else { "\n" })?;
@@ -294,7 +294,7 @@ fn describe_all(store: &mut dyn Backend, output: &mut Output) -> Result<(), Fail
     Ok(())
 }
 
-fn describe(store: &mut dyn Backend, topic: &TopicName, output: &mut Output) -> Result<(), Failure> {
+fn describe(store: &mut dyn ReadBackend, topic: &TopicName, output: &mut Output) -> Result<(), Failure> {
     let partitions = partitions(store, topic)?;
     let mut settings = if_permitted(store.settings(topic))?;
     if output.is_json() {
@@ -323,7 +323,7 @@ fn describe(store: &mut dyn Backend, topic: &TopicName, output: &mut Output) -> 
     output.table(&partitions)
 }
 
-fn partitions(store: &mut dyn Backend, topic: &TopicName) -> Result<Vec<Partition>, Failure> {
+fn partitions(store: &mut dyn ReadBackend, topic: &TopicName) -> Result<Vec<Partition>, Failure> {
     let replicas = store.replicas(topic)?;
     let ranges = match store.ranges(topic) {
         // During an outage, the leaders and replicas are what the user is looking for.

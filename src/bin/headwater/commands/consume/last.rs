@@ -8,14 +8,14 @@ use std::collections::VecDeque;
 use headwater::client::Positions;
 use headwater::{Offset, TopicPartition};
 
-use crate::backend::Backend;
+use crate::backend::ReadBackend;
 use crate::commands::consume::BoundedReader;
 use crate::exit::Failure;
 use crate::signal::is_stop_requested;
 
 /// Returns where the last `count` records of each partition begin, between `firsts` and `ends`.
 pub(super) fn of_each_partition(
-    store: &mut dyn Backend,
+    store: &mut dyn ReadBackend,
     firsts: &Positions,
     ends: &Positions,
     count: u64,
@@ -30,7 +30,7 @@ pub(super) fn of_each_partition(
 
 /// Returns where the `count` newest records of all partitions together begin, between `firsts` and `ends`.
 pub(super) fn of_all_partitions(
-    store: &mut dyn Backend,
+    store: &mut dyn ReadBackend,
     firsts: &Positions,
     ends: &Positions,
     count: u64,
@@ -53,7 +53,7 @@ pub(super) fn of_all_partitions(
 
 /// Returns the timestamps and offsets of up to `count` records before `end`, the last record first.
 fn read_backwards(
-    store: &mut dyn Backend,
+    store: &mut dyn ReadBackend,
     place: &TopicPartition,
     first: Offset,
     mut end: Offset,

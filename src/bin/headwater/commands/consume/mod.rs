@@ -14,7 +14,7 @@ use crate::args::offset::{OffsetRange, Origin, parse_offset_range, parse_origin}
 use crate::args::position::parse_position;
 use crate::args::topic::TopicsArg;
 use crate::backend::target::{IfMissing, Target};
-use crate::backend::{Backend, Reader, RecordCallback};
+use crate::backend::{Backend, ReadBackend, Reader, RecordCallback};
 use crate::commands::produce::{pair, parse_switch};
 use crate::exit::{Exit, Failure, print_stderr};
 use crate::format::{Format, Layout, PrintOptions, Printer};
@@ -150,7 +150,7 @@ impl RangeOptions {
     }
 
     /// Returns the offset at which to start in each partition of `ends`, which [`ends`](Self::ends) has returned.
-    pub(crate) fn starts_before(&self, store: &mut dyn Backend, ends: &Positions) -> Result<Positions, Failure> {
+    pub(crate) fn starts_before(&self, store: &mut dyn ReadBackend, ends: &Positions) -> Result<Positions, Failure> {
         let origin = self.bounds()?.from.unwrap_or(Origin::At(Start::Earliest));
         let mut starts = Positions::new();
         for topic in ends.keys().map(|place| &place.topic).collect::<BTreeSet<_>>() {
@@ -179,7 +179,7 @@ impl RangeOptions {
     }
 
     /// Returns the exclusive end offset of each selected partition of `topic`.
-    pub(crate) fn ends(&self, store: &mut dyn Backend, topic: &TopicName) -> Result<Positions, Failure> {
+    pub(crate) fn ends(&self, store: &mut dyn ReadBackend, topic: &TopicName) -> Result<Positions, Failure> {
         let mut ends = store.positions(topic, self.bounds()?.until.unwrap_or(Start::Latest))?;
         if let Some(partition) = self.partition.iter().find(|partition| **partition as usize >= ends.len()) {
             let last = ends.len().saturating_sub(1);

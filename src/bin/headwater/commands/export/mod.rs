@@ -16,7 +16,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 
 use crate::args::topic::topic_and_operand;
-use crate::backend::Backend;
+use crate::backend::ReadBackend;
 use crate::backend::target::{IfMissing, Target};
 use crate::commands::consume::{BoundedReader, RangeOptions};
 use crate::commands::export::compression::Encoder;
@@ -200,7 +200,7 @@ fn write(
 
 /// The records to export: a fixed range of offsets, which can be read more than once.
 struct Records {
-    store: Box<dyn Backend>,
+    store: Box<dyn ReadBackend>,
     starts: Positions,
     ends: Positions,
     limit: Option<u64>,

@@ -77,7 +77,7 @@ pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failur
     let (topic, detected, dry_run) = (topic.as_str(), &reader.detected, options.dry_run);
     let (expired, notes) = (sender.expired, &sender.notes[..]);
     output.print(&Imported { topic, records, skipped, time, seconds, expired, dry_run, detected, notes }, words)?;
-    sender.store.map_or(Ok(()), Backend::close)
+    sender.store.map_or(Ok(()), |store| store.close())
 }
 
 /// The destination of an import, and how far the import has got.
