@@ -1,6 +1,7 @@
 //! In-process clients: producers, consumers, typed topics, work queues, group administration, followers and inspection.
 
 pub mod inspect;
+mod recovery_check;
 pub(crate) mod producer;
 pub(crate) mod consumer;
 pub(crate) mod typed;
