@@ -8,10 +8,10 @@ use crate::broker::partition::replication::PartitionKey;
 use crate::cluster::node::Node;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
-use crate::cluster::raft::placement::shard_of;
 use crate::cluster::raft::snapshot::Member;
 use crate::cluster::rpc::transport;
 use crate::common::error::Result;
+use crate::common::node_identity::shard_of;
 use crate::kafka::cluster_view::{self, ClusterView, FIRST_SHARD, Leadership, NodeIdentity, QuorumMember};
 
 /// Converts a node ID to Kafka's 32-bit broker ID. The conversion saturates, but no real cluster reaches such a high

@@ -18,11 +18,11 @@ use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replic
 use crate::cluster::protocol::node::Request;
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::command::{ApplyResult, Item};
-use crate::cluster::raft::placement::shard_of;
 use crate::cluster::raft::state_machine::ResumePoints;
 use crate::cluster::router::Router;
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
+use crate::common::node_identity::shard_of;
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

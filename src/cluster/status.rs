@@ -8,9 +8,9 @@ use crate::broker::topic::handle::Topic;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::ShardInfo;
 use crate::cluster::raft::NodeId;
-use crate::cluster::raft::placement::shard_of;
 use crate::cluster::raft::snapshot::Member;
 use crate::common::error::Error;
+use crate::common::node_identity::shard_of;
 use crate::common::types::PartitionId;
 
 /// The members of a cluster and the progress of its shards, as seen by one node.

@@ -424,8 +424,8 @@ mod tests {
     use crate::cluster::protocol::node::{Replica, encode};
     use crate::cluster::raft::Vote;
     use crate::cluster::raft::command::ApplyError;
-    use crate::cluster::raft::placement::shard_of;
     use crate::common::config::Start;
+    use crate::common::node_identity::shard_of;
     use crate::common::record::Record;
     use crate::common::types::Timestamp;
     use crate::log::proxy::FetchResult;

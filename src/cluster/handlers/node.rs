@@ -12,7 +12,6 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey};
 use crate::broker::topic::metadata::Entry;
 use crate::cluster::node::Node;
-use crate::cluster::node::identity::Identity;
 use crate::cluster::protocol::node::{
     ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, BootstrapConfig, FEATURE_LEVEL, Fault, Installed, NodeInfo, Replica, Request,
     ShardInfo, decode, encode,
@@ -28,6 +27,7 @@ use crate::cluster::raft::{Raft, ShardId, Types, Vote};
 use crate::cluster::rpc::Lane;
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
+use crate::common::node_identity::Identity;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::Cursor;
 use crate::log::writer::EncodedBatch;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use crate::broker::topic::context::CLUSTER;
 use crate::clients::inspect::{Directory, Item};
-use crate::cluster::node::identity::Identity;
 use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::raft::wal::{NAME, WalRecord};
 use crate::cluster::raft::{LogId, ShardId};
 use crate::common::error::{Error, Result};
+use crate::common::node_identity::Identity;
 use crate::common::types::{TopicId, TopicName, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::storage::control_file::Owner;

@@ -10,31 +10,10 @@ use std::path::Path;
 
 use crate::broker::topic::context::{BrokerContext, CLUSTER, IDENTITY};
 use crate::cluster::protocol::node::BootstrapConfig;
-use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::error::{Error, Result};
+use crate::common::node_identity::{Identity, print};
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
-
-const FIRST_LINE: &str = "headwater cluster "; // F-27: followed by the version
-const VERSION: u32 = 2; // F-18
-
-/// The persistent identity of a node, as stored in `cluster/identity`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Identity {
-    pub(crate) cluster: u128,
-    pub(crate) node: NodeId,
-    /// The number of shards in the cluster, fixed at bootstrap.
-    pub(crate) shards: u32,
-    /// A counter that increases at each start of the node.
-    pub(crate) incarnation: u64,
-    /// True while an unsafe recovery (`force_new_cluster`), which makes this node the only member of a new cluster, is
-    /// in progress.
-    pub(crate) is_recovering: bool,
-    /// The shards that the node reads from other nodes, because its own copy of their records is partial or absent.
-    pub(crate) remote: BTreeSet<ShardId>,
-    /// The names and addresses of the initial members, in node ID order. Empty once bootstrap is complete.
-    pub(crate) initial_members: Vec<(String, String)>,
-}
 
 impl Identity {
     /// Creates the identity of a node that has just been assigned its cluster and node ID.
@@ -65,18 +44,7 @@ impl Identity {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             bytes => bytes.map_err(|error| Error::io("read", &path, error))?,
         };
-        let refuse = || Error::NotADataDirectory {
-            path: path.clone(),
-            reason: "the node identity file is corrupt; restore it, or empty the directory and join as a new node"
-                .into(),
-        };
-        let text = String::from_utf8(bytes).map_err(|_| refuse())?;
-        let version = text.lines().next().and_then(|line| line.strip_prefix(FIRST_LINE)).ok_or_else(refuse)?;
-        match version.parse::<u32>() {
-            Ok(1..=VERSION) => parse(&text).map(Some).ok_or_else(refuse),
-            Ok(found) => Err(Error::UnsupportedVersion { path, found, supported: VERSION }),
-            Err(_) => Err(refuse()),
-        }
+        Self::decode(&path, &bytes).map(Some)
     }
 
     /// Replaces the identity file atomically and fsyncs it.
@@ -87,74 +55,5 @@ impl Identity {
         let dir = context.dir.join(CLUSTER);
         context.make_dir(&dir)?;
         replace_file(&*context.fs, &dir, "identity.new", &dir.join(IDENTITY), print(self).as_bytes())
-    }
-}
-
-fn print(identity: &Identity) -> String {
-    let Identity { cluster, node, shards, incarnation, is_recovering: is_alone, remote, initial_members: founders } =
-        identity;
-    let mut text =
-        format!("{FIRST_LINE}{VERSION}\ncluster {cluster:032x}\nnode {node}\nshards {shards}\nstart {incarnation}\n");
-    if *is_alone {
-        text += "alone\n";
-    }
-    for shard in remote {
-        text += &format!("remote {shard}\n");
-    }
-    for (name, address) in founders {
-        text += &format!("founder {name} {address}\n");
-    }
-    let crc = crc32fast::hash(text.as_bytes());
-    text + &format!("crc32 {crc:08x}\n")
-}
-
-fn parse(text: &str) -> Option<Identity> {
-    let (body, last) = text.split_at(text.strip_suffix('\n')?.rfind('\n')? + 1);
-    if last != format!("crc32 {:08x}\n", crc32fast::hash(body.as_bytes())) {
-        return None;
-    }
-    let mut lines = body.lines().skip(1).peekable();
-    let mut next = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ');
-    let cluster = u128::from_str_radix(next("cluster")?, 16).ok()?;
-    let (node, shards, incarnation) =
-        (next("node")?.parse().ok()?, next("shards")?.parse().ok()?, next("start")?.parse().ok()?);
-    let is_alone = lines.next_if_eq(&"alone").is_some();
-    let remote = std::iter::from_fn(|| lines.next_if(|line| line.starts_with("remote ")));
-    let remote = remote.map(|line| line.split_once(' ')?.1.parse().ok()).collect::<Option<_>>()?;
-    let founder = |line: &str| {
-        let (name, address) = line.strip_prefix("founder ")?.split_once(' ')?;
-        Some((name.to_string(), address.to_string()))
-    };
-    let founders = lines.map(founder).collect::<Option<_>>()?;
-    Some(Identity { cluster, node, shards, incarnation, is_recovering: is_alone, remote, initial_members: founders })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn identity_round_trips_and_detects_any_flipped_byte() {
-        let founders = vec![("a".to_string(), "10.0.0.1:7400".to_string()), ("b".into(), "b.example:1".into())];
-        let identity = Identity {
-            cluster: 7 << 90,
-            node: 3,
-            shards: 6,
-            incarnation: 41,
-            is_recovering: true,
-            remote: [4].into(),
-            initial_members: founders,
-        };
-        let text = print(&identity);
-        let expected = "headwater cluster 2\ncluster 000000001c0000000000000000000000\nnode 3\nshards 6\nstart 41\nalone\n\
-                        remote 4\nfounder a 10.0.0.1:7400\nfounder b b.example:1\ncrc32 ";
-        assert_eq!(text.rsplit_once(' ').map(|(text, _)| text), expected.strip_suffix(' ')); // F-27
-        assert_eq!(parse(&text), Some(identity));
-        for at in 0..text.len() {
-            let mut bytes = text.clone().into_bytes();
-            bytes[at] ^= 1;
-            let changed = String::from_utf8(bytes).expect("ASCII stays ASCII");
-            assert_eq!(parse(&changed), None, "byte {at}");
-        }
     }
 }

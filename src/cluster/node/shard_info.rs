@@ -6,10 +6,10 @@ use tokio::time::Instant;
 use crate::cluster::node::shard::Shard;
 use crate::cluster::node::{Node, STATUS_TIMEOUT};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Replica, Request, ShardInfo};
-use crate::cluster::raft::placement::shard_of;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::router::Topology;
 use crate::cluster::rpc::Lane;
+use crate::common::node_identity::shard_of;
 
 impl Node {
     /// Returns the last known leader of a shard.

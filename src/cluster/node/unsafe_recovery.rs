@@ -21,7 +21,6 @@ use openraft::{BasicNode, CommittedLeaderId, EntryPayload};
 
 use crate::broker::topic::context::BrokerContext;
 use crate::cluster::config::ClusterConfig;
-use crate::cluster::node::identity::Identity;
 use crate::cluster::raft::command::{Command, Item, RequestId};
 use crate::cluster::raft::log_store::REQUEST_BYTES;
 use crate::cluster::raft::placement::partitions_in;
@@ -29,6 +28,7 @@ use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::raft::wal::{Extent, Wal};
 use crate::cluster::raft::{Entry, LogId, ShardId, Vote};
 use crate::common::error::{Error, Result};
+use crate::common::node_identity::Identity;
 use crate::common::types::TopicPartition;
 use crate::storage::file_name::partition_dir;
 use crate::storage::quarantine::Quarantine;

@@ -13,10 +13,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::raft::command::{Item, RawPartitionKey, place};
-use crate::cluster::raft::placement::shard_of;
 use crate::cluster::raft::snapshot::TopicEntry;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::config::Start;
+use crate::common::node_identity::shard_of;
 use crate::common::types::{Offset, TopicId, is_internal};
 
 /// The maximum number of operations in one write request from a cluster client. It is bounded because replicas keep the

@@ -1,4 +1,4 @@
-//! Replica assignment: the voters and preferred leader of each shard, and the shard of each partition.
+//! Replica assignment: the voters and preferred leader of each shard.
 //!
 //! The metadata shard's leader computes each placement from the previous one and commits it, so nodes of different
 //! releases need not agree on the algorithm. Each shard's leader then moves its replicas to match.
@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::cluster::raft::{NodeId, ShardId};
+use crate::common::node_identity::shard_of;
 use crate::common::types::TopicName;
 
 /// The target assignment of shard replicas to nodes.
@@ -70,16 +71,6 @@ impl Placement {
     fn load(&self, member: NodeId) -> usize {
         self.voters.iter().skip(1).filter(|voters| voters.contains(&member)).count()
     }
-}
-
-/// Returns the shard that replicates a partition, in a cluster with `shards` shards.
-pub(crate) fn shard_of(topic: &str, (id, partition): PartitionKey, shards: usize) -> ShardId {
-    // This covers the internal topics. The first release places every such name here, so the rule cannot be narrower.
-    if topic.starts_with("__") || id.is_in_first_shard() {
-        return 0;
-    }
-    // Topic IDs are random, so the low bits serve as a hash. A topic's partitions go to the shards round-robin.
-    ((id.0 as u64).wrapping_add(u64::from(partition)) % shards.max(1) as u64) as ShardId
 }
 
 /// Returns the partitions that belong to `shard`, with the names of their topics.

@@ -16,13 +16,13 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::Node;
-use crate::cluster::node::identity::Identity;
 use crate::cluster::protocol::node::{BootstrapConfig, Fault, NodeInfo, Request};
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::rpc::Lane;
 use crate::cluster::tasks::isr_monitor;
 use crate::common::error::Result;
+use crate::common::node_identity::Identity;
 
 /// The pause between two attempts of a new node to contact the other nodes, while it bootstraps or joins a cluster.
 const ROUND: Duration = Duration::from_millis(200);

@@ -27,7 +27,6 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::batch::header::LEADER_EPOCH_AT;
 use crate::cluster::node::Node;
-use crate::cluster::node::identity::Identity;
 use crate::cluster::proposals::{Proposal, complete_all};
 use crate::cluster::protocol::node::Replica;
 use crate::cluster::raft::command::{Command, Item, RequestId};
@@ -35,6 +34,7 @@ use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::tasks::replica_lifecycle::ReplicaLifecycle;
 use crate::common::error::{Error, Result};
+use crate::common::node_identity::Identity;
 use crate::net::task::first;
 
 /// The interval of the node's maintenance loop.
