@@ -111,34 +111,31 @@ impl ReadCommittedFilter {
     fn classify(&mut self, log: &Arc<Log>, fetched: &Fetched, position: Offset) -> Result<Verdict> {
         let has_outcome = is_transactional_data(fetched)?;
         let is_passed = |scan: &mut TransactionScan| {
-            let is_behind = scan.next < position || scan.next == position && !has_outcome;
-            is_behind && scan.next >= self.start && scan.first_open().is_none()
+            let is_behind = scan.outcomes.next < position || scan.outcomes.next == position && !has_outcome;
+            is_behind && scan.outcomes.next >= self.start && scan.outcomes.first_open().is_none()
         };
         self.scan.take_if(is_passed);
         if self.scan.is_none() && !has_outcome {
             return Ok(Verdict::Deliver);
         }
-        self.scan.get_or_insert_with(|| TransactionScan::new(position)).forget_before(position);
+        self.scan.get_or_insert_with(|| TransactionScan::new(position)).outcomes.forget_before(position);
         if !self.scan_to(log, fetched.end_offset())? {
             return Ok(Verdict::Wait);
         }
         let Some(scan) = self.scan.as_ref().filter(|_| has_outcome) else { return Ok(Verdict::Deliver) };
-        if position < scan.from.max(log.start()) {
+        if position < scan.outcomes.from.max(log.start()) {
             // Retention overtook the reader, and may have deleted the marker before the scan got there.
             let (partition, first, end) = (log.partition().clone(), log.start(), log.end());
             return Err(Error::OffsetOutOfRange { partition, offset: position, first, end });
         }
-        if let Some(doubt) = scan.in_doubt.iter().find(|doubt| doubt.offsets.contains(&position)) {
-            let reason = "the marker of their transaction may be among the corrupt batches at that byte";
-            let damage =
-                Corruption { from: position, to: fetched.end_offset(), reason, ..Corruption::clone(&doubt.damage) };
-            if !doubt.may_skip {
+        if let Some((damage, may_skip)) = scan.outcomes.doubt(position..fetched.end_offset()) {
+            if !may_skip {
                 return Err(Error::Damaged(Arc::new(damage)));
             }
             self.skipped.push(damage);
             return Ok(Verdict::Drop);
         }
-        let is_hidden = scan.aborted.end_of(position).or(scan.empty.end_of(position)).is_some();
+        let is_hidden = scan.outcomes.hidden_end(position).is_some();
         Ok(if is_hidden || is_compacted_away(log, fetched, position)? { Verdict::Drop } else { Verdict::Deliver })
     }
 
@@ -146,8 +143,8 @@ impl ReadCommittedFilter {
     /// log yet, so that the reader has to wait.
     fn scan_to(&mut self, log: &Arc<Log>, end: Offset) -> Result<bool> {
         let Some(scan) = &mut self.scan else { return Ok(true) };
-        while scan.stable_end() < end && scan.advance(log, SCAN_BYTES)? {}
-        if scan.stable_end() >= end {
+        while scan.outcomes.stable_end() < end && scan.advance(log, SCAN_BYTES)? {}
+        if scan.outcomes.stable_end() >= end {
             return Ok(true);
         }
         if self.coordinator.is_none() && !log.is_replica() {
@@ -155,7 +152,7 @@ impl ReadCommittedFilter {
                 true => "keep the `Broker` until the consumer is built",
                 false => "enable the feature `network`, or run `headwater serve` on the directory until it times out",
             };
-            let (partition, offset) = (log.partition(), scan.stable_end());
+            let (partition, offset) = (log.partition(), scan.outcomes.stable_end());
             let what =
                 format!("{partition} has an open transaction at offset {offset} that no coordinator can end; {remedy}");
             return Err(Error::Unsupported { what });

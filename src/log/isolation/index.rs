@@ -76,11 +76,11 @@ impl TransactionIndex {
         let count = |scan: &mut TransactionScan| {
             let scan_end = self.end().min(log.visible_end(Visibility::APPENDED));
             let mut steps = 0..LAG_SCAN_BYTES / STEP_BYTES;
-            while scan.next < scan_end && scan.len() < RANGES_MAX && steps.next().is_some() && step(scan, log) {}
-            let first_open = scan.first_open().filter(|_| counted == Counted::Committed && scan.next >= scan_end);
+            while scan.outcomes.next < scan_end && scan.outcomes.len() < RANGES_MAX && steps.next().is_some() && step(scan, log) {}
+            let first_open = scan.outcomes.first_open().filter(|_| counted == Counted::Committed && scan.outcomes.next >= scan_end);
             let offsets = offsets.start..first_open.map_or(offsets.end, |first| first.min(offsets.end));
-            let aborted = if counted == Counted::All { 0 } else { scan.aborted.count(&offsets) };
-            offsets.end.saturating_sub(offsets.start) - scan.empty.count(&offsets) - aborted
+            let aborted = if counted == Counted::All { 0 } else { scan.outcomes.aborted.count(&offsets) };
+            offsets.end.saturating_sub(offsets.start) - scan.outcomes.empty.count(&offsets) - aborted
         };
         let all = offsets.end.saturating_sub(offsets.start);
         if all == 0 { 0 } else { self.with_scan(log, offsets.start, count).unwrap_or(all) }
@@ -96,10 +96,10 @@ impl TransactionIndex {
         self.with_scan(log, next, |scan| {
             let (mut steps, mut has_more) = (0..bytes / STEP_BYTES, true);
             loop {
-                while let Some(end) = scan.empty.end_of(next).or(scan.aborted.end_of(next)) {
+                while let Some(end) = scan.outcomes.hidden_end(next) {
                     next = end;
                 }
-                if next < scan.stable_end() || !has_more || steps.next().is_none() {
+                if next < scan.outcomes.stable_end() || !has_more || steps.next().is_none() {
                     break;
                 }
                 has_more = step(scan, log);
@@ -140,10 +140,10 @@ impl TransactionIndex {
             return None;
         }
         let mut scans = self.scans.lock();
-        scans.retain(|scan| scan.next >= log.start());
-        let covering = scans.iter().rposition(|scan| (scan.from..=scan.next).contains(&position));
+        scans.retain(|scan| scan.outcomes.next >= log.start());
+        let covering = scans.iter().rposition(|scan| (scan.outcomes.from..=scan.outcomes.next).contains(&position));
         let mut scan = covering.map_or_else(|| TransactionScan::new(position), |at| scans.remove(at));
-        scan.forget_before(if scan.len() >= RANGES_MAX { position } else { log.start() });
+        scan.outcomes.forget_before(if scan.outcomes.len() >= RANGES_MAX { position } else { log.start() });
         let result = read(&mut scan);
         if scans.len() == SCANS_MAX {
             scans.remove(0);
