@@ -76,8 +76,13 @@ impl TransactionIndex {
         let count = |scan: &mut TransactionScan| {
             let scan_end = self.end().min(log.visible_end(Visibility::APPENDED));
             let mut steps = 0..LAG_SCAN_BYTES / STEP_BYTES;
-            while scan.outcomes.next < scan_end && scan.outcomes.len() < RANGES_MAX && steps.next().is_some() && step(scan, log) {}
-            let first_open = scan.outcomes.first_open().filter(|_| counted == Counted::Committed && scan.outcomes.next >= scan_end);
+            while scan.outcomes.next < scan_end
+                && scan.outcomes.len() < RANGES_MAX
+                && steps.next().is_some()
+                && step(scan, log)
+            {}
+            let first_open =
+                scan.outcomes.first_open().filter(|_| counted == Counted::Committed && scan.outcomes.next >= scan_end);
             let offsets = offsets.start..first_open.map_or(offsets.end, |first| first.min(offsets.end));
             let aborted = if counted == Counted::All { 0 } else { scan.outcomes.aborted.count(&offsets) };
             offsets.end.saturating_sub(offsets.start) - scan.outcomes.empty.count(&offsets) - aborted
