@@ -143,13 +143,7 @@ impl Snapshots {
 
     /// Reads the snapshot at `offset`. Returns `None` if the file is corrupt.
     fn read(&self, offset: Offset) -> Result<Option<ProducerStates>> {
-        let path = FileName::Producers(offset).path(&self.dir);
-        let bytes = self.fs.read(&path).map_err(|e| Error::io("read", &path, e))?;
-        match decode(&bytes, offset, self.owner) {
-            Found::Whole(states) => Ok(Some(states)),
-            Found::Broken => Ok(None),
-            Found::Version(found) => Err(Error::UnsupportedVersion { path, found, supported: VERSION }),
-        }
+        read(&*self.fs, &self.dir, self.owner, offset)
     }
 
     /// Writes an empty producer state snapshot at `durable`, the offset up to which the log is fsynced, unless a
@@ -267,6 +261,20 @@ impl Snapshots {
             let _ = self.fs.remove(&FileName::Producers(kept.offsets.remove(0)).path(&self.dir));
         }
         Ok(())
+    }
+}
+
+/// Reads the snapshot at `offset` in the partition directory `dir`. Returns `None` if the file is corrupt.
+///
+/// # Errors
+/// [`Error::UnsupportedVersion`], [`Error::Io`].
+pub(crate) fn read(fs: &dyn Fs, dir: &Path, owner: Owner, offset: Offset) -> Result<Option<ProducerStates>> {
+    let path = FileName::Producers(offset).path(dir);
+    let bytes = fs.read(&path).map_err(|e| Error::io("read", &path, e))?;
+    match decode(&bytes, offset, owner) {
+        Found::Whole(states) => Ok(Some(states)),
+        Found::Broken => Ok(None),
+        Found::Version(found) => Err(Error::UnsupportedVersion { path, found, supported: VERSION }),
     }
 }
 
