@@ -18,7 +18,7 @@ use rust::{has_word, inline_modules, is_word, references, resolve, tokens};
 use tree::{Declared, Finding, Source, Tree, finding};
 
 /// Path prefixes of the files that may use `unsafe`.
-const UNSAFE_PATHS: [&str; 2] = ["src/ring/", "src/storage/mmap.rs"];
+const UNSAFE_PATHS: [&str; 3] = ["src/ring/", "src/storage/mmap.rs", "src/storage/activity/words.rs"];
 
 /// Maximum length of a file in `src`. Comment lines in Rust files do not count, so the limit never favours a short comment.
 const SOURCE_LINES_MAX: usize = 850;
@@ -31,7 +31,13 @@ const RESTRICTED_IMPORTS: [(&[&str], &[&str], &str); 4] = [
     // The atomics of a `Clock` and of file contents are not part of any loom model, so they must stay `std` atomics.
     (
         &["std", "sync", "atomic"],
-        &["src/platform/sync.rs", "src/platform/time.rs", "src/platform/fs/", "src/storage/mmap.rs"],
+        &[
+            "src/platform/sync.rs",
+            "src/platform/time.rs",
+            "src/platform/fs/",
+            "src/storage/mmap.rs",
+            "src/storage/activity/words.rs",
+        ],
         "import atomics from crate::platform::sync",
     ),
     (&["core", "sync", "atomic"], &["src/platform/sync.rs"], "import atomics from crate::platform::sync"),

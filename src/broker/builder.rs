@@ -34,6 +34,7 @@ use crate::platform::sync::AtomicBool;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
 use crate::platform::worker::Worker;
+use crate::storage::activity::writer::ActivityWriter;
 
 /// Default free space that the broker leaves on the file system, in bytes.
 const MIN_FREE_DEFAULT: u64 = 64 << 20;
@@ -407,6 +408,7 @@ impl BrokerBuilder {
         let exists = |(topic, partition)| partitions.get(&topic).is_some_and(|count| partition < *count);
         let wal = WalSpec { fs: Arc::clone(&fs), dir: dir.clone(), min_free, budget: disk_budget };
         let wal = Wal::open(wal, &clock, &alerts, exists)?;
+        let activity = ActivityWriter::open(&fs, &dir, min_free);
         let context = Arc::new(BrokerContext {
             meta,
             maintenance,
@@ -424,7 +426,7 @@ impl BrokerBuilder {
             request_memory,
             guard: Arc::new(AccessControl::new(guard)),
             limiter,
-            workers: Workers::with_wal(wal, !is_node && !is_in_memory),
+            workers: Workers::with_wal(wal, !is_node && !is_in_memory, activity),
             linger_timer: Arc::new(partition::linger::linger_timer()),
             closer: Worker::new("headwater-close", |close: Box<dyn FnOnce() + Send>| close()),
             opener: Worker::new("headwater-open", |open: Box<dyn FnOnce() + Send>| open()),

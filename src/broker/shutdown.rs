@@ -74,6 +74,7 @@ impl Broker {
                 let closed = registry.close();
                 services.services().iter().for_each(|service| service.wait_ended());
                 registry.context().workers.wal.iter().for_each(|wal| wal.close());
+                registry.context().workers.close_activity();
                 registry.context().lock.lock().take();
                 let is_first = theirs.outcome.set(closed).is_ok();
                 debug_assert!(is_first, "a broker was closed twice");

@@ -61,6 +61,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::platform::worker::Worker;
+use crate::storage::activity::writer::{ActivityWriter, AppendSignal};
 use crate::storage::control_file::Owner;
 use crate::storage::quarantine::Quarantine;
 use crate::storage::recovery::{self, RecoveryContext, RecoveryReport, ShutdownKind};
@@ -129,6 +130,8 @@ pub(crate) struct Workers {
     pub(crate) repair_queue: Arc<RepairQueue>,
     /// The limits on open files and memory maps, for a file system that does not share those of the process.
     pools: Arc<Pools>,
+    /// The file through which followers in other processes learn of changes, if the broker has one.
+    pub(crate) activity: Option<Arc<ActivityWriter>>,
 }
 
 impl Workers {
@@ -148,12 +151,23 @@ impl Workers {
             commits_to_wal: false,
             repair_queue: Arc::new(RepairQueue::new()),
             pools: Pools::new(),
+            activity: None,
         }
     }
 
     /// Creates the workers of a broker, which has a shared write-ahead log.
-    pub(crate) fn with_wal(wal: Arc<Wal>, commits_to_wal: bool) -> Self {
-        Self { wal: Some(wal), commits_to_wal, ..Self::new() }
+    pub(crate) fn with_wal(wal: Arc<Wal>, commits_to_wal: bool, activity: Option<Arc<ActivityWriter>>) -> Self {
+        Self { wal: Some(wal), commits_to_wal, activity, ..Self::new() }
+    }
+
+    /// Tells followers to check their topics and files, after a change other than an append or a roll.
+    pub(crate) fn announce_to_followers(&self) {
+        self.activity.iter().for_each(|activity| activity.announce());
+    }
+
+    /// Tells followers that the broker has stopped. Call this before the data directory is unlocked.
+    pub(crate) fn close_activity(&self) {
+        self.activity.iter().for_each(|activity| activity.close());
     }
 
     fn wal_for_commits(&self) -> Option<&Wal> {
@@ -169,6 +183,8 @@ pub(crate) struct Log {
     segments: Segments,
     /// The log end offset: the offset after the last appended record.
     end: AtomicU64,
+    /// The signal of appends to followers, or `None` if the broker has no `activity` file.
+    signal: Option<AppendSignal>,
     flush: Flush,
     compactor: Compactor,
     report: RecoveryReport,
@@ -226,6 +242,7 @@ impl Log {
             this: Weak::clone(this),
             segments: Segments::new(recovered.log_start, &recovered.bases),
             end: AtomicU64::new(recovered.end_offset),
+            signal: spec.workers.activity.as_ref().map(|file| AppendSignal::new(file, &spec.partition, &spec.clock)),
             flush: Flush::new(checkpoint, recovered.durable, found),
             compactor: Compactor::default(),
             alerted: Mutex::new(
@@ -252,6 +269,7 @@ impl Log {
                 ended = format!("{:?}", log.report.ended),
                 end = log.end(),
             );
+            log.spec.workers.announce_to_followers();
         }
         // If the recovery point is at the end of a written frame and nothing follows, the process had synced everything.
         let is_synced = recovered.durable == recovered.end
@@ -761,9 +779,23 @@ impl Log {
         self.segments.prepare(self);
     }
 
-    fn publish(&self, end: Offset) {
+    /// Makes the records below `end` visible. `now` is the time of the append.
+    #[inline]
+    fn publish(&self, end: Offset, now: Timestamp) {
         // Release: pairs with the Acquire in `end`.
         self.end.store(end, Ordering::Release);
+        if let Some(signal) = &self.signal {
+            signal.appended(end, now);
+        }
+    }
+
+    /// Wakes the followers that sleep in other processes, if an append has asked for that. This may make a system call, so
+    /// call it without the append lock.
+    #[inline]
+    pub(crate) fn wake_followers(&self) {
+        if let Some(signal) = &self.signal {
+            signal.wake_if_due();
+        }
     }
 }
 

@@ -427,6 +427,8 @@ impl Segments {
         }
         self.deleted_segments.add(freed.segments);
         self.deleted_bytes.add(freed.bytes);
+        // The log start offset may have moved even if no file was deleted.
+        log.spec.workers.announce_to_followers();
         freed
     }
 

@@ -15,6 +15,7 @@ use crate::log::disk_budget::{BudgetExceeded, Reservation};
 use crate::log::write_pattern::Workload;
 use crate::log::{Log, LogSpec};
 use crate::platform::fs::File;
+use crate::storage::activity::writer::AppendSignal;
 use crate::storage::frame;
 use crate::storage::scanner::FrameScanner;
 use crate::storage::segment::header::Header;
@@ -137,7 +138,7 @@ impl LogWriter {
         }
         self.begun.get_or_insert(now);
         self.end = span.end_offset;
-        self.log.publish(self.end);
+        self.log.publish(self.end, now);
         self.ask_for_flush(bytes.len() as u64, count);
         Ok(base_offset)
     }
@@ -296,6 +297,7 @@ impl LogWriter {
         event!(target: "headwater::log::writer", DEBUG, "created a new segment", partition = log.partition(), base_offset = base_offset);
         log.segments.push(next.segment(), next.allocated());
         log.flush.begin_segment(Arc::clone(next.segment()));
+        log.signal.iter().for_each(AppendSignal::rolled);
         self.current = Some(next);
         (self.begun, self.records_times) = (None, false);
         log.segments.want_preallocated(log, spares);

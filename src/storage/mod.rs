@@ -6,6 +6,7 @@
 pub(crate) mod file_name;
 pub(crate) mod frame;
 pub(crate) mod mmap;
+pub(crate) mod activity;
 pub(crate) mod index;
 pub(crate) mod control_file;
 pub(crate) mod segment;

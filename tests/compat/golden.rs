@@ -171,10 +171,11 @@ impl Directory {
         paths.map(|path| (path.clone(), fs::read(path).expect("a segment"))).collect()
     }
 
-    /// Returns the bytes of all files except `LOCK`, which every open rewrites.
+    /// Returns the bytes of all files except `LOCK` and `activity`, which every open rewrites.
     pub(crate) fn snapshot(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let mut files = files(&self.path());
         files.remove(&self.path().join("LOCK"));
+        files.remove(&self.path().join("activity"));
         files
     }
 }

@@ -444,6 +444,7 @@ impl Partition {
     /// append lock must call this afterwards.
     pub(crate) fn notify_waiters(&self) {
         self.shared.appended.notify_all();
+        self.log().wake_followers();
         if self.snapshots.is_due() && self.snapshots.has_writable(self.log().flush().durable()) {
             let (snapshots, durable) = (Arc::clone(&self.snapshots), self.log().flush().durable());
             run_or_defer(move || snapshots.write_due(durable));

@@ -84,9 +84,10 @@ pub(crate) struct BrokerContext {
 }
 
 impl Drop for BrokerContext {
-    /// Stops the shared write-ahead log before the directory lock is released.
+    /// Stops the shared write-ahead log and the hints for followers before the directory lock is released.
     fn drop(&mut self) {
         self.workers.wal.iter().for_each(|wal| wal.abandon());
+        self.workers.close_activity();
     }
 }
 
@@ -158,6 +159,7 @@ impl BrokerContext {
     /// no lock held, because wakers run user code.
     pub(crate) fn notify_topics_changed(&self) {
         self.maintenance.budget().sizer().set_partitions(self.meta.partitions_with_cleanup());
+        self.workers.announce_to_followers();
         self.meta.notify_changed();
     }
 

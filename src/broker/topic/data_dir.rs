@@ -14,6 +14,8 @@ use crate::broker::topic::metadata::{META, MetadataStore, proves_meta_existed};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::platform::fs::Fs;
+use crate::storage::activity::layout::ACTIVITY;
+use crate::storage::activity::writer::has_activity_file;
 use crate::storage::control_file::{Control, Owner};
 use crate::storage::file_name::{FileName, partition_dir};
 use crate::storage::segment::header::Header;
@@ -80,7 +82,8 @@ pub(crate) fn list(fs: &dyn Fs, dir: &Path) -> Result<Option<Vec<String>>> {
 /// used as a data directory. Accepts a directory that does not exist.
 pub(crate) fn check_not_foreign(fs: &dyn Fs, dir: &Path) -> Result<()> {
     let names = list(fs, dir)?.unwrap_or_default();
-    match names.iter().find(|name| !is_system_name(name)) {
+    let is_harmless = |name: &str| is_system_name(name) || name == ACTIVITY && has_activity_file(fs, dir);
+    match names.iter().find(|name| !is_harmless(name)) {
         Some(foreign) if !names.iter().any(|name| is_broker_name(name)) => {
             Err(invalid_directory(dir, format!("it contains {foreign:?}")))
         }

@@ -893,6 +893,7 @@ impl Log {
         }
         self.rename(FileName::Swap(first), FileName::Segment(first))?;
         let _ = self.with_names(|| segment.write_index(&**fs));
+        self.spec.workers.announce_to_followers();
         Ok(())
     }
 

@@ -1,0 +1,109 @@
+//! A memory map that several processes access as atomic 32-bit words, and the futex calls on those words.
+//!
+//! The map is not of a segment, so its words may change at any time. They are never borrowed as plain bytes.
+#![allow(unsafe_code)] // Mapped memory has no safe API.
+
+use std::num::NonZeroU32;
+use std::sync::atomic::{AtomicU32, Ordering, fence};
+use std::time::Duration;
+
+use crate::platform::fs::{File, Region};
+
+/// Whether this platform has futexes that work across processes.
+pub(super) const HAS_FUTEX: bool = cfg!(all(target_os = "linux", not(miri)));
+
+/// The reason why a sleep on a futex ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux has futexes"))]
+pub(crate) enum SleepEnd {
+    /// Another thread or process woke the sleeper.
+    Woken,
+    /// The word no longer had the expected value, or a signal interrupted the call.
+    Interrupted,
+    TimedOut,
+    /// The kernel rejected the call, so the caller has not slept.
+    Failed,
+}
+
+/// A shared map of the beginning of a file. Positions are in bytes, and multiples of 4.
+#[derive(Debug)]
+pub(super) struct Words {
+    region: Region,
+}
+
+impl Words {
+    /// Maps the first `len` bytes of `file`. Returns `None` if the file is shorter, or if other processes would not share
+    /// the memory.
+    pub(super) fn map(file: &dyn File, len: usize) -> Option<Self> {
+        file.map(len).ok().filter(|region| matches!(region, Region::Mapped(_))).map(|region| Self { region })
+    }
+
+    #[inline]
+    fn word(&self, at: usize) -> &AtomicU32 {
+        assert!(at.is_multiple_of(4) && at < self.region.len() / 4 * 4, "a word at {at} of {}", self.region.len());
+        // SAFETY: the region starts at a page, so the word is aligned, and it lies within the region, which the borrow of
+        // `self` keeps mapped. This process accesses it only atomically or through the kernel. A read-only map gets only
+        // relaxed loads, which never write. The file is never shortened (F-46).
+        unsafe { AtomicU32::from_ptr(self.region.as_ptr().wrapping_add(at).cast()) }
+    }
+
+    /// Loads a word. The caller then sees what was written before the word was stored.
+    #[inline]
+    pub(super) fn load(&self, at: usize) -> u32 {
+        // Relaxed: Rust allows no other atomic access to read-only memory.
+        let value = self.word(at).load(Ordering::Relaxed);
+        // Acquire: pairs with the Release in `store` and `increment`.
+        fence(Ordering::Acquire);
+        u32::from_le(value)
+    }
+
+    /// Stores a word. The map must be writable, and its blocks allocated.
+    #[inline]
+    pub(super) fn store(&self, at: usize, value: u32) {
+        // Release: pairs with the Acquire in `load`.
+        self.word(at).store(value.to_le(), Ordering::Release);
+    }
+
+    /// Changes a word that several threads may change at once. The map must be writable, and its blocks allocated.
+    pub(super) fn increment(&self, at: usize) {
+        // Release: pairs with the Acquire in `load`.
+        self.word(at).fetch_add(1, Ordering::Release);
+    }
+}
+
+#[cfg(target_os = "linux")]
+impl Words {
+    /// Wakes all threads, in any process, that sleep on a word with one of `bits`. Returns whether there were any.
+    pub(super) fn wake(&self, at: usize, bits: NonZeroU32) -> bool {
+        use rustix::thread::futex::{Flags, wake_bitset};
+        wake_bitset(self.word(at), Flags::empty(), i32::MAX.unsigned_abs(), bits).is_ok_and(|woken| woken > 0)
+    }
+
+    /// Blocks until a wake with one of `bits`, for at most `timeout`, unless the word differs from `expected`.
+    pub(super) fn sleep(&self, at: usize, expected: u32, bits: NonZeroU32, timeout: Duration) -> SleepEnd {
+        use rustix::io::Errno;
+        use rustix::thread::futex::{Flags, wait_bitset};
+        use rustix::time::{ClockId, Timespec, clock_gettime};
+        let now = clock_gettime(ClockId::Monotonic);
+        let Some(until) = Timespec::try_from(timeout).ok().and_then(|timeout| now.checked_add(timeout)) else {
+            return SleepEnd::Failed;
+        };
+        match wait_bitset(self.word(at), Flags::empty(), expected.to_le(), Some(&until), bits) {
+            Ok(()) => SleepEnd::Woken,
+            Err(Errno::AGAIN | Errno::INTR) => SleepEnd::Interrupted,
+            Err(Errno::TIMEDOUT) => SleepEnd::TimedOut,
+            Err(_) => SleepEnd::Failed,
+        }
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+impl Words {
+    pub(super) fn wake(&self, _: usize, _: NonZeroU32) -> bool {
+        false
+    }
+
+    pub(super) fn sleep(&self, _: usize, _: u32, _: NonZeroU32, _: Duration) -> SleepEnd {
+        SleepEnd::Failed
+    }
+}
