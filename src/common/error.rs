@@ -95,8 +95,8 @@ pub enum Error {
         /// The requested partition.
         partition: TopicPartition,
     },
-    /// Another broker has locked the data directory.
-    #[error("{} is in use by another broker{}; close that broker first, or use another directory", path.display(), describe_lock_holder(*holder))]
+    /// Another broker has locked the data directory. A [`Follower`](crate::Follower) can still read it.
+    #[error("{} is in use by another broker{}; close that broker first, or use another directory; to read it beside that broker, use `Follower::open`", path.display(), describe_lock_holder(*holder))]
     Locked {
         /// The locked data directory.
         path: PathBuf,
@@ -196,6 +196,29 @@ pub enum Error {
         first: Offset,
         /// The offset after the last record.
         end: Offset,
+    },
+    /// Records that a follower had read are no longer in the log, and other records may have taken their offsets. Records
+    /// that were not fsynced can be lost in this way, and so can those that a restored directory lacks.
+    #[error(
+        "{partition} no longer has the records that were read before offset {offset}: a power loss, a failed fsync or a restore has removed them, and new records may reuse their offsets; seek to an offset or a time from which to read again"
+    )]
+    Diverged {
+        /// The partition.
+        partition: TopicPartition,
+        /// The follower's position. The log differs from what the follower has read somewhere before this offset.
+        offset: Offset,
+    },
+    /// A follower asked for a partition of which this cluster node has no complete replica, now or any longer.
+    #[error(
+        "node {node} has no complete replica of {partition}, which is in shard {shard}; follow the directory of a node that has one (`headwater cluster status` lists them), or read through `Broker::connect` or the Kafka listener"
+    )]
+    NotOnThisNode {
+        /// The partition.
+        partition: TopicPartition,
+        /// The shard (Raft group) that replicates the partition.
+        shard: u32,
+        /// The ID of the node that owns the data directory.
+        node: u64,
     },
     /// The group cannot be shared: a queue is using it, or a queue was opened on a group that has consumers.
     #[error(
@@ -639,6 +662,8 @@ impl Error {
             Self::Io { .. } => "io",
             Self::Fenced { .. } => "fenced",
             Self::OffsetOutOfRange { .. } => "offset_out_of_range",
+            Self::Diverged { .. } => "diverged",
+            Self::NotOnThisNode { .. } => "not_on_this_node",
             Self::GroupInUse { .. } => "group_in_use",
             Self::NotCoordinator { .. } => "not_coordinator",
             Self::NoGroup => "no_group",
