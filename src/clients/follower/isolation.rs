@@ -155,7 +155,7 @@ impl ReadCommitted {
                 Ok(Verdict::Drop) => {}
                 Ok(Verdict::WaitFor(end)) => {
                     self.blocked = Some(end);
-                    cursor.seek(position);
+                    cursor.rewind(position);
                     return Ok(None);
                 }
                 Err(mut error) => {
@@ -163,7 +163,7 @@ impl ReadCommitted {
                     if let Error::OffsetOutOfRange { offset, .. } = &mut error {
                         *offset = position;
                     }
-                    cursor.seek(position);
+                    cursor.rewind(position);
                     return Err(error);
                 }
             }
@@ -367,14 +367,16 @@ fn is_transactional_data(header: &BatchHeader) -> bool {
 
 /// Returns whether the partition has a transactional batch of this producer in `offsets`.
 fn has_batch(cursor: &mut FileCursor, producer_id: i64, offsets: &Range<Offset>) -> Result<bool> {
-    if cursor.position() != offsets.start {
+    // Reading past a few offsets, such as a marker, costs less than a seek.
+    const NEAR: Offset = 64;
+    if offsets.start.checked_sub(cursor.position()).is_none_or(|distance| distance > NEAR) {
         cursor.seek(offsets.start);
     }
     while cursor.position() < offsets.end
         && let Some(fetched) = cursor.next()?.filter(|fetched| fetched.base_offset() < offsets.end)
     {
         let header = *fetched.batch()?.header();
-        if is_transactional_data(&header) && header.producer_id == producer_id {
+        if fetched.end_offset() > offsets.start && is_transactional_data(&header) && header.producer_id == producer_id {
             return Ok(true);
         }
     }
