@@ -379,12 +379,12 @@ impl BrokerBuilder {
         if !is_node && is_node_dir(&*fs, &dir)? {
             return Err(Error::MemberDirectory { path: dir });
         }
-        let make = |path: &Path| fs.create_dir(path).map_err(|e| Error::io("create", path, e));
-        make(&dir)?;
+        fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
         crate::storage::mmap::watch_forks();
         let lock = lock(&*fs, &dir)?;
         let meta = data_dir::check(&fs, &dir)?;
-        make(&dir.join(TOPICS))?;
+        let topics = dir.join(TOPICS);
+        fs.create_subdir(&topics).map_err(|e| Error::io("create", &topics, e))?;
         if !is_node {
             meta.begin_leader_epoch(clock.now());
         }

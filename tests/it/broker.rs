@@ -50,6 +50,26 @@ fn new_directories_are_private_and_existing_modes_are_kept() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn set_group_id_bit_shares_subdirectories_but_not_a_new_data_directory() {
+    use std::os::unix::fs::PermissionsExt;
+    let dir = directory();
+    let mode = |path: &Path| fs::metadata(path).expect("the file exists").permissions().mode() & 0o777;
+    let modes = |data: &Path| {
+        let broker = open_dir(data);
+        let partition = data.join(format!("topics/{}-0", small_topic(&broker, "orders").id()));
+        close(broker);
+        [data, &data.join("topics"), &partition].map(mode)
+    };
+    let shared = dir.path().join("shared");
+    fs::create_dir(&shared).expect("made");
+    let allowed_by_umask = mode(&shared);
+    fs::set_permissions(&shared, fs::Permissions::from_mode(0o2750)).expect("mode set");
+    assert_eq!(modes(&shared), [0o750, 0o750 & allowed_by_umask, 0o750 & allowed_by_umask]);
+    assert_eq!(modes(&shared.join("new")), [0o700; 3]);
+}
+
+#[test]
 fn open_accepts_empty_or_partly_initialized_directory() {
     let dir = directory();
     close(open_dir(dir.path()));

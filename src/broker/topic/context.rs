@@ -208,7 +208,7 @@ impl BrokerContext {
     pub(crate) fn make_dir(&self, dir: &Path) -> Result<()> {
         let Some(above) = dir.parent().filter(|_| dir != self.dir) else { return Ok(()) };
         self.make_dir(above)?;
-        self.fs.create_dir(dir).map_err(|e| Error::io("create", dir, e))?;
+        self.fs.create_subdir(dir).map_err(|e| Error::io("create", dir, e))?;
         self.fs.sync_dir(above).map_err(|e| Error::io("sync", above, e))
     }
 

@@ -206,7 +206,7 @@ impl Partitions {
         let replication = context.replication.get();
         let had_transactions = context.meta.find(&TopicName::new(TRANSACTION_TOPIC)?).is_some();
         let dir = partition_dir(&context.topics_dir(), self.id, number);
-        context.fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
+        context.fs.create_subdir(&dir).map_err(|e| Error::io("create", &dir, e))?;
         let named = TopicPartition { topic: self.name.clone(), partition: number };
         let spec = LogSpec {
             fs: Arc::clone(&context.fs),

@@ -18,6 +18,9 @@ use crate::platform::fs::{File, Fs, Region};
 /// The mode of new directories. Only the owner may enter them, which also protects the files inside.
 #[cfg(unix)]
 const OWNER_ONLY_MODE: u32 = 0o700;
+/// The bits with which an operator shares a data directory with its group: set-group-ID, read and search.
+#[cfg(unix)]
+const SHARED_BITS: u32 = 0o2050;
 
 /// The operating system's file system.
 #[derive(Clone, Copy, Default, Debug)]
@@ -56,6 +59,17 @@ impl Fs for Disk {
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, OWNER_ONLY_MODE);
         builder.recursive(true).create(path)
+    }
+
+    #[cfg(unix)]
+    fn create_subdir(&self, path: &Path) -> io::Result<()> {
+        use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+        let parent = path.parent().and_then(|parent| std::fs::metadata(parent).ok());
+        if parent.is_none_or(|parent| parent.mode() & SHARED_BITS != SHARED_BITS) || path.is_dir() {
+            return self.create_dir(path);
+        }
+        check_not_inherited(path)?;
+        std::fs::DirBuilder::new().mode(OWNER_ONLY_MODE | SHARED_BITS).recursive(true).create(path)
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {

@@ -47,6 +47,11 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     /// Creates a directory and any missing parents. New directories are accessible only to their owner, if the platform
     /// supports that. Existing directories are not an error, and keep their permissions.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
+    /// Creates a directory inside a data directory, like [`create_dir`](Self::create_dir). If its parent has the
+    /// set-group-ID bit and is readable by its group, so is the new directory. The default calls `create_dir`.
+    fn create_subdir(&self, path: &Path) -> io::Result<()> {
+        self.create_dir(path)
+    }
     /// Removes a directory and everything in it.
     fn remove_dir(&self, path: &Path) -> io::Result<()>;
     /// Returns the names of a directory's entries, in no particular order. Fails with `NotFound` if the directory is
