@@ -8,3 +8,5 @@ pub(crate) mod words;
 pub(crate) mod layout;
 pub(crate) mod writer;
 pub(crate) mod reader;
+#[cfg(all(test, target_os = "linux", not(miri)))]
+mod tests;
