@@ -42,7 +42,7 @@ use crate::storage::segment::{FIRST_FRAME, Segment, Span, index_frame};
 
 /// The batch attribute bit which indicates that the base timestamp field holds the delete horizon: the time from which
 /// compaction may remove the batch's tombstones or transaction marker.
-const DELETE_HORIZON_BIT: i16 = 1 << 6;
+pub(crate) const DELETE_HORIZON_BIT: i16 = 1 << 6;
 
 /// Error for a batch that compaction cannot evaluate. The segment that contains the batch is left uncompacted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

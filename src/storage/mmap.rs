@@ -10,11 +10,15 @@
 //!   another. `committed` never decreases and never exceeds `len`.
 //! - **MMAP-4** A segment file never shrinks while it may be mapped. Only the broker changes files in a locked data
 //!   directory. If another program truncates one under a running broker, the process dies with SIGBUS.
+//! - **MMAP-5** A [followed](Map::followed) map has no `MapWriter`, because another process writes the file. Its
+//!   committed position covers only bytes that are fsynced, which no broker changes (format rule F-17). The bytes above
+//!   it are read only with atomic loads.
 #![allow(unsafe_code)] // Mapped memory has no safe API; unsafe code is confined to here and the ring.
 
 use std::ops::Range;
 use std::ptr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use crate::platform::fs::Region;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
@@ -41,6 +45,64 @@ impl Map {
         assert!(committed <= len, "{committed} committed bytes in a map of {len}");
         let base = region.as_ptr();
         Self { region, base, len, committed: AtomicU64::new(committed), has_writer: AtomicBool::new(false) }
+    }
+
+    /// Creates a map over `region`, which is a file that another process may be appending to. Nothing is committed yet.
+    pub(crate) fn followed(region: Region) -> Self {
+        Self { has_writer: AtomicBool::new(true), ..Self::new(region, 0) }
+    }
+
+    /// Advances the committed position of a [followed](Self::followed) map to `end`. The bytes below it must be fsynced.
+    pub(crate) fn commit_synced(&self, end: u64) {
+        // Release: pairs with the Acquire in `committed`.
+        self.committed.fetch_max(end.min(self.len), Ordering::Release);
+    }
+
+    /// Returns a copy of the 16 bytes at position `at` of a [followed](Self::followed) map. They may be changing, so the
+    /// copy can mix old and new bytes.
+    ///
+    /// # Panics
+    /// Panics if `at` is not a multiple of 8, or the bytes are not within the map.
+    #[inline]
+    pub(crate) fn load(&self, at: u64) -> [u8; 16] {
+        let mut copy = [0_usize; 16 / size_of::<usize>()];
+        for (to, word) in copy.iter_mut().zip(self.words(at..at + 16)) {
+            // Relaxed: the only ordering that read-only memory allows. The fence below orders it.
+            *to = word.load(Ordering::Relaxed);
+        }
+        // Acquire: pairs with the Release in `MapWriter::store_word` of the writing process.
+        std::sync::atomic::fence(Ordering::Acquire);
+        bytemuck::cast(copy)
+    }
+
+    /// Replaces the content of `copy` with a byte range of a [followed](Self::followed) map, like [`load`](Self::load).
+    #[inline]
+    pub(crate) fn copy_to(&self, range: Range<u64>, copy: &mut Vec<usize>) {
+        copy.clear();
+        // Relaxed: as in `load`.
+        copy.extend(self.words(range).iter().map(|word| word.load(Ordering::Relaxed)));
+        // Acquire: later loads from the map see a state that is at least as new as the copy.
+        std::sync::atomic::fence(Ordering::Acquire);
+    }
+
+    #[inline]
+    fn words(&self, Range { start, end }: Range<u64>) -> &[AtomicUsize] {
+        let is_valid = start <= end && end <= self.len && (start | end).is_multiple_of(8);
+        assert!(is_valid, "words {start}..{end} of a map of {}", self.len);
+        // SAFETY: start <= len, so the pointer stays within the region (MMAP-1).
+        let first = unsafe { self.base.add(start as usize) };
+        // SAFETY: the range is within the region and aligned, and this process never writes it (MMAP-5). Relaxed loads
+        // of at most a pointer's size are allowed on read-only memory, and the callers do nothing else.
+        unsafe { std::slice::from_raw_parts(first.cast(), (end - start) as usize / size_of::<usize>()) }
+    }
+
+    /// Turns off the kernel's readahead for this map. At the end of a log it would fill the page cache with zeros, in
+    /// large folios that make the writer's fsyncs slower. This is a hint, so errors are ignored.
+    pub(crate) fn stop_readahead(&self) {
+        #[cfg(target_os = "linux")]
+        if let Region::Mapped(map) = &self.region {
+            let _ = map.advise(memmap2::Advice::Random);
+        }
     }
 
     /// Returns the only writer of this map.

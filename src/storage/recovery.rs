@@ -256,7 +256,7 @@ fn ended(control: Option<&Control>, is_empty: bool, boot_id: u128) -> ShutdownKi
 ///
 /// The first segment gives the log start offset, and the last segment is scanned from its beginning. Earlier segments
 /// were complete when the last one was created; readers detect and report any corruption in them.
-fn rebuilt(bases: &[Offset], boot_id: u128) -> Control {
+pub(crate) fn rebuilt(bases: &[Offset], boot_id: u128) -> Control {
     let last = bases.last().copied().unwrap_or(0);
     Control {
         log_start: bases.first().copied().unwrap_or(0),

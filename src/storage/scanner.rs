@@ -8,8 +8,8 @@ use std::ops::{ControlFlow, Range};
 use crate::common::types::Offset;
 use crate::platform::fs::{File, is_zeros};
 use crate::storage::frame::{self, Frame, FrameLocation, HEAD_LEN, Head, Kind};
-use crate::storage::segment::Span;
 use crate::storage::segment::header::Header;
+use crate::storage::segment::{FIRST_FRAME, Span};
 
 /// The sector size in bytes: the unit in which a disk writes data, or loses it in a power failure.
 const SECTOR: u64 = 512;
@@ -63,6 +63,30 @@ impl<'a> FrameScanner<'a> {
                 return Ok(Some((frame.start, span.base_offset)));
             }
             from = frame.end;
+        }
+        Ok(None)
+    }
+
+    /// Searches backwards for the head of the batch frame that ends at byte `end`, and returns its position. Gives up
+    /// after 2 MiB. The frame is not validated.
+    pub(crate) fn frame_before(&mut self, end: u64) -> io::Result<Option<u64>> {
+        for distance in [PAGE, 64 << 10, 2 << 20] {
+            let start = end.saturating_sub(distance).max(FIRST_FRAME);
+            if start >= end {
+                break;
+            }
+            self.load(start, end - start)?;
+            let bytes = self.rest(start);
+            let ends_there = |position: &u64| {
+                let place = FrameLocation { generation: self.header.generation, position: *position };
+                let head = bytes.get((position - start) as usize..).and_then(<[u8]>::first_chunk);
+                let head = head.and_then(|head| Head::read(place, *head));
+                head.is_some_and(|head| head.kind == Kind::Batch && head.end(*position) == end)
+            };
+            let mut positions = (start / frame::ALIGN..end / frame::ALIGN).rev().map(|word| word * frame::ALIGN);
+            if let Some(position) = positions.find(ends_there) {
+                return Ok(Some(position));
+            }
         }
         Ok(None)
     }

@@ -346,7 +346,8 @@ impl Segment {
     }
 }
 
-fn read_index(fs: &dyn Fs, dir: &Path, header: &Header) -> Option<Index> {
+/// Reads the index file of the segment with this `header`. Returns `None` if it is missing or invalid.
+pub(crate) fn read_index(fs: &dyn Fs, dir: &Path, header: &Header) -> Option<Index> {
     let file = fs.open_read(&FileName::Index(header.base_offset).path(dir)).ok()?;
     let len = file.len().ok()?;
     // A valid index has at most one entry per interval, so a larger file is corrupt.

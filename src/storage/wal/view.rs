@@ -68,6 +68,12 @@ impl WalView {
         self.entries.contains_key(&(owner.topic, owner.partition))
     }
 
+    /// Returns the offset after the last record that the shared log has of each partition.
+    pub(crate) fn end_offsets(&self) -> BTreeMap<(TopicId, PartitionId), Offset> {
+        let end = |entries: &[Entry]| entries.iter().map(|entry| entry.target.end_offset).max().unwrap_or(0);
+        self.entries.iter().map(|(partition, entries)| (*partition, end(entries))).collect()
+    }
+
     /// Adds the segments that replay would create to `segments`, a fresh listing of the partition directory `dir`.
     pub(crate) fn add_segments(
         &self,

@@ -1,0 +1,289 @@
+//! A cursor's place in one segment: reads frames from the map without system calls, and leaves all decisions to a scan.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::batch::header::BatchHeader;
+use crate::batch::{BatchView, Compression};
+use crate::clients::follower::cursor::bookmark::{Fingerprint, is_original};
+use crate::clients::follower::cursor::fetched::{Buffer, Fetched};
+use crate::clients::follower::cursor::files::{Anchor, SegmentKey};
+use crate::clients::follower::cursor::segment::OpenSegment;
+use crate::common::error::Result;
+use crate::common::types::Offset;
+use crate::storage::frame::{self, ALIGN, Frame, FrameLocation, HEAD_LEN, Head, Kind};
+use crate::storage::mmap::Map;
+
+/// The number of bytes after which a copy ends with the current frame. A copy of this size stays in the processor's cache
+/// until its checksums are verified.
+const COPY_BYTES: u64 = 64 << 10;
+/// The least number of bytes between two entries of a [`Place::trail`].
+const TRAIL_STEP: u64 = 64 << 10;
+
+/// A batch that a cursor has passed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Seen {
+    /// The byte position of its frame.
+    pub(super) position: u64,
+    pub(super) end_offset: Offset,
+    pub(super) batch: Fingerprint,
+    pub(super) is_original: bool,
+}
+
+impl Seen {
+    #[inline]
+    pub(super) fn new(header: &BatchHeader, position: u64) -> Self {
+        let batch = Fingerprint { base_offset: header.base_offset, crc: header.crc, epoch: header.leader_epoch };
+        Self { position, end_offset: header.end_offset(), batch, is_original: is_original(header) }
+    }
+
+    pub(super) fn has(&self, offset: Offset) -> bool {
+        (self.batch.base_offset..self.end_offset).contains(&offset)
+    }
+
+    /// Returns the fingerprint, unless compaction had already changed the batch.
+    pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
+        self.is_original.then_some(self.batch)
+    }
+
+    pub(super) fn anchor(&self, segment: SegmentKey) -> Anchor {
+        Anchor { segment, position: self.position, offset: self.batch.base_offset }
+    }
+}
+
+/// The result of reading at a [`Place`].
+pub(super) enum Step {
+    Batch(Fetched),
+    /// No complete frame has been written yet.
+    Nothing,
+    /// The segment ends, or has something unexpected.
+    Unclear,
+}
+
+/// The position of a cursor in a segment.
+#[derive(Clone, Debug)]
+pub(super) struct Place {
+    pub(super) key: SegmentKey,
+    is_compacted: bool,
+    /// `None` if the file cannot be mapped. A scan then fills `copy`.
+    pub(super) map: Option<Arc<Map>>,
+    /// The byte position of the next frame.
+    pub(super) position: u64,
+    /// The last batch that the cursor has passed in this segment.
+    pub(super) last: Option<Seen>,
+    /// A copy of frames that recovery may still zero, and their byte range in the segment.
+    copy: Option<Arc<Vec<usize>>>,
+    copied: Range<u64>,
+    /// The byte position at which the last scan found the end of the log, whatever bytes are there.
+    pub(super) known_end: u64,
+    /// The positions and base offsets of some batches that the cursor has passed, for going back without a scan.
+    trail: Vec<(u64, Offset)>,
+}
+
+impl Place {
+    pub(super) fn new(segment: &OpenSegment, map: Option<Arc<Map>>) -> Self {
+        let (position, last, copy, copied, known_end, trail) = Default::default();
+        let is_compacted = segment.header.compacted.is_some();
+        Self { key: segment.key, is_compacted, map, position, last, copy, copied, known_end, trail }
+    }
+
+    /// Returns the next batch that ends after the offset `next`.
+    #[inline]
+    pub(super) fn read(&mut self, next: Offset) -> Step {
+        let mut fresh = None;
+        loop {
+            let position = self.position;
+            let buffer = match (&self.map, &self.copy) {
+                (Some(map), _) if position < map.committed() => Buffer::Mapped(Arc::clone(map)),
+                (_, Some(words)) if self.copied.contains(&position) => {
+                    Buffer::Copied { words: Arc::clone(words), at: self.copied.start }
+                }
+                _ => match self.copy_from_map() {
+                    Ok(is_followed) => {
+                        fresh = Some((position, is_followed));
+                        continue;
+                    }
+                    Err(step) => return step,
+                },
+            };
+            let place = FrameLocation { generation: self.key.generation, position };
+            let (header, end) = match (frame::decode(place, buffer.bytes_from(position)), &buffer) {
+                (Ok(Frame::Batch { batch, end }), _) => (*batch.header(), end),
+                (Ok(Frame::Pad), _) | (Err(_), Buffer::Mapped(_)) => return Step::Unclear,
+                (Err(_), Buffer::Copied { .. }) => {
+                    self.copied = 0..0;
+                    match fresh {
+                        // The writer finishes a frame before it starts the next.
+                        Some((at, true)) if at == position => return self.unless_known_end(),
+                        Some((at, false)) if at == position => return Step::Nothing,
+                        _ => continue,
+                    }
+                }
+            };
+            if header.base_offset > next && !self.is_compacted {
+                return Step::Unclear;
+            }
+            if self.trail.last().is_none_or(|(last, _)| position >= last + TRAIL_STEP) {
+                self.trail.push((position, header.base_offset));
+            }
+            (self.position, self.last) = (end, Some(Seen::new(&header, position)));
+            if header.end_offset() > next {
+                let start = position + HEAD_LEN;
+                return Step::Batch(Fetched {
+                    buffer,
+                    segment: self.key.base_offset,
+                    bytes: start..start + header.batch_len as u64,
+                    offsets: header.base_offset..header.end_offset(),
+                    is_compressed: header.compression() != Compression::None,
+                    plain: None,
+                });
+            }
+        }
+    }
+
+    /// Copies the frames from the cursor's position on, as far as their heads are written. Returns whether the first is
+    /// followed by another head.
+    ///
+    /// The writer allocates a frame and the head after it before it writes, so this touches no hole of the file. On a full
+    /// tmpfs that would raise SIGBUS.
+    #[inline]
+    fn copy_from_map(&mut self) -> Result<bool, Step> {
+        let Some(map) = &self.map else { return Err(Step::Unclear) };
+        let (start, mut end, mut heads) = (self.position, self.position, 0);
+        while end + HEAD_LEN <= map.len() {
+            let bytes = map.load(end);
+            let Some(head) = Head::read(FrameLocation { generation: self.key.generation, position: end }, bytes) else {
+                if end == start {
+                    return Err(if is_blank(bytes) { Step::Nothing } else { self.unless_known_end() });
+                }
+                break;
+            };
+            if head.kind == Kind::Pad && end == start {
+                return Err(Step::Unclear);
+            }
+            heads += 1;
+            if head.kind == Kind::Pad || end - start >= COPY_BYTES || head.end(end) > map.len() {
+                break;
+            }
+            end = head.end(end);
+        }
+        if end == start {
+            return Err(self.unless_known_end());
+        }
+        map.copy_to(start..end, unshared(&mut self.copy));
+        // Only after the copy: recovery zeroes the old frames before the broker writes others.
+        if !self.is_intact() {
+            self.copied = 0..0;
+            return Err(Step::Unclear);
+        }
+        self.copied = start..end;
+        Ok(heads > 1)
+    }
+
+    /// Copies at least the byte range `frame` with an ordinary read, for a segment that is not mapped.
+    pub(super) fn copy_from_file(&mut self, segment: &OpenSegment, frame: Range<u64>) -> Result<()> {
+        let words = unshared(&mut self.copy);
+        words.resize((frame.end - frame.start).max(4 * COPY_BYTES) as usize / size_of::<usize>(), 0);
+        let read = segment.file.read_at(bytemuck::cast_slice_mut(words), frame.start);
+        let len = read.map_err(|e| segment.unreadable(e))? as u64 / ALIGN * ALIGN;
+        words.truncate(len as usize / size_of::<usize>());
+        self.copied = frame.start..frame.start + len;
+        Ok(())
+    }
+
+    /// Forgets the copied frames, and frees their buffer unless it is small.
+    pub(super) fn drop_copy(&mut self) {
+        self.copied = 0..0;
+        self.copy.take_if(|words| words.capacity() * size_of::<usize>() > 4 << 10);
+    }
+
+    fn unless_known_end(&self) -> Step {
+        if self.position == self.known_end { Step::Nothing } else { Step::Unclear }
+    }
+
+    /// Returns whether the map has no frame at the cursor's position, nor the beginning of one.
+    #[inline]
+    pub(super) fn is_at_end(&self) -> bool {
+        let at = self.position;
+        self.map
+            .as_ref()
+            .is_some_and(|map| at >= map.committed() && at + HEAD_LEN <= map.len() && is_blank(map.load(at)))
+    }
+
+    /// Returns whether the last batch that the cursor has passed is still in the map.
+    #[inline]
+    pub(super) fn is_intact(&self) -> bool {
+        let (Some(map), Some(last)) = (&self.map, &self.last) else { return true };
+        // F-12: the checksum is at byte 17 of the batch.
+        map.load(last.position + HEAD_LEN + 16)[1..5] == last.batch.crc.to_be_bytes()
+    }
+
+    /// Returns a batch that the cursor has passed in this segment and that starts at or shortly before `offset`.
+    pub(super) fn anchor_before(&self, offset: Offset) -> Option<Anchor> {
+        if let Some(last) = self.last.filter(|last| last.batch.base_offset <= offset) {
+            return Some(last.anchor(self.key));
+        }
+        let (position, offset) = *self.trail[..self.trail.partition_point(|(_, base)| *base <= offset)].last()?;
+        Some(Anchor { segment: self.key, position, offset })
+    }
+
+    /// Returns a reader of the batches after `last`, if this place has just returned that one.
+    #[inline]
+    pub(super) fn following<'a>(&'a mut self, last: &'a Fetched, next: &'a mut Offset) -> Option<Following<'a>> {
+        let is_next = last.segment == self.key.base_offset
+            && self.position == last.bytes.end.next_multiple_of(ALIGN)
+            && *next == last.offsets.end;
+        (is_next && !last.is_compressed).then(|| Following {
+            buffer: last.buffer(),
+            buffer_at: last.bytes.start,
+            next,
+            place: self,
+        })
+    }
+}
+
+/// Returns whether the commit word of a frame head is zero.
+#[inline]
+fn is_blank(head: [u8; HEAD_LEN as usize]) -> bool {
+    head[..frame::CRC_AT] == [0; frame::CRC_AT]
+}
+
+/// Returns the buffer in `copy`, after replacing it if a batch still refers to it.
+#[inline]
+fn unshared(copy: &mut Option<Arc<Vec<usize>>>) -> &mut Vec<usize> {
+    copy.take_if(|words| Arc::strong_count(words) > 1);
+    Arc::make_mut(copy.get_or_insert_default())
+}
+
+/// The batches that directly follow a [`Fetched`] in its buffer, for a reader that holds on to that one.
+///
+/// This is the fast path for small batches, which updates no reference count. It ends before anything that needs a
+/// decision, such as a gap, a compressed batch or an invalid frame.
+pub(crate) struct Following<'a> {
+    /// The first batch's [`buffer`](Fetched::buffer), and the position in the segment at which it starts.
+    buffer: &'a [u8],
+    buffer_at: u64,
+    next: &'a mut Offset,
+    place: &'a mut Place,
+}
+
+impl<'a> Following<'a> {
+    /// Verifies the next batch and moves the cursor past it, if `is_wanted` accepts its header. Returns the batch and its
+    /// position in the first batch's buffer.
+    #[inline(always)]
+    pub(crate) fn next_if(&mut self, is_wanted: impl FnOnce(&BatchHeader) -> bool) -> Option<(BatchView<'a>, usize)> {
+        let position = self.place.position;
+        let at = (position - self.buffer_at) as usize;
+        let rest = self.buffer.get(at..)?;
+        // The header is not verified yet, so it can only decline the batch.
+        let header = BatchHeader::parse(rest.get(HEAD_LEN as usize..)?).ok()?;
+        if header.base_offset != *self.next || header.compression() != Compression::None || !is_wanted(&header) {
+            return None;
+        }
+        let place = FrameLocation { generation: self.place.key.generation, position };
+        let Ok(Frame::Batch { batch, end }) = frame::decode(place, rest) else { return None };
+        *self.next = batch.header().end_offset();
+        (self.place.position, self.place.last) = (end, Some(Seen::new(batch.header(), position)));
+        Some((batch, at + HEAD_LEN as usize))
+    }
+}

@@ -1,0 +1,124 @@
+//! A segment file that is open for one scan, and the search for the frame at which that scan starts.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::clients::follower::cursor::files::{PartitionFiles, SegmentKey};
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::platform::fs::File;
+use crate::storage::control_file::RecoveryPoint;
+use crate::storage::frame::{ALIGN, HEAD_LEN};
+use crate::storage::index::Index;
+use crate::storage::scanner::FrameScanner;
+use crate::storage::segment::header::Header;
+use crate::storage::segment::{FIRST_FRAME, index_frame, read_index};
+
+/// An open segment file with a valid header.
+#[derive(Clone, Debug)]
+pub(super) struct OpenSegment {
+    pub(super) file: Arc<dyn File>,
+    pub(super) path: PathBuf,
+    pub(super) key: SegmentKey,
+    /// The header, with its size reduced to the length of the file if that has been truncated.
+    pub(super) header: Header,
+    /// The size that the stored header gives.
+    pub(super) size: u64,
+}
+
+impl OpenSegment {
+    pub(super) fn scanner(&self) -> FrameScanner<'_> {
+        FrameScanner::new(&*self.file, &self.header)
+    }
+
+    pub(super) fn unreadable(&self, error: io::Error) -> Error {
+        Error::io("read", &self.path, error)
+    }
+
+    /// Returns the byte position below which the segment is fsynced, given the partition's recovery point.
+    pub(super) fn synced(&self, point: RecoveryPoint) -> u64 {
+        match self.key.base_offset {
+            base if base < point.segment || self.header.compacted.is_some() => self.size,
+            base if base == point.segment => point.position.min(self.size),
+            _ => FIRST_FRAME,
+        }
+    }
+
+    /// Returns whether a frame can start at byte `position` of the file.
+    pub(super) fn has_room_at(&self, position: u64) -> bool {
+        let fits = position.checked_add(HEAD_LEN).is_some_and(|end| end <= self.header.bytes);
+        fits && position >= FIRST_FRAME && position.is_multiple_of(ALIGN)
+    }
+
+    /// Returns the base offset of the batch at byte `position`, or `None` if there is no valid one.
+    pub(super) fn offset_at(&self, position: u64) -> Result<Option<Offset>> {
+        if !self.has_room_at(position) {
+            return Ok(None);
+        }
+        let span = self.scanner().span(position).map_err(|e| self.unreadable(e))?;
+        Ok(span.ok().flatten().map(|(span, _)| span.base_offset))
+    }
+
+    /// Returns the byte position at which a scan for `offset` can start, and the offset of the batch there.
+    pub(super) fn start_for(
+        &self,
+        files: &PartitionFiles,
+        point: RecoveryPoint,
+        offset: Offset,
+    ) -> Result<(u64, Offset)> {
+        let first = (FIRST_FRAME, self.key.base_offset);
+        if offset <= self.key.base_offset {
+            return Ok(first);
+        }
+        let has_point = point.segment == self.key.base_offset && self.header.compacted.is_none();
+        if has_point && offset >= point.offset {
+            return Ok((point.position, point.offset));
+        }
+        // A reader that starts at the end of the log looks at the last batch, which should not cost a whole index.
+        if has_point
+            && offset + 1 == point.offset
+            && point.position <= self.header.bytes
+            && let Some(position) = self.scanner().frame_before(point.position).map_err(|e| self.unreadable(e))?
+            && let Some(base) = self.offset_at(position)?.filter(|base| *base <= offset)
+        {
+            return Ok((position, base));
+        }
+        Ok(match self.with_index(files, point, offset, |index| index.before_offset(offset))? {
+            Some(entry) if self.offset_at(entry.position)? == Some(entry.offset) => (entry.position, entry.offset),
+            _ => first,
+        })
+    }
+
+    /// Calls `ask` with the segment's index. Without an index file, the index is built from the fsynced frames, at least
+    /// up to offset `needed`, and kept for the next call.
+    pub(super) fn with_index<T>(
+        &self,
+        files: &PartitionFiles,
+        point: RecoveryPoint,
+        needed: Offset,
+        ask: impl FnOnce(&Index) -> T,
+    ) -> Result<T> {
+        let kept = files.index.lock().take().filter(|(key, _)| *key == self.key).map(|(_, index)| index);
+        let mut index = kept.or_else(|| read_index(&*files.data.fs, files.dir(), &self.header)).unwrap_or_default();
+        self.extend(&mut index, self.synced(point), needed).map_err(|e| self.unreadable(e))?;
+        let answer = ask(&index);
+        *files.index.lock() = Some((self.key, index));
+        Ok(answer)
+    }
+
+    fn extend(&self, index: &mut Index, synced: u64, needed: Offset) -> io::Result<()> {
+        let (mut scanner, mut position, mut offset) = (self.scanner(), index.end().max(FIRST_FRAME), 0);
+        while position < synced && self.has_room_at(position) && offset <= needed {
+            match scanner.span(position)? {
+                Ok(Some((span, end))) => {
+                    index.add_frame(index_frame(position, end, span));
+                    (position, offset) = (end, span.end_offset);
+                }
+                Ok(None) => break,
+                Err(_) => position = scanner.next_valid_batch(position, offset)?.map_or(synced, |(resume, _)| resume),
+            }
+        }
+        Ok(())
+    }
+}
