@@ -27,10 +27,10 @@ use crate::storage::mmap::prefetch;
 
 /// The maximum number of partitions that one poll returns records from, and that keep their segment mapped between polls.
 /// Linux allows a process about 65,000 memory maps.
-const MAPPED_MAX: usize = 4096;
+pub(crate) const MAPPED_MAX: usize = 4096;
 /// The number of partitions with a backlog up to which a consumer reads ahead. With more, the pages that are read ahead
 /// could leave the page cache before their turn.
-const READ_AHEAD_MAX: usize = 64;
+pub(crate) const READ_AHEAD_MAX: usize = 64;
 
 /// The maximum number of records and bytes that one poll returns.
 #[derive(Clone, Copy, Debug)]
@@ -694,7 +694,7 @@ fn not_assigned(partition: &TopicPartition) -> Error {
 /// Verifying a checksum waits for memory, and parsing does not, so the next batch is loaded while this one is parsed. A
 /// reader near the end of the log prefetches nothing new: it would take cache lines from the appender.
 #[inline]
-fn prefetch_distance(batch_len: usize, available: usize) -> usize {
+pub(crate) fn prefetch_distance(batch_len: usize, available: usize) -> usize {
     let distance = batch_len.max(2 << 10);
     if batch_len + distance <= available { distance } else { 0 }
 }

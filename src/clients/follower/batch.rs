@@ -1,0 +1,130 @@
+//! The result of a follower's poll.
+
+use std::fmt;
+
+use crate::batch::locate::RecordLocation;
+use crate::clients::consumer::batch::ConsumerRecord;
+use crate::clients::follower::bookmark::Bookmark;
+use crate::clients::follower::fetcher::Fetcher;
+use crate::common::error::Result;
+use crate::common::types::{PartitionId, TopicName};
+
+/// The records returned by one poll of a [`FollowerConsumer`](crate::FollowerConsumer). There is at least one.
+///
+/// The records are borrowed from the mapped segment files, or from a checked copy if they were not known to be fsynced.
+/// They do not change while the batch exists, whatever the broker does. Iteration copies nothing and cannot fail.
+#[must_use = "the consumer has advanced past these records; call `rewind` to receive them again"]
+pub struct FollowerBatch<'a> {
+    pub(super) fetcher: &'a mut Fetcher,
+}
+
+impl FollowerBatch<'_> {
+    /// Returns the number of records.
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.fetcher.len()
+    }
+
+    /// Returns `true` if the batch has no records, which a poll never returns.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns an iterator over the records, grouped by partition and in offset order within each partition.
+    #[inline]
+    pub fn iter(&self) -> FollowerRecords<'_> {
+        FollowerRecords { fetcher: self.fetcher, next_run: 0, run: None, left: self.len() }
+    }
+
+    /// Returns the consumer's positions after this batch, in all its partitions. Store the bookmark once the records are
+    /// processed; [`Bookmark`] has an example.
+    ///
+    /// # Errors
+    /// Returns the errors of [`FollowerConsumer::bookmark`](crate::FollowerConsumer::bookmark).
+    pub fn bookmark(&self) -> Result<Bookmark> {
+        self.fetcher.bookmark()
+    }
+
+    /// Moves the consumer back to the start of this batch, so that later polls return its records again.
+    ///
+    /// With several partitions, the next poll may return the records of other partitions first. If retention deletes the
+    /// records in the meantime, it fails with [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange).
+    pub fn rewind(self) {
+        self.fetcher.rewind_last(self.fetcher.len());
+    }
+}
+
+impl<'b> IntoIterator for &'b FollowerBatch<'_> {
+    type Item = ConsumerRecord<'b>;
+    type IntoIter = FollowerRecords<'b>;
+
+    #[inline]
+    fn into_iter(self) -> FollowerRecords<'b> {
+        self.iter()
+    }
+}
+
+impl fmt::Debug for FollowerBatch<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FollowerBatch").field("len", &self.len()).finish_non_exhaustive()
+    }
+}
+
+/// An iterator over the records of a [`FollowerBatch`].
+#[derive(Clone)]
+pub struct FollowerRecords<'a> {
+    fetcher: &'a Fetcher,
+    next_run: usize,
+    /// The run that is being read, or `None` before the first record.
+    run: Option<CurrentRun<'a>>,
+    left: usize,
+}
+
+/// The unread records of one run of a fetch, with what they have in common.
+#[derive(Clone)]
+struct CurrentRun<'a> {
+    records: std::slice::Iter<'a, RecordLocation>,
+    buffer: &'a [u8],
+    topic: &'a TopicName,
+    partition: PartitionId,
+}
+
+impl<'a> CurrentRun<'a> {
+    fn new(fetcher: &'a Fetcher, index: usize) -> Option<Self> {
+        let (name, records, buffer) = fetcher.run(index)?;
+        Some(Self { records: records.iter(), buffer, topic: &name.topic, partition: name.partition })
+    }
+}
+
+impl<'a> Iterator for FollowerRecords<'a> {
+    type Item = ConsumerRecord<'a>;
+
+    // This is inlined into the caller's loop, which then loads only the fields that it uses.
+    #[inline]
+    fn next(&mut self) -> Option<ConsumerRecord<'a>> {
+        loop {
+            if let Some(CurrentRun { records, buffer, topic, partition }) = &mut self.run
+                && let Some(location) = records.next()
+            {
+                self.left -= 1;
+                return Some(ConsumerRecord::new(location.view(buffer), topic, *partition));
+            }
+            self.run = Some(CurrentRun::new(self.fetcher, self.next_run)?);
+            self.next_run += 1;
+        }
+    }
+
+    #[inline]
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (self.left, Some(self.left))
+    }
+}
+
+impl ExactSizeIterator for FollowerRecords<'_> {}
+
+impl fmt::Debug for FollowerRecords<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FollowerRecords").field("left", &self.len()).finish_non_exhaustive()
+    }
+}
