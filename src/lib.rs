@@ -46,6 +46,7 @@
 //! - [Durability](#durability)
 //! - [Consuming without a group](#consuming-without-a-group)
 //! - [Consumer groups](#consumer-groups)
+//! - [Reading from another process](#reading-from-another-process)
 //! - [Work queues](#work-queues)
 //! - [Idempotent and conditional sends](#idempotent-and-conditional-sends)
 //! - [Retention and compaction](#retention-and-compaction)
@@ -260,6 +261,28 @@
 //! so that a member can finish and commit its work first. A member that stops polling is evicted, and its later commits
 //! fail. [`Broker::group`] describes, resets and deletes groups. See [`docs::consuming`].
 //!
+//! ## Reading from another process
+//!
+//! One broker writes to a directory, and any number of processes on the host can read it through a [`Follower`], without a
+//! socket. A follower takes no lock, never delays the broker, and works whether or not one is running. It cannot commit, so
+//! store its [`Bookmark`] to continue later. [`docs::followers`] has the details.
+//!
+//! ```
+//! # use headwater::{Broker, Error, Follower, Record, Start};
+//! # use std::time::Duration;
+//! # let dir = tempfile::tempdir().expect("a directory");
+//! # let dir = dir.path();
+//! # let broker = Broker::open(dir)?;
+//! # broker.topic("orders").create()?.producer()?.send(Record::new(b"paid"))?;
+//! let mut orders = Follower::open(dir)?.consumer(Start::Earliest).topics(["orders"]).build()?;
+//! if let Some(batch) = orders.poll(Duration::from_secs(1))? {
+//!     for record in &batch {
+//!         assert_eq!(record.value(), b"paid");
+//!     }
+//! }
+//! # Ok::<(), Error>(())
+//! ```
+//!
 //! ## Work queues
 //!
 //! A [`Queue`] reads a topic as jobs, without copying the records. Workers ack, retry or reject each job individually, so a
@@ -364,12 +387,13 @@
 //! | [`BrokerBuilder`], `NodeBuilder`, `ClusterClientBuilder` | `open_async` |
 //! | [`TopicBuilder`] | `create_async`, `open_async`, `open_or_create_async`, `open_or_create_strict_async`, `create_or_alter_async` |
 //! | [`Topic`] | `alter_async`, `delete_records_before_async` |
-//! | [`ConsumerBuilder`], [`QueueBuilder`]; [`ProducerBuilder`]; [`TypedTopic`] | `build_async`; `build_idempotent_async`; `consumer_async` |
+//! | [`ConsumerBuilder`], [`FollowerConsumerBuilder`], [`QueueBuilder`]; [`ProducerBuilder`]; [`TypedTopic`] | `build_async`; `build_idempotent_async`; `consumer_async` |
 //! | [`Producer`] | `send_async`, `send_batch_async`, `send_if_next_offset_async`, `send_batch_if_next_offset_async`, `flush_async`, `close_async`, [`SendFuture`] |
 //! | [`TypedProducer`] | `send_async`, `send_keyed_async`, `send_batch_async`, `flush_async`, `close_async` |
 //! | [`IdempotentProducer`] | `send_async`, `send_batch_async`, `last_sequence_async`, `stored_up_to_async` |
 //! | [`Consumer`] | `poll_async`, `poll_event_async`, `commit_offsets_async`, `into_stream` (feature `stream`) |
 //! | [`TypedConsumer`] | `poll_async`, `poll_event_async`, `into_stream` (feature `stream`) |
+//! | [`FollowerConsumer`] | `poll_async`, `into_stream` (feature `stream`) |
 //! | [`Batch`], [`TypedBatch`] | `commit_async` |
 //! | [`Revoked`] | `commit_async`, `commit_positions_async` |
 //! | [`Queue`] | `take_async`, `take_batch_async`, `ack_all_async`, `redrive_async`, `stream` (feature `stream`) |
@@ -524,9 +548,17 @@ pub use clients::admin::{GroupDescription, GroupHandle, GroupListing, GroupMembe
 pub use clients::consumer::owned_record::OwnedConsumerRecord;
 pub use clients::consumer::{Batch, Consumer, ConsumerBuilder, ConsumerRecord, Event, Records, Revoked};
 pub use clients::consumer::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, StopHandle};
+pub use clients::follower::{
+    batch::{FollowerBatch, FollowerRecords},
+    bookmark::Bookmark,
+    builder::FollowerConsumerBuilder,
+    consumer::FollowerConsumer,
+    handle::Follower,
+};
 #[cfg(feature = "stream")]
 pub use clients::{
     consumer::stream::{ConsumerStream, StreamCommitter},
+    follower::stream::FollowerStream,
     queue::stream::QueueStream,
     typed::stream::{OwnedTypedRecord, TypedStream, TypedStreamError},
 };

@@ -3,6 +3,7 @@
 //! | Page | Contents |
 //! |---|---|
 //! | [`consuming`] | Groups, offsets, retention, compaction, work queues, exactly once |
+//! | [`followers`] | Reading a live directory from other processes |
 //! | [`connectors`] | Pipelines from and to databases, files, HTTP and Kafka |
 //! | [`guarantees`] | Durability, ordering and delivery, with their conditions and tests |
 //! | [`operations`] | ACLs, backup and salvage, quotas, metrics, alerts |
@@ -26,6 +27,9 @@ pub mod life_of_a_record {}
 
 #[doc = include_str!("consuming.md")]
 pub mod consuming {}
+
+#[doc = include_str!("followers.md")]
+pub mod followers {}
 
 #[doc = include_str!("connectors.md")]
 pub mod connectors {}

@@ -227,7 +227,10 @@ pub(super) fn check_listed(topics: &Topics, files: &PartitionFiles) -> Result<()
 pub(super) fn explain_permissions(error: Error) -> Error {
     match error {
         Error::Io { what, path, source } if source.kind() == io::ErrorKind::PermissionDenied => {
-            let text = format!("{source}; a broker's directories have mode 0700, so run the follower as the broker's user");
+            let text = format!(
+                "{source}; run the follower as the broker's user, or give the data directory mode 2750 and the \
+                 follower's group before the broker first starts"
+            );
             Error::Io { what, path, source: Arc::new(io::Error::new(source.kind(), text)) }
         }
         error => error,
