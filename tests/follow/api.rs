@@ -141,6 +141,16 @@ fn latest_reads_later_topics_and_partitions_from_their_beginning() {
 }
 
 #[test]
+fn records_deleted_before_a_new_topic_is_found_are_reported() {
+    let pair = Pair::new();
+    let mut consumer = pair.follower.consumer(Start::Earliest).topics_matching("*").build().unwrap();
+    let topic = pair.topic("t", 1);
+    send(&topic, 0, 0..2);
+    topic.delete_records_before(0, 1).unwrap();
+    assert!(matches!(poll(&mut consumer), Err(Error::OffsetOutOfRange { offset: 0, first: 1, .. })));
+}
+
+#[test]
 fn poll_without_waiting_sees_each_acknowledged_record_across_rolls() {
     let pair = Pair::new();
     let mut producer = unsynced_producer(&pair.topic("t", 1));
@@ -218,6 +228,7 @@ fn deletion_is_reported_and_only_a_pattern_follows_the_new_topic() {
     let mut named = pair.named(Start::Latest, &["a", "b"]).build().unwrap();
     let mut matching = pair.follower.consumer(Start::Latest).topics_matching("*").build().unwrap();
     pair.broker.delete_topic("a").unwrap();
+    assert_eq!(named.bookmark().unwrap().positions().count(), 3);
     send(&pair.topic("a", 1), 0, 5..7);
     send(&kept, 0, 1..2);
     for consumer in [&mut named, &mut matching] {

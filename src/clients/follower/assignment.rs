@@ -57,7 +57,7 @@ impl Assignment {
         self.topics = topics;
         self.remove_partitions(fetcher);
         // A reader that could not start tries again in each fetch, which reports the error.
-        self.add_partitions(fetcher, self.late_start(), &BTreeMap::new());
+        self.add_partitions(fetcher, self.start_in_new_partition(), &BTreeMap::new());
         self.end = self.subscription.end(&self.topics);
         Ok(true)
     }
@@ -74,7 +74,13 @@ impl Assignment {
         self.end.is_some() && self.losses.is_empty()
     }
 
-    /// Returns the start in a partition that is newer than the consumer, all of whose records count as new.
+    /// Returns the start in a partition that was created after the consumer. Offset 0, unlike the log start, makes a poll
+    /// report the records that retention has deleted in the meantime.
+    fn start_in_new_partition(&self) -> Start {
+        if matches!(self.start, Start::Earliest | Start::Latest) { Start::Offset(0) } else { self.start }
+    }
+
+    /// Returns the start in a partition of unknown age, whose end at the consumer's first start is not known.
     fn late_start(&self) -> Start {
         if self.start == Start::Latest { Start::Earliest } else { self.start }
     }
@@ -133,8 +139,8 @@ impl Assignment {
             let is_named = self.subscription.is_named(&name.topic, id);
             let origin = match (marks.get(&name), &unavailable) {
                 (Some(mark), _) => Origin::Mark(*mark),
-                (None, Some(_)) => Origin::Start(self.late_start()),
-                (None, None) => Origin::Start(start),
+                (None, Some(_)) if start == Start::Latest => Origin::Start(self.late_start()),
+                (None, _) => Origin::Start(start),
             };
             let is_filtered = self.isolation_level == IsolationLevel::ReadCommitted;
             let filter = is_filtered.then(|| ReadCommitted::new(self.follower.catalog(), &files));

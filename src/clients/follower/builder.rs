@@ -26,7 +26,8 @@ impl Follower {
     /// Returns a builder for a consumer that begins at `start` in each partition.
     ///
     /// [`Start::Latest`] is the end of each partition when the consumer is built. The consumer reads topics and
-    /// partitions that appear later from their beginning.
+    /// partitions that appear later from offset 0, as it does with [`Start::Earliest`], so a poll reports the records
+    /// that retention deleted before the consumer found them.
     pub fn consumer(&self, start: Start) -> FollowerConsumerBuilder {
         let settings = Settings {
             start,
@@ -92,10 +93,10 @@ impl FollowerConsumerBuilder {
     /// Starts at the positions in `bookmark`. This does not subscribe to anything, and positions in partitions outside
     /// the subscription are ignored. [`Bookmark`] has an example.
     ///
-    /// A partition that the bookmark lacks counts as one that appeared later: [`Start::Latest`] reads it from its
-    /// beginning. If a position is no longer valid, the consumer is still built, and [`poll`](FollowerConsumer::poll)
+    /// In a partition that the bookmark lacks, the consumer's `start` applies, except that [`Start::Latest`] means the log
+    /// start. If a position is no longer valid, the consumer is still built, and [`poll`](FollowerConsumer::poll)
     /// fails until you seek. If a topic has been deleted, one poll fails with [`Error::TopicDeleted`], and a new topic of
-    /// that name also counts as one that appeared later.
+    /// that name counts as one that the bookmark lacks.
     pub fn resume_from(mut self, bookmark: Bookmark) -> Self {
         self.settings.bookmark = Some(bookmark);
         self
