@@ -42,7 +42,8 @@ impl Pair {
 /// Sends one batch with a record for each number, which is the record's value and its timestamp.
 fn send(topic: &Topic, partition: u32, numbers: Range<i64>) {
     let values: Vec<_> = numbers.map(|number| (number, number.to_string())).collect();
-    let records = values.iter().map(|(time, value)| Record::new(value).partition(partition).timestamp(Timestamp(*time)));
+    let records =
+        values.iter().map(|(time, value)| Record::new(value).partition(partition).timestamp(Timestamp(*time)));
     unsynced_producer(topic).send_batch(&records.collect::<Vec<_>>()).expect("sent");
 }
 
@@ -78,7 +79,10 @@ fn follower_describes_the_current_topics() {
 
     let follower = &pair.follower;
     assert_eq!(follower.topics().unwrap(), [orders.name().clone()]);
-    assert_eq!((follower.topic_config("orders").unwrap(), follower.topic_id("orders").unwrap()), (orders.config(), orders.id()));
+    assert_eq!(
+        (follower.topic_config("orders").unwrap(), follower.topic_id("orders").unwrap()),
+        (orders.config(), orders.id())
+    );
     assert_eq!((follower.offsets("orders", 0).unwrap(), follower.offsets("orders", 1).unwrap()), (0..0, 2..5));
     assert_eq!(follower.offset_at("orders", 1, Start::Timestamp(Timestamp(13))).unwrap(), 3);
     assert_eq!(kind(follower.offset_at("orders", 1, Start::Offset(1))), "offset_out_of_range");
@@ -114,7 +118,11 @@ fn start_positions_match_those_of_a_consumer() {
     for start in [Start::Earliest, Start::Latest, Start::Offset(2), Start::Offset(4)].into_iter().chain(times) {
         let mut consumer = topic.consumer(start).build().unwrap();
         let mut follower = pair.named(start, &["t"]).build().unwrap();
-        assert_eq!((follower.positions(), follower.lag().unwrap()), (consumer.positions(), consumer.lag()), "{start:?}");
+        assert_eq!(
+            (follower.positions(), follower.lag().unwrap()),
+            (consumer.positions(), consumer.lag()),
+            "{start:?}"
+        );
         let expected = consumer.poll(Duration::ZERO).unwrap().map(|it| Vec::from_iter(it.iter().map(|it| it.detach())));
         let found = follower.poll(Duration::ZERO).unwrap().map(|it| Vec::from_iter(it.iter().map(|it| it.detach())));
         assert_eq!(found, expected, "{start:?}");

@@ -299,7 +299,8 @@ impl FollowerConsumer {
     /// Returns [`Error::NotAssigned`] if the partition is not one of this consumer's, and the errors of
     /// [`Follower::offsets`].
     pub fn partition_lag(&self, partition: &TopicPartition) -> Result<u64> {
-        let assigned = self.fetcher.find(partition).ok_or_else(|| Error::NotAssigned { partition: partition.clone() })?;
+        let assigned =
+            self.fetcher.find(partition).ok_or_else(|| Error::NotAssigned { partition: partition.clone() })?;
         self.assignment.follower.confirm(assigned.reader.files(), assigned.reader.lag())
     }
 

@@ -162,7 +162,8 @@ impl Fetcher {
             self.assigned[at].reader.read_ahead();
         }
         while !self.is_full() {
-            let room = Limits { records: self.limits.records - self.records.len(), bytes: self.limits.bytes - self.bytes };
+            let room =
+                Limits { records: self.limits.records - self.records.len(), bytes: self.limits.bytes - self.bytes };
             let Some((first, bytes)) = self.assigned[at].reader.read(room, &mut self.records)? else { break };
             self.bytes += bytes;
             self.runs.push(Run { first, from: at, end: self.records.len() });

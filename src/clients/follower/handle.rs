@@ -101,7 +101,9 @@ impl Follower {
         let deadline = Deadline::after(timeout);
         loop {
             match Self::open(&dir) {
-                Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound && deadline.left().is_some() => {
+                Err(Error::Io { source, .. })
+                    if source.kind() == io::ErrorKind::NotFound && deadline.left().is_some() =>
+                {
                     // Nothing announces a new directory, so this wait always lasts until its deadline.
                     Notify::new().wait(deadline.earlier(Deadline::after(OPEN_RETRY)), || None::<()>);
                 }
@@ -194,7 +196,12 @@ impl Follower {
     }
 
     /// Returns the files of a partition in `topics`. Does no I/O.
-    pub(super) fn partition_files(&self, topics: &Arc<Topics>, name: &TopicPartition, id: TopicId) -> Arc<PartitionFiles> {
+    pub(super) fn partition_files(
+        &self,
+        topics: &Arc<Topics>,
+        name: &TopicPartition,
+        id: TopicId,
+    ) -> Arc<PartitionFiles> {
         let mut known = self.0.partitions.lock();
         if !Arc::ptr_eq(&known.topics, topics) {
             known.files.retain(|_, files| check_listed(topics, files).is_ok());

@@ -70,7 +70,8 @@ impl Subscription {
 
     /// Returns the named partitions of the topics that still exist.
     fn named(&self, topics: &Topics) -> impl Iterator<Item = (TopicPartition, TopicId)> {
-        let find = move |name: &String| topics.get(name).ok().filter(|(_, entry)| self.ids.get(name) == Some(&entry.id));
+        let find =
+            move |name: &String| topics.get(name).ok().filter(|(_, entry)| self.ids.get(name) == Some(&entry.id));
         let whole = self.topics.iter().filter_map(find);
         let single = self.partitions.iter().filter_map(move |(name, partition)| {
             find(name).map(|(topic, entry)| (TopicPartition { topic: topic.clone(), partition: *partition }, entry.id))
