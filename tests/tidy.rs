@@ -350,10 +350,11 @@ fn orderings(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// Finds non-test code that imports atomics, locks or loom types without going through `crate::platform::sync`.
+/// Finds non-test code that imports atomics, locks or loom types without going through `crate::platform::sync`. The
+/// binary is a crate of its own, which cannot reach that module.
 fn restricted_imports(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (path, source) in tree.rust(&["src/"]) {
+    for (path, source) in tree.rust(&["src/"]).filter(|(path, _)| !path.starts_with("src/bin/")) {
         for reference in references(&tokens(&source.code), &["std", "core", "parking_lot", "loom"]) {
             if source.is_test[reference.line - 1] {
                 continue;

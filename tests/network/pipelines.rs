@@ -146,8 +146,10 @@ impl Drop for Serve {
 /// Checks that `serve` refuses `file` with `line` and `cause`, repeats no password, and creates nothing.
 fn check_refused(file: impl AsRef<[u8]>, line: usize, cause: &str) {
     let site = Site::new(&file);
-    // If the file were accepted, the address would end the command with another error.
-    let (code, said, told) = site.run("serve --dir data --listen nowhere --pipelines FILE");
+    // If the file were accepted, the address in use would end the command with another error.
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");
+    let address = taken.local_addr().expect("the port is bound");
+    let (code, said, told) = site.run(&format!("serve --dir data --listen {address} --pipelines FILE"));
     let context = format!("{}\n=> {code}: {told}", String::from_utf8_lossy(file.as_ref()));
     assert!(told.starts_with(&format!("headwater: etc[1]/p.toml:{line}: ")) && told.contains(cause), "{context}");
     assert!(code == 2 && said.is_empty() && !told.contains("hunter2"), "{context}");

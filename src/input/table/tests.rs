@@ -2,11 +2,13 @@
 
 use std::io::Read;
 
-use super::{
-    ColumnType, DecimalMark, Layout, MAX_COLUMNS, MAX_ROW_BYTES, Plan, Quote, RawRow, RowEncoder, Source, TableOptions,
-    split_row,
-};
 use crate::input::error::InputError;
+use crate::input::table::encoder::RowEncoder;
+use crate::input::table::layout::Layout;
+use crate::input::table::options::{ColumnType, DecimalMark, Quote, TableOptions};
+use crate::input::table::plan::Plan;
+use crate::input::table::source::Source;
+use crate::input::table::split::{MAX_COLUMNS, MAX_ROW_BYTES, RawRow, split_row};
 
 const PEOPLE: &str = r#"{"id":1,"name":"Ann"}{"id":2,"name":"Bob"}"#;
 
@@ -271,7 +273,10 @@ mod workbooks {
     use std::io::{Cursor, Write};
 
     use super::read_source;
-    use crate::input::table::{MAX_ROW_BYTES, ReadSeek, Source, TableOptions, is_workbook};
+    use crate::input::table::options::TableOptions;
+    use crate::input::table::source::Source;
+    use crate::input::table::split::MAX_ROW_BYTES;
+    use crate::input::table::workbook::{ReadSeek, is_workbook};
 
     fn read(bytes: &[u8], sheet: Option<&str>) -> (String, String) {
         let options = TableOptions { sheet: sheet.map(str::to_owned), ..TableOptions::default() };

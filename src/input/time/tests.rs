@@ -1,3 +1,5 @@
+//! Tests of the time parser.
+
 use super::*;
 
 /// Reads a whole column, and returns its first time in UTC.
