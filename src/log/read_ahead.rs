@@ -14,7 +14,7 @@ const STEP: u64 = 2 << 20;
 
 /// The read-ahead state of one cursor.
 #[derive(Debug, Default)]
-pub(super) struct ReadAhead {
+pub(crate) struct ReadAhead {
     /// The map that the reader was in at the last call, and the start of the step that it was in.
     last: Option<(Weak<Map>, u64)>,
 }
@@ -30,7 +30,7 @@ pub(crate) struct ReadAheadJob {
 impl ReadAhead {
     /// Notes that the reader has finished with the bytes of `map` before `position`. Returns a job if the reader has
     /// advanced into another step and is far from the end, so a short read or a reader that keeps up causes none.
-    pub(super) fn advance(&mut self, map: &Arc<Map>, position: u64) -> Option<ReadAheadJob> {
+    pub(crate) fn advance(&mut self, map: &Arc<Map>, position: u64) -> Option<ReadAheadJob> {
         let (step, committed) = (position / STEP * STEP, map.committed());
         let Some((_, last)) = self.last.as_mut().filter(|(last, _)| last.as_ptr() == Arc::as_ptr(map)) else {
             self.last = Some((Arc::downgrade(map), step));
@@ -44,7 +44,7 @@ impl ReadAhead {
 }
 
 impl ReadAheadJob {
-    pub(super) fn run(self) {
+    pub(crate) fn run(self) {
         if let Some(map) = self.map.upgrade() {
             map.populate_for_reading(self.ahead);
             map.release(self.behind);
