@@ -187,6 +187,20 @@ fn polls_keep_to_their_limits_and_take_partitions_in_turn() {
     assert_eq!([(); 5].map(|()| poll(&mut consumer).unwrap().len()), [3, 3, 1, 1, 0]);
 }
 
+#[cfg(feature = "compression")]
+#[test]
+fn compressed_batches_are_read_across_polls() {
+    let pair = Pair::new();
+    let topic = pair.topic("t", 1);
+    topic.alter(|config| config.compression = headwater::TopicCompression::Gzip).unwrap();
+    send(&topic, 0, 0..300);
+    topic.alter(|config| config.compression = headwater::TopicCompression::Producer).unwrap();
+    send(&topic, 0, 300..302);
+    let mut consumer = pair.named(Start::Offset(1), &["t"]).max_poll_records(200).build().unwrap();
+    let polls = [(); 2].map(|()| poll(&mut consumer).unwrap());
+    assert_eq!((polls[0].len(), polls.concat()), (200, Vec::from_iter((1..302).map(|number| format!("t-0:{number}")))));
+}
+
 #[test]
 fn rewind_seek_and_pause_move_only_what_they_should() {
     let pair = Pair::new();
