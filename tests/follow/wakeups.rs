@@ -2,11 +2,17 @@
 #![cfg(target_os = "linux")]
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
-use headwater::{Broker, Record};
+use headwater::{Broker, Follower, FollowerConsumer, Record, Start, WaitStrategy};
 
-use crate::support::{close, directory, open_dir, small_topic, unsynced_producer, wait_until};
+use crate::support::{
+    TEST_TIMEOUT, block_on, close, directory, join_thread, open_dir, small_topic, unsynced_producer, wait_until,
+};
 
 const FILE_LEN: usize = 4096 + 4096 * 64;
 const FLAGS_AT: usize = 12;
@@ -109,4 +115,96 @@ fn full_disk_and_backup_get_no_file() {
     let (data, copy) = (dir.path().join("data"), dir.path().join("copy"));
     open_dir(&data).backup(&copy).unwrap();
     assert!(data.join("activity").exists() && !copy.join("activity").exists());
+}
+
+fn follow(dir: &Path, topics: &[&str], strategy: WaitStrategy) -> FollowerConsumer {
+    let builder = Follower::open(dir).expect("a follower").consumer(Start::Earliest);
+    builder.topics(topics.iter().copied()).wait_strategy(strategy).build().expect("a consumer")
+}
+
+/// Puts another file in the place of `activity`, which the broker does not notice.
+fn replace_activity(dir: &Path, bytes: &[u8]) {
+    fs::write(dir.join("replacement"), bytes).expect("written");
+    fs::rename(dir.join("replacement"), dir.join("activity")).expect("renamed");
+}
+
+#[test]
+fn waiting_followers_get_records_whatever_happens_to_the_file() {
+    type Harm = fn(&Path);
+    let harms: [(&str, Harm); 5] = [
+        ("intact", |_| {}),
+        ("missing", |dir| fs::remove_file(dir.join("activity")).unwrap()),
+        ("short", |dir| replace_activity(dir, &activity(dir)[..100])),
+        ("outdated", |dir| replace_activity(dir, &activity(dir))),
+        ("newer", |dir| {
+            fs::File::options().write(true).open(dir.join("activity")).unwrap().write_all_at(&[2], 8).unwrap()
+        }),
+    ];
+    for (what, harm) in harms {
+        let dir = directory();
+        let broker = open_dir(dir.path());
+        let mut producer = unsynced_producer(&small_topic(&broker, "orders"));
+        let (report, reports) = mpsc::channel();
+        // `None` stands for an async wait. Only the intact file is worth a core for spinning.
+        let spinning = [Some(WaitStrategy::Yield), Some(WaitStrategy::BusySpin)];
+        let strategies =
+            [None, Some(WaitStrategy::Park)].into_iter().chain(spinning.into_iter().filter(|_| what == "intact"));
+        let followers = Vec::from_iter(strategies.map(|strategy| {
+            let (mut consumer, report) =
+                (follow(dir.path(), &["orders"], strategy.unwrap_or_default()), report.clone());
+            thread::spawn(move || {
+                for _ in 0..2 {
+                    let batch = match strategy {
+                        None => block_on(consumer.poll_async()).unwrap(),
+                        // A poll that runs into its timeout takes a last look, so the report must be overdue by then.
+                        Some(_) => consumer.poll(2 * TEST_TIMEOUT).unwrap().expect("a record"),
+                    };
+                    report.send(batch.len()).unwrap();
+                }
+            })
+        }));
+        for is_harmed in [false, true] {
+            if is_harmed {
+                harm(dir.path());
+            }
+            producer.send(Record::new("v")).unwrap();
+            followers.iter().for_each(|_| assert_eq!(reports.recv_timeout(TEST_TIMEOUT), Ok(1), "{what}"));
+        }
+        followers.into_iter().for_each(|follower| join_thread(what, follower));
+    }
+}
+
+#[test]
+fn poll_without_waiting_sees_each_append_to_topics_that_share_a_slot() {
+    let slot = |name: &str| crc32fast::hash(name.as_bytes()) % 4096;
+    let twin = (0..).map(|number| format!("twin-{number}")).find(|name| slot(name) == slot("orders")).unwrap();
+    let (dir, names) = (directory(), ["orders", &twin, "other"]);
+    let broker = open_dir(dir.path());
+    let mut producers = names.map(|name| unsynced_producer(&small_topic(&broker, name)));
+    let mut consumer = follow(dir.path(), &names, WaitStrategy::Park);
+    // The topics reach the same offsets one after the other.
+    for (name, at) in names.iter().zip(0..).cycle().take(30) {
+        assert!(consumer.poll(Duration::ZERO).unwrap().is_none());
+        producers[at].send(Record::new("v")).unwrap();
+        assert_eq!(consumer.poll(Duration::ZERO).unwrap().map(|batch| batch.len()), Some(1), "{name}");
+    }
+}
+
+#[test]
+fn idle_follower_sleeps_longer_and_longer() {
+    let sleeps = || {
+        let status = fs::read_to_string("/proc/thread-self/status").unwrap();
+        let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        count.unwrap().trim().parse::<u64>().unwrap()
+    };
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    small_topic(&broker, "orders");
+    let mut consumer = follow(dir.path(), &["orders"], WaitStrategy::Park);
+    assert!(consumer.poll(Duration::ZERO).unwrap().is_none());
+    let before = sleeps();
+    assert!(consumer.poll(Duration::from_millis(500)).unwrap().is_none());
+    // About 12 are expected, and 500 if the timeout did not grow.
+    let slept = sleeps() - before;
+    assert!(slept < 100, "{slept} sleeps");
 }
