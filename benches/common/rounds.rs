@@ -57,7 +57,11 @@ impl Options {
                 (one(), first)
             }
         };
-        (0..self.number("--rounds", 7.0, 1.0).ceil() as usize).map(round).collect()
+        (0..self.rounds()).map(round).collect()
+    }
+
+    pub(crate) fn rounds(&self) -> usize {
+        self.number("--rounds", 7.0, 1.0).ceil() as usize
     }
 }
 

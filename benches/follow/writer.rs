@@ -1,0 +1,141 @@
+//! What followers cost the writer: the rate of one producer that sends single records of 100 B with `Acks::Appended`.
+//! This is the cheapest kind of append, so a fixed cost per append shows most. Each side sends `--records` per round.
+
+use std::process::Stdio;
+use std::thread;
+use std::time::Duration;
+
+use headwater::{Acks, Broker, Producer, Record};
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::log::{self, producer, scratch_dir, value};
+use crate::reader::{Job, OTHER_TOPIC, Reader, Role, now};
+use crate::rounds::{Options, remove};
+use crate::sources::RECORD_BYTES;
+use crate::table::{Spread, Target, alternate, print_head, print_row};
+
+/// The number of records that a writer sends before it is the next one's turn.
+const TURN_RECORDS: u64 = 10_000;
+
+/// Compares a writer that signals through the `activity` file with one that has no such file.
+///
+/// A directory named `activity` keeps the broker from creating the file, so both run the same build on the same file
+/// system. Whole rounds vary by more than the target of 2 %. All brokers of a round are therefore open at once and take
+/// short turns, and the round's figure is the median of its turns. A second broker without the file shows the noise.
+pub(crate) fn without_followers(options: &Options) {
+    let rows = [
+        ("Without the `activity` file", false, Target::None),
+        ("With it, no follower", true, Target::AtLeast(0.98)),
+        ("Without it, again", false, Target::None),
+    ];
+    let turns = records(options).div_ceil(TURN_RECORDS) as usize;
+    let mut results = vec![Vec::new(); rows.len()];
+    for round in 0..options.rounds() {
+        // The rows change places, so that none is always opened first or always takes the middle turn.
+        let order: Vec<usize> = (0..rows.len()).map(|place| (place + round) % rows.len()).collect();
+        let mut writers: Vec<Writer> = order.iter().map(|row| Writer::open(rows[*row].1)).collect();
+        let rates = alternate(turns, &[0, 1, 2], |place| writers[place].rate(TURN_RECORDS));
+        for (row, rates) in order.into_iter().zip(rates) {
+            results[row].push(Spread::of(rates).median);
+        }
+        writers.into_iter().for_each(Writer::remove);
+    }
+    print("Writer", &rows.map(|(name, _, target)| (name, target)), &results);
+}
+
+#[derive(Clone, Copy)]
+enum Attached {
+    None,
+    Stopped,
+    Running(Role),
+}
+
+/// Compares a writer without a follower with writers that have one. Every follower is idle when the writer starts, and
+/// must have read all of its records in the end.
+pub(crate) fn with_followers(options: &Options) {
+    let rows = [
+        ("No follower", Attached::None),
+        ("Follower stopped by SIGSTOP", Attached::Stopped),
+        ("Follower asleep on another topic", Attached::Running(Role::OtherTopic)),
+        ("Follower reading, `Park`", Attached::Running(Role::Sleeping)),
+        ("Follower reading, `BusySpin`", Attached::Running(Role::Spinning)),
+    ];
+    let results = alternate(options.rounds(), &rows, |(_, attached)| rate_with(attached, records(options)));
+    print("Writer with a follower", &rows.map(|(name, _)| (name, Target::None)), &results);
+}
+
+fn records(options: &Options) -> u64 {
+    options.number("--records", 500_000.0, 2_000.0).ceil() as u64
+}
+
+fn rate_with(attached: Attached, records: u64) -> f64 {
+    let mut writer = Writer::open(true);
+    let other = writer.broker.topic(OTHER_TOPIC).create().expect("cannot create the topic");
+    let spawn = |role, records| Reader::spawn(role, writer.dir.path(), Stdio::null(), Job { records, is_timed: false });
+    let reader = match attached {
+        Attached::None => None,
+        Attached::Stopped => Some(spawn(Role::Sleeping, records)),
+        Attached::Running(Role::OtherTopic) => Some(spawn(Role::OtherTopic, 1)),
+        Attached::Running(role) => Some(spawn(role, records)),
+    };
+    // Let the follower fall asleep in its first poll.
+    thread::sleep(Duration::from_millis(20));
+    let stopped = reader.as_ref().filter(|_| matches!(attached, Attached::Stopped));
+    stopped.inspect(|reader| reader.signal(Signal::STOP));
+    let rate = writer.rate(records);
+    stopped.inspect(|reader| reader.signal(Signal::CONT));
+    producer(&other, Acks::Appended).send(Record::new(&value(RECORD_BYTES))).expect("send failed");
+    if let Some(reader) = reader {
+        reader.finish();
+    }
+    drop(other);
+    writer.remove();
+    rate
+}
+
+/// Prints the rates of each row, and their ratios to those of the first.
+fn print(title: &str, rows: &[(&str, Target)], results: &[Vec<f64>]) {
+    print_head(title, &["M records/s", "×", "Target"]);
+    for (index, ((name, target), rates)) in rows.iter().zip(results).enumerate() {
+        let ratio = Spread::of_ratios(rates, &results[0], |rate| *rate);
+        let relative = if index == 0 { String::new() } else { ratio.cell(3) };
+        print_row(name, &[Spread::of(rates.iter().copied()).cell(2), relative, target.cell(ratio)]);
+    }
+}
+
+/// A producer with its broker and directory.
+struct Writer {
+    producer: Producer,
+    broker: Broker,
+    dir: TempDir,
+    has_activity_file: bool,
+}
+
+impl Writer {
+    fn open(has_activity_file: bool) -> Self {
+        let dir = scratch_dir();
+        if !has_activity_file {
+            std::fs::create_dir(dir.path().join("activity")).expect("cannot create a directory");
+        }
+        let (broker, topic) = log::open(dir.path());
+        Self { producer: producer(&topic, Acks::Appended), broker, dir, has_activity_file }
+    }
+
+    /// Sends records, and returns the rate in millions per second.
+    fn rate(&mut self, records: u64) -> f64 {
+        let value = value(RECORD_BYTES);
+        let start = now();
+        for _ in 0..records {
+            self.producer.send(Record::new(&value)).expect("send failed");
+        }
+        records as f64 * 1e3 / (now() - start) as f64
+    }
+
+    fn remove(self) {
+        let Self { producer, broker, dir, has_activity_file } = self;
+        assert_eq!(dir.path().join("activity").is_file(), has_activity_file, "the sides do not differ as intended");
+        drop((producer, broker));
+        remove(dir);
+    }
+}
