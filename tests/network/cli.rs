@@ -8,6 +8,7 @@ use std::process::{Command, Output, Stdio};
 use headwater::{Broker, Principal, Record};
 
 use crate::support::{directory, wait_until};
+use crate::transactions::TransactionalProducer;
 
 pub(crate) fn program(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_headwater"));
@@ -450,16 +451,45 @@ fn failures_have_exit_codes_and_helpful_messages() {
 }
 
 #[test]
-fn locked_directory_is_rejected_but_dump_and_verify_work() {
+fn locked_directory_rejects_changes_but_dump_and_verify_work() {
     let dir = directory();
     let path = dir.path().to_str().unwrap();
     let broker = Broker::open(path).unwrap();
     broker.topic("orders").create().unwrap().producer().unwrap().send(Record::new("paid")).unwrap();
-    let (code, _, told) = run(&["topics", "list", "--dir", path]);
+    let (code, _, told) = run(&["topics", "create", "refunds", "--dir", path]);
     assert!(code == 4 && told.contains("--broker HOST:PORT"), "{code}: {told}");
     assert_eq!(run(&["dump", path, "--format", "value"]), (0, "paid\n".into(), String::new()));
     let whole = "TOPIC   PARTITION  FIRST  END  RECORDS  SEGMENTS  STATE\norders          0      0    1        1         1  whole\n";
     assert_eq!(run(&["verify", path]), (0, whole.into(), String::new()));
+}
+
+#[test]
+fn isolation_level_applies_to_a_directory_in_use() {
+    let dir = directory();
+    let path = dir.path().to_str().unwrap();
+    let broker = Broker::open(path).unwrap();
+    broker.topic("t").create().unwrap();
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let mut producer = TransactionalProducer::new(&[port.addr()], "loader", std::time::Duration::from_secs(600));
+    // The markers have the odd offsets. The last transaction stays open.
+    for (number, outcome) in (0..).zip([Some(true), Some(false), Some(true), Some(false), None]) {
+        assert_eq!((producer.add("t"), producer.send("t", number)), (0, 0));
+        assert_eq!(outcome.map_or(0, |is_committed| producer.end(is_committed)), 0);
+    }
+    let offsets = |more: &[&str]| run(&[&["consume", "t", "--dir", path, "--format", "%o "], more].concat());
+    let check = || {
+        for (more, expected) in [
+            (&[][..], "0 2 4 6 8 "),
+            (&["--isolation-level", "read_committed"], "0 4 "),
+            (&["--isolation-level", "read_committed", "--last", "1"], "4 "),
+            (&["--isolation-level", "read_committed", "--from", "2"], "4 "),
+        ] {
+            assert_eq!(offsets(more), (0, expected.into(), String::new()), "{more:?}");
+        }
+    };
+    check();
+    drop((port, broker));
+    check();
 }
 
 #[test]

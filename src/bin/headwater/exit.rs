@@ -31,6 +31,9 @@ Exit codes:
 pub(crate) const NO_TLS: &str = "this build of headwater has no TLS support; rebuild it with \
                                  `cargo install --path . --features cli,tls`, which needs a C compiler";
 
+/// The commands that need no broker of their own for a data directory.
+const READING_COMMANDS: &str = "`consume`, `export`, `topics list`, `topics describe`, `dump` and `verify`";
+
 /// The process exit code of a failed command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Exit {
@@ -165,8 +168,8 @@ impl From<Error> for Failure {
             Error::Locked { path, holder } => {
                 let holder = holder.map(|process| format!(" (process {process})")).unwrap_or_default();
                 format!(
-                    "{} is in use by another broker{holder}; if that is `headwater serve`, connect to it with \
-                     `--broker HOST:PORT`; `headwater dump` and `headwater verify` can read a directory that is in use",
+                    "{} is in use by another broker{holder}, and this command needs its own; stop that broker, or \
+                     connect to it with `--broker HOST:PORT`; {READING_COMMANDS} can read a directory that is in use",
                     path.display()
                 )
             }
@@ -183,7 +186,7 @@ impl From<Error> for Failure {
             Error::MemberDirectory { path } => format!(
                 "{} belongs to a cluster node, and a standalone broker would not replicate its writes; start it with \
                  `headwater serve --node NAME --cluster ADDR`, or connect to a running node with `--broker HOST:PORT`; \
-                 `headwater dump` and `headwater verify` read its files without a broker",
+                 {READING_COMMANDS} read its files without a broker",
                 path.display()
             ),
             error => with_cli_names(error.to_string()),
@@ -193,7 +196,10 @@ impl From<Error> for Failure {
 }
 
 /// The parts of the library's API that its error messages name, each with its counterpart on the command line.
-const CLI_NAMES: [(&str, &str); 16] = [
+const CLI_NAMES: [(&str, &str); 19] = [
+    ("read through `Broker::connect` or the Kafka listener", "connect to a node with --broker"),
+    ("seek to an offset or a time from which to read again", "run the command again with --from"),
+    ("run the follower as", "run the command as"),
     ("open it with `Broker::builder().cluster(..)` or `Broker::connect`", "connect to a cluster node with --broker"),
     ("open it with `Broker::builder().cluster(..)`", "start it with `headwater serve --node NAME --cluster ADDR`"),
     ("`cluster().status()`", "`headwater cluster status`"),

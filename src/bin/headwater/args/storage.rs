@@ -34,14 +34,18 @@ enum Policy {
 impl Storage {
     /// Returns a broker builder for the data directory `dir`, with `--on-damage` and `--min-free-bytes` applied.
     pub(crate) fn builder(&self, dir: &Path) -> BrokerBuilder {
-        let builder = Broker::builder().data_dir(dir).on_corruption(match self.on_damage {
-            None | Some(Policy::Refuse) => OnCorruption::Refuse,
-            Some(Policy::Skip) => OnCorruption::Skip,
-            Some(Policy::Quarantine) => OnCorruption::Quarantine,
-        });
+        let builder = Broker::builder().data_dir(dir).on_corruption(self.on_corruption());
         match self.min_free_bytes {
             Some(bytes) => builder.min_free_bytes(bytes),
             None => builder,
+        }
+    }
+
+    pub(crate) fn on_corruption(&self) -> OnCorruption {
+        match self.on_damage {
+            None | Some(Policy::Refuse) => OnCorruption::Refuse,
+            Some(Policy::Skip) => OnCorruption::Skip,
+            Some(Policy::Quarantine) => OnCorruption::Quarantine,
         }
     }
 

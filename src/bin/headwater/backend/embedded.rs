@@ -1,4 +1,4 @@
-//! The `--dir` backend: opens the data directory with an in-process broker for the duration of the command.
+//! The `--dir` backend of the commands that need a broker: opens the data directory, and locks it, in this process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,7 +33,7 @@ impl Drop for Warnings {
     fn drop(&mut self) {
         loop {
             match self.0.try_recv() {
-                Ok(Some(alert)) => print_stderr(format_args!("alert {}", escape_control_chars(&alert.to_string()))),
+                Ok(Some(alert)) => print_alert(&alert),
                 Err(memory::RecvError::Lagged(lag)) => {
                     print_stderr(format_args!("alert {} more not shown", lag.missed))
                 }
@@ -43,10 +43,17 @@ impl Drop for Warnings {
     }
 }
 
+pub(crate) fn print_alert(alert: &Alert) {
+    print_stderr(format_args!("alert {}", escape_control_chars(&alert.to_string())));
+}
+
 impl Embedded {
     /// Opens an in-process broker on the data directory that `builder` specifies, creating the directory if needed.
     pub(crate) fn open(builder: BrokerBuilder) -> Result<Self, Failure> {
-        let broker = builder.open()?;
+        Self::new(builder.open()?)
+    }
+
+    pub(crate) fn new(broker: Broker) -> Result<Self, Failure> {
         let warnings = Warnings(broker.alerts()?);
         Ok(Self { broker, _warnings: warnings, producer: None, isolation_level: IsolationLevel::default() })
     }

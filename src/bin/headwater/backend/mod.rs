@@ -2,6 +2,7 @@
 
 pub(crate) mod connection;
 pub(crate) mod embedded;
+mod follower;
 mod retry;
 mod remote_reader;
 pub(crate) mod remote;
@@ -34,7 +35,7 @@ pub(crate) struct PartialSend {
     pub(crate) is_certain: bool,
 }
 
-/// The operations that read topics without changing anything.
+/// The operations that read topics without changing anything. A data directory offers them even while it is in use.
 pub(crate) trait ReadBackend {
     /// Lists the topics, excluding internal ones.
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure>;
@@ -59,6 +60,11 @@ pub(crate) trait ReadBackend {
     /// Returns a reader of the partitions in `from`, each starting at its offset in that map. The reader joins no
     /// consumer group.
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure>;
+    /// Returns a [`reader`](Self::reader) of whole topics, all of whose partitions are in `from`. If the backend can, it
+    /// also reads the partitions that are added later.
+    fn topic_reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
+        self.reader(from)
+    }
     /// Closes the in-process broker or the connection to the remote one. Dropping `self` without this call also loses
     /// no acknowledged records.
     fn close(self: Box<Self>) -> Result<(), Failure>;
@@ -67,6 +73,11 @@ pub(crate) trait ReadBackend {
     fn ranges(&mut self, topic: &TopicName) -> Result<Vec<Range<Offset>>, Failure> {
         let (starts, ends) = (self.offsets(topic, Start::Earliest)?, self.offsets(topic, Start::Latest)?);
         Ok(starts.into_iter().zip(ends).map(|(start, end)| start..end.max(start)).collect())
+    }
+
+    /// Returns the [`ranges`](Self::ranges), with `None` for the partitions that a cluster node's directory lacks.
+    fn stored_ranges(&mut self, topic: &TopicName) -> Result<Vec<Option<Range<Offset>>>, Failure> {
+        Ok(self.ranges(topic)?.into_iter().map(Some).collect())
     }
 
     /// Resolves `place` (earliest, latest, a time or an offset) to an offset for each partition of `topic`. An explicit

@@ -1,16 +1,19 @@
 //! The `--dir` and `--broker` options, which select a command's backend.
 
-use std::path::PathBuf;
+use std::io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use headwater::BrokerBuilder;
+use headwater::inspect::Directory;
+use headwater::{BrokerBuilder, Error, Follower, OnCorruption, TopicName};
 
 use crate::args::storage::Storage;
-use crate::backend::Backend;
 use crate::backend::connection::{BROKER_ALIASES, SecurityOptions, parse_brokers};
 use crate::backend::embedded::Embedded;
+use crate::backend::follower::FollowedDirectory;
 use crate::backend::remote::Remote;
+use crate::backend::{Backend, ReadBackend};
 use crate::exit::{Exit, Failure};
 use crate::output::COMMON_HEADING;
 
@@ -22,7 +25,8 @@ const NEVER: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Args)]
 pub(crate) struct Target {
-    /// Data directory to open. It must not be in use by a broker [default: data]
+    /// Data directory to open. While a broker is using it, only `consume` without --group, `export`, `topics list` and
+    /// `topics describe` can open it [default: data]
     #[arg(long, alias = "data-dir", value_name = "DIR", global = true, conflicts_with = "broker", help_heading = COMMON_HEADING)]
     dir: Option<PathBuf>,
     /// Connect to a running broker: `headwater serve` or another Kafka-compatible broker. For a cluster, list several
@@ -67,6 +71,69 @@ impl Target {
             }
             return Ok(Box::new(Remote(self.secured.connect(address)?)));
         }
+        let dir = self.directory(missing)?;
+        let mut builder = self.storage.builder(&dir);
+        if missing == IfMissing::Fail {
+            builder = without_housekeeping(builder);
+        }
+        Ok(Box::new(Embedded::open(builder)?))
+    }
+
+    /// Opens the target to read `topics`, or all topics if that is empty, up to their present end.
+    ///
+    /// A directory is read without its lock, so that a broker can have it open or start meanwhile. The exceptions need a
+    /// broker in this process: skipping or quarantining corrupt data, and recovery after a power loss.
+    pub(crate) fn open_to_read(&self, topics: &[TopicName]) -> Result<Box<dyn ReadBackend>, Failure> {
+        let policy = self.storage.on_corruption();
+        if self.broker.is_some() || policy == OnCorruption::Quarantine {
+            return Ok(self.open(IfMissing::Fail)?);
+        }
+        let dir = self.directory(IfMissing::Fail)?;
+        if policy == OnCorruption::Skip {
+            return match self.open_if_available(&dir)? {
+                Some(broker) => Ok(broker),
+                None => self.open_to_follow(),
+            };
+        }
+        let mut store = self.open_to_follow()?;
+        let topics = if topics.is_empty() { &store.topics()? } else { topics };
+        let unrecovered = Directory::unrecovered_topics(&dir, topics)?;
+        if unrecovered.is_empty() {
+            return Ok(store);
+        }
+        let Some(mut broker) = self.open_if_available(&dir)? else { return Ok(store) };
+        // The broker recovers a partition when it first uses it.
+        unrecovered.iter().try_for_each(|topic| broker.ranges(topic).map(drop))?;
+        broker.close()?;
+        self.open_to_follow()
+    }
+
+    /// Opens the target to wait for new records. This never locks a directory.
+    pub(crate) fn open_to_follow(&self) -> Result<Box<dyn ReadBackend>, Failure> {
+        if self.broker.is_some() {
+            return Ok(self.open(IfMissing::Fail)?);
+        }
+        let policy = self.storage.on_corruption();
+        if policy == OnCorruption::Quarantine {
+            let words = "--on-damage quarantine writes to the directory, which --follow and --timeout-ms only read; \
+                         pass `--on-damage skip`";
+            return Err(Failure::usage(words));
+        }
+        let follower = Follower::open(self.directory(IfMissing::Fail)?)?;
+        Ok(Box::new(FollowedDirectory::new(follower, policy == OnCorruption::Skip)))
+    }
+
+    /// Opens a broker on `dir`, or returns `None` if the directory is in use, is a cluster node's, or is read-only.
+    fn open_if_available(&self, dir: &Path) -> Result<Option<Box<dyn Backend>>, Failure> {
+        match without_housekeeping(self.storage.builder(dir)).open() {
+            Err(Error::Locked { .. } | Error::MemberDirectory { .. }) => Ok(None),
+            Err(Error::Io { source, .. }) if matches!(source.kind(), PermissionDenied | ReadOnlyFilesystem) => Ok(None),
+            opened => Ok(Some(Box::new(Embedded::new(opened?)?))),
+        }
+    }
+
+    /// Returns the data directory of a command without `--broker`.
+    fn directory(&self, missing: IfMissing) -> Result<PathBuf, Failure> {
         if self.secured.is_given() {
             return Err(Failure::usage("the TLS and --user options need a broker; pass --broker HOST:PORT"));
         }
@@ -78,11 +145,7 @@ impl Target {
             );
             return Err(Failure::new(Exit::NotFound, "not_a_data_directory", words));
         }
-        let mut builder = self.storage.builder(&dir);
-        if missing == IfMissing::Fail {
-            builder = without_housekeeping(builder);
-        }
-        Ok(Box::new(Embedded::open(builder)?))
+        Ok(dir)
     }
 
     /// Returns whether opening the target would create its data directory.

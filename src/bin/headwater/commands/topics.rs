@@ -168,7 +168,8 @@ struct Described {
 #[derive(Serialize)]
 struct Partition {
     partition: PartitionId,
-    /// The log start offset, or `None` if the partition has no leader that could tell it.
+    /// The log start offset, or `None` if the partition has no leader that could tell it, or is not in the node's
+    /// directory.
     first: Option<Offset>,
     end: Option<Offset>,
     leader: Option<i32>,
@@ -193,14 +194,24 @@ fn joined(values: impl IntoIterator<Item: ToString>) -> String {
 }
 
 pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failure> {
-    let command = options.command.as_ref().unwrap_or(&Command::List);
-    let missing = if matches!(command, Command::Create { .. }) { IfMissing::Create } else { IfMissing::Fail };
-    let mut store = options.target.open(missing)?;
-    match command {
-        Command::List => output.table(&list(&mut *store)?)?,
-        Command::Describe { topic } if !topic.is_given() => describe_all(&mut *store, output)?,
-        Command::Describe { topic } => describe(&mut *store, &topic.name()?, output)?,
+    let target = &options.target;
+    match options.command.as_ref().unwrap_or(&Command::List) {
+        Command::List => {
+            let mut store = target.open_to_read(&[])?;
+            output.table(&list(&mut *store)?)?;
+            store.close()
+        }
+        Command::Describe { topic } => {
+            let topic = topic.is_given().then(|| topic.name()).transpose()?;
+            let mut store = target.open_to_read(topic.as_slice())?;
+            match &topic {
+                Some(topic) => describe(&mut *store, topic, output)?,
+                None => describe_all(&mut *store, output)?,
+            }
+            store.close()
+        }
         Command::Create { topic, change, replicas, if_not_exists } => {
+            let mut store = target.open(IfMissing::Create)?;
             let (topic, change) = (topic.name()?, change.normalized()?);
             match store.create_replicated(&topic, change.partitions, *replicas, &change.settings) {
                 Err(Failure::Error { kind: "topic_exists", .. }) if *if_not_exists => {
@@ -212,8 +223,10 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
                     print_change(&topic, ("made", "created"), count, output)?;
                 }
             }
+            store.close()
         }
         Command::Alter { topic, change, unset } => {
+            let mut store = target.open(IfMissing::Fail)?;
             if change.partitions.is_none() && change.settings.is_empty() && unset.is_empty() {
                 let words = "no change was given; pass --partitions NUMBER, --set NAME=VALUE or --unset NAME";
                 return Err(Failure::usage(words));
@@ -222,15 +235,19 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
             let unset = checked_unset(&mut *store, &topic, unset, &change)?;
             store.alter(&topic, change.partitions, &change.settings, &unset)?;
             print_change(&topic, ("altered", "altered"), partitions_after(&mut *store, &topic, &change), output)?;
+            store.close()
         }
         Command::AddPartitions { topic, num } => {
+            let mut store = target.open(IfMissing::Fail)?;
             let topic = topic.name()?;
             let total = store.partitions(&topic)?.saturating_add(*num);
             let change = Change { partitions: Some(total), settings: Vec::new() }.normalized()?;
             store.alter(&topic, change.partitions, &[], &[])?;
             print_change(&topic, ("altered", "altered"), change.partitions, output)?;
+            store.close()
         }
         Command::Delete { topic, consent, if_exists } => {
+            let mut store = target.open(IfMissing::Fail)?;
             let topic = topic.name()?;
             consent.ask(&format!("delete topic {topic} and all its records"))?;
             let done = match store.delete(&topic) {
@@ -238,20 +255,27 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
                 deleted => deleted.map(|()| ("deleted", "deleted"))?,
             };
             print_change(&topic, done, None, output)?;
+            store.close()
         }
     }
-    store.close()
 }
 
 fn list(store: &mut dyn ReadBackend) -> Result<Vec<TopicRow>, Failure> {
     let mut listed = Vec::new();
     for topic in store.topics()? {
-        let ranges = match store.ranges(&topic) {
+        let ranges = match store.stored_ranges(&topic) {
             // The topic was deleted after it was listed.
-            Err(Failure::Error { kind: "unknown_topic", .. }) => continue,
+            Err(Failure::Error { kind: "unknown_topic" | "topic_deleted", .. }) => continue,
             ranges => ranges?,
         };
-        let records = ranges.iter().map(|range| range.end - range.start).sum();
+        let missing = ranges.iter().filter(|range| range.is_none()).count();
+        if missing > 0 {
+            print_stderr(format_args!(
+                "warning: the offsets of topic {topic} exclude {missing} partition(s) that this node does not store; \
+                 pass `--broker HOST:PORT` to count all"
+            ));
+        }
+        let records = ranges.iter().flatten().map(|range| range.end - range.start).sum();
         listed.push(TopicRow { topic: topic.to_string(), partitions: ranges.len() as PartitionId, records });
     }
     Ok(listed)
@@ -287,7 +311,7 @@ fn describe_all(store: &mut dyn ReadBackend, output: &mut Output) -> Result<(), 
         }
         match describe(store, topic, output) {
             // The topic was deleted after it was listed.
-            Err(Failure::Error { kind: "unknown_topic", .. }) => {}
+            Err(Failure::Error { kind: "unknown_topic" | "topic_deleted", .. }) => {}
             described => described?,
         }
     }
@@ -325,7 +349,7 @@ fn describe(store: &mut dyn ReadBackend, topic: &TopicName, output: &mut Output)
 
 fn partitions(store: &mut dyn ReadBackend, topic: &TopicName) -> Result<Vec<Partition>, Failure> {
     let replicas = store.replicas(topic)?;
-    let ranges = match store.ranges(topic) {
+    let ranges = match store.stored_ranges(topic) {
         // During an outage, the leaders and replicas are what the user is looking for.
         Err(Failure::Error { kind: "unreachable", message, .. }) if replicas.iter().any(|it| it.leader.is_none()) => {
             print_stderr(format_args!("warning: the offsets are unknown: {}", escape_control_chars(&message)));
@@ -334,7 +358,8 @@ fn partitions(store: &mut dyn ReadBackend, topic: &TopicName) -> Result<Vec<Part
         ranges => ranges?,
     };
     let row = |(partition, Replicas { leader, nodes, in_sync }): (PartitionId, Replicas)| {
-        let (first, end) = ranges.get(partition as usize).map(|range| (range.start, range.end)).unzip();
+        let (first, end) =
+            ranges.get(partition as usize).and_then(Option::as_ref).map(|range| (range.start, range.end)).unzip();
         Partition { partition, first, end, leader, replicas: nodes, in_sync }
     };
     Ok((0..).zip(replicas).map(row).collect())

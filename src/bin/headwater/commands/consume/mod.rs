@@ -29,6 +29,7 @@ const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(30);
 const EXAMPLES: &str = "\
 Examples:
   headwater consume orders --last 10
+  headwater consume orders --dir /var/lib/headwater --from latest --follow
   headwater consume -b localhost -t orders -p 0 -o 100:200 -f '%o %k %s\\n'
   headwater consume -b localhost orders refunds -g billing --follow";
 
@@ -192,6 +193,21 @@ impl RangeOptions {
 }
 
 impl Consume {
+    /// Returns whether the command waits for new records.
+    fn follows(&self) -> bool {
+        self.follow || self.timeout_ms.is_some()
+    }
+
+    /// Sets the isolation level of `store`, and returns the exclusive end offset of each selected partition.
+    fn ends(&self, store: &mut dyn ReadBackend, topics: &[TopicName]) -> Result<Positions, Failure> {
+        store.set_isolation_level(self.range.isolation_level());
+        let mut ends = Positions::new();
+        for topic in topics {
+            ends.extend(self.range.ends(store, topic)?);
+        }
+        Ok(ends)
+    }
+
     fn printer(&self, is_json: bool) -> Result<Printer, Failure> {
         let layout = match &self.format {
             Some(layout) => layout.clone(),
@@ -235,7 +251,7 @@ fn console_format(properties: &[(String, String)]) -> Result<String, Failure> {
 pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Failure> {
     let (topics, bounds) = (options.topics.names()?, options.range.bounds()?);
     let mut printer = options.printer(output.is_json())?;
-    let follows = options.follow || options.timeout_ms.is_some();
+    let follows = options.follows();
     if follows && bounds.until.is_some() {
         return Err(Failure::usage("--follow and --timeout-ms read without an end; omit the end from --offset"));
     }
@@ -246,19 +262,41 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
         print_stderr("hint: reading starts and stops at the end; pass --follow to wait for new records");
     }
     let mut stop = StopSignal::install_with_deadline()?;
-    let mut store = options.target.open(IfMissing::Fail)?;
-    store.set_isolation_level(options.range.isolation_level());
-    let mut ends = Positions::new();
-    for topic in &topics {
-        ends.extend(options.range.ends(&mut *store, topic)?);
+    let mut print =
+        |reader: Box<dyn Reader + '_>, ends| print_records(options, reader, ends, &mut printer, &mut stop, output);
+    let is_interrupted;
+    if let Some(group) = &options.group {
+        let mut store = options.target.open(IfMissing::Fail).map_err(|failure| match failure {
+            Failure::Error { kind: "locked" | "member_directory", .. } => {
+                failure.with_detail("--group commits offsets, so omit it to read the directory as it is")
+            }
+            failure => failure,
+        })?;
+        let ends = options.ends(&mut *store, &topics)?;
+        let reader = join(&mut *store, group, &topics, bounds.from, options.range.isolation_level())?;
+        is_interrupted = print(reader, ends)?;
+        store.close()?;
+    } else {
+        let mut store = if follows { options.target.open_to_follow() } else { options.target.open_to_read(&topics) }?;
+        let ends = options.ends(&mut *store, &topics)?;
+        let starts = options.range.starts_before(&mut *store, &ends)?;
+        let follows_topics = follows && options.range.partition.is_empty();
+        is_interrupted = print(if follows_topics { store.topic_reader(starts) } else { store.reader(starts) }?, ends)?;
+        store.close()?;
     }
-    let reader = match &options.group {
-        Some(group) => join(&mut *store, group, &topics, bounds.from, options.range.isolation_level())?,
-        None => {
-            let starts = options.range.starts_before(&mut *store, &ends)?;
-            store.reader(starts)?
-        }
-    };
+    if is_interrupted { Err(Failure::interrupted()) } else { Ok(()) }
+}
+
+/// Prints the records of `reader`, and returns whether a signal has left the output incomplete.
+fn print_records(
+    options: &Consume,
+    reader: Box<dyn Reader + '_>,
+    ends: Positions,
+    printer: &mut Printer,
+    stop: &mut StopSignal,
+    output: &mut Output,
+) -> Result<bool, Failure> {
+    let follows = options.follows();
     let mut reading = BoundedReader::new(reader, (!follows).then_some(ends), options.range.limit);
     // With a group, records must be flushed before they are committed.
     let flush_each_poll = follows || options.unbuffered || options.group.is_some() || stdout().is_terminal();
@@ -282,8 +320,7 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     // Ctrl-C is the normal way to end `--follow`. Otherwise it means that the output is incomplete.
     let is_interrupted = stop.is_requested() && !follows && !reading.is_done()?;
     reading.end()?;
-    store.close()?;
-    if is_interrupted { Err(Failure::interrupted()) } else { Ok(()) }
+    Ok(is_interrupted)
 }
 
 /// Joins `group`. `from` applies to the partitions in which the group has no usable committed offset.

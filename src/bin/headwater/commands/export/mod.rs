@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use crate::args::topic::topic_and_operand;
 use crate::backend::ReadBackend;
-use crate::backend::target::{IfMissing, Target};
+use crate::backend::target::Target;
 use crate::commands::consume::{BoundedReader, RangeOptions};
 use crate::commands::export::compression::Encoder;
 use crate::commands::export::destination::Destination;
@@ -105,7 +105,7 @@ pub(crate) fn export(options: &Export, output: &mut Output) -> Result<(), Failur
         }
     }
     let stop = StopSignal::install_with_deadline()?;
-    let mut store = options.target.open(IfMissing::Fail)?;
+    let mut store = options.target.open_to_read(std::slice::from_ref(&topic))?;
     store.set_isolation_level(options.range.isolation_level());
     let ends = options.range.ends(&mut *store, &topic)?;
     let starts = options.range.starts_before(&mut *store, &ends)?;
