@@ -46,7 +46,7 @@ struct SharedLog {
 
 impl DataFiles {
     pub(crate) fn new(fs: Arc<dyn Fs>, root: &Path) -> Arc<Self> {
-        let read_ahead = Worker::new("headwater-read", drop);
+        let read_ahead = Worker::new("headwater-read", ReadAheadJob::run);
         Arc::new(Self { fs, root: root.into(), wal: Mutex::new(None), read_ahead })
     }
 

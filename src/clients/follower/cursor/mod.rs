@@ -31,6 +31,7 @@ use crate::clients::follower::cursor::segment::OpenSegment;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 
+use crate::log::read_ahead::ReadAhead;
 use crate::platform::fs::Region;
 use crate::storage::control_file::Control;
 use crate::storage::mmap::Map;
@@ -55,7 +56,7 @@ pub(crate) struct FileCursor {
     has_failed: bool,
     /// The last segment that could not be mapped.
     unmappable: Option<SegmentKey>,
-    read_ahead: (),
+    read_ahead: ReadAhead,
 }
 
 /// The result of a search for a cursor's position.
@@ -87,7 +88,7 @@ impl FileCursor {
     /// Returns another cursor at the same position, which shares the map.
     pub(crate) fn fork(&self) -> Self {
         let (files, place, awaited) = (Arc::clone(&self.files), self.place.clone(), self.awaited.clone());
-        Self { files, place, awaited, ..*self }
+        Self { files, place, awaited, read_ahead: ReadAhead::default(), ..*self }
     }
 
     pub(crate) fn files(&self) -> &Arc<PartitionFiles> {
@@ -147,7 +148,15 @@ impl FileCursor {
     }
 
     /// Lets a background thread prepare the pages that the cursor reads next, if it is replaying a backlog.
-    pub(crate) fn read_ahead(&mut self) {}
+    pub(crate) fn read_ahead(&mut self) {
+        if let Some(Place { map: Some(map), position, .. }) = &self.place
+            && let Some(job) = self.read_ahead.advance(map, *position)
+            && self.files.data.fs.allows_threads()
+        {
+            // Without the thread, the reader faults the pages in itself.
+            let _ = self.files.data.read_ahead.submit(job);
+        }
+    }
 
     /// Returns the next batch that ends after the position, or `None` if there is none yet.
     ///
