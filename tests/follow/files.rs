@@ -170,13 +170,13 @@ fn each_record_is_seen_at_once_across_rolls() {
 
 /// Returns a broker whose topic has the records `0..3` in a sealed segment, followed by an empty one.
 fn rolled_by_age(dir: &Path) -> (Broker, Topic) {
-    let clock = Clock::manual(Timestamp(1_000_000));
+    let clock = Clock::manual(Clock::system().now());
     let broker = Broker::builder().data_dir(dir).clock(clock.clone()).open().expect("a broker");
-    let topic = broker.topic("t").segment_bytes(SMALL).segment_age(Duration::from_secs(60)).create().expect("a topic");
+    let builder = broker.topic("t").segment_bytes(SMALL).segment_age(Duration::from_secs(60));
+    let topic = builder.retention_age(Duration::from_secs(100 * 365 * 86_400)).create().expect("a topic");
     send(&topic, 0..3, 8);
     clock.advance(Duration::from_secs(61));
-    broker.housekeep().expect("rolled");
-    assert!(segment(dir, 3).exists());
+    wait_until("the log has rolled", || broker.housekeep().is_ok() && segment(dir, 3).exists());
     (broker, topic)
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -38,13 +38,6 @@ enum Opened {
     Segment(OpenSegment),
     Missing,
     Invalid(PathBuf, &'static str),
-}
-
-/// The way in which the scan of one segment ends.
-enum Outcome {
-    Stopped(Stop),
-    /// The log continues at this offset, in another segment.
-    Sealed(Offset),
 }
 
 /// One look at a partition's files.
@@ -155,8 +148,8 @@ impl<'a> Scan<'a> {
             };
             finished = Some(segment.key);
             match self.frames(segment, frame, from, wanted, visit)? {
-                Outcome::Stopped(stop) => return Ok(stop),
-                Outcome::Sealed(end) => (from, reached) = (from.max(end), reached.max(end)),
+                ControlFlow::Break(stop) => return Ok(stop),
+                ControlFlow::Continue(end) => (from, reached) = (from.max(end), reached.max(end)),
             }
         }
     }
@@ -195,8 +188,9 @@ impl<'a> Scan<'a> {
 
     /// Opens the segment that should have `offset`. The segment `finished` is known to end before it.
     fn open_for(&mut self, offset: Offset, finished: Option<SegmentKey>) -> Result<Opened> {
-        // From the recovery point's segment on, no `.swap` file can have taken a segment's place (F-22).
-        if offset >= self.control.recovery_point.segment
+        // Only a listing shows whether a `.swap` file has taken a segment's place (F-22). That cannot be so from the recovery
+        // point's segment on, and a scan that has begun in the old segments may as well continue in them.
+        if (finished.is_some() || offset >= self.control.recovery_point.segment)
             && let Opened::Segment(segment) = self.open(offset, self.files.segment_path(offset))?
             && Some(segment.key) != finished
         {
@@ -247,7 +241,8 @@ impl<'a> Scan<'a> {
         if offsets.is_empty() { Ok(()) } else { Err(self.files.corrupt(path, position, offsets, reason)) }
     }
 
-    /// Scans one segment from byte `position`, where a batch with the offset `expected` should be.
+    /// Scans one segment from byte `position`, where a batch with the offset `expected` should be. If the scan does not stop
+    /// there, returns the offset at which the next segment starts.
     fn frames(
         &mut self,
         segment: OpenSegment,
@@ -255,13 +250,13 @@ impl<'a> Scan<'a> {
         from: Offset,
         wanted: Offset,
         visit: &mut Visitor<'_>,
-    ) -> Result<Outcome> {
+    ) -> Result<ControlFlow<Stop, Offset>> {
         let (point, compacted) = (self.control.recovery_point, segment.header.compacted);
         let unreadable = |e| segment.unreadable(e);
         let mut scanner = segment.scanner();
         loop {
             if position.saturating_add(HEAD_LEN) > segment.size {
-                return Ok(Outcome::Sealed(compacted.map_or(expected, |compacted| compacted.end_offset)));
+                return Ok(ControlFlow::Continue(compacted.map_or(expected, |compacted| compacted.end_offset)));
             }
             let is_in_file = segment.has_room_at(position);
             let frame = match is_in_file {
@@ -269,7 +264,7 @@ impl<'a> Scan<'a> {
                 false => Err("the file has been truncated"),
             };
             let reason = match frame {
-                Ok(Frame::Pad) => return Ok(Outcome::Sealed(expected)),
+                Ok(Frame::Pad) => return Ok(ControlFlow::Continue(expected)),
                 Ok(Frame::Batch { batch, end }) if batch.header().base_offset >= expected => {
                     let offset = batch.header().base_offset;
                     // Compaction leaves gaps in the offsets, but a lost frame would be invalid bytes.
@@ -278,7 +273,7 @@ impl<'a> Scan<'a> {
                     }
                     expected = batch.header().end_offset();
                     if expected > from && !visit(&batch, Anchor { segment: segment.key, position, offset }) {
-                        return Ok(Outcome::Stopped(Stop::Batch { segment, bytes: position..end }));
+                        return Ok(ControlFlow::Break(Stop::Batch { segment, bytes: position..end }));
                     }
                     position = end;
                     continue;
@@ -291,13 +286,14 @@ impl<'a> Scan<'a> {
             let (mut resume, mut successor) = (None, None);
             if is_written {
                 resume = scanner.next_valid_batch(position, expected).map_err(unreadable)?;
-                successor = self.base_after(expected)?;
+                // If the invalid frame is the pad, the next segment starts at `expected`.
+                successor = self.base_after(expected.saturating_sub(1).max(segment.key.base_offset))?;
             }
             if !is_synced {
                 // Above the recovery point, only a frame that was written completely and is not the last is corrupt.
                 if resume.is_none() && successor.is_none() {
                     let offset = expected.max(self.control.log_start);
-                    return Ok(Outcome::Stopped(Stop::End { offset, tail: is_in_file.then_some((segment, position)) }));
+                    return Ok(ControlFlow::Break(Stop::End { offset, tail: is_in_file.then_some((segment, position)) }));
                 }
                 // The broker may just have finished this frame and written those after it.
                 scanner = segment.scanner();
@@ -314,7 +310,7 @@ impl<'a> Scan<'a> {
             let sealed_at = compacted.map(|compacted| compacted.end_offset).or(successor).unwrap_or(point.offset);
             let to = resume.map_or(sealed_at, |(_, offset)| offset).max(expected);
             self.report(&segment.path, position, expected.max(wanted)..to, reason)?;
-            let Some((resume, _)) = resume else { return Ok(Outcome::Sealed(to)) };
+            let Some((resume, _)) = resume else { return Ok(ControlFlow::Continue(to)) };
             (position, expected) = (resume, to);
         }
     }
