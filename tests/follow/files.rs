@@ -97,7 +97,8 @@ fn next_error(consumer: &mut FollowerConsumer) -> Error {
 }
 
 fn partition_dirs(dir: &Path) -> Vec<PathBuf> {
-    let mut dirs: Vec<_> = fs::read_dir(dir.join("topics")).expect("listed").map(|it| it.expect("an entry").path()).collect();
+    let mut dirs: Vec<_> =
+        fs::read_dir(dir.join("topics")).expect("listed").map(|it| it.expect("an entry").path()).collect();
     dirs.sort();
     dirs
 }
@@ -211,7 +212,10 @@ fn deleted_records_are_out_of_range_even_in_the_mapped_segment() {
         assert_eq!(poll(&mut consumer).expect("read"), [0, 1]);
         topic_in(&broker).delete_records_before(0, start).expect("deleted");
         let error = next_error(&mut consumer);
-        assert!(matches!(error, Error::OffsetOutOfRange { offset: 2, first, end: 20, .. } if first == start), "{error}");
+        assert!(
+            matches!(error, Error::OffsetOutOfRange { offset: 2, first, end: 20, .. } if first == start),
+            "{error}"
+        );
         consumer.seek_to(&partition_of("t", 0), Start::Earliest).expect("moved");
         expect(&mut consumer, start..20);
     }
@@ -248,11 +252,13 @@ fn idle_consumer_holds_no_descriptor_and_no_deleted_segment() {
 fn compact(dir: &Path) -> Vec<u64> {
     let broker = open_dir(dir);
     let topic = topic_in(&broker);
-    let eager = |config: &mut TopicConfig| (config.cleanup_policy, config.min_dirty_percent) = (CleanupPolicy::Compact, 0);
+    let eager =
+        |config: &mut TopicConfig| (config.cleanup_policy, config.min_dirty_percent) = (CleanupPolicy::Compact, 0);
     topic.alter(eager).expect("altered");
     // The second pass merges the segments that the first has emptied.
     wait_until("the segments are merged", || broker.housekeep().is_ok() && !segment(dir, 6).exists());
-    let kept = records(&topic).iter().map(|record| number_of(record.as_record().value_bytes().expect("a value"))).collect();
+    let kept =
+        records(&topic).iter().map(|record| number_of(record.as_record().value_bytes().expect("a value"))).collect();
     drop(topic);
     close(broker);
     kept
@@ -299,7 +305,9 @@ fn every_step_of_a_compaction_swap_is_readable() {
 #[test]
 fn corruption_names_its_offsets_and_a_seek_gets_past_it() {
     let intact = closed_log(21);
-    let flip = |base, index, at| move |dir: &Path| overwrite(&segment(dir, base), frame_at(&segment(dir, base), index) + at, b"?!");
+    let flip = |base, index, at| {
+        move |dir: &Path| overwrite(&segment(dir, base), frame_at(&segment(dir, base), index) + at, b"?!")
+    };
     let remove = |base| move |dir: &Path| fs::remove_file(segment(dir, base)).expect("removed");
     let truncate = |dir: &Path| {
         let file = OpenOptions::new().write(true).open(segment(dir, 6)).expect("opened");
@@ -331,7 +339,8 @@ fn corruption_names_its_offsets_and_a_seek_gets_past_it() {
 fn corrupt_compacted_segment_is_not_taken_for_a_gap() {
     let dir = closed_log(26);
     compact(dir.path());
-    let last = [18, 12, 0].map(|base| segment(dir.path(), base)).into_iter().find(|path| path.exists()).expect("a file");
+    let last =
+        [18, 12, 0].map(|base| segment(dir.path(), base)).into_iter().find(|path| path.exists()).expect("a file");
     let bytes = fs::read(&last).expect("read");
     let at = bytes.windows(9).position(|window| window == b"\0\0\0\0\0\0\0\x15x").expect("the record 21");
     overwrite(&last, at as u64, b"?!");
@@ -435,7 +444,8 @@ fn restored_directory_is_reported_only_to_consumers_that_had_read_further() {
 #[test]
 fn acknowledged_records_that_only_the_shared_log_has_are_read() {
     let running = directory();
-    let broker = Broker::builder().data_dir(running.path()).clock(Clock::manual(Timestamp(0))).open().expect("a broker");
+    let broker =
+        Broker::builder().data_dir(running.path()).clock(Clock::manual(Timestamp(0))).open().expect("a broker");
     let topic = broker.topic("t").partitions(2).segment_bytes(SMALL).flush_interval(FOREVER).create().expect("a topic");
     let mut producer = topic.producer().expect("a producer");
     let mut send_synced = |numbers: Range<u64>| {

@@ -131,11 +131,6 @@ impl FileCursor {
         (self.remembered, self.place) = (self.last_seen(), None);
     }
 
-    /// Returns whether the cursor keeps a segment mapped, or a part of it in memory.
-    pub(crate) fn holds_segment(&self) -> bool {
-        self.place.is_some()
-    }
-
     /// Returns `false` if a read is certain to return nothing. This makes no system call.
     #[inline]
     pub(crate) fn has_more(&self) -> bool {

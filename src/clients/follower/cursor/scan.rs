@@ -293,7 +293,10 @@ impl<'a> Scan<'a> {
                 // Above the recovery point, only a frame that was written completely and is not the last is corrupt.
                 if resume.is_none() && successor.is_none() {
                     let offset = expected.max(self.control.log_start);
-                    return Ok(ControlFlow::Break(Stop::End { offset, tail: is_in_file.then_some((segment, position)) }));
+                    return Ok(ControlFlow::Break(Stop::End {
+                        offset,
+                        tail: is_in_file.then_some((segment, position)),
+                    }));
                 }
                 // The broker may just have finished this frame and written those after it.
                 scanner = segment.scanner();
