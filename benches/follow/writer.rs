@@ -115,8 +115,12 @@ struct Writer {
 impl Writer {
     fn open(has_activity_file: bool) -> Self {
         let dir = scratch_dir();
+        // A new data directory must be empty, so the file can be replaced only after a first run.
+        drop(Broker::open(dir.path()).expect("cannot open the broker"));
         if !has_activity_file {
-            std::fs::create_dir(dir.path().join("activity")).expect("cannot create a directory");
+            let path = dir.path().join("activity");
+            let _ = std::fs::remove_file(&path);
+            std::fs::create_dir(&path).expect("cannot create a directory");
         }
         let (broker, topic) = log::open(dir.path());
         Self { producer: producer(&topic, Acks::Appended), broker, dir, has_activity_file }
@@ -134,7 +138,9 @@ impl Writer {
 
     fn remove(self) {
         let Self { producer, broker, dir, has_activity_file } = self;
-        assert_eq!(dir.path().join("activity").is_file(), has_activity_file, "the sides do not differ as intended");
+        // Only on Linux does a broker create the file.
+        let is_expected = has_activity_file && cfg!(target_os = "linux");
+        assert_eq!(dir.path().join("activity").is_file(), is_expected, "the sides do not differ as intended");
         drop((producer, broker));
         remove(dir);
     }
