@@ -11,12 +11,12 @@ use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::platform::fs::{Disk, Fs};
 use crate::storage::control_file::{Control, Owner, ShutdownState};
-use crate::storage::file_name::partition_dir;
+use crate::storage::file_name::{FileName, partition_dir};
 
 impl Directory {
-    /// Returns those of `topics` in which recovery may restore or remove records (F-17, step 5): a partition was open
-    /// when the machine went down, has failed, or has no control file. After a crash of only the broker's process, the
-    /// files are complete. Reads only `meta` and control files, and takes no lock.
+    /// Returns those of `topics` in which recovery may restore, remove or miss records (F-17, steps 5 and 6): a
+    /// partition was open when the machine went down, has failed, or lacks its control file or its last fsynced records.
+    /// After a crash of only the broker's process, the files are complete. Reads no records, and takes no lock.
     ///
     /// # Errors
     /// [`Error::NotADataDirectory`], [`Error::UnsupportedVersion`], [`Error::Io`].
@@ -24,11 +24,6 @@ impl Directory {
     pub fn unrecovered_topics(dir: &Path, topics: &[TopicName]) -> Result<Vec<TopicName>> {
         let fs: Arc<dyn Fs> = Arc::new(Disk);
         let boot_id = fs.boot_id().map_err(|e| Error::io("read the boot ID for", dir, e))?;
-        let is_complete = |control: Control| match control.left {
-            ShutdownState::Clean => true,
-            ShutdownState::Open => control.boot_id == boot_id,
-            ShutdownState::Fenced => false,
-        };
         let wanted: BTreeSet<_> = topics.iter().collect();
         let (mut unrecovered, parent) = (Vec::new(), dir.join(TOPICS));
         for (name, entry) in MetadataStore::open(Arc::clone(&fs), dir.into())?.topics() {
@@ -37,7 +32,7 @@ impl Directory {
             }
             for partition in 0..entry.config.partitions {
                 let owner = Owner { topic: entry.id, partition };
-                if !Control::read(&*fs, &partition_dir(&parent, entry.id, partition), owner)?.is_some_and(is_complete) {
+                if !is_complete(&*fs, &partition_dir(&parent, entry.id, partition), owner, boot_id)? {
                     unrecovered.push(name);
                     break;
                 }
@@ -45,4 +40,18 @@ impl Directory {
         }
         Ok(unrecovered)
     }
+}
+
+/// Returns whether the files of the partition in `dir` are all that recovery would leave.
+fn is_complete(fs: &dyn Fs, dir: &Path, owner: Owner, boot_id: u128) -> Result<bool> {
+    let Some(control) = Control::read(fs, dir, owner)? else { return Ok(false) };
+    let is_current = match control.left {
+        ShutdownState::Clean => true,
+        ShutdownState::Open => control.boot_id == boot_id,
+        ShutdownState::Fenced => false,
+    };
+    let point = control.recovery_point;
+    let is_empty = point.offset <= point.segment.max(control.log_start);
+    let len = || fs.open_read(&FileName::Segment(point.segment).path(dir))?.len();
+    Ok(is_current && (is_empty || len().is_ok_and(|len| len >= point.position)))
 }

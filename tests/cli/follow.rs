@@ -351,3 +351,17 @@ fn recovery_alerts_are_printed() {
     assert_eq!((code, &*stdout), (0, "first\nsecond\nthird\n"), "{stderr}");
     assert!(stderr.starts_with("alert ") && stderr.contains("was rebuilt"), "{stderr}");
 }
+
+#[test]
+fn missing_last_segment_is_corruption() {
+    let dir = directory();
+    let broker = builder(dir.path()).open().unwrap();
+    fill(&broker);
+    broker.close(DEADLINE).unwrap();
+    let name = format!("{:020}.log", 0);
+    fs::remove_file(files(dir.path()).keys().find(|path| path.ends_with(&name)).unwrap()).unwrap();
+    for words in ["consume t", "topics list"] {
+        let (code, _, stderr) = on_dir(dir.path(), words);
+        assert!(code == 5 && stderr.contains("offsets 0..3 of t-0"), "{words}: {code}: {stderr}");
+    }
+}
