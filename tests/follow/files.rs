@@ -303,6 +303,26 @@ fn every_step_of_a_compaction_swap_is_readable() {
 }
 
 #[test]
+fn gap_at_the_end_of_a_compacted_segment_leads_to_the_next_segment() {
+    let dir = closed_log(9);
+    let path = segment(dir.path(), 0);
+    // F-22: a compacted segment that covers the offsets 0 to 6 and has kept the first three.
+    let mut bytes = fs::read(&path).expect("read");
+    bytes.truncate(frame_at(&path, 3) as usize);
+    bytes[8] = 2;
+    for (at, field) in [(32, bytes.len() as u64), (72, 6), (80, 6), (88, i64::MAX as u64)] {
+        bytes[at..at + 8].copy_from_slice(&field.to_le_bytes());
+    }
+    for at in [64, 96] {
+        let crc = crc32fast::hash(&bytes[..at]);
+        bytes[at..at + 4].copy_from_slice(&crc.to_le_bytes());
+    }
+    fs::write(&path, bytes).expect("written");
+    expect(&mut follow(dir.path(), Start::Earliest), [0, 1, 2, 6, 7, 8]);
+    expect(&mut follow(dir.path(), Start::Offset(4)), 6..9);
+}
+
+#[test]
 fn corruption_names_its_offsets_and_a_seek_gets_past_it() {
     let intact = closed_log(21);
     let flip = |base, index, at| {

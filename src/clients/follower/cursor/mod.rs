@@ -290,6 +290,8 @@ impl FileCursor {
         match stop {
             Stop::Batch { segment, bytes } => {
                 self.enter(&segment, bytes, before, control)?;
+                // Compaction can leave a gap at the end of the segment before this one.
+                self.next = self.next.max(segment.key.base_offset);
                 (self.remembered, self.control, self.awaited) = (remembered, Some(control), None);
                 return Ok(true);
             }
