@@ -81,16 +81,6 @@ impl ReadCommitted {
         self.position = Some(position);
     }
 
-    /// Returns whether [`next`](Self::next) has anything new to look at. Makes no system call.
-    pub(super) fn has_more(&self, cursor: &FileCursor) -> bool {
-        let scan = if self.has_started { &self.ahead } else { &self.stable };
-        match self.blocked.zip(scan.as_ref()).filter(|_| self.position == Some(cursor.position())) {
-            // A call of `last_stable_offset` may have found the marker already.
-            Some((end, scan)) => scan.cursor.has_more() || scan.outcomes.stable_end() >= end,
-            None => cursor.has_more(),
-        }
-    }
-
     /// Makes the next read look at the partition's directory again, as [`FileCursor::refresh`] does. That read also
     /// uses the reader's cursor while it is blocked, so that the cursor can report lost records.
     pub(super) fn refresh(&mut self) {
