@@ -131,12 +131,6 @@ impl FileCursor {
         (self.remembered, self.place) = (self.last_seen(), None);
     }
 
-    /// Returns `false` if a read is certain to return nothing. This makes no system call.
-    #[inline]
-    pub(crate) fn has_more(&self) -> bool {
-        self.is_stale || !self.place.as_ref().is_some_and(Place::is_at_end)
-    }
-
     /// Returns `false` if the last batch that the cursor has passed is gone from its map. This makes no system call.
     pub(crate) fn is_intact(&self) -> bool {
         self.place.as_ref().is_none_or(Place::is_intact)
