@@ -18,9 +18,10 @@ use std::thread;
 
 use headwater::{Acks, Record};
 
+use crate::cleanup::discard;
 use crate::log::{self, producer, scratch_dir, value};
 use crate::reader::{Job, Reader, Report, Role, now};
-use crate::rounds::{Options, remove};
+use crate::rounds::Options;
 use crate::sources::{InProcess, RECORD_BYTES};
 use crate::table::{Spread, Target, alternate, print_head, print_row};
 
@@ -122,8 +123,7 @@ fn measure(side: Side, pace: Pace) -> Round {
             (pace.send(append), reader.finish())
         }
     };
-    drop((producer, topic, broker));
-    remove(dir);
+    discard(broker, dir);
     Round::new(&sends, &report, pace.warm_up)
 }
 

@@ -26,6 +26,8 @@ mod table;
 #[cfg(unix)]
 mod sources;
 #[cfg(unix)]
+mod cleanup;
+#[cfg(unix)]
 mod reader;
 #[cfg(unix)]
 mod latency;

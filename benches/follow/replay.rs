@@ -11,14 +11,14 @@
 
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
 use headwater::Topic;
 
+use crate::cleanup::{close, discard};
 use crate::fill::Fill;
 use crate::log::{self, scratch_dir};
 use crate::reader::{Job, Reader, Report, Role};
-use crate::rounds::{Options, remove};
+use crate::rounds::Options;
 use crate::sources::{InProcess, RECORD_BYTES};
 use crate::table::{Spread, Target, alternate, print_head, print_row};
 
@@ -44,12 +44,10 @@ fn fsynced(rounds: usize, fill: Fill) -> Vec<Vec<Report>> {
     let dir = scratch_dir();
     let (broker, topic) = log::open(dir.path());
     fill.append(&topic);
-    drop(topic);
-    broker.close(Duration::from_secs(600)).expect("cannot close the broker");
+    close(broker);
     let (broker, topic) = log::open(dir.path());
     let reports = alternate(rounds, &SIDES, |side| replay(side, dir.path(), &topic, fill));
-    drop((topic, broker));
-    remove(dir);
+    discard(broker, dir);
     reports
 }
 
@@ -59,8 +57,7 @@ fn just_written(rounds: usize, fill: Fill) -> Vec<Vec<Report>> {
         let (broker, topic) = log::open(dir.path());
         fill.append(&topic);
         let report = replay(side, dir.path(), &topic, fill);
-        drop((topic, broker));
-        remove(dir);
+        discard(broker, dir);
         report
     })
 }

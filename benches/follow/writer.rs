@@ -9,9 +9,10 @@ use headwater::{Acks, Broker, Producer, Record};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
+use crate::cleanup::{close, discard};
 use crate::log::{self, producer, scratch_dir, value};
 use crate::reader::{Job, OTHER_TOPIC, Reader, Role, now};
-use crate::rounds::{Options, remove};
+use crate::rounds::Options;
 use crate::sources::RECORD_BYTES;
 use crate::table::{Spread, Target, alternate, print_head, print_row};
 
@@ -22,7 +23,7 @@ const TURN_RECORDS: u64 = 10_000;
 ///
 /// A directory named `activity` keeps the broker from creating the file, so both run the same build on the same file
 /// system. Whole rounds vary by more than the target of 2 %. All brokers of a round are therefore open at once and take
-/// short turns, and the round's figure is the median of its turns. A second broker without the file shows the noise.
+/// short turns, and a round's ratio is the median of its turns' ratios. A second broker without the file shows the noise.
 pub(crate) fn without_followers(options: &Options) {
     let rows = [
         ("Without the `activity` file", false, Target::None),
@@ -33,11 +34,13 @@ pub(crate) fn without_followers(options: &Options) {
     let mut results = vec![Vec::new(); rows.len()];
     for round in 0..options.rounds() {
         // The rows change places, so that none is always opened first or always takes the middle turn.
-        let order: Vec<usize> = (0..rows.len()).map(|place| (place + round) % rows.len()).collect();
-        let mut writers: Vec<Writer> = order.iter().map(|row| Writer::open(rows[*row].1)).collect();
-        let rates = alternate(turns, &[0, 1, 2], |place| writers[place].rate(TURN_RECORDS));
-        for (row, rates) in order.into_iter().zip(rates) {
-            results[row].push(Spread::of(rates).median);
+        let open = |place: usize| Writer::open(rows[(place + round) % rows.len()].1);
+        let mut writers: Vec<Writer> = (0..rows.len()).map(open).collect();
+        let mut rates = alternate(turns, &[0, 1, 2], |place| writers[place].rate(TURN_RECORDS));
+        rates.rotate_right(round % rows.len());
+        for (results, turns) in results.iter_mut().zip(&rates) {
+            let ratio = Spread::of_ratios(turns, &rates[0], |rate| *rate).median;
+            results.push(Round { rate: Spread::of(turns.iter().copied()).median, ratio });
         }
         writers.into_iter().for_each(Writer::remove);
     }
@@ -61,7 +64,9 @@ pub(crate) fn with_followers(options: &Options) {
         ("Follower reading, `Park`", Attached::Running(Role::Sleeping)),
         ("Follower reading, `BusySpin`", Attached::Running(Role::Spinning)),
     ];
-    let results = alternate(options.rounds(), &rows, |(_, attached)| rate_with(attached, records(options)));
+    let rates = alternate(options.rounds(), &rows, |(_, attached)| rate_with(attached, records(options)));
+    let round = |(rate, alone): (&f64, &f64)| Round { rate: *rate, ratio: rate / alone };
+    let results: Vec<Vec<Round>> = rates.iter().map(|row| row.iter().zip(&rates[0]).map(round).collect()).collect();
     print("Writer with a follower", &rows.map(|(name, _)| (name, Target::None)), &results);
 }
 
@@ -89,18 +94,23 @@ fn rate_with(attached: Attached, records: u64) -> f64 {
     if let Some(reader) = reader {
         reader.finish();
     }
-    drop(other);
     writer.remove();
     rate
 }
 
-/// Prints the rates of each row, and their ratios to those of the first.
-fn print(title: &str, rows: &[(&str, Target)], results: &[Vec<f64>]) {
+/// A row's rate in one round, and its ratio to that of the first row.
+#[derive(Clone, Copy)]
+struct Round {
+    rate: f64,
+    ratio: f64,
+}
+
+fn print(title: &str, rows: &[(&str, Target)], results: &[Vec<Round>]) {
     print_head(title, &["M records/s", "×", "Target"]);
-    for (index, ((name, target), rates)) in rows.iter().zip(results).enumerate() {
-        let ratio = Spread::of_ratios(rates, &results[0], |rate| *rate);
+    for (index, ((name, target), rounds)) in rows.iter().zip(results).enumerate() {
+        let ratio = Spread::of(rounds.iter().map(|round| round.ratio));
         let relative = if index == 0 { String::new() } else { ratio.cell(3) };
-        print_row(name, &[Spread::of(rates.iter().copied()).cell(2), relative, target.cell(ratio)]);
+        print_row(name, &[Spread::of(rounds.iter().map(|round| round.rate)).cell(2), relative, target.cell(ratio)]);
     }
 }
 
@@ -116,7 +126,7 @@ impl Writer {
     fn open(has_activity_file: bool) -> Self {
         let dir = scratch_dir();
         // A new data directory must be empty, so the file can be replaced only after a first run.
-        drop(Broker::open(dir.path()).expect("cannot open the broker"));
+        close(Broker::open(dir.path()).expect("cannot open the broker"));
         if !has_activity_file {
             let path = dir.path().join("activity");
             let _ = std::fs::remove_file(&path);
@@ -137,11 +147,10 @@ impl Writer {
     }
 
     fn remove(self) {
-        let Self { producer, broker, dir, has_activity_file } = self;
+        let Self { broker, dir, has_activity_file, .. } = self;
         // Only on Linux does a broker create the file.
         let is_expected = has_activity_file && cfg!(target_os = "linux");
         assert_eq!(dir.path().join("activity").is_file(), is_expected, "the sides do not differ as intended");
-        drop((producer, broker));
-        remove(dir);
+        discard(broker, dir);
     }
 }
