@@ -283,6 +283,31 @@ fn bookmark_resumes_inside_a_batch_and_in_partitions_that_it_lacks() {
 }
 
 #[test]
+fn records_deleted_from_partitions_that_a_bookmark_lacks_are_reported() {
+    let pair = Pair::new();
+    let old = pair.topic("old", 1);
+    let bookmark = pair.named(Start::Earliest, &["old"]).build().unwrap().bookmark().unwrap();
+    old.alter(|config| config.partitions = 2).unwrap();
+    for (topic, partition) in [(&old, 1), (&pair.topic("new", 1), 0)] {
+        send(topic, partition, 0..2);
+        topic.delete_records_before(partition, 1).unwrap();
+    }
+    for start in [Start::Earliest, Start::Latest] {
+        let builder = pair.named(start, &["old"]).topics_matching("new");
+        // A second restart before the first poll does not hide the loss.
+        let again = builder.clone().resume_from(bookmark.clone()).build().unwrap().bookmark().unwrap();
+        let mut resumed = builder.resume_from(again).build().unwrap();
+        assert_eq!(resumed.lag().unwrap(), 4);
+        for lost in [partition_of("old", 1), partition_of("new", 0)] {
+            let error = poll(&mut resumed).unwrap_err();
+            assert!(matches!(error, Error::OffsetOutOfRange { partition, offset: 0, .. } if partition == lost));
+            resumed.seek_to(&lost, Start::Earliest).unwrap();
+        }
+        assert_eq!(drain(&mut resumed), ["new-0:1", "old-1:1"]);
+    }
+}
+
+#[test]
 fn bookmark_of_lost_records_is_reported() {
     let pair = Pair::new();
     let topic = pair.topic("t", 1);

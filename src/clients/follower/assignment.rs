@@ -43,9 +43,13 @@ impl Assignment {
         subscription.bind(&topics)?;
         let mut assignment =
             Self { follower, subscription, start, isolation_level, topics, losses: VecDeque::new(), end: None };
-        let start = if bookmark.is_some() { assignment.late_start() } else { start };
+        let Some(bookmark) = bookmark else {
+            return assignment.add_partitions(fetcher, start, &BTreeMap::new()).map_or(Ok(assignment), Err);
+        };
         let marks = assignment.without_deleted(bookmark);
-        assignment.add_partitions(fetcher, start, &marks).map_or(Ok(assignment), Err)
+        // Polls report a position that is not valid, so that the caller has a consumer with which to seek.
+        assignment.add_partitions(fetcher, assignment.start_in_new_partition(), &marks);
+        Ok(assignment)
     }
 
     /// Reads the directory's topics, and adapts the partitions of `fetcher`. Returns whether the topics had changed.
@@ -74,20 +78,15 @@ impl Assignment {
         self.end.is_some() && self.losses.is_empty()
     }
 
-    /// Returns the start in a partition that was created after the consumer. Offset 0, unlike the log start, makes a poll
-    /// report the records that retention has deleted in the meantime.
+    /// Returns the start in a partition that was created after the consumer or its bookmark. Offset 0, unlike the log
+    /// start, makes a poll report the records that retention has deleted in the meantime.
     fn start_in_new_partition(&self) -> Start {
         if matches!(self.start, Start::Earliest | Start::Latest) { Start::Offset(0) } else { self.start }
     }
 
-    /// Returns the start in a partition of unknown age, whose end at the consumer's first start is not known.
-    fn late_start(&self) -> Start {
-        if self.start == Start::Latest { Start::Earliest } else { self.start }
-    }
-
     /// Returns the positions of `bookmark` in topics that still exist, and notes the loss of the others.
-    fn without_deleted(&mut self, bookmark: Option<Bookmark>) -> BTreeMap<TopicPartition, Mark> {
-        let (mut marks, mut deleted) = (bookmark.map(|it| it.marks).unwrap_or_default(), BTreeSet::new());
+    fn without_deleted(&mut self, bookmark: Bookmark) -> BTreeMap<TopicPartition, Mark> {
+        let (mut marks, mut deleted) = (bookmark.marks, BTreeSet::new());
         marks.retain(|TopicPartition { topic, .. }, mark| {
             let exists = self.topics.get(topic.as_str()).is_ok_and(|(_, entry)| entry.id == mark.topic_id());
             if !exists && self.subscription.covers(topic) {
@@ -139,7 +138,8 @@ impl Assignment {
             let is_named = self.subscription.is_named(&name.topic, id);
             let origin = match (marks.get(&name), &unavailable) {
                 (Some(mark), _) => Origin::Mark(*mark),
-                (None, Some(_)) if start == Start::Latest => Origin::Start(self.late_start()),
+                // The partition's present end is not known here, and a later one would skip records.
+                (None, Some(_)) if start == Start::Latest => Origin::Start(Start::Earliest),
                 (None, _) => Origin::Start(start),
             };
             let is_filtered = self.isolation_level == IsolationLevel::ReadCommitted;
@@ -153,7 +153,7 @@ impl Assignment {
                         first_error = self.follower.confirm(reader.files(), begun).err();
                     }
                 }
-                // The first read checks a mark, so that the caller has a consumer with which to seek if that fails.
+                // The first read checks a mark.
                 _ => {}
             }
             fetcher.assign(reader, unavailable);

@@ -93,10 +93,13 @@ impl FollowerConsumerBuilder {
     /// Starts at the positions in `bookmark`. This does not subscribe to anything, and positions in partitions outside
     /// the subscription are ignored. [`Bookmark`] has an example.
     ///
-    /// In a partition that the bookmark lacks, the consumer's `start` applies, except that [`Start::Latest`] means the log
-    /// start. If a position is no longer valid, the consumer is still built, and [`poll`](FollowerConsumer::poll)
-    /// fails until you seek. If a topic has been deleted, one poll fails with [`Error::TopicDeleted`], and a new topic of
-    /// that name counts as one that the bookmark lacks.
+    /// If a position is no longer valid, the consumer is still built, and [`poll`](FollowerConsumer::poll) fails until
+    /// you seek. If a topic has been deleted, one poll fails with [`Error::TopicDeleted`], and a new topic of that name
+    /// counts as one that the bookmark lacks.
+    ///
+    /// A partition that the bookmark lacks counts as created later: with [`Start::Earliest`] and [`Start::Latest`] it is
+    /// read from offset 0, and polls fail with [`Error::OffsetOutOfRange`] if retention has deleted that. This also holds
+    /// for an old topic that you add to the subscription, so [seek](FollowerConsumer::seek_to) in its partitions.
     pub fn resume_from(mut self, bookmark: Bookmark) -> Self {
         self.settings.bookmark = Some(bookmark);
         self

@@ -100,6 +100,7 @@ impl PartitionReader {
     /// Returns the number of offsets between the position and the last offset that the isolation level allows.
     pub(super) fn lag(&self) -> Result<u64> {
         let position = match self.origin {
+            Some(Origin::Start(Start::Offset(offset))) => offset,
             Some(Origin::Start(start)) => self.offset_of(start)?,
             Some(Origin::Mark(mark)) => mark.offset(),
             None => self.position,
