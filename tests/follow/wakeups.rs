@@ -4,6 +4,7 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -207,4 +208,24 @@ fn idle_follower_sleeps_longer_and_longer() {
     // About 12 are expected, and 500 if the timeout did not grow.
     let slept = sleeps() - before;
     assert!(slept < 100, "{slept} sleeps");
+}
+
+/// Growing a file beyond the limit raises SIGXFSZ, which kills a process by default.
+#[test]
+fn broker_with_a_low_file_size_limit_gets_no_file() {
+    const DIR: &str = "HEADWATER_TEST_LIMITED_DIR";
+    if let Some(dir) = std::env::var_os(DIR) {
+        let broker = open_dir(Path::new(&dir));
+        unsynced_producer(&small_topic(&broker, "orders")).send(Record::new("v")).unwrap();
+        return close(broker);
+    }
+    let dir = directory();
+    let child = Command::new("sh")
+        .args(["-c", r#"ulimit -f 256 && exec "$0" broker_with_a_low_file_size_limit_gets_no_file"#])
+        .arg(std::env::current_exe().unwrap())
+        .env(DIR, dir.path())
+        .output()
+        .unwrap();
+    assert!(child.status.success(), "{child:?}");
+    assert!(dir.path().join("meta").exists() && !dir.path().join("activity").exists());
 }

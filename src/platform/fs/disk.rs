@@ -141,6 +141,11 @@ impl Fs for Disk {
         rustix::process::getrlimit(rustix::process::Resource::As).current
     }
 
+    #[cfg(target_os = "linux")]
+    fn file_size_limit(&self) -> Option<u64> {
+        rustix::process::getrlimit(rustix::process::Resource::Fsize).current
+    }
+
     fn is_native(&self) -> bool {
         true
     }

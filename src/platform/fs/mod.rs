@@ -92,6 +92,11 @@ pub trait Fs: Send + Sync + fmt::Debug + 'static {
     fn address_space_limit(&self) -> Option<u64> {
         None
     }
+    /// Returns the maximum size of a file in bytes, beyond which a write raises SIGXFSZ. The default returns `None`,
+    /// meaning no limit.
+    fn file_size_limit(&self) -> Option<u64> {
+        None
+    }
     /// Returns whether this is the operating system's file system with no layer in between. Its files and maps then
     /// count against the limits of the whole process, and the broker may fsync a file through one of its maps instead
     /// of calling [`File::sync_data`]. The default returns `false`.

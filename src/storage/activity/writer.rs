@@ -84,6 +84,9 @@ impl ActivityWriter {
     fn take_over(fs: &Arc<dyn Fs>, path: &Path, file: Arc<dyn File>, has_space: bool) -> Option<Self> {
         let len = FILE_LEN as u64;
         let old_len = file.len().ok()?;
+        if fs.file_size_limit().is_some_and(|limit| limit < old_len.max(len)) {
+            return None;
+        }
         // A newer release may have left a longer file, and a store needs blocks for all of its unit.
         let has_slots = file.mapped_write_unit().is_some_and(|unit| {
             let end = old_len.clamp(len, len.next_multiple_of(unit));
