@@ -12,11 +12,13 @@ use crate::common::types::TopicName;
 use crate::platform::fs::{Disk, Fs};
 use crate::storage::control_file::{Control, Owner, ShutdownState};
 use crate::storage::file_name::{FileName, partition_dir};
+use crate::storage::segment::header::Header;
 
 impl Directory {
     /// Returns those of `topics` in which recovery may restore, remove or miss records (F-17, steps 5 and 6): a
-    /// partition was open when the machine went down, has failed, or lacks its control file or its last fsynced records.
-    /// After a crash of only the broker's process, the files are complete. Reads no records, and takes no lock.
+    /// partition was open when the machine went down, has failed, or lacks its control file, its last fsynced records or the
+    /// header of their segment. After a crash of only the broker's process, the files are complete. Reads no records, and
+    /// takes no lock.
     ///
     /// # Errors
     /// [`Error::NotADataDirectory`], [`Error::UnsupportedVersion`], [`Error::Io`].
@@ -52,6 +54,9 @@ fn is_complete(fs: &dyn Fs, dir: &Path, owner: Owner, boot_id: u128) -> Result<b
     };
     let point = control.recovery_point;
     let is_empty = point.offset <= point.segment.max(control.log_start);
-    let len = || fs.open_read(&FileName::Segment(point.segment).path(dir))?.len();
-    Ok(is_current && (is_empty || len().is_ok_and(|len| len >= point.position)))
+    let is_intact = fs.open_read(&FileName::Segment(point.segment).path(dir)).map_or(is_empty, |file| {
+        matches!(Header::read(&*file, point.segment, owner), Ok(Ok(_)))
+            && (is_empty || file.len().is_ok_and(|len| len >= point.position))
+    });
+    Ok(is_current && is_intact)
 }

@@ -353,15 +353,23 @@ fn recovery_alerts_are_printed() {
 }
 
 #[test]
-fn missing_last_segment_is_corruption() {
+fn last_segment_that_is_missing_or_has_a_bad_header_is_corruption() {
     let dir = directory();
     let broker = builder(dir.path()).open().unwrap();
     fill(&broker);
     broker.close(DEADLINE).unwrap();
     let name = format!("{:020}.log", 0);
-    fs::remove_file(files(dir.path()).keys().find(|path| path.ends_with(&name)).unwrap()).unwrap();
-    for words in ["consume t", "topics list"] {
-        let (code, _, stderr) = on_dir(dir.path(), words);
-        assert!(code == 5 && stderr.contains("offsets 0..3 of t-0"), "{words}: {code}: {stderr}");
-    }
+    let segment = files(dir.path()).into_keys().find(|path| path.ends_with(&name)).unwrap();
+    let expect_corruption = || {
+        for words in ["consume t", "topics list"] {
+            let (code, _, stderr) = on_dir(dir.path(), words);
+            assert!(code == 5 && stderr.contains("offsets 0..3 of t-0"), "{words}: {code}: {stderr}");
+        }
+    };
+    let mut bytes = fs::read(&segment).unwrap();
+    bytes[20] ^= 1;
+    fs::write(&segment, bytes).unwrap();
+    expect_corruption();
+    fs::remove_file(segment).unwrap();
+    expect_corruption();
 }
