@@ -67,6 +67,10 @@ impl ReadCommitted {
         }
         let next = self.next_committed(cursor);
         self.position = Some(cursor.position());
+        if matches!(next, Err(Error::Diverged { .. })) {
+            // The scans may have seen markers that were taken back too.
+            (self.has_started, self.ahead, self.stable) = (false, None, None);
+        }
         next
     }
 
