@@ -41,7 +41,8 @@ fn main() {
     if reader::run_if_child() {
         return;
     }
-    let parts: [(&str, fn(&rounds::Options)); 5] = [
+    type Run = fn(&rounds::Options);
+    let parts: [(&str, Run); 5] = [
         ("spinning", latency::spinning),
         ("sleeping", latency::sleeping),
         ("replay", replay::run),
