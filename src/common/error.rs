@@ -185,7 +185,8 @@ pub enum Error {
     },
     /// The offset is before the start or after the end of the log.
     #[error(
-        "offset {offset} of {partition} is out of range: the log holds {first} to {end} (exclusive); use an offset in that range"
+        "offset {offset} of {partition} is out of range: the log holds {first} to {end} (exclusive){}; use an offset in that range",
+        if offset < first { ", and earlier records have been deleted, for example by retention" } else { "" }
     )]
     OffsetOutOfRange {
         /// The partition.
@@ -537,7 +538,7 @@ pub enum Error {
 
 /// A corrupt range of a partition's log: stored bytes that fail their checksum or format check.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{} of {partition} is corrupt at byte {position} ({reason}): offsets {from} to {to} (exclusive) cannot be read; restore the file, or open the broker with OnCorruption::Skip to skip them", path.display())]
+#[error("{} of {partition} is corrupt at byte {position} ({reason}): offsets {from} to {to} (exclusive) cannot be read; restore the file, seek to offset {to}, or open the broker with OnCorruption::Skip to skip them", path.display())]
 #[doc(alias = "Damage")]
 pub struct Corruption {
     /// The partition whose log is corrupt.
