@@ -54,6 +54,12 @@ impl Kind {
     }
 }
 
+/// Returns whether `bytes` start with what claims to be the head of a batch frame. This verifies nothing.
+#[inline]
+pub(crate) fn claims_batch(bytes: &[u8]) -> bool {
+    bytes.first_chunk().is_some_and(|low| Kind::of(u32::from_le_bytes(*low)) == Some(Kind::Batch))
+}
+
 /// The location of a frame in a segment file. The frame's head holds a tag and a CRC that are computed from the
 /// location, so the frame is invalid anywhere else.
 #[derive(Clone, Copy, Debug)]

@@ -125,7 +125,7 @@ fn zero_from(segment: &Path, index: usize) {
     overwrite(segment, at, &vec![0; (SMALL - at) as usize]);
 }
 
-fn copy_tree(from: &Path, to: &Path) {
+pub(crate) fn copy_tree(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("created");
     for entry in fs::read_dir(from).expect("listed") {
         let path = entry.expect("an entry").path();

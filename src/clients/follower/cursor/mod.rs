@@ -131,11 +131,6 @@ impl FileCursor {
         (self.remembered, self.place) = (self.last_seen(), None);
     }
 
-    /// Returns `false` if the last batch that the cursor has passed is gone from its map. This makes no system call.
-    pub(crate) fn is_intact(&self) -> bool {
-        self.place.as_ref().is_none_or(Place::is_intact)
-    }
-
     /// Lets a background thread prepare the pages that the cursor reads next, if it is replaying a backlog.
     pub(crate) fn read_ahead(&mut self) {
         if let Some(Place { map: Some(map), position, .. }) = &self.place

@@ -274,7 +274,8 @@ impl<'a> Following<'a> {
     pub(crate) fn next_if(&mut self, is_wanted: impl FnOnce(&BatchHeader) -> bool) -> Option<(BatchView<'a>, usize)> {
         let position = self.place.position;
         let at = (position - self.buffer_at) as usize;
-        let rest = self.buffer.get(at..)?;
+        // A pad may be followed by a hole, and reading that on a full tmpfs raises SIGBUS.
+        let rest = self.buffer.get(at..).filter(|rest| frame::claims_batch(rest))?;
         // The header is not verified yet, so it can only decline the batch.
         let header = BatchHeader::parse(rest.get(HEAD_LEN as usize..)?).ok()?;
         if header.base_offset != *self.next || header.compression() != Compression::None || !is_wanted(&header) {
