@@ -9,6 +9,7 @@
 //! `BatchView::verify` checks the CRC separately, so that this happens once per batch and not on every parse.
 
 use std::fmt;
+use std::ops::Range;
 
 use crate::batch::BatchError;
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
@@ -49,6 +50,11 @@ pub(crate) const LOG_APPEND_TIME_BIT: i16 = 1 << 3;
 pub(crate) const TRANSACTIONAL_BIT: i16 = 1 << 4;
 /// The attribute bit of a control batch, which holds a transaction marker instead of user records.
 pub(crate) const CONTROL_BIT: i16 = 1 << 5;
+
+/// The most offsets that one [`filler`] spans.
+pub(crate) const FILLER_OFFSETS_MAX: u64 = 1 << 30;
+/// The base timestamp of a [`filler`] that stands for deleted records (F-12).
+const DELETED_TIMESTAMP: Timestamp = Timestamp(-2);
 
 /// The compression codec of a batch. The discriminant is the codec's number in the batch attributes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -103,6 +109,12 @@ pub(crate) struct BatchHeader {
 }
 
 impl BatchHeader {
+    /// Returns whether the batch is one of the [`deletion_fillers`].
+    #[inline]
+    pub(crate) fn is_deletion_filler(&self) -> bool {
+        self.records_count == 0 && self.producer_id == -1 && self.base_timestamp == DELETED_TIMESTAMP
+    }
+
     /// Reads the header at the front of `bytes`, which may end before the batch does.
     #[inline(always)]
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, BatchError> {
@@ -186,7 +198,21 @@ pub(crate) fn patch(bytes: &mut [u8], base_offset: Offset, leader_epoch: LeaderE
 
 /// Returns an empty batch that spans `count` offsets. Appending it advances a log's end offset without adding records.
 pub(crate) fn filler(count: u32) -> [u8; HEADER_LEN] {
+    empty_batch(count, Timestamp(0))
+}
+
+/// Returns the fillers, each with its offsets, that a replica appends in place of records that were deleted before it got
+/// them. It can move its log start offset only afterwards, so they tell a follower that the gap is not from compaction.
+pub(crate) fn deletion_fillers(offsets: Range<Offset>) -> impl Iterator<Item = (Range<Offset>, [u8; HEADER_LEN])> {
+    offsets.clone().step_by(FILLER_OFFSETS_MAX as usize).map(move |base| {
+        let count = (offsets.end - base).min(FILLER_OFFSETS_MAX);
+        (base..base + count, empty_batch(count as u32, DELETED_TIMESTAMP))
+    })
+}
+
+fn empty_batch(count: u32, base_timestamp: Timestamp) -> [u8; HEADER_LEN] {
     let mut batch = [0; HEADER_LEN];
+    put_field(&mut batch, BASE_TIMESTAMP_AT, base_timestamp.0.to_be_bytes());
     put_field(&mut batch, BATCH_LENGTH_AT, ((HEADER_LEN - LENGTH_EXCLUDES) as i32).to_be_bytes());
     put_field(&mut batch, MAGIC_AT, MAGIC.to_be_bytes());
     put_field(&mut batch, LAST_OFFSET_DELTA_AT, (count - 1).cast_signed().to_be_bytes());

@@ -172,7 +172,7 @@ impl PartitionFiles {
         FileName::Segment(base).path(&self.dir)
     }
 
-    pub(super) fn out_of_range(&self, offset: Offset, log: Range<Offset>) -> Error {
+    pub(crate) fn out_of_range(&self, offset: Offset, log: Range<Offset>) -> Error {
         Error::OffsetOutOfRange { partition: self.name.clone(), offset, first: log.start, end: log.end }
     }
 
