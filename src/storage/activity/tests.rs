@@ -15,9 +15,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Repeats `signal` until a thread that sleeps on the channel of the topic "orders" has been woken.
 fn assert_wakes(mut signal: impl FnMut(&Arc<ActivityWriter>)) {
-    let dir = tempfile::tempdir().unwrap();
-    let writer = ActivityWriter::open(&(Arc::new(Disk) as Arc<dyn Fs>), dir.path(), 0).unwrap();
-    let reader = ActivityReader::open(&Disk, dir.path(), None).unwrap();
+    let dir = tempfile::tempdir().expect("a directory");
+    let writer = ActivityWriter::open(&(Arc::new(Disk) as Arc<dyn Fs>), dir.path(), 0).expect("a writer");
+    let reader = ActivityReader::open(&Disk, dir.path(), None).expect("a reader");
     let mut channels = Channels::default();
     channels.add("orders");
     // This finds no sleeper, which mutes the channel.
@@ -29,7 +29,7 @@ fn assert_wakes(mut signal: impl FnMut(&Arc<ActivityWriter>)) {
         signal(&writer);
         std::thread::yield_now();
     }
-    sleeper.join().unwrap();
+    sleeper.join().expect("the sleeper has not panicked");
 }
 
 #[test]
