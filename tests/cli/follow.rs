@@ -162,7 +162,7 @@ fn follow_reads_added_partitions_unless_some_are_selected_and_ends_with_the_topi
 
     broker.delete_topic("t").unwrap();
     for (code, stderr) in [all.exit(), selected.exit()] {
-        assert!(code == Some(1) && stderr.contains("deleted"), "{code:?}: {stderr}");
+        assert!(code == Some(1) && stderr.contains("topic t was deleted while the command"), "{code:?}: {stderr}");
     }
 }
 

@@ -23,7 +23,7 @@ Exit codes:
      transaction is open
   5  corrupt data was found
   6  the broker or a pipeline's other system is unreachable, or sent an invalid response
-  7  authentication failed or permission was denied
+  7  authentication failed, or the broker denied permission
   130  interrupted by Ctrl-C or another termination signal";
 
 /// The error message for TLS options in a build without the `tls` feature.
@@ -160,7 +160,8 @@ impl From<Error> for Failure {
         let words = match error {
             Error::UnknownTopic { topic } => {
                 format!(
-                    "topic {topic:?} does not exist; see `headwater topics list`, or run `headwater topics create {topic}`"
+                    "topic {topic:?} does not exist; see `headwater topics list`, or run `headwater topics create {topic}` \
+                     (while a broker is running, creating a topic needs --broker)"
                 )
             }
             Error::TopicExists { topic } => format!("topic {topic:?} already exists"),

@@ -70,6 +70,19 @@ fn if_stored<T>(outcome: Result<T, Error>) -> Result<Option<T>, Error> {
     }
 }
 
+/// Converts the error of a poll. The library's advice is about offsets and handles, which the user has not given.
+fn describe_read_error(error: Error) -> Failure {
+    let message = match &error {
+        Error::OffsetOutOfRange { partition, offset, first, .. } if offset < first => format!(
+            "offsets {offset}..{first} of {partition} were deleted, by retention or on request, before the command read \
+             them; pass `--from earliest` to read the records that remain"
+        ),
+        Error::TopicDeleted { topic } => format!("topic {topic} was deleted while the command was reading it"),
+        _ => return error.into(),
+    };
+    Failure::new(Exit::Failed, error.kind(), message)
+}
+
 impl ReadBackend for FollowedDirectory {
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure> {
         Ok(self.follower.topics()?)
@@ -171,7 +184,7 @@ impl Reader for FollowerReader<'_> {
             }
             Ok(None) => None,
             Err(Error::Damaged(damage)) if self.directory.skips_corruption => Some(damage),
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(describe_read_error(error)),
         };
         let Some(damage) = damage else { return self.check_not_truncated() };
         if self.consumer.position(&damage.partition).is_none_or(|position| position >= damage.to) {

@@ -97,7 +97,11 @@ impl Target {
         }
         let mut store = self.open_to_follow()?;
         let topics = if topics.is_empty() { &store.topics()? } else { topics };
-        let unrecovered = Directory::unrecovered_topics(&dir, topics)?;
+        let unrecovered = match Directory::unrecovered_topics(&dir, topics) {
+            // The follower fails on the same file, and its error says how to get access.
+            Err(Error::Io { source, .. }) if source.kind() == PermissionDenied => return Ok(store),
+            unrecovered => unrecovered?,
+        };
         if unrecovered.is_empty() {
             return Ok(store);
         }
