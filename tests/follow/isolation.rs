@@ -10,6 +10,7 @@ use headwater::{
     Record, Start, Timestamp, Topic, TopicConfig,
 };
 
+use crate::files::copy_tree;
 use crate::random::Random;
 use crate::support::{close, directory, open_dir, partition_of, small_topic, unsynced_producer, wait_until};
 use crate::transactional_producer::TransactionalProducer;
@@ -161,6 +162,29 @@ fn transaction_that_began_before_the_start_blocks_until_a_broker_ends_it() {
 }
 
 #[test]
+fn restored_directory_has_its_own_open_transactions() {
+    let (dir, backup) = (directory(), directory());
+    let broker = open_dir(dir.path());
+    let (topic, port, mut producer) = set_up(&broker);
+    producer.send(0);
+    send_plain(&topic, [1]);
+    drop((topic, port));
+    close(broker);
+    copy_tree(dir.path(), backup.path());
+
+    let broker = open_dir(dir.path());
+    drop(set_up(&broker)); // aborts the transaction
+    let mut follower = follow_committed(dir.path(), Start::Earliest);
+    expect(&mut follower, &[1]);
+    assert_eq!(follower.lag().unwrap(), 0);
+    close(broker);
+    fs::remove_dir_all(dir.path()).unwrap();
+    copy_tree(backup.path(), dir.path());
+    assert_eq!(next_error(&mut follower).kind(), "diverged");
+    assert_eq!(follower.seek_to(&partition_of("t", 0), Start::Latest).unwrap(), 0);
+}
+
+#[test]
 fn transactions_longer_than_one_scan_get_their_own_outcomes() {
     const BEYOND_ONE_SCAN: u32 = 66_000;
     let dir = directory();
@@ -232,6 +256,8 @@ fn waiting_follower_drops_a_transaction_that_was_compacted_away_with_its_marker(
             clock.advance(2 * MINUTE);
             broker.housekeep().unwrap();
         }
+        let mut all = Follower::open(dir.path()).unwrap().consumer(Start::Earliest).topics(["t"]).build().unwrap();
+        expect(&mut all, &[1, 2, 3, 4]); // compaction has removed the aborted records
         if has_later_commit {
             producer.send(5);
             producer.commit();
