@@ -7,7 +7,7 @@ use headwater::{Broker, ClusterConfig, Error, Follower, Record, Start};
 
 use crate::isolation::{expect, follow_committed};
 use crate::ports::addresses;
-use crate::support::{TEST_TIMEOUT, close, directory, wait_until};
+use crate::support::{SMALL, TEST_TIMEOUT, close, directory, wait_until};
 use crate::transactional_producer::TransactionalProducer;
 
 /// The number of shards, and also of partitions, so that each shard has one partition.
@@ -89,4 +89,58 @@ fn partition_that_moves_is_an_error_on_the_old_node_and_readable_on_the_new() {
     assert!(old.topics().unwrap().iter().any(|topic| topic.as_str() == "t"));
     assert_eq!(old.offsets("t", moved).unwrap_err().kind(), "not_on_this_node");
     assert_eq!(old.consumer(Start::Earliest).topics(["t"]).build().unwrap_err().kind(), "not_on_this_node");
+}
+
+#[test]
+fn records_that_were_deleted_before_a_node_got_them_are_out_of_range() {
+    // The log of the last node lacks 1..6. Records remain after the deleted ones, or none do.
+    for start in [4, 6] {
+        let (dirs, seeds) = ([(); 3].map(|()| directory()), addresses(3));
+        let open = |at: usize| {
+            let config = ClusterConfig::new(format!("n{at}"), &seeds[at]).seeds(&seeds);
+            let config = config.bootstrap_expect(3).shards(1).log_segment_bytes(SMALL).insecure();
+            Broker::builder().data_dir(dirs[at].path()).cluster(config).open().unwrap()
+        };
+        let [first, _second, last] = [0, 1, 2].map(open);
+        let (topic, dir) = (first.topic("t").segment_bytes(SMALL).create().unwrap(), dirs[2].path());
+        let follower = Follower::open(dir).unwrap();
+        let wait_for = |log: std::ops::Range<u64>| {
+            wait_until("the replica", || follower.offsets("t", 0).is_ok_and(|offsets| offsets == log))
+        };
+        let send = || topic.producer().unwrap().send(Record::new("paid")).map(drop).unwrap();
+        send();
+        wait_for(0..1);
+        close(last);
+        let partition = dir.join("topics").join(format!("{}-0", topic.id()));
+        let paths = ["control", "00000000000000000000.log"].map(|name| partition.join(name));
+        let old = paths.each_ref().map(|path| std::fs::read(path).unwrap());
+        let last = open(2);
+        (1..6).for_each(|_| send());
+        topic.delete_records_before(0, start).unwrap();
+        wait_for(start..6);
+        // After a Raft snapshot, the node cannot replay the records. The first may have begun before the deletion.
+        let mut ballast = first.topic("ballast").create().unwrap().producer().unwrap();
+        let snapshot = || std::fs::read(dir.join("cluster/shard-0")).ok();
+        for _ in 0..2 {
+            let before = snapshot();
+            wait_until("a snapshot", || ballast.send(Record::new(&[0; 20_000])).is_ok() && snapshot() != before);
+        }
+        close(last);
+        paths.iter().zip(&old).for_each(|(path, bytes)| std::fs::write(path, bytes).unwrap());
+        let last = open(2);
+        wait_for(start..6);
+        close(last);
+        // This is the state after the node has filled the gap and before it has moved its log start offset.
+        std::fs::write(&paths[0], &old[0]).unwrap();
+        for mut consumer in
+            [follower.consumer(Start::Earliest).topics(["t"]).build().unwrap(), follow_committed(dir, Start::Earliest)]
+        {
+            assert_eq!(consumer.poll(Duration::ZERO).unwrap().unwrap().len(), 1);
+            let error = consumer.poll(Duration::ZERO).map(|batch| batch.map(|batch| batch.len())).unwrap_err();
+            let Error::OffsetOutOfRange { partition, offset: 1, first, end: 6 } = error else { panic!("{error}") };
+            assert_eq!(first, start);
+            consumer.seek(&partition, first).unwrap();
+            assert_eq!(consumer.poll(Duration::ZERO).unwrap().map_or(0, |batch| batch.len() as u64), 6 - start);
+        }
+    }
 }

@@ -201,6 +201,9 @@ impl PartitionReader {
         let files = self.cursor.files();
         fetched.inflate().map_err(|error| files.unreadable(fetched, error))?;
         let batch = fetched.batch()?;
+        if batch.header().is_deletion_filler() {
+            return Err(files.out_of_range(self.position, fetched.end_offset()..files.offsets()?.end));
+        }
         let ahead = prefetch_distance(batch.bytes().len(), fetched.buffer().len());
         let wanted = Wanted { from: self.position, max, shift: 0 };
         let located = batch.locate(progress.unwrap_or(batch.start()), wanted, records, move |it| prefetch(it, ahead));

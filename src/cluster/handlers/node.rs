@@ -7,6 +7,7 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::sync::RwLockReadGuard;
 use tokio::time::timeout;
 
+use crate::batch::header::deletion_fillers;
 use crate::broker::group::remote::member_messages::CoordinatorError;
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey};
@@ -218,7 +219,8 @@ impl Node {
         let fetch = || -> Result<Vec<Batch>> {
             let partition = self.registry().partition(place(at))?;
             let log = &partition.local_log();
-            let mut cursor = Cursor::new(Arc::clone(log), from.max(log.start()));
+            let start = from.max(log.start());
+            let mut cursor = Cursor::new(Arc::clone(log), start);
             // Read the end once, so that records appended meanwhile are not mistaken for a gap.
             let end = log.end();
             let (mut batches, mut bytes) = (Vec::new(), 0);
@@ -244,6 +246,16 @@ impl Node {
             // Report explicitly that no records remain before `until`.
             if batches.is_empty() && until <= end {
                 batches.push(Batch::none_before(until));
+            }
+            // The requester cannot tell whether retention or compaction has left a gap, but its followers have to.
+            if let Some(&Batch { base, max_timestamp, .. }) = batches.first() {
+                let deleted = deletion_fillers(from..start.min(base)).map(|(offsets, bytes)| Batch {
+                    base: offsets.start,
+                    end: offsets.end,
+                    max_timestamp,
+                    bytes: bytes.to_vec().into(),
+                });
+                batches.splice(..0, deleted);
             }
             Ok(batches)
         };
