@@ -283,7 +283,7 @@ pub enum Error {
     },
     /// The topic was deleted.
     #[error(
-        "topic {topic} was deleted with all its records; if it has been recreated, open it again to get a new handle"
+        "topic {topic} was deleted with all its records; if it has been recreated, open it again, or poll again if you resumed from a bookmark"
     )]
     TopicDeleted {
         /// The topic.
