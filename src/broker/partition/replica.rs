@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use crate::batch::header::{FILLER_OFFSETS_MAX, deletion_fillers};
 use crate::batch::{BatchView, filler};
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ReplicaPoint;
@@ -66,7 +67,6 @@ impl Partition {
     /// # Errors
     /// The errors of [`LogWriter::append`](crate::log::writer::LogWriter::append).
     pub(crate) fn copy(&self, offsets: std::ops::Range<Offset>, appending: EncodedBatch<'_>) -> Result<()> {
-        const FILLED_AT_ONCE: u64 = 1 << 30;
         self.with_appender(|appender| {
             let here = appender.log.end();
             if offsets.end <= here {
@@ -77,7 +77,7 @@ impl Partition {
             let offsets = if offsets.start < here { offsets.end..offsets.end } else { offsets };
             // Fill the gap that compaction or retention has left.
             while appender.log.end() < offsets.start {
-                let count = (offsets.start - appender.log.end()).min(FILLED_AT_ONCE) as u32;
+                let count = (offsets.start - appender.log.end()).min(FILLER_OFFSETS_MAX) as u32;
                 let (bytes, max_timestamp) = (&mut filler(count)[..], appending.max_timestamp);
                 appender.writer.append(EncodedBatch { bytes, count, max_timestamp })?;
             }
@@ -95,6 +95,17 @@ impl Partition {
     /// The errors of [`copy`](Self::copy).
     pub(crate) fn skip_to(&self, end: Offset) -> Result<()> {
         self.copy(end..end, EncodedBatch { bytes: &mut [], count: 0, max_timestamp: Timestamp(0) })
+    }
+
+    /// Extends the log to at least `end` with filler batches that stand for deleted records.
+    ///
+    /// # Errors
+    /// The errors of [`copy`](Self::copy).
+    pub(crate) fn skip_deleted(&self, end: Offset) -> Result<()> {
+        deletion_fillers(self.local_log().end()..end).try_for_each(|(offsets, mut bytes)| {
+            let count = (offsets.end - offsets.start) as u32;
+            self.copy(offsets, EncodedBatch { bytes: &mut bytes, count, max_timestamp: Timestamp(0) })
+        })
     }
 
     /// Returns this replica's log start offset, the offset up to which it has applied Raft entries, and its producer
