@@ -385,7 +385,7 @@ impl ShardState {
         for at in places.iter().copied().filter(|at| !self.state.lock().open.contains_key(at)) {
             let ReplicaPoint { start, end, .. } = self.places.point(at);
             let skip = |partition: Arc<Partition>| match start >= end {
-                true => partition.skip_to(end).map(|()| partition),
+                true => partition.skip_deleted(end).map(|()| partition),
                 false => Ok(partition),
             };
             if let Some(partition) = self.unless_missing(at, self.registry.partition(at).and_then(skip))? {
