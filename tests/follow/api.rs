@@ -425,3 +425,14 @@ fn stream_gives_back_its_buffer_and_ends_with_its_topic() {
     assert_eq!(kind(block_on(stream.next()).unwrap()), "topic_deleted");
     assert!(block_on(stream.next()).is_none());
 }
+
+#[test]
+fn build_fails_if_the_end_of_a_matching_topic_cannot_be_looked_up() {
+    let pair = Pair::new();
+    let topic = pair.topic("t", 1);
+    send(&topic, 0, 0..3);
+    let files = pair.dir.path().join("topics").join(format!("{}-0", topic.id()));
+    std::fs::rename(&files, pair.dir.path().join("topics/away")).expect("renamed");
+    let built = pair.follower.consumer(Start::Latest).topics_matching("*").build();
+    assert!(built.is_err(), "a later lookup of the end would skip records");
+}

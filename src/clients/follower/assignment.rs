@@ -121,7 +121,7 @@ impl Assignment {
     }
 
     /// Adds the selected partitions that `fetcher` lacks, each at its position in `marks` or else at `start`. Returns the
-    /// first error of looking up `start` in a named topic.
+    /// first error of looking up `start` in a named topic, or `Latest` in any.
     fn add_partitions(
         &mut self,
         fetcher: &mut Fetcher,
@@ -149,8 +149,10 @@ impl Assignment {
                 (Some(error), _) if is_named => self.losses.push_back(error.clone()),
                 (None, Origin::Start(_)) => {
                     let begun = reader.begin();
-                    if begun.is_err() && is_named && first_error.is_none() {
-                        first_error = self.follower.confirm(reader.files(), begun).err();
+                    // Looking up `Latest` again in a later poll would skip the records in between.
+                    if begun.is_err() && (is_named || start == Start::Latest) && first_error.is_none() {
+                        let error = self.follower.confirm(reader.files(), begun).err();
+                        first_error = error.filter(|error| is_named || !matches!(error, Error::TopicDeleted { .. }));
                     }
                 }
                 // The first read checks a mark.
