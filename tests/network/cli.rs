@@ -3,28 +3,14 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
-use headwater::{Broker, Principal, Record};
+use headwater::{Broker, Record};
 
+use crate::cli_support::on_both;
+pub(crate) use crate::cli_support::{decode_output, program, run};
 use crate::support::{directory, wait_until};
 use crate::transactions::TransactionalProducer;
-
-pub(crate) fn program(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_headwater"));
-    command.args(arguments).stdin(Stdio::null());
-    command
-}
-
-/// Runs a command to completion and returns its exit code, stdout and stderr.
-pub(crate) fn run(arguments: &[&str]) -> (i32, String, String) {
-    decode_output(&program(arguments).output().expect("run headwater"))
-}
-
-pub(crate) fn decode_output(output: &Output) -> (i32, String, String) {
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("the output is UTF-8");
-    (output.status.code().expect("the process was not killed by a signal"), text(&output.stdout), text(&output.stderr))
-}
 
 /// Writes the first 2,000 flights to a CSV file in `dir`, and returns its path and contents.
 fn flights(dir: &Path) -> (String, String) {
@@ -34,20 +20,6 @@ fn flights(dir: &Path) -> (String, String) {
     let path = dir.join("flights.csv");
     std::fs::write(&path, &some).expect("write the CSV file");
     (path.to_str().expect("the path is UTF-8").into(), some)
-}
-
-/// Runs `scenario` twice: once with `--dir` and once with `--broker`.
-fn on_both(tell: impl Fn(&dyn Fn(&[&str]) -> (i32, String, String))) {
-    let dir = directory();
-    let data = dir.path().join("data");
-    // Make the anonymous user a super user, to match the full access of `--dir`. Otherwise a client could not add the
-    // first ACL.
-    let broker = Broker::builder().in_memory().deny_by_default().super_users([Principal::anonymous()]).open();
-    let port = broker.as_ref().expect("open the broker").listen("127.0.0.1:0").expect("open the listener");
-    let address = port.addr().to_string();
-    for target in [["--dir", data.to_str().expect("the path is UTF-8")], ["--broker", &address]] {
-        tell(&|arguments| run(&[arguments, &target].concat()));
-    }
 }
 
 #[test]

@@ -3,6 +3,9 @@
 //! They guard against a client that cannot connect, a client that is blocked by another, and untrusted input that
 //! crashes the process. The contents of responses are tested next to the handlers.
 
+#[cfg(feature = "cli")]
+#[path = "../cli/support.rs"]
+mod cli_support;
 #[path = "../cluster/ports.rs"]
 mod ports;
 #[path = "../crash/random.rs"]
