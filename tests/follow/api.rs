@@ -432,7 +432,9 @@ fn build_fails_if_the_end_of_a_matching_topic_cannot_be_looked_up() {
     let topic = pair.topic("t", 1);
     send(&topic, 0, 0..3);
     let files = pair.dir.path().join("topics").join(format!("{}-0", topic.id()));
-    std::fs::rename(&files, pair.dir.path().join("topics/away")).expect("renamed");
+    // Reading a directory fails with an I/O error, also for root.
+    std::fs::remove_file(files.join("control")).expect("removed");
+    std::fs::create_dir(files.join("control")).expect("created");
     let built = pair.follower.consumer(Start::Latest).topics_matching("*").build();
     assert!(built.is_err(), "a later lookup of the end would skip records");
 }
