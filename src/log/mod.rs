@@ -789,6 +789,15 @@ impl Log {
         }
     }
 
+    /// Starts to wake a sleeping follower for an append that is about to begin. This may make a system call, so call it
+    /// without the append lock.
+    #[inline]
+    pub(crate) fn wake_followers_early(&self) {
+        if let Some(signal) = &self.signal {
+            signal.before_append();
+        }
+    }
+
     /// Wakes the followers that sleep in other processes, if an append has asked for that. This may make a system call, so
     /// call it without the append lock.
     #[inline]

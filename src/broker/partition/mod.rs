@@ -211,6 +211,7 @@ impl Partition {
                 let mut compressed = self.compress(appending.bytes);
                 let bytes = compressed.as_deref_mut().unwrap_or(appending.bytes);
                 let appending = EncodedBatch { bytes, count, max_timestamp: appending.max_timestamp };
+                self.log().wake_followers_early();
                 // With a boxed error, the result fits into registers on its way out of the combiner.
                 let append = |appender: &mut Appender| appender.append_at(expected, appending).map_err(Box::new);
                 self.appender.with(append).map_err(|error| *error)

@@ -8,6 +8,9 @@
 //! - With a recent sleeper, every append makes a call, unless the previous call was less than [`WAKE_GAP_NS`] ago.
 //! - After [`MISSES_MAX`] calls in a row that found nobody, the followers are busy reading, and the channel is muted too.
 //!
+//! A thread on an idle core takes longer to wake than an append takes. So if the last wake has found a sleeper and the
+//! channel has been quiet since, the call is made *before* the append. The follower spins briefly after a wake.
+//!
 //! A follower covers the appends that made no call by sleeping only briefly after it has seen activity.
 
 use std::io;
@@ -31,6 +34,8 @@ use crate::storage::activity::words::{HAS_FUTEX, Words};
 
 /// The shortest time between two wakes of a channel, in nanoseconds.
 pub(crate) const WAKE_GAP_NS: u64 = 20_000;
+/// The time without a wake after which the next one precedes its append, in nanoseconds.
+const QUIET_NS: u64 = 100_000;
 /// The number of wakes in a row, within one tick, that may find no sleeper.
 const MISSES_MAX: u64 = 16;
 /// The time after a wake has found a sleeper before which its channel cannot be muted, in nanoseconds.
@@ -143,18 +148,34 @@ impl ActivityWriter {
         written
     }
 
-    /// Wakes the followers that sleep on `channel`, unless it was woken a moment ago.
-    fn wake(&self, channel: usize) {
+    /// Wakes the followers that sleep on `channel`, unless it was woken a moment ago. Returns whether it woke any.
+    fn wake(&self, channel: usize) -> bool {
         let (limiter, now_ns) = (&self.limiters[channel], self.started.elapsed_ns());
         if !limiter.begin(now_ns) {
-            return;
+            return false;
         }
+        let found_sleeper = self.wake_now(channel);
+        limiter.finish(found_sleeper, now_ns, Clock::system().now(), &self.expected_until_ns);
+        found_sleeper
+    }
+
+    /// Wakes the followers on `channel` ahead of an append, if the channel has been quiet. Returns whether it woke any. If
+    /// not, the limiter is unchanged, so the append makes its own call.
+    fn wake_early(&self, channel: usize) -> bool {
+        let (limiter, now_ns) = (&self.limiters[channel], self.started.elapsed_ns());
+        let found_sleeper = now_ns >= get(&limiter.next_wake_ns) + QUIET_NS && self.wake_now(channel);
+        if found_sleeper && limiter.begin(now_ns) {
+            limiter.finish(true, now_ns, Clock::system().now(), &self.expected_until_ns);
+        }
+        found_sleeper
+    }
+
+    fn wake_now(&self, channel: usize) -> bool {
         if self.has_slots {
             // This stops a follower that has checked its slots and is about to sleep.
             self.words.increment(FUTEX_AT);
         }
-        let found_sleeper = self.words.wake(FUTEX_AT, Channels::only(channel).bits());
-        limiter.finish(found_sleeper, now_ns, Clock::system().now(), &self.expected_until_ns);
+        self.words.wake(FUTEX_AT, Channels::only(channel).bits())
     }
 }
 
@@ -240,6 +261,8 @@ pub(crate) struct AppendSignal {
     has_manual_clock: bool,
     /// Whether an append has asked for a wake that nobody has made yet.
     is_wake_due: AtomicBool,
+    /// Whether a wake for the last append has found a sleeper.
+    has_sleeper: AtomicBool,
 }
 
 impl AppendSignal {
@@ -252,7 +275,24 @@ impl AppendSignal {
             salt: activity.fs.random() as u32,
             has_manual_clock: clock.is_manual(),
             is_wake_due: AtomicBool::new(false),
+            has_sleeper: AtomicBool::new(false),
         }
+    }
+
+    /// Starts to wake a follower that is probably asleep, so that the wake-up overlaps the append that follows. The caller
+    /// does not hold the append lock yet.
+    #[inline]
+    pub(crate) fn before_append(&self) {
+        // Relaxed: the flag is only a hint.
+        if self.has_sleeper.load(Ordering::Relaxed) {
+            self.wake_early();
+        }
+    }
+
+    #[cold]
+    fn wake_early(&self) {
+        // Relaxed: see `before_append`.
+        self.has_sleeper.store(self.activity.wake_early(self.channel), Ordering::Relaxed);
     }
 
     /// Records that the log now ends at `end`. `now` is the time on the broker's clock. The caller holds the append lock,
@@ -291,8 +331,9 @@ impl AppendSignal {
     #[cold]
     fn wake(&self) {
         // Acquire: pairs with the Release in `appended`.
-        if self.is_wake_due.swap(false, Ordering::Acquire) {
-            self.activity.wake(self.channel);
+        if self.is_wake_due.swap(false, Ordering::Acquire) && self.activity.wake(self.channel) {
+            // Relaxed: see `before_append`.
+            self.has_sleeper.store(true, Ordering::Relaxed);
         }
     }
 }
