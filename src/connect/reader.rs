@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
-use crate::clients::consumer::fetcher::{Fetcher, Limits, RunView};
+use crate::clients::consumer::fetcher::{Fetcher, RunView};
+use crate::clients::consumer::locate::Limits;
 use crate::common::config::Visibility;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
-use crate::clients::consumer::fetcher::{Fetcher, Limits};
+use crate::clients::consumer::fetcher::Fetcher;
+use crate::clients::consumer::locate::Limits;
 use crate::clients::consumer::subscription::glob_matches;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};

@@ -5,7 +5,8 @@ use std::ops::Range;
 use serde::Serialize;
 
 use crate::broker::Broker;
-use crate::clients::consumer::fetcher::{Fetcher, Limits};
+use crate::clients::consumer::fetcher::Fetcher;
+use crate::clients::consumer::locate::Limits;
 use crate::common::config::Visibility;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;

@@ -40,7 +40,7 @@ impl<'a> Batch<'a> {
     /// Returns an iterator over the records, grouped by partition and in offset order within each partition.
     #[inline]
     pub fn iter(&self) -> Records<'_> {
-        Records { fetcher: &self.consumer.fetcher, next_run: 0, run: None, left: self.len() }
+        Records(RunRecords::new(&self.consumer.fetcher, self.len()))
     }
 
     /// Returns the corrupt ranges that this poll skipped, each with its file and the exact offsets lost.
@@ -154,32 +154,77 @@ impl<'a> Deref for ConsumerRecord<'a> {
 
 /// An iterator over the records of a [`Batch`].
 #[derive(Clone)]
-pub struct Records<'a> {
-    fetcher: &'a Fetcher,
+pub struct Records<'a>(RunRecords<'a, Fetcher>);
+
+impl<'a> Iterator for Records<'a> {
+    type Item = ConsumerRecord<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<ConsumerRecord<'a>> {
+        self.0.next()
+    }
+
+    #[inline]
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.0.size_hint()
+    }
+}
+
+impl ExactSizeIterator for Records<'_> {}
+
+impl fmt::Debug for Records<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Records").field("left", &self.len()).finish_non_exhaustive()
+    }
+}
+
+/// A fetcher whose last fetch consists of runs: consecutive records of one partition in one buffer.
+pub(crate) trait Runs {
+    /// Returns the run at `index`, or `None` after the last.
+    fn run_at(&self, index: usize) -> Option<CurrentRun<'_>>;
+}
+
+impl Runs for Fetcher {
+    fn run_at(&self, index: usize) -> Option<CurrentRun<'_>> {
+        let run = self.run(index)?;
+        let (topic, partition) = (run.topic.name(), run.partition.name().partition);
+        Some(CurrentRun { records: run.records.iter(), buffer: run.buffer, topic, partition })
+    }
+}
+
+/// The unread records of one run of a fetch, with what they have in common.
+#[derive(Clone)]
+pub(crate) struct CurrentRun<'a> {
+    pub(crate) records: std::slice::Iter<'a, RecordLocation>,
+    pub(crate) buffer: &'a [u8],
+    pub(crate) topic: &'a TopicName,
+    pub(crate) partition: PartitionId,
+}
+
+/// An iterator over the records of all runs of a fetch.
+pub(crate) struct RunRecords<'a, F> {
+    fetcher: &'a F,
     next_run: usize,
     /// The run that is being read, or `None` before the first record.
     run: Option<CurrentRun<'a>>,
     left: usize,
 }
 
-/// The unread records of one run of a fetch, with what they have in common.
-#[derive(Clone)]
-struct CurrentRun<'a> {
-    records: std::slice::Iter<'a, RecordLocation>,
-    buffer: &'a [u8],
-    topic: &'a TopicName,
-    partition: PartitionId,
-}
-
-impl<'a> CurrentRun<'a> {
-    fn new(fetcher: &'a Fetcher, index: usize) -> Option<Self> {
-        let run = fetcher.run(index)?;
-        let (topic, partition) = (run.topic.name(), run.partition.name().partition);
-        Some(Self { records: run.records.iter(), buffer: run.buffer, topic, partition })
+impl<'a, F> RunRecords<'a, F> {
+    /// Creates an iterator over the last fetch of `fetcher`, which has `len` records.
+    #[inline]
+    pub(crate) fn new(fetcher: &'a F, len: usize) -> Self {
+        Self { fetcher, next_run: 0, run: None, left: len }
     }
 }
 
-impl<'a> Iterator for Records<'a> {
+impl<F> Clone for RunRecords<'_, F> {
+    fn clone(&self) -> Self {
+        Self { run: self.run.clone(), ..*self }
+    }
+}
+
+impl<'a, F: Runs> Iterator for RunRecords<'a, F> {
     type Item = ConsumerRecord<'a>;
 
     // This is inlined into the caller's loop, which then loads only the fields that it uses.
@@ -192,7 +237,7 @@ impl<'a> Iterator for Records<'a> {
                 self.left -= 1;
                 return Some(ConsumerRecord { record: location.view(buffer), topic, partition: *partition });
             }
-            self.run = Some(CurrentRun::new(self.fetcher, self.next_run)?);
+            self.run = Some(self.fetcher.run_at(self.next_run)?);
             self.next_run += 1;
         }
     }
@@ -200,13 +245,5 @@ impl<'a> Iterator for Records<'a> {
     #[inline]
     fn size_hint(&self) -> (usize, Option<usize>) {
         (self.left, Some(self.left))
-    }
-}
-
-impl ExactSizeIterator for Records<'_> {}
-
-impl fmt::Debug for Records<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Records").field("left", &self.len()).finish_non_exhaustive()
     }
 }

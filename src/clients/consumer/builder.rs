@@ -10,7 +10,7 @@ use crate::broker::auth::caller::Caller;
 use crate::broker::group::member::JoinSpec;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::Consumer;
-use crate::clients::consumer::fetcher::Limits;
+use crate::clients::consumer::locate::Limits;
 use crate::clients::consumer::subscription::{Named, Subscription, glob_matches};
 use crate::common::config::{Acks, Assignor, Start, Visibility};
 use crate::common::error::{Error, Result};

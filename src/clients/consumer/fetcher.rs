@@ -5,13 +5,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::batch::decode::{Progress, Wanted};
-use crate::batch::header::BatchHeader;
 use crate::batch::locate::RecordLocation;
 use crate::broker::auth::quota::{Meter, QuotaManager, QuotaType};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::commit::PartitionOffset;
+use crate::clients::consumer::locate::{FastPath, Limits, Located, locate_following, locate_in_batch};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::RecordView;
@@ -23,7 +23,6 @@ use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::log::{Cursor, Fetched};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
-use crate::storage::mmap::prefetch;
 
 /// The maximum number of partitions that one poll returns records from, and that keep their segment mapped between polls.
 /// Linux allows a process about 65,000 memory maps.
@@ -31,13 +30,6 @@ pub(crate) const MAPPED_MAX: usize = 4096;
 /// The number of partitions with a backlog up to which a consumer reads ahead. With more, the pages that are read ahead
 /// could leave the page cache before their turn.
 pub(crate) const READ_AHEAD_MAX: usize = 64;
-
-/// The maximum number of records and bytes that one poll returns.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
-    pub(crate) records: usize,
-    pub(crate) bytes: usize,
-}
 
 /// One consumer's assigned partitions, and the result of its last fetch.
 pub(crate) struct Fetcher {
@@ -171,14 +163,9 @@ impl Assigned {
     ) -> Result<()> {
         let log = self.partition.log();
         fetched.inflate().map_err(|error| log.unreadable(fetched, error))?;
-        let (batch, before) = (fetched.batch()?, records.len());
-        let ahead = prefetch_distance(batch.bytes().len(), fetched.buffer().len());
         let wanted = Wanted { from: self.position, max: room, shift: 0 };
-        let located = batch.locate(progress.unwrap_or(batch.start()), wanted, records, move |it| prefetch(it, ahead));
-        let progress = located.map_err(|error| {
-            records.truncate(before);
-            log.unreadable(fetched, error)
-        })?;
+        let located = locate_in_batch(&fetched.batch()?, progress, wanted, fetched.buffer().len(), records);
+        let progress = located.map_err(|error| log.unreadable(fetched, error))?;
         match records.last().filter(|_| !progress.is_done()) {
             Some(last) => (self.position, self.rest) = (last.offset + 1, Some((fetched.clone(), progress))),
             // After compaction, the batch's end offset can be well past its last record.
@@ -201,25 +188,11 @@ impl Assigned {
             return 0;
         }
         let Some(mut following) = self.cursor.following(last, visible) else { return 0 };
-        let (is_filtered, buffer_len) = (self.filter.is_some(), last.buffer().len());
-        let (mut records_left, mut bytes) = (room.records, 0);
-        while bytes < room.bytes {
-            let is_wanted = |header: &BatchHeader| {
-                let is_special = header.is_control() || is_filtered && header.is_transactional();
-                !is_special && (1..=records_left).contains(&(header.records_count as usize))
-            };
-            let Some((batch, shift)) = following.next_if(is_wanted) else { break };
-            let (len, before) = (batch.bytes().len(), records.len());
-            let ahead = prefetch_distance(len, buffer_len - shift);
-            let wanted = Wanted { from: 0, max: usize::MAX, shift };
-            if batch.locate(batch.start(), wanted, records, move |it| prefetch(it, ahead)).is_err() {
-                // The next read of the cursor returns this batch again, and its error is reported then.
-                records.truncate(before);
-                self.cursor.seek(self.position);
-                break;
-            }
-            self.position = batch.header().end_offset();
-            (records_left, bytes) = (records_left - batch.header().records_count as usize, bytes + len);
+        let next = |fast_path: FastPath| following.next_if(|header| fast_path.accepts(header));
+        let Located { bytes, is_malformed } =
+            locate_following(next, last.buffer().len(), self.filter.is_some(), room, &mut self.position, records);
+        if is_malformed {
+            self.cursor.seek(self.position);
         }
         if let Some(filter) = &mut self.filter {
             filter.passed_to(self.cursor.position());
@@ -686,17 +659,6 @@ impl Fetcher {
 
 fn not_assigned(partition: &TopicPartition) -> Error {
     Error::NotAssigned { partition: partition.clone() }
-}
-
-/// Returns how far ahead of its records to prefetch while a batch of `batch_len` bytes is parsed. `available` is the number
-/// of readable bytes from the batch's start.
-///
-/// Verifying a checksum waits for memory, and parsing does not, so the next batch is loaded while this one is parsed. A
-/// reader near the end of the log prefetches nothing new: it would take cache lines from the appender.
-#[inline]
-pub(crate) fn prefetch_distance(batch_len: usize, available: usize) -> usize {
-    let distance = batch_len.max(2 << 10);
-    if batch_len + distance <= available { distance } else { 0 }
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 pub(crate) mod commit;
 pub(crate) mod subscription;
+pub(crate) mod locate;
 pub(crate) mod fetcher;
 pub(crate) mod batch;
 #[cfg(feature = "network")]

@@ -2,12 +2,10 @@
 
 use std::fmt;
 
-use crate::batch::locate::RecordLocation;
-use crate::clients::consumer::batch::ConsumerRecord;
+use crate::clients::consumer::batch::{ConsumerRecord, RunRecords};
 use crate::clients::follower::bookmark::Bookmark;
 use crate::clients::follower::fetcher::Fetcher;
 use crate::common::error::Result;
-use crate::common::types::{PartitionId, TopicName};
 
 /// The records returned by one poll of a [`FollowerConsumer`](crate::FollowerConsumer). There is at least one.
 ///
@@ -34,7 +32,7 @@ impl FollowerBatch<'_> {
     /// Returns an iterator over the records, grouped by partition and in offset order within each partition.
     #[inline]
     pub fn iter(&self) -> FollowerRecords<'_> {
-        FollowerRecords { fetcher: self.fetcher, next_run: 0, run: None, left: self.len() }
+        FollowerRecords(RunRecords::new(self.fetcher, self.len()))
     }
 
     /// Returns the consumer's positions after this batch, in all its partitions. Store the bookmark once the records are
@@ -73,51 +71,19 @@ impl fmt::Debug for FollowerBatch<'_> {
 
 /// An iterator over the records of a [`FollowerBatch`].
 #[derive(Clone)]
-pub struct FollowerRecords<'a> {
-    fetcher: &'a Fetcher,
-    next_run: usize,
-    /// The run that is being read, or `None` before the first record.
-    run: Option<CurrentRun<'a>>,
-    left: usize,
-}
-
-/// The unread records of one run of a fetch, with what they have in common.
-#[derive(Clone)]
-struct CurrentRun<'a> {
-    records: std::slice::Iter<'a, RecordLocation>,
-    buffer: &'a [u8],
-    topic: &'a TopicName,
-    partition: PartitionId,
-}
-
-impl<'a> CurrentRun<'a> {
-    fn new(fetcher: &'a Fetcher, index: usize) -> Option<Self> {
-        let (name, records, buffer) = fetcher.run(index)?;
-        Some(Self { records: records.iter(), buffer, topic: &name.topic, partition: name.partition })
-    }
-}
+pub struct FollowerRecords<'a>(RunRecords<'a, Fetcher>);
 
 impl<'a> Iterator for FollowerRecords<'a> {
     type Item = ConsumerRecord<'a>;
 
-    // This is inlined into the caller's loop, which then loads only the fields that it uses.
     #[inline]
     fn next(&mut self) -> Option<ConsumerRecord<'a>> {
-        loop {
-            if let Some(CurrentRun { records, buffer, topic, partition }) = &mut self.run
-                && let Some(location) = records.next()
-            {
-                self.left -= 1;
-                return Some(ConsumerRecord::new(location.view(buffer), topic, *partition));
-            }
-            self.run = Some(CurrentRun::new(self.fetcher, self.next_run)?);
-            self.next_run += 1;
-        }
+        self.0.next()
     }
 
     #[inline]
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.left, Some(self.left))
+        self.0.size_hint()
     }
 }
 

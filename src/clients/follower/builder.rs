@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::clients::consumer::fetcher::Limits;
+use crate::clients::consumer::locate::Limits;
 use crate::clients::consumer::subscription::glob_matches;
 use crate::clients::follower::bookmark::Bookmark;
 use crate::clients::follower::consumer::{FollowerConsumer, Settings};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use crate::clients::consumer::fetcher::Limits;
+use crate::clients::consumer::locate::Limits;
 use crate::clients::follower::assignment::Assignment;
 use crate::clients::follower::batch::FollowerBatch;
 use crate::clients::follower::bookmark::Bookmark;

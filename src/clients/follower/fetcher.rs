@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::batch::locate::RecordLocation;
-use crate::clients::consumer::fetcher::{Limits, MAPPED_MAX, READ_AHEAD_MAX};
+use crate::clients::consumer::batch::{CurrentRun, Runs};
+use crate::clients::consumer::fetcher::{MAPPED_MAX, READ_AHEAD_MAX};
+use crate::clients::consumer::locate::Limits;
 use crate::clients::follower::bookmark::Bookmark;
 use crate::clients::follower::cursor::fetched::Fetched;
 use crate::clients::follower::handle::explain_permissions;
@@ -203,12 +205,6 @@ impl Fetcher {
         self.records.len()
     }
 
-    /// Returns the partition, the records and the buffer of the run at `index` in the last fetch.
-    pub(super) fn run(&self, index: usize) -> Option<(&TopicPartition, &[RecordLocation], &[u8])> {
-        let Run { first, from, end } = self.runs.get(index)?;
-        Some((self.assigned[*from].reader.name(), &self.records[self.run_start(index)..*end], first.buffer()))
-    }
-
     fn run_start(&self, index: usize) -> usize {
         index.checked_sub(1).map_or(0, |previous| self.runs[previous].end)
     }
@@ -233,5 +229,14 @@ impl Fetcher {
             marks.extend(reader.mark().map_err(explain_permissions)?.map(|mark| (reader.name().clone(), mark)));
         }
         Ok(Bookmark { marks })
+    }
+}
+
+impl Runs for Fetcher {
+    fn run_at(&self, index: usize) -> Option<CurrentRun<'_>> {
+        let Run { first, from, end } = self.runs.get(index)?;
+        let TopicPartition { topic, partition } = self.assigned[*from].reader.name();
+        let records = self.records[self.run_start(index)..*end].iter();
+        Some(CurrentRun { records, buffer: first.buffer(), topic, partition: *partition })
     }
 }

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use crate::batch::decode::{Progress, Wanted};
-use crate::batch::header::BatchHeader;
 use crate::batch::locate::RecordLocation;
-use crate::clients::consumer::fetcher::{Limits, prefetch_distance};
+use crate::clients::consumer::locate::{FastPath, Limits, Located, locate_following, locate_in_batch};
 use crate::clients::follower::cursor::FileCursor;
 use crate::clients::follower::cursor::bookmark::Mark;
 use crate::clients::follower::cursor::fetched::Fetched;
@@ -15,7 +14,6 @@ use crate::common::config::Start;
 use crate::common::error::Result;
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::sync::plain::Mutex;
-use crate::storage::mmap::prefetch;
 
 /// Where a reader begins, until that has been looked up in the partition's files.
 #[derive(Clone, Copy, Debug)]
@@ -158,7 +156,6 @@ impl PartitionReader {
                 },
             };
             if let Err(error) = self.locate(&mut fetched, progress, room.records, records) {
-                records.truncate(before);
                 self.rewind(self.position);
                 return Err(error);
             }
@@ -204,9 +201,8 @@ impl PartitionReader {
         if batch.header().is_deletion_filler() {
             return Err(files.out_of_range(self.position, fetched.end_offset()..files.offsets()?.end));
         }
-        let ahead = prefetch_distance(batch.bytes().len(), fetched.buffer().len());
         let wanted = Wanted { from: self.position, max, shift: 0 };
-        let located = batch.locate(progress.unwrap_or(batch.start()), wanted, records, move |it| prefetch(it, ahead));
+        let located = locate_in_batch(&batch, progress, wanted, fetched.buffer().len(), records);
         let progress = located.map_err(|error| files.unreadable(fetched, error))?;
         match records.last().filter(|_| !progress.is_done()) {
             Some(last) => (self.position, self.rest) = (last.offset + 1, Some((fetched.clone(), progress))),
@@ -224,29 +220,12 @@ impl PartitionReader {
         if filter.as_ref().is_some_and(|filter| !filter.is_clear()) {
             return 0;
         }
-        let (is_filtered, buffer_len) = (filter.is_some(), last.buffer().len());
-        let (mut records_left, mut bytes, mut is_malformed) = (room.records, 0, false);
-        if let Some(mut following) = self.cursor.following(last) {
-            while bytes < room.bytes {
-                let is_wanted = |header: &BatchHeader| {
-                    let is_special = header.is_control() || is_filtered && header.is_transactional();
-                    !is_special && (1..=records_left).contains(&(header.records_count as usize))
-                };
-                let Some((batch, shift)) = following.next_if(is_wanted) else { break };
-                let (len, before) = (batch.bytes().len(), records.len());
-                let ahead = prefetch_distance(len, buffer_len - shift);
-                let wanted = Wanted { from: 0, max: usize::MAX, shift };
-                if batch.locate(batch.start(), wanted, records, move |it| prefetch(it, ahead)).is_err() {
-                    records.truncate(before);
-                    is_malformed = true;
-                    break;
-                }
-                self.position = batch.header().end_offset();
-                (records_left, bytes) = (records_left - batch.header().records_count as usize, bytes + len);
-            }
-        }
+        let Located { bytes, is_malformed } =
+            self.cursor.following(last).map_or_else(Located::default, |mut following| {
+                let next = |fast_path: FastPath| following.next_if(|header| fast_path.accepts(header));
+                locate_following(next, last.buffer().len(), filter.is_some(), room, &mut self.position, records)
+            });
         if is_malformed {
-            // The next read returns the batch again, and its error is reported then.
             self.cursor.rewind(self.position);
         }
         if let Some(filter) = filter {
