@@ -3,6 +3,7 @@
 pub(crate) mod task;
 pub(crate) mod security;
 pub(crate) mod http;
+pub(crate) mod listening_socket;
 pub(crate) mod stream;
 #[cfg(test)]
 pub(crate) mod test_ports;

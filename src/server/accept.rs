@@ -6,10 +6,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::kafka::context::connection_state::ConnectionState;
+use crate::net::listening_socket::ListeningSocket;
 use crate::net::security::auth_state::AuthState;
 use crate::net::task::{caught, unless};
 use crate::server::connection::{CloseReason, shutdown_signal};
@@ -24,7 +25,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 /// A listening socket, and the permit that counts its accept loop as a running task. The socket is dropped before the
 /// permit, so the address is free once `Listener::close` has waited for all tasks.
 pub(super) struct Listening {
-    pub(super) listener: TcpListener,
+    pub(super) listener: ListeningSocket,
     pub(super) permit: ConnectionPermit,
 }
 

@@ -107,7 +107,7 @@ impl Transport {
         let listener = socket.listen(BACKLOG)?;
         let address = listener.local_addr()?;
         let place = door.enter(None).expect("the accept task is exempt from connection limits");
-        self.runtime.spawn(accept(Listening { listener, permit: place }));
+        self.runtime.spawn(accept(Listening { listener: listener.into(), permit: place }));
         if let Some(pages) = &door.settings.pages
             && let Some(interval) = pages.interval()
         {

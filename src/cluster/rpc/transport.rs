@@ -9,6 +9,8 @@ use std::pin::Pin;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::net::listening_socket::ListeningSocket;
+
 /// A boxed future, for async methods of trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -50,13 +52,13 @@ impl Net for Sockets {
         Box::pin(async move {
             let listener = TcpListener::bind(address).await?;
             let address = listener.local_addr()?;
-            Ok(Box::new(TcpAcceptor { listener, address }) as Box<dyn Acceptor>)
+            Ok(Box::new(TcpAcceptor { listener: listener.into(), address }) as Box<dyn Acceptor>)
         })
     }
 }
 
 struct TcpAcceptor {
-    listener: TcpListener,
+    listener: ListeningSocket,
     address: SocketAddr,
 }
 
