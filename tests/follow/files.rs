@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use headwater::time::Clock;
 use headwater::{
-    Broker, CleanupPolicy, Error, Follower, FollowerConsumer, Record, Start, Timestamp, Topic, TopicConfig,
+    Broker, CleanupPolicy, Error, Follower, FollowerConsumer, OnCorruption, Record, Start, Timestamp, Topic,
+    TopicConfig,
 };
 use tempfile::TempDir;
 
@@ -353,6 +354,25 @@ fn corruption_names_its_offsets_and_a_seek_gets_past_it() {
     check("the last segment", &remove(18), 18..21);
     check("an index", &|dir| fs::write(segment(dir, 6).with_extension("index"), b"?").expect("written"), 0..0);
     check("the control file", &|dir| fs::remove_file(partition_dirs(dir)[0].join("control")).expect("removed"), 0..0);
+}
+
+#[test]
+fn lost_partition_is_reported_from_every_start() {
+    let dir = closed_log(8);
+    fs::remove_dir_all(&partition_dirs(dir.path())[0]).unwrap();
+    let follower = Follower::open(dir.path()).unwrap();
+    for start in [Start::Earliest, Start::Latest, Start::Offset(3), Start::Timestamp(Timestamp(0))] {
+        let polled = follower.consumer(start).topics(["t"]).build().and_then(|mut consumer| poll(&mut consumer));
+        assert!(matches!(polled, Err(Error::Damaged(_))), "{start:?}: {polled:?}");
+    }
+    assert!(matches!(follower.offsets("t", 0), Err(Error::Damaged(_))));
+
+    // After a seek past the loss, the follower reads what a broker that skips it appends.
+    let mut consumer = follow(dir.path(), Start::Earliest);
+    assert_eq!(salvage(&mut consumer).1.len(), 1);
+    let broker = Broker::builder().data_dir(dir.path()).on_corruption(OnCorruption::Skip).open().unwrap();
+    send(&topic_in(&broker), 8..10, SIXTH);
+    expect(&mut consumer, 8..10);
 }
 
 #[test]

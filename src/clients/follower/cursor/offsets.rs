@@ -18,9 +18,9 @@ impl PartitionFiles {
     /// Returns the range from the log start offset to the log end offset.
     ///
     /// # Errors
-    /// [`Error::TopicDeleted`], [`Error::UnsupportedVersion`], [`Error::Io`].
+    /// [`Error::Damaged`] if all files are missing, [`Error::TopicDeleted`], [`Error::UnsupportedVersion`], [`Error::Io`].
     pub(crate) fn offsets(&self) -> Result<Range<Offset>> {
-        self.scan(|scan| scan.offsets())
+        self.scan(|scan| scan.known_offsets())
     }
 
     /// Resolves `start` to an offset.
@@ -31,7 +31,7 @@ impl PartitionFiles {
     pub(crate) fn offset_of(&self, start: Start) -> Result<Offset> {
         self.scan(|scan| match start {
             Start::Earliest => Ok(scan.control.log_start),
-            Start::Latest => Ok(scan.offsets()?.end),
+            Start::Latest => Ok(scan.known_offsets()?.end),
             Start::Offset(offset) => match scan.offsets()? {
                 log if (log.start..=log.end).contains(&offset) => Ok(offset),
                 log => Err(self.out_of_range(offset, log)),

@@ -45,6 +45,8 @@ pub(super) struct Scan<'a> {
     files: &'a PartitionFiles,
     /// The state in the control file, or the one that recovery would rebuild if there is none.
     pub(super) control: Control,
+    /// Whether the partition has neither a control file nor segments, although it must have both.
+    is_lost: bool,
     /// The shared log, if the segments lack some of its records.
     wal: Option<Arc<WalView>>,
     /// The path of each segment by its base offset, once the directory has been listed.
@@ -53,11 +55,11 @@ pub(super) struct Scan<'a> {
 
 impl<'a> Scan<'a> {
     pub(super) fn new(files: &'a PartitionFiles) -> Result<Self> {
-        let control = match Control::read(&*files.data.fs, files.dir(), files.owner)? {
-            Some(control) => control,
+        let (control, is_lost) = match Control::read(&*files.data.fs, files.dir(), files.owner)? {
+            Some(control) => (control, false),
             None => without_control_file(files)?,
         };
-        let mut scan = Self { files, control, wal: None, listing: None };
+        let mut scan = Self { files, control, is_lost, wal: None, listing: None };
         let synced = control.recovery_point.offset;
         let wal = files.data.wal_for(files.owner, |end| match end <= synced {
             true => Ok(true),
@@ -72,6 +74,15 @@ impl<'a> Scan<'a> {
     /// Returns the range from the log start offset to the log end offset.
     pub(super) fn offsets(&mut self) -> Result<Range<Offset>> {
         Ok(self.control.log_start..self.end(Offset::MAX)?)
+    }
+
+    /// Returns the same range as [`offsets`](Self::offsets), but fails with [`Error::Damaged`] if the partition's files are
+    /// lost. Its end is then only the offset at which a broker would continue.
+    pub(super) fn known_offsets(&mut self) -> Result<Range<Offset>> {
+        match self.is_lost {
+            true => Err(self.files.corrupt(self.files.dir(), 0, 0..OFFSETS_MAX, "the partition's files are missing")),
+            false => self.offsets(),
+        }
     }
 
     /// Returns the log end offset. Corruption below offset `wanted` is skipped.
@@ -319,15 +330,16 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// Returns the state to assume for a partition whose control file is missing or invalid.
-fn without_control_file(files: &PartitionFiles) -> Result<Control> {
+/// Returns the state to assume for a partition whose control file is missing or invalid, and whether its files are lost.
+fn without_control_file(files: &PartitionFiles) -> Result<(Control, bool)> {
     files.check_listed()?;
     let bases: Vec<_> = data_dir::segments(&*files.data.fs, files.dir(), files.owner)?.into_keys().collect();
     let mut control = rebuilt(&bases, 0);
     // A cluster node deletes a partition's files when it replaces its replica. Elsewhere they are lost, and a broker that
     // skips corruption continues this far on.
-    if bases.is_empty() && !files.data.is_node() {
+    let is_lost = bases.is_empty() && !files.data.is_node();
+    if is_lost {
         control.recovery_point.offset = OFFSETS_MAX;
     }
-    Ok(control)
+    Ok((control, is_lost))
 }
