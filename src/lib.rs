@@ -437,9 +437,9 @@
 //!
 //! ## Shutdown and recovery
 //!
-//! Dropping a broker never blocks and loses no acknowledged record. [`Broker::close`] sends buffered records, fsyncs, and
-//! returns an error if that fails or exceeds its timeout. It also closes the memory topics, whose remaining values stay
-//! readable. After reopening, [`Topic::recovery`] reports how each partition was last shut down:
+//! Dropping a broker loses no acknowledged record, and waits only briefly for its background services to stop.
+//! [`Broker::close`] sends buffered records, fsyncs, and returns an error if that fails or exceeds its timeout. It also closes
+//! the memory topics, whose remaining values stay readable. After reopening, [`Topic::recovery`] reports how each partition was last shut down:
 //!
 //! ```
 //! # use headwater::{Acks, Broker, Record, ShutdownKind, fs::Simulated};
