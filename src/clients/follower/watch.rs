@@ -22,8 +22,7 @@ use crate::storage::activity::reader::{ActivityHeader, ActivityReader};
 use crate::storage::activity::words::SleepEnd;
 use crate::storage::activity::writer::{UNMUTED_NS, WAKE_GAP_NS};
 
-/// How long [`WaitStrategy::Park`] spins after records or a wake. It covers the appends that follow a wake too closely for
-/// another.
+/// How long [`WaitStrategy::Park`] spins after records. It covers the appends that follow a wake too closely for another.
 const PARK_SPIN_NS: u64 = WAKE_GAP_NS + 5_000;
 /// How long [`WaitStrategy::Yield`] spins after records.
 const YIELD_SPIN_NS: u64 = 4_000;
@@ -67,8 +66,8 @@ pub(super) struct Watch {
     rechecked: Option<Timestamp>,
     /// Whether the caller has found records since the last wait.
     has_found_records: bool,
-    /// The time since the last wake, or since the first wait after the last records if that is later.
-    since_news: Stopwatch,
+    /// The time since the first wait after the last records.
+    since_records: Stopwatch,
     /// The time since the last records, change or wake.
     since_activity: Stopwatch,
     /// The time since the broker ended the last sleep, or `None` if something else did.
@@ -149,7 +148,7 @@ impl Watch {
             partitions: Vec::new(),
             rechecked: None,
             has_found_records: false,
-            since_news: Stopwatch::start(),
+            since_records: Stopwatch::start(),
             since_activity: Stopwatch::start(),
             since_wake: None,
             futile_wakes: 0,
@@ -239,7 +238,7 @@ impl Watch {
         self.begin_wait();
         let looks = (SLOTS_PER_CLOCK_READ / self.snapshot.slots.len().max(1)).max(1);
         loop {
-            match (self.strategy, self.since_news.elapsed_ns()) {
+            match (self.strategy, self.since_records.elapsed_ns()) {
                 (WaitStrategy::Park, PARK_SPIN_NS..) => break,
                 (WaitStrategy::Yield, YIELD_SPIN_NS..) => yield_now(),
                 _ => {}
@@ -272,10 +271,10 @@ impl Watch {
         // The tolerance keeps a task that is polled often from occupying one thread after another.
         self.sleeping.take_if(|(_, end)| end.left().is_some_and(|left| left > timeout + SLEEP_MIN));
         let (task, _) = self.sleeping.get_or_insert_with(|| {
-            let (snapshot, since_news, is_pause) = (self.snapshot.clone(), self.since_news, self.is_pause_due);
+            let (snapshot, since_records, is_pause) = (self.snapshot.clone(), self.since_records, self.is_pause_due);
             let end = Deadline::after(timeout);
             let sleep = move || {
-                while timeout > SLEEP_MIN && since_news.elapsed_ns() < PARK_SPIN_NS && !snapshot.is_outdated() {
+                while timeout > SLEEP_MIN && since_records.elapsed_ns() < PARK_SPIN_NS && !snapshot.is_outdated() {
                     spin(1);
                 }
                 snapshot.sleep(end, is_pause)
@@ -290,8 +289,8 @@ impl Watch {
 
     fn begin_wait(&mut self) {
         if std::mem::take(&mut self.has_found_records) {
-            self.since_news = Stopwatch::start();
-            (self.since_activity, self.futile_wakes, self.is_pause_due) = (self.since_news, 0, false);
+            self.since_records = Stopwatch::start();
+            (self.since_activity, self.futile_wakes, self.is_pause_due) = (self.since_records, 0, false);
         }
     }
 
@@ -319,7 +318,7 @@ impl Watch {
             Wakeup::TimedOut => {}
             Wakeup::Changed => self.since_activity = Stopwatch::start(),
             Wakeup::Woken { at, is_hasty } => {
-                (self.since_news, self.since_activity, self.since_wake) = (at, at, Some(at));
+                (self.since_activity, self.since_wake) = (at, Some(at));
                 self.futile_wakes = self.futile_wakes.saturating_add(1);
                 self.is_pause_due = is_hasty && self.futile_wakes > FUTILE_WAKES_MAX;
             }

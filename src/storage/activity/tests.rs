@@ -45,6 +45,38 @@ fn appends_wake_a_sleeper_even_if_the_clock_of_the_broker_stands_still() {
 }
 
 #[test]
+fn sleeper_that_the_last_append_has_woken_is_woken_before_the_next() {
+    let partition = TopicPartition { topic: TopicName::new("orders").unwrap(), partition: 0 };
+    let dir = tempfile::tempdir().expect("a directory");
+    let writer = ActivityWriter::open(&(Arc::new(Disk) as Arc<dyn Fs>), dir.path(), 0).expect("a writer");
+    let reader = ActivityReader::open(&Disk, dir.path(), None).expect("a reader");
+    let (signal, mut channels) = (AppendSignal::new(&writer, &partition, &Clock::system()), Channels::default());
+    channels.add("orders");
+    let started = Instant::now();
+    // An early wake that comes before the sleeper has fallen asleep is not repeated, so the test may need another try.
+    loop {
+        assert!(started.elapsed() < TIMEOUT, "no sleeper was woken before an append");
+        let sleep = || reader.sleep(channels, Duration::from_millis(200), || false) == Some(SleepEnd::Woken);
+        let wakes = |signal: &dyn Fn()| {
+            std::thread::scope(|scope| {
+                let sleeper = scope.spawn(sleep);
+                // The channel must be quiet for a while.
+                std::thread::sleep(Duration::from_millis(10));
+                signal();
+                sleeper.join().expect("the sleeper has not panicked")
+            })
+        };
+        let append = || {
+            signal.appended(1, Clock::system().now());
+            signal.wake_if_due();
+        };
+        if wakes(&append) && wakes(&|| signal.before_append()) {
+            return;
+        }
+    }
+}
+
+#[test]
 fn event_wakes_a_sleeper() {
     assert_wakes(|writer| writer.announce());
 }

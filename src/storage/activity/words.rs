@@ -4,6 +4,7 @@
 #![allow(unsafe_code)] // Mapped memory has no safe API.
 
 use std::num::NonZeroU32;
+use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 use std::time::Duration;
 
@@ -52,22 +53,43 @@ impl Words {
     pub(super) fn load(&self, at: usize) -> u32 {
         // Relaxed: Rust allows no other atomic access to read-only memory.
         let value = self.word(at).load(Ordering::Relaxed);
-        // Acquire: pairs with the Release in `store` and `increment`.
+        // Acquire: pairs with the Release in `SharedWord::store` and `increment`.
         fence(Ordering::Acquire);
         u32::from_le(value)
     }
 
-    /// Stores a word. The map must be writable, and its blocks allocated.
-    #[inline]
-    pub(super) fn store(&self, at: usize, value: u32) {
-        // Release: pairs with the Acquire in `load`.
-        self.word(at).store(value.to_le(), Ordering::Release);
+    /// Returns a handle for storing a word. The map must be writable, and its blocks allocated.
+    pub(super) fn share(&self, at: usize) -> SharedWord {
+        SharedWord { word: NonNull::from(self.word(at)), _region: self.region.clone() }
     }
 
     /// Changes a word that several threads may change at once. The map must be writable, and its blocks allocated.
     pub(super) fn increment(&self, at: usize) {
         // Release: pairs with the Acquire in `load`.
         self.word(at).fetch_add(1, Ordering::Release);
+    }
+}
+
+/// One writable word of a map. Every append stores one, so its address is computed and checked only once.
+#[derive(Debug)]
+pub(super) struct SharedWord {
+    word: NonNull<AtomicU32>,
+    /// Keeps the word mapped.
+    _region: Region,
+}
+
+// SAFETY: the pointer stands for a `&AtomicU32`, which is `Send`.
+unsafe impl Send for SharedWord {}
+// SAFETY: the pointer stands for a `&AtomicU32`, which is `Sync`.
+unsafe impl Sync for SharedWord {}
+
+impl SharedWord {
+    #[inline]
+    pub(super) fn store(&self, value: u32) {
+        // SAFETY: the pointer came from `Words::word`, and `_region` keeps that map alive.
+        let word = unsafe { self.word.as_ref() };
+        // Release: pairs with the Acquire in `Words::load`.
+        word.store(value.to_le(), Ordering::Release);
     }
 }
 

@@ -9,7 +9,8 @@
 //! - After [`MISSES_MAX`] calls in a row that found nobody, the followers are busy reading, and the channel is muted too.
 //!
 //! A thread on an idle core takes longer to wake than an append takes. So if the last wake has found a sleeper and the
-//! channel has been quiet since, the call is made *before* the append. The follower spins briefly after a wake.
+//! channel has been quiet since, an additional call is made *before* the append. A follower that arrives too early sleeps
+//! again, and the call after the append wakes it. It must not spin instead, because it may be on the writer's core.
 //!
 //! A follower covers the appends that made no call by sleeping only briefly after it has seen activity.
 
@@ -30,21 +31,25 @@ use crate::storage::activity::layout::{
     ACTIVITY, CHANNELS, Channels, EVENT_AT, FILE_LEN, FLAGS_AT, FUTEX_AT, HAS_SLOTS, HEADER_LEN, IS_OPEN, MAGIC, Slot,
     VERSION, VERSION_AT, channel_of,
 };
-use crate::storage::activity::words::{HAS_FUTEX, Words};
+use crate::storage::activity::words::{HAS_FUTEX, SharedWord, Words};
 
 /// The shortest time between two wakes of a channel, in nanoseconds.
 pub(crate) const WAKE_GAP_NS: u64 = 20_000;
-/// The time without a wake after which the next one precedes its append, in nanoseconds.
+/// The time without a wake after which an append is also preceded by one, in nanoseconds.
 const QUIET_NS: u64 = 100_000;
 /// The number of wakes in a row, within one tick, that may find no sleeper.
 const MISSES_MAX: u64 = 16;
-/// The time after a wake has found a sleeper before which its channel cannot be muted, in nanoseconds.
-pub(crate) const UNMUTED_NS: u64 = MISSES_MAX * WAKE_GAP_NS;
+/// The time after a wake has found a sleeper before which its channel cannot be muted, in nanoseconds. The first
+/// miss follows an early wake at once.
+pub(crate) const UNMUTED_NS: u64 = (MISSES_MAX - 1) * WAKE_GAP_NS;
 /// How long all channels expect sleepers after a wake on any of them has found one, in nanoseconds.
 const SLEEPER_MEMORY_NS: u64 = 1_000_000_000;
 /// The free space above the broker's minimum without which the file gets no blocks. The last bytes of a disk are better
 /// spent on the writes that free space.
 const SPARE_BYTES: u64 = 4 * FILE_LEN as u64;
+
+/// A tick that no clock reaches.
+const NO_TICK: u64 = i64::MIN.cast_unsigned();
 
 /// The `activity` file of an open broker.
 #[derive(Debug)]
@@ -148,24 +153,30 @@ impl ActivityWriter {
         written
     }
 
-    /// Wakes the followers that sleep on `channel`, unless it was woken a moment ago. Returns whether it woke any.
-    fn wake(&self, channel: usize) -> bool {
-        let (limiter, now_ns) = (&self.limiters[channel], self.started.elapsed_ns());
+    /// Wakes the followers that sleep on `channel`, unless it is muted during `tick` or was woken a moment ago. Returns
+    /// whether it woke any.
+    fn wake(&self, channel: usize, tick: Timestamp) -> bool {
+        let limiter = &self.limiters[channel];
+        if limiter.is_muted(tick) {
+            return false;
+        }
+        let now_ns = self.started.elapsed_ns();
         if !limiter.begin(now_ns) {
             return false;
         }
         let found_sleeper = self.wake_now(channel);
-        limiter.finish(found_sleeper, now_ns, Clock::system().now(), &self.expected_until_ns);
+        limiter.finish(found_sleeper, now_ns, tick, &self.expected_until_ns);
         found_sleeper
     }
 
-    /// Wakes the followers on `channel` ahead of an append, if the channel has been quiet. Returns whether it woke any. If
-    /// not, the limiter is unchanged, so the append makes its own call.
-    fn wake_early(&self, channel: usize) -> bool {
+    /// Wakes the followers on `channel` ahead of an append, if the channel has been quiet. Returns whether it woke any. This
+    /// never keeps the append from making its own call.
+    fn wake_early(&self, channel: usize, tick: Timestamp) -> bool {
         let (limiter, now_ns) = (&self.limiters[channel], self.started.elapsed_ns());
-        let found_sleeper = now_ns >= get(&limiter.next_wake_ns) + QUIET_NS && self.wake_now(channel);
-        if found_sleeper && limiter.begin(now_ns) {
-            limiter.finish(true, now_ns, Clock::system().now(), &self.expected_until_ns);
+        let is_quiet = now_ns >= get(&limiter.next_wake_ns) + QUIET_NS && !limiter.is_muted(tick);
+        let found_sleeper = is_quiet && self.wake_now(channel);
+        if found_sleeper {
+            limiter.finish(true, now_ns, tick, &self.expected_until_ns);
         }
         found_sleeper
     }
@@ -206,7 +217,6 @@ struct WakeLimiter {
 }
 
 impl WakeLimiter {
-    #[inline]
     fn is_muted(&self, tick: Timestamp) -> bool {
         get(&self.muted_tick) == tick.0.cast_unsigned()
     }
@@ -239,7 +249,7 @@ impl WakeLimiter {
 
 #[inline]
 fn get(cell: &AtomicU64) -> u64 {
-    // Relaxed: the values of a `WakeLimiter` order no other memory.
+    // Relaxed: these values are hints, and order no other memory.
     cell.load(Ordering::Relaxed)
 }
 
@@ -252,13 +262,17 @@ fn set(cell: &AtomicU64, value: u64) {
 #[derive(Debug)]
 pub(crate) struct AppendSignal {
     activity: Arc<ActivityWriter>,
-    slot: Slot,
+    /// The partition's slot, if the broker stores slots.
+    slot: Option<SharedWord>,
     channel: usize,
     /// A random number that is added to the log end offset. The slot then also changes if another partition, or an earlier
     /// run of the broker, has stored the same offset in it.
     salt: u32,
     /// Whether the broker's clock is manual, so that its time never ends a tick.
     has_manual_clock: bool,
+    /// A tick during which the channel is known to be muted, so that an append reads nothing outside this value. With a
+    /// manual clock it stays [`NO_TICK`].
+    muted_tick: AtomicU64,
     /// Whether an append has asked for a wake that nobody has made yet.
     is_wake_due: AtomicBool,
     /// Whether a wake for the last append has found a sleeper.
@@ -270,10 +284,11 @@ impl AppendSignal {
         let topic = partition.topic.as_str();
         Self {
             activity: Arc::clone(activity),
-            slot: Slot::of(topic, partition.partition),
+            slot: activity.has_slots.then(|| activity.words.share(Slot::of(topic, partition.partition).0)),
             channel: channel_of(topic),
             salt: activity.fs.random() as u32,
             has_manual_clock: clock.is_manual(),
+            muted_tick: AtomicU64::new(NO_TICK),
             is_wake_due: AtomicBool::new(false),
             has_sleeper: AtomicBool::new(false),
         }
@@ -292,7 +307,7 @@ impl AppendSignal {
     #[cold]
     fn wake_early(&self) {
         // Relaxed: see `before_append`.
-        self.has_sleeper.store(self.activity.wake_early(self.channel), Ordering::Relaxed);
+        self.has_sleeper.store(self.activity.wake_early(self.channel, Clock::system().now()), Ordering::Relaxed);
     }
 
     /// Records that the log now ends at `end`. `now` is the time on the broker's clock. The caller holds the append lock,
@@ -300,8 +315,7 @@ impl AppendSignal {
     #[inline]
     pub(crate) fn appended(&self, end: Offset, now: Timestamp) {
         self.store(self.salt.wrapping_add(end as u32));
-        let tick = if self.has_manual_clock { Clock::system().now() } else { now };
-        if !self.activity.limiters[self.channel].is_muted(tick) {
+        if get(&self.muted_tick) != now.0.cast_unsigned() {
             // Release: pairs with the Acquire in `wake`, so another thread that takes the flag wakes after this append.
             self.is_wake_due.store(true, Ordering::Release);
         }
@@ -314,8 +328,8 @@ impl AppendSignal {
 
     #[inline]
     fn store(&self, value: u32) {
-        if self.activity.has_slots {
-            self.activity.words.store(self.slot.0, value);
+        if let Some(slot) = &self.slot {
+            slot.store(value);
         }
     }
 
@@ -331,9 +345,15 @@ impl AppendSignal {
     #[cold]
     fn wake(&self) {
         // Acquire: pairs with the Release in `appended`.
-        if self.is_wake_due.swap(false, Ordering::Acquire) && self.activity.wake(self.channel) {
+        if !self.is_wake_due.swap(false, Ordering::Acquire) {
+            return;
+        }
+        let tick = Clock::system().now();
+        if self.activity.wake(self.channel, tick) {
             // Relaxed: see `before_append`.
             self.has_sleeper.store(true, Ordering::Relaxed);
+        } else if !self.has_manual_clock && self.activity.limiters[self.channel].is_muted(tick) {
+            set(&self.muted_tick, tick.0.cast_unsigned());
         }
     }
 }
