@@ -133,8 +133,7 @@ impl FileCursor {
 
     /// Lets a background thread prepare the pages that the cursor reads next, if it is replaying a backlog.
     pub(crate) fn read_ahead(&mut self) {
-        if let Some(Place { map: Some(map), position, .. }) = &self.place
-            && let Some(job) = self.read_ahead.advance(map, *position)
+        if let Some(job) = self.place.as_ref().and_then(|place| place.read_ahead(&mut self.read_ahead))
             && self.files.data.fs.allows_threads()
         {
             // Without the thread, the reader faults the pages in itself.

@@ -11,6 +11,7 @@ use crate::clients::follower::cursor::files::{Anchor, SegmentKey};
 use crate::clients::follower::cursor::segment::OpenSegment;
 use crate::common::error::Result;
 use crate::common::types::Offset;
+use crate::log::read_ahead::{ReadAhead, ReadAheadJob};
 use crate::storage::frame::{self, ALIGN, Frame, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::mmap::Map;
 
@@ -189,6 +190,17 @@ impl Place {
         words.truncate(len as usize / size_of::<usize>());
         self.copied = frame.start..frame.start + len;
         Ok(())
+    }
+
+    /// Tells `read_ahead` of the cursor's progress, and returns its job if the cursor has a backlog.
+    #[inline]
+    pub(super) fn read_ahead(&self, read_ahead: &mut ReadAhead) -> Option<ReadAheadJob> {
+        let (map, position) = (self.map.as_ref()?, self.position);
+        // A cursor that keeps up with the writer makes short copies.
+        match self.copied.end - self.copied.start >= COPY_BYTES {
+            true => read_ahead.advance_unsynced(map, FrameLocation { generation: self.key.generation, position }),
+            false => read_ahead.advance(map, position),
+        }
     }
 
     /// Forgets the copied frames, and frees their buffer unless it is small.
