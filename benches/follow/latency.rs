@@ -9,11 +9,13 @@
 //!   The column for the reader's CPU time confirms that.
 //! - The plain socket stores nothing. The other socket side appends the record and then writes it to the socket, as an
 //!   application without followers would.
+//! - The futex side only wakes a parked thread, so it is the lower limit for any reader that sleeps until a send begins.
 
 use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::Stdio;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use headwater::{Acks, Record};
@@ -22,7 +24,7 @@ use crate::cleanup::discard;
 use crate::log::{self, producer, scratch_dir, value};
 use crate::reader::{Job, Reader, Report, Role, now};
 use crate::rounds::Options;
-use crate::sources::{InProcess, RECORD_BYTES};
+use crate::sources::{InProcess, Parked, RECORD_BYTES};
 use crate::table::{Spread, Target, alternate, print_head, print_row};
 
 const WARM_UP_MILLIS: f64 = 100.0;
@@ -36,6 +38,7 @@ enum Side {
     Socket {
         appends: bool,
     },
+    Futex,
     #[cfg(feature = "network")]
     Kafka,
 }
@@ -58,6 +61,7 @@ pub(crate) fn sleeping(options: &Options) {
         ("Append, then Unix domain socket", Side::Socket { appends: true }, Target::AtMost(1.0)),
         #[cfg(feature = "network")]
         ("Kafka listener, long-polling Fetch", Side::Kafka, Target::AtMost(0.2)),
+        ("Futex wake of a thread, no log", Side::Futex, Target::None),
         ("In-process consumer, blocking", Side::Consumer { spins: false }, Target::None),
     ];
     compare(options, 1_000.0, &rows);
@@ -115,6 +119,18 @@ fn measure(side: Side, pace: Pace) -> Round {
                 ours.write_all(&value).expect("cannot write to the socket");
             });
             (sends, reader.finish())
+        }
+        Side::Futex => {
+            let sent = AtomicU64::new(0);
+            thread::scope(|scope| {
+                let reader = scope.spawn(|| job.run(|| Parked::new(&sent, &value)));
+                let sends = pace.send(|| {
+                    // Release: pairs with the Acquire in `Parked::receive`.
+                    sent.fetch_add(1, Ordering::Release);
+                    reader.thread().unpark();
+                });
+                (sends, reader.join().expect("the parked thread panicked"))
+            })
         }
         #[cfg(feature = "network")]
         Side::Kafka => {

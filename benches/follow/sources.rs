@@ -1,9 +1,10 @@
-//! The ways to receive records: a consumer, a follower, a Unix domain socket and a minimal Kafka client.
+//! The ways to receive records: a consumer, a follower, a parked thread, a Unix domain socket and a minimal Kafka client.
 
 use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use headwater::{Consumer, Follower, FollowerConsumer, Start, Topic, WaitStrategy};
@@ -64,6 +65,30 @@ impl Source for FollowerConsumer {
         for record in &batch {
             see(record.offset(), record.value());
         }
+    }
+}
+
+/// A thread that parks until a counter increases. Each step of the counter stands for one record with the same value.
+pub(crate) struct Parked<'a> {
+    sent: &'a AtomicU64,
+    value: &'a [u8],
+    next: u64,
+}
+
+impl<'a> Parked<'a> {
+    pub(crate) fn new(sent: &'a AtomicU64, value: &'a [u8]) -> Self {
+        Self { sent, value, next: 0 }
+    }
+}
+
+impl Source for Parked<'_> {
+    fn receive(&mut self, mut see: impl FnMut(u64, &[u8])) {
+        // Acquire: pairs with the Release of the sender.
+        while self.sent.load(Ordering::Acquire) == self.next {
+            std::thread::park();
+        }
+        see(self.next, self.value);
+        self.next += 1;
     }
 }
 
