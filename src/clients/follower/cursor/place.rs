@@ -249,6 +249,7 @@ impl Place {
             buffer: last.buffer(),
             buffer_at: last.bytes.start,
             next,
+            passed: None,
             place: self,
         })
     }
@@ -276,6 +277,8 @@ pub(crate) struct Following<'a> {
     buffer: &'a [u8],
     buffer_at: u64,
     next: &'a mut Offset,
+    /// The byte position of the last frame that was returned. The place learns of that batch when this value is dropped.
+    passed: Option<u64>,
     place: &'a mut Place,
 }
 
@@ -296,7 +299,18 @@ impl<'a> Following<'a> {
         let place = FrameLocation { generation: self.place.key.generation, position };
         let Ok(Frame::Batch { batch, end }) = frame::decode(place, rest) else { return None };
         *self.next = batch.header().end_offset();
-        (self.place.position, self.place.last) = (end, Some(Seen::new(batch.header(), position)));
+        (self.place.position, self.passed) = (end, Some(position));
         Some((batch, at + HEAD_LEN as usize))
+    }
+}
+
+impl Drop for Following<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        if let Some(position) = self.passed
+            && let Ok(header) = BatchHeader::parse(&self.buffer[(position + HEAD_LEN - self.buffer_at) as usize..])
+        {
+            self.place.last = Some(Seen::new(&header, position));
+        }
     }
 }
