@@ -45,8 +45,8 @@ const UNANNOUNCED_RECHECK_MS: u64 = 100;
 
 /// A follower that is woken this often without finding records shares its channel with a partition that it does not read.
 const FUTILE_WAKES_MAX: u32 = 8;
-/// If such a wake ends a sleep within this time, the follower ignores wakes for [`PAUSE`]. That spares its CPU and the
-/// broker's.
+/// If two such wakes in a row each end a sleep within this time, the follower ignores wakes for [`PAUSE`]. That spares its
+/// CPU and the broker's. One is not enough, because a single append can cause two wakes.
 const HASTY_WAKE_NS: u64 = 200_000;
 const PAUSE: Duration = Duration::from_millis(2);
 
@@ -74,6 +74,8 @@ pub(super) struct Watch {
     since_wake: Option<Stopwatch>,
     /// The number of wakes since the last records.
     futile_wakes: u32,
+    /// Whether the last wake came within [`HASTY_WAKE_NS`].
+    was_hasty: bool,
     is_pause_due: bool,
     /// The sleep that a pool thread makes for a task, and its end. It outlives a cancelled wait, and serves the next.
     sleeping: Option<(BlockingTask<Wakeup>, Deadline)>,
@@ -152,6 +154,7 @@ impl Watch {
             since_activity: Stopwatch::start(),
             since_wake: None,
             futile_wakes: 0,
+            was_hasty: false,
             is_pause_due: false,
             sleeping: None,
         }
@@ -320,7 +323,8 @@ impl Watch {
             Wakeup::Woken { at, is_hasty } => {
                 (self.since_activity, self.since_wake) = (at, Some(at));
                 self.futile_wakes = self.futile_wakes.saturating_add(1);
-                self.is_pause_due = is_hasty && self.futile_wakes > FUTILE_WAKES_MAX;
+                self.is_pause_due = is_hasty && self.was_hasty && self.futile_wakes > FUTILE_WAKES_MAX;
+                self.was_hasty = is_hasty;
             }
         }
     }
@@ -329,5 +333,24 @@ impl Watch {
 impl fmt::Debug for Watch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Watch").field("dir", &self.dir).field("header", &self.snapshot.header).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::platform::fs::Simulated;
+
+    #[test]
+    fn only_a_series_of_hasty_futile_wakes_causes_a_pause() {
+        let mut watch = Watch::new(Arc::new(Simulated::memory()), Path::new("/d"), WaitStrategy::Park);
+        let mut pauses_after = |is_hasty| {
+            watch.end_sleep(Wakeup::Woken { at: Stopwatch::start(), is_hasty });
+            watch.is_pause_due
+        };
+        for _ in 0..2 * FUTILE_WAKES_MAX {
+            assert!(!pauses_after(false) && !pauses_after(true), "the two wakes of an occasional append");
+        }
+        assert!(pauses_after(true));
     }
 }

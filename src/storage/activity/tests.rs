@@ -51,6 +51,10 @@ fn sleeper_that_the_last_append_has_woken_is_woken_before_the_next() {
     let writer = ActivityWriter::open(&(Arc::new(Disk) as Arc<dyn Fs>), dir.path(), 0).expect("a writer");
     let reader = ActivityReader::open(&Disk, dir.path(), None).expect("a reader");
     let (signal, mut channels) = (AppendSignal::new(&writer, &partition, &Clock::system()), Channels::default());
+    if !reader.header().has_slots() {
+        // The broker wakes early only on file systems with slots.
+        return;
+    }
     channels.add("orders");
     let started = Instant::now();
     // An early wake that comes before the sleeper has fallen asleep is not repeated, so the test may need another try.

@@ -9,8 +9,9 @@
 //! - After [`MISSES_MAX`] calls in a row that found nobody, the followers are busy reading, and the channel is muted too.
 //!
 //! A thread on an idle core takes longer to wake than an append takes. So if the last wake has found a sleeper and the
-//! channel has been quiet since, an additional call is made *before* the append. A follower that arrives too early sleeps
-//! again, and the call after the append wakes it. It must not spin instead, because it may be on the writer's core.
+//! channel has been quiet since, a direct send to a standalone broker makes another call *before* its append. A follower
+//! that arrives too early sleeps again, and the call after the append wakes it. It must not spin instead, because it may be on
+//! the writer's core.
 //!
 //! A follower covers the appends that made no call by sleeping only briefly after it has seen activity.
 
@@ -39,9 +40,9 @@ pub(crate) const WAKE_GAP_NS: u64 = 20_000;
 const QUIET_NS: u64 = 100_000;
 /// The number of wakes in a row, within one tick, that may find no sleeper.
 const MISSES_MAX: u64 = 16;
-/// The time after a wake has found a sleeper before which its channel cannot be muted, in nanoseconds. The first
-/// miss follows an early wake at once.
-pub(crate) const UNMUTED_NS: u64 = (MISSES_MAX - 1) * WAKE_GAP_NS;
+/// The time after a wake has found a sleeper before which its channel cannot be muted, in nanoseconds. No gap
+/// precedes the first two misses.
+pub(crate) const UNMUTED_NS: u64 = (MISSES_MAX - 2) * WAKE_GAP_NS;
 /// How long all channels expect sleepers after a wake on any of them has found one, in nanoseconds.
 const SLEEPER_MEMORY_NS: u64 = 1_000_000_000;
 /// The free space above the broker's minimum without which the file gets no blocks. The last bytes of a disk are better
@@ -173,7 +174,8 @@ impl ActivityWriter {
     /// never keeps the append from making its own call.
     fn wake_early(&self, channel: usize, tick: Timestamp) -> bool {
         let (limiter, now_ns) = (&self.limiters[channel], self.started.elapsed_ns());
-        let is_quiet = now_ns >= get(&limiter.next_wake_ns) + QUIET_NS && !limiter.is_muted(tick);
+        // Without slots, a follower that arrives too early cannot see the append before it sleeps, and would miss its wake.
+        let is_quiet = self.has_slots && now_ns >= get(&limiter.next_wake_ns) + QUIET_NS && !limiter.is_muted(tick);
         let found_sleeper = is_quiet && self.wake_now(channel);
         if found_sleeper {
             limiter.finish(true, now_ns, tick, &self.expected_until_ns);
@@ -241,6 +243,10 @@ impl WakeLimiter {
         let misses = if get(&self.missed_tick) == tick { get(&self.misses) + 1 } else { 1 };
         set(&self.misses, misses);
         set(&self.missed_tick, tick);
+        if misses == 1 {
+            // A follower that was woken early may have read the records before this wake, and stop spinning within the gap.
+            set(&self.next_wake_ns, now_ns);
+        }
         if misses >= MISSES_MAX || now_ns >= get(expected_until_ns) {
             set(&self.muted_tick, tick);
         }
@@ -385,5 +391,17 @@ mod tests {
         assert_eq!(wakes(&limiter, 21, 400, true), 10 * TICK_NS / WAKE_GAP_NS, "a fast writer");
         assert_eq!(wakes(&limiter, 31, 400, false), 10 * MISSES_MAX, "a follower that is busy");
         assert_eq!(wakes(&limiter, 1_000, 400, false), 10, "the follower has left");
+    }
+
+    #[test]
+    fn only_the_first_miss_after_a_sleeper_starts_no_gap() {
+        let (limiter, expected) = (WakeLimiter::default(), AtomicU64::default());
+        let mut made = Vec::new();
+        limiter.finish(true, 0, Timestamp(1), &expected);
+        for now_ns in [1_000, 2_000, 3_000, 2_000 + WAKE_GAP_NS].into_iter().filter(|now_ns| limiter.begin(*now_ns)) {
+            limiter.finish(false, now_ns, Timestamp(1), &expected);
+            made.push(now_ns);
+        }
+        assert_eq!(made, [1_000, 2_000, 2_000 + WAKE_GAP_NS]);
     }
 }
