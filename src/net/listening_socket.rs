@@ -57,12 +57,13 @@ mod tests {
     use std::os::fd::AsFd;
 
     use super::*;
+    use crate::net::test_ports::free_address;
 
     #[test]
     fn address_is_free_while_a_copy_of_the_descriptor_is_open() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
         runtime.block_on(async {
-            let socket = ListeningSocket::from(TcpListener::bind("127.0.0.1:0").await.unwrap());
+            let socket = ListeningSocket::from(TcpListener::bind(free_address()).await.unwrap());
             let (address, _inherited) = (socket.local_addr().unwrap(), socket.as_fd().try_clone_to_owned().unwrap());
             drop(socket);
             TcpListener::bind(address).await.expect("the address is free");
