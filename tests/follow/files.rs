@@ -357,22 +357,23 @@ fn corruption_names_its_offsets_and_a_seek_gets_past_it() {
 }
 
 #[test]
-fn lost_partition_is_reported_from_every_start() {
+fn lost_partition_is_reported_to_every_reader_that_wants_its_records() {
     let dir = closed_log(8);
     fs::remove_dir_all(&partition_dirs(dir.path())[0]).unwrap();
     let follower = Follower::open(dir.path()).unwrap();
-    for start in [Start::Earliest, Start::Latest, Start::Offset(3), Start::Timestamp(Timestamp(0))] {
+    for start in [Start::Earliest, Start::Offset(3), Start::Timestamp(Timestamp(0))] {
         let polled = follower.consumer(start).topics(["t"]).build().and_then(|mut consumer| poll(&mut consumer));
         assert!(matches!(polled, Err(Error::Damaged(_))), "{start:?}: {polled:?}");
     }
     assert!(matches!(follower.offsets("t", 0), Err(Error::Damaged(_))));
 
-    // After a seek past the loss, the follower reads what a broker that skips it appends.
-    let mut consumer = follow(dir.path(), Start::Earliest);
+    // From the end, or after a seek past the loss, a follower reads what a broker that skips it appends.
+    let (mut consumer, mut latest) = (follow(dir.path(), Start::Earliest), follow(dir.path(), Start::Latest));
     assert_eq!(salvage(&mut consumer).1.len(), 1);
     let broker = Broker::builder().data_dir(dir.path()).on_corruption(OnCorruption::Skip).open().unwrap();
     send(&topic_in(&broker), 8..10, SIXTH);
     expect(&mut consumer, 8..10);
+    expect(&mut latest, 8..10);
 }
 
 #[test]

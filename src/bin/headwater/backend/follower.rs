@@ -163,7 +163,7 @@ impl FollowerReader<'_> {
     fn check_not_truncated(&self) -> Result<(), Failure> {
         for (place, position) in self.consumer.positions() {
             let Some(was) = self.directory.looked_up.get(&place).filter(|was| position < **was) else { continue };
-            let end = self.directory.follower.offsets(place.topic.as_str(), place.partition)?.end;
+            let end = self.directory.follower.offset_at(place.topic.as_str(), place.partition, Start::Latest)?;
             if end < *was {
                 let message = format!(
                     "offsets {end}..{was} of {place} were removed while the command was reading; see the alerts of the \

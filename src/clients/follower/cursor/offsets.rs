@@ -20,18 +20,18 @@ impl PartitionFiles {
     /// # Errors
     /// [`Error::Damaged`] if all files are missing, [`Error::TopicDeleted`], [`Error::UnsupportedVersion`], [`Error::Io`].
     pub(crate) fn offsets(&self) -> Result<Range<Offset>> {
-        self.scan(|scan| scan.known_offsets())
+        self.scan(|scan| scan.check_not_lost().and_then(|()| scan.offsets()))
     }
 
     /// Resolves `start` to an offset.
     ///
     /// # Errors
     /// [`Error::OffsetOutOfRange`] for an offset outside the log, [`Error::Damaged`] if a search by time reaches corrupt
-    /// data, and the errors of [`offsets`](Self::offsets).
+    /// or missing data, and the other errors of [`offsets`](Self::offsets).
     pub(crate) fn offset_of(&self, start: Start) -> Result<Offset> {
         self.scan(|scan| match start {
             Start::Earliest => Ok(scan.control.log_start),
-            Start::Latest => Ok(scan.known_offsets()?.end),
+            Start::Latest => Ok(scan.offsets()?.end),
             Start::Offset(offset) => match scan.offsets()? {
                 log if (log.start..=log.end).contains(&offset) => Ok(offset),
                 log => Err(self.out_of_range(offset, log)),
@@ -71,6 +71,7 @@ impl PartitionFiles {
 
 /// Returns the offset of the first record whose timestamp is at least `time`, or the log end offset if there is none.
 fn offset_for_time(scan: &mut Scan<'_>, time: Timestamp) -> Result<Offset> {
+    scan.check_not_lost()?;
     let from = scan.offset_before_time(time)?;
     let mut found = from;
     let stop = scan.run(from, from, None, &mut |batch, _| {

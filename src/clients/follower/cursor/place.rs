@@ -196,7 +196,7 @@ impl Place {
     #[inline]
     pub(super) fn read_ahead(&self, read_ahead: &mut ReadAhead) -> Option<ReadAheadJob> {
         let (map, position) = (self.map.as_ref()?, self.position);
-        // A cursor that keeps up with the writer makes short copies.
+        // A cursor that keeps up with the writer makes short copies, unless the batches are large.
         match self.copied.end - self.copied.start >= COPY_BYTES {
             true => read_ahead.advance_unsynced(map, FrameLocation { generation: self.key.generation, position }),
             false => read_ahead.advance(map, position),

@@ -76,13 +76,11 @@ impl<'a> Scan<'a> {
         Ok(self.control.log_start..self.end(Offset::MAX)?)
     }
 
-    /// Returns the same range as [`offsets`](Self::offsets), but fails with [`Error::Damaged`] if the partition's files are
-    /// lost. Its end is then only the offset at which a broker would continue.
-    pub(super) fn known_offsets(&mut self) -> Result<Range<Offset>> {
-        match self.is_lost {
-            true => Err(self.files.corrupt(self.files.dir(), 0, 0..OFFSETS_MAX, "the partition's files are missing")),
-            false => self.offsets(),
-        }
+    /// Fails with [`Error::Damaged`] if the partition's files are lost. Its end is then only the offset at which a broker
+    /// would continue.
+    pub(super) fn check_not_lost(&self) -> Result<()> {
+        let lost = if self.is_lost { 0..OFFSETS_MAX } else { 0..0 };
+        self.report(self.files.dir(), 0, lost, "the partition's files are missing")
     }
 
     /// Returns the log end offset. Corruption below offset `wanted` is skipped.
