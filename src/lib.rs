@@ -437,9 +437,10 @@
 //!
 //! ## Shutdown and recovery
 //!
-//! Dropping a broker loses no acknowledged record, and waits only briefly for its background services to stop.
+//! Dropping a broker loses no acknowledged record, and waits up to a second for its background services to stop.
 //! [`Broker::close`] sends buffered records, fsyncs, and returns an error if that fails or exceeds its timeout. It also closes
-//! the memory topics, whose remaining values stay readable. After reopening, [`Topic::recovery`] reports how each partition was last shut down:
+//! the memory topics, whose remaining values stay readable. After reopening, [`Topic::recovery`] reports how each
+//! partition was last shut down:
 //!
 //! ```
 //! # use headwater::{Acks, Broker, Record, ShutdownKind, fs::Simulated};
