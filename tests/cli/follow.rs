@@ -226,6 +226,21 @@ fn directory_in_use_gives_the_output_of_its_broker_and_of_a_closed_directory() {
 }
 
 #[test]
+fn start_at_a_deleted_offset_gives_a_warning() {
+    let dir = directory();
+    let broker = builder(dir.path()).open().unwrap();
+    fill(&broker);
+    broker.topic("t").open().unwrap().delete_records_before(0, 2).unwrap();
+    let warning = "warning: offsets 1..2 of t-0 have been deleted, so reading starts at 2\n";
+    for words in ["consume t --from 1", "export t --format value --from 1"] {
+        assert_eq!(on_dir(dir.path(), words), (0, "third\n".into(), warning.into()), "{words}");
+    }
+    for words in ["consume t --from 2", "consume t"] {
+        assert_eq!(on_dir(dir.path(), words), success("third\n"), "{words}");
+    }
+}
+
+#[test]
 fn writing_commands_reject_a_directory_in_use_and_name_the_remedy() {
     let dir = directory();
     let broker = builder(dir.path()).open().unwrap();

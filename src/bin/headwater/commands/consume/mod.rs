@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use headwater::client::Positions;
-use headwater::{IsolationLevel, PartitionId, Start, TopicName, TopicPartition};
+use headwater::{IsolationLevel, Offset, PartitionId, Start, TopicName, TopicPartition};
 
 use crate::args::offset::{OffsetRange, Origin, parse_offset_range, parse_origin};
 use crate::args::position::parse_position;
@@ -163,6 +163,9 @@ impl RangeOptions {
             let message = format!("partition {place} was deleted while the command was starting");
             return Err(Failure::new(Exit::NotFound, "unknown_partition", message));
         }
+        if let Origin::At(Start::Offset(wanted)) = origin {
+            warn_of_deleted(wanted, &starts);
+        }
         match origin {
             Origin::At(_) => Ok(starts),
             Origin::AfterStart(count) => {
@@ -190,6 +193,19 @@ impl RangeOptions {
         ends.retain(|place, _| self.partition.is_empty() || self.partition.contains(&place.partition));
         Ok(ends)
     }
+}
+
+/// Prints a warning if any partition starts after the offset `wanted`, because its earlier records have been deleted.
+fn warn_of_deleted(wanted: Offset, starts: &Positions) {
+    let mut later = starts.iter().filter(|(_, start)| **start > wanted);
+    let Some((place, start)) = later.next() else { return };
+    let others = match later.count() {
+        0 => String::new(),
+        count => format!("; {count} more partition(s) also start after offset {wanted}"),
+    };
+    print_stderr(format_args!(
+        "warning: offsets {wanted}..{start} of {place} have been deleted, so reading starts at {start}{others}"
+    ));
 }
 
 impl Consume {
