@@ -32,7 +32,8 @@ pub(crate) const NO_TLS: &str = "this build of headwater has no TLS support; reb
                                  `cargo install --path . --features cli,tls`, which needs a C compiler";
 
 /// The commands that need no broker of their own for a data directory.
-const READING_COMMANDS: &str = "`consume`, `export`, `topics list`, `topics describe`, `dump` and `verify`";
+const READING_COMMANDS: &str =
+    "`consume` without `--group`, `export`, `topics list`, `topics describe`, `dump` and `verify`";
 
 /// The process exit code of a failed command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
