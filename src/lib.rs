@@ -437,7 +437,7 @@
 //!
 //! ## Shutdown and recovery
 //!
-//! Dropping a broker loses no acknowledged record, but waits for its listeners (up to 1 s) and pipelines (5 s each) to stop.
+//! Dropping a broker loses no acknowledged record, but waits for its listeners (up to 1 s) and pipelines (up to 5 s) to stop.
 //! [`Broker::close`] sends buffered records, fsyncs, and returns an error if that fails or exceeds its timeout. It also closes
 //! the memory topics, whose remaining values stay readable. After reopening, [`Topic::recovery`] reports how each
 //! partition was last shut down:
