@@ -52,8 +52,12 @@ impl ReadAhead {
         let behind = std::mem::replace(last, step)..step;
         let ahead = step + STEP..end.min(step + 2 * STEP);
         let is_sequential = !behind.is_empty() && behind.end - behind.start <= 2 * STEP;
-        let job = || ReadAheadJob { map: Arc::downgrade(map), ahead: ahead.clone(), behind, frame: None };
-        (is_sequential && !ahead.is_empty()).then(job)
+        (is_sequential && !ahead.is_empty()).then(|| ReadAheadJob {
+            map: Arc::downgrade(map),
+            ahead,
+            behind,
+            frame: None,
+        })
     }
 }
 

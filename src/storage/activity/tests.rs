@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tempfile::TempDir;
+
 use crate::common::types::{Timestamp, TopicName, TopicPartition};
 use crate::platform::fs::{Disk, Fs};
 use crate::platform::time::Clock;
@@ -13,13 +15,19 @@ use crate::storage::activity::writer::{ActivityWriter, AppendSignal};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Repeats `signal` until a thread that sleeps on the channel of the topic "orders" has been woken.
-fn assert_wakes(mut signal: impl FnMut(&Arc<ActivityWriter>)) {
+/// Returns a new directory, both sides of its `activity` file, and the channel of the topic "orders".
+fn open() -> (TempDir, Arc<ActivityWriter>, Arc<ActivityReader>, Channels) {
     let dir = tempfile::tempdir().expect("a directory");
     let writer = ActivityWriter::open(&(Arc::new(Disk) as Arc<dyn Fs>), dir.path(), 0).expect("a writer");
     let reader = ActivityReader::open(&Disk, dir.path(), None).expect("a reader");
     let mut channels = Channels::default();
     channels.add("orders");
+    (dir, writer, reader, channels)
+}
+
+/// Repeats `signal` until a thread that sleeps on the channel of the topic "orders" has been woken.
+fn assert_wakes(mut signal: impl FnMut(&Arc<ActivityWriter>)) {
+    let (_dir, writer, reader, channels) = open();
     // This finds no sleeper, which mutes the channel.
     signal(&writer);
     let sleep = move || while reader.sleep(channels, TIMEOUT, || false) != Some(SleepEnd::Woken) {};
@@ -47,15 +55,12 @@ fn appends_wake_a_sleeper_even_if_the_clock_of_the_broker_stands_still() {
 #[test]
 fn sleeper_that_the_last_append_has_woken_is_woken_before_the_next() {
     let partition = TopicPartition { topic: TopicName::new("orders").unwrap(), partition: 0 };
-    let dir = tempfile::tempdir().expect("a directory");
-    let writer = ActivityWriter::open(&(Arc::new(Disk) as Arc<dyn Fs>), dir.path(), 0).expect("a writer");
-    let reader = ActivityReader::open(&Disk, dir.path(), None).expect("a reader");
-    let (signal, mut channels) = (AppendSignal::new(&writer, &partition, &Clock::system()), Channels::default());
+    let (_dir, writer, reader, channels) = open();
+    let signal = AppendSignal::new(&writer, &partition, &Clock::system());
     if !reader.header().has_slots() {
         // The broker wakes early only on file systems with slots.
         return;
     }
-    channels.add("orders");
     let started = Instant::now();
     // An early wake that comes before the sleeper has fallen asleep is not repeated, so the test may need another try.
     loop {
