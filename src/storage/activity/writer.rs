@@ -6,6 +6,7 @@
 //! - Without a recent sleeper, the first append in each tick of the coarse clock makes one call. If that finds nobody, the
 //!   channel is *muted* for the rest of the tick, and an append only compares two times.
 //! - With a recent sleeper, every append makes a call, unless the previous call was less than [`WAKE_GAP_NS`] ago.
+//!   The first call that finds nobody does not count for that limit.
 //! - After [`MISSES_MAX`] calls in a row that found nobody, the followers are busy reading, and the channel is muted too.
 //!
 //! A thread on an idle core takes longer to wake than an append takes. So if the last wake has found a sleeper and the
@@ -40,8 +41,8 @@ pub(crate) const WAKE_GAP_NS: u64 = 20_000;
 const QUIET_NS: u64 = 100_000;
 /// The number of wakes in a row, within one tick, that may find no sleeper.
 const MISSES_MAX: u64 = 16;
-/// The time after a wake has found a sleeper before which its channel cannot be muted, in nanoseconds. No gap
-/// precedes the first two misses.
+/// The time after a wake has found a sleeper before which its channel cannot be muted, in nanoseconds. The first
+/// two wakes that find no sleeper may come at once, and only the others are [`WAKE_GAP_NS`] apart.
 pub(crate) const UNMUTED_NS: u64 = (MISSES_MAX - 2) * WAKE_GAP_NS;
 /// How long all channels expect sleepers after a wake on any of them has found one, in nanoseconds.
 const SLEEPER_MEMORY_NS: u64 = 1_000_000_000;
@@ -244,7 +245,8 @@ impl WakeLimiter {
         set(&self.misses, misses);
         set(&self.missed_tick, tick);
         if misses == 1 {
-            // A follower that was woken early may have read the records before this wake, and stop spinning within the gap.
+            // Allow the next wake at once. After an early wake, the follower may have read the records before this call. It
+            // then falls asleep less than `WAKE_GAP_NS` from now, and would sleep through an append that made no call.
             set(&self.next_wake_ns, now_ns);
         }
         if misses >= MISSES_MAX || now_ns >= get(expected_until_ns) {
