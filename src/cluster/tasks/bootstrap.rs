@@ -51,6 +51,10 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
         for seed in node.seeds() {
             let Some(greeting) = greet(node, &seed).await else { continue };
             if greeting.cluster.is_some() {
+                // The cluster may have formed with this node as an initial member. Joining would reserve a second ID.
+                if let Some(identity) = node.identity() {
+                    return Ok(identity);
+                }
                 has_met_a_member = true;
                 match join(node, &seed, attempt).await {
                     Some(Ok(bootstrap)) => {
@@ -249,6 +253,23 @@ mod tests {
             let members = std::iter::repeat_with(members).take(100).find(wait).expect("the cluster has begun");
             assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2, 3]);
         }
+    }
+
+    /// An initial member receives its identity while it pauses between two attempts. The others can complete the
+    /// bootstrap before its next attempt.
+    #[test]
+    fn initial_member_with_identity_does_not_ask_to_join() {
+        let initial_members = Founders::new();
+        let brokers = [0, 1, 2].map(|at| initial_members.open(at));
+        let nodes = brokers.each_ref().map(|it| Arc::clone(it.cluster().expect("a cluster").node().expect("a member")));
+        brokers[0].topic("orders").create().expect("created");
+        while nodes.iter().any(|node| node.members().is_empty()) {
+            std::thread::sleep(ROUND);
+        }
+        let last_id = || nodes[0].shard(0).state.members().last_id;
+        let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+        assert_eq!(runtime.block_on(obtain_identity(&nodes[2])).expect("an identity").node, 3);
+        assert_eq!(last_id(), 3, "no further node ID was reserved");
     }
 
     /// The forgotten vote may have elected a leader that has acknowledged writes.
