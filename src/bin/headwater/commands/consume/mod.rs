@@ -358,7 +358,14 @@ fn join<'a>(
     };
     // A committed offset is valid up to the log end offset, even if it is behind an open transaction.
     store.set_isolation_level(IsolationLevel::ReadUncommitted);
-    topics.iter().try_for_each(|topic| reset_if_out_of_range(store, group, topic, from))?;
+    for topic in topics {
+        reset_if_out_of_range(store, group, topic, from)?;
+        if let Some(Start::Offset(wanted)) = from {
+            let mut starts = store.positions(topic, Start::Offset(wanted))?;
+            store.committed(group)?.iter().for_each(|(place, _)| _ = starts.remove(place));
+            warn_of_deleted(wanted, &starts);
+        }
+    }
     store.set_isolation_level(isolation_level);
     store.join(group, topics, from.unwrap_or(Start::Earliest))
 }
