@@ -37,7 +37,7 @@ pub struct ClusterStatus {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MemberStatus {
-    /// The node ID, which is never reused within the cluster.
+    /// The node ID, which is never reused within the cluster. An interrupted join can leave a gap in the IDs.
     pub id: u64,
     /// The configured name of the node, unique among the members.
     pub name: String,

@@ -262,14 +262,15 @@ mod tests {
         let initial_members = Founders::new();
         let brokers = [0, 1, 2].map(|at| initial_members.open(at));
         let nodes = brokers.each_ref().map(|it| Arc::clone(it.cluster().expect("a cluster").node().expect("a member")));
-        brokers[0].topic("orders").create().expect("created");
-        while nodes.iter().any(|node| node.members().is_empty()) {
-            std::thread::sleep(ROUND);
-        }
-        let last_id = || nodes[0].shard(0).state.members().last_id;
+        let asking = async {
+            while nodes.iter().any(|node| node.members().is_empty()) {
+                tokio::time::sleep(ROUND).await;
+            }
+            obtain_identity(&nodes[2]).await.expect("an identity")
+        };
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        assert_eq!(runtime.block_on(obtain_identity(&nodes[2])).expect("an identity").node, 3);
-        assert_eq!(last_id(), 3, "no further node ID was reserved");
+        let identity = runtime.block_on(async { timeout(Duration::from_secs(60), asking).await }).expect("in time");
+        assert_eq!((identity.node, nodes[0].shard(0).state.members().last_id), (3, 3));
     }
 
     /// The forgotten vote may have elected a leader that has acknowledged writes.
