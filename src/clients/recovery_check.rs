@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::broker::topic::data_dir::TOPICS;
+use crate::broker::topic::data_dir::{TOPICS, segments};
 use crate::broker::topic::metadata::MetadataStore;
 use crate::clients::inspect::Directory;
 use crate::common::error::{Error, Result};
@@ -12,13 +12,14 @@ use crate::common::types::TopicName;
 use crate::platform::fs::{Disk, Fs};
 use crate::storage::control_file::{Control, Owner, ShutdownState};
 use crate::storage::file_name::{FileName, partition_dir};
+use crate::storage::recovery::{OFFSETS_MAX, count_restored};
 use crate::storage::segment::header::Header;
 
 impl Directory {
     /// Returns those of `topics` in which recovery may restore, remove or miss records (F-17, steps 5 and 6): a
     /// partition was open when the machine went down, has failed, or lacks its control file, its last fsynced records or the
-    /// header of their segment. After a crash of only the broker's process, the files are complete. Reads no records, and
-    /// takes no lock.
+    /// header of their segment, or has restored segments that recovery ignores. After a crash of only the broker's process,
+    /// the files are complete. Reads no records, and takes no lock.
     ///
     /// # Errors
     /// [`Error::NotADataDirectory`], [`Error::UnsupportedVersion`], [`Error::Io`].
@@ -58,5 +59,7 @@ fn is_complete(fs: &dyn Fs, dir: &Path, owner: Owner, boot_id: u128) -> Result<b
         matches!(Header::read(&*file, point.segment, owner), Ok(Ok(_)))
             && (is_empty || file.len().is_ok_and(|len| len >= point.position))
     });
-    Ok(is_current && is_intact)
+    let has_restored = control.log_start == OFFSETS_MAX
+        && count_restored(&control, &Vec::from_iter(segments(fs, dir, owner)?.into_keys())) > 0;
+    Ok(is_current && is_intact && !has_restored)
 }

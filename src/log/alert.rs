@@ -16,6 +16,7 @@ use crate::common::types::{Offset, TopicPartition};
 use crate::memory;
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
+use crate::storage::file_name::CONTROL;
 use crate::storage::truncation::QuarantinedTail;
 
 /// An event that the broker's operator should know about; see [`Broker::alerts`](crate::Broker::alerts). Its `Display`
@@ -132,6 +133,15 @@ pub enum Alert {
         /// The path of the file that was rebuilt.
         path: PathBuf,
     },
+    /// Segments were restored to a partition after the loss of all its files had been
+    /// [skipped](crate::OnCorruption::Skip). They precede the log start offset, so they are not read. They are kept
+    /// until that offset advances. The [operations guide](crate::docs::operations#salvage) explains how to read them.
+    SegmentsIgnored {
+        /// The partition to which the segments were restored.
+        partition: TopicPartition,
+        /// The segment files, in offset order.
+        paths: Vec<PathBuf>,
+    },
     /// A file of the shared write-ahead log is corrupt. Its valid entries are still used. If the machine lost power,
     /// acknowledged records that only the corrupt part held are lost, and their offsets may be reused.
     WalCorrupt {
@@ -231,6 +241,12 @@ impl fmt::Display for Alert {
             }
             Self::FileRebuilt { partition, path } => {
                 write!(f, "{} of {partition} was missing or unusable and was rebuilt from the log", path.display())
+            }
+            Self::SegmentsIgnored { partition, paths } => {
+                let cause = "are not read, because their offsets were skipped when the partition's files were missing";
+                write!(f, "{} restored segment(s) of {partition} {cause}", paths.len())?;
+                let control = paths.first().map(|path| path.with_file_name(CONTROL)).unwrap_or_default();
+                write!(f, "; to read them, stop the broker and delete {}", control.display())
             }
             Self::WalCorrupt { path, position } => {
                 let risk = "acknowledged records may be lost if the machine lost power";

@@ -821,9 +821,12 @@ impl ClockObserver for Log {
 /// A half-written last batch is normal after a crash and raises no alert. Neither does the loss of a replica's unsynced
 /// segment, because other nodes still have those records.
 fn alert(LogSpec { alerts, is_replica, .. }: &LogSpec, report: &RecoveryReport) {
-    let RecoveryReport { partition, end_offset, torn, quarantined, skipped, corrupt, rebuilt, .. } = report;
+    let RecoveryReport { partition, end_offset, torn, quarantined, skipped, corrupt, rebuilt, ignored, .. } = report;
     for path in rebuilt {
         alerts.raise_and_retain(Alert::FileRebuilt { partition: partition.clone(), path: path.clone() });
+    }
+    if !ignored.is_empty() {
+        alerts.raise_and_retain(Alert::SegmentsIgnored { partition: partition.clone(), paths: ignored.clone() });
     }
     for damage in skipped.iter().chain(corrupt) {
         alerts.raise_and_retain(Alert::CorruptionFound { damage: Arc::new(damage.clone()) });

@@ -76,6 +76,8 @@ pub struct RecoveryReport {
     pub corrupt: Vec<Corruption>,
     /// Files that were missing or unusable, and whose content was rebuilt from the segments.
     pub rebuilt: Vec<PathBuf>,
+    /// Segments that are kept but not read; see [`Alert::SegmentsIgnored`](crate::Alert::SegmentsIgnored).
+    pub ignored: Vec<PathBuf>,
 }
 
 /// The way in which a partition was last shut down.
@@ -144,6 +146,8 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     let is_rebuilt = control.is_none() && !bases.is_empty();
     let ended = ended(control.as_ref(), bases.is_empty(), boot_id);
     let mut control = control.unwrap_or_else(|| rebuilt(&bases, boot_id));
+    let ignored =
+        bases.drain(..count_restored(&control, &bases)).map(|base| FileName::Segment(base).path(dir)).collect();
     if is_before_start(&control, &bases) {
         // Make the log start offset durable first. It may be only in the page cache, and after a power failure the log
         // would then start in segments that were deleted.
@@ -192,6 +196,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
         skipped,
         corrupt,
         rebuilt: is_rebuilt.then(|| dir.join(CONTROL)).into_iter().collect(),
+        ignored,
     };
     let mut recovered = Recovered {
         bases,
@@ -350,6 +355,17 @@ impl Listing {
         }
         Ok(())
     }
+}
+
+/// Returns how many of the segments at `bases` were restored after the loss of all the partition's files had been
+/// skipped. They precede the log start offset, but must not be removed, because they may be the only copy.
+pub(crate) fn count_restored(control: &Control, bases: &[Offset]) -> usize {
+    let is_after_loss = control.log_start == OFFSETS_MAX;
+    let mut count = 0;
+    while is_after_loss && is_before_start(control, &bases[count..]) {
+        count += 1;
+    }
+    count
 }
 
 /// Returns whether the first segment lies entirely before the log start offset. That happens when its deletion was

@@ -401,3 +401,24 @@ fn last_segment_that_is_missing_or_has_a_bad_header_is_corruption() {
     fs::remove_file(segment).unwrap();
     expect_corruption();
 }
+
+#[test]
+fn reading_names_the_remedy_for_a_segment_restored_after_a_skipped_loss() {
+    let dir = directory();
+    let broker = builder(dir.path()).open().unwrap();
+    fill(&broker);
+    let partition = dir.path().join("topics").join(format!("{}-0", broker.topic("t").open().unwrap().id()));
+    broker.close(DEADLINE).unwrap();
+    let (segment, saved) = (partition.join(format!("{:020}.log", 0)), dir.path().join("saved"));
+    fs::rename(&segment, &saved).unwrap();
+    fs::remove_dir_all(&partition).unwrap();
+    assert_eq!(on_dir(dir.path(), "consume t --on-damage skip").0, 0);
+    assert_eq!(on_dir(dir.path(), "consume t"), success(""));
+
+    fs::rename(saved, segment).unwrap();
+    let (control, (code, stdout, stderr)) = (partition.join("control"), on_dir(dir.path(), "consume t"));
+    let remedy = format!("stop the broker and delete {}", control.display());
+    assert!(code == 0 && stdout.is_empty() && stderr.contains(&remedy), "{code}: {stdout}{stderr}");
+    fs::remove_file(control).unwrap();
+    assert_eq!(on_dir(dir.path(), "consume t").1, "first\nsecond\nthird\n");
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
-use headwater::{Alert, Broker, CleanupPolicy, Error, Record, ShutdownKind, Timestamp, Topic};
+use headwater::{Alert, Broker, CleanupPolicy, Error, OnCorruption, Record, ShutdownKind, Timestamp, Topic};
 
 use crate::support::{
     DATA, SMALL, builder_on, close, files, numbered, open_on, reader, segments, simulated_fs, small_topic,
@@ -283,6 +283,34 @@ fn partition_with_missing_records_fails_to_open() {
             }
             assert!(fs.read_file(segment).ok() == before, "{ended}, {what}: the segment was changed");
         }
+    }
+}
+
+#[test]
+fn segment_restored_after_a_skipped_loss_is_kept_with_alert() {
+    for new in [numbered(0..0), numbered(3..5)] {
+        let fs = simulated_fs();
+        let broker = open_on(&fs);
+        let topic = small_topic(&broker, "t");
+        send_synced(&topic, numbered(0..3));
+        let segment = segments(&fs, &topic).remove(0);
+        let (saved, control) = (segment.with_extension("saved"), segment.with_file_name("control"));
+        close(broker);
+        fs.rename(&segment, &saved).expect("moved");
+        fs.remove(&control).expect("removed");
+        let skipping = || builder_on(&fs).on_corruption(OnCorruption::Skip).open().expect("a broker");
+        let broker = skipping();
+        send_synced(&small_topic(&broker, "t"), new.clone());
+        close(broker);
+
+        fs.rename(&saved, &segment).expect("moved back");
+        let broker = open_on(&fs);
+        assert_eq!(values(&small_topic(&broker, "t")), new);
+        assert!(matches!(&*alerts(&broker), [Alert::SegmentsIgnored { paths, .. }] if *paths == [segment.clone()]));
+        close(broker);
+
+        fs.remove(&control).expect("removed");
+        assert_eq!(values(&small_topic(&skipping(), "t")), [numbered(0..3), new].concat());
     }
 }
 

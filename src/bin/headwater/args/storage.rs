@@ -26,7 +26,7 @@ enum Policy {
     /// Stop with an error that names the file and the offsets
     Refuse,
     /// Continue with the next valid batch, and print the offsets that were skipped. A partition whose files are all
-    /// missing starts again at a higher offset, which cannot be undone; restore its directory first if you can
+    /// missing starts again at a higher offset, even if you only read; restore its directory first if you can
     Skip,
     /// Skip, after copying the file to quarantine/ in the data directory
     Quarantine,
