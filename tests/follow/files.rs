@@ -388,6 +388,21 @@ fn corrupt_compacted_segment_is_not_taken_for_a_gap() {
     assert_eq!(salvage(&mut follow(dir.path(), Start::Earliest)), (vec![20, 22, 23, 24, 25], vec![(21, 22)]));
 }
 
+/// A segment from an older copy of the partition has replaced one with other batches.
+#[test]
+fn batch_that_spans_the_recovery_point_is_corrupt() {
+    let old = closed_log(0);
+    let dir = copy_of(old.path());
+    for (dir, len) in [(&old, SIXTH), (&dir, 100)] {
+        let broker = open_dir(dir.path());
+        send(&topic_in(&broker), 0..2, len);
+        close(broker);
+    }
+    fs::copy(segment(old.path(), 0), segment(dir.path(), 0)).expect("copied");
+    let error = poll(&mut follow(dir.path(), Start::Earliest)).expect_err("the poll fails");
+    assert!(matches!(&error, Error::Damaged(damage) if (damage.from, damage.to) == (0, 2)), "{error}");
+}
+
 #[test]
 fn unsynced_frame_is_corrupt_only_if_another_follows_it() {
     for (index, expected) in [(3, (vec![0, 1, 2, 4], vec![(3, 4)])), (4, (vec![0, 1, 2, 3], Vec::new()))] {

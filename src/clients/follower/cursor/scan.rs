@@ -274,6 +274,10 @@ impl<'a> Scan<'a> {
             };
             let reason = match frame {
                 Ok(Frame::Pad) => return Ok(ControlFlow::Continue(expected)),
+                // The control file describes another segment of this name.
+                Ok(Frame::Batch { end, .. }) if (position + 1..end).contains(&segment.synced(point)) => {
+                    "a batch spans the recovery point"
+                }
                 Ok(Frame::Batch { batch, end }) if batch.header().base_offset >= expected => {
                     let offset = batch.header().base_offset;
                     // Compaction leaves gaps in the offsets, but a lost frame would be invalid bytes.
