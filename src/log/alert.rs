@@ -16,7 +16,6 @@ use crate::common::types::{Offset, TopicPartition};
 use crate::memory;
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
-use crate::storage::file_name::CONTROL;
 use crate::storage::truncation::QuarantinedTail;
 
 /// An event that the broker's operator should know about; see [`Broker::alerts`](crate::Broker::alerts). Its `Display`
@@ -135,7 +134,7 @@ pub enum Alert {
     },
     /// Segments were restored to a partition after the loss of all its files had been
     /// [skipped](crate::OnCorruption::Skip). They precede the log start offset, so they are not read. They are kept
-    /// until that offset advances. The [operations guide](crate::docs::operations#salvage) explains how to read them.
+    /// until that offset advances. The [operations guide](crate::docs::operations#salvage) explains how to recover their records.
     SegmentsIgnored {
         /// The partition to which the segments were restored.
         partition: TopicPartition,
@@ -244,9 +243,8 @@ impl fmt::Display for Alert {
             }
             Self::SegmentsIgnored { partition, paths } => {
                 let cause = "are not read, because their offsets were skipped when the partition's files were missing";
-                write!(f, "{} restored segment(s) of {partition} {cause}", paths.len())?;
-                let control = paths.first().map(|path| path.with_file_name(CONTROL)).unwrap_or_default();
-                write!(f, "; to read them, stop the broker and delete {}", control.display())
+                let remedy = "move them out before they are deleted, and see \"Salvage\" in the operations guide";
+                write!(f, "{} restored segment(s) of {partition} {cause}; {remedy}", paths.len())
             }
             Self::WalCorrupt { path, position } => {
                 let risk = "acknowledged records may be lost if the machine lost power";

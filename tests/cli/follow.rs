@@ -403,7 +403,7 @@ fn last_segment_that_is_missing_or_has_a_bad_header_is_corruption() {
 }
 
 #[test]
-fn reading_names_the_remedy_for_a_segment_restored_after_a_skipped_loss() {
+fn reading_reports_a_segment_restored_after_a_skipped_loss() {
     let dir = directory();
     let broker = builder(dir.path()).open().unwrap();
     fill(&broker);
@@ -416,9 +416,9 @@ fn reading_names_the_remedy_for_a_segment_restored_after_a_skipped_loss() {
     assert_eq!(on_dir(dir.path(), "consume t"), success(""));
 
     fs::rename(saved, segment).unwrap();
-    let (control, (code, stdout, stderr)) = (partition.join("control"), on_dir(dir.path(), "consume t"));
-    let remedy = format!("stop the broker and delete {}", control.display());
-    assert!(code == 0 && stdout.is_empty() && stderr.contains(&remedy), "{code}: {stdout}{stderr}");
-    fs::remove_file(control).unwrap();
+    let (code, stdout, stderr) = on_dir(dir.path(), "consume t");
+    let is_reported = stderr.contains("1 restored segment(s) of t-0 are not read");
+    assert!(code == 0 && stdout.is_empty() && is_reported, "{code}: {stdout}{stderr}");
+    fs::remove_file(partition.join("control")).unwrap();
     assert_eq!(on_dir(dir.path(), "consume t").1, "first\nsecond\nthird\n");
 }

@@ -307,6 +307,9 @@ fn segment_restored_after_a_skipped_loss_is_kept_with_alert() {
         let broker = open_on(&fs);
         assert_eq!(values(&small_topic(&broker, "t")), new);
         assert!(matches!(&*alerts(&broker), [Alert::SegmentsIgnored { paths, .. }] if *paths == [segment.clone()]));
+        broker.backup("/copy").expect("backed up");
+        let copy = builder_on(&fs).data_dir("/copy").open().expect("the backup");
+        assert_eq!((values(&small_topic(&copy, "t")), alerts(&copy)), (new.clone(), Vec::new()));
         close(broker);
 
         fs.remove(&control).expect("removed");

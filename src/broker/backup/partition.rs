@@ -20,7 +20,7 @@ use crate::platform::fs::File;
 use crate::platform::time::Deadline;
 use crate::storage::control_file::{Control, ControlFile, Owner, RecoveryPoint, ShutdownState};
 use crate::storage::file_name::{CONTROL, FileName, partition_dir};
-use crate::storage::recovery::OFFSETS_MAX;
+use crate::storage::recovery::{OFFSETS_MAX, count_restored};
 use crate::storage::scanner::FrameScanner;
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::{Header, HeaderError, VERSION_SUPPORTED};
@@ -235,7 +235,8 @@ impl<'a> PartitionCopy<'a> {
         }
         let start = control.map(|control| control.log_start).or(listed.first().map(|first| first.base));
         let deleted = listed.partition_point(|segment| Some(segment.base) <= start).saturating_sub(1);
-        listed.drain(..deleted);
+        let bases = Vec::from_iter(listed.iter().map(|segment| segment.base));
+        listed.drain(..deleted.max(control.map_or(0, |control| count_restored(&control, &bases))));
 
         let is_listed = |copy: &SegmentCopy| {
             let at = listed.binary_search_by_key(&copy.header.base_offset, |segment| segment.base);
