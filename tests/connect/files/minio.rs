@@ -120,6 +120,9 @@ fn check_explains_wrong_keys_and_buckets_and_writes_nothing() {
     let mut minio = Minio::new("http");
     minio.start(minio.bucket());
     let with = |name, key, secret| S3Bucket::new(&minio.endpoint, name, Secret::new(key), Secret::new(secret));
+    // MinIO accepts its root key before it has loaded the other users. Until then, it answers other keys with 503.
+    let other = || FileSink::s3(with("lake", "PRIVATEOTHER", SECRET_KEY)).check("lake");
+    until("MinIO to load its users", || !matches!(other(), Err(ConnectorError::Retry { .. })));
     for (bucket, advice) in [
         (with("pond", ACCESS_KEY, SECRET_KEY), "create the bucket"),
         (with("lake", "PRIVATEOTHER", SECRET_KEY), "correct the access key"),
