@@ -238,16 +238,7 @@ fn start_at_a_deleted_offset_gives_a_warning() {
     for words in ["consume t --from 2", "consume t"] {
         assert_eq!(on_dir(dir.path(), words), success("third\n"), "{words}");
     }
-}
-
-#[test]
-fn new_group_that_starts_at_a_deleted_offset_gives_a_warning() {
-    let dir = directory();
-    let broker = builder(dir.path()).open().unwrap();
-    fill(&broker);
-    broker.topic("t").open().unwrap().delete_records_before(0, 2).unwrap();
     broker.close(DEADLINE).unwrap();
-    let warning = "warning: offsets 1..2 of t-0 have been deleted, so reading starts at 2\n";
     assert_eq!(on_dir(dir.path(), "consume t --group g --from 1"), (0, "third\n".into(), warning.into()));
     // The committed offset takes precedence.
     assert_eq!(on_dir(dir.path(), "consume t --group g --from 1"), success(""));
