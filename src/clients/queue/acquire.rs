@@ -6,8 +6,9 @@
 
 use std::time::Duration;
 
+use crate::clients::queue::job_record::JobRecord;
 use crate::clients::queue::partition::{Blocking, QueuePartition, Rules, Taken};
-use crate::clients::queue::reader::{DELETED, JobRecord};
+use crate::clients::queue::reader::DELETED;
 use crate::clients::queue::state_machine::{Holder, Reason, State};
 use crate::common::error::Result;
 use crate::common::types::Offset;

@@ -15,6 +15,7 @@
 pub(crate) mod state_record;
 pub(crate) mod state_machine;
 pub(crate) mod state_store;
+pub(crate) mod job_record;
 pub(crate) mod reader;
 pub(crate) mod dead_letter;
 pub(crate) mod partition;

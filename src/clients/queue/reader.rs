@@ -4,58 +4,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::batch::decode::{Progress, Wanted};
-use crate::batch::locate::RecordLocation;
 use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
+use crate::clients::queue::job_record::{JobRecord, is_transactional};
 use crate::common::error::{Error, Result};
-use crate::common::record::RecordView;
-use crate::common::types::{Offset, Timestamp};
-use crate::log::cursor::Committed;
+use crate::common::types::Offset;
 use crate::log::isolation::filter::ReadCommittedFilter;
 use crate::log::{Cursor, Fetched, Log};
-
-/// A zero-copy handle to a job's record. It keeps the log segment that contains the record memory-mapped.
-#[derive(Clone, Debug)]
-pub(crate) struct JobRecord {
-    /// The record batch that contains this record, shared with the batch's other records.
-    fetched: Arc<Fetched>,
-    location: RecordLocation,
-}
-
-impl JobRecord {
-    /// Returns the record, borrowed from its batch.
-    pub(crate) fn view(&self) -> RecordView<'_> {
-        self.location.view(self.fetched.bytes())
-    }
-
-    pub(crate) fn offset(&self) -> Offset {
-        self.location.offset
-    }
-
-    pub(crate) fn timestamp(&self) -> Timestamp {
-        self.location.timestamp
-    }
-
-    /// Returns the first offset of the record's batch.
-    pub(crate) fn batch_offset(&self) -> Offset {
-        self.fetched.base_offset()
-    }
-
-    /// Returns a buffer and the range in it that holds the record's batch as it is stored, so possibly compressed.
-    pub(crate) fn stored_batch(&self) -> (Committed, Range<usize>) {
-        let buffer = self.fetched.committed();
-        let range = self.fetched.range_in(&buffer).expect("a fetched batch is within the segment's appended bytes");
-        (buffer, range)
-    }
-
-    pub(crate) fn is_transactional(&self) -> bool {
-        is_transactional(&self.fetched)
-    }
-}
-
-fn is_transactional(fetched: &Fetched) -> bool {
-    fetched.batch().is_ok_and(|batch| batch.header().is_transactional())
-}
 
 /// A read position in a partition's log.
 pub(crate) struct Reader {
@@ -115,6 +70,16 @@ impl Reader {
     /// Returns the next offset to read.
     pub(crate) fn position(&self) -> Offset {
         self.position
+    }
+
+    /// Moves the reader to `offset`, unless it is there.
+    #[allow(dead_code, reason = "for the readers of parked jobs")]
+    pub(crate) fn seek(&mut self, offset: Offset) {
+        if offset != self.position {
+            (self.position, self.rest) = (offset, None);
+            self.cursor.seek(offset);
+            self.cursor.resume();
+        }
     }
 
     /// Returns whether the next records are still being fetched from another node, or are blocked by an open
@@ -200,7 +165,7 @@ impl Reader {
                 self.cursor.seek(self.position);
                 self.partition.log().unreadable(&fetched, error)
             })?;
-        let records = found.iter().map(|it| JobRecord { fetched: Arc::clone(&fetched), location: *it }).collect();
+        let records = found.iter().map(|it| JobRecord::new(&fetched, *it)).collect();
         match found.last().filter(|_| !progress.is_done()) {
             Some(last) => (self.position, self.rest) = (last.offset + 1, Some((fetched, progress))),
             // After compaction, the batch's end offset can be past its last record.
