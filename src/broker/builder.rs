@@ -33,6 +33,7 @@ use crate::platform::fs::{Disk, Fs, Simulated};
 use crate::platform::sync::AtomicBool;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
+use crate::platform::timer::Timer;
 use crate::platform::worker::Worker;
 use crate::storage::activity::writer::ActivityWriter;
 
@@ -418,6 +419,7 @@ impl BrokerBuilder {
             transaction_coordinator: OnceLock::new(),
             parallel: Arc::new(Parallel::new(&*fs)),
             dirs: Mutex::default(),
+            wake_timer: Timer::new("headwater-wake", &clock, fs.threads()),
             fs,
             dir,
             clock,

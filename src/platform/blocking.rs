@@ -12,7 +12,8 @@ use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
-use crate::platform::cooperative::{cooperate, track};
+use crate::platform::cooperative::{cooperate, cooperate_if, has_waker, track};
+use crate::platform::fs::Fs;
 use crate::platform::fs::fork::Process;
 use crate::platform::sync::plain::{Condvar, Mutex};
 
@@ -21,6 +22,56 @@ const THREADS_MAX: usize = 512;
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 type Job = Box<dyn FnOnce() + Send>;
+
+/// A handle that knows whether background threads may be used. A deterministic simulation forbids them, so that a seed
+/// always gives the same run. Blocking work then runs on the caller's thread, and no task yields because of real time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Threads {
+    are_allowed: bool,
+}
+
+impl dyn Fs {
+    /// Returns the handle for work on this file system.
+    pub(crate) fn threads(&self) -> Threads {
+        if self.allows_threads() { Threads::ALLOWED } else { Threads::FORBIDDEN }
+    }
+}
+
+impl Threads {
+    pub(crate) const ALLOWED: Self = Self { are_allowed: true };
+    pub(crate) const FORBIDDEN: Self = Self { are_allowed: false };
+
+    pub(crate) fn are_allowed(self) -> bool {
+        self.are_allowed
+    }
+
+    /// Forbids threads if the current task has no waker, because no other thread could wake it.
+    pub(crate) async fn if_task_has_waker(self) -> Self {
+        Self { are_allowed: self.are_allowed && has_waker().await }
+    }
+
+    /// Starts `work` on the pool, or runs it on this thread if threads are forbidden.
+    pub(crate) fn spawn<R: Send + 'static>(self, work: impl FnOnce() -> R + Send + 'static) -> BlockingTask<R> {
+        BlockingTask::spawn(self.are_allowed, work)
+    }
+
+    /// Runs `work` like [`spawn`](Self::spawn) and waits for its result. The work starts at the first poll, and
+    /// continues if the future is dropped.
+    pub(crate) async fn unblock<R: Send + 'static>(self, work: impl FnOnce() -> R + Send + 'static) -> R {
+        unblock(self.are_allowed, work).await
+    }
+
+    /// Runs `future` like [`cooperate`], but never yields if threads are forbidden.
+    #[inline]
+    pub(crate) fn cooperate<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+        cooperate_if(self.are_allowed, future)
+    }
+
+    /// Runs `work` for an async call. Follow-up work that [`run_or_defer`] starts within it goes to the pool.
+    pub(crate) fn on_executor<R>(self, work: impl FnOnce() -> R) -> R {
+        on_executor(self.are_allowed, work)
+    }
+}
 
 /// The pool and the process that created it. A forked child inherits no threads, so it creates its own pool.
 static POOL: Mutex<Option<(Process, Arc<Pool>)>> = Mutex::new(None);

@@ -9,3 +9,4 @@ pub(crate) mod trace;
 pub(crate) mod worker;
 pub(crate) mod cooperative;
 pub(crate) mod blocking;
+pub(crate) mod timer;

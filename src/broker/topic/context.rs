@@ -23,6 +23,7 @@ use crate::platform::fs::Fs;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Clock;
+use crate::platform::timer::Timer;
 use crate::platform::worker::Worker;
 use crate::storage::control_file::Owner;
 use crate::storage::file_name::partition_dir;
@@ -66,6 +67,8 @@ pub(crate) struct BrokerContext {
     pub(crate) alerts: Arc<Alerts>,
     pub(crate) workers: Workers,
     pub(crate) linger_timer: Arc<LingerTimer>,
+    /// Wakes async tasks that wait for a time on the broker's clock. Its targets do no I/O.
+    pub(crate) wake_timer: Timer,
     pub(crate) producer_ids: ProducerIds,
     /// Interface to the cluster; unset on a standalone broker. Set before any topic is opened.
     pub(crate) replication: OnceLock<Arc<dyn Replication>>,
