@@ -10,6 +10,7 @@ pub(crate) mod atomic_batch;
 pub(crate) mod replication;
 pub(crate) mod linger;
 mod appender;
+pub(crate) mod append;
 mod replica;
 pub(crate) mod active_producers;
 
@@ -32,7 +33,7 @@ use crate::log::failure::LogFailure;
 use crate::log::isolation::index::TransactionIndex;
 use crate::log::proxy::ProxyLog;
 use crate::log::segments::Freed;
-use crate::log::writer::{EncodedBatch, LogWriter};
+use crate::log::writer::LogWriter;
 use crate::log::{Log, LogSpec, TruncationListener};
 use crate::platform::blocking::run_or_defer;
 use crate::platform::counter::Counter;
@@ -98,8 +99,8 @@ impl Partition {
         let replicated = replication.zip(replica.clone());
         let replicated = replicated.map(|(by, Replica { shard, others, .. })| Replicated { by, shard, place, others });
         let clock = replica.as_ref().map_or(clock, |replica| replica.clock.clone());
-        let is_visitor = replicated.as_ref().is_some_and(|replicated| replicated.by.is_cluster_client());
-        let spec = LogSpec { is_new: spec.is_new || is_visitor, ..spec };
+        let is_client = replicated.as_ref().is_some_and(|replicated| replicated.by.is_cluster_client());
+        let spec = LogSpec { is_new: spec.is_new || is_client, ..spec };
         let (log, writer) = match Log::open(spec.clone()) {
             Err(Error::Damaged(_)) if let Some(replica) = &replica => open_shortened(spec, replica.point.start)?,
             opened => opened?,
@@ -162,8 +163,7 @@ impl Partition {
         self.with_appender(|appender| Arc::clone(&appender.log))
     }
 
-    /// Returns whether the partition is replicated. An append then blocks until a quorum commits it, so async code
-    /// should use [`submit`](Self::submit).
+    /// Returns whether the partition is replicated. An append then takes effect only when a quorum commits it.
     pub(crate) fn is_replicated(&self) -> bool {
         self.replicated.is_some()
     }
@@ -183,41 +183,6 @@ impl Partition {
     /// ignored, because that batch will report them.
     pub(crate) fn expect_producers(&self) {
         let _ = self.snapshots.write_first(|| self.log().flush().durable());
-    }
-
-    /// Appends a batch after all previously submitted batches and returns its base offset.
-    ///
-    /// The caller must call [`notify_waiters`](Self::notify_waiters) after releasing its own locks.
-    ///
-    /// # Errors
-    /// The errors of [`LogWriter::append`], or [`Error::Closed`].
-    #[inline]
-    pub(crate) fn append(&self, appending: EncodedBatch<'_>) -> Result<Offset> {
-        self.append_where(None, appending)
-    }
-
-    /// Appends a batch like [`append`](Self::append), but only if the log end offset is `expected`.
-    ///
-    /// # Errors
-    /// [`Error::UnexpectedOffset`], or an error of [`append`](Self::append).
-    pub(crate) fn append_at(&self, expected: Offset, appending: EncodedBatch<'_>) -> Result<Offset> {
-        self.append_where(Some(expected), appending)
-    }
-
-    fn append_where(&self, expected: Option<Offset>, appending: EncodedBatch<'_>) -> Result<Offset> {
-        let count = appending.count;
-        match &self.replicated {
-            None => {
-                let mut compressed = self.compress(appending.bytes);
-                let bytes = compressed.as_deref_mut().unwrap_or(appending.bytes);
-                let appending = EncodedBatch { bytes, count, max_timestamp: appending.max_timestamp };
-                self.log().wake_followers_early();
-                // With a boxed error, the result fits into registers on its way out of the combiner.
-                let append = |appender: &mut Appender| appender.append_at(expected, appending).map_err(Box::new);
-                self.appender.with(append).map_err(|error| *error)
-            }
-            Some(replicated) => self.wait_until_applied(replicated.append(expected, appending)?, count),
-        }
     }
 
     /// Returns `batch` with the topic's codec, or `None` if it is stored as it is. In a cluster, the node that proposes a
@@ -400,7 +365,7 @@ impl Partition {
     /// `submission.completion`. On a standalone broker, the batch is appended by this thread, or by the thread that is
     /// already appending to the partition.
     ///
-    /// The caller must call [`notify_waiters`](Self::notify_waiters) after releasing its own locks.
+    /// This wakes nobody. Use it through [`Submissions`](append::Submissions), which does.
     pub(crate) fn submit(&self, mut submission: AppendRequest) {
         match &self.replicated {
             None => {
@@ -443,9 +408,8 @@ impl Partition {
     ///
     /// A waker is user code and may even send to this partition, so no lock may be held. Every thread that has held the
     /// append lock must call this afterwards.
-    pub(crate) fn notify_waiters(&self) {
-        self.shared.appended.notify_all();
-        self.log().wake_followers();
+    fn notify_waiters(&self) {
+        self.wake_readers();
         if self.snapshots.is_due() && self.snapshots.has_writable(self.log().flush().durable()) {
             let (snapshots, durable) = (Arc::clone(&self.snapshots), self.log().flush().durable());
             run_or_defer(move || snapshots.write_due(durable));
@@ -456,6 +420,14 @@ impl Partition {
         {
             completion.done().notify_all();
         }
+    }
+
+    /// Wakes the readers, because more records may be readable: after a repair, say, or the end of a transaction. A waker
+    /// is user code, so no lock may be held.
+    #[inline]
+    pub(crate) fn wake_readers(&self) {
+        self.shared.appended.notify_all();
+        self.log().wake_followers();
     }
 
     /// Blocks until the records before `end` are as durable as `acks` requires.

@@ -47,7 +47,7 @@ impl Partition {
     /// Appends a batch that the cluster has committed to the local log.
     ///
     /// # Errors
-    /// The errors of [`append_at`](Self::append_at), or [`Error::InvalidRecord`] if the bytes are not exactly one batch
+    /// The errors of [`start_append`](Self::start_append), or [`Error::InvalidRecord`] if the bytes are not exactly one batch
     /// with the stated number of offsets.
     pub(crate) fn apply(&self, expected: Option<Offset>, appending: EncodedBatch<'_>) -> Result<Offset> {
         let invalid = |what: String| Error::InvalidRecord { what };

@@ -17,8 +17,7 @@ use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::log::proxy::RemoteFetcher;
-use crate::log::writer::EncodedBatch;
-use crate::platform::time::{Clock, Deadline};
+use crate::platform::time::Clock;
 
 /// A partition's topic ID and partition number, which identify it independently of the topic name.
 pub(crate) type PartitionKey = (TopicId, PartitionId);
@@ -109,20 +108,6 @@ pub(crate) struct Replicated {
 }
 
 impl Replicated {
-    /// Proposes a batch, blocks until it is committed and returns its base offset.
-    ///
-    /// # Errors
-    /// The errors of [`Partition::apply`](crate::broker::partition::Partition::apply), or a timeout if a quorum does
-    /// not commit the batch.
-    pub(crate) fn append(&self, expected: Option<Offset>, appending: EncodedBatch<'_>) -> Result<Offset> {
-        let EncodedBatch { bytes, count, max_timestamp } = appending;
-        let completion = Arc::new(Completion::new());
-        let theirs = Arc::clone(&completion);
-        self.submit(expected, AppendRequest { bytes: bytes.to_vec(), count, max_timestamp, completion: theirs });
-        let end = completion.done().wait_without_spinning(Deadline::never(), || completion.end());
-        Ok(end.expect("there is no deadline")? - u64::from(count))
-    }
-
     /// Proposes a batch for this partition without blocking; see [`Replication::submit`].
     pub(crate) fn submit(&self, expected: Option<Offset>, submission: AppendRequest) {
         self.by.submit(self.shard, self.place, expected, submission);

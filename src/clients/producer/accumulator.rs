@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use crate::batch::{BatchBuilder, HEADER_LEN, encoded_len};
 use crate::broker::partition::Partition;
+use crate::broker::partition::append::Submissions;
 use crate::broker::partition::append_request::{AppendRequest, BufferPool, Completion};
 use crate::broker::partition::linger::{LingerTimer, PendingBatch};
 use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wait_for_all};
@@ -200,7 +201,7 @@ impl Accumulator {
 
     /// Submits the open batches of the partitions `ids`, and returns their receipts.
     fn submit(&self, ids: &[PartitionId]) -> Vec<Arc<Receipt>> {
-        let mut receipts = Vec::new();
+        let mut submissions = Submissions::new();
         let mut unflushed = self.unflushed.lock();
         for id in ids {
             let Some(OpenBatch { mut builder, receipt }) = self.filling.lock().take(*id) else { continue };
@@ -208,13 +209,10 @@ impl Accumulator {
             let submitted = unflushed.entry(*id).or_insert_with(|| Unflushed::new(partition));
             submitted.in_flight.push(Arc::clone(completion));
             let (count, max_timestamp, completion) = (builder.count(), builder.max_timestamp(), Arc::clone(completion));
-            partition.submit(AppendRequest { bytes: builder.take(), count, max_timestamp, completion });
+            submissions.submit(receipt, AppendRequest { bytes: builder.take(), count, max_timestamp, completion });
             submitted.collect_completed();
-            receipts.push(receipt);
         }
-        drop(unflushed);
-        receipts.iter().for_each(|receipt| receipt.partition.notify_waiters());
-        receipts
+        submissions.finish(unflushed)
     }
 
     /// Starts the fsync of batches for which no caller is waiting yet, unless it would block this thread.
@@ -275,6 +273,12 @@ impl Accumulator {
 
     fn in_flight(&self) -> Vec<Arc<Completion>> {
         self.unflushed.lock().values().flat_map(|some| &some.in_flight).cloned().collect()
+    }
+}
+
+impl AsRef<Partition> for Receipt {
+    fn as_ref(&self) -> &Partition {
+        &self.partition
     }
 }
 

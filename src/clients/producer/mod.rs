@@ -23,11 +23,12 @@ use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::Operation;
 use crate::broker::partition::Partition;
+use crate::broker::partition::append::Append;
 use crate::broker::partition::linger::PendingBatch;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::partitions::FirstAppend;
 use crate::clients::producer::accumulator::{Accumulator, BatchingConfig, Collected};
-use crate::clients::producer::append::{Append, batch_bytes_max, check_size, invalid, seal, wait_for_all};
+use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wait_for_all};
 use crate::clients::producer::partitioner::call_partitioner;
 use crate::common::config::{Acks, OnThrottle};
 use crate::common::error::{Error, Result};
@@ -295,9 +296,7 @@ impl Producer {
         self.submit_buffered(id);
         self.builder.clear();
         self.builder.push(record, self.collecting.clock.now()).map_err(invalid)?;
-        let appended = partition.append(seal(&mut self.builder));
-        partition.notify_waiters();
-        let offset = appended?;
+        let offset = partition.start_append(&mut self.builder, None)?.wait(partition)?;
         partition.wait_for(self.collecting.acks, offset + 1)?;
         Ok(RecordMetadata { partition: id, offset })
     }
@@ -493,9 +492,7 @@ impl Producer {
         self.builder.clear();
         let now = self.collecting.clock.now();
         records.iter().try_for_each(|record| self.builder.push(record, now).map(drop)).map_err(invalid)?;
-        let appended = partition.append_at(expected, seal(&mut self.builder));
-        partition.notify_waiters();
-        let base = appended?;
+        let base = partition.start_append(&mut self.builder, Some(expected))?.wait(partition)?;
         partition.wait_for(self.collecting.acks, base + records.len() as u64)?;
         Ok(base)
     }
@@ -631,7 +628,7 @@ impl<'a> Batches<'a, '_> {
             // A batch must not follow one that was rejected, or a retry would reorder the records.
             self.finish_from(others)?;
             let (batch, rest) = routes.split_at(builder.count() as usize);
-            self.started.push((partition, batch, Append::start(partition, builder)?));
+            self.started.push((partition, batch, partition.start_append(&mut *builder, None)?));
             routes = rest;
         }
         Ok(())
@@ -641,7 +638,7 @@ impl<'a> Batches<'a, '_> {
     fn finish_from(&mut self, first: usize) -> Result<()> {
         let mut finished = Ok(());
         for (partition, routes, append) in self.started.drain(first..) {
-            finished = finished.and(append.finish(partition).map(|base| {
+            finished = finished.and(append.wait(partition).map(|base| {
                 for (route, offset) in routes.iter().zip(base..) {
                     self.sent[route.at] = Some(RecordMetadata { partition: route.partition, offset });
                 }

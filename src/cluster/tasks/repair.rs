@@ -83,7 +83,7 @@ pub(crate) async fn run(node: Arc<Node>) {
             }
             // Wake the consumers that are waiting on the partition.
             let _ = blocking(|| {
-                node.registry().partition(candidate.partition_key).map(|partition| partition.notify_waiters())
+                node.registry().partition(candidate.partition_key).map(|partition| partition.wake_readers())
             });
         }
         sleep(PAUSE).await;

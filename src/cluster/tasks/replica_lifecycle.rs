@@ -161,7 +161,7 @@ impl ReplicaLifecycle {
                             remote.advance_offsets(offsets.clone());
                             known.insert(at, offsets);
                         }
-                        partition.notify_waiters();
+                        partition.wake_readers();
                     }
                 });
                 sleep(ROUND).await;

@@ -29,16 +29,15 @@ use crate::broker::Broker;
 use crate::broker::group::offsets::OffsetAndMetadata;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
-use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::state_store::changelog::{Changelog, Replay};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::TRANSACTION_TOPIC as TOPIC;
 use crate::log::sync_many::sync_all;
+use crate::log::writer::EncodedBatch;
 use crate::log::{Cursor, Log};
 use crate::platform::sync::plain::{Mutex, RwLock};
-use crate::platform::time::Deadline;
 
 use super::metadata::{TransactionMetadata, TransactionState};
 use super::state_store::{Table, TxnRecord, metadata_record};
@@ -379,7 +378,7 @@ impl TransactionCoordinator {
         ended
             .into_iter()
             .filter_map(|place| registry.partition(place).ok())
-            .for_each(|partition| partition.notify_waiters());
+            .for_each(|partition| partition.wake_readers());
         Ok(())
     }
 
@@ -543,7 +542,7 @@ impl TransactionCoordinator {
         };
         self.changelog.sync_to(end)?;
         // The last stable offset has advanced, so wake `read_committed` readers.
-        marked.iter().for_each(|(partition, _)| partition.notify_waiters());
+        marked.iter().for_each(|(partition, _)| partition.wake_readers());
         if let Some(offsets) = broker.all_groups().offsets_if_open() {
             offsets.forget_pending(|transaction| transaction == producer.key());
             // The producer's next transaction has the same key if it begins in the same millisecond. A power failure
@@ -589,21 +588,16 @@ impl TransactionCoordinator {
                 // Fail and retry later. Skipping the marker would make aborted records visible in this partition.
                 partition => partition?,
             };
-            let bytes = marker(producer.id, producer.epoch, self.coordinator_epoch(), outcome);
-            let (completion, max_timestamp) = (Arc::new(Completion::new()), Timestamp(-1));
-            let theirs = Arc::clone(&completion);
-            partition.submit(AppendRequest { bytes, count: 1, max_timestamp, completion: theirs });
-            partition.notify_waiters();
-            asked.push((partition, completion));
+            let bytes = &mut marker(producer.id, producer.epoch, self.coordinator_epoch(), outcome)[..];
+            let append = partition.start_append(EncodedBatch { bytes, count: 1, max_timestamp: Timestamp(-1) }, None);
+            asked.push((partition, append));
         }
         let mut marked = Vec::new();
-        for (partition, completion) in asked {
-            let end = completion.done().wait(Deadline::never(), || completion.end()).expect("there is no deadline");
-            if end.as_ref().is_err_and(is_gone) {
-                continue;
+        for (partition, append) in asked {
+            match append.and_then(|append| append.wait(&partition)) {
+                Err(error) if is_gone(&error) => {}
+                offset => marked.push((partition, offset?)),
             }
-            let end = partition.wait_until_applied(end?, 0)?;
-            marked.push((partition, end - 1));
         }
         let ends: Vec<_> = marked.iter().map(|(partition, marker)| (partition.log(), marker + 1)).collect();
         sync_all(&ends).into_iter().collect::<Result<()>>()?;

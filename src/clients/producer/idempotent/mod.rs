@@ -19,10 +19,11 @@ use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::Operation;
 use crate::broker::partition::Partition;
+use crate::broker::partition::append::Append;
 use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::producer_state::state::{ProducerEntry, SEQUENCE_HEADER, number_of, sequence_after};
 use crate::broker::topic::handle::Topic;
-use crate::clients::producer::append::{Append, batch_bytes_max, check_size, invalid, wait_for_all};
+use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wait_for_all};
 use crate::clients::producer::partitioner::{Partitioner, call_partitioner};
 use crate::clients::producer::{ProducerBuilder, RecordMetadata};
 use crate::common::config::{Acks, OnThrottle, Visibility};
@@ -335,11 +336,11 @@ impl IdempotentProducer {
                 self.topic.check_budget(|| builder.len())?;
                 partition.check_in_sync(self.acks)?;
                 builder.stamp(ProducerStamp { id: self.identity.id(), epoch: self.identity.epoch, base_sequence });
-                started.push((Append::start(&partition, builder)?, partition));
+                started.push((partition.start_append(builder, None)?, partition));
             }
             Ok(())
         });
-        let finished = started.into_iter().map(|(append, partition)| append.finish(&partition).map(drop));
+        let finished = started.into_iter().map(|(append, partition)| append.wait(&partition).map(drop));
         finished.fold(all_started, Result::and)
     }
 
@@ -423,7 +424,7 @@ impl IdempotentProducer {
             self.finish(progress, stored)?;
             self.builder.stamp(ProducerStamp { id: self.identity.id(), epoch: self.identity.epoch, base_sequence });
             let started =
-                self.fill(&opened, rest).and_then(|count| Ok((count, Append::start(&opened, &mut self.builder)?)));
+                self.fill(&opened, rest).and_then(|count| Ok((count, opened.start_append(&mut self.builder, None)?)));
             let (count, append) = started.inspect_err(|error| self.record_failure(partition, first.number, error))?;
             progress.started = Some((&rest[..count], append));
             (base_sequence, rest) = (sequence_after(base_sequence, count as u32), &rest[count..]);
@@ -436,7 +437,7 @@ impl IdempotentProducer {
         let Some((batch, append)) = progress.started.take() else { return Ok(()) };
         let Numbered { partition, number, .. } = batch[0];
         let base =
-            append.finish(&progress.partition).inspect_err(|error| self.record_failure(partition, number, error))?;
+            append.wait(&progress.partition).inspect_err(|error| self.record_failure(partition, number, error))?;
         for (one, offset) in batch.iter().zip(base..) {
             stored[one.at] = Some(SendOutcome::Now(RecordMetadata { partition, offset }));
         }

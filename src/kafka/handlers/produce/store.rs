@@ -6,6 +6,7 @@ use crate::batch::header::{BatchHeader, TimestampType};
 use crate::batch::rewrite::Compressor;
 use crate::batch::validate::ValidatedBatch;
 use crate::broker::partition::Partition;
+use crate::broker::partition::append::{Append, Appendable};
 use crate::broker::partition::append_request::{AppendRequest, Completion, FailureLatch};
 use crate::broker::topic::handle::Topic;
 use crate::common::config::{Acks, Visibility};
@@ -68,7 +69,8 @@ impl SubmittedBatch {
 /// A produced batch that has been proposed to its partition's Raft group, but is not committed yet.
 pub(super) struct ProposedBatch {
     batch: SubmittedBatch,
-    completion: Arc<Completion>,
+    append: Append,
+    latch: Option<FailureLatch>,
     version: i16,
 }
 
@@ -76,8 +78,8 @@ impl ProposedBatch {
     /// Waits asynchronously until a quorum has committed or rejected the batch, and returns the response for it.
     pub(super) async fn response(&self, index: i32) -> PartitionProduceResponse<'static> {
         let partition = &self.batch.partition;
-        let end = match self.completion.done().until(|| self.completion.end()).await {
-            Ok(end) => end,
+        let base_offset = match self.append.until_committed().await {
+            Ok(base_offset) => base_offset,
             Err(error) => {
                 return ProduceError::from(error)
                     .in_partition(partition)
@@ -87,15 +89,16 @@ impl ProposedBatch {
         };
         if partition.log().settings().stamps_append_time() {
             // After a leader change, this node may learn of the commit before it has the batch and its timestamp.
+            let end = base_offset + u64::from(self.batch.count);
             let has_batch = || (partition.log().end() >= end || partition.log().remote().is_some()).then_some(());
             partition.visibility_notify(Visibility::APPENDED).until(has_batch).await;
         }
-        self.batch.accepted(index, end - u64::from(self.batch.count))
+        self.batch.accepted(index, base_offset)
     }
 
     /// Returns the latch that fails the producer's later batches if this one fails.
     pub(super) fn latch(&self) -> Option<FailureLatch> {
-        self.completion.latch().cloned()
+        self.latch.clone()
     }
 }
 
@@ -162,27 +165,39 @@ impl<'a> Storing<'a> {
         latch: Option<FailureLatch>,
     ) -> Result<Stored, ProduceError> {
         let Self { writer, buffer, version, .. } = self;
-        let (count, max_timestamp) = (checked.count, checked.max_timestamp);
-        let batch = SubmittedBatch { partition: Arc::clone(partition), count, end_before: partition.log().end() };
-        if partition.is_replicated() {
-            if let Some((id, _)) = checked.transaction {
-                writer.check(id)?;
-            }
-            let completion = Arc::new(latch.map_or_else(Completion::new, Completion::latched));
-            let (bytes, theirs) = (std::mem::take(buffer), Arc::clone(&completion));
+        let (count, end_before) = (checked.count, partition.log().end());
+        let batch = SubmittedBatch { partition: Arc::clone(partition), count, end_before };
+        let _transaction = match checked.transaction {
             // The partition's replicas check that the transaction is open.
-            partition.submit(AppendRequest { bytes, count, max_timestamp, completion: theirs });
-            return Ok(Stored::Undecided(ProposedBatch { batch, completion, version: *version }));
-        }
-        // The guard keeps the transaction from ending until the batch is appended.
-        let open = match checked.transaction {
+            Some((id, _)) if partition.is_replicated() => writer.check(id).map(|_| None)?,
             Some((id, epoch)) => Some(writer.may_write(id, epoch, partition)?),
             None => None,
         };
-        let appended = partition.append(EncodedBatch { bytes: buffer, count, max_timestamp });
-        drop(open);
-        partition.notify_waiters();
-        Ok(Stored::Here { batch, base_offset: appended? })
+        Ok(match partition.start_append(ProducedBatch { buffer, checked, latch: &latch, _transaction }, None)? {
+            Append::Done(base_offset) => Stored::Here { batch, base_offset },
+            append => Stored::Undecided(ProposedBatch { batch, append, latch, version: *version }),
+        })
+    }
+}
+
+/// A validated batch on its way into a partition.
+struct ProducedBatch<'a, Guard> {
+    buffer: &'a mut Vec<u8>,
+    checked: &'a ValidatedBatch,
+    latch: &'a Option<FailureLatch>,
+    /// Keeps the batch's transaction from ending until the batch is appended.
+    _transaction: Option<Guard>,
+}
+
+impl<Guard> Appendable for ProducedBatch<'_, Guard> {
+    fn encoded(&mut self) -> EncodedBatch<'_> {
+        EncodedBatch { bytes: self.buffer, count: self.checked.count, max_timestamp: self.checked.max_timestamp }
+    }
+
+    fn proposal(&mut self) -> AppendRequest {
+        let completion = Arc::new(self.latch.clone().map_or_else(Completion::new, Completion::latched));
+        let (count, max_timestamp) = (self.checked.count, self.checked.max_timestamp);
+        AppendRequest { bytes: std::mem::take(self.buffer), count, max_timestamp, completion }
     }
 }
 

@@ -1,0 +1,154 @@
+//! The entry to a partition's append path. It chooses between the local log and Raft, and wakes the readers.
+
+use std::sync::Arc;
+
+use crate::batch::BatchBuilder;
+use crate::broker::partition::Partition;
+use crate::broker::partition::append_request::{AppendRequest, Completion};
+use crate::broker::partition::appender::Appender;
+use crate::common::error::Result;
+use crate::common::types::Offset;
+use crate::log::writer::EncodedBatch;
+use crate::platform::time::Deadline;
+
+/// A batch that can be appended. It is dropped before readers are woken, so it may hold a lock for the append.
+pub(crate) trait Appendable {
+    /// Returns the encoded batch, for an append to the local log.
+    fn encoded(&mut self) -> EncodedBatch<'_>;
+
+    /// Returns the batch as a proposal to the cluster.
+    fn proposal(&mut self) -> AppendRequest {
+        let EncodedBatch { bytes, count, max_timestamp } = self.encoded();
+        AppendRequest { bytes: bytes.to_vec(), count, max_timestamp, completion: Arc::new(Completion::new()) }
+    }
+}
+
+impl Appendable for EncodedBatch<'_> {
+    #[inline]
+    fn encoded(&mut self) -> EncodedBatch<'_> {
+        EncodedBatch { bytes: self.bytes, count: self.count, max_timestamp: self.max_timestamp }
+    }
+}
+
+impl Appendable for &mut BatchBuilder {
+    /// Seals the batch, which must not be empty.
+    #[inline]
+    fn encoded(&mut self) -> EncodedBatch<'_> {
+        let (count, max_timestamp) = (self.count(), self.max_timestamp());
+        EncodedBatch { bytes: self.seal(), count, max_timestamp }
+    }
+}
+
+/// An append that has been started.
+pub(crate) enum Append {
+    /// The batch is in the log at this base offset.
+    Done(Offset),
+    /// The batch has been proposed to the cluster.
+    Proposed { completion: Arc<Completion>, count: u32 },
+}
+
+impl Append {
+    /// Blocks until the batch can be read on this node, and returns its base offset.
+    ///
+    /// # Errors
+    /// The errors of [`Partition::apply`], or a timeout if a quorum does not commit the batch.
+    #[inline]
+    pub(crate) fn wait(self, partition: &Partition) -> Result<Offset> {
+        match self {
+            Self::Done(base) => Ok(base),
+            Self::Proposed { completion, count } => {
+                let end = completion.done().wait_without_spinning(Deadline::never(), || completion.end());
+                let end = end.expect("a wait without a deadline cannot time out")?;
+                partition.wait_until_applied(end - u64::from(count), count)
+            }
+        }
+    }
+
+    /// Waits asynchronously until the batch is committed, and returns its base offset. After a leader change, this node
+    /// may not have the batch yet.
+    ///
+    /// # Errors
+    /// The errors of [`wait`](Self::wait).
+    #[cfg(feature = "network")]
+    pub(crate) async fn until_committed(&self) -> Result<Offset> {
+        match self {
+            Self::Done(base) => Ok(*base),
+            Self::Proposed { completion, count } => {
+                Ok(completion.done().until(|| completion.end()).await? - u64::from(*count))
+            }
+        }
+    }
+}
+
+impl Partition {
+    /// Starts to append a batch after all previously submitted ones. With `expected`, the batch is appended only if the
+    /// log ends at that offset. On a standalone broker this does the whole append. The caller must hold no lock, because
+    /// readers are woken.
+    ///
+    /// # Errors
+    /// The errors of [`LogWriter::append`](crate::log::writer::LogWriter::append),
+    /// [`Error::UnexpectedOffset`](crate::Error::UnexpectedOffset) or [`Error::Closed`](crate::Error::Closed).
+    #[inline]
+    pub(crate) fn start_append(&self, batch: impl Appendable, expected: Option<Offset>) -> Result<Append> {
+        let started = self.start_silently(batch, expected);
+        self.notify_waiters();
+        started
+    }
+
+    /// Appends a batch like [`start_append`](Self::start_append) and waits for its base offset, but wakes nobody. This is
+    /// for internal topics, whose writers hold locks and on which no consumer waits.
+    pub(crate) fn append(&self, batch: EncodedBatch<'_>) -> Result<Offset> {
+        self.start_silently(batch, None)?.wait(self)
+    }
+
+    /// Appends a batch like [`append`](Self::append), but only if the log end offset is `expected`.
+    pub(crate) fn append_at(&self, expected: Offset, batch: EncodedBatch<'_>) -> Result<Offset> {
+        self.start_silently(batch, Some(expected))?.wait(self)
+    }
+
+    #[inline]
+    fn start_silently(&self, mut batch: impl Appendable, expected: Option<Offset>) -> Result<Append> {
+        if self.is_replicated() {
+            let proposal = batch.proposal();
+            let append = Append::Proposed { completion: Arc::clone(&proposal.completion), count: proposal.count };
+            match expected {
+                Some(expected) => self.submit_at(expected, proposal),
+                None => self.submit(proposal),
+            }
+            return Ok(append);
+        }
+        self.append_locally(expected, batch.encoded()).map(Append::Done)
+    }
+
+    fn append_locally(&self, expected: Option<Offset>, batch: EncodedBatch<'_>) -> Result<Offset> {
+        let mut compressed = self.compress(batch.bytes);
+        let batch = EncodedBatch { bytes: compressed.as_deref_mut().unwrap_or(batch.bytes), ..batch };
+        self.log().wake_followers_early();
+        // With a boxed error, the result fits into registers on its way out of the combiner.
+        let append = |appender: &mut Appender| appender.append_at(expected, batch).map_err(Box::new);
+        self.appender.with(append).map_err(|error| *error)
+    }
+}
+
+/// The batches that a caller submits under a lock of its own, each with a `T` that knows its partition.
+#[must_use = "readers and senders are woken only by `finish`"]
+pub(crate) struct Submissions<T>(Vec<Arc<T>>);
+
+impl<T: AsRef<Partition>> Submissions<T> {
+    pub(crate) fn new() -> Self {
+        Self(Vec::new())
+    }
+
+    /// Submits a batch without waiting for the result, which is delivered through `request.completion`.
+    pub(crate) fn submit(&mut self, target: Arc<T>, request: AppendRequest) {
+        (*target).as_ref().submit(request);
+        self.0.push(target);
+    }
+
+    /// Releases the caller's lock, wakes the readers and senders of the partitions, and returns the targets.
+    pub(crate) fn finish<Guard>(self, lock: Guard) -> Vec<Arc<T>> {
+        drop(lock);
+        self.0.iter().for_each(|target| (**target).as_ref().notify_waiters());
+        self.0
+    }
+}
