@@ -67,7 +67,7 @@ impl Broker {
             registry.context().limiter.wakeup().notify_all();
             let services = Arc::clone(&self.services);
             let close = move || {
-                if registry.context().replication.get().is_some() {
+                if registry.context().role().is_clustered() {
                     registry.submit_pending_batches();
                     services.services().iter().for_each(|service| service.settle());
                 }

@@ -68,7 +68,7 @@ impl Broker {
 /// # Errors
 /// Those of `attempt`.
 pub(super) fn take<T>(mut attempt: impl FnMut() -> Result<T>, broker: &Broker) -> Result<T> {
-    let is_clustered = broker.registry().context().replication.get().is_some();
+    let is_clustered = broker.registry().context().role().is_clustered();
     let deadline = Deadline::after(if is_clustered { RELEASE_WAIT } else { Duration::ZERO });
     loop {
         match attempt() {

@@ -54,7 +54,7 @@ impl Pipeline {
         let running = broker.service(Running::default);
         running.add(&control)?;
         // On a cluster node this could wait for a quorum, so it is left to the thread.
-        let taken = context.replication.get().is_none().then(|| task.take_over(&own, name));
+        let taken = context.role().is_standalone().then(|| task.take_over(&own, name));
         let ownership = match taken.transpose() {
             Err(error) if error.is_full() => Ok(None),
             taken => taken.map(|taken| taken.map(Arc::new)),

@@ -74,7 +74,7 @@ impl Topic {
         let topic = Self::new(context, name, entry, count);
         let (partitions, parallel) = (Arc::clone(&topic.inner.partitions), Arc::clone(&context.parallel));
         // A replica must be open at the Raft entry from which its shard resumes, so a node defers nothing.
-        if count > RECOVERED_AT_ONCE && context.fs.allows_threads() && context.replication.get().is_none() {
+        if count > RECOVERED_AT_ONCE && context.fs.allows_threads() && context.role().is_standalone() {
             // A partition that fails here, or that no thread opens, is opened by its first user, who gets the error.
             let recover = move || drop(parallel.for_each(&partitions.pending(), |at| partitions.get(*at).map(drop)));
             let _ = context.opener.submit(Box::new(recover));
@@ -115,7 +115,7 @@ impl Topic {
         appends: impl IntoIterator<Item = (PartitionId, FirstAppend)>,
     ) -> Vec<(PartitionId, FirstAppend)> {
         let Inner { partitions, context, .. } = &*self.inner;
-        if context.replication.get().is_some() || !context.fs.allows_threads() {
+        if context.role().is_clustered() || !context.fs.allows_threads() {
             return Vec::new();
         }
         appends.into_iter().filter(|(partition, append)| partitions.is_unprepared(*partition, *append)).collect()
@@ -340,7 +340,7 @@ impl Topic {
     #[inline]
     pub(crate) fn check_budget(&self, bytes: impl FnOnce() -> usize) -> Result<()> {
         let context = self.context();
-        if context.replication.get().is_none() {
+        if context.role().is_standalone() {
             return Ok(());
         }
         let needed = bytes() as u64;

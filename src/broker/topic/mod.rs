@@ -6,6 +6,7 @@ pub(crate) mod leader_epoch;
 pub(crate) mod metadata;
 pub(crate) mod maintenance;
 pub(crate) mod context;
+pub(crate) mod role;
 pub(crate) mod partitions;
 pub(crate) mod handle;
 pub(crate) mod data_dir;

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
+use crate::broker::topic::role::Role;
 use crate::common::config::OnCorruption;
 use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicId, TopicName, TopicPartition};
@@ -158,7 +159,7 @@ impl Partitions {
         let slots = Slots::new(numbers);
         let create = |slot: &Slot| {
             // Closing the broker waits for this call. A node must finish, because the cluster has committed the change.
-            if context.replication.get().is_none() {
+            if context.role().is_standalone() {
                 context.check_open()?;
             }
             self.open(slot, true).map(drop)
@@ -232,7 +233,7 @@ impl Partitions {
         if !is_new && partition.local_log().report().ended == ShutdownKind::New {
             context.sync_topics_dir().inspect_err(|_| partition.abandon())?;
         }
-        if !replication.is_some_and(|others| others.is_cluster_client()) {
+        if context.role() != Role::ClusterClient {
             context.maintenance.register_partition(&partition);
         }
         if had_transactions {

@@ -134,7 +134,7 @@ impl Producer {
         self.check_partitions(&routes)?;
         self.charge_quota_async(records).await?;
         self.advance_sticky_partition();
-        if self.topic.context().replication.get().is_some() {
+        if self.topic.context().role().is_clustered() {
             let send = move |producer: &mut Self, records: &[Record<'_>], sent: &mut [_]| {
                 producer.append_and_wait(records, &routes, sent)
             };

@@ -137,7 +137,7 @@ impl ClientGroups {
     }
 
     fn is_node(&self) -> bool {
-        self.registry.context().replication.get().is_some()
+        self.registry.context().role().is_clustered()
     }
 
     fn new(broker: &Broker) -> Self {

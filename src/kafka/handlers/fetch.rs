@@ -387,7 +387,7 @@ impl Open {
             stable_end: 0,
             aborted: BTreeSet::new(),
             transactional: BTreeSet::new(),
-            is_replicated: session.registry().context().replication.get().is_some(),
+            is_replicated: session.registry().context().role().is_clustered(),
             error: None,
         })
     }

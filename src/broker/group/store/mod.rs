@@ -68,7 +68,7 @@ impl MembershipStore {
     pub(crate) fn open(registry: &Arc<Registry>) -> Result<Self> {
         let (changelog, is_closed, table) = Default::default();
         let store = Self { registry: Arc::clone(registry), changelog, is_closed, table };
-        if registry.context().replication.get().is_some() || Changelog::exists(registry, MEMBERS_TOPIC) {
+        if registry.context().role().is_clustered() || Changelog::exists(registry, MEMBERS_TOPIC) {
             store.open_topic()?;
         }
         Ok(store)
