@@ -172,12 +172,17 @@ pub enum TopicCompression {
 ///
 /// A clock that jumps back deletes nothing early. A clock that jumps forward looks like time that has passed.
 ///
+/// ## Combining limits
+/// Start with [`forever`](Self::forever), [`UNTIL_CONSUMED`](Self::UNTIL_CONSUMED), [`days`](Self::days) or
+/// [`bytes`](Self::bytes()). Then chain [`max_age`](Self::max_age), [`max_bytes`](Self::max_bytes),
+/// [`max_records`](Self::max_records) and [`until_consumed`](Self::until_consumed()) in any order.
+///
 /// ```
 /// use headwater::Retention;
 /// use std::time::Duration;
 /// assert_eq!(Retention::days(7).age, Some(Duration::from_millis(604_800_000)));
-/// let hour_or_10_gib = Retention::bytes(10 << 30).age(Duration::from_hours(1));
-/// assert_eq!(hour_or_10_gib.bytes, Some(10 << 30));
+/// let jobs = Retention::UNTIL_CONSUMED.max_bytes(10 << 30).max_age(Duration::from_hours(24));
+/// assert_eq!(jobs, Retention::days(1).until_consumed().max_bytes(10 << 30));
 /// assert_eq!(Retention::forever(), Retention::default());
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -206,32 +211,54 @@ pub struct Retention {
 }
 
 impl Retention {
+    /// A retention that deletes the records that all groups have consumed, and has no other limit. See
+    /// [`until_consumed`](field@Self::until_consumed).
+    pub const UNTIL_CONSUMED: Self = Self::forever().until_consumed();
+
     /// Returns a retention without limits, which keeps all records.
     pub const fn forever() -> Self {
         Self { bytes: None, age: None, records: None, until_consumed: false }
     }
 
-    /// Returns a retention that is limited by size. See [`bytes`](Self::bytes).
+    /// Returns a retention that is limited by size. To add that limit to others, use [`max_bytes`](Self::max_bytes).
     pub const fn bytes(bytes: u64) -> Self {
-        Self { bytes: Some(bytes), ..Self::forever() }
+        Self::forever().max_bytes(bytes)
     }
 
-    /// Returns a retention that keeps records for this many days. See [`age`](Self::age) for other durations.
+    /// Returns a retention that keeps records for this many days. See [`max_age`](Self::max_age) for other durations.
     pub const fn days(days: u32) -> Self {
-        Self::forever().age(Duration::from_secs(days as u64 * 86_400))
+        Self::forever().max_age(Duration::from_secs(days as u64 * 86_400))
     }
 
-    /// Adds a limit on the age of records. See [`age`](Self::age).
-    pub const fn age(self, age: Duration) -> Self {
+    /// Adds a limit on the age of records. See [`age`](field@Self::age).
+    pub const fn max_age(self, age: Duration) -> Self {
         Self { age: Some(age), ..self }
     }
 
-    /// Adds a limit on the number of records. See [`records`](Self::records).
-    pub const fn records(self, records: u64) -> Self {
+    /// Adds a limit on the size of each partition. Whole segments are deleted, so a partition keeps somewhat more. See
+    /// [`bytes`](field@Self::bytes).
+    pub const fn max_bytes(self, bytes: u64) -> Self {
+        Self { bytes: Some(bytes), ..self }
+    }
+
+    /// Adds a limit on the number of records in each partition. Whole segments are deleted, so a partition keeps
+    /// somewhat more. See [`records`](field@Self::records).
+    pub const fn max_records(self, records: u64) -> Self {
         Self { records: Some(records), ..self }
     }
 
-    /// Also deletes the records that all groups have consumed. See [`until_consumed`](Self::until_consumed).
+    /// Does the same as [`max_age`](Self::max_age).
+    pub const fn age(self, age: Duration) -> Self {
+        self.max_age(age)
+    }
+
+    /// Does the same as [`max_records`](Self::max_records).
+    pub const fn records(self, records: u64) -> Self {
+        self.max_records(records)
+    }
+
+    /// Also deletes the records that all groups have consumed. To start a chain with this limit, write
+    /// [`Retention::UNTIL_CONSUMED`].
     pub const fn until_consumed(self) -> Self {
         Self { until_consumed: true, ..self }
     }
