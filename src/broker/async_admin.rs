@@ -11,7 +11,7 @@ use crate::broker::topic::maintenance::HousekeepingReport;
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::types::{Offset, PartitionId};
-use crate::platform::blocking::unblock;
+use crate::platform::blocking::Threads;
 
 impl BrokerBuilder {
     /// Opens the broker asynchronously; see [`open`](Self::open). If the future is cancelled, opening continues in the
@@ -20,7 +20,7 @@ impl BrokerBuilder {
     /// # Errors
     /// Returns the same errors as [`open`](Self::open).
     pub async fn open_async(self) -> Result<Broker> {
-        unblock(true, move || self.open()).await
+        Threads::ALLOWED.unblock(move || self.open()).await
     }
 }
 
@@ -45,7 +45,7 @@ impl Broker {
     /// Returns the same errors as [`open`](Self::open).
     pub async fn open_async(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref().to_path_buf();
-        unblock(true, move || Self::open(path)).await
+        Threads::ALLOWED.unblock(move || Self::open(path)).await
     }
 
     /// Deletes a topic asynchronously; see [`delete_topic`](Self::delete_topic). If the future is cancelled, the call
@@ -55,7 +55,7 @@ impl Broker {
     /// Returns the same errors as [`delete_topic`](Self::delete_topic).
     pub async fn delete_topic_async(&self, name: &str) -> Result<()> {
         let (broker, name) = (self.clone(), name.to_owned());
-        unblock(true, move || broker.delete_topic(&name)).await
+        Threads::ALLOWED.unblock(move || broker.delete_topic(&name)).await
     }
 
     /// Runs housekeeping asynchronously; see [`housekeep`](Self::housekeep). If the future is cancelled, the call
@@ -65,7 +65,7 @@ impl Broker {
     /// Returns the same errors as [`housekeep`](Self::housekeep).
     pub async fn housekeep_async(&self) -> Result<HousekeepingReport> {
         let broker = self.clone();
-        unblock(true, move || broker.housekeep()).await
+        Threads::ALLOWED.unblock(move || broker.housekeep()).await
     }
 
     /// Writes a backup asynchronously; see [`backup`](Self::backup). If the future is cancelled, the call continues in
@@ -75,7 +75,7 @@ impl Broker {
     /// Returns the same errors as [`backup`](Self::backup).
     pub async fn backup_async(&self, target: impl AsRef<Path>) -> Result<BackupReport> {
         let (broker, target) = (self.clone(), target.as_ref().to_path_buf());
-        unblock(true, move || broker.backup(target)).await
+        Threads::ALLOWED.unblock(move || broker.backup(target)).await
     }
 }
 
@@ -86,7 +86,7 @@ impl TopicBuilder {
     /// # Errors
     /// Returns the same errors as [`create`](Self::create).
     pub async fn create_async(self) -> Result<Topic> {
-        unblock(true, move || self.create()).await
+        Threads::ALLOWED.unblock(move || self.create()).await
     }
 
     /// Opens the topic asynchronously; see [`open`](Self::open). If the future is cancelled, the call continues in the
@@ -95,7 +95,7 @@ impl TopicBuilder {
     /// # Errors
     /// Returns the same errors as [`open`](Self::open).
     pub async fn open_async(self) -> Result<Topic> {
-        unblock(true, move || self.open()).await
+        Threads::ALLOWED.unblock(move || self.open()).await
     }
 
     /// Opens or creates the topic asynchronously; see [`open_or_create`](Self::open_or_create). If the future is
@@ -104,7 +104,7 @@ impl TopicBuilder {
     /// # Errors
     /// Returns the same errors as [`open_or_create`](Self::open_or_create).
     pub async fn open_or_create_async(self) -> Result<Topic> {
-        unblock(true, move || self.open_or_create()).await
+        Threads::ALLOWED.unblock(move || self.open_or_create()).await
     }
 
     /// Opens or creates the topic, and checks its settings, asynchronously; see
@@ -114,7 +114,7 @@ impl TopicBuilder {
     /// # Errors
     /// Returns the same errors as [`open_or_create_strict`](Self::open_or_create_strict).
     pub async fn open_or_create_strict_async(self) -> Result<Topic> {
-        unblock(true, move || self.open_or_create_strict()).await
+        Threads::ALLOWED.unblock(move || self.open_or_create_strict()).await
     }
 
     /// Creates or alters the topic asynchronously; see [`create_or_alter`](Self::create_or_alter). If the future is
@@ -123,7 +123,7 @@ impl TopicBuilder {
     /// # Errors
     /// Returns the same errors as [`create_or_alter`](Self::create_or_alter).
     pub async fn create_or_alter_async(self) -> Result<Topic> {
-        unblock(true, move || self.create_or_alter()).await
+        Threads::ALLOWED.unblock(move || self.create_or_alter()).await
     }
 }
 
@@ -135,7 +135,7 @@ impl Topic {
     /// Returns the same errors as [`alter`](Self::alter).
     pub async fn alter_async(&self, change: impl FnMut(&mut TopicConfig) + Send + 'static) -> Result<()> {
         let topic = self.clone();
-        unblock(true, move || topic.alter(change)).await
+        Threads::ALLOWED.unblock(move || topic.alter(change)).await
     }
 
     /// Deletes a partition's oldest records asynchronously; see [`delete_records_before`](Self::delete_records_before).
@@ -145,6 +145,6 @@ impl Topic {
     /// Returns the same errors as [`delete_records_before`](Self::delete_records_before).
     pub async fn delete_records_before_async(&self, partition: PartitionId, offset: Offset) -> Result<Offset> {
         let topic = self.clone();
-        unblock(true, move || topic.delete_records_before(partition, offset)).await
+        Threads::ALLOWED.unblock(move || topic.delete_records_before(partition, offset)).await
     }
 }

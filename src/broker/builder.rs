@@ -419,6 +419,7 @@ impl BrokerBuilder {
             transaction_coordinator: OnceLock::new(),
             parallel: Arc::new(Parallel::new(&*fs)),
             dirs: Mutex::default(),
+            batch_timer: Arc::new(Timer::new("headwater-linger", &Clock::system(), fs.threads())),
             wake_timer: Timer::new("headwater-wake", &clock, fs.threads()),
             fs,
             dir,

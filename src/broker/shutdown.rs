@@ -7,7 +7,6 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::handle::Broker;
 use crate::broker::handle::Closing;
 use crate::common::error::{Error, Result};
-use crate::platform::blocking::unblock;
 use crate::platform::sync::Ordering;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
@@ -50,7 +49,7 @@ impl Broker {
         let closing = self.begin_close();
         let closed = closing.done.until(|| closing.outcome.get().cloned()).await;
         // Dropping the last handle joins the threads of the services.
-        unblock(self.registry.context().fs.allows_threads(), move || drop(self)).await;
+        self.registry.context().fs.threads().unblock(move || drop(self)).await;
         closed
     }
 

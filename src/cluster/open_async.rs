@@ -4,7 +4,7 @@ use crate::broker::Broker;
 use crate::cluster::NodeBuilder;
 use crate::cluster::client::ClusterClientBuilder;
 use crate::common::error::Result;
-use crate::platform::blocking::unblock;
+use crate::platform::blocking::Threads;
 
 impl NodeBuilder {
     /// Opens the broker and starts the node asynchronously; see [`open`](Self::open). If the future is cancelled,
@@ -13,7 +13,7 @@ impl NodeBuilder {
     /// # Errors
     /// Returns the same errors as [`open`](Self::open).
     pub async fn open_async(self) -> Result<Broker> {
-        unblock(true, move || self.open()).await
+        Threads::ALLOWED.unblock(move || self.open()).await
     }
 }
 
@@ -23,6 +23,6 @@ impl ClusterClientBuilder {
     /// # Errors
     /// Returns the same errors as [`open`](Self::open).
     pub async fn open_async(self) -> Result<Broker> {
-        unblock(true, move || self.open()).await
+        Threads::ALLOWED.unblock(move || self.open()).await
     }
 }

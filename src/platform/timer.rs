@@ -72,9 +72,14 @@ impl Timer {
         self.at(self.due_in(delay), target)
     }
 
+    /// Returns the uptime of the timer's clock.
+    pub(crate) fn now(&self) -> Duration {
+        self.0.clock.uptime()
+    }
+
     /// Returns the deadline that is `delay` from now.
     pub(crate) fn due_in(&self, delay: Duration) -> Duration {
-        self.0.clock.uptime().saturating_add(delay)
+        self.now().saturating_add(delay)
     }
 
     /// Cancels all deadlines and lets the thread exit, without waiting for it. A new deadline starts a new thread.

@@ -9,7 +9,7 @@ pub(crate) trait PendingBatch: Send + Sync {
     /// Submits the pending records immediately.
     fn submit_now(&self);
     /// Submits the pending records if their linger time has expired, and otherwise schedules the timer again.
-    fn submit_due(self: Arc<Self>);
+    fn submit_due(self: Arc<Self>) {}
 }
 
 /// The timer thread that submits pending batches when their linger time expires.

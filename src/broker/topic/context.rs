@@ -67,6 +67,8 @@ pub(crate) struct BrokerContext {
     pub(crate) alerts: Arc<Alerts>,
     pub(crate) workers: Workers,
     pub(crate) linger_timer: Arc<LingerTimer>,
+    /// Sends producers' batches when their linger time ends, in real time.
+    pub(crate) batch_timer: Arc<Timer>,
     /// Wakes async tasks that wait for a time on the broker's clock. Its targets do no I/O.
     pub(crate) wake_timer: Timer,
     pub(crate) producer_ids: ProducerIds,

@@ -4,13 +4,12 @@
 //! [claims](Claim) the topic's name instead, and only callers that need the same name wait for it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
-use crate::broker::partition::linger::PendingBatch;
 use crate::broker::partition::replication::ControlCommand;
 use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::context::BrokerContext;
@@ -20,7 +19,7 @@ use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
 use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
-use crate::platform::time::Deadline;
+use crate::platform::timer::Timed;
 use crate::ring::Notify;
 
 /// The topics of one broker.
@@ -32,6 +31,8 @@ pub(crate) struct Registry {
     topics: Mutex<Topics>,
     /// Wakes the threads that wait for a claim to end.
     released: Condvar,
+    /// The uptimes that [`wake_after`](Self::wake_after) was asked for. No other lock is taken while this one is held.
+    wake_times: Mutex<BTreeSet<Duration>>,
 }
 
 /// Limits and defaults for topic creation.
@@ -88,7 +89,7 @@ impl Registry {
         context.notify_topics_changed();
         // Ignore errors: leftover files only waste space.
         let _ = context.remove_deleted(context.meta.deleted());
-        Self { context, policy, topics: Mutex::default(), released: Condvar::new() }
+        Self { context, policy, topics: Mutex::default(), released: Condvar::new(), wake_times: Mutex::default() }
     }
 
     /// Locks the registry at a moment when no thread has claimed `name`.
@@ -136,10 +137,11 @@ impl Registry {
 
     /// Wakes the waiters on [`changed`](Self::changed) after `time`, even if no topic has changed.
     pub(crate) fn wake_after(self: &Arc<Self>, time: Duration) {
-        if self.context.fs.allows_threads() {
-            let this: Weak<Self> = Arc::downgrade(self);
-            // If the timer thread is unavailable, the waiters wake at the next change instead.
-            let _ = self.context.linger_timer.submit_at(Deadline::after(time), this);
+        let due = self.context.wake_timer.due_in(time);
+        self.wake_times.lock().insert(due);
+        if !self.context.wake_timer.at(due, self) {
+            // The waiters wake at the next change instead.
+            self.wake_times.lock().remove(&due);
         }
     }
 
@@ -493,12 +495,12 @@ impl Registry {
     }
 }
 
-impl PendingBatch for Registry {
-    /// Does nothing, because the registry has no records to send. It implements `PendingBatch` only so that
-    /// `wake_after` can use the producers' linger timer.
-    fn submit_now(&self) {}
-
-    fn submit_due(self: Arc<Self>) {
+impl Timed for Registry {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        let now = self.context.clock.uptime();
         self.changed().notify_all();
+        let mut times = self.wake_times.lock();
+        times.retain(|time| *time > now);
+        times.first().copied()
     }
 }

@@ -14,7 +14,7 @@ use crate::batch::{BatchBuilder, HEADER_LEN, encoded_len};
 use crate::broker::partition::Partition;
 use crate::broker::partition::append::Submissions;
 use crate::broker::partition::append_request::{AppendRequest, BufferPool, Completion};
-use crate::broker::partition::linger::{LingerTimer, PendingBatch};
+use crate::broker::partition::linger::PendingBatch;
 use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wait_for_all};
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
@@ -22,9 +22,10 @@ use crate::common::record::Record;
 use crate::common::types::{Offset, PartitionId};
 use crate::log::sync_many::request_sync;
 use crate::log::until_durable::until_durable;
-use crate::platform::blocking::on_executor;
+use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
+use crate::platform::timer::{Timed, Timer};
 
 /// A producer's batching settings, and the clock and timer that batching needs.
 #[derive(Clone, Debug)]
@@ -34,8 +35,8 @@ pub(crate) struct BatchingConfig {
     /// The size in bytes at which a batch is submitted without waiting for the linger time.
     pub(crate) batch_bytes: usize,
     pub(crate) clock: Clock,
-    pub(crate) lingerer: Arc<LingerTimer>,
-    pub(crate) allows_threads: bool,
+    pub(crate) timer: Arc<Timer>,
+    pub(crate) threads: Threads,
 }
 
 /// The batches in which one producer collects records, and the results that its next flush has to report.
@@ -55,7 +56,7 @@ pub(crate) struct Receipt {
     pub(crate) partition: Arc<Partition>,
     pub(crate) completion: Arc<Completion>,
     pub(crate) acks: Acks,
-    pub(crate) allows_threads: bool,
+    pub(crate) threads: Threads,
     accumulator: Weak<Accumulator>,
 }
 
@@ -73,9 +74,9 @@ struct Filling {
     open: PartitionMap<OpenBatch>,
     /// The hook that is registered with each partition that has ever had an open batch.
     hooks: PartitionMap<Arc<dyn PendingBatch>>,
-    /// The time at which the open batches are submitted.
-    due: Option<Deadline>,
-    /// Whether the linger timer is set to call this accumulator.
+    /// The time on the linger timer's clock at which the open batches are submitted.
+    due: Option<Duration>,
+    /// Whether the linger timer is set to call this accumulator. It spares most batches the timer's lock.
     is_scheduled: bool,
 }
 
@@ -148,7 +149,7 @@ impl Accumulator {
             partition: Arc::clone(partition),
             completion: Arc::new(Completion::recycling(&self.buffers)),
             acks: self.config.acks,
-            allows_threads: self.config.allows_threads,
+            threads: self.config.threads,
             accumulator: Arc::downgrade(self),
         });
         let mut filling = self.filling.lock();
@@ -172,17 +173,20 @@ impl Accumulator {
     /// Makes sure that the timer submits the open batches within `linger.ms`. Returns `false` if the timer could not be
     /// started.
     fn linger(self: &Arc<Self>, filling: &mut Filling) -> bool {
-        let due = *filling.due.get_or_insert_with(|| Deadline::after(self.config.linger));
-        if !filling.is_scheduled && self.config.allows_threads {
-            filling.is_scheduled = self.config.lingerer.submit_at(due, Arc::<Self>::downgrade(self)).is_ok();
-        }
-        filling.is_scheduled || !self.config.allows_threads
+        let due = *filling.due.get_or_insert_with(|| self.config.timer.due_in(self.config.linger));
+        filling.is_scheduled = filling.is_scheduled || self.config.timer.at(due, self);
+        filling.is_scheduled || !self.config.threads.are_allowed()
     }
 
     /// Submits the partition's open batch, if it has one, and starts its fsync in the background. A later append to the
     /// partition cannot overtake any record that was collected before this call.
     pub(crate) fn submit_partition(&self, id: PartitionId) {
         self.sync_ahead(&self.submit(&[id]));
+    }
+
+    /// Submits all open batches, and starts their fsync in the background.
+    pub(crate) fn submit_now(&self) {
+        self.sync_ahead(&self.submit_all());
     }
 
     /// Submits all open batches and returns their receipts. The caller arranges the fsync.
@@ -217,7 +221,7 @@ impl Accumulator {
 
     /// Starts the fsync of batches for which no caller is waiting yet, unless it would block this thread.
     fn sync_ahead(&self, receipts: &[Arc<Receipt>]) {
-        if self.config.allows_threads {
+        if self.config.threads.are_allowed() {
             request_acks(self.config.acks, receipts);
         }
     }
@@ -253,7 +257,7 @@ impl Accumulator {
     /// Submits all open batches, and waits until [`flush`](Self::flush) has nothing left to wait for. Errors are left
     /// for that method to report.
     pub(crate) async fn until_flushed(&self) {
-        on_executor(self.config.allows_threads, || self.submit_all());
+        self.config.threads.on_executor(|| self.submit_all());
         for batch in self.in_flight() {
             batch.done().until(|| batch.is_known().then_some(())).await;
         }
@@ -291,7 +295,7 @@ impl Receipt {
 
     /// Submits batches like [`submit_if_open`](Self::submit_if_open), and starts their fsync in the background.
     pub(crate) fn submit_and_request_sync(self: &Arc<Self>) {
-        request_acks(self.acks, &on_executor(self.allows_threads, || self.submit_if_open()));
+        request_acks(self.acks, &self.threads.on_executor(|| self.submit_if_open()));
     }
 
     /// Returns the accumulator if it is still filling this batch.
@@ -344,20 +348,18 @@ impl Unflushed {
     }
 }
 
-impl PendingBatch for Accumulator {
-    fn submit_now(&self) {
-        self.sync_ahead(&self.submit_all());
-    }
-
-    fn submit_due(self: Arc<Self>) {
+impl Timed for Accumulator {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
         let mut filling = self.filling.lock();
-        filling.is_scheduled = false;
         // If the timer was set for batches that have already been submitted, set it again for the newer ones.
-        let is_due = filling.due.is_some_and(|due| due.left().is_none() || !self.linger(&mut filling));
+        let later = filling.due.filter(|due| *due > self.config.timer.now());
+        filling.is_scheduled = later.is_some();
+        let is_due = filling.due.is_some() && later.is_none();
         drop(filling);
         if is_due {
             self.submit_now();
         }
+        later
     }
 }
 
@@ -370,10 +372,6 @@ struct PartitionHook {
 impl PendingBatch for PartitionHook {
     fn submit_now(&self) {
         self.accumulator.upgrade().inspect(|accumulator| accumulator.submit_partition(self.id));
-    }
-
-    fn submit_due(self: Arc<Self>) {
-        self.submit_now();
     }
 }
 

@@ -24,7 +24,6 @@ use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::Operation;
 use crate::broker::partition::Partition;
 use crate::broker::partition::append::Append;
-use crate::broker::partition::linger::PendingBatch;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::partitions::FirstAppend;
 use crate::clients::producer::accumulator::{Accumulator, BatchingConfig, Collected};
@@ -204,8 +203,8 @@ impl ProducerBuilder {
             linger: self.linger,
             batch_bytes: self.batch_bytes as usize,
             clock: context.clock.clone(),
-            lingerer: Arc::clone(&context.linger_timer),
-            allows_threads: context.fs.allows_threads(),
+            timer: Arc::clone(&context.batch_timer),
+            threads: context.fs.threads(),
         };
         let partitions = self.topic.partition_count();
         // Start at a random partition, so that many short-lived producers do not all write to partition 0.

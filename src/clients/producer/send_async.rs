@@ -15,8 +15,7 @@ use crate::common::record::Record;
 use crate::common::types::{Offset, PartitionId};
 use crate::log::sync_many::request_sync;
 use crate::log::until_durable::until_durable;
-use crate::platform::blocking::{BlockingTask, finish, on_executor, unblock};
-use crate::platform::cooperative::cooperate_if;
+use crate::platform::blocking::finish;
 
 impl Producer {
     /// Sends one record and waits until it is as durable as the producer's acks require. This is
@@ -43,7 +42,7 @@ impl Producer {
     /// The causes that [`send`](Self::send) lists.
     pub async fn send_async(&mut self, record: Record<'_>) -> Result<RecordMetadata> {
         let (records, mut sent) = ([record], [None]);
-        cooperate_if(self.collecting.allows_threads, self.try_send_async(&records, &mut sent)).await?;
+        self.collecting.threads.cooperate(self.try_send_async(&records, &mut sent)).await?;
         Ok(sent[0].expect("the record has an offset after a successful send"))
     }
 
@@ -57,7 +56,7 @@ impl Producer {
     /// [`SendBatchError`] lists the records that were appended and gives the error for the rest.
     pub async fn send_batch_async(&mut self, records: &[Record<'_>]) -> Result<Vec<RecordMetadata>, SendBatchError> {
         let mut sent = vec![None; records.len()];
-        let result = cooperate_if(self.collecting.allows_threads, self.try_send_async(records, &mut sent)).await;
+        let result = self.collecting.threads.cooperate(self.try_send_async(records, &mut sent)).await;
         batch_result(sent, result)
     }
 
@@ -89,7 +88,7 @@ impl Producer {
         expected: Offset,
         records: &[Record<'_>],
     ) -> Result<Range<Offset>> {
-        cooperate_if(self.collecting.allows_threads, finish(&mut self.in_flight)).await;
+        self.collecting.threads.cooperate(finish(&mut self.in_flight)).await;
         until_unthrottled(&self.topic, &mut self.meter, self.on_throttle).await?;
         let send = move |producer: &mut Self, records: &[Record<'_>], _: &mut [_]| {
             producer.send_if(partition, expected, records).map(drop)
@@ -104,14 +103,16 @@ impl Producer {
     /// # Errors
     /// Returns the same errors as [`flush`](Self::flush).
     pub async fn flush_async(&mut self) -> Result<()> {
-        cooperate_if(self.collecting.allows_threads, async {
-            finish(&mut self.in_flight).await;
-            if let Some(accumulator) = &self.accumulator {
-                accumulator.until_flushed().await;
-            }
-            self.flush()
-        })
-        .await
+        self.collecting
+            .threads
+            .cooperate(async {
+                finish(&mut self.in_flight).await;
+                if let Some(accumulator) = &self.accumulator {
+                    accumulator.until_flushed().await;
+                }
+                self.flush()
+            })
+            .await
     }
 
     /// Flushes asynchronously and closes the producer. It has no timeout, so use your runtime's. If the future is
@@ -129,7 +130,7 @@ impl Producer {
         let unprepared = self.unprepared(&routes);
         if !unprepared.is_empty() {
             let topic = self.topic.clone();
-            unblock(self.collecting.allows_threads, move || topic.prepare(&unprepared)).await;
+            self.collecting.threads.unblock(move || topic.prepare(&unprepared)).await;
         }
         self.check_partitions(&routes)?;
         self.charge_quota_async(records).await?;
@@ -142,8 +143,8 @@ impl Producer {
             sent.copy_from_slice(&locations);
             return result;
         }
-        let (acks, allows_threads, routes) = (self.collecting.acks, self.collecting.allows_threads, &routes[..]);
-        let (ends, appended) = on_executor(allows_threads, move || {
+        let (acks, threads, routes) = (self.collecting.acks, self.collecting.threads, &routes[..]);
+        let (ends, appended) = threads.on_executor(move || {
             let (this, sent) = (self, sent);
             this.append_routed(records, routes, sent)
         });
@@ -180,7 +181,7 @@ impl Producer {
         let mut producer = self.clone();
         // The records that `send_nowait` has buffered go first.
         producer.accumulator = self.accumulator.as_ref().map(Arc::clone);
-        self.in_flight = Some(BlockingTask::spawn(self.collecting.allows_threads, move || {
+        self.in_flight = Some(self.collecting.threads.spawn(move || {
             let (records, mut sent) =
                 (Vec::from_iter(records.iter().map(DetachedRecord::as_record)), vec![None; records.len()]);
             let result = send(&mut producer, &records, &mut sent);

@@ -114,7 +114,7 @@ impl Future for SendFuture {
 
     /// Polls for the acknowledgement. Dropping a pending future does not cancel the send, and unregisters its waker.
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if self.waits.is_none() && self.receipt.allows_threads {
+        if self.waits.is_none() && self.receipt.threads.are_allowed() {
             ready!(poll_proceed(cx));
         }
         track(self.get_mut().poll_acknowledged(cx))

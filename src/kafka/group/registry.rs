@@ -30,10 +30,11 @@ use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::alert::Alert;
+use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
 use crate::platform::sync::{AtomicBool, Ordering};
-use crate::platform::time::{Clock, ClockObserver, Deadline};
-use crate::platform::worker::Worker;
+use crate::platform::time::{Clock, ClockObserver};
+use crate::platform::timer::{Timed, Timer};
 use crate::ring::Notify;
 
 use super::classic::{Caller, Classic, ENTRY_BYTES, GroupError, Joined, Joining, Leader, Member, Phase, Ticket};
@@ -49,7 +50,8 @@ pub(crate) struct ClientGroups {
     groups: Arc<GroupCoordinator>,
     registry: Arc<Registry>,
     clock: Clock,
-    timer: Worker<Weak<ClientGroups>>,
+    /// Runs in real time, even with a manual clock or a simulated disk, because clients wait on real sockets.
+    timer: Timer,
     /// The groups by name. Lock order: this lock first, then a group's own lock.
     table: Mutex<Table>,
     /// Whether the member metadata of all groups exceeded the memory limit [`BYTES_MAX`] when periodic maintenance last
@@ -63,7 +65,6 @@ struct Table {
     /// The persistent membership store from which `groups` was restored. Each time this node becomes the coordinator, a
     /// new store is loaded and `groups` is rebuilt.
     store: Option<Arc<MembershipStore>>,
-    is_ticking: bool,
     is_watching: bool,
 }
 
@@ -146,9 +147,7 @@ impl ClientGroups {
             groups: Arc::clone(broker.all_groups()),
             registry: Arc::clone(broker.registry()),
             clock: broker.registry().context().clock.clone(),
-            timer: Worker::new("headwater-clients", |groups: Weak<Self>| {
-                groups.upgrade().iter().for_each(Self::run_maintenance);
-            }),
+            timer: Timer::new("headwater-clients", &Clock::system(), Threads::ALLOWED),
             table: Mutex::default(),
             is_full: AtomicBool::new(false),
         }
@@ -166,9 +165,8 @@ impl ClientGroups {
     /// Creates a `ClientGroups` without its maintenance timer, so that a test decides when `tick` runs.
     #[cfg(test)]
     pub(crate) fn for_test(broker: &Broker) -> Arc<Self> {
-        let groups = Self::new(broker);
-        groups.table.lock().is_ticking = true;
-        Arc::new(groups)
+        let timer = Timer::new("headwater-clients", &Clock::system(), Threads::FORBIDDEN);
+        Arc::new(Self { timer, ..Self::new(broker) })
     }
 
     /// Returns the group with this name, if Kafka clients use it.
@@ -189,9 +187,7 @@ impl ClientGroups {
     }
 
     fn start_timer(self: &Arc<Self>, table: &mut Table) {
-        if !table.is_ticking {
-            table.is_ticking = self.schedule_tick();
-        }
+        self.timer.after(TICK, self);
         if !table.is_watching {
             let watcher: Weak<Self> = Arc::downgrade(self);
             self.clock.watch(watcher);
@@ -228,20 +224,17 @@ impl ClientGroups {
         let is_of_use = |group: &Arc<ClientGroup>| Arc::strong_count(group) > 1 || group.state.lock().is_needed();
         self.table.lock().groups.retain(|_, group| is_of_use(group));
     }
+}
 
-    fn run_maintenance(self: &Arc<Self>) {
+impl Timed for ClientGroups {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
         if self.is_node() && self.groups.check_coordinates().is_ok() {
             // A failure is retried at the next tick.
             let _ = self.load();
         }
         self.tick();
-        let mut table = self.table.lock();
-        let has_work = !table.groups.is_empty() || self.is_node();
-        table.is_ticking = has_work && self.registry.context().check_open().is_ok() && self.schedule_tick();
-    }
-
-    fn schedule_tick(self: &Arc<Self>) -> bool {
-        self.timer.submit_at(Deadline::after(TICK), Arc::downgrade(self)).is_ok()
+        let has_work = !self.table.lock().groups.is_empty() || self.is_node();
+        (has_work && self.registry.context().check_open().is_ok()).then(|| self.timer.due_in(TICK))
     }
 }
 

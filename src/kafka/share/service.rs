@@ -12,13 +12,14 @@ use crate::kafka::share::host::QueueHost;
 use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse};
 use crate::kafka::share::sessions::Sessions;
 use crate::platform::sync::plain::Mutex;
-use crate::platform::time::Deadline;
-use crate::platform::worker::Worker;
+use crate::platform::sync::{AtomicU64, Ordering};
+use crate::platform::time::Clock;
+use crate::platform::timer::{Timed, Timer};
 
 /// The interval at which the timer looks for closed connections.
 const TICK: Duration = Duration::from_millis(100);
 /// The number of ticks between two sweeps of the hosted queues.
-const TICKS_PER_SWEEP: u32 = 10;
+const TICKS_PER_SWEEP: u64 = 10;
 
 /// Sends requests to the other nodes of a cluster.
 pub(crate) trait QueueTransport: Send + Sync {
@@ -33,11 +34,9 @@ pub(crate) struct ShareService {
     pub(crate) sessions: Mutex<Sessions>,
     /// Set only on a cluster node.
     pub(crate) transport: OnceLock<Weak<dyn QueueTransport>>,
-    /// The timer, whose jobs carry the number of the tick. It runs while there are sessions or hosted queues.
-    timer: Worker<(Weak<Self>, u32)>,
-    allows_threads: bool,
-    /// Whether a tick is scheduled. Lock order: this lock, then the sessions or the hosted queues.
-    is_ticking: Mutex<bool>,
+    /// Runs in real time while there are sessions or hosted queues.
+    timer: Timer,
+    ticks: AtomicU64,
     /// Held during a tick, which keeps queues open.
     ticking: Mutex<()>,
 }
@@ -58,11 +57,8 @@ impl ShareService {
             host: QueueHost::default(),
             sessions: Mutex::default(),
             transport: OnceLock::new(),
-            timer: Worker::new("headwater-share", |(this, number): (Weak<Self>, u32)| {
-                this.upgrade().iter().for_each(|this| this.on_timer(number));
-            }),
-            allows_threads: broker.registry().context().fs.allows_threads(),
-            is_ticking: Mutex::new(false),
+            timer: Timer::new("headwater-share", &Clock::system(), broker.registry().context().fs.threads()),
+            ticks: AtomicU64::new(0),
             ticking: Mutex::new(()),
         };
         Arc::clone(&broker.extension(|| Owner(Arc::new(new()))).0)
@@ -93,19 +89,7 @@ impl ShareService {
 
     /// Starts the timer unless it is running. Call this after opening a session or serving another node.
     pub(crate) fn start_timer(self: &Arc<Self>) {
-        let mut is_ticking = self.is_ticking.lock();
-        *is_ticking = *is_ticking || self.schedule(1);
-    }
-
-    fn schedule(self: &Arc<Self>, number: u32) -> bool {
-        self.allows_threads && self.timer.submit_at(Deadline::after(TICK), (Arc::downgrade(self), number)).is_ok()
-    }
-
-    fn on_timer(self: &Arc<Self>, number: u32) {
-        self.tick(number.is_multiple_of(TICKS_PER_SWEEP));
-        let mut is_ticking = self.is_ticking.lock();
-        let has_sessions = !self.sessions.lock().is_empty();
-        *is_ticking = (has_sessions || !self.host.is_empty()) && self.schedule(number.wrapping_add(1));
+        self.timer.after(TICK, self);
     }
 
     /// Releases the jobs of members whose connection has closed, and optionally [sweeps](QueueHost::sweep) the queues.
@@ -119,5 +103,15 @@ impl ShareService {
         if sweeps {
             self.host.sweep();
         }
+    }
+}
+
+impl Timed for ShareService {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        // Relaxed: only the timer's thread counts.
+        let number = self.ticks.fetch_add(1, Ordering::Relaxed) + 1;
+        self.tick(number.is_multiple_of(TICKS_PER_SWEEP));
+        let has_sessions = !self.sessions.lock().is_empty();
+        (has_sessions || !self.host.is_empty()).then(|| self.timer.due_in(TICK))
     }
 }

@@ -3,7 +3,7 @@
 //! The timer aborts timed-out transactions, expires transactional IDs and prunes the index of aborted transactions. It
 //! runs without a listener or requests. Its thread starts only once the broker has had a transaction.
 
-use std::sync::{Arc, Once, Weak};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use crate::broker::Broker;
@@ -15,14 +15,15 @@ use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::isolation::{AbortResult, TRANSACTION_TOPIC, TransactionCoordinator};
 use crate::platform::sync::plain::Mutex;
-use crate::platform::time::{ClockObserver, Deadline};
-use crate::platform::worker::Worker;
+use crate::platform::timer::{Timed, Timer};
 
 use super::coordinator::Transactions;
 
 /// Maximum time between two checks for timed-out transactions. It limits how late the timer notices a new transaction,
 /// a failed abort or a change of the system clock.
 const TICK_MAX: Duration = Duration::from_secs(1);
+/// Delay of the first check. It is not zero, so that a manual clock needs no thread.
+const FIRST_TICK: Duration = Duration::from_millis(1);
 /// Interval at which expired transactional IDs and obsolete aborted transactions are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -34,7 +35,7 @@ impl Broker {
         let timer = self.service(|| TransactionTimer {
             ticker: Arc::new(Ticker {
                 state: Mutex::new(Some(TickState { broker: self.detached(), cleanup_at: Duration::ZERO })),
-                worker: Worker::new("headwater-transactions", Ticker::run),
+                timer: Timer::new("headwater-transactions", &context.clock, context.fs.threads()),
             }),
             transactions: Transactions::of(self),
             context: Arc::clone(context),
@@ -58,14 +59,13 @@ struct TransactionTimer {
     started: Once,
 }
 
-/// The state of the transaction timeout timer. [`TransactionTimer`] shares it with the timer thread and, in tests, with
-/// the manual clock, which both run the timer's checks.
+/// The state of the transaction timeout timer. [`TransactionTimer`] shares it with the thread that runs the checks.
 #[derive(Debug)]
 struct Ticker {
     /// The timer's broker handle and cleanup schedule, locked during each tick. Dropping the [`TransactionTimer`] sets
     /// this to `None`, so that the timer thread cannot keep the data directory locked.
     state: Mutex<Option<TickState>>,
-    worker: Worker<Weak<Ticker>>,
+    timer: Timer,
 }
 
 #[derive(Debug)]
@@ -77,14 +77,6 @@ struct TickState {
 }
 
 impl Ticker {
-    fn run(this: Weak<Self>) {
-        let Some(ticker) = this.upgrade() else { return };
-        match ticker.tick() {
-            Some(sleep) => _ = ticker.worker.submit_at(Deadline::after(sleep), this),
-            None => ticker.worker.stop(),
-        }
-    }
-
     /// Aborts the timed-out transactions and, when due, removes expired transactional IDs and obsolete aborted
     /// transactions. Returns the time until the next call, or `None` once the broker is closed.
     fn tick(&self) -> Option<Duration> {
@@ -106,9 +98,13 @@ impl Ticker {
     }
 }
 
-impl ClockObserver for Ticker {
-    fn on_advance(&self) {
-        self.tick();
+impl Timed for Ticker {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        let next = self.tick().map(|delay| self.timer.due_in(delay));
+        if next.is_none() {
+            self.timer.stop();
+        }
+        next
     }
 }
 
@@ -129,15 +125,8 @@ impl TransactionCoordinator for TransactionTimer {
     }
 
     fn start_timer(&self) {
-        self.started.call_once(|| {
-            let ticker = Arc::downgrade(&self.ticker);
-            if self.context.clock.is_manual() {
-                self.context.clock.watch(ticker);
-            } else if self.context.fs.allows_threads() {
-                // If the thread cannot be started, client requests still abort timed-out transactions.
-                let _ = self.ticker.worker.submit(ticker);
-            }
-        });
+        // Without a timer, client requests still abort timed-out transactions.
+        self.started.call_once(|| _ = self.ticker.timer.after(FIRST_TICK, &self.ticker));
     }
 }
 

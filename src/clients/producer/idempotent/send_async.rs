@@ -7,8 +7,7 @@ use crate::clients::producer::idempotent::{IdempotentProducer, SendOutcome};
 use crate::common::error::Result;
 use crate::common::record::Record;
 use crate::common::types::PartitionId;
-use crate::platform::blocking::{BlockingTask, finish, unblock};
-use crate::platform::cooperative::cooperate_if;
+use crate::platform::blocking::{Threads, finish};
 
 impl ProducerBuilder {
     /// Creates an [`IdempotentProducer`] asynchronously; see [`build_idempotent`](Self::build_idempotent). If the future
@@ -19,7 +18,7 @@ impl ProducerBuilder {
     /// Returns the same errors as [`build_idempotent`](Self::build_idempotent).
     pub async fn build_idempotent_async(self, name: &str) -> Result<IdempotentProducer> {
         let name = name.to_owned();
-        unblock(self.topic.context().fs.allows_threads(), move || self.build_idempotent(&name)).await
+        self.topic.context().fs.threads().unblock(move || self.build_idempotent(&name)).await
     }
 }
 
@@ -70,7 +69,7 @@ impl IdempotentProducer {
     /// Returns the same errors as [`last_sequence`](Self::last_sequence).
     pub async fn last_sequence_async(&self, partition: PartitionId) -> Result<Option<u64>> {
         let copy = self.copy();
-        unblock(self.allows_threads(), move || copy.last_sequence(partition)).await
+        self.threads().unblock(move || copy.last_sequence(partition)).await
     }
 
     /// Returns [`stored_up_to`](Self::stored_up_to) asynchronously. This method is cancel-safe.
@@ -79,14 +78,14 @@ impl IdempotentProducer {
     /// Returns the same errors as [`last_sequence`](Self::last_sequence).
     pub async fn stored_up_to_async(&self) -> Result<Option<u64>> {
         let copy = self.copy();
-        unblock(self.allows_threads(), move || copy.stored_up_to()).await
+        self.threads().unblock(move || copy.stored_up_to()).await
     }
 
     async fn send_on_pool(
         &mut self,
         send: impl FnOnce(&mut Self) -> Result<Vec<SendOutcome>> + Send + 'static,
     ) -> Result<Vec<SendOutcome>> {
-        if let Some((copy, _)) = cooperate_if(self.allows_threads(), finish(&mut self.in_flight)).await {
+        if let Some((copy, _)) = self.threads().cooperate(finish(&mut self.in_flight)).await {
             *self = *copy;
         }
         // Wait here, so that a throttled producer holds no thread. The send itself reports any error, and records that
@@ -94,7 +93,7 @@ impl IdempotentProducer {
         let _ = until_unthrottled(&self.topic, &mut self.meter, self.on_throttle).await;
         let mut copy = Box::new(self.copy());
         std::mem::swap(&mut copy.builder, &mut self.builder);
-        self.in_flight = Some(BlockingTask::spawn(self.allows_threads(), move || {
+        self.in_flight = Some(self.threads().spawn(move || {
             let sent = send(&mut copy);
             (copy, sent)
         }));
@@ -110,8 +109,8 @@ impl IdempotentProducer {
         }
     }
 
-    fn allows_threads(&self) -> bool {
-        self.topic.context().fs.allows_threads()
+    fn threads(&self) -> Threads {
+        self.topic.context().fs.threads()
     }
 
     /// Returns a producer with the same identity and state. Only one of the two may send at a time.
