@@ -53,12 +53,15 @@ pub struct GroupDescription {
     pub members: Vec<GroupMember>,
     /// The committed offsets, sorted by topic and partition.
     pub offsets: Vec<GroupOffset>,
+    /// The lag in the partitions of the same topics that have no committed offset.
+    uncommitted_lag: u64,
 }
 
 impl GroupDescription {
     /// Returns the group's total lag: the number of records between its committed offsets and the ends of the logs.
+    /// It includes the unread records in those partitions of the same topics that have no commit, such as added ones.
     pub fn lag(&self) -> u64 {
-        self.offsets.iter().map(GroupOffset::lag).sum()
+        self.offsets.iter().map(GroupOffset::lag).sum::<u64>() + self.uncommitted_lag
     }
 }
 
@@ -329,14 +332,35 @@ impl GroupHandle {
             return Err(self.unknown());
         }
         let (group, names) = (self.name.clone(), self.topic_names());
+        let uncommitted_lag = self.uncommitted_lag(&names)?;
         let Some(live) = live else {
             let state = if is_taken { GroupState::Stable } else { GroupState::Empty };
-            let (generation, assignor) = (0, None);
-            return Ok(GroupDescription { group, state, generation, assignor, members: Vec::new(), offsets });
+            let (generation, assignor, members) = (0, None, Vec::new());
+            return Ok(GroupDescription { group, state, generation, assignor, members, offsets, uncommitted_lag });
         };
         let state_machine::GroupDescription { state, generation, assignor, members } = live;
         let members = members.iter().map(|member| GroupMember::new(member, &names, now)).collect();
-        Ok(GroupDescription { group, state, generation, assignor, members, offsets })
+        Ok(GroupDescription { group, state, generation, assignor, members, offsets, uncommitted_lag })
+    }
+
+    /// Counts the unread records in the partitions without a commit, in those topics of `names` in which the group has one.
+    fn uncommitted_lag(&self, names: &BTreeMap<TopicId, TopicName>) -> Result<u64> {
+        let groups = self.broker.all_groups();
+        let Some(offsets) = groups.read_only_offsets()? else { return Ok(0) };
+        let begun = groups.live(&self.name).map(|live| live.view().start_offsets).unwrap_or_default();
+        let partition_counts = self.broker.registry().context().meta.partition_counts();
+        let mut lag = 0;
+        for (_, place, offset) in offsets.uncommitted(&partition_counts, |group| group == self.name) {
+            let Some(topic) = self.open(place.0, names)? else { continue };
+            // A partition that is being added is listed shortly before its topic has it.
+            if place.1 < topic.partition_count() {
+                let partition = topic.partition(place.1)?;
+                let (log, from) = (partition.log(), begun.get(&place).copied().unwrap_or(offset));
+                let unread = from.max(log.start())..log.visible_end(Visibility::APPENDED);
+                lag += partition.transactions().lag(log, unread, Counted::NotAborted);
+            }
+        }
+        Ok(lag)
     }
 
     /// Returns the group's committed offsets, sorted by topic and partition. The list is empty for an unknown group.

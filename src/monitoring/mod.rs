@@ -187,7 +187,8 @@ impl GroupSnapshot {
 pub struct GroupPartition {
     /// The topic and partition that the offset and lag refer to.
     pub partition: TopicPartition,
-    /// The group's committed offset. If the group has not committed yet, the offset at which it started consuming.
+    /// The group's committed offset. If the group has not committed yet, the offset at which it started consuming, or
+    /// else the log start offset.
     pub offset: Offset,
     /// Number of records between `offset` and the log end, excluding transaction markers and aborted records. `None` if
     /// the topic has not been opened.
@@ -363,6 +364,13 @@ impl Broker {
         let mut offsets: BTreeMap<String, BTreeMap<TopicIdPartition, Offset>> = BTreeMap::new();
         offsets.extend(live.iter_mut().map(|(group, look)| (group.clone(), std::mem::take(&mut look.start_offsets))));
         offsets.extend(taken.iter().map(|group| (group.clone(), BTreeMap::new())));
+        // These are read before the commits, so that a concurrent first commit is in at least one list.
+        let partition_counts = self.registry().context().meta.partition_counts();
+        let uncommitted = groups.offsets_if_open().map(|offsets| offsets.uncommitted(&partition_counts, |_| true));
+        for (group, place, offset) in uncommitted.into_iter().flatten() {
+            let Some(log) = open.get(&place).map(|partition| partition.log()) else { continue };
+            offsets.entry(group.to_string()).or_default().entry(place).or_insert(offset.max(log.start()));
+        }
         let committed = groups.offsets_if_open().map(|offsets| offsets.all()).unwrap_or_default();
         for (group, place, offset) in committed.into_iter().filter(|(_, (topic, _), _)| names.contains_key(topic)) {
             offsets.entry(group.to_string()).or_default().insert(place, offset);

@@ -118,7 +118,7 @@ fn describe_reports_members_assignments_and_lag() {
 
     let [committed] = &*described.offsets else { panic!("{:?}", described.offsets) };
     assert_eq!((&committed.partition, committed.offset), (&partition_of("t", 0), 4));
-    assert_eq!((committed.log.clone(), committed.lag(), described.lag()), (0..10, 6, 6));
+    assert_eq!((committed.log.clone(), committed.lag(), described.lag()), (0..10, 6, 26), "with 2 unread partitions");
     assert_eq!((committed.committed_at, &*committed.metadata), (Timestamp(1_005_000), ""));
 }
 

@@ -492,13 +492,22 @@ impl MaintenanceTask for OffsetExpiry {
     fn consumed_offsets(&self) -> BTreeMap<TopicIdPartition, Offset> {
         // Collect the uncommitted partitions before reading the commits, so that a concurrent first commit is in at
         // least one set.
-        let (live, mut uncommitted) = (self.state.lock().all_live(), Vec::new());
+        let partition_counts = self.registry.context().meta.partition_counts();
+        let mut uncommitted = BTreeMap::new();
+        for (group, place, offset) in self.offsets.uncommitted(&partition_counts, |_| true) {
+            uncommitted.insert((place, group), offset);
+        }
+        let live = self.state.lock().all_live();
         for (name, group) in live {
-            let begun = group.start_offsets().into_iter();
-            uncommitted.extend(begun.filter(|((topic, at), _)| self.offsets.committed(&name, *topic, *at).is_none()));
+            let mut begun = group.start_offsets();
+            begun.retain(|(topic, at), _| self.offsets.committed(&name, *topic, *at).is_none());
+            let name: Arc<str> = name.into();
+            uncommitted.extend(begun.into_iter().map(|(place, offset)| ((place, Arc::clone(&name)), offset)));
         }
         let mut passed = self.offsets.min_committed();
-        for (place, begun) in uncommitted {
+        // A partition that was added since `partition_counts` was read is missing from `uncommitted`.
+        passed.retain(|(topic, at), _| partition_counts.get(topic).is_some_and(|count| at < count));
+        for ((place, _), begun) in uncommitted {
             passed.entry(place).and_modify(|least| *least = begun.min(*least));
         }
         // The table may hold commits that Raft has not committed. Wait for them, so that retention cannot delete the

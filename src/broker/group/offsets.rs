@@ -213,6 +213,33 @@ impl Offsets {
         all.map(|(key, committed)| (Arc::clone(&key.group), (key.topic, key.partition), committed.offset)).collect()
     }
 
+    /// Returns the partitions in which a group has no commit although it has one elsewhere in the topic, such as
+    /// partitions that were added since. Each comes with the group and the first offset that the group has not read
+    /// there: its resume point, or else 0.
+    ///
+    /// Covers the topics in `partition_counts` and the groups that `is_chosen` selects. Scans the entries of all groups.
+    pub(crate) fn uncommitted(
+        &self,
+        partition_counts: &BTreeMap<TopicId, PartitionId>,
+        is_chosen: impl Fn(&str) -> bool,
+    ) -> Vec<(Arc<str>, TopicIdPartition, Offset)> {
+        let table = self.table.lock();
+        let mut commit_counts = BTreeMap::<_, PartitionId>::new();
+        for (key, _) in table.commits.iter().filter(|(key, it)| it.negative.is_none() && is_chosen(&key.group)) {
+            *commit_counts.entry((key.topic, &key.group)).or_default() += 1;
+        }
+        let mut found = Vec::new();
+        for ((topic, group), commits) in commit_counts {
+            let Some(partitions) = partition_counts.get(&topic).filter(|count| commits < **count) else { continue };
+            let keys = (0..*partitions).map(|partition| Key { topic, partition, group: Arc::clone(group) });
+            for key in keys.filter(|key| table.commit(key).is_none()) {
+                let offset = table.resumes.get(&key).map_or(0, |resume| resume.offset);
+                found.push((key.group, (topic, key.partition), offset));
+            }
+        }
+        found
+    }
+
     /// Returns the topics in which any group has a committed offset or a resume point (a saved position without a
     /// commit). Some of the topics may have been deleted.
     pub(crate) fn topics(&self) -> BTreeSet<TopicId> {

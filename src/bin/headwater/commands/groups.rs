@@ -270,7 +270,7 @@ fn describe_named(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>,
 }
 
 /// Returns the committed offset, log end offset and lag of `group` in each partition for which it has a committed
-/// offset or an assigned member.
+/// offset or an assigned member, and in the other partitions of those topics that have records.
 fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failure> {
     let shared = store.share_offsets(group)?;
     let committed = positions(store, group, shared.as_deref())?;
@@ -284,21 +284,18 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
     let unreadable = if shared.is_some() { BTreeMap::new() } else { store.count_unreadable(group)? };
     let unfinished: BTreeMap<_, _> = shared.iter().flatten().filter_map(|it| Some((&it.partition, it.lag?))).collect();
     let mut progress = Vec::new();
-    let mut topic: Option<(TopicName, Vec<Range<Offset>>)> = None;
-    for place in partitions {
-        // The set is sorted by topic, so each topic's ranges are fetched only once.
-        if topic.as_ref().is_none_or(|(name, ..)| *name != place.topic) {
-            let ranges = match store.ranges(&place.topic) {
-                Err(Failure::Error { kind: "denied" | "unknown_topic", message, .. }) => {
-                    warn(&format!("skipped a topic of group {group:?}: {message}"));
-                    Vec::new()
-                }
-                ranges => ranges?,
-            };
-            topic = Some((place.topic.clone(), ranges));
+    let mut ranges = Vec::new();
+    for topic in partitions.iter().map(|place| &place.topic).collect::<BTreeSet<_>>() {
+        let place = |partition| TopicPartition { topic: topic.clone(), partition };
+        match store.ranges(topic) {
+            Err(Failure::Error { kind: "denied" | "unknown_topic", message, .. }) => {
+                warn(&format!("skipped a topic of group {group:?}: {message}"));
+            }
+            found => ranges.extend((0..).map(place).zip(found?)),
         }
-        let range = topic.as_ref().and_then(|(_, ranges)| ranges.get(place.partition as usize));
-        let Some(Range { start, end }) = range.cloned() else { continue };
+    }
+    ranges.retain(|(place, range)| partitions.contains(place) || !range.is_empty());
+    for (place, Range { start, end }) in ranges {
         let offset = committed.get(&place).copied();
         let owners = members.iter().filter(|member| member.partitions.contains(&place));
         let owners: Vec<String> = owners.map(|member| member.id.clone()).collect();
