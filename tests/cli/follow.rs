@@ -1,6 +1,7 @@
 //! Tests of the commands that read a data directory without locking it.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -24,8 +25,16 @@ struct Process {
 
 impl Process {
     fn start(dir: &Path, words: &str) -> Self {
+        Self::spawn(words, "--dir", dir.as_os_str())
+    }
+
+    fn on_broker(address: &str, words: &str) -> Self {
+        Self::spawn(words, "--broker", address.as_ref())
+    }
+
+    fn spawn(words: &str, option: &str, target: &OsStr) -> Self {
         let mut command = program(&Vec::from_iter(words.split(' ')));
-        command.arg("--dir").arg(dir).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.arg(option).arg(target).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("start headwater");
         let (stdout, (sender, lines)) = (child.stdout.take().expect("stdout is piped"), channel());
         thread::spawn(move || BufReader::new(stdout).lines().map_while(Result::ok).try_for_each(|it| sender.send(it)));
@@ -72,9 +81,10 @@ fn on_dir(dir: &Path, words: &str) -> (i32, String, String) {
     run(&Vec::from_iter(words.split(' ').chain(["--dir", dir.to_str().expect("the path is UTF-8")])))
 }
 
-fn on_broker(address: &str, words: &str) {
-    let (code, _, stderr) = run(&Vec::from_iter(words.split(' ').chain(["--broker", address])));
+fn on_broker(address: &str, words: &str) -> String {
+    let (code, stdout, stderr) = run(&Vec::from_iter(words.split(' ').chain(["--broker", address])));
     assert_eq!(code, 0, "{words}: {stderr}");
+    stdout
 }
 
 fn success(stdout: &str) -> (i32, String, String) {
@@ -164,6 +174,26 @@ fn follow_reads_added_partitions_unless_some_are_selected_and_ends_with_the_topi
     for (code, stderr) in [all.exit(), selected.exit()] {
         assert!(code == Some(1) && stderr.contains("topic t was deleted while the command"), "{code:?}: {stderr}");
     }
+}
+
+#[test]
+fn follow_and_group_lag_cover_partitions_that_are_added_to_a_running_broker() {
+    let dir = directory();
+    let dir = dir.path();
+    assert_eq!(on_dir(dir, "topics create t").0, 0);
+    assert_eq!(on_dir(dir, "produce t first").0, 0);
+    assert_eq!(on_dir(dir, "consume t --group away"), success("first\n"));
+    assert_eq!(on_dir(dir, "groups reset running --topic t --to earliest --yes").0, 0);
+    let (_daemon, address) = serve(dir);
+    let follow = |options: &str| Process::on_broker(&address, &format!("consume t --follow {options}"));
+    let (mut alone, mut member) = (follow("--last 1"), follow("--group running --from latest"));
+    assert_eq!([alone.line(), member.line()], ["first"; 2]);
+
+    on_broker(&address, "topics alter t --partitions 2");
+    on_broker(&address, "produce t -p 1 added");
+    assert_eq!([alone.line(), member.line()], ["added"; 2]);
+    let described = on_broker(&address, "groups describe away --json");
+    assert!(described.contains(r#""partition":1,"committed":null,"end":1,"lag":1"#), "{described}");
 }
 
 #[test]

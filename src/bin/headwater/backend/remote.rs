@@ -107,6 +107,10 @@ impl ReadBackend for Remote {
         Ok(Box::new(RemoteReader::new(&mut self.0, from)))
     }
 
+    fn topic_reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
+        Ok(Box::new(RemoteReader::of_topics(&mut self.0, from)))
+    }
+
     fn close(self: Box<Self>) -> Result<(), Failure> {
         Ok(())
     }
@@ -191,8 +195,9 @@ impl Backend for Remote {
     }
 
     fn join(&mut self, group: &str, topics: &[TopicName], start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
-        topics.iter().try_for_each(|topic| self.partitions(topic).map(drop))?;
-        Ok(Box::new(RemoteReader::in_group(&mut self.0, group, topics, start)))
+        let counts = topics.iter().map(|topic| Ok((topic.clone(), self.partitions(topic)?)));
+        let counts = counts.collect::<Result<_, Failure>>()?;
+        Ok(Box::new(RemoteReader::in_group(&mut self.0, group, counts, start)))
     }
 
     fn groups(&mut self) -> Result<Vec<GroupSummary>, Failure> {

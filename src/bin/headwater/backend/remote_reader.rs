@@ -1,21 +1,30 @@
 //! Reads records from a running broker, alone or in a consumer group.
 
+use std::collections::BTreeMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use headwater::client::{Client, ClientError, Member, Positions};
 use headwater::fault::ErrorCode;
-use headwater::{Error, Offset, RecordView, Start, TopicName, TopicPartition};
+use headwater::{Error, Offset, PartitionId, RecordView, Start, TopicName, TopicPartition};
 
 use crate::backend::retry::{RETRY_DELAY, Retry};
 use crate::backend::{Reader, RecordCallback};
 use crate::exit::{Failure, print_stderr};
+
+/// The interval at which a reader of whole topics looks for added partitions.
+const METADATA_INTERVAL: Duration = Duration::from_secs(2);
+
+type PartitionCounts = BTreeMap<TopicName, PartitionId>;
 
 /// A [`Reader`] that fetches from a running broker, optionally as a member of a consumer group.
 pub(crate) struct RemoteReader<'a> {
     client: &'a mut Client,
     positions: Positions,
     membership: Option<Membership>,
+    /// The topics of which a reader without a group reads all partitions, and when it next looks for added ones.
+    whole_topics: PartitionCounts,
+    next_metadata: Instant,
     retry: Retry,
 }
 
@@ -24,6 +33,8 @@ struct Membership {
     member: Member,
     /// The start position for partitions without a committed offset.
     start: Start,
+    /// The topics as they were when the member joined. Partitions that are added later are read from their beginning.
+    topics: PartitionCounts,
     /// The time at which the next heartbeat to the group coordinator is due.
     next_heartbeat: Instant,
     /// Partitions that the group coordinator has just assigned to this member, whose start offsets have not been looked
@@ -36,22 +47,38 @@ struct Membership {
 impl<'a> RemoteReader<'a> {
     /// Creates a reader without a group.
     pub(crate) fn new(client: &'a mut Client, positions: Positions) -> Self {
-        Self { client, positions, membership: None, retry: Retry::default() }
+        let (whole_topics, next_metadata) = (PartitionCounts::new(), Instant::now() + METADATA_INTERVAL);
+        Self { client, positions, membership: None, whole_topics, next_metadata, retry: Retry::default() }
+    }
+
+    /// Creates a reader without a group that also reads the partitions which are added to its topics later.
+    pub(crate) fn of_topics(client: &'a mut Client, positions: Positions) -> Self {
+        // The positions are sorted, so each topic's last partition determines its count.
+        let whole_topics = positions.keys().map(|place| (place.topic.clone(), place.partition + 1)).collect();
+        Self { whole_topics, ..Self::new(client, positions) }
     }
 
     /// Creates a reader that joins `group` in its first poll.
-    pub(crate) fn in_group(client: &'a mut Client, group: &str, topics: &[TopicName], start: Start) -> Self {
-        let (member, next_heartbeat) = (Member::new(group, topics.to_vec()), Instant::now());
+    pub(crate) fn in_group(client: &'a mut Client, group: &str, topics: PartitionCounts, start: Start) -> Self {
+        let (member, next_heartbeat) = (Member::new(group, topics.keys().cloned().collect()), Instant::now());
         let (group, committed) = (group.into(), Positions::new());
-        let membership = Membership { group, member, start, next_heartbeat, pending_assignment: None, committed };
+        let membership =
+            Membership { group, member, start, topics, next_heartbeat, pending_assignment: None, committed };
         Self { membership: Some(membership), ..Self::new(client, Positions::new()) }
     }
 
     /// Sends a consumer group heartbeat if one is due. If the member has a new partition assignment, looks up the
     /// offsets at which to start reading. Does nothing for a reader without a group.
     fn heartbeat(&mut self) -> Result<(), ClientError> {
-        let Some(Membership { group, member, start, next_heartbeat: due, pending_assignment: share, committed }) =
-            &mut self.membership
+        let Some(Membership {
+            group,
+            member,
+            start,
+            topics,
+            next_heartbeat: due,
+            pending_assignment: share,
+            committed,
+        }) = &mut self.membership
         else {
             return Ok(());
         };
@@ -74,7 +101,11 @@ impl<'a> RemoteReader<'a> {
             let topic = &places[0].topic;
             // The assignment can have partitions that were added after the client cached the topic's metadata.
             self.client.partitions(topic)?;
-            let starts = clamped_offsets(self.client, topic, *start)?;
+            let mut starts = clamped_offsets(self.client, topic, *start)?;
+            let known = topics.get(topic).map_or(0, |count| *count as usize);
+            if known < starts.len() && !matches!(start, Start::Timestamp(_)) {
+                starts.splice(known.., self.client.offsets(topic, Start::Earliest)?.into_iter().skip(known));
+            }
             let start_of = |place: &TopicPartition| starts.get(place.partition as usize).copied().unwrap_or(0);
             positions.extend(places.iter().map(|place| (place.clone(), start_of(place))));
         }
@@ -96,8 +127,25 @@ impl<'a> RemoteReader<'a> {
         Ok(())
     }
 
+    /// Starts to read the partitions that were added to `whole_topics`, if it is time to look for them. They are read from
+    /// offset 0, so a fetch reports records that retention has deleted in the meantime.
+    fn add_new_partitions(&mut self) -> Result<(), ClientError> {
+        if Instant::now() < self.next_metadata {
+            return Ok(());
+        }
+        for (topic, known) in &mut self.whole_topics {
+            let count = self.client.partitions(topic)?.max(*known);
+            let added = (*known..count).map(|partition| (TopicPartition { topic: topic.clone(), partition }, 0));
+            self.positions.extend(added);
+            *known = count;
+        }
+        self.next_metadata = Instant::now() + METADATA_INTERVAL;
+        Ok(())
+    }
+
     fn read(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), ReadError> {
         self.heartbeat()?;
+        self.add_new_partitions()?;
         if self.positions.is_empty() {
             sleep(wait.min(RETRY_DELAY));
             return Ok(());
