@@ -3,6 +3,7 @@
 
 mod support;
 
+mod added_partitions;
 mod assignment;
 mod backup;
 mod broker;

@@ -225,3 +225,46 @@ fn commit_offsets_is_atomic_and_rejects_unread_offsets() {
     let alone = topic.consumer(Start::Earliest).build().expect("a consumer");
     assert_eq!(alone.commit_offsets([(t, 0)]).expect_err("no group").kind(), "no_group");
 }
+
+#[test]
+fn assigned_consumer_reads_only_its_partitions_from_its_start() {
+    let broker = Broker::in_memory().expect("a broker");
+    let orders = broker.topic("orders").partitions(3).create().expect("a topic");
+    topic(&broker, "other", 1);
+    let send_to = |partition| orders.producer().expect("a producer").send(Record::new("v").partition(partition));
+    [1, 1, 2, 2].into_iter().for_each(|partition| _ = send_to(partition).expect("sent"));
+    let offsets = |consumer: &mut Consumer| Vec::from_iter(drain(consumer).iter().map(|it| (it.partition, it.offset)));
+
+    // Offset 1 is outside partition 0, which is not assigned.
+    let mut one = orders.consumer(Start::Offset(1)).assign("orders", [2]).build().expect("a consumer");
+    let mixed = broker.reader(Start::Earliest).topics_matching("o*").assign("orders", [1]).assign("orders", [1, 0]);
+    let mut mixed = mixed.build().expect("a consumer");
+    let typed = orders.typed::<String, _>(headwater::codec::Utf8);
+    let mut typed = typed.consumer_with(Start::Latest, |it| it.assign("orders", [1])).expect("a consumer");
+    orders.alter(|config| config.partitions = 4).expect("altered");
+    [1, 3].into_iter().for_each(|partition| _ = send_to(partition).expect("sent"));
+
+    assert_eq!(offsets(&mut one), [(2, 1)]);
+    assert_eq!(offsets(&mut mixed), [(1, 0), (1, 1), (1, 2), (0, 0)]);
+    assert_eq!((offsets(typed.untyped()), mixed.positions().len()), (vec![(1, 2)], 3));
+    assert!(matches!(one.seek(&partition_of("orders", 1), 0), Err(Error::NotAssigned { .. })));
+}
+
+#[test]
+fn invalid_assignment_is_rejected() {
+    let broker = Broker::in_memory().expect("a broker");
+    let orders = topic(&broker, "orders", 1);
+    topic(&broker, "other", 1);
+    let reader = || broker.reader(Start::Earliest);
+    for (builder, kind) in [
+        (reader().assign("orders", [0, 1]), "unknown_partition"),
+        (reader().assign("orders", 0..), "unknown_partition"),
+        (reader().assign("orders", []), "invalid_config"),
+        (reader().assign("missing", [0]), "unknown_topic"),
+        (broker.reader(Start::Offset(2)).assign("orders", [0]), "offset_out_of_range"),
+        (orders.consumer(Start::Earliest).assign("other", [0]), "invalid_config"),
+        (broker.consumer("g", Start::Earliest).assign("orders", [0]), "invalid_config"),
+    ] {
+        assert_eq!(builder.build().err().map(|error| error.kind()), Some(kind));
+    }
+}

@@ -360,7 +360,7 @@ fn existing_producer_uses_added_partitions() {
     assert_eq!(producer.send(Record::new("v").partition(4)).expect("sent").offset, 1);
     let refused = producer.send(Record::new("v").partition(5)).expect_err("0 to 4");
     assert!(matches!(*refused.error, Error::UnknownPartition { partitions: 5, .. }), "{refused}");
-    assert_eq!(drain(&mut consumer).len(), 2, "Topic::consumer keeps its original partitions");
+    assert_eq!(drain(&mut consumer).len(), 7, "Topic::consumer reads the added partitions");
     assert_eq!(values(&topic).len(), 7);
     topic.producer().expect("a producer").flush().expect("flushed");
     drop((producer, consumer, topic));

@@ -12,9 +12,9 @@ use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::Consumer;
 use crate::clients::consumer::locate::Limits;
 use crate::clients::consumer::subscription::{Named, Subscription, glob_matches};
-use crate::common::config::{Acks, Assignor, Start, Visibility};
+use crate::common::config::{Acks, Assignor, PARTITIONS_MAX, Start, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::types::{TopicId, TopicName};
+use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::log::isolation::IsolationLevel;
 
 /// A builder for a [`Consumer`].
@@ -134,6 +134,40 @@ impl ConsumerBuilder {
     /// demand](crate::BrokerBuilder::create_topics_on_demand).
     pub fn topics<I: IntoIterator<Item: Into<String>>>(mut self, names: I) -> Self {
         self.subscription.named.extend(names.into_iter().map(|name| Named::Name(name.into())));
+        self
+    }
+
+    /// Reads only these partitions of `topic`, which must exist. The consumer must have no group, because a group assigns
+    /// partitions itself.
+    ///
+    /// Further calls add partitions. The limit also holds if the consumer subscribes to the topic in another way, and
+    /// partitions that are added to the topic later are not read. The consumer's [`Start`] applies to each partition.
+    ///
+    /// ```
+    /// use headwater::{Broker, Record, Start};
+    /// # use std::time::Duration;
+    /// # fn main() -> headwater::Result<()> {
+    /// let orders = Broker::in_memory()?.topic("orders").partitions(3).create()?;
+    /// orders.producer()?.send_batch(&[Record::new("a").partition(0), Record::new("b").partition(2)])?;
+    /// let mut reader = orders.consumer(Start::Earliest).assign("orders", [2]).build()?;
+    /// let batch = reader.poll(Duration::ZERO)?.expect("a record");
+    /// assert_eq!(batch.iter().map(|record| record.value()).collect::<Vec<_>>(), [b"b"]);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias = "partition")]
+    pub fn assign(mut self, topic: &str, partitions: impl IntoIterator<Item = PartitionId>) -> Self {
+        if self.subscription.named.iter().all(|named| named.name() != topic) {
+            self.subscription.named.push(Named::Name(topic.into()));
+        }
+        let assigned = self.subscription.assigned.entry(topic.into()).or_default();
+        for partition in partitions {
+            assigned.insert(partition);
+            // `build` rejects this partition, so the rest of a range such as `0..` does not matter.
+            if partition >= PARTITIONS_MAX {
+                break;
+            }
+        }
         self
     }
 
@@ -302,9 +336,11 @@ impl ConsumerBuilder {
     ///
     /// # Errors
     /// - [`Error::UnknownTopic`] if a named topic does not exist, or the underlying error if one cannot be opened.
+    /// - [`Error::UnknownPartition`] if an [assigned](Self::assign) partition does not exist.
     /// - [`Error::Denied`] if the caller may not read a named topic or the group.
     /// - [`Error::InconsistentGroup`] if the group's members use a different assignor, or it is a share group.
-    /// - [`Error::InvalidConfig`] if a limit is zero or no topic was given.
+    /// - [`Error::InvalidConfig`] if a limit is zero, no topic or partition was given, or a group member was assigned
+    ///   partitions.
     /// - [`Error::OffsetOutOfRange`] if the start offset is outside a partition's log.
     /// - [`Error::NoCluster`] if [`Acks::Replicated`] is used on a standalone broker.
     /// - [`Error::Closed`] if the broker is closed.
@@ -319,6 +355,13 @@ impl ConsumerBuilder {
         }
         if self.subscription.is_empty() {
             return refuse("number of topics", "a consumer needs at least 1 topic; call `topics` or `topics_matching`");
+        }
+        if self.subscription.assigned.values().any(BTreeSet::is_empty) {
+            return refuse("number of partitions", "`assign` needs at least 1 partition");
+        }
+        if let Some(group) = self.group.as_ref().filter(|_| !self.subscription.assigned.is_empty()) {
+            let limit = "a group assigns partitions itself; use `assign` with `broker.reader` or `topic.consumer`";
+            return Err(Error::InvalidConfig { setting: "group.id", value: group.name.clone(), limit: limit.into() });
         }
         if self.group.as_ref().is_some_and(|group| group.poll_timeout < Duration::from_millis(1)) {
             return refuse("max.poll.interval.ms", "it must be at least 1");

@@ -157,6 +157,8 @@ impl Consumer {
         if let Some(registry) = &registry {
             registry.context().check_open()?;
             subscription.refresh(registry)?;
+        } else {
+            subscription.refresh_partitions();
         }
         let joined = match (&broker, group) {
             (Some(broker), Some(spec)) => {
@@ -316,10 +318,11 @@ impl Consumer {
     }
 
     fn refresh_subscription(&mut self) -> Result<()> {
-        match &self.registry {
-            Some(registry) if self.subscription.refresh(registry)? => self.apply_subscription(),
-            _ => Ok(()),
-        }
+        let has_changed = match &self.registry {
+            Some(registry) => self.subscription.refresh(registry)?,
+            None => self.subscription.refresh_partitions(),
+        };
+        if has_changed { self.apply_subscription() } else { Ok(()) }
     }
 
     /// Adapts the assignment to a subscription whose topics or partitions have changed.
@@ -366,11 +369,10 @@ impl Consumer {
 
     /// Assigns every subscribed partition that is not assigned yet. Used by consumers without a group.
     fn assign_all_partitions(&mut self) {
-        let read = self.fetcher.partition_keys();
-        for topic in self.subscription.topics() {
-            let places = (0..topic.partition_count()).map(|partition| (topic.id(), partition));
-            self.granted.extend(places.filter(|place| !read.contains(place)));
-        }
+        let mut known = self.fetcher.partition_keys();
+        // After an error, partitions may still be waiting for their start offsets.
+        known.extend(&self.granted);
+        self.granted.extend(self.subscription.partitions().filter(|place| !known.contains(place)));
     }
 
     /// Applies the group's latest assignments and revocations. Rejoins the group after an eviction.
@@ -492,7 +494,8 @@ impl Consumer {
     fn notifiers(&self, wants_records: bool) -> impl Iterator<Item = &Notify> {
         let partitions = wants_records.then(|| self.fetcher.notifiers()).into_iter().flatten();
         let group = self.joined.iter().map(|joined| joined.member().changed());
-        let registry = self.registry.iter().map(|registry| registry.changed());
+        let of_topic = || self.subscription.topics().next().map(|topic| topic.context().meta.changed());
+        let registry = self.registry.as_deref().map(Registry::changed).or_else(of_topic);
         let quota = self.fetcher.throttled().into_iter().map(|(limiter, _)| limiter.wakeup());
         partitions.chain(group).chain(registry).chain(quota)
     }
@@ -501,9 +504,10 @@ impl Consumer {
     /// its assignment, or the broker has closed.
     fn has_changes(&self) -> bool {
         self.joined.as_ref().is_some_and(|joined| joined.member().version() != joined.seen)
-            || self.registry.as_ref().is_some_and(|registry| {
-                self.subscription.needs_refresh(registry) || registry.context().check_open().is_err()
-            })
+            || match &self.registry {
+                Some(registry) => self.subscription.needs_refresh(registry) || registry.context().check_open().is_err(),
+                None => self.subscription.has_shape_changed(),
+            }
     }
 
     /// Sets the position in a partition, so that the next poll starts at `offset`. Does not commit.

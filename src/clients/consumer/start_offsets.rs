@@ -66,7 +66,12 @@ impl StartOffsets {
     ) -> Result<Offset> {
         let partition = topic.partition(place.1)?;
         let log = partition.log();
-        let start = || match self.start {
+        let wanted = match self.start {
+            // The caller cannot have meant an offset in a partition that did not exist.
+            Start::Offset(_) if self.subscription.is_new_partition(place) => Start::Earliest,
+            start => start,
+        };
+        let start = || match wanted {
             // The first fetch checks the range, so the caller can recover from an error with `seek`.
             Start::Offset(offset) => Ok(offset),
             // The partition is newer than the consumer, so all of its records count as new.
@@ -75,7 +80,7 @@ impl StartOffsets {
         };
         Ok(match &self.joined {
             None => start()?,
-            Some(joined) => match (joined.member().committed(place), self.start) {
+            Some(joined) => match (joined.member().committed(place), wanted) {
                 (Some(committed), _) => committed,
                 // Do not record an out-of-range offset as the group's start.
                 (None, Start::Offset(offset)) if log.check_offset(offset).is_err() => offset,
@@ -88,7 +93,7 @@ impl StartOffsets {
                             Err(error) if self.start == Start::Latest => return Err(error.clone()),
                             Err(_) => None,
                         };
-                        joined.begin_at(topic, place, (self.start, start()?), resume)
+                        joined.begin_at(topic, place, (wanted, start()?), resume)
                     };
                     let begun = joined.member().begin(place, begin)?;
                     let deleted = partition.transactions().skip_released(begun)..log.start();

@@ -23,6 +23,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 pub(crate) struct Subscription {
     /// Topics given by name or by handle.
     pub(crate) named: Vec<Named>,
+    /// The named topics of which only some partitions are read, with those partitions.
+    pub(crate) assigned: BTreeMap<String, BTreeSet<PartitionId>>,
     /// Predicates that select topics by name, including topics created later.
     pub(crate) rules: Vec<Rule>,
     /// The consumer's identity. Predicates select only topics that this caller may read.
@@ -77,7 +79,8 @@ impl Subscription {
     /// Opens the explicitly named topics.
     ///
     /// # Errors
-    /// Returns [`Error::UnknownTopic`], [`Error::InvalidName`], [`Error::Closed`], or the error from opening a topic.
+    /// Returns [`Error::UnknownTopic`], [`Error::UnknownPartition`], [`Error::InvalidName`], [`Error::Closed`], or the
+    /// error from opening a topic.
     pub(crate) fn open(&mut self, registry: Option<&Registry>) -> Result<()> {
         for named in self.named.clone() {
             let topic = match (&named, registry) {
@@ -89,6 +92,9 @@ impl Subscription {
                 }
             };
             topic.check_open()?;
+            if let Some(highest) = self.assigned.get(named.name()).and_then(BTreeSet::last) {
+                topic.partition(*highest)?;
+            }
             self.add(topic);
         }
         Ok(())
@@ -153,9 +159,30 @@ impl Subscription {
             registry.wake_after(RETRY_AFTER);
             retry_at
         });
-        let shape: Vec<_> = self.topics.iter().map(|topic| (topic.id(), topic.partition_count())).collect();
-        self.first_shape.get_or_insert_with(|| shape.iter().copied().collect());
-        Ok(std::mem::replace(&mut self.shape, shape.clone()) != shape)
+        Ok(self.refresh_partitions())
+    }
+
+    /// Returns whether topics or partitions were added or removed since the last call.
+    pub(crate) fn refresh_partitions(&mut self) -> bool {
+        let has_changed = self.has_shape_changed();
+        if has_changed {
+            self.shape = self.topics.iter().map(shape_of).collect();
+        }
+        self.first_shape.get_or_insert_with(|| self.shape.iter().copied().collect());
+        has_changed
+    }
+
+    /// Returns whether [`refresh_partitions`](Self::refresh_partitions) would find a change.
+    pub(crate) fn has_shape_changed(&self) -> bool {
+        self.topics.iter().map(shape_of).ne(self.shape.iter().copied())
+    }
+
+    /// Returns the partitions that a consumer without a group reads.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = TopicIdPartition> {
+        self.topics.iter().zip(&self.shape).flat_map(|(topic, (id, count))| {
+            let assigned = self.assigned.get(topic.name().as_str());
+            (0..*count).filter(move |at| assigned.is_none_or(|assigned| assigned.contains(at))).map(|at| (*id, at))
+        })
     }
 
     fn may_read(&self, name: &TopicName) -> bool {
@@ -209,6 +236,10 @@ impl Subscription {
     }
 }
 
+fn shape_of(topic: &Topic) -> (TopicId, PartitionId) {
+    (topic.id(), topic.partition_count())
+}
+
 fn is_gone(topic: &Topic) -> bool {
     matches!(topic.check_open(), Err(Error::TopicDeleted { .. }))
 }
@@ -252,6 +283,7 @@ impl fmt::Debug for Subscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Subscription")
             .field("named", &self.named)
+            .field("assigned", &self.assigned)
             .field("rules", &self.rules.len())
             .finish_non_exhaustive()
     }

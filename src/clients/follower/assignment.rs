@@ -60,8 +60,13 @@ impl Assignment {
         }
         self.topics = topics;
         self.remove_partitions(fetcher);
+        let start = match self.start_in_new_partition() {
+            // The caller cannot have meant an offset in a partition that did not exist.
+            Start::Offset(_) => Start::Offset(0),
+            start => start,
+        };
         // A reader that could not start tries again in each fetch, which reports the error.
-        self.add_partitions(fetcher, self.start_in_new_partition(), &BTreeMap::new());
+        self.add_partitions(fetcher, start, &BTreeMap::new());
         self.end = self.subscription.end(&self.topics);
         Ok(true)
     }

@@ -26,8 +26,8 @@ impl Follower {
     /// Returns a builder for a consumer that begins at `start` in each partition.
     ///
     /// [`Start::Latest`] is the end of each partition when the consumer is built. The consumer reads topics and
-    /// partitions that appear later from offset 0, as it does with [`Start::Earliest`], so a poll reports the records
-    /// that retention deleted before the consumer found them.
+    /// partitions that appear later from offset 0, as it does with [`Start::Earliest`] and [`Start::Offset`], so a poll
+    /// reports the records that retention deleted before the consumer found them.
     pub fn consumer(&self, start: Start) -> FollowerConsumerBuilder {
         let settings = Settings {
             start,
