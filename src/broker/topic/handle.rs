@@ -173,8 +173,7 @@ impl Topic {
     /// updated configuration.
     ///
     /// - `partitions` can only grow. Producers use the new partitions immediately, so a key may map to a different
-    ///   partition afterwards. Consumers created from a broker discover the partitions at their next poll. Consumers
-    ///   from [`Topic::consumer`] discover them only when built, and queues only when opened.
+    ///   partition afterwards. Consumers and queues read the new partitions without being reopened.
     /// - `segment_bytes` applies to new segments.
     /// - `max_message_bytes` applies to records sent after the change. A batch that is already in flight is accepted.
     ///

@@ -201,8 +201,11 @@ pub struct Retention {
     pub records: Option<u64>,
     /// Whether to delete records once every consumer group has consumed them.
     ///
-    /// A group counts if it has a committed offset in the partition, and nothing is deleted until there is such a
-    /// group. A group that has members but has not committed yet protects all records from its start position on. If
+    /// Nothing is deleted in a partition until a group has committed there. A group with a commit in any partition of the
+    /// topic counts in all of them, including added ones, so a Kafka client that commits in only some partitions keeps
+    /// the records of the others until its group is deleted or expires.
+    ///
+    /// A group that has members but has not committed yet protects all records from its start position on. If
     /// those members are Kafka clients, the start position is unknown, so the whole log is kept.
     ///
     /// The disk budget never deletes unconsumed records of such a topic: sends fail with [`Error::StorageFull`]
