@@ -74,6 +74,17 @@ pub enum Alert {
         /// The reason why the records were skipped.
         reason: &'static str,
     },
+    /// An [`IdempotentProducer`](crate::IdempotentProducer) has discarded a record as a duplicate, but the log has no
+    /// record or a different one with that sequence number. The application probably merges several sources under one
+    /// producer name. The alert comes from a spot check, and is raised at most once per producer.
+    FalseDuplicate {
+        /// The producer's name.
+        producer: String,
+        /// The partition to which the record was sent.
+        partition: TopicPartition,
+        /// The sequence number of the discarded record.
+        sequence: u64,
+    },
     /// The committed offsets of a group have [expired](crate::BrokerBuilder::offsets_retention). A Kafka client that
     /// returns to the group starts at its `auto.offset.reset`, and retention no longer waits for the group.
     OffsetsExpired {
@@ -206,6 +217,11 @@ impl fmt::Display for Alert {
             Self::RecordsSkipped { group, partition, offsets: Range { start, end }, count, reason } => {
                 write!(f, "group {group:?} skips {count} records of {partition} (offsets {start}..{end}): {reason}")
             }
+            Self::FalseDuplicate { producer, partition, sequence } => write!(
+                f,
+                "producer {producer:?} sent sequence number {sequence} to {partition} after an equal or higher one, with \
+                 a record that was never stored; use one producer name per source, and increasing numbers"
+            ),
             Self::OffsetsExpired { group, partitions } => {
                 write!(f, "the committed offsets of group {group:?} in {partitions} partitions have expired")
             }

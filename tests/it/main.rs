@@ -13,6 +13,7 @@ mod compaction;
 mod consumer;
 mod damage;
 mod fault;
+mod first_drafts;
 mod footprint;
 mod former_names;
 mod group;

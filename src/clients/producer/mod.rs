@@ -28,7 +28,7 @@ use crate::broker::topic::handle::Topic;
 use crate::broker::topic::partitions::FirstAppend;
 use crate::clients::producer::accumulator::{Accumulator, BatchingConfig, Collected};
 use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wait_for_all};
-use crate::clients::producer::partitioner::call_partitioner;
+use crate::clients::producer::partitioner::partition_for;
 use crate::common::config::{Acks, OnThrottle};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Record, SendError};
@@ -110,6 +110,7 @@ impl Topic {
             batch_bytes: 64 << 10,
             partitioner: None,
             on_throttle: OnThrottle::default(),
+            verifies_duplicates: false,
         }
     }
 }
@@ -136,6 +137,7 @@ pub struct ProducerBuilder {
     batch_bytes: u32,
     partitioner: Option<Arc<dyn Partitioner>>,
     on_throttle: OnThrottle,
+    verifies_duplicates: bool,
 }
 
 impl ProducerBuilder {
@@ -534,6 +536,20 @@ impl Producer {
         &self.topic
     }
 
+    /// Returns the partition to which this producer would send `record` now, without sending it. Returns `None` if the
+    /// partitioner leaves the choice to the producer, as the default one does for a record without a key.
+    ///
+    /// Adding partitions changes the result for most keys. Without a producer, use [`Topic::partition_for_key`].
+    ///
+    /// # Errors
+    /// [`Error::UnknownPartition`] if the record or the partitioner names a partition that does not exist, and
+    /// [`Error::Panicked`] if the partitioner panics.
+    pub fn partition_for(&self, record: &Record<'_>) -> Result<Option<PartitionId>> {
+        partition_for(self.partitioner.as_deref(), &self.topic, record)?
+            .map(|id| self.topic.partition(id).map(|_| id))
+            .transpose()
+    }
+
     /// Validates a record and chooses its partition: the record's explicit partition, else the partitioner's choice,
     /// else the sticky partition.
     #[inline(always)]
@@ -541,12 +557,7 @@ impl Producer {
         self.permit.check()?;
         self.topic.check_open()?;
         self.topic.check_record(record)?;
-        if let Some(partition) = record.partition {
-            return Ok(partition);
-        }
-        let chosen =
-            call_partitioner(self.partitioner.as_deref(), self.topic.name(), record, self.topic.partition_count())?;
-        Ok(chosen.unwrap_or(self.sticky))
+        Ok(partition_for(self.partitioner.as_deref(), &self.topic, record)?.unwrap_or(self.sticky))
     }
 
     /// Blocks until an async send whose future was dropped has ended. Nobody is left to receive its result.

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use crate::broker::topic::handle::Topic;
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::{PartitionId, TopicName};
@@ -47,13 +48,48 @@ pub trait Partitioner: Send + Sync + fmt::Debug + 'static {
     fn partition(&self, topic: &TopicName, record: &Record<'_>, partitions: u32) -> Option<PartitionId>;
 }
 
+impl Topic {
+    /// Returns the partition to which [`KeyPartitioner`] and Kafka's Java client send records with this key.
+    ///
+    /// Adding partitions changes the result for most keys, and their earlier records stay where they are. With a custom
+    /// partitioner, use [`Producer::partition_for`](crate::Producer::partition_for).
+    ///
+    /// ```
+    /// use headwater::{Broker, Record};
+    /// let orders = Broker::in_memory()?.topic("orders").partitions(10).create()?;
+    /// let sent = orders.producer()?.produce(Record::new("paid").key("customer-9"))?;
+    /// assert_eq!(orders.partition_for_key("customer-9"), sent.partition);
+    /// # Ok::<(), headwater::Error>(())
+    /// ```
+    #[doc(alias = "murmur2")]
+    pub fn partition_for_key(&self, key: impl AsRef<[u8]>) -> PartitionId {
+        key_partition(key.as_ref(), self.partition_count())
+    }
+}
+
+/// Returns the record's explicit partition, or else the partitioner's choice. That partition may not exist.
+///
+/// # Errors
+/// Returns [`Error::Panicked`] if the partitioner panics.
+#[inline(always)]
+pub(super) fn partition_for(
+    partitioner: Option<&dyn Partitioner>,
+    topic: &Topic,
+    record: &Record<'_>,
+) -> Result<Option<PartitionId>> {
+    match record.partition {
+        None => call_partitioner(partitioner, topic.name(), record, topic.partition_count()),
+        explicit => Ok(explicit),
+    }
+}
+
 /// Calls a custom partitioner, or [`KeyPartitioner`] if there is none, and catches its panics. This is unwind-safe: the
 /// partitioner owns its state, and the producer has not changed anything yet.
 ///
 /// # Errors
 /// Returns [`Error::Panicked`] if the partitioner panics.
 #[inline]
-pub(crate) fn call_partitioner(
+fn call_partitioner(
     partitioner: Option<&dyn Partitioner>,
     topic: &TopicName,
     record: &Record<'_>,
@@ -86,9 +122,14 @@ impl Partitioner for KeyPartitioner {
     #[inline]
     fn partition(&self, _topic: &TopicName, record: &Record<'_>, partitions: u32) -> Option<PartitionId> {
         debug_assert!(partitions > 0, "a topic with {partitions} partitions");
-        // Kafka's `toPositive`: the absolute value would fail for i32::MIN.
-        record.key_bytes().map(|key| (murmur2(key).cast_unsigned() & 0x7fff_ffff) % partitions)
+        record.key_bytes().map(|key| key_partition(key, partitions))
     }
+}
+
+#[inline]
+fn key_partition(key: &[u8], partitions: u32) -> PartitionId {
+    // Kafka's `toPositive`: the absolute value would fail for i32::MIN.
+    (murmur2(key).cast_unsigned() & 0x7fff_ffff) % partitions
 }
 
 /// MurmurHash2 (Austin Appleby, 32 bits, little-endian) with the seed of Kafka's Java client.

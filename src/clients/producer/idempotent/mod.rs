@@ -1,13 +1,14 @@
 //! The idempotent producer: stores each record exactly once across retries, restarts and crashes.
 //!
-//! The application names the producer and gives each record a sequence number, such as a line number or an upstream
-//! offset. For each name, a partition accepts only numbers above the last one stored and treats the rest as duplicates.
+//! The application names the producer and gives each record a sequence number, such as a line number.
+//! For each name, a partition accepts only numbers above the last one stored and treats the rest as duplicates.
 //! The number is stored as the record's last header, so the deduplication state always matches the log that survived a
 //! crash.
 //!
 //! This builds on Kafka's idempotence protocol: each batch carries a producer ID, an epoch and a base sequence, and the
 //! epoch fences older instances with the same name.
 
+mod conflict;
 mod send_async;
 
 use std::collections::BTreeMap;
@@ -24,13 +25,15 @@ use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::producer_state::state::{ProducerEntry, SEQUENCE_HEADER, number_of, sequence_after};
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wait_for_all};
-use crate::clients::producer::partitioner::{Partitioner, call_partitioner};
+use crate::clients::producer::idempotent::conflict::{DuplicateCheck, StoredRecords};
+use crate::clients::producer::partitioner::{Partitioner, partition_for};
 use crate::clients::producer::{ProducerBuilder, RecordMetadata};
 use crate::common::config::{Acks, OnThrottle, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, SendError};
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::log::Cursor;
+use crate::log::alert::Alert;
 use crate::platform::blocking::BlockingTask;
 
 /// The result of an idempotent send: the record was either appended or recognized as a duplicate.
@@ -64,11 +67,15 @@ impl SendOutcome {
 /// A producer that stores each record exactly once, however often it is sent.
 ///
 /// The producer has a name that must stay the same across restarts. The application gives each record a sequence
-/// number, such as a line number or an offset in another log. Numbers must increase within each partition, and gaps are
+/// number, such as a line number in one file. Numbers must increase within each partition, and gaps are
 /// allowed. A partition treats a record as a duplicate if its number is not above the last one stored under that name.
 /// An application that has lost track of its progress can therefore resend from [`stored_up_to`](Self::stored_up_to),
 /// or from the beginning, without creating duplicates.
 ///
+/// - *One name serves one source.* The offsets of several upstream partitions, or the lines of several files, do not
+///   increase when they are merged, so most of their records would be discarded as duplicates. Use a name for each, as
+///   in the [recipe](crate::docs::consuming#copying-from-another-topic). A spot check reports this mistake as
+///   [`Alert::FalseDuplicate`], and [`verify_duplicates`](ProducerBuilder::verify_duplicates) makes it an error.
 /// - *After an error,* resend the same record with the same number. Until you do, higher numbers for that partition
 ///   fail with [`Error::OutOfOrderSequence`], because storing them would make the failed record look like a duplicate.
 ///   You may skip only a record that is itself invalid, for example too large.
@@ -127,6 +134,7 @@ pub struct IdempotentProducer {
     /// For each partition, the lowest sequence number whose send failed and whose record has not been stored since.
     /// Higher numbers are rejected until that record is resent.
     must_resend: BTreeMap<PartitionId, u64>,
+    duplicate_check: DuplicateCheck,
     /// The async send that is running on the blocking pool, on a copy of this producer. It outlives a cancelled future,
     /// and the next send takes over the copy's state.
     in_flight: Option<BlockingTask<PoolSend>>,
@@ -153,6 +161,18 @@ struct Numbered<'r, 'b> {
 }
 
 impl ProducerBuilder {
+    /// Makes an [`IdempotentProducer`] compare each duplicate with the log before it discards it. The send fails with
+    /// [`Error::InvalidRecord`] if no record was stored with that sequence number, or one with another key or value.
+    /// Headers and timestamps are not compared. A plain [`Producer`](crate::Producer) ignores this setting.
+    ///
+    /// Use it if a resent record always has the same bytes. New records cost nothing extra, and a send with duplicates
+    /// costs a binary search of the partition. A record that retention has deleted, or that is missing from a compacted
+    /// topic, cannot be compared and passes.
+    pub fn verify_duplicates(mut self) -> Self {
+        self.verifies_duplicates = true;
+        self
+    }
+
     /// Creates an [`IdempotentProducer`], which stores each record exactly once. Fences any existing producer with this
     /// name on this topic.
     ///
@@ -167,7 +187,7 @@ impl ProducerBuilder {
     /// - [`Error::Io`] or [`Error::StorageFull`] if the epoch cannot be stored.
     /// - [`Error::NoCluster`] if [`Acks::Replicated`] is used on a standalone broker.
     pub fn build_idempotent(self, name: &str) -> Result<IdempotentProducer> {
-        let Self { topic, acks, partitioner, on_throttle, .. } = self;
+        let Self { topic, acks, partitioner, on_throttle, verifies_duplicates, .. } = self;
         let context = topic.context();
         context.check_acks(acks)?;
         let permit = topic.caller().permit([(Operation::Write, topic.resource())])?;
@@ -191,6 +211,7 @@ impl ProducerBuilder {
             builder,
             partitions,
             must_resend: owed,
+            duplicate_check: if verifies_duplicates { DuplicateCheck::All } else { DuplicateCheck::Spot(0) },
             in_flight: None,
         })
     }
@@ -344,6 +365,16 @@ impl IdempotentProducer {
         finished.fold(all_started, Result::and)
     }
 
+    /// Returns the partition to which this producer would send `record` with this sequence number now, without sending it.
+    ///
+    /// # Errors
+    /// The errors of [`Producer::partition_for`](crate::Producer::partition_for), and those with which a send rejects
+    /// the record before it appends anything, such as [`Error::Denied`].
+    pub fn partition_for(&self, sequence: u64, record: &Record<'_>) -> Result<PartitionId> {
+        let id = self.choose_partition(sequence, record)?;
+        self.topic.partition(id).map(|_| id)
+    }
+
     /// Returns the producer's name.
     pub fn name(&self) -> &str {
         &self.name
@@ -358,12 +389,8 @@ impl IdempotentProducer {
         self.permit.check()?;
         self.topic.context().check_open()?;
         self.topic.check_record(record)?;
-        if let Some(partition) = record.partition {
-            return Ok(partition);
-        }
-        let partitions = self.topic.partition_count();
-        let chosen = call_partitioner(self.partitioner.as_deref(), self.topic.name(), record, partitions)?;
-        Ok(chosen.unwrap_or_else(|| (number % u64::from(partitions)) as PartitionId))
+        let chosen = partition_for(self.partitioner.as_deref(), &self.topic, record)?;
+        Ok(chosen.unwrap_or_else(|| (number % u64::from(self.topic.partition_count())) as PartitionId))
     }
 
     /// Appends the records in `all`, which are grouped by partition, and then waits for the acks of all partitions.
@@ -409,6 +436,7 @@ impl IdempotentProducer {
         let is_there = |one: &Numbered<'_, '_>| standing.last_number.is_some_and(|last| one.number <= last);
         let (before, new) = some.split_at(some.partition_point(is_there));
         self.check_no_skipped_resend(&opened, new, standing.last_number)?;
+        self.check_duplicates(&opened, before, standing.end)?;
         if !before.is_empty() {
             let places = recent_offsets(&opened, &standing);
             let metadata = |offset: &Offset| RecordMetadata { partition, offset: *offset };
@@ -430,6 +458,32 @@ impl IdempotentProducer {
             (base_sequence, rest) = (sequence_after(base_sequence, count as u32), &rest[count..]);
         }
         Ok(())
+    }
+
+    /// Compares `duplicates` with the producer's records in the log, which end at `end`.
+    fn check_duplicates(&mut self, opened: &Partition, duplicates: &[Numbered<'_, '_>], end: Offset) -> Result<()> {
+        let Some(budget) = self.duplicate_check.budget(!duplicates.is_empty()) else { return Ok(()) };
+        let duplicates: Vec<_> = duplicates.iter().map(|one| (one.number, one.record)).collect();
+        let compacts = self.topic.config().cleanup_policy.compacts();
+        let found = StoredRecords::new(opened, &self.identity.ids, end, compacts, budget).first_conflict(&duplicates);
+        let alert = |sequence| Alert::FalseDuplicate {
+            producer: self.name.clone(),
+            partition: opened.name().clone(),
+            sequence,
+        };
+        match (self.duplicate_check, found) {
+            (DuplicateCheck::All, Ok(Some(sequence))) => {
+                Err(Error::InvalidRecord { what: alert(sequence).to_string() })
+            }
+            (DuplicateCheck::All, Err(error)) => Err(error),
+            (_, Ok(Some(sequence))) => {
+                self.topic.context().alerts.raise(alert(sequence));
+                self.duplicate_check = DuplicateCheck::Reported;
+                Ok(())
+            }
+            // A spot check never fails a send.
+            _ => Ok(()),
+        }
     }
 
     /// Waits for the append that was last started in a partition, if there is one, and records its outcome.

@@ -127,6 +127,7 @@ impl IdempotentProducer {
             builder: BatchBuilder::new(),
             partitions: self.partitions,
             must_resend: self.must_resend.clone(),
+            duplicate_check: self.duplicate_check,
             in_flight: None,
         }
     }

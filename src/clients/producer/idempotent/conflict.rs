@@ -1,0 +1,149 @@
+//! Finds false duplicates: records that their sequence number marks as stored, although the log does not hold them.
+//!
+//! Deduplication compares only numbers. An application that merges several sources under one producer name, or reuses a
+//! number, therefore loses records. The log has each record's number in a header, so it can show the difference.
+
+use std::sync::Arc;
+
+use crate::batch::numbering::number_of;
+use crate::broker::partition::Partition;
+
+use crate::common::error::{Error, Result};
+use crate::common::record::Record;
+use crate::common::types::Offset;
+use crate::log::{Cursor, Log};
+
+/// The number of batches that a spot check may read. It bounds the time that the check adds to a send.
+const SPOT_CHECK_BATCHES: usize = 256;
+
+/// A producer's choice of which duplicates to compare with the log.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum DuplicateCheck {
+    /// Every duplicate is compared, and a conflict fails the send.
+    All,
+    /// Of consecutive sends with duplicates, the 1st, 2nd, 4th, 8th and so on are compared, so that a long replay stays
+    /// fast. The value counts those sends. A conflict raises an alert.
+    Spot(u64),
+    /// The alert has been raised, and nothing more is compared.
+    Reported,
+}
+
+impl DuplicateCheck {
+    /// Notes a send to one partition, and returns how many batches may be read to check it.
+    pub(super) fn budget(&mut self, has_duplicates: bool) -> Option<usize> {
+        match self {
+            Self::All => has_duplicates.then_some(usize::MAX),
+            Self::Spot(count) => {
+                *count = if has_duplicates { *count + 1 } else { 0 };
+                count.is_power_of_two().then_some(SPOT_CHECK_BATCHES)
+            }
+            Self::Reported => None,
+        }
+    }
+}
+
+/// A search among the records that one producer name has stored in a partition. Their numbers increase with the offset.
+pub(super) struct StoredRecords<'a> {
+    log: &'a Arc<Log>,
+    /// All producer IDs that the name has had.
+    ids: &'a [i64],
+    /// The offset after the name's last record.
+    end: Offset,
+    batches_left: usize,
+    /// Whether batches may have escaped the search: compacted, corrupt, or beyond its budget.
+    has_gaps: bool,
+}
+
+/// One batch of the producer, with at least one record.
+struct StoredBatch {
+    base: Offset,
+    end: Offset,
+    last_number: u64,
+}
+
+impl<'a> StoredRecords<'a> {
+    pub(super) fn new(partition: &'a Partition, ids: &'a [i64], end: Offset, compacts: bool, budget: usize) -> Self {
+        Self { log: partition.log(), ids, end, batches_left: budget, has_gaps: compacts }
+    }
+
+    /// Returns the number of the first of `duplicates` that was never stored, or was stored with another key or value.
+    /// Their numbers must increase. A record that retention or compaction may have removed is not a conflict.
+    ///
+    /// # Errors
+    /// The errors of [`Cursor::next`], except that deleted records are not an error.
+    pub(super) fn first_conflict(mut self, duplicates: &[(u64, &Record<'_>)]) -> Result<Option<u64>> {
+        match self.compare(duplicates) {
+            Err(Error::OffsetOutOfRange { .. }) => Ok(None),
+            compared => compared,
+        }
+    }
+
+    fn compare(&mut self, mut duplicates: &[(u64, &Record<'_>)]) -> Result<Option<u64>> {
+        let Some((first, _)) = duplicates.first() else { return Ok(None) };
+        let start = self.log.start();
+        let from = self.skip_below(*first, start)?;
+        // A missing number may have been deleted, until the search has seen a lower one or the whole log.
+        let mut is_past_deleted = start == 0 || from > start;
+        let (mut cursor, mut conflict) = (Cursor::new(Arc::clone(self.log), from), None);
+        while conflict.is_none() && !duplicates.is_empty() {
+            let (mut missing, mut differs) = (None, None);
+            let batch = self.next_batch(&mut cursor, self.end, |number, stored| {
+                let (skipped, rest) = duplicates.split_at(duplicates.partition_point(|(sent, _)| *sent < number));
+                missing = missing.or(skipped.first().filter(|_| is_past_deleted).map(|(sent, _)| *sent));
+                (duplicates, is_past_deleted) = (rest, true);
+                if let Some((_, record)) = rest.first().filter(|(sent, _)| *sent == number) {
+                    differs = differs.or((stored != (record.key, record.value)).then_some(number));
+                    duplicates = &rest[1..];
+                }
+            })?;
+            if batch.is_none() {
+                break;
+            }
+            conflict = missing.filter(|_| !self.has_gaps).into_iter().chain(differs).min();
+        }
+        Ok(conflict)
+    }
+
+    /// Returns an offset from `low` on, before which the producer has stored only numbers below `number`.
+    fn skip_below(&mut self, number: u64, mut low: Offset) -> Result<Offset> {
+        let mut high = self.end;
+        while low < high {
+            let middle = low + (high - low) / 2;
+            match self.next_batch(&mut Cursor::new(Arc::clone(self.log), middle), high, |_, _| ())? {
+                Some(batch) if batch.last_number < number => low = batch.end,
+                Some(batch) => high = batch.base.min(middle),
+                None => high = middle,
+            }
+        }
+        Ok(low)
+    }
+
+    /// Reads the producer's next batch that starts below `end`, and passes each number with its key and value to `visit`.
+    fn next_batch(
+        &mut self,
+        cursor: &mut Cursor,
+        end: Offset,
+        mut visit: impl FnMut(u64, (Option<&[u8]>, Option<&[u8]>)),
+    ) -> Result<Option<StoredBatch>> {
+        while self.batches_left > 0 {
+            self.batches_left -= 1;
+            let fetched = cursor.next(end)?;
+            self.has_gaps |= !cursor.take_skipped().is_empty();
+            let Some(mut fetched) = fetched else { return Ok(None) };
+            if !self.ids.contains(&fetched.batch()?.header().producer_id) {
+                continue;
+            }
+            self.has_gaps |= fetched.inflate().is_err();
+            let mut last_number = None;
+            for record in fetched.batch()?.records().flatten() {
+                let Some(number) = number_of(&record) else { continue };
+                visit(number, (record.key(), (!record.is_tombstone()).then(|| record.value())));
+                last_number = Some(number);
+            }
+            if let Some(last_number) = last_number {
+                return Ok(Some(StoredBatch { base: fetched.base_offset(), end: fetched.end_offset(), last_number }));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,154 @@
+//! Code as a new user writes it first: chained retention limits, `?` into `anyhow`, the partition of a key, and upstream
+//! offsets as sequence numbers.
+
+use std::time::Duration;
+
+use headwater::{
+    Alert, Broker, CleanupPolicy, Error, IdempotentProducer, PartitionId, Partitioner, Record, Retention, Topic,
+    TopicName,
+};
+
+use crate::support::{SMALL, block_on, open_on, simulated_fs, values};
+
+#[test]
+fn retention_limits_chain_in_any_order() {
+    const DAY: Duration = Duration::from_hours(24);
+    const ALL: Retention = Retention::UNTIL_CONSUMED.max_age(DAY).max_bytes(1 << 30).max_records(7);
+    assert_eq!((ALL.until_consumed, ALL.age, ALL.bytes, ALL.records), (true, Some(DAY), Some(1 << 30), Some(7)));
+    assert_eq!(ALL, Retention::days(1).max_records(7).until_consumed().max_bytes(1 << 30));
+    assert_eq!(ALL, Retention::bytes(1 << 30).until_consumed().records(7).age(DAY));
+    assert_eq!(ALL, Retention::forever().max_records(7).max_bytes(1 << 30).max_age(DAY).until_consumed());
+}
+
+#[test]
+fn every_kind_of_send_takes_borrowed_data_in_a_function_that_returns_anyhow() -> anyhow::Result<()> {
+    let topic = Broker::in_memory()?.topic("t").atomic_batches().create()?;
+    let (mut producer, line) = (topic.producer()?, String::from("borrowed"));
+    producer.produce(Record::new(&line))?;
+    producer.produce_nowait(Record::new(&line))?.wait()?;
+    producer.send_batch(&[Record::new(&line)])?;
+    producer.send_batch_if_next_offset(0, 3, &[Record::new(&line)])?;
+    block_on(producer.send_async(Record::new(&line)))?;
+    topic.producer_builder().build_idempotent("loader")?.produce(1, Record::new(&line))?;
+    assert_eq!(values(&topic), ["borrowed"; 6]);
+    Ok(())
+}
+
+/// Keys with their murmur2 hashes, from Kafka's `org.apache.kafka.common.utils.UtilsTest`.
+const HASHES: [(&str, i32); 4] =
+    [("21", -973_932_308), ("foobar", -790_332_482), ("a-little-bit-long-string", -985_981_536), ("abc", 479_470_107)];
+
+#[test]
+fn partition_of_a_key_agrees_with_kafka_and_producers_as_partitions_are_added() -> anyhow::Result<()> {
+    let topic = Broker::in_memory()?.topic("t").partitions(3).create()?;
+    let (mut producer, mut loader) = (topic.producer()?, topic.producer_builder().build_idempotent("loader")?);
+    for partitions in [3, 10] {
+        topic.alter(|config| config.partitions = partitions)?;
+        for (number, (key, hash)) in (u64::from(partitions) * 10..).zip(HASHES) {
+            let (expected, record) = ((hash & 0x7fff_ffff).cast_unsigned() % partitions, Record::new("v").key(key));
+            assert_eq!(topic.partition_for_key(key), expected);
+            assert_eq!(producer.partition_for(&record)?, Some(expected));
+            assert_eq!(loader.partition_for(number, &record)?, expected);
+            assert_eq!(producer.produce(record.clone())?.partition, expected);
+            assert_eq!(loader.produce(number, record)?.metadata().map(|at| at.partition), Some(expected));
+        }
+    }
+    assert_eq!(producer.partition_for(&Record::new("no key"))?, None);
+    assert_eq!(producer.partition_for(&Record::new("v").key("abc").partition(2))?, Some(2));
+    Ok(())
+}
+
+#[test]
+fn partition_for_asks_the_custom_partitioner() -> anyhow::Result<()> {
+    #[derive(Debug)]
+    struct ByLength;
+    impl Partitioner for ByLength {
+        fn partition(&self, _: &TopicName, record: &Record<'_>, _: u32) -> Option<PartitionId> {
+            record.key_bytes().map(|key| key.len() as u32)
+        }
+    }
+    let topic = Broker::in_memory()?.topic("t").partitions(5).create()?;
+    let mut producer = topic.producer_builder().partitioner(ByLength).build()?;
+    let record = Record::new("v").key("abc");
+    assert_eq!((producer.partition_for(&record)?, producer.produce(record)?.partition), (Some(3), 3));
+    let beyond = producer.partition_for(&Record::new("v").key("foobar"));
+    assert!(matches!(beyond, Err(Error::UnknownPartition { .. })), "{beyond:?}");
+    Ok(())
+}
+
+fn false_duplicates(alerts: &mut headwater::memory::Consumer<Alert>) -> Vec<u64> {
+    let sequence = |alert| if let Alert::FalseDuplicate { sequence, .. } = alert { Some(sequence) } else { None };
+    std::iter::from_fn(|| alerts.try_recv().expect("no alert is lost")).filter_map(sequence).collect()
+}
+
+#[test]
+fn offsets_of_several_sources_under_one_name_raise_one_alert_and_a_replay_raises_none() -> anyhow::Result<()> {
+    let broker = Broker::in_memory()?;
+    let (mut alerts, topic) = (broker.alerts()?, broker.topic("t").create()?);
+    let mut copier = topic.producer_builder().build_idempotent("copier")?;
+    let mut copy = |source: u32, count: u64| {
+        (0..count).try_for_each(|offset| copier.produce(offset, Record::new(&format!("{source}/{offset}"))).map(drop))
+    };
+    copy(0, 265)?;
+    copy(0, 266)?;
+    assert_eq!(false_duplicates(&mut alerts), [0; 0]);
+    for (source, count) in [(1, 250), (2, 244), (3, 240)] {
+        copy(source, count)?;
+    }
+    assert_eq!((topic.offsets(0)?, false_duplicates(&mut alerts)), (0..266, vec![0]));
+    Ok(())
+}
+
+fn verifying(topic: &Topic) -> IdempotentProducer {
+    topic.producer_builder().verify_duplicates().build_idempotent("copier").expect("a producer")
+}
+
+fn is_refused(producer: &mut IdempotentProducer, number: u64, record: Record<'_>) -> bool {
+    match producer.produce(number, record) {
+        Ok(outcome) if !outcome.is_new() => false,
+        Err(Error::InvalidRecord { what }) if what.contains(&format!("sequence number {number} ")) => true,
+        other => panic!("number {number}: {other:?}"),
+    }
+}
+
+#[test]
+fn verified_duplicate_must_equal_the_stored_record_even_after_a_power_cut() -> anyhow::Result<()> {
+    let fs = simulated_fs();
+    let topic = open_on(&fs).topic("t").create()?;
+    let (mut copier, mut other) = (verifying(&topic), topic.producer_builder().build_idempotent("other")?);
+    let texts: Vec<_> = (0..100).map(|number| format!("v{number}")).collect();
+    let even: Vec<_> = (0..).zip(texts.iter().map(Record::new)).skip(2).step_by(2).collect();
+    for (round, some) in (0..).zip(even.chunks(3)) {
+        copier.send_batch(some)?;
+        other.produce(6 * round + 1, Record::new(&texts[6 * round as usize + 1]))?;
+    }
+
+    let mut copier = verifying(&open_on(&fs.crash(1)).topic("t").open()?);
+    assert!(copier.send_batch(&even)?.iter().all(|outcome| !outcome.is_new()));
+    for (number, text) in (0..99).zip(&texts) {
+        assert_eq!(is_refused(&mut copier, number, Record::new(text)), number == 0 || number % 2 == 1, "{number}");
+        assert!(is_refused(&mut copier, number, Record::new("changed")));
+        assert!(is_refused(&mut copier, number, Record::new(text).key("k")));
+    }
+    let mut changed = even.clone();
+    changed[30].1 = Record::new("changed");
+    assert!(matches!(block_on(copier.send_batch_async(&changed)), Err(Error::InvalidRecord { .. })));
+    Ok(())
+}
+
+#[test]
+fn verified_duplicate_passes_if_retention_or_compaction_removed_the_original() -> anyhow::Result<()> {
+    let (broker, value) = (Broker::in_memory()?, vec![b'x'; 4000]);
+    for policy in [CleanupPolicy::Delete, CleanupPolicy::Compact] {
+        let topic = broker.topic(&format!("{policy:?}")).segment_bytes(SMALL).cleanup_policy(policy).create()?;
+        let (mut copier, record) = (verifying(&topic), Record::new(&value).key("k"));
+        (0..60).try_for_each(|number| copier.produce(number, record.clone()).map(drop))?;
+        match policy {
+            CleanupPolicy::Delete => _ = topic.delete_records_before(0, 30)?,
+            _ => assert!(broker.housekeep()?.records_compacted > 0),
+        }
+        assert!((0..60).all(|number| !is_refused(&mut copier, number, record.clone())), "{policy:?}");
+        assert!(is_refused(&mut copier, 59, Record::new("changed").key("k")));
+    }
+    Ok(())
+}
