@@ -52,6 +52,8 @@ mod producer_state;
 mod queue;
 #[path = "crash/random.rs"]
 mod random;
+#[path = "crash/recipes.rs"]
+mod recipes;
 #[path = "crash/recovery.rs"]
 mod recovery;
 #[path = "crash/report.rs"]
