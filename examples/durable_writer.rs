@@ -83,7 +83,7 @@ fn write(options: &Options) -> Result<(), Error> {
         values.truncate((options.records - first).try_into().unwrap_or(usize::MAX));
         (first..).zip(&mut values).for_each(|(number, value)| fill(value, options, number));
         let printed = if options.partitions == 1 {
-            let sent = producer.send(Record::new(&values[0])).map_err(Error::from)?;
+            let sent = producer.produce(Record::new(&values[0]))?;
             writeln!(stdout, "ack {} {:08x}", sent.offset, crc32fast::hash(&values[0]))
         } else {
             let records: Vec<_> = (0..).zip(&values).map(|(at, value)| Record::new(value).partition(at)).collect();

@@ -22,9 +22,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let gateway = Broker::open(directory.path())?;
     let mut sensor = gateway.topic("readings").create()?.producer()?;
     let mut measure = |numbers: Range<u32>| {
-        numbers.into_iter().try_for_each(|n| {
-            sensor.send(Record::new(&n.to_string()).key("boiler")).map(drop).map_err(headwater::Error::from)
-        })
+        numbers.into_iter().try_for_each(|n| sensor.produce(Record::new(&n.to_string()).key("boiler")).map(drop))
     };
 
     // The pipeline.

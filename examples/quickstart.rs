@@ -66,8 +66,8 @@ fn write(flights: &Topic, departures: &[Flight]) -> headwater::Result<()> {
     let mut producer = flights.producer()?; // the default is `Acks::Synced`: records are acked after an fsync
     for flight in departures {
         let record = Record::new(flight.line).key(flight.carrier).timestamp(flight.departure);
-        // `send_nowait` batches records in the background. `flush` waits for all of them and returns any error.
-        let _ticket = producer.send_nowait(record)?;
+        // `produce_nowait` batches records in the background. `flush` waits for all of them and returns any error.
+        let _ticket = producer.produce_nowait(record)?;
     }
     producer.flush()?;
     let count = departures.len() as u64;

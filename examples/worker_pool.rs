@@ -4,8 +4,9 @@
 //! ```text
 //! cargo run --release --example worker_pool
 //! ```
-//! A worker counts a batch as processed only after its offset commit succeeds. The group rejects commits from a member
-//! that has lost its partitions, so every flight is counted exactly once. The example checks this at the end.
+//! A worker does the work, commits, and then counts the batch. The group rejects commits from a member that has lost its
+//! partitions, so every flight is counted exactly once, which the example checks at the end. Only the count may follow the
+//! commit: a crash would lose any real work that came after it.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "examples print their results")]
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -130,7 +130,7 @@ impl Broker {
     /// # use std::time::Duration;
     /// # let broker = Broker::in_memory()?;
     /// # let orders = broker.topic("orders").create()?;
-    /// # orders.producer()?.send(Record::new(b"paid 19.90"))?;
+    /// # orders.producer()?.produce(Record::new(b"paid 19.90"))?;
     /// let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
     /// billing.poll(Duration::ZERO)?.expect("a record").commit()?;
     /// let listed = |broker: &Broker| broker.groups().map(|groups| groups[0].state);

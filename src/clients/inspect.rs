@@ -17,7 +17,7 @@
 //! # let dir = tempfile::tempdir().expect("a directory");
 //! # let dir = dir.path();
 //! let broker = Broker::open(dir)?;
-//! broker.topic("orders").create()?.producer()?.send(Record::new(b"paid 19.90"))?;
+//! broker.topic("orders").create()?.producer()?.produce(Record::new(b"paid 19.90"))?;
 //!
 //! let directory = Directory::open(dir)?; // while the broker is running
 //! for partition in directory.partitions() {

@@ -190,8 +190,9 @@ impl<'a> RecordView<'a> {
 /// A send that was rejected on submission, with the record and the reason.
 ///
 /// `?` converts this into an [`Error`] and drops the record. This error borrows the record's bytes, so it cannot become
-/// a `Box<dyn std::error::Error>` or an `anyhow::Error`. In a function that returns one of those, send with
-/// [`Producer::produce`](crate::Producer::produce), or write `.map_err(Error::from)?`.
+/// a `Box<dyn std::error::Error>` or an `anyhow::Error`. In a function that returns one of those, the compiler reports
+/// that the data "does not live long enough". Call [`produce`](crate::Producer::produce) instead of `send` or `push`, or
+/// write `.map_err(Error::from)?`.
 #[derive(Clone, Debug)]
 pub struct SendError<'a> {
     /// The rejected record, exactly as the caller passed it.

@@ -42,7 +42,7 @@ const COMMIT_INTERVAL: Duration = Duration::from_millis(500);
 /// }
 ///
 /// let broker = Broker::in_memory()?;
-/// broker.topic("orders").create()?.producer()?.send(Record::new("paid 19.90"))?;
+/// broker.topic("orders").create()?.producer()?.produce(Record::new("paid 19.90"))?;
 /// let (sender, received) = channel();
 /// broker.sink("copy", Start::Earliest, Channel(sender)).topics(["orders"]).start()?;
 /// assert_eq!(received.recv()?, b"paid 19.90");

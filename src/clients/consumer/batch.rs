@@ -62,7 +62,7 @@ impl<'a> Batch<'a> {
     /// # use headwater::{Broker, Record, Start};
     /// # use std::time::Duration;
     /// # let orders = Broker::in_memory()?.topic("orders").create()?;
-    /// # orders.producer()?.send(Record::new("paid 19.90"))?;
+    /// # orders.producer()?.produce(Record::new("paid 19.90"))?;
     /// let mut reader = orders.consumer(Start::Earliest).build()?;
     /// reader.poll(Duration::ZERO)?.expect("one record").rewind();
     /// assert_eq!(reader.poll(Duration::ZERO)?.expect("the same record").len(), 1);

@@ -46,7 +46,7 @@ pub enum Event<'a> {
 /// let broker = Broker::in_memory()?;
 /// let orders = broker.topic("orders").partitions(2).create()?;
 /// for partition in 0..2 {
-///     orders.producer()?.send(Record::new(b"paid").partition(partition))?;
+///     orders.producer()?.produce(Record::new(b"paid").partition(partition))?;
 /// }
 /// let join = || broker.consumer("billing", Start::Earliest).topics(["orders"]).build();
 /// let mut first = join()?;

@@ -13,7 +13,7 @@ use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
 /// use headwater::{Broker, OwnedConsumerRecord, Record, Start};
 /// # fn main() -> headwater::Result<()> {
 /// let orders = Broker::in_memory()?.topic("orders").create()?;
-/// orders.producer()?.send(Record::new("paid"))?;
+/// orders.producer()?.produce(Record::new("paid"))?;
 /// let mut consumer = orders.consumer(Start::Earliest).build()?;
 /// let batch = consumer.poll(std::time::Duration::ZERO)?.expect("one record");
 /// let kept: Vec<OwnedConsumerRecord> = batch.iter().map(Into::into).collect();

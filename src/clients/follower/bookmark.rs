@@ -28,10 +28,10 @@ const PREFIX: &str = "bookmark1";
 /// let mut producer = Broker::open(dir.path())?.topic("orders").create()?.producer()?;
 /// let orders = Follower::open(dir.path())?.consumer(Start::Earliest).topics(["orders"]);
 ///
-/// producer.send(Record::new("paid"))?;
+/// producer.produce(Record::new("paid"))?;
 /// let stored = orders.clone().build()?.poll(Duration::ZERO)?.expect("one record").bookmark()?.to_string();
 ///
-/// producer.send(Record::new("refunded"))?;
+/// producer.produce(Record::new("refunded"))?;
 /// let mut resumed = orders.resume_from(stored.parse::<Bookmark>()?).build()?;
 /// let batch = resumed.poll(Duration::ZERO)?.expect("one more record");
 /// assert_eq!(batch.iter().map(|record| record.offset()).collect::<Vec<_>>(), [1]);

@@ -36,7 +36,7 @@ const OPEN_RETRY: Duration = Duration::from_millis(20);
 /// # let dir = tempfile::tempdir().expect("a directory");
 /// # let dir = dir.path();
 /// let broker = Broker::open(dir)?;
-/// broker.topic("orders").create()?.producer()?.send(Record::new("paid"))?;
+/// broker.topic("orders").create()?.producer()?.produce(Record::new("paid"))?;
 ///
 /// // Usually in another process:
 /// let follower = Follower::open(dir)?;

@@ -59,7 +59,7 @@ pub struct RecordMetadata {
 /// let broker = Broker::in_memory()?;
 /// let orders = broker.topic("orders").max_message_bytes(2048).open_or_create()?;
 /// let mut producer = orders.producer()?;
-/// assert_eq!(producer.send(Record::new(b"paid 19.90").key(b"customer-9"))?.offset, 0);
+/// assert_eq!(producer.produce(Record::new(b"paid 19.90").key(b"customer-9"))?.offset, 0);
 ///
 /// let too_large = vec![0; 4096];
 /// let refused = producer.send(Record::new(&too_large)).unwrap_err();
@@ -122,7 +122,7 @@ impl Topic {
 /// # fn main() -> headwater::Result<()> {
 /// let ticks = Broker::in_memory()?.topic("ticks").open_or_create()?;
 /// let mut producer = ticks.producer_builder().acks(Acks::Appended).batch_bytes(1 << 20).build()?;
-/// producer.send(Record::new(b"101.5"))?;
+/// producer.produce(Record::new(b"101.5"))?;
 /// let refusal = ticks.producer_builder().batch_bytes(10).build().unwrap_err();
 /// assert_eq!(refusal.kind(), "invalid_config");
 /// # Ok(())
@@ -427,7 +427,8 @@ impl Producer {
     ///
     /// # Errors
     /// [`SendError`] contains the record and the cause. [`Error::UnexpectedOffset`] gives the actual log end offset and
-    /// means that the record was not appended. The other causes are those of [`send`](Self::send).
+    /// means that the record was not appended. The other causes are those of [`send`](Self::send). The error borrows the
+    /// record, so `anyhow` needs `.map_err(Error::from)?`, or [`send_batch_if_next_offset`](Self::send_batch_if_next_offset).
     ///
     /// ```
     /// # use headwater::{Broker, Error, Record};
@@ -435,7 +436,7 @@ impl Producer {
     /// # let accounts = Broker::in_memory()?.topic("accounts").open_or_create()?;
     /// let mut producer = accounts.producer()?;
     /// let read_up_to = accounts.offsets(0)?.end;
-    /// producer.send_if_next_offset(0, read_up_to, Record::new("withdraw 50"))?;
+    /// producer.send_if_next_offset(0, read_up_to, Record::new("withdraw 50")).map_err(Error::from)?;
     ///
     /// // A second write based on the same state is rejected; the writer must read the new record first.
     /// let refused = producer.send_if_next_offset(0, read_up_to, Record::new("withdraw 60")).unwrap_err();

@@ -34,7 +34,7 @@ use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
 ///     for record in &batch {
 ///         match record {
 ///             Ok(record) => paid.extend(record.into_value()),
-///             Err(refused) => { strange.send(Record::new(refused.record.value()))?; }
+///             Err(refused) => { strange.produce(Record::new(refused.record.value()))?; }
 ///         }
 ///     }
 ///     batch.commit()?;

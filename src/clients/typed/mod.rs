@@ -38,7 +38,7 @@ use crate::common::error::Result;
 /// let mut producer = orders.producer()?;
 /// producer.send_keyed("customer-9", &"paid 19.90".to_owned())?;
 /// producer.send(TypedRecord::tombstone("customer-9"))?;
-/// topic.producer()?.send(Record::new(b"\xff\xff"))?; // an untyped producer writes invalid UTF-8
+/// topic.producer()?.produce(Record::new(b"\xff\xff"))?; // an untyped producer writes invalid UTF-8
 ///
 /// let mut consumer = orders.consumer(Start::Earliest)?;
 /// let batch = consumer.poll(Duration::ZERO)?.expect("three records");
@@ -89,7 +89,7 @@ impl Consumer {
     /// # use std::time::Duration;
     /// # fn main() -> headwater::Result<()> {
     /// # let broker = Broker::in_memory()?;
-    /// # broker.topic("orders").open_or_create()?.producer()?.send(Record::new(b"paid 19.90"))?;
+    /// # broker.topic("orders").open_or_create()?.producer()?.produce(Record::new(b"paid 19.90"))?;
     /// let consumer = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
     /// let mut billing = consumer.typed::<String, _>(Utf8);
     /// while let Some(batch) = billing.poll(Duration::ZERO)? {

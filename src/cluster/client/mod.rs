@@ -60,7 +60,7 @@ impl Broker {
     /// use std::time::Duration;
     /// # fn main() -> headwater::Result<()> {
     /// let node = Broker::builder().in_memory().cluster(ClusterConfig::new("a", "127.0.0.1:0").insecure()).open()?;
-    /// node.topic("orders").create()?.producer()?.send(Record::new("paid 19.90"))?;
+    /// node.topic("orders").create()?.producer()?.produce(Record::new("paid 19.90"))?;
     /// # let members = || node.cluster().map(|cluster| cluster.status().members);
     /// # while members()?.is_empty() { std::thread::yield_now() } // wait for bootstrap
     /// let address = node.cluster()?.status().members[0].address.clone();

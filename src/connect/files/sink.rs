@@ -44,7 +44,7 @@ const REBUILD_GRACE: Duration = Duration::from_secs(60);
 ///
 /// # let lake = tempfile::tempdir()?;
 /// let broker = Broker::in_memory()?;
-/// broker.topic("orders").create()?.producer()?.send(Record::new(r#"{"id":1}"#))?;
+/// broker.topic("orders").create()?.producer()?.produce(Record::new(r#"{"id":1}"#))?;
 /// let files = FileSink::directory(lake.path()).flush_interval(Duration::from_secs(10));
 /// let pipeline = broker.sink("archive", Start::Earliest, files).topics(["orders"]).start()?;
 /// pipeline.wait_until_caught_up(Duration::from_secs(60))?;

@@ -12,7 +12,7 @@
 //! let port = hub.listen("127.0.0.1:0")?;
 //!
 //! let gateway = Broker::in_memory()?;
-//! gateway.topic("readings").create()?.producer()?.send(Record::new("21.5"))?;
+//! gateway.topic("readings").create()?.producer()?.produce(Record::new("21.5"))?;
 //! let sink = KafkaSink::new(KafkaConfig::new([port.addr()]));
 //! let pipeline = gateway.sink("hub", Start::Earliest, sink).topics(["readings"]).start()?;
 //! pipeline.wait_until_caught_up(Duration::from_secs(60))?;

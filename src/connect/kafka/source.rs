@@ -44,7 +44,7 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 /// use std::time::Duration;
 ///
 /// let hub = Broker::in_memory()?;
-/// hub.topic("prices").create()?.producer()?.send(Record::new("19.90").key("tea"))?;
+/// hub.topic("prices").create()?.producer()?.produce(Record::new("19.90").key("tea"))?;
 /// let port = hub.listen("127.0.0.1:0")?;
 ///
 /// let shop = Broker::in_memory()?;

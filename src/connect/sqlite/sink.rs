@@ -28,7 +28,7 @@ use crate::connect::sqlite::table::{Table, check_table_name};
 /// # let dir = tempfile::tempdir()?;
 /// # let path = dir.path().join("shop.sqlite");
 /// let broker = Broker::in_memory()?;
-/// broker.topic("orders").create()?.producer()?.send(Record::new(r#"{"id":1,"total":19.9}"#))?;
+/// broker.topic("orders").create()?.producer()?.produce(Record::new(r#"{"id":1,"total":19.9}"#))?;
 /// let sink = SqliteSink::new(&path).append_to("orders");
 /// let pipeline = broker.sink("copy", Start::Earliest, sink).topics(["orders"]).start()?;
 /// pipeline.wait_until_caught_up(Duration::from_secs(60))?;

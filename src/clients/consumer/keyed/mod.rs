@@ -38,7 +38,7 @@ impl Consumer {
     /// let payments = broker.topic("payments").open_or_create()?;
     /// let mut producer = payments.producer()?;
     /// for (customer, cents) in [("ann", "1990"), ("bob", "250"), ("ann", "700"), ("bob", "much"), ("ann", "5")] {
-    ///     producer.send(Record::new(cents).key(customer))?;
+    ///     producer.produce(Record::new(cents).key(customer))?;
     /// }
     /// let mut billing = broker.consumer("billing", Start::Earliest).topics(["payments"]).build()?;
     ///
@@ -124,7 +124,7 @@ impl ForEachKey<'_> {
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let broker = Broker::in_memory()?;
     /// # let orders = broker.topic("orders").open_or_create()?;
-    /// # orders.producer()?.send(Record::new(b"a"))?;
+    /// # orders.producer()?.produce(Record::new(b"a"))?;
     /// # let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
     /// let stop = StopHandle::new();
     /// let done = billing.for_each_key(4).until(&stop).run(|record| {

@@ -99,14 +99,14 @@ impl SendOutcome {
 /// let mut loader = orders.producer_builder().build_idempotent("loader-1")?;
 /// let lines = ["paid 19.90", "paid 4.50", "refunded 4.50"];
 /// for (number, line) in (0..).zip(lines) {
-///     loader.send(number, Record::new(line))?;
+///     loader.produce(number, Record::new(line))?;
 /// }
 ///
 /// // After a restart, use the same name and resend every line.
 /// let mut again = orders.producer_builder().build_idempotent("loader-1")?;
 /// assert_eq!(again.last_sequence(0)?, Some(2));
 /// for (number, line) in (0..).zip(lines) {
-///     assert!(!again.send(number, Record::new(line))?.is_new());
+///     assert!(!again.produce(number, Record::new(line))?.is_new());
 /// }
 /// assert_eq!(orders.offsets(0)?, 0..3);
 ///
