@@ -11,3 +11,4 @@ mod kafka;
 mod changelog;
 mod state_store;
 mod committed_offsets;
+mod wake_times;
